@@ -14,7 +14,7 @@ use super::routing::Routing;
 use crate::connect::{Connection, Nats};
 use crate::coord::nats::NatsStore;
 use crate::rpc::nats::NatsBus;
-use crate::rpc::{CallError, Caller, How, OneCall, Reply, Resend, Route, RoutedCall};
+use crate::rpc::{CallError, CallOptions, Caller, OneCall, Reply, Resend, Route, RoutedCall};
 use crate::types::{BootClock, Chance, NodeId, PartitionCount, PartitionId, ReadFrom, RingName};
 
 /// Timeout for the initial load of the partition owners.
@@ -149,15 +149,21 @@ impl RingClient {
 #[async_trait]
 impl Caller for RingClient {
     async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError> {
-        self.call_with(key, operation, payload, How { timeout, resend: Resend::Never }).await
+        self.call_with(key, operation, payload, CallOptions { timeout, resend: Resend::Never }).await
     }
 
-    async fn call_with(&self, key: Bytes, operation: &str, payload: Bytes, how: How) -> Result<Reply, CallError> {
+    async fn call_with(
+        &self,
+        key: Bytes,
+        operation: &str,
+        payload: Bytes,
+        options: CallOptions,
+    ) -> Result<Reply, CallError> {
         let router = self.inner.routing.router();
         if self.inner.stop.is_cancelled() {
             return Err(self.closed(router.partition(&key)));
         }
-        router.call_owner((key, operation, payload), how).await
+        router.call_owner((key, operation, payload), options).await
     }
 
     async fn read_from(
@@ -165,13 +171,13 @@ impl Caller for RingClient {
         key: Bytes,
         operation: &str,
         payload: Bytes,
-        how: (ReadFrom, Duration),
+        options: (ReadFrom, Duration),
     ) -> Result<(Reply, Option<Duration>), CallError> {
         let router = self.inner.routing.router();
         if self.inner.stop.is_cancelled() {
             return Err(self.closed(router.partition(&key)));
         }
-        router.read_from(key, operation, payload, how).await
+        router.read_from(key, operation, payload, options).await
     }
 
     fn partitions(&self) -> Option<PartitionCount> {

@@ -46,17 +46,17 @@ enum FollowEnd {
 }
 
 /// Nodes with an in-sync replica of each partition.
-type Replicas = Arc<RwLock<HashMap<PartitionId, Vec<NodeId>>>>;
+type InSyncSets = Arc<RwLock<HashMap<PartitionId, Vec<NodeId>>>>;
 
 /// Latest revision seen of each claim, used to discard stale updates.
 #[derive(Default)]
-struct Claims {
-    replicas: Replicas,
+struct ClaimTracker {
+    replicas: InSyncSets,
     revisions: HashMap<PartitionId, Revision>,
     snapshot_seen: bool,
 }
 
-impl Claims {
+impl ClaimTracker {
     /// Returns the route changes for a snapshot. In the first snapshot, a missing claim means that the partition has no
     /// owner. A later one may come from a lagging server, so missing claims are ignored.
     fn snapshot(&mut self, partitions: PartitionCount, updates: Vec<Update>) -> Vec<(PartitionId, RouteOwner)> {
@@ -106,7 +106,7 @@ impl Routing {
         let mut found = first;
         let mut backoff = INITIAL_BACKOFF;
         loop {
-            let began = self.parts.clock.now();
+            let started = self.parts.clock.now();
             match AssertUnwindSafe(self.follow(&found)).catch_unwind().await {
                 Ok(FollowEnd::Reset(reason)) => tracing::warn!(
                     %ring, reason,
@@ -120,7 +120,7 @@ impl Routing {
                 }
                 Err(_) => tracing::error!(%ring, "the task that follows the ring panicked; restarting it"),
             }
-            if self.parts.clock.now().since(began) > MAX_BACKOFF {
+            if self.parts.clock.now().since(started) > MAX_BACKOFF {
                 backoff = INITIAL_BACKOFF;
             }
             found = self.find_again(&mut backoff).await;
@@ -156,7 +156,7 @@ impl Routing {
         let mut follower = Follower::new(Arc::clone(&self.parts.store), WatchScope::Routes, found.identity.clone())
             .with_chance(self.parts.chance.clone());
         let router = self.router();
-        let mut claims = Claims::default();
+        let mut claims = ClaimTracker::default();
         let replicas = Arc::clone(&claims.replicas);
         router.set_in_sync_lookup(Arc::new(move |partition| {
             replicas.read().unwrap_or_else(PoisonError::into_inner).get(&partition).cloned().unwrap_or_default()
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn later_snapshots_apply_only_newer_claims_and_ignore_missing_ones() {
         let two = PartitionCount::new(2).unwrap();
-        let mut claims = Claims::default();
+        let mut claims = ClaimTracker::default();
         let first = claims.snapshot(two, vec![update(1, 5, 5)]);
         assert_eq!(epochs(&first), [(0, None), (1, None), (1, Some(5))]);
         assert!(claims.change(update(0, 7, 7)).is_some());

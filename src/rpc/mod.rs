@@ -23,17 +23,29 @@ pub(crate) use routes::Loss;
 pub use routes::{Route, RouteChanges, RouteTable};
 #[cfg(feature = "opentelemetry")]
 pub use trace::record_spans;
-pub use trace::{TRACE_HEADER, current_trace, sound_trace, traced};
+pub use trace::{TRACE_HEADER, current_trace, parse_traceparent, traced};
 pub use transport::{mem, micro, nats};
 pub(crate) use wire::{
     BATCH_OPERATION, REPLICA_READ_PREFIX, REQUEST_ID_HEADER, ReplicaResponse, stale_seconds, with_stale,
 };
 pub use wire::{Bus, BusError, Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
-pub use wire::{CallError, Caller, How, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
+pub use wire::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
 pub use wire::{drain, envelope, status, subject};
 
 /// The node's half of the reply relay.
 pub(crate) mod way_back {
     pub(crate) use super::server::relayed_response as to_client;
     pub(crate) use super::wire::reply_relay::parse_relay_token;
+}
+
+/// Former name of [`CallOptions`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `CallOptions`")]
+pub type How = CallOptions;
+
+/// Former name of [`parse_traceparent`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `parse_traceparent`")]
+pub fn sound_trace(text: &str) -> Option<String> {
+    parse_traceparent(text)
 }

@@ -20,9 +20,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of servers tried at each backoff step. An election may last this long, and a node that finds the new leader a
 /// lease after the others is evicted, so the first attempts must not slow down.
 const TRIES_PER_BACKOFF_STEP: u32 = 10;
-const PATIENCE_MAX: Duration = Duration::from_secs(10);
+const SILENCE_LIMIT_MAX: Duration = Duration::from_secs(10);
 /// Gives JetStream time to respond even if the reconnect delay is configured as zero.
-const PATIENCE_MIN: Duration = Duration::from_millis(150);
+const SILENCE_LIMIT_MIN: Duration = Duration::from_millis(150);
 /// Interval and timeout of the probe from the heartbeat connection to the data connection.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -33,15 +33,16 @@ const CHANGES_MAX: usize = 4;
 /// Timeout for one server change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Monitors both connections until one is dropped. `patience` is how long JetStream may leave all requests unanswered.
-pub(in crate::connect) fn spawn_failover_monitor(heartbeat: &Connection, data: &Connection, patience: Duration) {
+/// Monitors both connections until one is dropped. `silence_limit` is how long JetStream may leave all requests
+/// unanswered.
+pub(in crate::connect) fn spawn_failover_monitor(heartbeat: &Connection, data: &Connection, silence_limit: Duration) {
     let weak = |connection: &Connection| std::sync::Arc::downgrade(&connection.inner);
     let (heartbeat, data) = (weak(heartbeat), weak(data));
     tokio::spawn(async move {
-        let (silence, heard_at) = (SilenceTimer::default(), Instant::now());
-        let mut watch = ServerMonitor { silence, patience, tries: 0, healthy_at: heard_at, missed_probes: 0 };
+        let (silence, healthy_at) = (SilenceTimer::default(), Instant::now());
+        let mut monitor = FailoverMonitor { silence, silence_limit, tries: 0, healthy_at, missed_probes: 0 };
         while let Some((heartbeat, data)) = upgrade_both(&heartbeat, &data) {
-            panics("server selection", watch.check(&heartbeat, &data)).await;
+            panics("server selection", monitor.check(&heartbeat, &data)).await;
             drop((heartbeat, data));
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -52,17 +53,17 @@ fn upgrade_both(heartbeat: &Weak<ConnectionInner>, data: &Weak<ConnectionInner>)
     Some((Connection { inner: heartbeat.upgrade()? }, Connection { inner: data.upgrade()? }))
 }
 
-struct ServerMonitor {
+struct FailoverMonitor {
     silence: SilenceTimer,
     /// Initial wait before trying another server, and the number of servers tried since JetStream last responded.
-    patience: Duration,
+    silence_limit: Duration,
     tries: u32,
     /// When the data connection was last considered healthy, and the number of probes it has missed since.
     healthy_at: Instant,
     missed_probes: usize,
 }
 
-impl ServerMonitor {
+impl FailoverMonitor {
     async fn check(&mut self, heartbeat: &Connection, data: &Connection) {
         let (requests, responses) = heartbeat.inbox().counts();
         if !heartbeat.is_connected() {
@@ -70,16 +71,16 @@ impl ServerMonitor {
             self.silence = SilenceTimer { requests, responses, since: None };
             return;
         }
-        let just_answered = responses != self.silence.responses;
+        let has_responded = responses != self.silence.responses;
         let silent = self.silence.update(Instant::now(), requests, responses);
         let events = &heartbeat.inner.events;
-        if just_answered {
+        if has_responded {
             events.clear_last_error();
             let changed = std::mem::take(&mut self.tries) > 0;
             if changed || self.missed_probes > 0 || self.healthy_at.elapsed() >= PROBE_INTERVAL {
                 self.probe_data_connection(heartbeat, data).await;
             }
-        } else if silent >= self.current_patience() && events.permissions_violation().is_none() {
+        } else if silent >= self.current_silence_limit() && events.permissions_violation().is_none() {
             let why = (self.tries == 0).then_some("JetStream is not responding through this server");
             self.tries += 1;
             heartbeat.change_server(why).await;
@@ -88,8 +89,10 @@ impl ServerMonitor {
         }
     }
 
-    fn current_patience(&self) -> Duration {
-        self.patience.saturating_mul(self.tries / TRIES_PER_BACKOFF_STEP + 1).clamp(PATIENCE_MIN, PATIENCE_MAX)
+    fn current_silence_limit(&self) -> Duration {
+        self.silence_limit
+            .saturating_mul(self.tries / TRIES_PER_BACKOFF_STEP + 1)
+            .clamp(SILENCE_LIMIT_MIN, SILENCE_LIMIT_MAX)
     }
 
     /// Probes the data connection from the heartbeat connection, which has just reached JetStream, and moves it after
@@ -135,27 +138,31 @@ impl SilenceTimer {
 impl Connection {
     /// Reconnects, to another server of the cluster if there is one. Logs `why` if given.
     async fn change_server(&self, why: Option<&str>) {
-        let Ok(Ok(known)) = tokio::time::timeout(CHANGE_TIMEOUT, self.client().server_pool()).await else { return };
-        let (events, left) = (&self.inner.events, self.client().server_info());
+        let Ok(Ok(pool)) = tokio::time::timeout(CHANGE_TIMEOUT, self.client().server_pool()).await else { return };
+        let (events, previous) = (&self.inner.events, self.client().server_info());
         // One address may front a whole cluster, as a Kubernetes service or load balancer does.
-        let is_alone = known.len() < 2;
-        if is_alone && left.cluster.is_none() {
+        let is_alone = pool.len() < 2;
+        if is_alone && previous.cluster.is_none() {
             return;
         }
         if let Some(why) = why.filter(|_| !is_alone) {
-            tracing::warn!(connection = events.connection(), server = left.server_name, "{why}: trying another server");
+            tracing::warn!(
+                connection = events.connection(),
+                server = previous.server_name,
+                "{why}: trying another server"
+            );
         }
-        events.set_leaving(true);
+        events.set_failing_over(true);
         for _ in 0..CHANGES_MAX {
             let changed = tokio::time::timeout(CHANGE_TIMEOUT, self.reconnect()).await;
-            if !matches!(changed, Ok(Some(()))) || self.client().server_info().server_id != left.server_id {
+            if !matches!(changed, Ok(Some(()))) || self.client().server_info().server_id != previous.server_id {
                 break;
             }
         }
-        if is_alone && self.client().server_info().server_id == left.server_id {
-            why.iter().for_each(|why| events.warn_no_other_server(&left.server_name, why));
+        if is_alone && self.client().server_info().server_id == previous.server_id {
+            why.iter().for_each(|why| events.warn_no_other_server(&previous.server_name, why));
         }
-        events.set_leaving(false);
+        events.set_failing_over(false);
     }
 
     async fn reconnect(&self) -> Option<()> {
@@ -173,33 +180,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_backs_off_within_its_bounds() {
-        let after = |patience, tries| {
-            ServerMonitor {
+    fn the_silence_limit_backs_off_within_its_bounds() {
+        let after = |silence_limit, tries| {
+            FailoverMonitor {
                 silence: SilenceTimer::default(),
-                patience,
+                silence_limit,
                 tries,
                 healthy_at: Instant::now(),
                 missed_probes: 0,
             }
-            .current_patience()
+            .current_silence_limit()
         };
-        assert_eq!(after(Duration::ZERO, 0), PATIENCE_MIN);
+        assert_eq!(after(Duration::ZERO, 0), SILENCE_LIMIT_MIN);
         assert_eq!(after(Duration::from_secs(1), 0), Duration::from_secs(1));
         assert_eq!(after(Duration::from_secs(1), TRIES_PER_BACKOFF_STEP), Duration::from_secs(2));
-        assert_eq!(after(Duration::MAX, TRIES_PER_BACKOFF_STEP), PATIENCE_MAX);
+        assert_eq!(after(Duration::MAX, TRIES_PER_BACKOFF_STEP), SILENCE_LIMIT_MAX);
     }
 
     #[tokio::test(start_paused = true)]
     async fn silence_starts_at_the_first_unanswered_request_and_ends_at_any_response() {
         let (mut silence, began) = (SilenceTimer::default(), Instant::now());
-        let mut look =
-            |ms: u64, asked, answered| silence.update(began + Duration::from_millis(ms), asked, answered).as_millis();
-        assert_eq!(look(0, 1, 1), 0);
-        assert_eq!(look(5000, 1, 1), 0, "nothing was asked");
-        assert_eq!(look(5100, 2, 1), 0);
-        assert_eq!(look(5400, 3, 1), 300);
-        assert_eq!(look(5500, 4, 2), 0, "a late answer is one");
-        assert_eq!(look(5600, 4, 2), 0);
+        let mut silence_at = |ms: u64, requests, responses| {
+            silence.update(began + Duration::from_millis(ms), requests, responses).as_millis()
+        };
+        assert_eq!(silence_at(0, 1, 1), 0);
+        assert_eq!(silence_at(5000, 1, 1), 0, "nothing was requested");
+        assert_eq!(silence_at(5100, 2, 1), 0);
+        assert_eq!(silence_at(5400, 3, 1), 300);
+        assert_eq!(silence_at(5500, 4, 2), 0, "a late response counts");
+        assert_eq!(silence_at(5600, 4, 2), 0);
     }
 }

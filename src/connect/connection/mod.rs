@@ -20,9 +20,9 @@ pub(super) use failover::spawn_failover_monitor;
 use startup::{check_jetstream, connect_with_retry};
 
 /// How long to wait for JetStream on a client supplied by the caller.
-const OWN_CLIENT_WAIT: Duration = Duration::from_secs(30);
+const SUPPLIED_CLIENT_WAIT: Duration = Duration::from_secs(30);
 /// Polling interval for permission violations.
-const FORBIDDEN_EVERY: Duration = Duration::from_millis(10);
+const DENIAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A connection to a supported NATS server. Cheap to clone; closed when the last clone is dropped.
 #[derive(Clone)]
@@ -47,7 +47,7 @@ impl Connection {
     pub async fn open(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let started = Instant::now();
         let connection = Self::open_core(options).await?;
-        let servers = format_addresses(&options.login()?.0);
+        let servers = format_addresses(&options.resolve()?.0);
         check_jetstream(connection.client(), &connection.inner.events, &servers, options.wait, started).await?;
         Ok(connection)
     }
@@ -58,11 +58,11 @@ impl Connection {
     /// # Errors
     /// As [`Connection::open`].
     pub async fn open_core(options: &ConnectOptions) -> Result<Self, ConnectError> {
-        let (addresses, login) = options.login()?;
+        let (addresses, credentials) = options.resolve()?;
         let events = ConnectionEvents::new(&options.name);
-        let client_options = events.install(options.client_options(&login, &addresses).await?);
+        let client_options = events.install(options.client_options(&credentials, &addresses).await?);
 
-        let client = connect_with_retry(options.wait, &login, &addresses, client_options).await?;
+        let client = connect_with_retry(options.wait, &credentials, &addresses, client_options).await?;
         check_version(&client.server_info().version)?;
         Self::start(client, events, options.wait).await
     }
@@ -70,7 +70,7 @@ impl Connection {
     /// Wraps a client that the caller created and may continue to use.
     pub(super) async fn from_client(client: Client, name: &str) -> Result<Self, ConnectError> {
         check_version(&client.server_info().version)?;
-        let (events, wait) = (ConnectionEvents::new(name), OWN_CLIENT_WAIT);
+        let (events, wait) = (ConnectionEvents::new(name), SUPPLIED_CLIENT_WAIT);
         check_jetstream(&client, &events, name, wait, Instant::now()).await?;
         Self::start(client, events, wait).await
     }
@@ -79,7 +79,7 @@ impl Connection {
     async fn start(client: Client, events: Arc<ConnectionEvents>, wait: Duration) -> Result<Self, ConnectError> {
         let inbox = Inbox::open(client.clone(), Arc::clone(&events)).await;
         let inbox = inbox.map_err(|error| ConnectError::Client(format!("NATS client: {error}")))?;
-        let link = LinkMonitor::follow(client.clone(), Arc::clone(&events));
+        let link = LinkMonitor::start(client.clone(), Arc::clone(&events));
         let clustered = client.server_info().cluster.is_some();
         Ok(Self { inner: Arc::new(ConnectionInner { client, inbox, link, events, wait, clustered }) })
     }
@@ -131,7 +131,7 @@ impl Connection {
     /// no response.
     pub(crate) async fn wait_for_denial(&self, what: &str) {
         while !self.inner.events.permissions_violation().is_some_and(|message| message.contains(what)) {
-            tokio::time::sleep(FORBIDDEN_EVERY).await;
+            tokio::time::sleep(DENIAL_POLL_INTERVAL).await;
         }
     }
 

@@ -12,21 +12,21 @@ use crate::connect::link::ConnectionEvents;
 use crate::connect::options::{ConnectError, Credentials, format_addresses, tls_failure};
 
 /// Pause between two attempts at the first connection.
-const RETRY_EVERY: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between log messages while waiting.
-const REPORT_EVERY: Duration = Duration::from_secs(3);
+const REPORT_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout for one JetStream request at startup.
 const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Retries until a server accepts the connection, rejects it permanently, or `wait` elapses.
 pub(super) async fn connect_with_retry(
     wait: Duration,
-    login: &Credentials,
+    credentials: &Credentials,
     addresses: &[ServerAddr],
     client_options: async_nats::ConnectOptions,
 ) -> Result<Client, ConnectError> {
     let (servers, started) = (format_addresses(addresses), Instant::now());
-    let mut report = WaitLog::new(format!("waiting for NATS at {servers}"));
+    let mut log = WaitLog::new(format!("waiting for NATS at {servers}"));
     loop {
         let error = match client_options.clone().connect(addresses).await {
             Ok(client) => return Ok(client),
@@ -34,7 +34,7 @@ pub(super) async fn connect_with_retry(
         };
         let (servers, mut reason) = (servers.clone(), error.to_string());
         if is_auth_failure(&error) {
-            return Err(ConnectError::Authorization { servers, kind: format!("{login:?}") });
+            return Err(ConnectError::Authorization { servers, kind: format!("{credentials:?}") });
         }
         if let Some(reason) = tls_failure(&error) {
             return Err(ConnectError::Tls { servers, reason });
@@ -50,7 +50,7 @@ pub(super) async fn connect_with_retry(
         if started.elapsed() >= wait {
             return Err(ConnectError::Unreachable { servers, waited: wait, reason });
         }
-        report.progress(&reason);
+        log.progress(&reason);
         pause(started + wait).await;
     }
 }
@@ -77,7 +77,7 @@ pub(super) async fn check_jetstream(
     started: Instant,
 ) -> Result<(), ConnectError> {
     let jetstream = ContextBuilder::new().timeout(JETSTREAM_TIMEOUT).build(client.clone());
-    let mut report = WaitLog::new(format!("waiting for JetStream at {servers}"));
+    let mut log = WaitLog::new(format!("waiting for JetStream at {servers}"));
     loop {
         let error = match jetstream.query_account().await {
             Ok(_) => return Ok(()),
@@ -101,7 +101,7 @@ pub(super) async fn check_jetstream(
             _ if started.elapsed() >= wait => {
                 return Err(ConnectError::JetStreamNotReady { servers, waited: wait, reason: error.to_string() });
             }
-            _ => report.progress(&error.to_string()),
+            _ => log.progress(&error.to_string()),
         }
         pause(started + wait).await;
     }
@@ -109,10 +109,10 @@ pub(super) async fn check_jetstream(
 
 /// Waits for the next attempt, but not past `deadline`.
 async fn pause(deadline: Instant) {
-    tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_EVERY)).await;
+    tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_INTERVAL)).await;
 }
 
-/// Logs progress while waiting: immediately, then every `REPORT_EVERY`.
+/// Logs progress while waiting: immediately, then every `REPORT_INTERVAL`.
 struct WaitLog {
     what: String,
     last: Option<Instant>,
@@ -124,7 +124,7 @@ impl WaitLog {
     }
 
     fn progress(&mut self, reason: &str) {
-        if self.last.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
+        if self.last.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
             self.last = Some(Instant::now());
             tracing::info!(reason, "{}", self.what);
         }

@@ -24,7 +24,7 @@ pub(in crate::connect) struct ConnectionEvents {
     connection: String,
     slow_consumers: AtomicU64,
     /// Set during a deliberate server change.
-    leaving: AtomicBool,
+    failing_over: AtomicBool,
     changed: Notify,
     last_error: Mutex<Option<String>>,
     server_error_log: Throttle,
@@ -37,7 +37,7 @@ impl ConnectionEvents {
         Arc::new(Self {
             connection: connection.to_owned(),
             slow_consumers: AtomicU64::new(0),
-            leaving: AtomicBool::new(false),
+            failing_over: AtomicBool::new(false),
             changed: Notify::new(),
             last_error: Mutex::default(),
             server_error_log: Throttle::new(SERVER_ERROR_LOG_INTERVAL),
@@ -91,12 +91,12 @@ impl ConnectionEvents {
     }
 
     /// Whether a deliberate server change is in progress, in which case a disconnect need not be reported.
-    pub(super) fn is_leaving(&self) -> bool {
-        self.leaving.load(Ordering::Relaxed)
+    pub(super) fn is_failing_over(&self) -> bool {
+        self.failing_over.load(Ordering::Relaxed)
     }
 
-    pub(in crate::connect) fn set_leaving(&self, leaving: bool) {
-        self.leaving.store(leaving, Ordering::Relaxed);
+    pub(in crate::connect) fn set_failing_over(&self, failing_over: bool) {
+        self.failing_over.store(failing_over, Ordering::Relaxed);
     }
 
     /// Warns that the server should be left but no other is known.

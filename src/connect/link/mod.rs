@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(super) use events::ConnectionEvents;
 
 /// How often the state is polled, in case an event was dropped.
-const POLL_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time into an outage at which it is first logged again. The interval then doubles, up to an hour.
 const OUTAGE_REPORT_FIRST: Duration = Duration::from_secs(10);
@@ -31,8 +31,8 @@ pub(super) struct LinkMonitor {
 }
 
 impl LinkMonitor {
-    /// Starts monitoring `client`. Its state is checked on each client event and every [`POLL_EVERY`].
-    pub(super) fn follow(client: Client, events: Arc<ConnectionEvents>) -> Self {
+    /// Starts monitoring `client`. Its state is checked on each client event and every [`POLL_INTERVAL`].
+    pub(super) fn start(client: Client, events: Arc<ConnectionEvents>) -> Self {
         let (tx, connected) = watch::channel(is_connected(&client));
         let task = AbortOnDropHandle::new(tokio::spawn(run(client, events, tx)));
         Self { connected, _task: task }
@@ -50,7 +50,7 @@ pub(super) fn is_connected(client: &Client) -> bool {
 async fn run(client: Client, events: Arc<ConnectionEvents>, tx: watch::Sender<bool>) {
     let statistics = client.statistics();
     let mut connects = statistics.connects.load(Ordering::Relaxed);
-    let mut poll = tokio::time::interval(POLL_EVERY);
+    let mut poll = tokio::time::interval(POLL_INTERVAL);
     let mut log = OutageLog { events: Arc::clone(&events), outage: None };
     loop {
         tokio::select! {
@@ -61,7 +61,7 @@ async fn run(client: Client, events: Arc<ConnectionEvents>, tx: watch::Sender<bo
         // Notify even if the connection dropped and recovered between two checks, because watchers must verify the
         // store after a reconnect.
         let changed = now != *tx.borrow() || count != connects;
-        if !events.is_leaving() {
+        if !events.is_failing_over() {
             log.update(now, changed);
         }
         if changed {

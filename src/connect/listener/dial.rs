@@ -26,16 +26,16 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUNDS: usize = 8;
 
 /// A byte stream to a server, with or without TLS.
-pub(super) type Wire = Box<dyn ReadWrite>;
+pub(super) type Socket = Box<dyn ReadWrite>;
 
 pub(super) trait ReadWrite: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ReadWrite for T {}
 
 /// A connection that has completed the handshake.
 pub(super) struct Dialled {
-    pub(super) wire: Wire,
+    pub(super) socket: Socket,
     /// Bytes received after the handshake.
-    pub(super) read: BytesMut,
+    pub(super) buffer: BytesMut,
     /// ID of the data connection's server at dial time. The listener reconnects if it changes.
     pub(super) data_server_id: String,
 }
@@ -57,23 +57,23 @@ pub(super) fn server_of(data: &Connection) -> String {
 ///
 /// # Errors
 /// Returns the last error if no server accepts the connection.
-pub(super) async fn dial(data: &Connection, terms: &DialSettings<'_>) -> Result<Dialled, String> {
-    let known = timeout(POOL_TIMEOUT, data.client().server_pool()).await;
-    let known = known.ok().and_then(Result::ok).map(|pool| pool.into_iter().map(|server| server.addr).collect());
-    let addresses: Vec<ServerAddr> = known.unwrap_or_else(|| terms.configured.to_vec());
+pub(super) async fn dial(data: &Connection, settings: &DialSettings<'_>) -> Result<Dialled, String> {
+    let pool = timeout(POOL_TIMEOUT, data.client().server_pool()).await;
+    let pool = pool.ok().and_then(Result::ok).map(|pool| pool.into_iter().map(|server| server.addr).collect());
+    let addresses: Vec<ServerAddr> = pool.unwrap_or_else(|| settings.configured.to_vec());
     let data_server_id = server_of(data);
     let mut reason = "no server address is known".to_owned();
     for round in 0..=ROUNDS {
         let wanted = (round < ROUNDS).then_some(data_server_id.as_str());
         // Dial concurrently, because many servers discovered long ago may be gone.
-        let greeted = addresses
+        let handshakes = addresses
             .iter()
-            .map(|address| timeout(terms.options.connection_timeout, handshake(address, terms, wanted)));
-        let mut greeted: FuturesUnordered<_> = greeted.collect();
-        while let Some(result) = greeted.next().await {
+            .map(|address| timeout(settings.options.connection_timeout, handshake(address, settings, wanted)));
+        let mut handshakes: FuturesUnordered<_> = handshakes.collect();
+        while let Some(result) = handshakes.next().await {
             match result {
-                Ok(Ok(Some((wire, read)))) => {
-                    return Ok(Dialled { wire, read, data_server_id: data_server_id.clone() });
+                Ok(Ok(Some((socket, buffer)))) => {
+                    return Ok(Dialled { socket, buffer, data_server_id: data_server_id.clone() });
                 }
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => reason = error,
@@ -87,17 +87,17 @@ pub(super) async fn dial(data: &Connection, terms: &DialSettings<'_>) -> Result<
 /// Connects and performs the handshake. Returns `None` if the server is not the wanted one.
 async fn handshake(
     address: &ServerAddr,
-    terms: &DialSettings<'_>,
+    settings: &DialSettings<'_>,
     wanted: Option<&str>,
-) -> Result<Option<(Wire, BytesMut)>, String> {
-    let options = terms.options;
+) -> Result<Option<(Socket, BytesMut)>, String> {
+    let options = settings.options;
     let plain = TcpStream::connect((address.host(), address.port())).await.map_err(|error| error.to_string())?;
     plain.set_nodelay(true).map_err(|error| error.to_string())?;
-    let (mut wire, mut read): (Wire, _) = (Box::new(plain), BytesMut::new());
+    let (mut socket, mut buffer): (Socket, _) = (Box::new(plain), BytesMut::new());
     if options.tls.first {
-        wire = encrypted(wire, address, options).await?;
+        socket = start_tls(socket, address, options).await?;
     }
-    let server = match next(&mut wire, &mut read).await? {
+    let server = match read_op(&mut socket, &mut buffer).await? {
         ServerOp::Info(info) => serde_json::from_slice::<ServerInfo>(&info).map_err(|error| error.to_string())?,
         op => return Err(format!("expected INFO from the server, got {op:?}")),
     };
@@ -105,34 +105,34 @@ async fn handshake(
         return Ok(None);
     }
     let encrypt =
-        server.tls_required || options.tls.is_required() || terms.configured.iter().any(ServerAddr::tls_required);
+        server.tls_required || options.tls.is_required() || settings.configured.iter().any(ServerAddr::tls_required);
     if encrypt && !options.tls.first {
-        wire = encrypted(wire, address, options).await?;
+        socket = start_tls(socket, address, options).await?;
     }
-    let hello = connect_line(&options.name, terms.login, &server.nonce, encrypt)?;
-    send(&mut wire, format!("{hello}PING\r\n").as_bytes()).await?;
+    let line = connect_line(&options.name, settings.login, &server.nonce, encrypt)?;
+    send(&mut socket, format!("{line}PING\r\n").as_bytes()).await?;
     loop {
-        match next(&mut wire, &mut read).await? {
-            ServerOp::Pong => return Ok(Some((wire, read))),
+        match read_op(&mut socket, &mut buffer).await? {
+            ServerOp::Pong => return Ok(Some((socket, buffer))),
             ServerOp::Error(reason) => return Err(reason),
             _ => {}
         }
     }
 }
 
-async fn encrypted(wire: Wire, address: &ServerAddr, options: &ConnectOptions) -> Result<Wire, String> {
+async fn start_tls(socket: Socket, address: &ServerAddr, options: &ConnectOptions) -> Result<Socket, String> {
     let name = ServerName::try_from(address.host().to_owned()).map_err(|error| error.to_string())?;
     let connector = TlsConnector::from(Arc::new(options.tls.load_client_config()?));
-    let wire = connector.connect(name, wire).await.map_err(|error| error.to_string())?;
-    Ok(Box::new(wire))
+    let socket = connector.connect(name, socket).await.map_err(|error| error.to_string())?;
+    Ok(Box::new(socket))
 }
 
-async fn next(wire: &mut Wire, read: &mut BytesMut) -> Result<ServerOp, String> {
+async fn read_op(socket: &mut Socket, buffer: &mut BytesMut) -> Result<ServerOp, String> {
     loop {
-        if let Some(op) = protocol::next(read)? {
+        if let Some(op) = protocol::next(buffer)? {
             return Ok(op);
         }
-        match wire.read_buf(read).await {
+        match socket.read_buf(buffer).await {
             Ok(0) => return Err("the server closed the connection".to_owned()),
             Ok(_) => {}
             Err(error) => return Err(error.to_string()),
@@ -140,10 +140,10 @@ async fn next(wire: &mut Wire, read: &mut BytesMut) -> Result<ServerOp, String> 
     }
 }
 
-pub(super) async fn send(wire: &mut Wire, bytes: &[u8]) -> Result<(), String> {
+pub(super) async fn send(socket: &mut Socket, bytes: &[u8]) -> Result<(), String> {
     let sent = async {
-        wire.write_all(bytes).await?;
-        wire.flush().await
+        socket.write_all(bytes).await?;
+        socket.flush().await
     };
     match timeout(WRITE_TIMEOUT, sent).await {
         Ok(sent) => sent.map_err(|error| error.to_string()),

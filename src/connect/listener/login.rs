@@ -12,7 +12,7 @@ use crate::host::text_file;
 
 /// The listener's credentials. As for the other connections, a `.creds` file is read only once.
 pub(super) enum Login {
-    Known(Credentials),
+    Direct(Credentials),
     #[cfg(feature = "nkeys")]
     Jwt {
         jwt: String,
@@ -35,7 +35,7 @@ impl Login {
             let (jwt, seed) = jwt_and_seed(&text).ok_or("the file does not contain a JWT and a seed")?;
             return Ok(Self::Jwt { jwt: jwt.to_owned(), seed: seed.to_owned() });
         }
-        Ok(Self::Known(credentials))
+        Ok(Self::Direct(credentials))
     }
 }
 
@@ -44,43 +44,43 @@ impl Login {
 /// # Errors
 /// Fails if the credentials are invalid or unsupported.
 pub(super) fn connect_line(name: &str, login: &Login, nonce: &str, encrypted: bool) -> Result<String, String> {
-    let mut hello = json!({
+    let mut fields = json!({
         "verbose": false, "pedantic": false, "tls_required": encrypted, "name": name, "lang": "rust",
         "version": env!("CARGO_PKG_VERSION"), "protocol": PROTOCOL, "echo": true, "headers": true, "no_responders": true,
     });
     for (field, value) in auth_fields(login, nonce)? {
-        hello[field] = Value::String(value);
+        fields[field] = Value::String(value);
     }
-    Ok(format!("CONNECT {hello}\r\n"))
+    Ok(format!("CONNECT {fields}\r\n"))
 }
 
 /// The authentication fields of `CONNECT`.
-fn auth_fields(who: &Login, nonce: &str) -> Result<Vec<(&'static str, String)>, String> {
+fn auth_fields(login: &Login, nonce: &str) -> Result<Vec<(&'static str, String)>, String> {
     #[cfg(not(feature = "nkeys"))]
     let _ = nonce;
     #[cfg_attr(not(feature = "nkeys"), allow(clippy::infallible_destructuring_match))]
-    let who = match who {
-        Login::Known(who) => who,
+    let credentials = match login {
+        Login::Direct(credentials) => credentials,
         #[cfg(feature = "nkeys")]
-        Login::Jwt { jwt, seed } => return Ok(vec![("jwt", jwt.clone()), ("sig", signed(seed, nonce)?.1)]),
+        Login::Jwt { jwt, seed } => return Ok(vec![("jwt", jwt.clone()), ("sig", sign_nonce(seed, nonce)?.1)]),
     };
-    Ok(match who {
+    Ok(match credentials {
         Credentials::None => Vec::new(),
         Credentials::UserPassword { user, password } => vec![("user", user.clone()), ("pass", password.clone())],
         Credentials::Token(token) => vec![("auth_token", token.clone())],
         #[cfg(feature = "nkeys")]
         Credentials::NkeySeed(seed) => {
-            let (key, signature) = signed(seed, nonce)?;
+            let (key, signature) = sign_nonce(seed, nonce)?;
             vec![("nkey", key), ("sig", signature)]
         }
         // Reached only without the `nkeys` feature: with it, `Login::read` has already resolved a `.creds` file.
-        _ => return Err(format!("credentials ({who:?}) are not supported on this connection")),
+        _ => return Err(format!("credentials ({credentials:?}) are not supported on this connection")),
     })
 }
 
 /// Signs the nonce. Returns the public key and the signature.
 #[cfg(feature = "nkeys")]
-fn signed(seed: &str, nonce: &str) -> Result<(String, String), String> {
+fn sign_nonce(seed: &str, nonce: &str) -> Result<(String, String), String> {
     let pair = nkeys::KeyPair::from_seed(seed.trim()).map_err(|error| error.to_string())?;
     let signature = pair.sign(nonce.as_bytes()).map_err(|error| error.to_string())?;
     Ok((pair.public_key(), BASE64_URL_SAFE_NO_PAD.encode(signature)))
@@ -100,21 +100,21 @@ fn jwt_and_seed(text: &str) -> Option<(&str, &str)> {
 mod tests {
     use super::*;
 
-    fn hello(who: &Credentials) -> Value {
-        let line = connect_line("ring node", &Login::read(who.clone()).unwrap(), "nonce", true).unwrap();
+    fn connect_fields(credentials: &Credentials) -> Value {
+        let line = connect_line("ring node", &Login::read(credentials.clone()).unwrap(), "nonce", true).unwrap();
         serde_json::from_str(line.strip_prefix("CONNECT ").unwrap().strip_suffix("\r\n").unwrap()).unwrap()
     }
 
     #[test]
     fn password_and_token_are_sent_unchanged() {
         let user = Credentials::UserPassword { user: "me".to_owned(), password: "p\"s\r\n".to_owned() };
-        let fields = hello(&user);
+        let fields = connect_fields(&user);
         assert_eq!(
             (&fields["user"], &fields["pass"], &fields["headers"]),
             (&json!("me"), &json!("p\"s\r\n"), &json!(true))
         );
-        assert_eq!(hello(&Credentials::Token("t".to_owned()))["auth_token"], "t");
-        assert!(hello(&Credentials::None).get("user").is_none());
+        assert_eq!(connect_fields(&Credentials::Token("t".to_owned()))["auth_token"], "t");
+        assert!(connect_fields(&Credentials::None).get("user").is_none());
     }
 
     #[cfg(feature = "nkeys")]
@@ -126,7 +126,7 @@ mod tests {
             let signature = BASE64_URL_SAFE_NO_PAD.decode(fields["sig"].as_str().unwrap()).unwrap();
             pair.verify(b"nonce", &signature).is_ok()
         };
-        let fields = hello(&Credentials::NkeySeed(seed.clone()));
+        let fields = connect_fields(&Credentials::NkeySeed(seed.clone()));
         assert!(fields["nkey"] == pair.public_key() && is_signed(&fields));
 
         let folder = tempfile::tempdir().unwrap();
@@ -136,7 +136,7 @@ mod tests {
              -----BEGIN USER NKEY SEED-----\r\n{seed}\r\n------END USER NKEY SEED------\r\n"
         );
         std::fs::write(&file, text).unwrap();
-        let fields = hello(&Credentials::CredsFile(file));
+        let fields = connect_fields(&Credentials::CredsFile(file));
         assert!(fields["jwt"] == "eyJ0.e30.x_-" && is_signed(&fields));
     }
 }

@@ -38,7 +38,7 @@ const READ_BYTES: usize = 64 * 1024;
 /// Maximum number of outstanding keepalive PINGs, as in the NATS client library.
 const PENDING_PINGS_MAX: usize = 3;
 /// Minimum interval between warnings.
-const REPORT_EVERY: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Handle to the listener connection. Cheap to clone. Connects on the first subscription, and closes when the last
 /// clone and subscription are dropped.
@@ -57,15 +57,15 @@ struct ListenerShared {
     dropped: AtomicU64,
     /// Whether the last dial failed while the data connection was up.
     is_rejected: AtomicBool,
-    reports: Throttle,
+    dial_errors: Throttle,
     server_errors: Throttle,
 }
 
 /// The messages of one subscription. Dropping it unsubscribes.
 pub(crate) struct ListenerSubscription {
     listener: Listener,
-    number: u64,
-    from: mpsc::Receiver<RawMessage>,
+    sid: u64,
+    messages: mpsc::Receiver<RawMessage>,
 }
 
 impl std::fmt::Debug for Listener {
@@ -77,18 +77,18 @@ impl std::fmt::Debug for Listener {
 impl Listener {
     /// Creates a listener that follows `data`. `options` must be those of `data`.
     pub(super) fn new(data: Connection, options: ConnectOptions) -> Self {
-        let (interests, unsent, dropped) = (Mutex::default(), Notify::new(), AtomicU64::new(0));
-        let [reports, refusals] = [(); 2].map(|()| Throttle::new(REPORT_EVERY));
-        let is_refused = AtomicBool::new(false);
+        let (subscriptions, unsent, dropped) = (Mutex::default(), Notify::new(), AtomicU64::new(0));
+        let [dial_errors, server_errors] = [(); 2].map(|()| Throttle::new(REPORT_INTERVAL));
+        let is_rejected = AtomicBool::new(false);
         let shared = Arc::new(ListenerShared {
             options,
             data,
-            subscriptions: interests,
+            subscriptions,
             unsent,
             dropped,
-            is_rejected: is_refused,
-            reports,
-            server_errors: refusals,
+            is_rejected,
+            dial_errors,
+            server_errors,
         });
         Self { shared, task: Arc::default() }
     }
@@ -97,25 +97,25 @@ impl Listener {
     /// returns.
     pub(crate) fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> ListenerSubscription {
         self.task.get_or_init(|| AbortOnDropHandle::new(tokio::spawn(run(Arc::clone(&self.shared)))));
-        let (number, from) = self.shared.change(|interests| interests.add(subject, queue, capacity));
-        ListenerSubscription { listener: self.clone(), number, from }
+        let (sid, messages) = self.shared.update(|subscriptions| subscriptions.add(subject, queue, capacity));
+        ListenerSubscription { listener: self.clone(), sid, messages }
     }
 
     /// Waits until the server has registered all earlier subscriptions.
     pub(crate) async fn flush(&self) {
-        let (waiting, in_force) = oneshot::channel();
-        self.shared.change(|interests| interests.flush(waiting));
+        let (waiter, flushed) = oneshot::channel();
+        self.shared.update(|subscriptions| subscriptions.flush(waiter));
         // Cannot fail: `self` keeps the sender alive.
-        let _ = in_force.await;
+        let _ = flushed.await;
     }
 
     /// Queues a message. Returns false if the listener is disconnected, its buffer is full, or the subject or headers
     /// are invalid.
     pub(crate) fn publish(&self, subject: &str, headers: &[(String, String)], payload: &[u8]) -> bool {
         let head = protocol::encode_publish_head(subject, headers, payload.len());
-        let is_taken = head.is_some_and(|head| self.shared.subscriptions().publish(&head, payload));
+        let is_queued = head.is_some_and(|head| self.shared.subscriptions().publish(&head, payload));
         self.shared.unsent.notify_one();
-        is_taken
+        is_queued
     }
 
     /// Whether no server accepted the last connection attempt, in which case callers should not wait for the listener.
@@ -136,18 +136,18 @@ impl Listener {
 impl ListenerSubscription {
     /// The next message; `None` once the subscription has ended.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<RawMessage>> {
-        self.from.poll_recv(cx)
+        self.messages.poll_recv(cx)
     }
 
     /// Unsubscribes after `more` further messages, all of which are still delivered.
     pub(crate) fn end_after(&self, more: u64) {
-        self.listener.shared.change(|interests| interests.end_after(self.number, more));
+        self.listener.shared.update(|subscriptions| subscriptions.end_after(self.sid, more));
     }
 }
 
 impl Drop for ListenerSubscription {
     fn drop(&mut self) {
-        self.listener.shared.change(|interests| interests.remove(self.number));
+        self.listener.shared.update(|subscriptions| subscriptions.remove(self.sid));
     }
 }
 
@@ -156,10 +156,10 @@ impl ListenerShared {
         self.subscriptions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut ListenerSubscriptions) -> T) -> T {
-        let changed = change(&mut self.subscriptions());
+    fn update<T>(&self, update: impl FnOnce(&mut ListenerSubscriptions) -> T) -> T {
+        let result = update(&mut self.subscriptions());
         self.unsent.notify_one();
-        changed
+        result
     }
 
     /// Logs a server error, such as a denied subscription. Other subscriptions are unaffected.
@@ -171,16 +171,16 @@ impl ListenerShared {
 
     /// `login` caches the credentials across attempts.
     async fn dial(&self, login: &mut Option<Login>) -> Result<Dialled, String> {
-        let (given, credentials) = self.options.login().map_err(|error| error.to_string())?;
+        let (configured, credentials) = self.options.resolve().map_err(|error| error.to_string())?;
         let login = match login {
             Some(login) => login,
             None => login.insert(Login::read(credentials)?),
         };
-        dial::dial(&self.data, &DialSettings { options: &self.options, login, configured: &given }).await
+        dial::dial(&self.data, &DialSettings { options: &self.options, login, configured: &configured }).await
     }
 
-    fn report(&self, reason: &str) {
-        if self.reports.pass(BootClock.now()).is_some() {
+    fn log_dial_error(&self, reason: &str) {
+        if self.dial_errors.pass(BootClock.now()).is_some() {
             let connection = &self.options.name;
             tracing::warn!(connection, reason, "cannot receive requests from plain NATS clients; retrying");
         }
@@ -199,18 +199,18 @@ async fn run(shared: Arc<ListenerShared>) {
         shared.is_rejected.store(dialled.is_err() && shared.data.is_connected(), Ordering::Relaxed);
         match dialled {
             Ok(dialled) => {
-                let began = Instant::now();
+                let connected_at = Instant::now();
                 shared.subscriptions().connected();
                 let ended = listen(&shared, dialled).await;
                 shared.subscriptions().disconnected();
                 tracing::debug!(connection = shared.options.name, ended, "listener connection closed");
                 // Back off if the server closes the connection soon after accepting it.
-                attempt = if began.elapsed() > shared.options.reconnect_delay_max { 0 } else { attempt + 1 };
+                attempt = if connected_at.elapsed() > shared.options.reconnect_delay_max { 0 } else { attempt + 1 };
             }
             Err(reason) => {
                 attempt += 1;
                 if shared.data.is_connected() {
-                    shared.report(&reason);
+                    shared.log_dial_error(&reason);
                 }
             }
         }
@@ -219,24 +219,24 @@ async fn run(shared: Arc<ListenerShared>) {
 }
 
 /// Serves one connection until it fails or must be replaced. Returns the reason.
-async fn listen(shared: &ListenerShared, Dialled { mut wire, mut read, data_server_id: beside }: Dialled) -> String {
+async fn listen(shared: &ListenerShared, Dialled { mut socket, mut buffer, data_server_id }: Dialled) -> String {
     let mut data = shared.data.connected();
     let mut keepalives = tokio::time::interval(shared.options.ping_interval);
     // After this process is paused, a burst of ticks would give the server no time to respond.
     keepalives.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        if let Err(reason) = process_input(shared, &mut read) {
+        if let Err(reason) = process_input(shared, &mut buffer) {
             return reason;
         }
         let unsent = shared.subscriptions().take_unsent();
         if !unsent.is_empty()
-            && let Err(reason) = send(&mut wire, &unsent).await
+            && let Err(reason) = send(&mut socket, &unsent).await
         {
             return reason;
         }
-        read.reserve(READ_BYTES);
+        buffer.reserve(READ_BYTES);
         tokio::select! {
-            got = wire.read_buf(&mut read) => match got {
+            got = socket.read_buf(&mut buffer) => match got {
                 Ok(0) => return "the server closed the connection".to_owned(),
                 // Any received data shows that the server is alive.
                 Ok(_) => keepalives.reset(),
@@ -244,14 +244,14 @@ async fn listen(shared: &ListenerShared, Dialled { mut wire, mut read, data_serv
             },
             () = shared.unsent.notified() => {}
             _ = keepalives.tick() => {
-                let mut interests = shared.subscriptions();
-                if interests.pending_keepalives() >= PENDING_PINGS_MAX {
+                let mut subscriptions = shared.subscriptions();
+                if subscriptions.pending_keepalives() >= PENDING_PINGS_MAX {
                     return "the server is not responding".to_owned();
                 }
-                interests.send_keepalive();
+                subscriptions.send_keepalive();
             }
             changed = data.changed() => {
-                if changed.is_err() || !*data.borrow_and_update() || dial::server_of(&shared.data) != beside {
+                if changed.is_err() || !*data.borrow_and_update() || dial::server_of(&shared.data) != data_server_id {
                     return "the data connection is down or has moved to another server".to_owned();
                 }
             }
@@ -259,12 +259,12 @@ async fn listen(shared: &ListenerShared, Dialled { mut wire, mut read, data_serv
     }
 }
 
-/// Handles all complete protocol operations in `read`.
-fn process_input(shared: &ListenerShared, read: &mut BytesMut) -> Result<(), String> {
-    while let Some(op) = protocol::next(read)? {
+/// Handles all complete protocol operations in `buffer`.
+fn process_input(shared: &ListenerShared, buffer: &mut BytesMut) -> Result<(), String> {
+    while let Some(op) = protocol::next(buffer)? {
         match op {
-            ServerOp::Message(number, message) => {
-                if !shared.subscriptions().deliver(number, message) {
+            ServerOp::Message(sid, message) => {
+                if !shared.subscriptions().deliver(sid, message) {
                     shared.dropped.fetch_add(1, Ordering::Relaxed);
                 }
             }

@@ -121,13 +121,13 @@ fn message(read: &mut BytesMut, end: usize, with_headers: bool) -> Result<Option
     }
     let all = read.split_to(whole).freeze();
     let payload_at = start + head.header_bytes;
-    let arrived = RawMessage {
+    let message = RawMessage {
         subject: all.slice(head.subject),
         reply: head.reply.map(|reply| all.slice(reply)),
         headers: all.slice(start..payload_at),
         payload: all.slice(payload_at..start + head.bytes),
     };
-    Ok(Some(ServerOp::Message(head.subscription, arrived)))
+    Ok(Some(ServerOp::Message(head.subscription, message)))
 }
 
 /// Encodes everything before the payload of a `PUB` or `HPUB`. Returns `None` if the subject or a header would break

@@ -18,15 +18,15 @@ const UNSENT_MAX_BYTES: usize = 256 * 1024;
 /// All subscriptions of one listener.
 #[derive(Default)]
 pub(super) struct ListenerSubscriptions {
-    next: u64,
-    known: HashMap<u64, SubscriptionState>,
+    last_sid: u64,
+    by_sid: HashMap<u64, SubscriptionState>,
     connected: bool,
     /// Bytes to send, in order. Empty while disconnected.
     unsent: Vec<u8>,
     /// Purpose of each outstanding PING, oldest first.
     round_trips: VecDeque<PingPurpose>,
     /// Flush requests deferred until the next connection.
-    waiting: Vec<oneshot::Sender<()>>,
+    deferred_flushes: Vec<oneshot::Sender<()>>,
 }
 
 /// The operation that a PONG confirms.
@@ -42,7 +42,7 @@ enum PingPurpose {
 struct SubscriptionState {
     subject: String,
     queue: Option<String>,
-    to: mpsc::Sender<RawMessage>,
+    sender: mpsc::Sender<RawMessage>,
     /// Messages received on the current connection. The server's count also restarts on each connection.
     received: u64,
     end: Option<AutoUnsubscribe>,
@@ -57,10 +57,10 @@ struct AutoUnsubscribe {
 }
 
 impl SubscriptionState {
-    fn line(&self, number: u64) -> String {
+    fn sub_line(&self, sid: u64) -> String {
         match &self.queue {
-            Some(queue) => format!("SUB {} {queue} {number}\r\n", self.subject),
-            None => format!("SUB {} {number}\r\n", self.subject),
+            Some(queue) => format!("SUB {} {queue} {sid}\r\n", self.subject),
+            None => format!("SUB {} {sid}\r\n", self.subject),
         }
     }
 }
@@ -73,82 +73,83 @@ impl ListenerSubscriptions {
         queue: Option<&str>,
         capacity: usize,
     ) -> (u64, mpsc::Receiver<RawMessage>) {
-        self.next += 1;
-        let (to, from) = mpsc::channel(capacity);
+        self.last_sid += 1;
+        let (sender, messages) = mpsc::channel(capacity);
         let (subject, queue) = (subject.to_owned(), queue.map(str::to_owned));
-        let interest = SubscriptionState { subject, queue, to, received: 0, end: None };
-        self.queue_line(&interest.line(self.next));
-        self.known.insert(self.next, interest);
-        (self.next, from)
+        let subscription = SubscriptionState { subject, queue, sender, received: 0, end: None };
+        self.queue_line(&subscription.sub_line(self.last_sid));
+        self.by_sid.insert(self.last_sid, subscription);
+        (self.last_sid, messages)
     }
 
     /// Queues a message. Returns false if disconnected or the buffer is full.
     pub(super) fn publish(&mut self, head: &str, payload: &[u8]) -> bool {
-        let is_taken = self.connected && self.unsent.len() < UNSENT_MAX_BYTES;
-        if is_taken {
+        let is_queued = self.connected && self.unsent.len() < UNSENT_MAX_BYTES;
+        if is_queued {
             [head.as_bytes(), payload, b"\r\n"].iter().for_each(|part| self.unsent.extend_from_slice(part));
         }
-        is_taken
+        is_queued
     }
 
     /// Unsubscribes immediately.
-    pub(super) fn remove(&mut self, number: u64) {
-        if self.known.remove(&number).is_some() {
-            self.queue_line(&format!("UNSUB {number}\r\n"));
+    pub(super) fn remove(&mut self, sid: u64) {
+        if self.by_sid.remove(&sid).is_some() {
+            self.queue_line(&format!("UNSUB {sid}\r\n"));
         }
     }
 
     /// Unsubscribes after `more` further messages. The server and `received` count from the same start, so both sides
     /// agree on the last one.
-    pub(super) fn end_after(&mut self, number: u64, more: u64) {
-        let Some(interest) = self.known.get_mut(&number) else { return };
-        let last = interest.received + more;
+    pub(super) fn end_after(&mut self, sid: u64, more: u64) {
+        let Some(subscription) = self.by_sid.get_mut(&sid) else { return };
+        let last = subscription.received + more;
         let (last, line) = match last <= UNSUB_COUNT_MAX {
-            true => (last, format!("UNSUB {number} {last}\r\n")),
+            true => (last, format!("UNSUB {sid} {last}\r\n")),
             // In-flight messages still arrive before the PONG.
-            false => (interest.received, format!("UNSUB {number}\r\n")),
+            false => (subscription.received, format!("UNSUB {sid}\r\n")),
         };
-        interest.end = Some(AutoUnsubscribe { last, is_confirmed: false });
+        subscription.end = Some(AutoUnsubscribe { last, is_confirmed: false });
         self.queue_line(&line);
-        self.round_trip(PingPurpose::Unsubscribe(number));
+        self.round_trip(PingPurpose::Unsubscribe(sid));
     }
 
     /// Delivers a message to its subscription. Returns false if it was dropped because the buffer is full.
-    pub(super) fn deliver(&mut self, number: u64, message: RawMessage) -> bool {
+    pub(super) fn deliver(&mut self, sid: u64, message: RawMessage) -> bool {
         // The subscription may have just been removed.
-        let Some(interest) = self.known.get_mut(&number) else { return true };
-        interest.received += 1;
-        let delivered = !matches!(interest.to.try_send(message), Err(TrySendError::Full(_)));
-        self.end_if_over(number);
+        let Some(subscription) = self.by_sid.get_mut(&sid) else { return true };
+        subscription.received += 1;
+        let delivered = !matches!(subscription.sender.try_send(message), Err(TrySendError::Full(_)));
+        self.end_if_over(sid);
         delivered
     }
 
-    fn end_if_over(&mut self, number: u64) {
-        let is_over = |interest: &SubscriptionState| {
-            interest.end.as_ref().is_some_and(|end| end.is_confirmed && interest.received >= end.last)
+    fn end_if_over(&mut self, sid: u64) {
+        let is_over = |subscription: &SubscriptionState| {
+            subscription.end.as_ref().is_some_and(|end| end.is_confirmed && subscription.received >= end.last)
         };
-        if self.known.get(&number).is_some_and(is_over) {
-            self.known.remove(&number);
+        if self.by_sid.get(&sid).is_some_and(is_over) {
+            self.by_sid.remove(&sid);
         }
     }
 
     /// Restores all subscriptions and deferred flushes on a new connection.
     pub(super) fn connected(&mut self) {
         self.connected = true;
-        self.known.retain(|_, interest| interest.end.as_ref().is_none_or(|end| interest.received < end.last));
-        let mut numbers: Vec<u64> = self.known.keys().copied().collect();
-        numbers.sort_unstable();
-        for number in numbers {
-            let Some(interest) = self.known.get_mut(&number) else { continue };
-            let received = std::mem::take(&mut interest.received);
-            let (line, more) = (interest.line(number), interest.end.take().map(|end| end.last - received));
+        self.by_sid
+            .retain(|_, subscription| subscription.end.as_ref().is_none_or(|end| subscription.received < end.last));
+        let mut sids: Vec<u64> = self.by_sid.keys().copied().collect();
+        sids.sort_unstable();
+        for sid in sids {
+            let Some(subscription) = self.by_sid.get_mut(&sid) else { continue };
+            let received = std::mem::take(&mut subscription.received);
+            let (line, more) = (subscription.sub_line(sid), subscription.end.take().map(|end| end.last - received));
             self.queue_line(&line);
             if let Some(more) = more {
-                self.end_after(number, more);
+                self.end_after(sid, more);
             }
         }
-        for waiting in std::mem::take(&mut self.waiting) {
-            self.round_trip(PingPurpose::Flush(waiting));
+        for waiter in std::mem::take(&mut self.deferred_flushes) {
+            self.round_trip(PingPurpose::Flush(waiter));
         }
     }
 
@@ -156,24 +157,24 @@ impl ListenerSubscriptions {
     pub(super) fn disconnected(&mut self) {
         self.connected = false;
         self.unsent.clear();
-        let unsure = self.round_trips.drain(..).filter_map(|purpose| match purpose {
-            PingPurpose::Flush(waiting) => Some(waiting),
+        let unconfirmed = self.round_trips.drain(..).filter_map(|purpose| match purpose {
+            PingPurpose::Flush(waiter) => Some(waiter),
             PingPurpose::Keepalive | PingPurpose::Unsubscribe(_) => None,
         });
-        self.waiting.extend(unsure);
+        self.deferred_flushes.extend(unconfirmed);
     }
 
     pub(super) fn is_connected(&self) -> bool {
         self.connected
     }
 
-    /// Signals `waiting` once all earlier subscriptions are active, on this connection or a later one.
-    pub(super) fn flush(&mut self, waiting: oneshot::Sender<()>) {
+    /// Signals `waiter` once all earlier subscriptions are active, on this connection or a later one.
+    pub(super) fn flush(&mut self, waiter: oneshot::Sender<()>) {
         if self.connected {
-            self.round_trip(PingPurpose::Flush(waiting));
+            self.round_trip(PingPurpose::Flush(waiter));
         } else {
-            self.waiting.retain(|waiting| !waiting.is_closed());
-            self.waiting.push(waiting);
+            self.deferred_flushes.retain(|waiter| !waiter.is_closed());
+            self.deferred_flushes.push(waiter);
         }
     }
 
@@ -193,12 +194,12 @@ impl ListenerSubscriptions {
     pub(super) fn on_pong(&mut self) {
         match self.round_trips.pop_front() {
             // The caller may have stopped waiting.
-            Some(PingPurpose::Flush(waiting)) => _ = waiting.send(()),
-            Some(PingPurpose::Unsubscribe(number)) => {
-                if let Some(end) = self.known.get_mut(&number).and_then(|interest| interest.end.as_mut()) {
+            Some(PingPurpose::Flush(waiter)) => _ = waiter.send(()),
+            Some(PingPurpose::Unsubscribe(sid)) => {
+                if let Some(end) = self.by_sid.get_mut(&sid).and_then(|subscription| subscription.end.as_mut()) {
                     end.is_confirmed = true;
                 }
-                self.end_if_over(number);
+                self.end_if_over(sid);
             }
             Some(PingPurpose::Keepalive) | None => {}
         }
@@ -233,84 +234,84 @@ mod tests {
         RawMessage { subject: empty(), reply: None, headers: empty(), payload: empty() }
     }
 
-    fn sent(interests: &mut ListenerSubscriptions) -> String {
-        String::from_utf8(interests.take_unsent()).unwrap()
+    fn sent(subscriptions: &mut ListenerSubscriptions) -> String {
+        String::from_utf8(subscriptions.take_unsent()).unwrap()
     }
 
     #[test]
     fn auto_unsubscribe_ends_at_the_servers_count_across_reconnects() {
-        let mut interests = ListenerSubscriptions::default();
-        let (number, mut from) = interests.add("ring.get", Some("group"), 8);
-        assert_eq!(sent(&mut interests), "", "there is no server yet");
-        interests.connected();
-        assert_eq!(sent(&mut interests), "SUB ring.get group 1\r\n");
-        assert!(interests.deliver(number, message()) && interests.deliver(number, message()));
-        interests.end_after(number, 3);
-        assert_eq!(sent(&mut interests), "UNSUB 1 5\r\nPING\r\n");
-        assert!(interests.deliver(number, message()));
+        let mut subscriptions = ListenerSubscriptions::default();
+        let (sid, mut messages) = subscriptions.add("ring.get", Some("group"), 8);
+        assert_eq!(sent(&mut subscriptions), "", "there is no server yet");
+        subscriptions.connected();
+        assert_eq!(sent(&mut subscriptions), "SUB ring.get group 1\r\n");
+        assert!(subscriptions.deliver(sid, message()) && subscriptions.deliver(sid, message()));
+        subscriptions.end_after(sid, 3);
+        assert_eq!(sent(&mut subscriptions), "UNSUB 1 5\r\nPING\r\n");
+        assert!(subscriptions.deliver(sid, message()));
 
-        interests.disconnected();
-        interests.connected();
-        assert_eq!(sent(&mut interests), "SUB ring.get group 1\r\nUNSUB 1 2\r\nPING\r\n");
-        interests.on_pong();
-        assert!(interests.deliver(number, message()) && interests.deliver(number, message()));
-        let received = std::iter::from_fn(|| from.try_recv().ok()).count();
-        assert!(received == 5 && from.is_closed(), "{received}");
-        interests.remove(number);
-        assert_eq!(sent(&mut interests), "", "it has ended by itself");
+        subscriptions.disconnected();
+        subscriptions.connected();
+        assert_eq!(sent(&mut subscriptions), "SUB ring.get group 1\r\nUNSUB 1 2\r\nPING\r\n");
+        subscriptions.on_pong();
+        assert!(subscriptions.deliver(sid, message()) && subscriptions.deliver(sid, message()));
+        let received = std::iter::from_fn(|| messages.try_recv().ok()).count();
+        assert!(received == 5 && messages.is_closed(), "{received}");
+        subscriptions.remove(sid);
+        assert_eq!(sent(&mut subscriptions), "", "it has ended by itself");
     }
 
     /// More messages were in flight than the `UNSUB` count allows for.
     #[test]
     fn auto_unsubscribe_delivers_messages_already_in_flight() {
-        let mut interests = ListenerSubscriptions::default();
-        let (number, mut from) = interests.add("ring.get", Some("group"), 8);
-        interests.connected();
-        interests.end_after(number, 1);
+        let mut subscriptions = ListenerSubscriptions::default();
+        let (sid, mut messages) = subscriptions.add("ring.get", Some("group"), 8);
+        subscriptions.connected();
+        subscriptions.end_after(sid, 1);
         for _ in 0..4 {
-            assert!(interests.deliver(number, message()));
+            assert!(subscriptions.deliver(sid, message()));
         }
-        interests.on_pong();
-        assert_eq!(std::iter::from_fn(|| from.try_recv().ok()).count(), 4);
-        assert!(from.is_closed());
+        subscriptions.on_pong();
+        assert_eq!(std::iter::from_fn(|| messages.try_recv().ok()).count(), 4);
+        assert!(messages.is_closed());
     }
 
     #[test]
     fn count_above_the_server_limit_unsubscribes_immediately() {
-        let mut interests = ListenerSubscriptions::default();
-        let (number, mut from) = interests.add("ring.get", None, 8);
-        interests.connected();
-        interests.end_after(number, UNSUB_COUNT_MAX + 1);
-        assert!(sent(&mut interests).ends_with("UNSUB 1\r\nPING\r\n"));
-        assert!(interests.deliver(number, message()));
-        interests.on_pong();
-        assert!(from.try_recv().is_ok() && from.try_recv().is_err() && from.is_closed());
+        let mut subscriptions = ListenerSubscriptions::default();
+        let (sid, mut messages) = subscriptions.add("ring.get", None, 8);
+        subscriptions.connected();
+        subscriptions.end_after(sid, UNSUB_COUNT_MAX + 1);
+        assert!(sent(&mut subscriptions).ends_with("UNSUB 1\r\nPING\r\n"));
+        assert!(subscriptions.deliver(sid, message()));
+        subscriptions.on_pong();
+        assert!(messages.try_recv().is_ok() && messages.try_recv().is_err() && messages.is_closed());
     }
 
     #[test]
     fn overflow_is_reported_as_dropped_and_counts_towards_the_limit() {
-        let mut interests = ListenerSubscriptions::default();
-        let (number, mut from) = interests.add("slow", None, 1);
-        interests.connected();
-        interests.end_after(number, 2);
-        interests.on_pong();
-        assert!(interests.deliver(number, message()) && !interests.deliver(number, message()));
-        assert!(from.try_recv().is_ok() && from.try_recv().is_err() && from.is_closed());
+        let mut subscriptions = ListenerSubscriptions::default();
+        let (sid, mut messages) = subscriptions.add("slow", None, 1);
+        subscriptions.connected();
+        subscriptions.end_after(sid, 2);
+        subscriptions.on_pong();
+        assert!(subscriptions.deliver(sid, message()) && !subscriptions.deliver(sid, message()));
+        assert!(messages.try_recv().is_ok() && messages.try_recv().is_err() && messages.is_closed());
     }
 
     #[test]
     fn flush_completes_on_the_next_connection_after_a_disconnect() {
-        let mut interests = ListenerSubscriptions::default();
-        let (waiting, mut in_force) = oneshot::channel();
-        interests.flush(waiting);
-        interests.connected();
-        interests.send_keepalive();
-        assert_eq!((sent(&mut interests).as_str(), interests.pending_keepalives()), ("PING\r\nPING\r\n", 1));
-        interests.disconnected();
-        assert!(in_force.try_recv().is_err());
-        interests.connected();
-        assert_eq!((sent(&mut interests).as_str(), interests.pending_keepalives()), ("PING\r\n", 0));
-        interests.on_pong();
-        assert!(in_force.try_recv().is_ok());
+        let mut subscriptions = ListenerSubscriptions::default();
+        let (waiter, mut flushed) = oneshot::channel();
+        subscriptions.flush(waiter);
+        subscriptions.connected();
+        subscriptions.send_keepalive();
+        assert_eq!((sent(&mut subscriptions).as_str(), subscriptions.pending_keepalives()), ("PING\r\nPING\r\n", 1));
+        subscriptions.disconnected();
+        assert!(flushed.try_recv().is_err());
+        subscriptions.connected();
+        assert_eq!((sent(&mut subscriptions).as_str(), subscriptions.pending_keepalives()), ("PING\r\n", 0));
+        subscriptions.on_pong();
+        assert!(flushed.try_recv().is_ok());
     }
 }

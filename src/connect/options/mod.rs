@@ -136,27 +136,27 @@ impl ConnectOptions {
 
     /// Returns the addresses without credentials, and the credentials to use: the explicit ones, or else those in the
     /// URLs. `async_nats` ignores the user and password in a URL, but logs both.
-    pub(super) fn login(&self) -> Result<(Vec<ServerAddr>, Credentials), ConnectError> {
+    pub(super) fn resolve(&self) -> Result<(Vec<ServerAddr>, Credentials), ConnectError> {
         let addresses = self.addresses()?;
-        let mut named: Vec<Credentials> = addresses.iter().filter_map(url_credentials).collect();
-        named.dedup();
-        if let (Credentials::None, [_, _, ..]) = (&self.credentials, &named[..]) {
+        let mut from_urls: Vec<Credentials> = addresses.iter().filter_map(url_credentials).collect();
+        from_urls.dedup();
+        if let (Credentials::None, [_, _, ..]) = (&self.credentials, &from_urls[..]) {
             let reason =
                 "the server URLs name different users: give one set of credentials separately from the URLs".to_owned();
             return Err(ConnectError::BadUrl { url: format_addresses(&addresses), reason });
         }
-        let login = match (&self.credentials, named.pop()) {
-            (Credentials::None, Some(named)) => named,
+        let credentials = match (&self.credentials, from_urls.pop()) {
+            (Credentials::None, Some(from_urls)) => from_urls,
             (given, _) => given.clone(),
         };
         let addresses = addresses.iter().map(without_user).collect::<Result<_, _>>()?;
-        Ok((addresses, login))
+        Ok((addresses, credentials))
     }
 
     /// Builds the `async_nats` options, except those that need per-connection state.
     pub(super) async fn client_options(
         &self,
-        login: &Credentials,
+        credentials: &Credentials,
         addresses: &[ServerAddr],
     ) -> Result<async_nats::ConnectOptions, ConnectError> {
         let reconnect_delay_max = self.reconnect_delay_max;
@@ -171,8 +171,8 @@ impl ConnectOptions {
         }
         // If one URL requires TLS, require it for all servers, including those discovered through that one.
         let required = self.tls.required || addresses.iter().any(ServerAddr::tls_required);
-        let options = Tls { required, ..self.tls.clone() }.applied_to(options)?;
-        with_credentials(login, options).await
+        let options = Tls { required, ..self.tls.clone() }.apply_to(options)?;
+        with_credentials(credentials, options).await
     }
 }
 
@@ -211,10 +211,10 @@ pub(super) fn format_addresses(addresses: &[ServerAddr]) -> String {
 
 /// Extracts credentials from the `user:password@` or `token@` part of a URL.
 fn url_credentials(address: &ServerAddr) -> Option<Credentials> {
-    let plain = |text: &str| percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned();
-    let user = plain(address.username()?);
+    let decode = |text: &str| percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let user = decode(address.username()?);
     Some(match address.password() {
-        Some(password) => Credentials::UserPassword { user, password: plain(password) },
+        Some(password) => Credentials::UserPassword { user, password: decode(password) },
         None => Credentials::Token(user),
     })
 }
@@ -274,20 +274,20 @@ mod tests {
     #[test]
     fn url_credentials_are_used_unless_explicit_ones_are_given() {
         let url = "tls://me:p%40ss@[::1]:4333,nats://me:p%40ss@b,c";
-        let (addresses, login) = ConnectOptions::new([url]).login().unwrap();
+        let (addresses, credentials) = ConnectOptions::new([url]).resolve().unwrap();
         let texts: Vec<_> = addresses.iter().map(ServerAddr::as_url_str).collect();
         assert_eq!(texts, ["tls://[::1]:4333", "nats://b:4222", "nats://c"]);
-        assert!(login == Credentials::UserPassword { user: "me".to_owned(), password: "p@ss".to_owned() });
+        assert!(credentials == Credentials::UserPassword { user: "me".to_owned(), password: "p@ss".to_owned() });
         let token = ConnectOptions::new(["nats://secret@a"]);
-        assert!(token.login().unwrap().1 == Credentials::Token("secret".to_owned()));
+        assert!(token.resolve().unwrap().1 == Credentials::Token("secret".to_owned()));
         let given = Credentials::Token("given".to_owned());
         let options = ConnectOptions { credentials: given.clone(), ..ConnectOptions::new([url]) };
-        assert!(options.login().unwrap().1 == given);
+        assert!(options.resolve().unwrap().1 == given);
     }
 
     #[test]
     fn conflicting_url_credentials_are_rejected_without_leaking_them() {
-        let error = ConnectOptions::new(["nats://me:one@a,nats://me:two@b"]).login().unwrap_err();
+        let error = ConnectOptions::new(["nats://me:one@a,nats://me:two@b"]).resolve().unwrap_err();
         assert!(matches!(&error, ConnectError::BadUrl { url, .. } if url == "a:4222, b:4222"), "{error}");
     }
 

@@ -37,7 +37,7 @@ impl Tls {
 
     /// Applies these settings to `options`. The files are validated here because the client reports problems only at
     /// the handshake, and without the file name.
-    pub(super) fn applied_to(
+    pub(super) fn apply_to(
         &self,
         options: async_nats::ConnectOptions,
     ) -> Result<async_nats::ConnectOptions, ConnectError> {
@@ -46,12 +46,12 @@ impl Tls {
             options = options.tls_first();
         }
         if let Some(file) = &self.ca_file {
-            check(file, CERTIFICATE, "certificate")?;
+            check_pem_file(file, CERTIFICATE, "certificate")?;
             options = options.add_root_certificates(file.clone());
         }
         if let Some((certificate, key)) = &self.client_certificate {
-            check(certificate, CERTIFICATE, "certificate")?;
-            check(key, PRIVATE_KEY, "private key")?;
+            check_pem_file(certificate, CERTIFICATE, "certificate")?;
+            check_pem_file(key, PRIVATE_KEY, "private key")?;
             options = options.add_client_certificate(certificate.clone(), key.clone());
         }
         if self.files().any(|file| pem::has_bom(file)) {
@@ -61,8 +61,8 @@ impl Tls {
     }
 
     fn files(&self) -> impl Iterator<Item = &PathBuf> {
-        let own = self.client_certificate.iter().flat_map(|(certificate, key)| [certificate, key]);
-        self.ca_file.iter().chain(own)
+        let client_files = self.client_certificate.iter().flat_map(|(certificate, key)| [certificate, key]);
+        self.ca_file.iter().chain(client_files)
     }
 
     /// Builds the TLS configuration directly, for files that the client's parser does not understand. The files are
@@ -86,7 +86,7 @@ impl Tls {
 }
 
 /// Checks that a PEM file is readable and contains `marker`.
-fn check(file: &Path, marker: &str, what: &'static str) -> Result<(), ConnectError> {
+fn check_pem_file(file: &Path, marker: &str, what: &'static str) -> Result<(), ConnectError> {
     let fail = |reason: String| ConnectError::TlsFile { file: file.display().to_string(), reason };
     let text = std::fs::read(file).map_err(|error| fail(error.to_string()))?;
     if String::from_utf8_lossy(&text).contains(marker) {
@@ -103,9 +103,9 @@ pub(in crate::connect) fn tls_failure(error: &(dyn Error + 'static)) -> Option<S
             return Some(error.to_string());
         }
         // `io::Error::source` skips the wrapped error, so use `get_ref`.
-        let within = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
-        next = match within {
-            Some(within) => Some(within as &(dyn Error + 'static)),
+        let inner = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+        next = match inner {
+            Some(inner) => Some(inner as &(dyn Error + 'static)),
             None => error.source(),
         };
     }

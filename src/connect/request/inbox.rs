@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::bundle::{ACCEPTANCE, Bundler, FRAMES_MAX, Outbound, ReplyTo, SendMode, frames};
-use super::pending::{ExpectedResponder, InboxError, WaitingRequest, WaitingRequests};
+use super::pending::{ExpectedResponder, InboxError, PendingRequest, PendingRequests};
 use super::stream_ack::acknowledging_stream;
 use crate::connect::link::{ConnectionEvents, is_connected};
 use crate::types::{panics, within};
@@ -35,42 +35,42 @@ pub(crate) struct Inbox {
     responses: AtomicU64,
     /// Bundling stays on until `requests` reaches this value.
     busy_until: AtomicU64,
-    waiting: Arc<WaitingRequests>,
+    pending: Arc<PendingRequests>,
     bundler: Bundler,
     _reader: AbortOnDropHandle<()>,
 }
 
 /// Routes an inbox message to the pending requests that it completes.
-fn deliver(message: Message, waiting: &WaitingRequests, bundler: &Bundler, events: &ConnectionEvents) {
-    let Some((_, reply_to)) = ReplyTo::of(&message.subject) else { return };
+fn deliver(message: Message, pending: &PendingRequests, bundler: &Bundler, events: &ConnectionEvents) {
+    let Some((_, reply_to)) = ReplyTo::parse(&message.subject) else { return };
     let no_responders = message.status == Some(StatusCode::NO_RESPONDERS);
     match reply_to {
         ReplyTo::Responses => {
             for (token, payload) in frames(message.payload) {
                 match token {
                     ACCEPTANCE => bundler.accepted(&payload),
-                    token => waiting.complete(token, Ok(bare(payload))),
+                    token => pending.complete(token, Ok(bare_message(payload))),
                 }
             }
         }
         ReplyTo::Bundle(first) if no_responders => {
-            waiting.fail(first..first.saturating_add(FRAMES_MAX), &InboxError::NoResponders);
+            pending.fail(first..first.saturating_add(FRAMES_MAX), &InboxError::NoResponders);
         }
         ReplyTo::Bundle(_) => {
             acknowledging_stream(&message.payload).iter().for_each(|name| events.log_stream_capture(name))
         }
         ReplyTo::Single(token) | ReplyTo::Offer(token) | ReplyTo::Bundled(token) => {
-            let is_for_listener = waiting.responder(token) == Some(ExpectedResponder::Listener);
-            match is_for_listener.then(|| acknowledging_stream(&message.payload)).flatten() {
+            let is_for_subscriber = pending.responder(token) == Some(ExpectedResponder::Subscriber);
+            match is_for_subscriber.then(|| acknowledging_stream(&message.payload)).flatten() {
                 Some(stream) => events.log_stream_capture(&stream),
-                None if no_responders => waiting.complete(token, Err(InboxError::NoResponders)),
-                None => waiting.complete(token, Ok(message)),
+                None if no_responders => pending.complete(token, Err(InboxError::NoResponders)),
+                None => pending.complete(token, Ok(message)),
             }
         }
     }
 }
 
-fn bare(payload: Bytes) -> Message {
+fn bare_message(payload: Bytes) -> Message {
     let (subject, length) = (Subject::from_static(""), payload.len());
     Message { subject, reply: None, payload, headers: None, status: None, description: None, length }
 }
@@ -83,13 +83,13 @@ impl Inbox {
     ) -> Result<Self, async_nats::SubscribeError> {
         let prefix = format!("{}.", client.new_inbox());
         let mut replies = client.subscribe(format!("{prefix}*")).await?;
-        let waiting = Arc::new(WaitingRequests::default());
-        let bundler = Bundler::start(client.clone(), prefix.clone(), Arc::clone(&waiting));
+        let pending = Arc::new(PendingRequests::default());
+        let bundler = Bundler::start(client.clone(), prefix.clone(), Arc::clone(&pending));
         let reader = tokio::spawn({
-            let (waiting, bundler) = (Arc::clone(&waiting), bundler.clone());
+            let (pending, bundler) = (Arc::clone(&pending), bundler.clone());
             async move {
                 let each = |message| {
-                    deliver(message, &waiting, &bundler, &events);
+                    deliver(message, &pending, &bundler, &events);
                     std::future::ready(())
                 };
                 while panics("response reader", replies.by_ref().for_each(each)).await {}
@@ -102,7 +102,7 @@ impl Inbox {
             requests,
             responses,
             busy_until,
-            waiting,
+            pending,
             bundler,
             _reader: AbortOnDropHandle::new(reader),
         })
@@ -115,7 +115,7 @@ impl Inbox {
     /// Sends a request and waits for the first response from the given kind of responder.
     pub(crate) async fn request(
         &self,
-        answerer: ExpectedResponder,
+        responder: ExpectedResponder,
         subject: Subject,
         headers: Option<HeaderMap>,
         payload: Bytes,
@@ -124,7 +124,7 @@ impl Inbox {
         self.requests.fetch_add(1, Ordering::Relaxed);
         let send =
             |reply| self.bundler.send_single(Outbound { subject, reply: Some(reply), headers, payload }, Some(timeout));
-        self.exchange(answerer, ReplyTo::Single, timeout, send).await
+        self.exchange(responder, ReplyTo::Single, timeout, send).await
     }
 
     /// Sends a request to a node, in a bundle if the connection is busy.
@@ -143,19 +143,19 @@ impl Inbox {
         let message = |reply| Outbound { subject: subject.into(), reply: Some(reply), headers: None, payload };
         let send = |reply| self.bundler.send_single(message(reply), Some(timeout));
         // Boxed, because this future is several times larger than the bundled path's.
-        Box::pin(self.exchange(ExpectedResponder::Listener, reply_to, timeout, send)).await
+        Box::pin(self.exchange(ExpectedResponder::Subscriber, reply_to, timeout, send)).await
     }
 
     async fn bundled_response(
         &self,
-        mut request: WaitingRequest<'_>,
+        mut request: PendingRequest<'_>,
         subject: &str,
         timeout: Duration,
     ) -> Result<Message, InboxError> {
         let sent = Instant::now();
         match request.response(sent + timeout.min(OVERDUE_AFTER)).await {
             Err(InboxError::Timeout) => self.bundler.reset_support(subject),
-            answer => return answer,
+            response => return response,
         }
         request.response(sent + timeout).await
     }
@@ -179,8 +179,8 @@ impl Inbox {
 
     /// Whether a message published on `other` reaches this inbox within the timeout.
     pub(in crate::connect) async fn receives_from(&self, other: &Client, timeout: Duration) -> bool {
-        let send = |own| async {
-            InboxError::from_publish(within(timeout, pin!(other.publish::<String>(own, Bytes::new()))).await)
+        let send = |reply| async {
+            InboxError::from_publish(within(timeout, pin!(other.publish::<String>(reply, Bytes::new()))).await)
         };
         self.exchange(ExpectedResponder::Server, ReplyTo::Single, timeout, send).await.is_ok()
     }
@@ -188,15 +188,16 @@ impl Inbox {
     /// Sends a message to this inbox and waits for it. Success proves that all earlier messages have reached the
     /// server.
     pub(crate) async fn round_trip(&self, timeout: Duration) -> Result<(), InboxError> {
-        let message = |own: String| Outbound { subject: own.into(), reply: None, headers: None, payload: Bytes::new() };
-        let send = |own| self.bundler.send_single(message(own), Some(timeout));
+        let message =
+            |reply: String| Outbound { subject: reply.into(), reply: None, headers: None, payload: Bytes::new() };
+        let send = |reply| self.bundler.send_single(message(reply), Some(timeout));
         self.exchange(ExpectedResponder::Server, ReplyTo::Single, timeout, send).await.map(|_| ())
     }
 
     /// Calls `send` with a new reply subject, and waits for the first response on it.
     async fn exchange<F>(
         &self,
-        answerer: ExpectedResponder,
+        responder: ExpectedResponder,
         reply_to: fn(u64) -> ReplyTo,
         timeout: Duration,
         send: impl FnOnce(String) -> F,
@@ -208,14 +209,14 @@ impl Inbox {
             return Err(InboxError::Disconnected);
         }
         let deadline = Instant::now() + timeout;
-        let token = self.waiting.reserve(1);
-        let mut request = self.waiting.add(token, answerer);
+        let token = self.pending.reserve(1);
+        let mut request = self.pending.add(token, responder);
         send(reply_to(token).at(&self.prefix)).await?;
         request.response(deadline).await
     }
 
     /// Number of requests awaiting a response.
     pub(crate) fn pending(&self) -> usize {
-        self.waiting.len()
+        self.pending.len()
     }
 }

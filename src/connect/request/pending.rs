@@ -14,7 +14,7 @@ use tokio::time::Instant;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ExpectedResponder {
     /// A node or other subscriber. Acknowledgements from a stream that also captures the subject are ignored.
-    Listener,
+    Subscriber,
     /// JetStream, or this connection itself.
     Server,
 }
@@ -43,12 +43,12 @@ impl InboxError {
 type Waiters = HashMap<u64, (ExpectedResponder, oneshot::Sender<Result<Message, InboxError>>), RandomState>;
 
 #[derive(Default)]
-pub(super) struct WaitingRequests {
+pub(super) struct PendingRequests {
     next_token: AtomicU64,
     waiters: Mutex<Waiters>,
 }
 
-impl WaitingRequests {
+impl PendingRequests {
     fn waiters(&self) -> MutexGuard<'_, Waiters> {
         self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -58,14 +58,14 @@ impl WaitingRequests {
         self.next_token.fetch_add(tokens, Ordering::Relaxed)
     }
 
-    pub(super) fn add(&self, token: u64, responder: ExpectedResponder) -> WaitingRequest<'_> {
+    pub(super) fn add(&self, token: u64, responder: ExpectedResponder) -> PendingRequest<'_> {
         let (sender, response) = oneshot::channel();
         self.waiters().insert(token, (responder, sender));
-        WaitingRequest { all: self, token, response }
+        PendingRequest { table: self, token, response }
     }
 
     pub(super) fn responder(&self, token: u64) -> Option<ExpectedResponder> {
-        self.waiters().get(&token).map(|(answerer, _)| *answerer)
+        self.waiters().get(&token).map(|(responder, _)| *responder)
     }
 
     pub(super) fn complete(&self, token: u64, result: Result<Message, InboxError>) {
@@ -86,23 +86,23 @@ impl WaitingRequests {
 }
 
 /// A pending request. Dropping it removes its table entry.
-pub(super) struct WaitingRequest<'a> {
-    all: &'a WaitingRequests,
+pub(super) struct PendingRequest<'a> {
+    table: &'a PendingRequests,
     token: u64,
     response: oneshot::Receiver<Result<Message, InboxError>>,
 }
 
-impl WaitingRequest<'_> {
+impl PendingRequest<'_> {
     pub(super) async fn response(&mut self, deadline: Instant) -> Result<Message, InboxError> {
         let response = tokio::time::timeout_at(deadline, &mut self.response).await;
         response.ok().and_then(Result::ok).unwrap_or(Err(InboxError::Timeout))
     }
 }
 
-impl Drop for WaitingRequest<'_> {
+impl Drop for PendingRequest<'_> {
     fn drop(&mut self) {
         if !self.response.is_terminated() {
-            self.all.waiters().remove(&self.token);
+            self.table.waiters().remove(&self.token);
         }
     }
 }

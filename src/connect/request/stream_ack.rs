@@ -34,8 +34,8 @@ mod tests {
             r#"{"stream":"ORDERS","domain":"hub","seq":17,"duplicate":true}"#,
             r#"{"error":{"code":503,"err_code":10077,"description":"maximum bytes exceeded"},"stream":"ORDERS","seq":0}"#,
         ];
-        for answer in streams {
-            assert_eq!(acknowledging_stream(answer.as_bytes()).as_deref(), Some("ORDERS"), "{answer}");
+        for response in streams {
+            assert_eq!(acknowledging_stream(response.as_bytes()).as_deref(), Some("ORDERS"), "{response}");
         }
         for other in
             ["", "{", r#"{"stream":"ORDERS"}"#, r#"{"node":"a","start":3}"#, "\u{1}{\"stream\":\"X\",\"seq\":1}"]

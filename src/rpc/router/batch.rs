@@ -15,14 +15,14 @@ use futures::{FutureExt, StreamExt};
 
 use super::Router;
 use super::attempt::{AttemptOutcome, no_response, read_reply, rejected};
-use super::call_state::Call;
+use super::call_state::CallState;
 use crate::rpc::routes::Route;
 use crate::rpc::server::Refusal;
 use crate::rpc::trace::trace_context;
-use crate::rpc::wire::batch::{BATCH_OPERATION, Frames, read};
+use crate::rpc::wire::batch::{BATCH_OPERATION, BatchFrames, split_frames};
 use crate::rpc::wire::envelope::{CallHead, ReplyHead, open, seal};
 use crate::rpc::wire::subject::Intent;
-use crate::rpc::wire::{CallError, How, Message, OneCall, Reply, RequestError, Resend};
+use crate::rpc::wire::{CallError, CallOptions, Message, OneCall, Reply, RequestError, Resend};
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, PartitionId};
 
@@ -48,122 +48,124 @@ fn add_response_size(response_bytes: &AtomicUsize, result: &Result<Reply, CallEr
 
 impl Router {
     pub(super) async fn call_batch(&self, requests: &[OneCall], timeout: Duration) -> Vec<Result<Reply, CallError>> {
-        let mut calls: Vec<Call<'_>> = requests.iter().map(|one| self.begin_batched(one, timeout)).collect();
+        let mut calls: Vec<CallState<'_>> =
+            requests.iter().map(|request| self.begin_batched(request, timeout)).collect();
         let messages = self.build_batches(requests, &mut calls);
-        let responses = join_all(messages.iter().map(|sent| self.send_batch(sent, timeout / 2))).await;
-        let mut tried: Vec<Option<AttemptOutcome>> = calls.iter().map(|_| None).collect();
-        for (sent, responses) in messages.iter().zip(responses) {
-            for ((index, _), answer) in sent.calls.iter().zip(responses) {
-                tried[*index] = Some(answer);
+        let responses = join_all(messages.iter().map(|batch| self.send_batch(batch, timeout / 2))).await;
+        let mut outcomes: Vec<Option<AttemptOutcome>> = calls.iter().map(|_| None).collect();
+        for (batch, responses) in messages.iter().zip(responses) {
+            for ((index, _), attempt) in batch.calls.iter().zip(responses) {
+                outcomes[*index] = Some(attempt);
             }
         }
         let response_bytes = AtomicUsize::new(0);
-        let mut outcomes: Vec<Option<Result<Reply, CallError>>> = Vec::with_capacity(calls.len());
-        for tried in &mut tried {
-            outcomes.push(match tried.take() {
+        let mut results: Vec<Option<Result<Reply, CallError>>> = Vec::with_capacity(calls.len());
+        for outcome in &mut outcomes {
+            results.push(match outcome.take() {
                 Some(AttemptOutcome::Done(result)) => {
                     add_response_size(&response_bytes, &result);
                     Some(result)
                 }
                 unfinished => {
-                    *tried = unfinished;
+                    *outcome = unfinished;
                     None
                 }
             });
         }
         // The unfinished calls stay in place, and each gets its future, which takes kilobytes, only when it starts.
         // A large batch would otherwise hold every call twice.
-        let (mut left, mut running) = (calls.into_iter().zip(tried).enumerate(), FuturesUnordered::new());
+        let (mut not_started, mut running) = (calls.into_iter().zip(outcomes).enumerate(), FuturesUnordered::new());
         loop {
-            let unfinished = left.by_ref().filter(|(index, _)| outcomes[*index].is_none());
-            for (index, (call, tried)) in unfinished.take(INDIVIDUAL_CONCURRENCY - running.len()) {
-                running.push(self.finish_individually(call, tried, &response_bytes).map(move |result| (index, result)));
+            let unfinished = not_started.by_ref().filter(|(index, _)| results[*index].is_none());
+            for (index, (call, outcome)) in unfinished.take(INDIVIDUAL_CONCURRENCY - running.len()) {
+                running
+                    .push(self.finish_individually(call, outcome, &response_bytes).map(move |result| (index, result)));
             }
             let Some((index, result)) = running.next().await else { break };
-            outcomes[index] = Some(result);
+            results[index] = Some(result);
         }
         let missing =
             || CallError::Service(ServiceError::new(ErrorCode::Internal, "a call in the batch produced no result"));
-        outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(|| Err(missing()))).collect()
+        results.into_iter().map(|result| result.unwrap_or_else(|| Err(missing()))).collect()
     }
 
-    fn begin_batched<'a>(&self, one: &'a OneCall, timeout: Duration) -> Call<'a> {
-        let how = How { timeout, resend: one.resend };
-        let call = self.begin(one.key.clone(), &one.operation, one.payload.clone(), how);
-        Call { partition: one.partition.unwrap_or(call.partition), ..call }
+    fn begin_batched<'a>(&self, request: &'a OneCall, timeout: Duration) -> CallState<'a> {
+        let options = CallOptions { timeout, resend: request.resend };
+        let call = self.begin(request.key.clone(), &request.operation, request.payload.clone(), options);
+        CallState { partition: request.partition.unwrap_or(call.partition), ..call }
     }
 
     async fn finish_individually(
         &self,
-        mut call: Call<'_>,
-        tried: Option<AttemptOutcome>,
+        mut call: CallState<'_>,
+        outcome: Option<AttemptOutcome>,
         response_bytes: &AtomicUsize,
     ) -> Result<Reply, CallError> {
         let size = response_bytes.load(Ordering::Relaxed);
-        if size > RESPONSES_MAX_BYTES && call.reads() && !matches!(tried, Some(AttemptOutcome::Done(_))) {
+        if size > RESPONSES_MAX_BYTES && call.is_read() && !matches!(outcome, Some(AttemptOutcome::Done(_))) {
             return Err(CallError::TooLarge { size, limit: RESPONSES_MAX_BYTES });
         }
-        let result = self.finish(&mut call, tried).await;
+        let result = self.finish(&mut call, outcome).await;
         add_response_size(response_bytes, &result);
         result
     }
 
     /// Groups the calls into messages to remote owners. A call that must not be retried is left out, because a batch
     /// may drop its response.
-    fn build_batches(&self, requests: &[OneCall], calls: &mut [Call<'_>]) -> Vec<BatchMessage> {
+    fn build_batches(&self, requests: &[OneCall], calls: &mut [CallState<'_>]) -> Vec<BatchMessage> {
         let server = self.server();
         let mut owners: BTreeMap<Arc<str>, (Route, Vec<usize>)> = BTreeMap::new();
-        for (index, (one, call)) in requests.iter().zip(&*calls).enumerate() {
+        for (index, (request, call)) in requests.iter().zip(&*calls).enumerate() {
             let is_here = server.as_ref().is_some_and(|server| server.is_here(call.partition));
-            if one.resend != Resend::Never
+            if request.resend != Resend::Never
                 && !is_here
                 && let Some(route) = self.table().route(call.partition)
             {
                 owners.entry(Arc::clone(&route.subject)).or_insert_with(|| (route, Vec::new())).1.push(index);
             }
         }
-        let several = owners.into_values().filter(|(_, indices)| indices.len() > 1);
-        several.flat_map(|(route, indices)| self.build_batches_for(&route, &indices, calls)).collect()
+        let batched = owners.into_values().filter(|(_, indices)| indices.len() > 1);
+        batched.flat_map(|(route, indices)| self.build_batches_for(&route, &indices, calls)).collect()
     }
 
-    fn build_batches_for(&self, route: &Route, indices: &[usize], calls: &mut [Call<'_>]) -> Vec<BatchMessage> {
-        let room = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
-        let (mut messages, mut frames, mut within) = (Vec::new(), Frames::default(), Vec::new());
+    fn build_batches_for(&self, route: &Route, indices: &[usize], calls: &mut [CallState<'_>]) -> Vec<BatchMessage> {
+        let max_bytes = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
+        let (mut messages, mut frames, mut included) = (Vec::new(), BatchFrames::default(), Vec::new());
         for index in indices {
             let call = &mut calls[*index];
             let size = call.payload.len() + call.key.len() + ENVELOPE_BYTES / 4;
-            if !within.is_empty() && (frames.len_with(size) > room || within.len() == CALLS_MAX) {
+            if !included.is_empty() && (frames.len_with(size) > max_bytes || included.len() == CALLS_MAX) {
                 messages.extend(self.seal_batch(
                     route,
                     std::mem::take(&mut frames),
-                    std::mem::take(&mut within),
+                    std::mem::take(&mut included),
                     calls,
                 ));
             }
             // A call that cannot be encoded reports the error when it is sent individually.
             if let Some(frame) = self.frame(&mut calls[*index]) {
                 frames.add(&frame);
-                within.push(*index);
+                included.push(*index);
             }
         }
-        messages.extend(self.seal_batch(route, frames, within, calls));
+        messages.extend(self.seal_batch(route, frames, included, calls));
         messages
     }
 
     /// Encodes a call exactly as if it were sent individually.
-    fn frame(&self, call: &mut Call<'_>) -> Option<Bytes> {
+    fn frame(&self, call: &mut CallState<'_>) -> Option<Bytes> {
         let epoch = self.table().route(call.partition).map_or(Epoch::ZERO, |route| route.epoch);
         let now = self.now();
-        let once = self.send(call, now);
+        let once = self.record_attempt(call, now);
         seal(&call.head(epoch, now, once, None), &call.payload).ok()
     }
 
     fn seal_batch(
         &self,
         route: &Route,
-        frames: Frames,
+        frames: BatchFrames,
         indices: Vec<usize>,
-        calls: &[Call<'_>],
+        calls: &[CallState<'_>],
     ) -> Option<BatchMessage> {
         let first = &calls[*indices.first()?];
         let head = CallHead {
@@ -183,28 +185,30 @@ impl Router {
     }
 
     /// Sends a batch and returns the outcome of each call in it.
-    async fn send_batch(&self, sent: &BatchMessage, wait: Duration) -> Vec<AttemptOutcome> {
-        let each = |tried: &dyn Fn() -> AttemptOutcome| sent.calls.iter().map(|_| tried()).collect::<Vec<_>>();
-        let message = match self.parts.bus.request(&sent.subject, Vec::new(), sent.payload.clone(), wait).await {
+    async fn send_batch(&self, batch: &BatchMessage, wait: Duration) -> Vec<AttemptOutcome> {
+        let for_all = |outcome: &dyn Fn() -> AttemptOutcome| batch.calls.iter().map(|_| outcome()).collect::<Vec<_>>();
+        let message = match self.parts.bus.request(&batch.subject, Vec::new(), batch.payload.clone(), wait).await {
             Ok(message) => message,
-            Err(RequestError::Timeout(..)) => return each(&|| no_response("the owner did not respond".to_owned())),
-            Err(error) => return each(&|| AttemptOutcome::Retry(error.to_string())),
+            Err(RequestError::Timeout(..)) => return for_all(&|| no_response("the owner did not respond".to_owned())),
+            Err(error) => return for_all(&|| AttemptOutcome::Retry(error.to_string())),
         };
         let frames = match open::<ReplyHead>(&message.payload) {
-            Ok((ReplyHead::Ok { .. }, payload)) => read(&payload),
+            Ok((ReplyHead::Ok { .. }, payload)) => split_frames(&payload),
             // The owner runs a version without batching, or is about to leave.
-            Ok((ReplyHead::Service(error), _)) => return each(&|| AttemptOutcome::Retry(error.message.clone())),
-            Ok((ReplyHead::NotExecuted(reason), _)) => return each(&|| AttemptOutcome::Retry(reason.clone())),
-            Ok((ReplyHead::Overloaded(reason), _)) => return each(&|| rejected(Refusal::Overloaded(reason.clone()))),
-            Ok((ReplyHead::Unknown(reason), _)) => return each(&|| rejected(Refusal::Unknown(reason.clone()))),
+            Ok((ReplyHead::Service(error), _)) => return for_all(&|| AttemptOutcome::Retry(error.message.clone())),
+            Ok((ReplyHead::NotExecuted(reason), _)) => return for_all(&|| AttemptOutcome::Retry(reason.clone())),
+            Ok((ReplyHead::Overloaded(reason), _)) => {
+                return for_all(&|| rejected(Refusal::Overloaded(reason.clone())));
+            }
+            Ok((ReplyHead::Unknown(reason), _)) => return for_all(&|| rejected(Refusal::Unknown(reason.clone()))),
             Err(error) => Err(error),
         };
         let frames = frames.unwrap_or_default();
-        if frames.len() != sent.calls.len() {
-            return each(&|| rejected(Refusal::Unknown("cannot decode the responses to the batch".to_owned())));
+        if frames.len() != batch.calls.len() {
+            return for_all(&|| rejected(Refusal::Unknown("cannot decode the responses to the batch".to_owned())));
         }
-        let answers = sent.calls.iter().zip(frames);
-        answers
+        let responses = batch.calls.iter().zip(frames);
+        responses
             .map(|((_, partition), payload)| read_reply(*partition, &Message { payload, ..Message::default() }))
             .collect()
     }

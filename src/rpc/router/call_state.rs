@@ -6,13 +6,13 @@ use bytes::Bytes;
 
 use super::attempt::{AttemptOutcome, EarlierAttempts, read_reply};
 use super::retry::RetryState;
-use crate::rpc::wire::envelope::{CallHead, OnceHead};
+use crate::rpc::wire::envelope::{CallHead, DedupHead};
 use crate::rpc::wire::{Message, Reply, RequestError};
 use crate::service::UNKNOWN;
 use crate::types::{Epoch, Once, PartitionId, Time};
 
 /// The state of one call across all its attempts.
-pub(super) struct Call<'a> {
+pub(super) struct CallState<'a> {
     pub(super) partition: PartitionId,
     pub(super) key: Bytes,
     pub(super) operation: &'a str,
@@ -31,7 +31,7 @@ pub(super) struct Call<'a> {
     pub(super) unreachable: (Epoch, u32),
 }
 
-impl Call<'_> {
+impl CallState<'_> {
     /// The head for an attempt that is sent at `now` to the owner at `epoch`.
     pub(super) fn head(&self, epoch: Epoch, now: Time, once: Option<Once>, trace: Option<String>) -> CallHead {
         CallHead {
@@ -43,13 +43,13 @@ impl Call<'_> {
             operation: self.operation.to_owned(),
             key: self.key.to_vec(),
             trace,
-            once: once.map(|once| OnceHead::leaving(once, now)),
+            once: once.map(|once| DedupHead::leaving(once, now)),
         }
     }
 
     /// Whether the call is read-only.
-    pub(super) fn reads(&self) -> bool {
-        self.retry.reads()
+    pub(super) fn is_read(&self) -> bool {
+        self.retry.is_read()
     }
 
     pub(super) fn record_unreachable(&mut self, epoch: Epoch) {
@@ -59,19 +59,19 @@ impl Call<'_> {
     /// Handles the result of an earlier attempt. Returns the reply if it succeeded. An attempt that was definitely not
     /// executed stops counting as unresolved.
     pub(super) fn resolve_earlier(&mut self, response: Result<Message, RequestError>) -> Option<Reply> {
-        let tried = match response {
+        let outcome = match response {
             Ok(message) => read_reply(self.partition, &message),
             Err(RequestError::Timeout(..)) => return None,
             Err(RequestError::NoResponders(_) | RequestError::NotSent(_)) => AttemptOutcome::Retry(String::new()),
         };
-        match tried {
+        match outcome {
             AttemptOutcome::Done(Ok(reply)) => return Some(reply),
             AttemptOutcome::Rejected(error) if error.code == UNKNOWN => {}
             AttemptOutcome::Done(Err(_)) | AttemptOutcome::Unknown(_) | AttemptOutcome::NoResponse(_) => {}
             AttemptOutcome::Retry(_)
             | AttemptOutcome::TooFewReplicas(_)
             | AttemptOutcome::Rejected(_)
-            | AttemptOutcome::Overloaded(_) => self.retry.not_executed(),
+            | AttemptOutcome::Overloaded(_) => self.retry.record_not_executed(),
         }
         None
     }

@@ -26,18 +26,18 @@ use futures::FutureExt;
 
 use crate::health::HealthBoard;
 use crate::rpc::routes::{Route, RouteTable};
-use crate::rpc::server::{Answer, Job, Server};
+use crate::rpc::server::{Job, ResponseTarget, Server};
 use crate::rpc::trace::trace_context;
 use crate::rpc::wire::envelope::{EnvelopeError, seal};
 use crate::rpc::wire::subject::Intent;
-use crate::rpc::wire::{Bus, BusError, CallError, Caller, How, Message, OneCall, Reply, RequestError, Resend};
+use crate::rpc::wire::{Bus, BusError, CallError, CallOptions, Caller, Message, OneCall, Reply, RequestError, Resend};
 use crate::service::{Form, Notes, Request, ServiceError, UNKNOWN};
 use crate::types::{
     Chance, Clock, Epoch, KeyHash, Once, PartitionCount, PartitionId, ReadFrom, RequestId, Striped, Time, within,
 };
 
 use attempt::{AttemptOutcome, EarlierAttempts, ResponseFuture, no_response, read_reply, rejected, unknown};
-use call_state::Call;
+use call_state::CallState;
 use replica_read::ReplicaSources;
 pub(crate) use replica_read::{InSyncLookup, LocalReplicaReader};
 pub(crate) use retry::cause;
@@ -129,7 +129,9 @@ impl Router {
 
     /// Sets the server that directly receives requests for locally owned partitions.
     pub fn set_server(&self, server: Option<Arc<Server>>) {
-        self.server.iter().for_each(|known| known.write().unwrap_or_else(PoisonError::into_inner).clone_from(&server));
+        self.server
+            .iter()
+            .for_each(|stripe| stripe.write().unwrap_or_else(PoisonError::into_inner).clone_from(&server));
     }
 
     /// The partition of a key.
@@ -161,19 +163,23 @@ impl Router {
     }
 
     /// [`Caller::call_with`] without the boxed future, for callers that are already boxed.
-    pub(crate) async fn call_owner(&self, request: (Bytes, &str, Bytes), how: How) -> Result<Reply, CallError> {
+    pub(crate) async fn call_owner(
+        &self,
+        request: (Bytes, &str, Bytes),
+        options: CallOptions,
+    ) -> Result<Reply, CallError> {
         let (key, operation, payload) = request;
-        self.finish(&mut self.begin(key, operation, payload, how), None).await
+        self.finish(&mut self.begin(key, operation, payload, options), None).await
     }
 
     /// Creates the state of a call that starts now.
-    fn begin<'a>(&self, key: Bytes, operation: &'a str, payload: Bytes, how: How) -> Call<'a> {
-        let How { timeout, resend } = how;
+    fn begin<'a>(&self, key: Bytes, operation: &'a str, payload: Bytes, options: CallOptions) -> CallState<'a> {
+        let CallOptions { timeout, resend } = options;
         let now = self.now();
         let (partition, deadline) = (self.partition(&key), now + timeout);
         let retry = RetryState::new(resend, || RequestId::draw_at(&self.parts.chance, now));
         let (earlier, replica_fallback) = (EarlierAttempts::default(), false);
-        Call {
+        CallState {
             partition,
             key,
             operation,
@@ -188,42 +194,50 @@ impl Router {
         }
     }
 
-    /// Retries until the call has a result. `tried` is the outcome of the first attempt, if it was already made.
-    async fn finish(&self, call: &mut Call<'_>, tried: Option<AttemptOutcome>) -> Result<Reply, CallError> {
-        let tried = match tried {
-            Some(tried) => tried,
+    /// Retries until the call has a result. `first` is the outcome of the first attempt, if it was already made.
+    async fn finish(&self, call: &mut CallState<'_>, first: Option<AttemptOutcome>) -> Result<Reply, CallError> {
+        let outcome = match first {
+            Some(outcome) => outcome,
             None => self.attempt(call).await,
         };
-        match tried {
+        match outcome {
             AttemptOutcome::Done(Ok(reply)) => Ok(reply),
             // Boxed, so that the rare retry path does not enlarge every call's future.
-            tried => Box::pin(self.keep_trying(call, Some(tried))).await,
+            outcome => Box::pin(self.retry_loop(call, Some(outcome))).await,
         }
     }
 
-    async fn keep_trying(&self, call: &mut Call<'_>, mut tried: Option<AttemptOutcome>) -> Result<Reply, CallError> {
+    async fn retry_loop(
+        &self,
+        call: &mut CallState<'_>,
+        mut first: Option<AttemptOutcome>,
+    ) -> Result<Reply, CallError> {
         let (partition, timeout, deadline) = (call.partition, call.timeout, call.deadline);
         let mut changes = None;
-        let (mut pause, mut silences) = (INITIAL_BACKOFF, 0);
+        let (mut backoff, mut unanswered_attempts) = (INITIAL_BACKOFF, 0);
         loop {
-            let tried = match tried.take() {
-                Some(tried) => tried,
+            let outcome = match first.take() {
+                Some(outcome) => outcome,
                 None => self.attempt(call).await,
             };
-            let (reason, wait) = match self.next_step(call, tried, pause) {
+            let (reason, wait) = match self.next_step(call, outcome, backoff) {
                 RetryDecision::End(result) => return result,
                 RetryDecision::Rejected(error) => return self.finish_rejected(call, error).await,
                 RetryDecision::Retry(reason, wait) => (reason, wait),
             };
-            silences += u32::from(wait.is_none());
-            if call.replica_fallback && (silences >= UNANSWERED_BEFORE_FALLBACK || call.unreachable.1 > 1) {
+            unanswered_attempts += u32::from(wait.is_none());
+            if call.replica_fallback && (unanswered_attempts >= UNANSWERED_BEFORE_FALLBACK || call.unreachable.1 > 1) {
                 let query = call.replica_query();
                 if let Some((reply, age)) = self.query_replicas(&query).await {
                     // Prefer the owner's response if it has arrived meanwhile.
-                    let owners =
-                        call.earlier.next().now_or_never().flatten().and_then(|answer| call.resolve_earlier(answer));
-                    call.age = owners.is_none().then_some(age);
-                    return Ok(owners.unwrap_or(reply));
+                    let owner_reply = call
+                        .earlier
+                        .next()
+                        .now_or_never()
+                        .flatten()
+                        .and_then(|response| call.resolve_earlier(response));
+                    call.age = owner_reply.is_none().then_some(age);
+                    return Ok(owner_reply.unwrap_or(reply));
                 }
             }
             let now = self.parts.clock.now();
@@ -231,8 +245,8 @@ impl Router {
                 let waited = timeout.saturating_sub(deadline.since(now));
                 return Err(self.give_up(call, waited, lost));
             }
-            let left = self.time_left(call);
-            if left <= INITIAL_BACKOFF {
+            let remaining = self.time_left(call);
+            if remaining <= INITIAL_BACKOFF {
                 return Err(self.give_up(call, timeout, reason));
             }
             let changes = changes.get_or_insert_with(|| self.parts.table.subscribe());
@@ -240,14 +254,14 @@ impl Router {
                 let jittered = self.parts.chance.jittered(wait);
                 // A route change triggers an immediate retry; this sleep bounds their rate.
                 tokio::time::sleep(INITIAL_BACKOFF / 4).await;
-                let _ = tokio::time::timeout(jittered.min(left), changes.changed()).await;
-                pause = (pause * 2).min(MAX_BACKOFF);
+                let _ = tokio::time::timeout(jittered.min(remaining), changes.changed()).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
             }
             changes.mark_unchanged();
         }
     }
 
-    fn give_up(&self, call: &mut Call<'_>, waited: Duration, reason: String) -> CallError {
+    fn give_up(&self, call: &mut CallState<'_>, waited: Duration, reason: String) -> CallError {
         let error = call.retry.timeout_error(call.partition, waited, reason);
         if let Some(notes) = self.notes() {
             notes.record_rejection((call.operation, call.partition), error.code(), &error);
@@ -256,7 +270,7 @@ impl Router {
     }
 
     /// Makes one attempt, unless an earlier one has succeeded meanwhile.
-    async fn attempt(&self, call: &mut Call<'_>) -> AttemptOutcome {
+    async fn attempt(&self, call: &mut CallState<'_>) -> AttemptOutcome {
         while let Some(Some(response)) = call.earlier.next().now_or_never() {
             if let Some(reply) = call.resolve_earlier(response) {
                 return AttemptOutcome::Done(Ok(reply));
@@ -275,15 +289,15 @@ impl Router {
         }
     }
 
-    fn time_left(&self, call: &Call<'_>) -> Duration {
+    fn time_left(&self, call: &CallState<'_>) -> Duration {
         call.deadline.since(self.parts.clock.now())
     }
 
-    async fn call_local(&self, server: &Arc<Server>, call: &mut Call<'_>) -> AttemptOutcome {
+    async fn call_local(&self, server: &Arc<Server>, call: &mut CallState<'_>) -> AttemptOutcome {
         let now = self.parts.clock.now();
         let is_isolated = call.replica_fallback && server.is_suspended(call.partition);
-        let patience = if is_isolated { CONFIRM_TIMEOUT } else { Duration::MAX };
-        let (left, once) = (call.deadline.since(now).min(patience), self.send(call, now));
+        let max_wait = if is_isolated { CONFIRM_TIMEOUT } else { Duration::MAX };
+        let (remaining, once) = (call.deadline.since(now).min(max_wait), self.record_attempt(call, now));
         let job = Job {
             partition: call.partition,
             epoch: Epoch::ZERO,
@@ -293,19 +307,19 @@ impl Router {
                 key: call.key.clone(),
                 payload: call.payload.clone(),
                 form: Form::Native,
-                remaining: left,
+                remaining,
                 once,
             },
             trace: trace_context(),
-            deadline: now + left,
-            answer: Answer::Nobody,
+            deadline: now + remaining,
+            answer: ResponseTarget::Nobody,
         };
-        let answer = server.submit(job).await;
-        let answer = within(left + MAX_BACKOFF, answer).await;
-        if is_isolated && !matches!(answer, Some(Ok(Ok(_)))) {
+        let response = server.submit(job).await;
+        let response = within(remaining + MAX_BACKOFF, response).await;
+        if is_isolated && !matches!(response, Some(Ok(Ok(_)))) {
             call.unreachable = (Epoch::ZERO, 2);
         }
-        match answer {
+        match response {
             Some(Ok(Ok(reply))) => AttemptOutcome::Done(Ok(reply)),
             Some(Ok(Err(refusal))) => rejected(refusal),
             Some(Err(_)) => AttemptOutcome::Unknown("execution was interrupted".to_owned()),
@@ -314,16 +328,16 @@ impl Router {
     }
 
     /// Records an attempt and counts it if it is a retry. Returns its deduplication data.
-    fn send(&self, call: &mut Call<'_>, now: Time) -> Option<Once> {
+    fn record_attempt(&self, call: &mut CallState<'_>, now: Time) -> Option<Once> {
         if call.retry.may_have_executed() {
             self.resends.fetch_add(1, Ordering::Relaxed);
         }
-        call.retry.send(now)
+        call.retry.record_attempt(now)
     }
 
-    async fn call_remote(&self, route: &Route, call: &mut Call<'_>) -> AttemptOutcome {
+    async fn call_remote(&self, route: &Route, call: &mut CallState<'_>) -> AttemptOutcome {
         let now = self.parts.clock.now();
-        let (left, once) = (call.deadline.since(now), self.send(call, now));
+        let (remaining, once) = (call.deadline.since(now), self.record_attempt(call, now));
         let head = call.head(route.epoch, now, once, trace_context());
         let message = match seal(&head, &call.payload) {
             Ok(message) => message,
@@ -335,17 +349,20 @@ impl Router {
         let intent = if once.is_some_and(|once| once.again) { Intent::Again } else { Intent::Call };
         let subject = intent.at(&route.subject);
         let path = AttemptPath { epoch: route.epoch, connects: self.parts.bus.connects() };
-        let wait = call.retry.wait(path).map_or(left, |wait| self.parts.chance.jittered(wait * 4 / 3).min(left));
+        let wait = call
+            .retry
+            .response_timeout(path)
+            .map_or(remaining, |wait| self.parts.chance.jittered(wait * 4 / 3).min(remaining));
         let bus = Arc::clone(&self.parts.bus);
-        let in_flight = async move { bus.request(&subject, Vec::new(), message, left).await }.boxed();
-        let answer = match self.await_response(in_flight, path, wait, call).await {
-            AttemptWait::Current(answer) => answer,
+        let in_flight = async move { bus.request(&subject, Vec::new(), message, remaining).await }.boxed();
+        let response = match self.await_response(in_flight, path, wait, call).await {
+            AttemptWait::Current(response) => response,
             AttemptWait::Earlier(reply) => return AttemptOutcome::Done(Ok(reply)),
             AttemptWait::Nothing => return no_response(format!("owner {} did not respond", route.owner)),
         };
-        match answer {
+        match response {
             Ok(message) => {
-                self.replicas.nearness.record(&route.owner, now, self.now());
+                self.replicas.latencies.record(&route.owner, now, self.now());
                 read_reply(call.partition, &message)
             }
             Err(RequestError::NoResponders(_)) => {
@@ -371,24 +388,24 @@ impl Router {
         mut in_flight: ResponseFuture,
         path: AttemptPath,
         wait: Duration,
-        call: &mut Call<'_>,
+        call: &mut CallState<'_>,
     ) -> AttemptWait {
-        if !call.retry.resends() {
+        if !call.retry.may_resend() {
             return AttemptWait::Current(in_flight.await);
         }
         let until = self.parts.clock.now() + wait;
         loop {
-            let left = until.since(self.parts.clock.now());
+            let remaining = until.since(self.parts.clock.now());
             let earlier = &mut call.earlier;
-            let answer = async {
+            let response = async {
                 tokio::select! {
                     biased;
-                    answer = &mut in_flight => Ok(answer),
-                    Some(answer) = earlier.next() => Err(answer),
+                    response = &mut in_flight => Ok(response),
+                    Some(response) = earlier.next() => Err(response),
                 }
             };
-            match tokio::time::timeout(left.min(POLL_INTERVAL), answer).await {
-                Ok(Ok(answer)) => return AttemptWait::Current(answer),
+            match tokio::time::timeout(remaining.min(POLL_INTERVAL), response).await {
+                Ok(Ok(response)) => return AttemptWait::Current(response),
                 Ok(Err(earlier)) => match call.resolve_earlier(earlier) {
                     Some(reply) => return AttemptWait::Earlier(reply),
                     // The current attempt is still in flight.
@@ -398,7 +415,7 @@ impl Router {
             }
             let epoch = self.parts.table.route(call.partition).map(|route| route.epoch);
             let moved = epoch.is_some_and(|epoch| epoch != path.epoch);
-            if left <= POLL_INTERVAL || moved || self.parts.bus.connects() != path.connects {
+            if remaining <= POLL_INTERVAL || moved || self.parts.bus.connects() != path.connects {
                 call.earlier.push(in_flight);
                 return AttemptWait::Nothing;
             }
@@ -407,10 +424,10 @@ impl Router {
 
     /// Ends the call with a rejection, after waiting for any earlier attempt that may have been executed. A success
     /// from one of those wins.
-    async fn finish_rejected(&self, call: &mut Call<'_>, error: ServiceError) -> Result<Reply, CallError> {
+    async fn finish_rejected(&self, call: &mut CallState<'_>, error: ServiceError) -> Result<Reply, CallError> {
         while call.retry.is_inconclusive(&error) {
             match tokio::time::timeout(self.time_left(call), call.earlier.next()).await {
-                Ok(Some(answer)) => match call.resolve_earlier(answer) {
+                Ok(Some(response)) => match call.resolve_earlier(response) {
                     Some(reply) => return Ok(reply),
                     None => continue,
                 },
@@ -421,36 +438,38 @@ impl Router {
     }
 
     /// Decides what follows an attempt.
-    fn next_step(&self, call: &mut Call<'_>, tried: AttemptOutcome, pause: Duration) -> RetryDecision {
-        let (partition, again, resends) = (call.partition, call.retry.may_have_executed(), call.retry.resends());
-        match tried {
+    fn next_step(&self, call: &mut CallState<'_>, outcome: AttemptOutcome, backoff: Duration) -> RetryDecision {
+        let (partition, again, resends) = (call.partition, call.retry.may_have_executed(), call.retry.may_resend());
+        match outcome {
             // The encoded age has grown by a byte. The earlier attempt did fit, and may have been executed.
             AttemptOutcome::Done(Err(error @ CallError::TooLarge { .. })) if again => {
                 RetryDecision::End(Err(call.retry.timeout_error(partition, call.timeout, error.to_string())))
             }
             AttemptOutcome::Done(result) => RetryDecision::End(result),
-            AttemptOutcome::Retry(reason) => RetryDecision::Retry(reason, Some(pause)),
-            AttemptOutcome::Overloaded(reason) if again => RetryDecision::Retry(reason, Some(call.retry.pause())),
+            AttemptOutcome::Retry(reason) => RetryDecision::Retry(reason, Some(backoff)),
+            AttemptOutcome::Overloaded(reason) if again => {
+                RetryDecision::Retry(reason, Some(call.retry.unknown_backoff()))
+            }
             AttemptOutcome::Overloaded(reason) => RetryDecision::End(Err(CallError::Overloaded { partition, reason })),
             AttemptOutcome::TooFewReplicas(error)
                 if call.retry.waits_for_replicas(self.parts.clock.now(), call.timeout) =>
             {
-                RetryDecision::Retry(error.message, Some(pause))
+                RetryDecision::Retry(error.message, Some(backoff))
             }
             AttemptOutcome::Rejected(ServiceError { code, message }) if code == UNKNOWN && resends => {
-                call.retry.unanswered(message.clone());
-                RetryDecision::Retry(message, Some(call.retry.pause()))
+                call.retry.record_unanswered(message.clone());
+                RetryDecision::Retry(message, Some(call.retry.unknown_backoff()))
             }
             AttemptOutcome::TooFewReplicas(error) | AttemptOutcome::Rejected(error) => RetryDecision::Rejected(error),
             AttemptOutcome::Unknown(reason) | AttemptOutcome::NoResponse(reason) if !resends => {
                 RetryDecision::End(Err(unknown(partition, reason)))
             }
             AttemptOutcome::Unknown(reason) => {
-                call.retry.unanswered(reason.clone());
-                RetryDecision::Retry(reason, Some(call.retry.pause()))
+                call.retry.record_unanswered(reason.clone());
+                RetryDecision::Retry(reason, Some(call.retry.unknown_backoff()))
             }
             AttemptOutcome::NoResponse(reason) => {
-                call.retry.unanswered(reason.clone());
+                call.retry.record_unanswered(reason.clone());
                 RetryDecision::Retry(reason, None)
             }
         }
@@ -460,11 +479,17 @@ impl Router {
 #[async_trait]
 impl Caller for Router {
     async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError> {
-        self.call_with(key, operation, payload, How { timeout, resend: Resend::Never }).await
+        self.call_with(key, operation, payload, CallOptions { timeout, resend: Resend::Never }).await
     }
 
-    async fn call_with(&self, key: Bytes, operation: &str, payload: Bytes, how: How) -> Result<Reply, CallError> {
-        self.call_owner((key, operation, payload), how).await
+    async fn call_with(
+        &self,
+        key: Bytes,
+        operation: &str,
+        payload: Bytes,
+        options: CallOptions,
+    ) -> Result<Reply, CallError> {
+        self.call_owner((key, operation, payload), options).await
     }
 
     async fn read_from(

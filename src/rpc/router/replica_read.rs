@@ -10,13 +10,13 @@ use bytes::Bytes;
 
 use super::Router;
 use super::attempt::{AttemptOutcome, read_reply};
-use super::call_state::Call;
+use super::call_state::CallState;
 use crate::health::LOAD_STEPS;
 use crate::rpc::routes::LatencyTracker;
 use crate::rpc::trace::trace_context;
 use crate::rpc::wire::envelope::{CallHead, seal};
 use crate::rpc::wire::subject::{self, Intent};
-use crate::rpc::wire::{CallError, How, REPLICA_READ_PREFIX, ReplicaResponse, Reply, Resend};
+use crate::rpc::wire::{CallError, CallOptions, REPLICA_READ_PREFIX, ReplicaResponse, Reply, Resend};
 use crate::service::{Form, Request, ServiceError};
 use crate::types::{Epoch, NodeId, PartitionId, ReadFrom, Time};
 
@@ -43,12 +43,12 @@ pub(crate) type InSyncLookup = Arc<dyn Fn(PartitionId) -> Vec<NodeId> + Send + S
 /// The router's means of finding and choosing replicas.
 #[derive(Default)]
 pub(super) struct ReplicaSources {
-    holders: RwLock<Option<InSyncLookup>>,
+    in_sync_lookup: RwLock<Option<InSyncLookup>>,
     local: RwLock<Option<Arc<dyn LocalReplicaReader>>>,
-    pub(super) nearness: LatencyTracker,
+    pub(super) latencies: LatencyTracker,
 }
 
-fn get<T: Clone>(cell: &RwLock<Option<T>>) -> Option<T> {
+fn read_cloned<T: Clone>(cell: &RwLock<Option<T>>) -> Option<T> {
     cell.read().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
@@ -64,13 +64,13 @@ pub(super) struct ReplicaQuery<'a> {
 
 impl<'a> ReplicaQuery<'a> {
     /// Builds the query for a plain client's request.
-    fn of(partition: PartitionId, request: &'a Request, deadline: Time) -> Self {
+    fn for_request(partition: PartitionId, request: &'a Request, deadline: Time) -> Self {
         let Request { operation, key, payload, form, .. } = request;
         Self { partition, key: key.clone(), operation, payload: payload.clone(), form: *form, deadline }
     }
 }
 
-impl<'a> Call<'a> {
+impl<'a> CallState<'a> {
     pub(super) fn replica_query(&self) -> ReplicaQuery<'a> {
         let Self { partition, operation, deadline, .. } = *self;
         ReplicaQuery {
@@ -89,8 +89,8 @@ type ReplyWithStaleness = (Reply, Option<Duration>);
 
 impl Router {
     /// Sets the lookup used to find replicas.
-    pub(crate) fn set_in_sync_lookup(&self, holders: InSyncLookup) {
-        *self.replicas.holders.write().unwrap_or_else(PoisonError::into_inner) = Some(holders);
+    pub(crate) fn set_in_sync_lookup(&self, lookup: InSyncLookup) {
+        *self.replicas.in_sync_lookup.write().unwrap_or_else(PoisonError::into_inner) = Some(lookup);
     }
 
     /// Sets this process's own replicas, if it is a node.
@@ -105,7 +105,7 @@ impl Router {
         from: ReadFrom,
         timeout: Duration,
     ) -> Result<ReplyWithStaleness, CallError> {
-        let mut call = self.begin(key, operation, payload, How { timeout, resend: Resend::Read });
+        let mut call = self.begin(key, operation, payload, CallOptions { timeout, resend: Resend::Read });
         let first = match from {
             ReadFrom::Nearest => {
                 let query = call.replica_query();
@@ -132,18 +132,18 @@ impl Router {
         request: &Request,
         deadline: Time,
     ) -> Option<(Reply, Duration)> {
-        self.query_replicas(&ReplicaQuery::of(partition, request, deadline)).await
+        self.query_replicas(&ReplicaQuery::for_request(partition, request, deadline)).await
     }
 
     /// Fallback for an unresponsive owner: tries the local replica, then remote ones.
     pub(super) async fn query_replicas(&self, query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
-        let holders = self.holders(query);
-        if let Some(reply) = self.query_local_replica(&holders, query) {
+        let in_sync = self.in_sync_by_load(query);
+        if let Some(reply) = self.query_local_replica(&in_sync, query) {
             return Some(reply);
         }
         let owner = self.table().route(query.partition).map(|route| route.owner);
-        for holder in holders.iter().filter(|holder| Some(*holder) != owner.as_ref()).take(MAX_REPLICAS_QUERIED) {
-            if let Some(reply) = self.query_replica(holder, query).await {
+        for replica in in_sync.iter().filter(|replica| Some(*replica) != owner.as_ref()).take(MAX_REPLICAS_QUERIED) {
+            if let Some(reply) = self.query_replica(replica, query).await {
                 return Some(reply);
             }
         }
@@ -157,8 +157,8 @@ impl Router {
         request: &Request,
         deadline: Time,
     ) -> Option<(Reply, Duration)> {
-        let query = ReplicaQuery::of(partition, request, deadline);
-        if self.serves(partition) { None } else { self.query_local_replica(&self.holders(&query), &query) }
+        let query = ReplicaQuery::for_request(partition, request, deadline);
+        if self.serves(partition) { None } else { self.query_local_replica(&self.in_sync_by_load(&query), &query) }
     }
 
     /// Reads from the nearest replica. `None` if that is the owner or the read fails.
@@ -166,21 +166,21 @@ impl Router {
         if self.serves(query.partition) {
             return None;
         }
-        let holders = self.holders(query);
-        if let Some(reply) = self.query_local_replica(&holders, query) {
+        let in_sync = self.in_sync_by_load(query);
+        if let Some(reply) = self.query_local_replica(&in_sync, query) {
             return Some(reply);
         }
-        let holders = self.least_loaded(holders, LOAD_STEPS);
-        let nearest = self.replicas.nearness.nearest(&holders, self.now())?;
+        let in_sync = self.least_loaded(in_sync, LOAD_STEPS);
+        let nearest = self.replicas.latencies.nearest(&in_sync, self.now())?;
         let owner = self.table().route(query.partition).map(|route| route.owner);
         if owner.as_ref() == Some(nearest) { None } else { self.query_replica(nearest, query).await }
     }
 
     /// Reads from a random lightly loaded replica. `None` if the owner is chosen or the read fails.
     async fn query_any(&self, query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
-        let holders = self.least_loaded(self.holders(query), LOAD_STEP_TOLERANCE);
+        let in_sync = self.least_loaded(self.in_sync_by_load(query), LOAD_STEP_TOLERANCE);
         let number = usize::try_from(self.parts.chance.number() >> 1).unwrap_or_default();
-        let chosen = holders.get(number.checked_rem(holders.len())?)?;
+        let chosen = in_sync.get(number.checked_rem(in_sync.len())?)?;
         let owner = self.table().route(query.partition).map(|route| route.owner);
         if owner.as_ref() == Some(chosen) {
             return None;
@@ -192,27 +192,28 @@ impl Router {
     }
 
     /// The partition's in-sync set, least loaded first.
-    fn holders(&self, query: &ReplicaQuery<'_>) -> Vec<NodeId> {
-        let mut holders = get(&self.replicas.holders).map(|holders| holders(query.partition)).unwrap_or_default();
+    fn in_sync_by_load(&self, query: &ReplicaQuery<'_>) -> Vec<NodeId> {
+        let mut in_sync =
+            read_cloned(&self.replicas.in_sync_lookup).map(|lookup| lookup(query.partition)).unwrap_or_default();
         let now = self.now();
-        holders.sort_by_cached_key(|holder| self.health().load_step(&holder.node, now));
-        holders
+        in_sync.sort_by_cached_key(|replica| self.health().load_step(&replica.node, now));
+        in_sync
     }
 
     /// Keeps the nodes within `steps` of the least loaded, which must come first. Degraded nodes remain only if all are
     /// degraded.
-    fn least_loaded(&self, mut holders: Vec<NodeId>, steps: u8) -> Vec<NodeId> {
+    fn least_loaded(&self, mut in_sync: Vec<NodeId>, steps: u8) -> Vec<NodeId> {
         let now = self.now();
-        let step = |holder: &NodeId| self.health().load_step(&holder.node, now);
-        let least = holders.first().map_or(0, step);
-        holders.retain(|holder| step(holder) <= least.saturating_add(steps));
-        holders
+        let step = |replica: &NodeId| self.health().load_step(&replica.node, now);
+        let least = in_sync.first().map_or(0, step);
+        in_sync.retain(|replica| step(replica) <= least.saturating_add(steps));
+        in_sync
     }
 
     /// Reads from the local replica only if this node is in `among`: a replica that has left the in-sync set may be
     /// arbitrarily stale.
     fn query_local_replica(&self, among: &[NodeId], query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
-        let here = get(&self.replicas.local).filter(|here| among.contains(here.me()))?;
+        let local = read_cloned(&self.replicas.local).filter(|local| among.contains(local.me()))?;
         let request = Request {
             operation: query.operation.to_owned(),
             key: query.key.clone(),
@@ -221,29 +222,29 @@ impl Router {
             remaining: query.deadline.since(self.now()),
             once: None,
         };
-        let ReplicaResponse { payload, age } = here.read(query.partition, &request).ok()?;
-        let node = here.me().node.clone();
+        let ReplicaResponse { payload, age } = local.read(query.partition, &request).ok()?;
+        let node = local.me().node.clone();
         Some((Reply { partition: query.partition, node, epoch: Epoch::ZERO, payload }, age))
     }
 
-    async fn query_replica(&self, holder: &NodeId, query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
-        let left = query.deadline.since(self.now()).min(REPLICA_TIMEOUT);
+    async fn query_replica(&self, replica: &NodeId, query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
+        let remaining = query.deadline.since(self.now()).min(REPLICA_TIMEOUT);
         let head = CallHead {
             partition: query.partition,
             epoch: Epoch::ZERO,
             hops: 0,
             plain: query.form == Form::Plain,
-            remaining_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+            remaining_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
             operation: [REPLICA_READ_PREFIX, query.operation].concat(),
             key: query.key.to_vec(),
             trace: trace_context(),
             once: None,
         };
         let message = seal(&head, &query.payload).ok()?;
-        let subject = Intent::Call.at(&subject::node(self.table().ring(), holder));
-        let began = self.now();
-        let response = self.parts.bus.request(&subject, Vec::new(), message, left).await.ok()?;
-        self.replicas.nearness.record(holder, began, self.now());
+        let subject = Intent::Call.at(&subject::node(self.table().ring(), replica));
+        let sent_at = self.now();
+        let response = self.parts.bus.request(&subject, Vec::new(), message, remaining).await.ok()?;
+        self.replicas.latencies.record(replica, sent_at, self.now());
         let AttemptOutcome::Done(Ok(reply)) = read_reply(query.partition, &response) else { return None };
         let ReplicaResponse { payload, age } = ReplicaResponse::open(&reply.payload)?;
         Some((Reply { payload, ..reply }, age))

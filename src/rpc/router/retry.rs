@@ -9,7 +9,7 @@ use crate::service::{REQUEST_ID_REUSED, ServiceError};
 use crate::types::{Epoch, ErrorCode, Once, PartitionId, RequestId, Time};
 
 /// How long the first attempt waits for a response before a retry. Doubles with each attempt.
-const FIRST_WAIT: Duration = Duration::from_millis(250);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum unanswered attempts to one owner over one connection. More would only add load to a slow owner.
 const MAX_ATTEMPTS: u32 = 4;
 /// How long to retry a rejection for too few replicas; an in-sync set under repair recovers quickly.
@@ -27,8 +27,8 @@ pub(super) struct AttemptPath {
 #[derive(Debug)]
 pub(super) struct RetryState {
     id: Option<RequestId>,
-    resends: bool,
-    reads: bool,
+    may_resend: bool,
+    is_read: bool,
     path: Option<AttemptPath>,
     attempts_on_path: u32,
     first_sent: Option<Time>,
@@ -48,8 +48,8 @@ impl RetryState {
         };
         Self {
             id,
-            resends: resend != Resend::Never,
-            reads: resend == Resend::Read,
+            may_resend: resend != Resend::Never,
+            is_read: resend == Resend::Read,
             path: None,
             attempts_on_path: 0,
             first_sent: None,
@@ -60,13 +60,13 @@ impl RetryState {
     }
 
     /// Whether the call is read-only.
-    pub(super) fn reads(&self) -> bool {
-        self.reads
+    pub(super) fn is_read(&self) -> bool {
+        self.is_read
     }
 
     /// Whether an attempt without a response may be retried.
-    pub(super) fn resends(&self) -> bool {
-        self.resends
+    pub(super) fn may_resend(&self) -> bool {
+        self.may_resend
     }
 
     /// Whether an earlier attempt may have been executed.
@@ -75,7 +75,7 @@ impl RetryState {
     }
 
     /// Records an attempt sent at `now`. Returns its deduplication data, if the call has a request ID.
-    pub(super) fn send(&mut self, now: Time) -> Option<Once> {
+    pub(super) fn record_attempt(&mut self, now: Time) -> Option<Once> {
         let again = self.may_have_executed();
         let first_sent = match self.first_sent {
             Some(first) if again => first,
@@ -85,27 +85,28 @@ impl RetryState {
     }
 
     /// How long this attempt waits for a response before a retry. `None` means until the deadline.
-    pub(super) fn wait(&mut self, path: AttemptPath) -> Option<Duration> {
+    pub(super) fn response_timeout(&mut self, path: AttemptPath) -> Option<Duration> {
         if self.path.replace(path) != Some(path) {
             self.attempts_on_path = 0;
         }
         self.attempts_on_path += 1;
-        (self.resends && self.attempts_on_path < MAX_ATTEMPTS).then(|| FIRST_WAIT * 2u32.pow(self.attempts_on_path - 1))
+        (self.may_resend && self.attempts_on_path < MAX_ATTEMPTS)
+            .then(|| FIRST_RESPONSE_TIMEOUT * 2u32.pow(self.attempts_on_path - 1))
     }
 
     /// The backoff after an "outcome unknown" response.
-    pub(super) fn pause(&self) -> Duration {
-        FIRST_WAIT * 2u32.pow(self.attempts_on_path.clamp(1, MAX_ATTEMPTS - 1) - 1)
+    pub(super) fn unknown_backoff(&self) -> Duration {
+        FIRST_RESPONSE_TIMEOUT * 2u32.pow(self.attempts_on_path.clamp(1, MAX_ATTEMPTS - 1) - 1)
     }
 
     /// Records that the last attempt may have been executed.
-    pub(super) fn unanswered(&mut self, reason: String) {
+    pub(super) fn record_unanswered(&mut self, reason: String) {
         self.unresolved += 1;
         self.unanswered = Some(reason);
     }
 
     /// Records that one of the unresolved attempts was definitely not executed.
-    pub(super) fn not_executed(&mut self) {
+    pub(super) fn record_not_executed(&mut self) {
         self.unresolved = self.unresolved.saturating_sub(1);
         if self.unresolved == 0 {
             self.unanswered = None;
@@ -116,7 +117,7 @@ impl RetryState {
     /// executed.
     pub(super) fn is_inconclusive(&self, error: &ServiceError) -> bool {
         let conclusive = error.code == REQUEST_ID_REUSED || error.code == ErrorCode::Loading.as_str();
-        self.may_have_executed() && !self.reads && !conclusive
+        self.may_have_executed() && !self.is_read && !conclusive
     }
 
     /// Whether to retry a rejection for too few replicas: for up to `REPLICA_WAIT` or half of `timeout`, whichever is
@@ -129,10 +130,10 @@ impl RetryState {
     /// The final error for a rejection by the service. It is `Unknown` if an earlier attempt may still be executed.
     pub(super) fn rejection_error(&self, partition: PartitionId, error: ServiceError) -> CallError {
         match &self.unanswered {
-            Some(before) if self.is_inconclusive(&error) && error.code != ErrorCode::AnswerGone.as_str() => {
-                let before = cause(before);
+            Some(earlier) if self.is_inconclusive(&error) && error.code != ErrorCode::AnswerGone.as_str() => {
+                let earlier = cause(earlier);
                 let reason =
-                    format!("{before}, and a retry was rejected with {}: {}", error.code, cause(&error.message));
+                    format!("{earlier}, and a retry was rejected with {}: {}", error.code, cause(&error.message));
                 CallError::Unknown { partition, reason }
             }
             _ => CallError::Service(error),
@@ -144,10 +145,10 @@ impl RetryState {
         let last = cause(&last).to_owned();
         match self.unanswered.as_deref().map(cause) {
             // A read has no effect, so it can be reported as not executed.
-            Some(before) if self.reads => CallError::Unavailable { partition, waited, reason: before.to_owned() },
-            Some(before) if before == last => CallError::Unknown { partition, reason: last },
-            Some(before) => {
-                CallError::Unknown { partition, reason: format!("{before}, and the last retry failed: {last}") }
+            Some(earlier) if self.is_read => CallError::Unavailable { partition, waited, reason: earlier.to_owned() },
+            Some(earlier) if earlier == last => CallError::Unknown { partition, reason: last },
+            Some(earlier) => {
+                CallError::Unknown { partition, reason: format!("{earlier}, and the last retry failed: {last}") }
             }
             None => CallError::Unavailable { partition, waited, reason: last },
         }
@@ -187,26 +188,30 @@ mod tests {
     fn one_owner_gets_at_most_four_attempts_with_doubling_waits() {
         let path = AttemptPath { epoch: Epoch::new(1), connects: 1 };
         let mut writes = retry_state(Resend::Once(None));
-        let waits: Vec<_> = (0..5).map(|_| writes.wait(path).map(|wait| wait.as_millis())).collect();
+        let waits: Vec<_> = (0..5).map(|_| writes.response_timeout(path).map(|wait| wait.as_millis())).collect();
         assert_eq!(waits, [Some(250), Some(500), Some(1000), None, None]);
         let next = AttemptPath { epoch: Epoch::new(2), ..path };
-        assert_eq!(writes.wait(next), Some(FIRST_WAIT), "another owner");
-        assert_eq!(writes.wait(AttemptPath { connects: 2, ..next }), Some(FIRST_WAIT), "another connection");
-        assert_eq!(retry_state(Resend::Never).wait(path), None);
-        assert_eq!(retry_state(Resend::Read).wait(path), Some(FIRST_WAIT));
+        assert_eq!(writes.response_timeout(next), Some(FIRST_RESPONSE_TIMEOUT), "another owner");
+        assert_eq!(
+            writes.response_timeout(AttemptPath { connects: 2, ..next }),
+            Some(FIRST_RESPONSE_TIMEOUT),
+            "another connection"
+        );
+        assert_eq!(retry_state(Resend::Never).response_timeout(path), None);
+        assert_eq!(retry_state(Resend::Read).response_timeout(path), Some(FIRST_RESPONSE_TIMEOUT));
     }
 
     #[test]
     fn the_request_id_is_stable_and_ages_from_the_first_attempt_that_may_have_executed() {
         let mut writes = retry_state(Resend::Once(None));
-        let refused = writes.send(at(10)).unwrap();
+        let rejected = writes.record_attempt(at(10)).unwrap();
         assert!(!writes.may_have_executed());
-        let first = writes.send(at(20)).unwrap();
-        assert_eq!((first.id, first.first_sent), (refused.id, at(20)));
-        writes.unanswered("silence".to_owned());
+        let first = writes.record_attempt(at(20)).unwrap();
+        assert_eq!((first.id, first.first_sent), (rejected.id, at(20)));
+        writes.record_unanswered("silence".to_owned());
         assert!(writes.may_have_executed() && !first.again);
-        assert_eq!(writes.send(at(300)), Some(Once { again: true, ..first }));
-        assert_eq!(retry_state(Resend::Read).send(at(1)), None);
+        assert_eq!(writes.record_attempt(at(300)), Some(Once { again: true, ..first }));
+        assert_eq!(retry_state(Resend::Read).record_attempt(at(1)), None);
     }
 
     #[test]
@@ -214,24 +219,27 @@ mod tests {
         let refusal = || ServiceError::new("precondition_failed", "another version");
         let mut writes = retry_state(Resend::Once(None));
         assert_eq!(writes.rejection_error(PARTITION, refusal()).code(), "precondition_failed");
-        assert_eq!(writes.timeout_error(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unavailable");
-        writes.unanswered("silence".to_owned());
+        assert_eq!(
+            writes.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(),
+            "unavailable"
+        );
+        writes.record_unanswered("silence".to_owned());
         assert_eq!(writes.rejection_error(PARTITION, refusal()).code(), "unknown");
-        assert_eq!(writes.timeout_error(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unknown");
+        assert_eq!(writes.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(), "unknown");
         let reused = ServiceError::new(REQUEST_ID_REUSED, "another request");
         assert_eq!(writes.rejection_error(PARTITION, reused).code(), REQUEST_ID_REUSED);
         let gone = ServiceError::new(ErrorCode::AnswerGone, "not kept");
         assert_eq!(writes.rejection_error(PARTITION, gone).code(), "answer_gone");
         let mut reads = retry_state(Resend::Read);
-        reads.unanswered("silence".to_owned());
-        assert_eq!(reads.timeout_error(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unavailable");
+        reads.record_unanswered("silence".to_owned());
+        assert_eq!(reads.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(), "unavailable");
         assert_eq!(reads.rejection_error(PARTITION, refusal()).code(), "precondition_failed");
     }
 
     #[test]
     fn the_message_of_a_retried_call_has_one_verdict() {
         let mut writes = retry_state(Resend::Once(None));
-        writes.unanswered("owner a did not respond".to_owned());
+        writes.record_unanswered("owner a did not respond".to_owned());
         for message in [
             "the key exists",
             "not executed: the key exists; read it first",
@@ -244,9 +252,11 @@ mod tests {
                  exists (partition 0); the request may have been executed, so check its effect before retrying"
             );
         }
-        writes.unanswered("outcome unknown: the first attempt is too old; read the key".to_owned());
+        writes.record_unanswered("outcome unknown: the first attempt is too old; read the key".to_owned());
         assert_eq!(
-            writes.timeout_error(PARTITION, FIRST_WAIT, "the request deadline had passed".to_owned()).to_string(),
+            writes
+                .timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "the request deadline had passed".to_owned())
+                .to_string(),
             "outcome unknown: the first attempt is too old, and the last retry failed: the request deadline had \
              passed (partition 0); the request may have been executed, so check its effect before retrying"
         );
@@ -256,17 +266,20 @@ mod tests {
     fn a_rejection_is_final_once_no_earlier_attempt_can_have_executed() {
         let refusal = || ServiceError::new("precondition_failed", "another version");
         let mut writes = retry_state(Resend::Once(None));
-        let first = writes.send(at(10)).unwrap();
+        let first = writes.record_attempt(at(10)).unwrap();
         for _ in 0..2 {
-            writes.unanswered("silence".to_owned());
+            writes.record_unanswered("silence".to_owned());
         }
-        writes.not_executed();
+        writes.record_not_executed();
         assert!(writes.may_have_executed() && writes.is_inconclusive(&refusal()));
-        writes.not_executed();
+        writes.record_not_executed();
         assert!(!writes.may_have_executed() && !writes.is_inconclusive(&refusal()));
         assert_eq!(writes.rejection_error(PARTITION, refusal()).code(), "precondition_failed");
-        assert_eq!(writes.timeout_error(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unavailable");
-        assert_eq!(writes.send(at(900)), Some(Once { first_sent: at(900), ..first }));
+        assert_eq!(
+            writes.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(),
+            "unavailable"
+        );
+        assert_eq!(writes.record_attempt(at(900)), Some(Once { first_sent: at(900), ..first }));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use crate::rpc::wire::{CallError, Caller, How, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
+use crate::rpc::wire::{CallError, CallOptions, Caller, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
 use crate::types::RequestId;
 
 /// A call routed by key. Await it to send it.
@@ -18,34 +18,34 @@ pub struct RoutedCall<'a> {
     key: Bytes,
     operation: &'a str,
     payload: Bytes,
-    how: How,
+    options: CallOptions,
 }
 
 impl<'a> RoutedCall<'a> {
     pub(crate) fn new(caller: &'a dyn Caller, key: &[u8], operation: &'a str, payload: Bytes) -> Self {
-        let how = How { timeout: WRITE_TIMEOUT, resend: Resend::Never };
-        Self { caller, key: Bytes::copy_from_slice(key), operation, payload, how }
+        let options = CallOptions { timeout: WRITE_TIMEOUT, resend: Resend::Never };
+        Self { caller, key: Bytes::copy_from_slice(key), operation, payload, options }
     }
 
     /// Marks the call as read-only: it uses [`READ_TIMEOUT`] and is retried if no response arrives.
     pub fn read(self) -> Self {
-        Self { how: How { timeout: READ_TIMEOUT, resend: Resend::Read }, ..self }
+        Self { options: CallOptions { timeout: READ_TIMEOUT, resend: Resend::Read }, ..self }
     }
 
     /// Gives the call a generated request ID and retries it if no response arrives. The service must deduplicate by
     /// [`Request::once`](crate::service::Request::once).
     pub fn once(self) -> Self {
-        Self { how: How { resend: Resend::Once(None), ..self.how }, ..self }
+        Self { options: CallOptions { resend: Resend::Once(None), ..self.options }, ..self }
     }
 
     /// Like `once`, with the caller's own request ID, which it can reuse to retry the call.
     pub fn once_as(self, id: RequestId) -> Self {
-        Self { how: How { resend: Resend::Once(Some(id)), ..self.how }, ..self }
+        Self { options: CallOptions { resend: Resend::Once(Some(id)), ..self.options }, ..self }
     }
 
     /// Sets the time limit for the whole call.
     pub fn timeout(self, timeout: Duration) -> Self {
-        Self { how: How { timeout, ..self.how }, ..self }
+        Self { options: CallOptions { timeout, ..self.options }, ..self }
     }
 }
 
@@ -54,7 +54,7 @@ impl<'a> IntoFuture for RoutedCall<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        self.caller.call_with(self.key, self.operation, self.payload, self.how)
+        self.caller.call_with(self.key, self.operation, self.payload, self.options)
     }
 }
 

@@ -17,35 +17,36 @@ pub(in crate::rpc) struct LatencyTracker(Mutex<HashMap<NodeId, LatencyEstimate, 
 #[derive(Debug, Clone, Copy)]
 struct LatencyEstimate {
     latency: Duration,
-    at: Time,
+    measured_at: Time,
 }
 
 impl LatencyTracker {
     /// Records the latency of a response.
     pub(in crate::rpc) fn record(&self, node: &NodeId, sent_at: Time, now: Time) {
-        let took = now.since(sent_at);
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match all.get_mut(node) {
-            Some(known) if now.since(known.at) <= SAMPLE_TTL => {
-                *known = LatencyEstimate { latency: (known.latency * (WEIGHT - 1) + took) / WEIGHT, at: now };
+        let latency = now.since(sent_at);
+        let mut estimates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match estimates.get_mut(node) {
+            Some(estimate) if now.since(estimate.measured_at) <= SAMPLE_TTL => {
+                *estimate =
+                    LatencyEstimate { latency: (estimate.latency * (WEIGHT - 1) + latency) / WEIGHT, measured_at: now };
             }
-            Some(known) => *known = LatencyEstimate { latency: took, at: now },
+            Some(estimate) => *estimate = LatencyEstimate { latency, measured_at: now },
             None => {
                 // Prune stale entries, such as those of nodes that have left.
-                all.retain(|_, known| now.since(known.at) <= SAMPLE_TTL);
-                all.insert(node.clone(), LatencyEstimate { latency: took, at: now });
+                estimates.retain(|_, estimate| now.since(estimate.measured_at) <= SAMPLE_TTL);
+                estimates.insert(node.clone(), LatencyEstimate { latency, measured_at: now });
             }
         }
     }
 
     /// The node with the lowest latency. A node without a recent measurement is preferred, so that it gets one.
     pub(in crate::rpc) fn nearest<'n>(&self, nodes: &'n [NodeId], now: Time) -> Option<&'n NodeId> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let took = |node: &&NodeId| match all.get(*node) {
-            Some(known) if now.since(known.at) <= SAMPLE_TTL => known.latency,
+        let estimates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let latency = |node: &&NodeId| match estimates.get(*node) {
+            Some(estimate) if now.since(estimate.measured_at) <= SAMPLE_TTL => estimate.latency,
             _ => Duration::ZERO,
         };
-        nodes.iter().min_by_key(took)
+        nodes.iter().min_by_key(latency)
     }
 }
 
@@ -63,15 +64,15 @@ mod tests {
             node: NodeName::new(name).unwrap(),
             incarnation: Incarnation { start: 1, id: Uuid::nil() },
         };
-        let (nodes, nearness) = ([node("far"), node("near")], LatencyTracker::default());
+        let (nodes, tracker) = ([node("far"), node("near")], LatencyTracker::default());
         let at = |millis| Time::ZERO + Duration::from_millis(millis);
-        assert_eq!(nearness.nearest(&nodes, at(0)), Some(&nodes[0]), "nobody is known");
-        nearness.record(&nodes[0], at(0), at(20));
-        assert_eq!(nearness.nearest(&nodes, at(20)), Some(&nodes[1]), "it was not tried yet");
-        nearness.record(&nodes[1], at(20), at(22));
-        nearness.record(&nodes[1], at(30), at(60));
-        assert_eq!(nearness.nearest(&nodes, at(60)), Some(&nodes[1]), "once it was slow");
-        nearness.record(&nodes[1], at(9_000), at(9_002));
-        assert_eq!(nearness.nearest(&nodes, at(10_500)), Some(&nodes[0]), "asked last long ago");
+        assert_eq!(tracker.nearest(&nodes, at(0)), Some(&nodes[0]), "no node is measured");
+        tracker.record(&nodes[0], at(0), at(20));
+        assert_eq!(tracker.nearest(&nodes, at(20)), Some(&nodes[1]), "an unmeasured node is probed");
+        tracker.record(&nodes[1], at(20), at(22));
+        tracker.record(&nodes[1], at(30), at(60));
+        assert_eq!(tracker.nearest(&nodes, at(60)), Some(&nodes[1]), "one slow response is damped");
+        tracker.record(&nodes[1], at(9_000), at(9_002));
+        assert_eq!(tracker.nearest(&nodes, at(10_500)), Some(&nodes[0]), "an old measurement is discarded");
     }
 }

@@ -50,7 +50,7 @@ impl Loss {
 
 #[derive(Debug)]
 struct RouteTableState {
-    rows: RwLock<VersionedRoutes>,
+    routes: RwLock<VersionedRoutes>,
     lost: RwLock<BTreeMap<PartitionId, Loss>>,
     /// Whether `lost` is non-empty. Lets requests that have no local owner skip the lock.
     any_lost: AtomicBool,
@@ -69,7 +69,7 @@ struct VersionedRoutes {
 
 impl RouteTableState {
     fn read(&self) -> RwLockReadGuard<'_, VersionedRoutes> {
-        self.rows.read().unwrap_or_else(PoisonError::into_inner)
+        self.routes.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -112,7 +112,7 @@ impl RouteTable {
     pub fn new(ring: RingName, partitions: PartitionCount) -> Self {
         let rows = vec![None; usize::from(partitions.get())];
         let shared = RouteTableState {
-            rows: RwLock::new(VersionedRoutes { version: 0, rows }),
+            routes: RwLock::new(VersionedRoutes { version: 0, rows }),
             lost: RwLock::default(),
             any_lost: AtomicBool::new(false),
             reads_from: AtomicUsize::new(usize::MAX),
@@ -142,7 +142,7 @@ impl RouteTable {
 
     /// Applies the ownership changes atomically and wakes subscribers.
     pub fn update(&self, changes: impl IntoIterator<Item = (PartitionId, Option<(NodeId, Epoch)>)>) {
-        let mut table = self.shared.rows.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.shared.routes.write().unwrap_or_else(PoisonError::into_inner);
         for (partition, owner) in changes {
             if let Some(row) = table.rows.get_mut(partition.index()) {
                 *row = owner.map(|(owner, epoch)| Route {

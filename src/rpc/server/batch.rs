@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::Server;
 use super::job::Job;
-use super::response::{Answer, Refusal, native};
-use crate::rpc::wire::batch::{Frames, read};
+use super::response::{Refusal, ResponseTarget, native_message};
+use crate::rpc::wire::batch::{BatchFrames, split_frames};
 use crate::rpc::wire::envelope::{CallHead, EnvelopeError, open};
 use crate::types::Epoch;
 
@@ -22,25 +22,25 @@ impl Server {
         payload: &Bytes,
         trace: Option<String>,
     ) -> Result<Bytes, EnvelopeError> {
-        let room = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
-        let (frames, now) = (read(payload)?, self.parts.clock.now());
+        let max_bytes = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
+        let (frames, now) = (split_frames(payload)?, self.parts.clock.now());
         let mut in_flight = Vec::with_capacity(frames.len());
         for frame in frames {
             let (head, payload) = open::<CallHead>(&frame)?;
-            let reads = self.parts.service.only_reads(&head.operation);
-            let job = Job::from_head(head, payload, now, false, Answer::Nobody);
-            in_flight.push((reads, self.submit(Job { trace: trace.clone(), ..job }).await));
+            let only_reads = self.parts.service.only_reads(&head.operation);
+            let job = Job::from_head(head, payload, now, false, ResponseTarget::Nobody);
+            in_flight.push((only_reads, self.submit(Job { trace: trace.clone(), ..job }).await));
         }
-        let mut responses = Frames::default();
-        for (reads, answer) in in_flight {
+        let mut responses = BatchFrames::default();
+        for (only_reads, receiver) in in_flight {
             let interrupted = || Err(Refusal::Unknown("execution was interrupted".to_owned()));
-            let result = answer.await.unwrap_or_else(|_| interrupted());
+            let result = receiver.await.unwrap_or_else(|_| interrupted());
             let epoch = result.as_ref().map_or(Epoch::ZERO, |reply| reply.epoch);
-            let sealed = |result| native(String::new(), &self.parts.me, epoch, result).payload;
-            let mut frame = sealed(result.map(|reply| reply.payload));
-            if responses.len_with(frame.len()) > room {
+            let encode = |result| native_message(String::new(), &self.parts.me, epoch, result).payload;
+            let mut frame = encode(result.map(|reply| reply.payload));
+            if responses.len_with(frame.len()) > max_bytes {
                 let reason = "the response did not fit in one message with the rest of the batch".to_owned();
-                frame = sealed(Err(if reads { Refusal::NotExecuted(reason) } else { Refusal::Unknown(reason) }));
+                frame = encode(Err(if only_reads { Refusal::NotExecuted(reason) } else { Refusal::Unknown(reason) }));
             }
             responses.add(&frame);
         }

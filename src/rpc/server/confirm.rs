@@ -38,16 +38,16 @@ pub(super) async fn await_confirmation(
     parts: &ServerParts,
     grant: &Grant,
     operation: &str,
-    early: Option<Confirmation>,
+    premature: Option<Confirmation>,
     deadline: Time,
 ) -> Result<(), Refusal> {
-    let Some(mut confirmation) = early.or_else(|| request_confirmation(grant)) else {
+    let Some(mut confirmation) = premature.or_else(|| request_confirmation(grant)) else {
         return Err(unconfirmed(parts, operation, "the lease expired during execution"));
     };
     let limit = deadline.min(parts.clock.now() + parts.limits.execution);
     loop {
-        let left = limit.since(parts.clock.now());
-        let result = tokio::time::timeout(POLL_INTERVAL.min(left), &mut confirmation).await;
+        let remaining = limit.since(parts.clock.now());
+        let result = tokio::time::timeout(POLL_INTERVAL.min(remaining), &mut confirmation).await;
         if grant.is_current() {
             return Ok(());
         }
@@ -59,7 +59,7 @@ pub(super) async fn await_confirmation(
             Ok(_) => {
                 return Err(unconfirmed(parts, operation, "its replicas follow another owner or are unavailable"));
             }
-            Err(_) if left.is_zero() || !grant.may_be_confirmed() => {
+            Err(_) if remaining.is_zero() || !grant.may_be_confirmed() => {
                 return Err(unconfirmed(parts, operation, "not all replicas confirmed its ownership in time"));
             }
             Err(_) => {}

@@ -35,8 +35,8 @@ impl Server {
                     Span::below(Some(trace), SpanRole::Internal, || format!("{:.64} at owner", job.request.operation));
                 span.set_number("nats_ring.partition", job.partition.get().into());
                 span.set_text("nats_ring.epoch", &grant.epoch());
-                let carried = span.carried().unwrap_or_else(|| trace.clone());
-                with_trace_context(Some(carried), Arc::clone(self).execute(grant, job, span)).boxed()
+                let context = span.carried().unwrap_or_else(|| trace.clone());
+                with_trace_context(Some(context), Arc::clone(self).execute(grant, job, span)).boxed()
             }
         };
         if (&mut execution).now_or_never().is_none() {
@@ -48,16 +48,16 @@ impl Server {
     // it awaits.
     async fn execute(self: Arc<Self>, grant: Grant, job: Job, span: Span) {
         let partition = job.partition;
-        let began = self.parts.clock.now();
-        let left = job.deadline.since(began);
+        let started = self.parts.clock.now();
+        let remaining = job.deadline.since(started);
         let running = RunningGuard { server: &self, partition };
-        if left.is_zero() {
+        if remaining.is_zero() {
             drop(running);
             return Box::pin(self.reject(job, Refusal::NotExecuted("the request deadline had passed".into()))).await;
         }
         if let Some(prepared) = self.parts.service.prepare(&grant, &job.request) {
             drop(running);
-            return Box::pin(self.run_after(prepared, job, left)).await;
+            return Box::pin(self.run_after(prepared, job, remaining)).await;
         }
         let Job { request, answer, deadline, .. } = job;
         let operation = request.operation.clone();
@@ -65,12 +65,12 @@ impl Server {
             (result, None) => (Some(running), result),
             (result, Some(until)) => {
                 drop(running);
-                let left = deadline.since(self.parts.clock.now());
-                (None, Box::pin(respond_after(until, result, left)).await)
+                let remaining = deadline.since(self.parts.clock.now());
+                (None, Box::pin(respond_after(until, result, remaining)).await)
             }
         };
         let code = result.as_ref().err().map_or("ok", Refusal::code);
-        self.parts.observer.answered(&operation, code, self.parts.clock.now().since(began));
+        self.parts.observer.answered(&operation, code, self.parts.clock.now().since(started));
         if let Err(refusal) = &result {
             self.parts.observer.refused(&operation, partition, refusal);
             span.set_text("nats_ring.outcome", &code);
@@ -90,7 +90,7 @@ impl Server {
         request: Request,
         deadline: Time,
     ) -> (Result<Bytes, Refusal>, Option<Preparation>) {
-        let (early, limit) = (premature_confirmation(grant), self.parts.limits.execution);
+        let (premature, limit) = (premature_confirmation(grant), self.parts.limits.execution);
         let work = AssertUnwindSafe(self.parts.service.perform(grant, request)).catch_unwind();
         match within(limit, work).await {
             // Respond directly only while the gate is open; otherwise this node may no longer be the owner.
@@ -98,7 +98,7 @@ impl Server {
                 (result.map_err(Refusal::Service), until)
             }
             Some(Ok((result, until))) => {
-                match Box::pin(await_confirmation(&self.parts, grant, operation, early, deadline)).await {
+                match Box::pin(await_confirmation(&self.parts, grant, operation, premature, deadline)).await {
                     Ok(()) => (result.map_err(Refusal::Service), until),
                     Err(refusal) => (Err(refusal), None),
                 }
@@ -109,10 +109,10 @@ impl Server {
     }
 
     /// Dispatches the request again once `prepared` completes, or rejects it on failure or timeout.
-    async fn run_after(self: &Arc<Self>, prepared: Preparation, job: Job, left: Duration) {
+    async fn run_after(self: &Arc<Self>, prepared: Preparation, job: Job, remaining: Duration) {
         // Time out early, so that the error reaches the caller before its deadline.
-        let left = left.saturating_sub((left / 10).min(TIMEOUT_MARGIN));
-        let refusal = match tokio::time::timeout(left, prepared).await {
+        let remaining = remaining.saturating_sub((remaining / 10).min(TIMEOUT_MARGIN));
+        let refusal = match tokio::time::timeout(remaining, prepared).await {
             Ok(Ok(())) => return self.dispatch_again(VecDeque::from([job])),
             Ok(Err(error)) => Refusal::Service(error),
             Err(_) => Refusal::NotExecuted(
@@ -129,14 +129,18 @@ impl Server {
         if let PartitionMode::Parked(epoch) = slot.mode
             && slot.running == 0
         {
-            self.notice(Notice::Idle(partition, epoch));
+            self.notify(Notice::Idle(partition, epoch));
         }
     }
 }
 
 /// Returns `result` once `until` completes. On timeout, the outcome is reported as unknown.
-async fn respond_after(until: Preparation, result: Result<Bytes, Refusal>, left: Duration) -> Result<Bytes, Refusal> {
-    match tokio::time::timeout(left, until).await {
+async fn respond_after(
+    until: Preparation,
+    result: Result<Bytes, Refusal>,
+    remaining: Duration,
+) -> Result<Bytes, Refusal> {
+    match tokio::time::timeout(remaining, until).await {
         Ok(Ok(())) => result,
         Ok(Err(error)) => Err(Refusal::Service(error)),
         Err(_) => Err(Refusal::Unknown(

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::response::Answer;
+use super::response::ResponseTarget;
 use crate::rpc::routes::Route;
-use crate::rpc::wire::envelope::{CallHead, EnvelopeError, OnceHead, seal};
+use crate::rpc::wire::envelope::{CallHead, DedupHead, EnvelopeError, seal};
 use crate::service::{Form, Request};
 use crate::types::{Epoch, PartitionId, Time};
 
@@ -26,12 +26,12 @@ pub struct Job {
     /// The caller's deadline, on this node's clock.
     pub deadline: Time,
     /// Where to send the response.
-    pub answer: Answer,
+    pub answer: ResponseTarget,
 }
 
 impl Job {
     /// Builds a job from a routed request received at `now`. `again` means that it may already have been executed.
-    pub fn from_head(head: CallHead, payload: Bytes, now: Time, again: bool, answer: Answer) -> Self {
+    pub fn from_head(head: CallHead, payload: Bytes, now: Time, again: bool, answer: ResponseTarget) -> Self {
         let (form, once) = (head.form(), head.once.map(|once| once.arrived(now, again)));
         let remaining = Duration::from_millis(u64::from(head.remaining_ms));
         let request = Request { operation: head.operation, key: head.key.into(), payload, form, remaining, once };
@@ -42,7 +42,7 @@ impl Job {
     /// Former name of [`Job::from_head`].
     #[doc(hidden)]
     #[deprecated(since = "0.3.0", note = "renamed to `from_head`")]
-    pub fn arrived(head: CallHead, payload: Bytes, (now, again): (Time, bool), answer: Answer) -> Self {
+    pub fn arrived(head: CallHead, payload: Bytes, (now, again): (Time, bool), answer: ResponseTarget) -> Self {
         Self::from_head(head, payload, now, again, answer)
     }
 
@@ -58,7 +58,7 @@ impl Job {
             operation: operation.clone(),
             key: key.to_vec(),
             trace: self.trace.clone(),
-            once: once.map(|once| OnceHead::leaving(once, now)),
+            once: once.map(|once| DedupHead::leaving(once, now)),
         };
         seal(&head, payload)
     }

@@ -36,7 +36,7 @@ pub use notice::{Notice, Notices};
 pub use observer::{RequestObserver, Unobserved};
 pub use parts::{ServerLimits, ServerParts};
 pub(crate) use response::relayed_response;
-pub use response::{Answer, Refusal, error_body, plain_message};
+pub use response::{Refusal, ResponseTarget, error_body, plain_message};
 
 /// How this node handles a partition's requests.
 #[derive(Debug, Default)]
@@ -98,8 +98,8 @@ impl Server {
 
     /// Accepts one request. Returns promptly: an execution that has to wait continues in its own task.
     pub async fn dispatch(self: &Arc<Self>, job: Job) {
-        if let Some(sending) = self.admit(job) {
-            sending.await;
+        if let Some(send) = self.admit(job) {
+            send.await;
         }
     }
 
@@ -174,19 +174,19 @@ impl Server {
         self.parts.observer.held_back(partition, slot.parked.len());
         self.parked.notify_one();
         if slot.parked.len() == limit * 3 / 4 {
-            self.notice(Notice::Pressure(partition));
+            self.notify(Notice::Pressure(partition));
         }
         DispatchDecision::Parked
     }
 
-    fn notice(&self, notice: Notice) {
+    fn notify(&self, notice: Notice) {
         self.parts.notices.add(notice);
     }
 
     async fn reject(&self, job: Job, refusal: Refusal) {
         self.parts.observer.answered(&job.request.operation, refusal.code(), Duration::ZERO);
         // A router retries unexecuted requests, and reports the failure itself if it gives up.
-        if matches!(job.answer, Answer::Plain(_)) || !matches!(refusal, Refusal::NotExecuted(_)) {
+        if matches!(job.answer, ResponseTarget::Plain(_)) || !matches!(refusal, Refusal::NotExecuted(_)) {
             self.parts.observer.refused(&job.request.operation, job.partition, &refusal);
         }
         job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(refusal)).await;
@@ -196,14 +196,14 @@ impl Server {
     /// executed instead, so that its router resends it.
     async fn forward(&self, job: Job, route: &Route) {
         let reply = match &job.answer {
-            Answer::Here(_) => {
+            ResponseTarget::Here(_) => {
                 return self.reject(job, Refusal::NotExecuted("the partition is owned by another node".into())).await;
             }
-            Answer::Nobody => None,
-            Answer::Plain(reply) if job.hops == 0 && self.needs_reply_relay(reply, job.partition) => {
+            ResponseTarget::Nobody => None,
+            ResponseTarget::Plain(reply) if job.hops == 0 && self.needs_reply_relay(reply, job.partition) => {
                 Some(reply_relay::relay_subject(&self.parts.me, &route.subject, job.partition, reply))
             }
-            Answer::Native(reply) | Answer::Plain(reply) => Some(reply.clone()),
+            ResponseTarget::Native(reply) | ResponseTarget::Plain(reply) => Some(reply.clone()),
         };
         if guard::holds(Guard::HopLimit) && job.hops >= MAX_HOPS {
             let reason = format!("the request was forwarded {MAX_HOPS} times without reaching the owner");
@@ -234,7 +234,7 @@ impl Server {
         let Some(mut slot) = self.slot(partition) else { return };
         slot.mode = PartitionMode::Parked(epoch);
         if slot.running == 0 {
-            self.notice(Notice::Idle(partition, epoch));
+            self.notify(Notice::Idle(partition, epoch));
         }
     }
 
@@ -285,26 +285,33 @@ impl Server {
     }
 
     /// Waits until there are parked requests that [`Server::expire_parked`] has not yet seen, or has left parked.
-    pub async fn something_parked(&self) {
+    pub async fn wait_for_parked(&self) {
         self.parked.notified().await;
+    }
+
+    /// Former name of [`Self::wait_for_parked`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `wait_for_parked`")]
+    pub async fn something_parked(&self) {
+        self.wait_for_parked().await;
     }
 
     /// Rejects parked requests whose deadline has passed. Call periodically while any request is parked.
     pub async fn expire_parked(&self) {
         let now = self.parts.clock.now();
         for partition in self.parts.partitions.ids() {
-            let late: VecDeque<Job> = match self.slot(partition) {
+            let expired: VecDeque<Job> = match self.slot(partition) {
                 Some(mut slot) if !slot.parked.is_empty() => {
-                    let (late, kept) = slot.parked.drain(..).partition(|job: &Job| job.deadline <= now);
-                    slot.parked = kept;
+                    let (expired, still_parked) = slot.parked.drain(..).partition(|job: &Job| job.deadline <= now);
+                    slot.parked = still_parked;
                     if !slot.parked.is_empty() {
                         self.parked.notify_one();
                     }
-                    late
+                    expired
                 }
                 _ => continue,
             };
-            for job in late {
+            for job in expired {
                 let reason = format!("partition {partition} had no serving owner before the deadline");
                 self.reject(job, Refusal::NotExecuted(reason)).await;
             }
@@ -318,10 +325,10 @@ impl Server {
 
     /// Accepts a request from this process. The response arrives through the returned channel.
     pub async fn submit(self: &Arc<Self>, mut job: Job) -> oneshot::Receiver<Result<Reply, Refusal>> {
-        let (answer, receiver) = oneshot::channel();
-        job.answer = Answer::Here(answer);
-        if let Some(sending) = self.admit(job) {
-            sending.await;
+        let (sender, receiver) = oneshot::channel();
+        job.answer = ResponseTarget::Here(sender);
+        if let Some(send) = self.admit(job) {
+            send.await;
         }
         receiver
     }
@@ -359,6 +366,11 @@ impl Server {
         let _ = tokio::time::timeout(at_most, self.tasks.wait()).await;
     }
 }
+
+/// Former name of [`ResponseTarget`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `ResponseTarget`")]
+pub use response::ResponseTarget as Answer;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

@@ -41,7 +41,7 @@ impl Refusal {
     }
 
     /// The message with its verdict and advice, for a plain client: it has no router to add them.
-    fn explained(&self) -> String {
+    fn plain_text(&self) -> String {
         match self {
             Self::Service(error) => error.message.clone(),
             Self::NotExecuted(reason) => format!("not executed: {reason}; safe to retry"),
@@ -55,7 +55,7 @@ impl Refusal {
 
 /// The destination of a response.
 #[derive(Debug)]
-pub enum Answer {
+pub enum ResponseTarget {
     /// To a task of this process.
     Here(oneshot::Sender<Result<Reply, Refusal>>),
     /// To a router in another process, in an envelope.
@@ -66,7 +66,7 @@ pub enum Answer {
     Nobody,
 }
 
-impl Answer {
+impl ResponseTarget {
     /// Sends the response. A send failure is only logged; the caller sees a timeout.
     pub(super) async fn send(
         self,
@@ -76,7 +76,7 @@ impl Answer {
         epoch: Epoch,
         result: Result<Bytes, Refusal>,
     ) {
-        let sending = match self {
+        let send = match self {
             Self::Here(sender) => {
                 let reply = |payload| Reply { partition, node: me.node.clone(), epoch, payload };
                 // The requesting task may have given up.
@@ -84,16 +84,16 @@ impl Answer {
                 return;
             }
             Self::Nobody => return,
-            Self::Native(subject) => bus.publish(native(subject, me, epoch, result)),
+            Self::Native(subject) => bus.publish(native_message(subject, me, epoch, result)),
             Self::Plain(subject) => bus.answer(plain_message(subject, result)),
         };
-        if let Err(error) = sending.await {
+        if let Err(error) = send.await {
             tracing::debug!(%partition, %error, "failed to send a response");
         }
     }
 }
 
-pub(super) fn native(subject: String, me: &NodeId, epoch: Epoch, result: Result<Bytes, Refusal>) -> Message {
+pub(super) fn native_message(subject: String, me: &NodeId, epoch: Epoch, result: Result<Bytes, Refusal>) -> Message {
     let (head, payload) = match result {
         Ok(payload) => (ReplyHead::Ok { node: me.node.clone(), epoch }, payload),
         Err(Refusal::Service(error)) => (ReplyHead::Service(error), Bytes::new()),
@@ -115,7 +115,7 @@ pub fn plain_message(subject: String, result: Result<Bytes, Refusal>) -> Message
             subject,
             reply: None,
             headers: error_headers(&refusal),
-            payload: error_body(refusal.code(), &refusal.explained()),
+            payload: error_body(refusal.code(), &refusal.plain_text()),
         },
     }
 }
@@ -131,7 +131,7 @@ pub(crate) fn relayed_response(client: String, message: Message, lost: impl FnOn
 }
 
 fn error_headers(refusal: &Refusal) -> Headers {
-    let message = refusal.explained().replace(['\r', '\n'], " ");
+    let message = refusal.plain_text().replace(['\r', '\n'], " ");
     vec![
         ("Nats-Service-Error".to_owned(), message),
         ("Nats-Service-Error-Code".to_owned(), http_status_of(refusal.code()).to_string()),
@@ -150,15 +150,14 @@ mod tests {
 
     #[test]
     fn no_responders_is_relayed_as_an_error_not_an_empty_response() {
-        let answer = Message { payload: "1".into(), ..Message::default() };
-        assert_eq!(relayed_response("c".to_owned(), answer, || None).payload, "1");
+        let response = Message { payload: "1".into(), ..Message::default() };
+        assert_eq!(relayed_response("c".to_owned(), response, || None).payload, "1");
         for (lost, expected) in
             [(None, "not reachable"), (Some("all replicas are lost".to_owned()), "all replicas are lost")]
         {
             let message = Message { headers: vec![reply_relay::no_responders_header()], ..Message::default() };
-            let unheard =
-                String::from_utf8(relayed_response("c".to_owned(), message, || lost).payload.to_vec()).unwrap();
-            assert!(unheard.contains("unavailable") && unheard.contains(expected), "{unheard}");
+            let error = String::from_utf8(relayed_response("c".to_owned(), message, || lost).payload.to_vec()).unwrap();
+            assert!(error.contains("unavailable") && error.contains(expected), "{error}");
         }
     }
 }

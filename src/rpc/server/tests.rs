@@ -56,7 +56,7 @@ struct Node {
 }
 
 impl Node {
-    async fn on(switch: &MemSwitch, name: &'static str) -> Self {
+    async fn start(switch: &MemSwitch, name: &'static str) -> Self {
         let ring = RingName::new("r").unwrap();
         let me = NodeId {
             node: NodeName::new(name).unwrap(),
@@ -123,7 +123,7 @@ impl Node {
                 request,
                 trace: None,
                 deadline: Time::from_nanos(u64::MAX),
-                answer: Answer::Plain(reply.to_owned()),
+                answer: ResponseTarget::Plain(reply.to_owned()),
             })
             .await;
     }
@@ -148,21 +148,21 @@ async fn count_forwards(one: &mut Node, other: &mut Node, at_most: usize) -> usi
 
 async fn pair() -> (Node, Node, Subscription) {
     let switch = MemSwitch::new(1);
-    let answers = switch.bus().subscribe(REPLY, None, 8).await.unwrap();
-    (Node::on(&switch, "a").await, Node::on(&switch, "bb").await, answers)
+    let responses = switch.bus().subscribe(REPLY, None, 8).await.unwrap();
+    (Node::start(&switch, "a").await, Node::start(&switch, "bb").await, responses)
 }
 
 /// Each node believes that the other is the owner at the same epoch. This should never happen, but the request must
 /// still terminate.
 async fn forwards_in_routing_loop() -> usize {
-    let (mut a, mut b, mut answers) = pair().await;
+    let (mut a, mut b, mut responses) = pair().await;
     a.set_owner(&b.me, 5);
     b.set_owner(&a.me, 5);
     a.dispatch(0, 0).await;
     let count = count_forwards(&mut a, &mut b, 100).await;
     if count < 100 {
-        let answer = answers.next().now_or_never().flatten().expect("it is answered");
-        assert!(format!("{:?}", answer.headers).contains("forwarded 8 times"), "{answer:?}");
+        let response = responses.next().now_or_never().flatten().expect("the caller gets a response");
+        assert!(format!("{:?}", response.headers).contains("forwarded 8 times"), "{response:?}");
     }
     count
 }
@@ -176,15 +176,15 @@ async fn a_request_in_a_routing_loop_is_rejected_after_eight_hops() {
 
 /// Counts the forwards while `bb` owns the partition at epoch 6 but does not know it yet.
 async fn forwards_to_lagging_owner() -> usize {
-    let (mut a, mut b, mut answers) = pair().await;
+    let (mut a, mut b, mut responses) = pair().await;
     a.set_owner(&b.me, 6);
     b.set_owner(&a.me, 5);
     a.dispatch(0, 0).await;
     let count = count_forwards(&mut a, &mut b, 100).await;
     b.set_owner(&b.me.clone(), 6);
     b.serve(6);
-    let answer = tokio::time::timeout(Duration::from_secs(10), answers.next()).await.unwrap().unwrap();
-    assert!(count > 1 || answer.payload == "bb", "{answer:?}");
+    let response = tokio::time::timeout(Duration::from_secs(10), responses.next()).await.unwrap().unwrap();
+    assert!(count > 1 || response.payload == "bb", "{response:?}");
     count
 }
 
@@ -192,5 +192,5 @@ async fn forwards_to_lagging_owner() -> usize {
 async fn a_request_with_a_newer_epoch_is_parked_and_then_executed() {
     assert_eq!(forwards_to_lagging_owner().await, 1);
     let _off = without(&[Guard::EpochOfRequest]);
-    assert!(forwards_to_lagging_owner().await > 1, "without the rule it goes to and fro");
+    assert!(forwards_to_lagging_owner().await > 1, "without the rule the request bounces between the nodes");
 }

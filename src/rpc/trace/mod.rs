@@ -19,9 +19,9 @@ pub use span::record_spans;
 /// Name of the header, over HTTP and NATS.
 pub const TRACE_HEADER: &str = "traceparent";
 /// Maximum length of a propagated `traceparent`. The current format has 55 bytes, but later versions may be longer.
-const MAX_BYTES: usize = 128;
+const TRACEPARENT_MAX_BYTES: usize = 128;
 /// Maximum length of the whole context, including `tracestate` and `baggage`.
-const CARRIED_MAX_BYTES: usize = 1024;
+const CONTEXT_MAX_BYTES: usize = 1024;
 
 /// The kind of a span.
 #[derive(Debug, Clone, Copy)]
@@ -46,8 +46,8 @@ pub fn traced<F: Future>(trace: Option<String>, work: F) -> impl Future<Output =
 }
 
 /// Like `traced`, but takes the whole context.
-pub(crate) fn with_trace_context<F: Future>(carried: Option<String>, work: F) -> impl Future<Output = F::Output> {
-    match carried.filter(|text| text.len() <= CARRIED_MAX_BYTES && is_valid_traceparent(parent_of(text))) {
+pub(crate) fn with_trace_context<F: Future>(context: Option<String>, work: F) -> impl Future<Output = F::Output> {
+    match context.filter(|text| text.len() <= CONTEXT_MAX_BYTES && is_valid_traceparent(traceparent_of(text))) {
         Some(trace) => Either::Left(TRACE.scope(trace, work)),
         None => Either::Right(work),
     }
@@ -55,18 +55,18 @@ pub(crate) fn with_trace_context<F: Future>(carried: Option<String>, work: F) ->
 
 /// Returns the `traceparent` of the current task.
 pub fn current_trace() -> Option<String> {
-    TRACE.try_with(|carried| parent_of(carried).to_owned()).ok()
+    TRACE.try_with(|context| traceparent_of(context).to_owned()).ok()
 }
 
 /// Returns the context to propagate with the current task's calls.
 pub(crate) fn trace_context() -> Option<String> {
-    TRACE.try_with(String::clone).ok().or_else(span::of_program)
+    TRACE.try_with(String::clone).ok().or_else(span::ambient_context)
 }
 
 /// Returns the current context if spans are being recorded and the trace is sampled.
 pub(crate) fn sampled() -> Option<String> {
-    let is_sampled = |carried: &String| {
-        parent_of(carried)
+    let is_sampled = |context: &String| {
+        traceparent_of(context)
             .rsplit('-')
             .next()
             .and_then(|flags| u8::from_str_radix(flags, 16).ok())
@@ -75,8 +75,8 @@ pub(crate) fn sampled() -> Option<String> {
     Span::is_on().then(trace_context).flatten().filter(is_sampled)
 }
 
-fn parent_of(carried: &str) -> &str {
-    carried.lines().next().unwrap_or_default()
+fn traceparent_of(context: &str) -> &str {
+    context.lines().next().unwrap_or_default()
 }
 
 impl Span {
@@ -95,13 +95,18 @@ impl Span {
 }
 
 /// Returns `text` if it can be a `traceparent`. The header is untrusted and is copied into every subsequent request.
-pub fn sound_trace(text: &str) -> Option<String> {
+pub fn parse_traceparent(text: &str) -> Option<String> {
     is_valid_traceparent(text).then(|| text.to_owned())
 }
 
 fn is_valid_traceparent(text: &str) -> bool {
-    (1..=MAX_BYTES).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
+    (1..=TRACEPARENT_MAX_BYTES).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
 }
+
+// Still imported from here by `http`.
+#[allow(deprecated)]
+pub(crate) use super::sound_trace;
 
 #[cfg(test)]
 mod tests {
@@ -118,7 +123,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_invalid_traceparent_is_not_propagated() {
-        for text in [String::new(), "0".repeat(MAX_BYTES + 1), "00-\r\nx".to_owned()] {
+        for text in [String::new(), "0".repeat(TRACEPARENT_MAX_BYTES + 1), "00-\r\nx".to_owned()] {
             assert_eq!(traced(Some(text.clone()), async { current_trace() }).await, None, "{text:?}");
         }
     }

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use super::SpanRole;
 
-pub(super) fn of_program() -> Option<String> {
+pub(super) fn ambient_context() -> Option<String> {
     None
 }
 

@@ -10,7 +10,7 @@ use opentelemetry::trace::{SpanKind, Status, TraceContextExt, Tracer};
 use opentelemetry::{Context, InstrumentationScope, KeyValue};
 use opentelemetry_sdk::propagation::{BaggagePropagator, TraceContextPropagator};
 
-use super::{CARRIED_MAX_BYTES, SpanRole, TRACE_HEADER};
+use super::{CONTEXT_MAX_BYTES, SpanRole, TRACE_HEADER};
 use crate::rpc::wire::REQUEST_ID_HEADER;
 
 /// The lines of a propagated context, in order.
@@ -70,29 +70,29 @@ fn with_padding_escaped(baggage: &str) -> String {
     members.map(|(name, value)| format!("{name}={}", value.replace('=', "%3D"))).collect::<Vec<_>>().join(",")
 }
 
-fn known_baggage(context: &Context) -> impl Iterator<Item = KeyValue> {
+fn propagated_baggage(context: &Context) -> impl Iterator<Item = KeyValue> {
     let known = BAGGAGE.into_iter().filter_map(|name| Some((name, context.baggage().get(name)?)));
     known
         .filter(|(_, value)| value.as_str().len() <= BAGGAGE_VALUE_MAX_BYTES)
         .map(|(name, value)| KeyValue::new(name, value.clone()))
 }
 
-fn text_of(context: &Context) -> Option<String> {
+fn encode_context(context: &Context) -> Option<String> {
     let mut carrier = Carrier::default();
     TraceContextPropagator::new().inject_context(context, &mut carrier);
-    let baggage = Context::new().with_baggage(known_baggage(context).collect::<Baggage>());
+    let baggage = Context::new().with_baggage(propagated_baggage(context).collect::<Baggage>());
     BaggagePropagator::new().inject_context(&baggage, &mut carrier);
     // The text goes into headers, and the SDK does not filter control characters.
     let is_printable = carrier.0[1].bytes().all(|byte| (b' '..=b'~').contains(&byte));
-    if !is_printable || carrier.0.iter().map(|line| line.len() + 1).sum::<usize>() > CARRIED_MAX_BYTES {
+    if !is_printable || carrier.0.iter().map(|line| line.len() + 1).sum::<usize>() > CONTEXT_MAX_BYTES {
         carrier.0[1].clear();
     }
     (!carrier.0[0].is_empty()).then(|| carrier.0.join("\n").trim_end().to_owned())
 }
 
 /// The current context of the program that embeds the node.
-pub(super) fn of_program() -> Option<String> {
-    TRACER.get().and_then(|_| Context::map_current(text_of))
+pub(super) fn ambient_context() -> Option<String> {
+    TRACER.get().and_then(|_| Context::map_current(encode_context))
 }
 
 /// A step of a request. The span ends when dropped.
@@ -105,38 +105,38 @@ impl Span {
         TRACER.get().is_some()
     }
 
-    /// Starts the server span of an incoming request. `lines` returns the values of a header.
-    pub(crate) fn at_door<'h>(name: impl FnOnce() -> String, lines: impl Fn(&'static str) -> Vec<&'h str>) -> Self {
+    /// Starts the server span of an incoming request. `header` returns the values of a header.
+    pub(crate) fn at_door<'h>(name: impl FnOnce() -> String, header: impl Fn(&'static str) -> Vec<&'h str>) -> Self {
         let Some(tracer) = TRACER.get() else { return Self::NONE };
-        let [parent, state, baggage] = LINES.map(|name| lines(name).join(","));
+        let [parent, state, baggage] = LINES.map(|name| header(name).join(","));
         let context = Carrier([parent, state, with_padding_escaped(&baggage)]).context();
-        let named =
-            REQUEST_ID_HEADERS.into_iter().flat_map(lines).next().map(|id| KeyValue::new(REQUEST_ID, id.to_owned()));
-        let baggage: Baggage = named.into_iter().chain(known_baggage(&context)).collect();
-        Self::begin(tracer, &context.with_baggage(baggage), (name(), SpanRole::Server))
+        let request_id =
+            REQUEST_ID_HEADERS.into_iter().flat_map(header).next().map(|id| KeyValue::new(REQUEST_ID, id.to_owned()));
+        let baggage: Baggage = request_id.into_iter().chain(propagated_baggage(&context)).collect();
+        Self::begin(tracer, &context.with_baggage(baggage), name(), SpanRole::Server)
     }
 
-    /// Starts a child span of `carried`, if given. An empty string starts a new trace.
-    pub(crate) fn below(carried: Option<&str>, role: SpanRole, name: impl FnOnce() -> String) -> Self {
-        let Some((carried, tracer)) = carried.zip(TRACER.get()) else { return Self::NONE };
-        let mut lines = carried.lines();
+    /// Starts a child span of `parent`, if given. An empty string starts a new trace.
+    pub(crate) fn below(parent: Option<&str>, role: SpanRole, name: impl FnOnce() -> String) -> Self {
+        let Some((parent, tracer)) = parent.zip(TRACER.get()) else { return Self::NONE };
+        let mut lines = parent.lines();
         let context = Carrier(LINES.map(|_| lines.next().unwrap_or_default().to_owned())).context();
-        Self::begin(tracer, &context, (name(), role))
+        Self::begin(tracer, &context, name(), role)
     }
 
-    fn begin(tracer: &BoxedTracer, parent: &Context, (name, role): (String, SpanRole)) -> Self {
+    fn begin(tracer: &BoxedTracer, parent: &Context, name: String, role: SpanRole) -> Self {
         let kind = match role {
             SpanRole::Server => SpanKind::Server,
             SpanRole::Client => SpanKind::Client,
             SpanRole::Internal => SpanKind::Internal,
         };
-        let span = tracer.span_builder(name).with_kind(kind).with_attributes(known_baggage(parent));
+        let span = tracer.span_builder(name).with_kind(kind).with_attributes(propagated_baggage(parent));
         Self(Some(Box::new(parent.with_span(span.start_with_context(tracer, parent)))))
     }
 
     /// The context to propagate to work done within this span.
     pub(crate) fn carried(&self) -> Option<String> {
-        self.0.as_deref().and_then(text_of)
+        self.0.as_deref().and_then(encode_context)
     }
 
     pub(crate) fn set_text(&self, name: &'static str, value: &dyn Display) {
@@ -166,9 +166,9 @@ mod tests {
 
     /// Such a header would be rejected, and the write would fail with it.
     #[test]
-    fn a_tracestate_with_a_control_character_is_not_carried() {
+    fn a_tracestate_with_a_control_character_is_not_propagated() {
         let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-        let carried = |state| text_of(&Carrier([parent, state, ""].map(str::to_owned)).context()).unwrap();
-        assert_eq!((carried("a=bc"), carried("a=b\rc")), (format!("{parent}\na=bc"), parent.to_owned()));
+        let encoded = |state| encode_context(&Carrier([parent, state, ""].map(str::to_owned)).context()).unwrap();
+        assert_eq!((encoded("a=bc"), encoded("a=b\rc")), (format!("{parent}\na=bc"), parent.to_owned()));
     }
 }

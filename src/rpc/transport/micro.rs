@@ -270,8 +270,8 @@ mod tests {
     }
 
     async fn query(bus: &dyn Bus, subject: &str) -> Value {
-        let answer = bus.request(subject, Vec::new(), Bytes::new(), TIMEOUT).await.unwrap();
-        serde_json::from_slice(&answer.payload).unwrap()
+        let response = bus.request(subject, Vec::new(), Bytes::new(), TIMEOUT).await.unwrap();
+        serde_json::from_slice(&response.payload).unwrap()
     }
 
     #[tokio::test]
@@ -281,17 +281,17 @@ mod tests {
         let shutdown = CancellationToken::new();
         let running = service.run(Arc::new(switch.bus()), shutdown.clone());
         let bus = switch.bus();
-        let asking = async {
+        let querying = async {
             for verb in ["PING", "INFO", "STATS"] {
                 for suffix in ["", ".ring", ".ring.i1"] {
-                    let answer = query(&bus, &format!("$SRV.{verb}{suffix}")).await;
+                    let response = query(&bus, &format!("$SRV.{verb}{suffix}")).await;
                     let kind = format!("io.nats.micro.v1.{}_response", verb.to_lowercase());
-                    assert_eq!((&answer["type"], &answer["id"]), (&json!(kind), &json!("i1")));
+                    assert_eq!((&response["type"], &response["id"]), (&json!(kind), &json!("i1")));
                 }
             }
             shutdown.cancel();
         };
-        let (ended, ()) = tokio::join!(running, asking);
+        let (ended, ()) = tokio::join!(running, querying);
         assert_eq!(ended, Ok(()));
         let after = bus.request("$SRV.PING", Vec::new(), Bytes::new(), TIMEOUT).await;
         assert!(matches!(after, Err(RequestError::NoResponders(_))));

@@ -10,19 +10,19 @@ use super::envelope::EnvelopeError;
 /// The reserved operation name for a batch.
 pub(crate) const BATCH_OPERATION: &str = "$together";
 /// First byte of a batch payload. No service in this crate accepts it as a request.
-const MARK: u8 = 0;
+const BATCH_MARKER: u8 = 0;
 const LENGTH_BYTES: usize = 4;
 
 /// Builder for a batch payload.
-pub(in crate::rpc) struct Frames(Vec<u8>);
+pub(in crate::rpc) struct BatchFrames(Vec<u8>);
 
-impl Default for Frames {
+impl Default for BatchFrames {
     fn default() -> Self {
-        Self(vec![MARK])
+        Self(vec![BATCH_MARKER])
     }
 }
 
-impl Frames {
+impl BatchFrames {
     pub(in crate::rpc) fn add(&mut self, frame: &[u8]) {
         // The cast is safe: no message reaches 4 GiB.
         self.0.extend_from_slice(&(frame.len() as u32).to_le_bytes());
@@ -40,20 +40,20 @@ impl Frames {
 }
 
 /// Splits a batch payload into its frames, without copying.
-pub(in crate::rpc) fn read(payload: &Bytes) -> Result<Vec<Bytes>, EnvelopeError> {
+pub(in crate::rpc) fn split_frames(payload: &Bytes) -> Result<Vec<Bytes>, EnvelopeError> {
     let malformed = || EnvelopeError::Malformed("truncated batch of requests".to_owned());
-    if payload.first() != Some(&MARK) {
+    if payload.first() != Some(&BATCH_MARKER) {
         return Err(malformed());
     }
-    let (mut frames, mut at) = (Vec::new(), 1);
-    while at < payload.len() {
-        let begin = at + LENGTH_BYTES;
-        let length = payload.get(at..begin).and_then(|bytes| bytes.try_into().ok()).ok_or_else(malformed)?;
-        at = begin + u32::from_le_bytes(length) as usize;
-        if at > payload.len() {
+    let (mut frames, mut offset) = (Vec::new(), 1);
+    while offset < payload.len() {
+        let begin = offset + LENGTH_BYTES;
+        let length = payload.get(offset..begin).and_then(|bytes| bytes.try_into().ok()).ok_or_else(malformed)?;
+        offset = begin + u32::from_le_bytes(length) as usize;
+        if offset > payload.len() {
             return Err(malformed());
         }
-        frames.push(payload.slice(begin..at));
+        frames.push(payload.slice(begin..offset));
     }
     Ok(frames)
 }
@@ -66,17 +66,17 @@ mod tests {
     #[test]
     fn frames_round_trip_and_a_truncated_payload_is_rejected() {
         let all = [&b"one"[..], b"", b"three"];
-        let mut frames = Frames::default();
+        let mut frames = BatchFrames::default();
         for frame in all {
             let expected = frames.len_with(frame.len());
             frames.add(frame);
             assert_eq!(frames.0.len(), expected);
         }
         let payload = frames.into_payload();
-        assert_eq!(read(&payload).unwrap(), all);
+        assert_eq!(split_frames(&payload).unwrap(), all);
         for cut in [0, 2, 6, payload.len() - 1] {
-            assert!(read(&payload.slice(..cut)).is_err(), "{cut}");
+            assert!(split_frames(&payload.slice(..cut)).is_err(), "{cut}");
         }
-        assert!(read(&Bytes::from_static(b"\x01\0\0\0\0")).is_err());
+        assert!(split_frames(&Bytes::from_static(b"\x01\0\0\0\0")).is_err());
     }
 }

@@ -136,7 +136,7 @@ pub enum Resend {
 
 /// Options for a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct How {
+pub struct CallOptions {
     /// Time limit for the whole call, including retries.
     pub timeout: Duration,
     /// Whether to retry if no response arrives.
@@ -168,10 +168,16 @@ pub trait Caller: Send + Sync + 'static {
     /// are retried until `timeout`.
     async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError>;
 
-    /// Like `call`, but also retries after a missing response if `how` allows it. The default implementation never
-    /// does.
-    async fn call_with(&self, key: Bytes, operation: &str, payload: Bytes, how: How) -> Result<Reply, CallError> {
-        self.call(key, operation, payload, how.timeout).await
+    /// Like `call`, but also retries after a missing response if `options` allow it. The default implementation
+    /// never does.
+    async fn call_with(
+        &self,
+        key: Bytes,
+        operation: &str,
+        payload: Bytes,
+        options: CallOptions,
+    ) -> Result<Reply, CallError> {
+        self.call(key, operation, payload, options.timeout).await
     }
 
     /// A read that a replica may serve. If one does, also returns an upper bound on its staleness. The default
@@ -184,7 +190,7 @@ pub trait Caller: Send + Sync + 'static {
         (from, timeout): (ReadFrom, Duration),
     ) -> Result<(Reply, Option<Duration>), CallError> {
         let _ = from;
-        let reply = self.call_with(key, operation, payload, How { timeout, resend: Resend::Read }).await?;
+        let reply = self.call_with(key, operation, payload, CallOptions { timeout, resend: Resend::Read }).await?;
         Ok((reply, None))
     }
 
@@ -209,7 +215,7 @@ pub trait Caller: Send + Sync + 'static {
     /// possible. The order of execution is unspecified. The default implementation makes each call separately.
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
         let each = calls.into_iter().map(|OneCall { key, operation, payload, resend, .. }| async move {
-            self.call_with(key, &operation, payload, How { timeout, resend }).await
+            self.call_with(key, &operation, payload, CallOptions { timeout, resend }).await
         });
         futures::stream::iter(each).buffered(MAX_CONCURRENT_CALLS).collect().await
     }

@@ -18,7 +18,7 @@ use crate::types::{Epoch, NodeName, Once, PartitionId, RequestId, Time};
 pub const FORMAT: u8 = 1;
 
 /// Capacity reserved for a head; most are smaller.
-const USUAL_HEAD_BYTES: usize = 93;
+const TYPICAL_HEAD_BYTES: usize = 93;
 
 /// Maximum number of times a request may be forwarded. Each hop goes to a later owner, so this also bounds the
 /// ownership changes that a request in flight can follow.
@@ -40,26 +40,26 @@ pub struct CallHead {
     /// The operation's name.
     pub operation: String,
     /// The raw key.
-    #[serde(with = "in_one_piece")]
+    #[serde(with = "as_byte_slice")]
     pub key: Vec<u8>,
     /// W3C `traceparent`, if the caller gave one.
     pub trace: Option<String>,
     /// The request ID, if the request may be retried. Omitted when `None`, as in heads from older versions. If a field
     /// is added after this one, this one must always be written.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "or_missing")]
-    pub once: Option<OnceHead>,
+    pub once: Option<DedupHead>,
 }
 
 /// ID and age of a request that may be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OnceHead {
+pub struct DedupHead {
     /// The same for every attempt.
     pub id: RequestId,
     /// Time since the first attempt.
     pub age_ms: u32,
 }
 
-impl OnceHead {
+impl DedupHead {
     /// The wire form of `once` for a request sent at `now`.
     pub fn leaving(once: Once, now: Time) -> Self {
         let age_ms = u32::try_from(now.since(once.first_sent).as_millis()).unwrap_or(u32::MAX);
@@ -73,21 +73,21 @@ impl OnceHead {
 }
 
 /// Deserialises a trailing field that heads from older versions lack.
-fn or_missing<'de, D: Deserializer<'de>>(from: D) -> Result<Option<OnceHead>, D::Error> {
+fn or_missing<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<DedupHead>, D::Error> {
     // postcard reports the end of input as an error that serde cannot distinguish from others.
-    Ok(Option::deserialize(from).unwrap_or_default())
+    Ok(Option::deserialize(deserializer).unwrap_or_default())
 }
 
 /// Serialises bytes in one call rather than byte by byte. The postcard encoding is the same.
-mod in_one_piece {
+mod as_byte_slice {
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_bytes(bytes)
+    pub(super) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(bytes)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
-        bytes::Bytes::deserialize(from).map(Vec::from)
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+        bytes::Bytes::deserialize(deserializer).map(Vec::from)
     }
 }
 
@@ -189,7 +189,7 @@ pub enum EnvelopeError {
 /// # Errors
 /// [`EnvelopeError::HeadTooLarge`] if the key and operation together exceed 64 KiB.
 pub fn seal<T: Serialize>(head: &T, payload: &[u8]) -> Result<Bytes, EnvelopeError> {
-    let mut message = Vec::with_capacity(3 + USUAL_HEAD_BYTES + payload.len());
+    let mut message = Vec::with_capacity(3 + TYPICAL_HEAD_BYTES + payload.len());
     message.extend([FORMAT, 0, 0]);
     let mut message = postcard::to_extend(head, message).map_err(|e| EnvelopeError::Malformed(e.to_string()))?;
     let head_bytes = message.len() - 3;
@@ -204,18 +204,23 @@ pub fn seal<T: Serialize>(head: &T, payload: &[u8]) -> Result<Bytes, EnvelopeErr
 /// # Errors
 /// [`EnvelopeError`] if the message is truncated, is not an envelope or has another format.
 pub fn open<T: DeserializeOwned>(message: &Bytes) -> Result<(T, Bytes), EnvelopeError> {
-    let short = || EnvelopeError::Malformed(format!("truncated at {} bytes", message.len()));
-    let format = *message.first().ok_or_else(short)?;
+    let truncated = || EnvelopeError::Malformed(format!("truncated at {} bytes", message.len()));
+    let format = *message.first().ok_or_else(truncated)?;
     if format != FORMAT {
         return Err(EnvelopeError::Format(format));
     }
-    let length: [u8; 2] = message.get(1..3).and_then(|bytes| bytes.try_into().ok()).ok_or_else(short)?;
+    let length: [u8; 2] = message.get(1..3).and_then(|bytes| bytes.try_into().ok()).ok_or_else(truncated)?;
     let end = 3 + usize::from(u16::from_le_bytes(length));
-    let head = message.get(3..end).ok_or_else(short)?;
+    let head = message.get(3..end).ok_or_else(truncated)?;
     // Trailing bytes are fields from a later version.
     let (head, _) = postcard::take_from_bytes(head).map_err(|e| EnvelopeError::Malformed(e.to_string()))?;
     Ok((head, message.slice(end..)))
 }
+
+/// Former name of [`DedupHead`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `DedupHead`")]
+pub type OnceHead = DedupHead;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -251,15 +256,15 @@ mod tests {
             first_sent: Time::from_nanos(7_000_000_000),
             again: false,
         };
-        let leaving = OnceHead::leaving(once, Time::from_nanos(8_500_000_000));
+        let leaving = DedupHead::leaving(once, Time::from_nanos(8_500_000_000));
         assert_eq!(leaving.age_ms, 1500);
-        let named = CallHead { once: Some(leaving), ..head() };
-        let (opened, payload) = open::<CallHead>(&seal(&named, b"payload").unwrap()).unwrap();
-        assert_eq!((&opened, &payload[..]), (&named, &b"payload"[..]));
+        let with_id = CallHead { once: Some(leaving), ..head() };
+        let (opened, payload) = open::<CallHead>(&seal(&with_id, b"payload").unwrap()).unwrap();
+        assert_eq!((&opened, &payload[..]), (&with_id, &b"payload"[..]));
         let arrived = leaving.arrived(Time::from_nanos(2_000_000_000), true);
         assert_eq!(arrived, Once { id: once.id, first_sent: Time::from_nanos(500_000_000), again: true });
-        let (unnamed, _) = open::<CallHead>(&seal(&head(), b"payload").unwrap()).unwrap();
-        assert_eq!(unnamed.once, None);
+        let (without_id, _) = open::<CallHead>(&seal(&head(), b"payload").unwrap()).unwrap();
+        assert_eq!(without_id.once, None);
     }
 
     #[test]

@@ -24,5 +24,5 @@ pub mod subject;
 pub(crate) use batch::BATCH_OPERATION;
 pub use bus::{Bus, BusError, Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
 pub(crate) use call::REQUEST_ID_HEADER;
-pub use call::{CallError, Caller, How, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
+pub use call::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
 pub(crate) use replica_read::{REPLICA_READ_PREFIX, ReplicaResponse, stale_seconds, with_stale};

@@ -11,27 +11,27 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use super::bus::{Bus, Message};
 use crate::types::{NodeId, PartitionId};
 
-const INTENT: &str = "back-";
+const TOKEN_PREFIX: &str = "back-";
 const NO_RESPONDERS_HEADER: &str = "Nats-Ring-Unheard";
 /// Prefixes of reply subjects for other accounts, gateways and the server itself. Clients may not use them in a
 /// message.
-const RESERVED: [&str; 3] = ["_R_.", "_GR_.", "$"];
+const RESERVED_PREFIXES: [&str; 3] = ["_R_.", "_GR_.", "$"];
 
 /// Whether the response to this client must be relayed.
 pub(in crate::rpc) fn is_needed(bus: &dyn Bus, reply: &str) -> bool {
-    bus.is_clustered() || RESERVED.iter().any(|prefix| reply.starts_with(prefix))
+    bus.is_clustered() || RESERVED_PREFIXES.iter().any(|prefix| reply.starts_with(prefix))
 }
 
 /// Builds the subject on which the owner replies so that `me` can relay the response to `reply`.
 pub(in crate::rpc) fn relay_subject(me: &NodeId, owner_subject: &str, partition: PartitionId, reply: &str) -> String {
     let ring = owner_subject.split('.').next().unwrap_or_default();
-    let (start, client) = (me.incarnation.token(), BASE64.encode(reply));
-    format!("{ring}.node.{}.{start}.{INTENT}{partition}-{client}", me.node)
+    let (incarnation, client) = (me.incarnation.token(), BASE64.encode(reply));
+    format!("{ring}.node.{}.{incarnation}.{TOKEN_PREFIX}{partition}-{client}", me.node)
 }
 
 /// Whether the subject was built by [`relay_subject`].
 pub(in crate::rpc) fn is_relay_subject(subject: &str) -> bool {
-    super::subject::last_token(subject).starts_with(INTENT)
+    super::subject::last_token(subject).starts_with(TOKEN_PREFIX)
 }
 
 /// The header that marks the NATS server's "no responders" status, which it sends to the reply subject.
@@ -46,7 +46,7 @@ pub(in crate::rpc) fn is_no_responders(message: &Message) -> bool {
 
 /// Parses the last token of a relay subject into the partition and the client's reply subject.
 pub(crate) fn parse_relay_token(token: &str) -> Option<(PartitionId, String)> {
-    let (partition, reply) = token.strip_prefix(INTENT)?.split_once('-')?;
+    let (partition, reply) = token.strip_prefix(TOKEN_PREFIX)?.split_once('-')?;
     let reply = String::from_utf8(BASE64.decode(reply).ok()?).ok()?;
     Some((PartitionId::new(partition.parse().ok()?), reply))
 }

@@ -40,7 +40,7 @@ pub struct Suspended {
 /// The event that a lost partition is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum WaitsFor {
+pub enum LossWaitKind {
     /// The time when the old in-sync set, which may only be isolated, can no longer serve. The partition then starts
     /// empty automatically.
     EmptyStart,
@@ -50,10 +50,10 @@ pub enum WaitsFor {
 
 /// Why a partition that has lost all its replicas has no owner yet.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Waits {
+pub struct LossWait {
     /// The awaited event.
     #[serde(rename = "for")]
-    pub what: WaitsFor,
+    pub what: LossWaitKind,
     /// The nodes that held the replicas.
     pub lost: Vec<NodeName>,
     /// Remaining wait; `None` if it lasts until an operator acts.
@@ -62,34 +62,34 @@ pub struct Waits {
     pub hint: String,
 }
 
-impl Waits {
+impl LossWait {
     /// A wait that ends with an empty start in `remaining_seconds`.
     pub fn until_empty_start(lost: Vec<NodeName>, remaining_seconds: f64) -> Self {
         let hint =
             "the partition then starts empty automatically; run 'nats-ring on-loss wait' to prevent that".to_owned();
-        Self { what: WaitsFor::EmptyStart, lost, remaining_seconds: Some(remaining_seconds), hint }
+        Self { what: LossWaitKind::EmptyStart, lost, remaining_seconds: Some(remaining_seconds), hint }
     }
 
     /// A wait that ends when an operator accepts the loss.
     pub fn until_accepted(lost: Vec<NodeName>) -> Self {
         let hint = "run 'nats-ring on-loss accept' to start the partition empty; its data will be lost".to_owned();
-        Self { what: WaitsFor::Acceptance, lost, remaining_seconds: None, hint }
+        Self { what: LossWaitKind::Acceptance, lost, remaining_seconds: None, hint }
     }
 }
 
 /// A partition that is waiting after the loss of all its replicas.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Waiting {
+pub struct WaitingPartition {
     /// The partition.
     pub partition: PartitionId,
     /// The reason for the wait.
     #[serde(flatten)]
-    pub waits: Waits,
+    pub waits: LossWait,
 }
 
 /// Progress of one learner of one partition.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct CopyStatus {
+pub struct PartitionLearner {
     /// The partition.
     pub partition: PartitionId,
     /// The partition's owner, which sends the data.
@@ -101,7 +101,7 @@ pub struct CopyStatus {
 
 /// Aggregate progress of the learners that have not caught up.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct CopiesUnderWay {
+pub struct CatchUpProgress {
     /// Number of such learners. A node counts once per partition.
     pub learners: usize,
     /// Bytes transferred so far.
@@ -113,41 +113,48 @@ pub struct CopiesUnderWay {
     /// Estimated time to finish the started full syncs at that rate; `None` if unknown.
     pub remaining_seconds: Option<f64>,
     /// The first few learners, running transfers before queued ones.
-    pub listed: Vec<CopyStatus>,
+    pub listed: Vec<PartitionLearner>,
 }
 
-impl CopiesUnderWay {
+impl CatchUpProgress {
     /// Aggregates the learners that have not caught up, listing at most `listed_max`.
-    pub fn of(copies: impl IntoIterator<Item = CopyStatus>, listed_max: usize) -> Self {
-        let mut listed: Vec<CopyStatus> = copies.into_iter().filter(|copy| !copy.learner.caught_up).collect();
-        let mut all = Self { learners: listed.len(), ..Self::default() };
-        for CopyStatus { learner, .. } in &listed {
-            all.copied_bytes += learner.copied_bytes;
-            all.total_bytes += learner.total_bytes.unwrap_or(learner.copied_bytes);
-            all.bytes_per_second += learner.bytes_per_second.unwrap_or(0);
+    pub fn of(learners: impl IntoIterator<Item = PartitionLearner>, listed_max: usize) -> Self {
+        let mut listed: Vec<PartitionLearner> = learners.into_iter().filter(|entry| !entry.learner.caught_up).collect();
+        let mut total = Self { learners: listed.len(), ..Self::default() };
+        for PartitionLearner { learner, .. } in &listed {
+            total.copied_bytes += learner.copied_bytes;
+            total.total_bytes += learner.total_bytes.unwrap_or(learner.copied_bytes);
+            total.bytes_per_second += learner.bytes_per_second.unwrap_or(0);
         }
-        listed.sort_by_key(|copy| (copy.learner.bytes_per_second.is_none(), copy.partition));
+        listed.sort_by_key(|entry| (entry.learner.bytes_per_second.is_none(), entry.partition));
         listed.truncate(listed_max);
-        all.listed = listed;
-        all.estimated()
+        total.listed = listed;
+        total.with_estimate()
     }
 
     /// Merges the reports of several nodes, listing at most `listed_max` learners.
-    pub fn together(several: impl IntoIterator<Item = Self>, listed_max: usize) -> Self {
-        let mut all = Self::default();
-        for one in several {
-            all.learners += one.learners;
-            all.copied_bytes += one.copied_bytes;
-            all.total_bytes += one.total_bytes;
-            all.bytes_per_second += one.bytes_per_second;
-            all.listed.extend(one.listed);
+    pub fn merge(reports: impl IntoIterator<Item = Self>, listed_max: usize) -> Self {
+        let mut total = Self::default();
+        for report in reports {
+            total.learners += report.learners;
+            total.copied_bytes += report.copied_bytes;
+            total.total_bytes += report.total_bytes;
+            total.bytes_per_second += report.bytes_per_second;
+            total.listed.extend(report.listed);
         }
-        all.listed.sort_by_key(|copy| (copy.learner.bytes_per_second.is_none(), copy.partition));
-        all.listed.truncate(listed_max);
-        all.estimated()
+        total.listed.sort_by_key(|entry| (entry.learner.bytes_per_second.is_none(), entry.partition));
+        total.listed.truncate(listed_max);
+        total.with_estimate()
     }
 
-    fn estimated(mut self) -> Self {
+    /// Former name of [`Self::merge`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `merge`")]
+    pub fn together(several: impl IntoIterator<Item = Self>, listed_max: usize) -> Self {
+        Self::merge(several, listed_max)
+    }
+
+    fn with_estimate(mut self) -> Self {
         let left = self.total_bytes.saturating_sub(self.copied_bytes);
         self.remaining_seconds =
             (self.bytes_per_second > 0).then(|| tenths(left as f64 / self.bytes_per_second as f64));
@@ -174,11 +181,11 @@ pub struct StatusAnswer {
     /// Details of the suspension; `None` if the node is not suspended.
     pub suspended: Option<Suspended>,
     /// Progress of the learners of this node's partitions.
-    pub copies_under_way: CopiesUnderWay,
+    pub copies_under_way: CatchUpProgress,
     /// Number of waiting partitions in this node's view of the ring.
     pub waiting_partitions: usize,
     /// The first few waiting partitions.
-    pub waiting: Vec<Waiting>,
+    pub waiting: Vec<WaitingPartition>,
 }
 
 impl StatusAnswer {
@@ -197,12 +204,37 @@ impl StatusAnswer {
     }
 }
 
+/// Former name of [`LossWait`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `LossWait`")]
+pub type Waits = LossWait;
+
+/// Former name of [`WaitingPartition`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `WaitingPartition`")]
+pub type Waiting = WaitingPartition;
+
+/// Former name of [`CatchUpProgress`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `CatchUpProgress`")]
+pub type CopiesUnderWay = CatchUpProgress;
+
+/// Former name of [`PartitionLearner`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `PartitionLearner`")]
+pub type CopyStatus = PartitionLearner;
+
+/// Former name of [`LossWaitKind`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `LossWaitKind`")]
+pub use self::LossWaitKind as WaitsFor;
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
-    fn copy(partition: u16, copied_bytes: u64, total_bytes: Option<u64>, rate: Option<u64>) -> CopyStatus {
+    fn learner(partition: u16, copied_bytes: u64, total_bytes: Option<u64>, rate: Option<u64>) -> PartitionLearner {
         let node = NodeName::new("b").unwrap();
         let learner = LearnerStatus {
             node,
@@ -212,41 +244,42 @@ mod tests {
             bytes_per_second: rate,
             remaining_seconds: None,
         };
-        CopyStatus { partition: PartitionId::new(partition), from: NodeName::new("a").unwrap(), learner }
+        PartitionLearner { partition: PartitionId::new(partition), from: NodeName::new("a").unwrap(), learner }
     }
 
     #[test]
     fn totals_exclude_caught_up_learners_and_running_syncs_are_listed_first() {
-        let copies = [copy(1, 0, None, None), copy(2, 7, Some(7), Some(9)), copy(3, 50, Some(250), Some(40))];
-        let all = CopiesUnderWay::of(copies, 1);
-        assert_eq!((all.learners, all.copied_bytes, all.total_bytes, all.bytes_per_second), (2, 50, 250, 40));
-        assert_eq!(all.remaining_seconds, Some(5.0));
-        assert_eq!(all.listed.iter().map(|copy| copy.partition.get()).collect::<Vec<_>>(), [3]);
-        let twice = CopiesUnderWay::together([all.clone(), all], 8);
+        let learners =
+            [learner(1, 0, None, None), learner(2, 7, Some(7), Some(9)), learner(3, 50, Some(250), Some(40))];
+        let total = CatchUpProgress::of(learners, 1);
+        assert_eq!((total.learners, total.copied_bytes, total.total_bytes, total.bytes_per_second), (2, 50, 250, 40));
+        assert_eq!(total.remaining_seconds, Some(5.0));
+        assert_eq!(total.listed.iter().map(|entry| entry.partition.get()).collect::<Vec<_>>(), [3]);
+        let twice = CatchUpProgress::merge([total.clone(), total], 8);
         assert_eq!((twice.learners, twice.copied_bytes, twice.remaining_seconds), (4, 100, Some(5.0)));
-        assert_eq!(CopiesUnderWay::of([copy(1, 0, None, None)], 8).remaining_seconds, None);
+        assert_eq!(CatchUpProgress::of([learner(1, 0, None, None)], 8).remaining_seconds, None);
     }
 
     #[test]
     fn a_status_round_trips_and_ignores_unknown_fields() {
-        let answer = StatusAnswer {
+        let status = StatusAnswer {
             node: NodeName::new("a").unwrap(),
             start: 2,
             phase: "suspended".to_owned(),
             not_ready: None,
             suspended: Some(Suspended { serves_with_copies: true, remaining_seconds: 20.5 }),
-            copies_under_way: CopiesUnderWay::of([copy(3, 50, Some(250), Some(40))], 8),
+            copies_under_way: CatchUpProgress::of([learner(3, 50, Some(250), Some(40))], 8),
             waiting_partitions: 1,
-            waiting: vec![Waiting {
+            waiting: vec![WaitingPartition {
                 partition: PartitionId::new(4),
-                waits: Waits::until_accepted(vec![NodeName::new("c").unwrap()]),
+                waits: LossWait::until_accepted(vec![NodeName::new("c").unwrap()]),
             }],
         };
-        let mut json: serde_json::Value = serde_json::from_slice(&answer.encode()).unwrap();
+        let mut json: serde_json::Value = serde_json::from_slice(&status.encode()).unwrap();
         assert_eq!(json["waiting"][0]["for"], "acceptance", "{json}");
         assert_eq!(json["copies_under_way"]["listed"][0]["node"], "b", "{json}");
         json["colour"] = "red".into();
-        assert_eq!(StatusAnswer::decode(json.to_string().as_bytes()), Ok(answer));
+        assert_eq!(StatusAnswer::decode(json.to_string().as_bytes()), Ok(status));
         assert!(StatusAnswer::decode(b"hello").unwrap_err().contains("cannot decode"));
     }
 }

@@ -40,13 +40,13 @@ pub fn partition(ring: &RingName, partition: PartitionId) -> String {
 }
 
 /// Returns a concrete subject that matches a pattern ending in `>`. The substituted token has no meaning.
-pub fn any_of(pattern: &str) -> String {
+pub fn matching_subject(pattern: &str) -> String {
     pattern.replace('>', "nop")
 }
 
 /// The operation and key in the subject of a plain client's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Asked<'a> {
+pub struct PlainSubject<'a> {
     /// The operation name.
     pub operation: &'a str,
     /// The key, if the subject includes one. It may contain dots.
@@ -55,26 +55,26 @@ pub struct Asked<'a> {
 
 /// Parses `<ring>.<operation>`, `<ring>.key.<operation>.<key>`, `<ring>.p.<partition>.<operation>` and
 /// `<ring>.p.<partition>.<operation>.<key>`. Ring names contain no dots.
-pub fn asked(subject: &str) -> Asked<'_> {
+pub fn parse_plain(subject: &str) -> PlainSubject<'_> {
     let (_, rest) = subject.split_once('.').unwrap_or(("", subject));
     let rest = match rest.split_once('.') {
         Some((KEYED, rest)) => rest,
         Some((PARTITION, rest)) => rest.split_once('.').map_or(rest, |(_, rest)| rest),
-        _ => return Asked { operation: rest, key: None },
+        _ => return PlainSubject { operation: rest, key: None },
     };
     match rest.split_once('.') {
-        Some((operation, key)) => Asked { operation, key: Some(key) },
-        None => Asked { operation: rest, key: None },
+        Some((operation, key)) => PlainSubject { operation, key: Some(key) },
+        None => PlainSubject { operation: rest, key: None },
     }
 }
 
 /// `<ring>.node.<node>.<incarnation>`: the prefix of all node-to-node subjects. An [`Intent`] token follows it.
 pub fn node(ring: &RingName, id: &NodeId) -> String {
-    node_start(ring, &id.node, &id.incarnation.token())
+    node_with_token(ring, &id.node, &id.incarnation.token())
 }
 
 /// Like `node`, given the incarnation's token.
-pub fn node_start(ring: &RingName, node: &NodeName, incarnation: &str) -> String {
+pub fn node_with_token(ring: &RingName, node: &NodeName, incarnation: &str) -> String {
     [ring.as_str(), ".node.", node.as_str(), ".", incarnation].concat()
 }
 
@@ -101,8 +101,8 @@ pub(crate) fn health(ring: &RingName) -> String {
 
 /// Patterns for every subject that the ring serves: `operations`, and the key, partition and node subjects.
 pub(crate) fn all(ring: &RingName, operations: &[&str]) -> Vec<String> {
-    let below = [KEYED, PARTITION, "node"].map(|token| format!("{ring}.{token}.>"));
-    operations.iter().map(|operation| entry(ring, operation)).chain(below).collect()
+    let wildcards = [KEYED, PARTITION, "node"].map(|token| format!("{ring}.{token}.>"));
+    operations.iter().map(|operation| entry(ring, operation)).chain(wildcards).collect()
 }
 
 /// The last token of a subject.
@@ -163,14 +163,40 @@ impl Intent {
     }
 }
 
+/// Former name of [`PlainSubject`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `PlainSubject`")]
+pub type Asked<'a> = PlainSubject<'a>;
+
+/// Former name of [`parse_plain`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `parse_plain`")]
+pub fn asked(subject: &str) -> PlainSubject<'_> {
+    parse_plain(subject)
+}
+
+/// Former name of [`matching_subject`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `matching_subject`")]
+pub fn any_of(pattern: &str) -> String {
+    matching_subject(pattern)
+}
+
+/// Former name of [`node_with_token`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `node_with_token`")]
+pub fn node_start(ring: &RingName, node: &NodeName, incarnation: &str) -> String {
+    node_with_token(ring, node, incarnation)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn a_plain_subject_yields_the_operation_and_an_optional_key() {
-        let with = |operation, key| Asked { operation, key: Some(key) };
-        let without = |operation| Asked { operation, key: None };
+        let with = |operation, key| PlainSubject { operation, key: Some(key) };
+        let without = |operation| PlainSubject { operation, key: None };
         for (subject, expected) in [
             ("ring.get", without("get")),
             ("ring.p.7.get", without("get")),
@@ -183,7 +209,7 @@ mod tests {
             ("key.get", without("get")),
             ("p.key.get.k", with("get", "k")),
         ] {
-            assert_eq!(asked(subject), expected, "{subject}");
+            assert_eq!(parse_plain(subject), expected, "{subject}");
         }
     }
 }

@@ -20,11 +20,11 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::pending::{ExpectedResponder, InboxError, WaitingRequest, WaitingRequests};
+use super::pending::{ExpectedResponder, InboxError, PendingRequest, PendingRequests};
 use crate::connect::link::is_connected;
 use crate::types::{panics, within};
 pub(super) use queue::FRAMES_MAX;
-use queue::{Bundle, Peers, Queued, SendQueue, Support};
+use queue::{Bundle, BundleSupport, PeerSupport, Queued, SendQueue};
 pub(super) use wire::{ACCEPTANCE, ReplyTo, frames};
 
 /// Maximum wait for space in the NATS client's send queue, which stays full only if the server is stuck.
@@ -43,7 +43,7 @@ type SingleMessage = (Outbound, oneshot::Sender<Result<(), InboxError>>);
 /// How a request is sent.
 pub(super) enum SendMode<'a> {
     /// Already queued in a bundle.
-    Bundled(WaitingRequest<'a>),
+    Bundled(PendingRequest<'a>),
     WithOffer,
     Single,
 }
@@ -51,7 +51,7 @@ pub(super) enum SendMode<'a> {
 /// Bundles the messages of one connection. Messages still queued when the last clone is dropped are sent.
 #[derive(Clone)]
 pub(crate) struct Bundler {
-    outgoing: Arc<BundleSender>,
+    sender: Arc<BundleSender>,
     wake: mpsc::Sender<()>,
 }
 
@@ -59,8 +59,8 @@ struct BundleSender {
     client: Client,
     statistics: Arc<Statistics>,
     inbox: String,
-    waiting: Arc<WaitingRequests>,
-    peers: Mutex<Peers>,
+    pending: Arc<PendingRequests>,
+    peers: Mutex<PeerSupport>,
     queue: Mutex<SendQueue<SingleMessage>>,
     /// Whether messages are queued or being passed to the NATS client. Modified only under the queue's lock.
     has_unsent: AtomicBool,
@@ -71,45 +71,45 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Bundler {
-    pub(super) fn start(client: Client, inbox: String, waiting: Arc<WaitingRequests>) -> Self {
+    pub(super) fn start(client: Client, inbox: String, pending: Arc<PendingRequests>) -> Self {
         let (statistics, queue, (peers, has_unsent)) =
             (client.statistics(), Mutex::new(SendQueue(Vec::new())), Default::default());
-        let outgoing = Arc::new(BundleSender { client, statistics, inbox, waiting, peers, queue, has_unsent });
+        let sender = Arc::new(BundleSender { client, statistics, inbox, pending, peers, queue, has_unsent });
         let (wake, woken) = mpsc::channel(1);
-        tokio::spawn(Arc::clone(&outgoing).keep_sending(woken));
-        Self { outgoing, wake }
+        tokio::spawn(Arc::clone(&sender).run(woken));
+        Self { sender, wake }
     }
 
     pub(super) fn request(&self, subject: &str, payload: &[u8]) -> SendMode<'_> {
-        let BundleSender { statistics, waiting, peers, .. } = &*self.outgoing;
+        let BundleSender { statistics, pending, peers, .. } = &*self.sender;
         let support = locked(peers).support(subject, statistics.connects.load(Ordering::Relaxed));
         let add = |bundle: &mut Bundle| {
-            let token = bundle.next_token(|| waiting.reserve(FRAMES_MAX));
+            let token = bundle.next_token(|| pending.reserve(FRAMES_MAX));
             bundle.add(token, payload);
-            SendMode::Bundled(waiting.add(token, ExpectedResponder::Listener))
+            SendMode::Bundled(pending.add(token, ExpectedResponder::Subscriber))
         };
         match support {
-            Support::Accepted => self.queue(subject, payload.len(), add).unwrap_or(SendMode::Single),
+            BundleSupport::Accepted => self.queue(subject, payload.len(), add).unwrap_or(SendMode::Single),
             // Back off exponentially, because the server logs every acceptance that permissions deny.
-            Support::Unknown(requests) if requests.is_power_of_two() => SendMode::WithOffer,
-            Support::Unknown(_) => SendMode::Single,
+            BundleSupport::Unknown(requests) if requests.is_power_of_two() => SendMode::WithOffer,
+            BundleSupport::Unknown(_) => SendMode::Single,
         }
     }
 
     pub(super) fn accepted(&self, subject: &[u8]) {
-        locked(&self.outgoing.peers).accepted(&String::from_utf8_lossy(subject));
+        locked(&self.sender.peers).accepted(&String::from_utf8_lossy(subject));
     }
 
     /// Called when a bundled response is overdue. The node may have lost permission to send bundles, so it must accept
     /// a new offer.
     pub(super) fn reset_support(&self, subject: &str) {
-        locked(&self.outgoing.peers).forget(subject);
+        locked(&self.sender.peers).forget(subject);
     }
 
     /// Splits a bundle into requests with their reply subjects. Returns `None` if the message is not a bundle. Accepts
     /// the message's offer, if it has one.
     pub(crate) fn unbundle(&self, message: &async_nats::Message) -> Option<impl Iterator<Item = (String, Bytes)>> {
-        let (inbox, reply_to) = ReplyTo::of(message.reply.as_ref()?)?;
+        let (inbox, reply_to) = ReplyTo::parse(message.reply.as_ref()?)?;
         if let ReplyTo::Offer(_) = reply_to {
             let subject = message.subject.as_bytes();
             self.queue(inbox, subject.len(), |bundle| bundle.add(ACCEPTANCE, subject));
@@ -120,13 +120,13 @@ impl Bundler {
 
     /// Queues the response in a bundle if its request arrived in one. Returns false if the caller must send it singly.
     pub(crate) fn queue_response(&self, subject: &str, payload: &[u8]) -> bool {
-        let Some((inbox, ReplyTo::Bundled(token))) = ReplyTo::of(subject) else { return false };
+        let Some((inbox, ReplyTo::Bundled(token))) = ReplyTo::parse(subject) else { return false };
         self.queue(inbox, payload.len(), |bundle| bundle.add(token, payload)).is_some()
     }
 
     fn queue<T>(&self, to: &str, payload_bytes: usize, add: impl FnOnce(&mut Bundle) -> T) -> Option<T> {
-        let mut queue = locked(&self.outgoing.queue);
-        let added = add(queue.bundle_for(to, payload_bytes, self.outgoing.client.max_payload())?);
+        let mut queue = locked(&self.sender.queue);
+        let added = add(queue.bundle_for(to, payload_bytes, self.sender.client.max_payload())?);
         self.wake_sender();
         Some(added)
     }
@@ -137,12 +137,12 @@ impl Bundler {
     /// Without `timeout`, waits until it is known whether the message was sent, which takes at most twice
     /// [`SEND_TIMEOUT`].
     pub(crate) async fn send_single(&self, message: Outbound, timeout: Option<Duration>) -> Result<(), InboxError> {
-        if !self.outgoing.has_unsent.load(Ordering::Acquire) {
-            return self.outgoing.send(message, timeout.unwrap_or(SEND_TIMEOUT)).await;
+        if !self.sender.has_unsent.load(Ordering::Acquire) {
+            return self.sender.send(message, timeout.unwrap_or(SEND_TIMEOUT)).await;
         }
         let (result_sender, sent) = oneshot::channel();
         {
-            let mut queue = locked(&self.outgoing.queue);
+            let mut queue = locked(&self.sender.queue);
             queue.0.push(Queued::Single((message, result_sender)));
             self.wake_sender();
         }
@@ -152,14 +152,14 @@ impl Bundler {
 
     /// Must be called with the queue locked.
     fn wake_sender(&self) {
-        if !self.outgoing.has_unsent.swap(true, Ordering::AcqRel) {
+        if !self.sender.has_unsent.swap(true, Ordering::AcqRel) {
             let _ = self.wake.try_send(());
         }
     }
 }
 
 impl BundleSender {
-    async fn keep_sending(self: Arc<Self>, mut woken: mpsc::Receiver<()>) {
+    async fn run(self: Arc<Self>, mut woken: mpsc::Receiver<()>) {
         while woken.recv().await.is_some() {
             // Tokio runs a newly woken task next. Yield, so that other runnable tasks can add to the bundle first.
             tokio::task::yield_now().await;
@@ -169,12 +169,14 @@ impl BundleSender {
 
     async fn send_queued(&self) {
         while let Some(all) = self.take() {
-            let began = Instant::now();
+            let started = Instant::now();
             for queued in all {
-                let left = SEND_TIMEOUT.saturating_sub(began.elapsed());
+                let remaining = SEND_TIMEOUT.saturating_sub(started.elapsed());
                 match queued {
-                    Queued::Bundle(bundle) => self.send_bundle(bundle, left).await,
-                    Queued::Single((message, result_sender)) => _ = result_sender.send(self.send(message, left).await),
+                    Queued::Bundle(bundle) => self.send_bundle(bundle, remaining).await,
+                    Queued::Single((message, result_sender)) => {
+                        _ = result_sender.send(self.send(message, remaining).await)
+                    }
                 }
             }
         }
@@ -195,7 +197,7 @@ impl BundleSender {
         let message = Outbound { subject: subject.into(), reply, headers: None, payload: bundle.bytes.into() };
         if let Err(error) = self.send(message, limit).await {
             tracing::debug!(?error, "failed to send a batch of messages");
-            self.waiting.fail(tokens.unwrap_or_default(), &error);
+            self.pending.fail(tokens.unwrap_or_default(), &error);
         }
     }
 

@@ -81,30 +81,30 @@ impl<S> SendQueue<S> {
 
 /// Whether a subject accepts bundles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Support {
+pub(super) enum BundleSupport {
     Accepted,
     /// No acceptance yet, after this many requests.
     Unknown(u64),
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Peers {
-    subjects: HashMap<String, Support, RandomState>,
+pub(super) struct PeerSupport {
+    subjects: HashMap<String, BundleSupport, RandomState>,
     /// The client's connection count. A reconnect clears `subjects`, because the reply path may differ on another
     /// server.
     connects: u64,
 }
 
-impl Peers {
+impl PeerSupport {
     /// Counts a request to `subject` and returns its support.
-    pub(super) fn support(&mut self, subject: &str, connects: u64) -> Support {
+    pub(super) fn support(&mut self, subject: &str, connects: u64) -> BundleSupport {
         if std::mem::replace(&mut self.connects, connects) != connects || self.subjects.len() > SUBJECTS_MAX {
             self.subjects.clear();
         }
         let Some(support) = self.subjects.get_mut(subject) else {
-            return *self.subjects.entry(subject.to_owned()).or_insert(Support::Unknown(1));
+            return *self.subjects.entry(subject.to_owned()).or_insert(BundleSupport::Unknown(1));
         };
-        if let Support::Unknown(requests) = support {
+        if let BundleSupport::Unknown(requests) = support {
             *requests += 1;
         }
         *support
@@ -116,7 +116,7 @@ impl Peers {
 
     pub(super) fn accepted(&mut self, subject: &str) {
         if let Some(support) = self.subjects.get_mut(subject) {
-            *support = Support::Accepted;
+            *support = BundleSupport::Accepted;
         }
     }
 }
@@ -138,10 +138,13 @@ mod tests {
 
     #[test]
     fn acceptance_requires_a_prior_request_and_lasts_until_reconnect() {
-        let mut peers = Peers::default();
+        let mut peers = PeerSupport::default();
         peers.accepted("a");
-        assert_eq!(peers.support("a", 0), Support::Unknown(1));
+        assert_eq!(peers.support("a", 0), BundleSupport::Unknown(1));
         peers.accepted("a");
-        assert_eq!((peers.support("a", 0), peers.support("a", 1)), (Support::Accepted, Support::Unknown(1)));
+        assert_eq!(
+            (peers.support("a", 0), peers.support("a", 1)),
+            (BundleSupport::Accepted, BundleSupport::Unknown(1))
+        );
     }
 }

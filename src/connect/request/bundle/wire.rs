@@ -27,7 +27,7 @@ pub(in crate::connect::request) enum ReplyTo {
 
 impl ReplyTo {
     /// Parses a subject into its inbox prefix, including the trailing dot, and its last token.
-    pub(in crate::connect::request) fn of(subject: &str) -> Option<(&str, Self)> {
+    pub(in crate::connect::request) fn parse(subject: &str) -> Option<(&str, Self)> {
         let (inbox, last) = subject.split_at(subject.bytes().rposition(|byte| byte == b'.')? + 1);
         let (kind, digits) = last.split_at(last.bytes().position(|byte| byte.is_ascii_digit()).unwrap_or(last.len()));
         let reply_to = match (kind, digits.parse()) {
@@ -85,7 +85,7 @@ mod tests {
             (ReplyTo::Bundled(7), "in.x.bundled-7"),
             (ReplyTo::Responses, "in.x.answers"),
         ] {
-            assert_eq!((&*reply_to.at("in.x."), ReplyTo::of(subject)), (subject, Some(("in.x.", reply_to))));
+            assert_eq!((&*reply_to.at("in.x."), ReplyTo::parse(subject)), (subject, Some(("in.x.", reply_to))));
         }
     }
 
@@ -104,7 +104,7 @@ mod tests {
         #[test]
         fn anything_is_read_without_a_panic(bytes: Vec<u8>, subject in "\\PC{0,9}\\.?(bundled?-)?\\PC{0,22}") {
             prop_assert!(frames(bytes.clone().into()).count() <= bytes.len() / FRAME_HEAD_BYTES);
-            prop_assert!(ReplyTo::of(&subject).is_none_or(|(inbox, _)| subject.starts_with(inbox)));
+            prop_assert!(ReplyTo::parse(&subject).is_none_or(|(inbox, _)| subject.starts_with(inbox)));
         }
     }
 }

@@ -34,7 +34,7 @@ pub struct BusFaults {
 
 /// How often each bus fault has occurred.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct BusFired {
+pub struct BusFaultCounts {
     /// Messages delayed.
     pub delayed: u64,
     /// Messages that overtook an earlier one of the same bus.
@@ -79,23 +79,23 @@ impl PendingDelivery {
 }
 
 /// When a lane's last item is due, and how many items are in flight on it.
-type DeliveryOrder = (Instant, u64);
+type LaneState = (Instant, u64);
 
 /// The lanes that have items in flight.
 #[derive(Debug, Default)]
 struct DeliveryLanes {
-    out: HashMap<u64, HashMap<String, DeliveryOrder>>,
-    into: HashMap<u64, DeliveryOrder>,
-    responses: HashMap<u64, DeliveryOrder>,
+    outbound: HashMap<u64, HashMap<String, LaneState>>,
+    inbound: HashMap<u64, LaneState>,
+    responses: HashMap<u64, LaneState>,
 }
 
 impl DeliveryLanes {
     fn is_free(&self, lane: DeliveryLane<'_>) -> bool {
         match lane {
             DeliveryLane::Out(port, subject) => {
-                self.out.get(&port).is_none_or(|of_port| !of_port.contains_key(subject))
+                self.outbound.get(&port).is_none_or(|by_subject| !by_subject.contains_key(subject))
             }
-            DeliveryLane::In(id) => !self.into.contains_key(&id),
+            DeliveryLane::In(id) => !self.inbound.contains_key(&id),
             DeliveryLane::Response(inbox) => !self.responses.contains_key(&inbox),
             DeliveryLane::Subscription => true,
         }
@@ -103,49 +103,49 @@ impl DeliveryLanes {
 
     /// Adds an item to a lane. Returns its due time, postponed if necessary to preserve order.
     fn enqueue(&mut self, lane: DeliveryLane<'_>, due: Instant) -> Instant {
-        let later = |turn: &mut DeliveryOrder| {
-            *turn = (due.max(turn.0), turn.1 + 1);
-            turn.0
+        let postpone = |state: &mut LaneState| {
+            *state = (due.max(state.0), state.1 + 1);
+            state.0
         };
-        let known = match lane {
+        let postponed = match lane {
             DeliveryLane::Out(port, subject) => {
-                let of_port = self.out.entry(port).or_default();
-                let known = of_port.get_mut(subject).map(later);
-                if known.is_none() {
-                    of_port.insert(subject.to_owned(), (due, 1));
+                let by_subject = self.outbound.entry(port).or_default();
+                let postponed = by_subject.get_mut(subject).map(postpone);
+                if postponed.is_none() {
+                    by_subject.insert(subject.to_owned(), (due, 1));
                 }
-                known
+                postponed
             }
-            DeliveryLane::In(id) => Some(later(self.into.entry(id).or_insert((due, 0)))),
-            DeliveryLane::Response(inbox) => Some(later(self.responses.entry(inbox).or_insert((due, 0)))),
+            DeliveryLane::In(id) => Some(postpone(self.inbound.entry(id).or_insert((due, 0)))),
+            DeliveryLane::Response(inbox) => Some(postpone(self.responses.entry(inbox).or_insert((due, 0)))),
             DeliveryLane::Subscription => None,
         };
-        known.unwrap_or(due)
+        postponed.unwrap_or(due)
     }
 
     fn arrived(&mut self, lane: DeliveryLane<'_>) {
         match lane {
             DeliveryLane::Out(port, subject) => {
-                if let Some(of_port) = self.out.get_mut(&port) {
-                    decrement(of_port, subject);
+                if let Some(by_subject) = self.outbound.get_mut(&port) {
+                    decrement(by_subject, subject);
                 }
             }
-            DeliveryLane::In(id) => decrement(&mut self.into, &id),
+            DeliveryLane::In(id) => decrement(&mut self.inbound, &id),
             DeliveryLane::Response(inbox) => decrement(&mut self.responses, &inbox),
             DeliveryLane::Subscription => {}
         }
     }
 }
 
-fn decrement<K, Q>(turns: &mut HashMap<K, DeliveryOrder>, lane: &Q)
+fn decrement<K, Q>(lanes: &mut HashMap<K, LaneState>, lane: &Q)
 where
     K: std::borrow::Borrow<Q> + std::hash::Hash + Eq,
     Q: std::hash::Hash + Eq + ?Sized,
 {
-    let Some((_, waiting)) = turns.get_mut(lane) else { return };
-    *waiting -= 1;
-    if *waiting == 0 {
-        turns.remove(lane);
+    let Some((_, in_flight)) = lanes.get_mut(lane) else { return };
+    *in_flight -= 1;
+    if *in_flight == 0 {
+        lanes.remove(lane);
     }
 }
 
@@ -172,9 +172,9 @@ impl DeliveryQueue {
 
     fn take_due(&mut self, now: Instant) -> Option<PendingDelivery> {
         let first = self.due.first_entry().filter(|first| first.key().0 <= now)?;
-        let parcel = first.remove();
-        self.lanes.arrived(parcel.lane());
-        Some(*parcel)
+        let delivery = first.remove();
+        self.lanes.arrived(delivery.lane());
+        Some(*delivery)
     }
 }
 
@@ -182,13 +182,13 @@ impl MemSwitch {
     /// Registers a subscription at the switch, immediately or after a delay.
     pub(super) fn register_subscription(&self, id: u64) {
         let mut state = self.state();
-        let first = state.post.first_due();
+        let first = state.deliveries.first_due();
         let delay = state.random_delay(state.faults.subscribe);
         if delay.is_zero() {
-            return state.interest.register(id);
+            return state.subscriptions.register(id);
         }
-        state.fired.subscribed_late += 1;
-        state.post_later(delay, PendingDelivery::Subscription { id });
+        state.fault_counts.subscribed_late += 1;
+        state.schedule(delay, PendingDelivery::Subscription { id });
         self.wake_delivery_task(state, first);
     }
 
@@ -196,27 +196,27 @@ impl MemSwitch {
     pub(super) fn send(&self, from: &Arc<Port>, message: Message) {
         let mut state = self.state();
         if !from.outbound_open.load(Ordering::SeqCst) {
-            state.fired.swallowed += 1;
+            state.fault_counts.swallowed += 1;
             return;
         }
-        let first = state.post.first_due();
+        let first = state.deliveries.first_due();
         let (common, own) = (state.faults.delay, from.delay());
         let delay = state.random_delay(common) + state.random_delay(own);
-        if delay.is_zero() && state.post.is_free(DeliveryLane::Out(from.number, &message.subject)) {
+        if delay.is_zero() && state.deliveries.is_free(DeliveryLane::Out(from.number, &message.subject)) {
             state.route(from, message);
         } else {
             let from = Arc::clone(from);
-            state.post_later(delay, PendingDelivery::Switch { from, message });
+            state.schedule(delay, PendingDelivery::Switch { from, message });
         }
         self.wake_delivery_task(state, first);
     }
 
     /// If the earliest due time has changed, starts the delivery task or wakes the running one.
     fn wake_delivery_task(&self, mut state: MutexGuard<'_, SwitchState>, first_before: Option<Instant>) {
-        if state.post.first_due() == first_before {
+        if state.deliveries.first_due() == first_before {
             return;
         }
-        if std::mem::replace(&mut state.post.task_running, true) {
+        if std::mem::replace(&mut state.deliveries.task_running, true) {
             drop(state);
             return self.shared.wake_delivery.notify_one();
         }
@@ -230,14 +230,14 @@ async fn run_deliveries(shared: Arc<SwitchShared>) {
         let next = {
             let mut state = shared.state.lock().unwrap_or_else(PoisonError::into_inner);
             let now = now();
-            while let Some(parcel) = state.post.take_due(now) {
-                state.arrive(parcel);
+            while let Some(delivery) = state.deliveries.take_due(now) {
+                state.arrive(delivery);
             }
-            match state.post.first_due() {
+            match state.deliveries.first_due() {
                 Some(due) => due,
                 None => {
-                    state.post.task_running = false;
-                    state.post.last_out.clear();
+                    state.deliveries.task_running = false;
+                    state.deliveries.last_out.clear();
                     return;
                 }
             }
@@ -260,40 +260,41 @@ impl SwitchState {
         Duration::from_millis(self.rng.up_to(u64::try_from(up_to.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    fn post_later(&mut self, delay: Duration, parcel: PendingDelivery) {
-        let (due, lane) = (now() + delay, parcel.lane());
-        self.fired.delayed += u64::from(!delay.is_zero() && !matches!(lane, DeliveryLane::Subscription));
+    fn schedule(&mut self, delay: Duration, delivery: PendingDelivery) {
+        let (due, lane) = (now() + delay, delivery.lane());
+        self.fault_counts.delayed += u64::from(!delay.is_zero() && !matches!(lane, DeliveryLane::Subscription));
         if let DeliveryLane::Out(port, _) = lane {
-            let last = self.post.last_out.entry(port).or_insert(due);
-            self.fired.reordered += u64::from(due < *last);
+            let last = self.deliveries.last_out.entry(port).or_insert(due);
+            self.fault_counts.reordered += u64::from(due < *last);
             *last = due.max(*last);
         }
-        let due = self.post.lanes.enqueue(lane, due);
-        self.post.count += 1;
-        self.post.due.insert((due, self.post.count), Box::new(parcel));
+        let due = self.deliveries.lanes.enqueue(lane, due);
+        self.deliveries.count += 1;
+        self.deliveries.due.insert((due, self.deliveries.count), Box::new(delivery));
     }
 
-    fn arrive(&mut self, parcel: PendingDelivery) {
-        match parcel {
+    fn arrive(&mut self, delivery: PendingDelivery) {
+        match delivery {
             PendingDelivery::Switch { from, message } => self.route(&from, message),
             PendingDelivery::Subscriber { to, message } => self.deliver(&to, message),
-            PendingDelivery::Requester { inbox, response: answer } => self.complete_request(inbox, answer),
-            PendingDelivery::Subscription { id } => self.interest.register(id),
+            PendingDelivery::Requester { inbox, response } => self.complete_request(inbox, response),
+            PendingDelivery::Subscription { id } => self.subscriptions.register(id),
         }
     }
 
     /// Routes a message that has reached the switch.
     fn route(&mut self, from: &Arc<Port>, message: Message) {
-        self.interest.register_all(from.number);
-        if let Some(inbox) = inbox_of(&message.subject).filter(|inbox| self.waiting.contains_key(inbox)) {
+        self.subscriptions.register_all(from.number);
+        if let Some(inbox) = inbox_of(&message.subject).filter(|inbox| self.requesters.contains_key(inbox)) {
             return self.send_to_requester(inbox, Some(message));
         }
-        let chosen = self.interest.choose(&message.subject, &self.rng);
+        let chosen = self.subscriptions.choose(&message.subject, &self.rng);
         if chosen.is_empty() {
             if let Some(tap) = &from.tap {
                 tap.unheard(&message);
             }
-            let of_sender = |inbox: &u64| self.waiting.get(inbox).is_some_and(|(_, port)| port.number == from.number);
+            let of_sender =
+                |inbox: &u64| self.requesters.get(inbox).is_some_and(|(_, port)| port.number == from.number);
             if let Some(inbox) = message.reply.as_deref().and_then(inbox_of).filter(of_sender) {
                 self.send_to_requester(inbox, None);
             }
@@ -311,10 +312,10 @@ impl SwitchState {
                 let message = if nth == last && copy == copies { message.take() } else { message.clone() };
                 let Some(message) = message else { continue };
                 let delay = self.random_delay(chosen.port.delay()) + self.random_delay(self.faults.delay_in);
-                if delay.is_zero() && self.post.is_free(DeliveryLane::In(chosen.id)) {
+                if delay.is_zero() && self.deliveries.is_free(DeliveryLane::In(chosen.id)) {
                     self.deliver(&chosen, message);
                 } else {
-                    self.post_later(delay, PendingDelivery::Subscriber { to: Arc::clone(&chosen), message });
+                    self.schedule(delay, PendingDelivery::Subscriber { to: Arc::clone(&chosen), message });
                 }
             }
         }
@@ -322,20 +323,20 @@ impl SwitchState {
 
     fn is_lost(&mut self) -> bool {
         let lost = self.rng.hits(self.faults.loss);
-        self.fired.lost += u64::from(lost);
+        self.fault_counts.lost += u64::from(lost);
         lost
     }
 
     fn is_duplicated(&mut self) -> bool {
-        let doubled = self.rng.hits(self.faults.duplicate);
-        self.fired.duplicated += u64::from(doubled);
-        doubled
+        let duplicated = self.rng.hits(self.faults.duplicate);
+        self.fault_counts.duplicated += u64::from(duplicated);
+        duplicated
     }
 
     fn deliver(&mut self, to: &Subscriber, message: Message) {
         if !to.port.can_receive() {
-            self.fired.swallowed += 1;
-        } else if let Err(TrySendError::Full(_)) = to.to.try_send(message) {
+            self.fault_counts.swallowed += 1;
+        } else if let Err(TrySendError::Full(_)) = to.sender.try_send(message) {
             to.port.dropped.fetch_add(1, Ordering::SeqCst);
         }
     }
@@ -344,22 +345,22 @@ impl SwitchState {
         if self.is_lost() {
             return;
         }
-        let delay = self.waiting.get(&inbox).map_or(Duration::ZERO, |(_, port)| port.delay());
+        let delay = self.requesters.get(&inbox).map_or(Duration::ZERO, |(_, port)| port.delay());
         let delay = self.random_delay(delay) + self.random_delay(self.faults.delay_in);
         if delay.is_zero() {
             self.complete_request(inbox, response);
         } else {
             // No ordering is needed: each inbox belongs to one requester, which may be gone by then.
-            self.post_later(delay, PendingDelivery::Requester { inbox, response });
+            self.schedule(delay, PendingDelivery::Requester { inbox, response });
         }
     }
 
-    fn complete_request(&mut self, inbox: u64, answer: Option<Message>) {
-        if self.waiting.get(&inbox).is_some_and(|(_, port)| !port.can_receive()) {
-            self.fired.swallowed += 1;
-        } else if let Some((waiter, _)) = self.waiting.remove(&inbox) {
+    fn complete_request(&mut self, inbox: u64, response: Option<Message>) {
+        if self.requesters.get(&inbox).is_some_and(|(_, port)| !port.can_receive()) {
+            self.fault_counts.swallowed += 1;
+        } else if let Some((waiter, _)) = self.requesters.remove(&inbox) {
             // The requester may have just timed out.
-            let _ = waiter.send(answer);
+            let _ = waiter.send(response);
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Source, Su
 use crate::types::{Chance, Process};
 
 use delivery::DeliveryQueue;
-pub use delivery::{BusFaults, BusFired};
+pub use delivery::{BusFaultCounts, BusFaults};
 use subscriptions::SubscriptionTable;
 
 /// The NATS server's default.
@@ -55,13 +55,13 @@ struct SwitchShared {
 
 #[derive(Debug)]
 struct SwitchState {
-    interest: SubscriptionTable,
+    subscriptions: SubscriptionTable,
     /// Pending requests by inbox number. Sending `None` signals "no responders".
-    waiting: HashMap<u64, (oneshot::Sender<Option<Message>>, Arc<Port>)>,
+    requesters: HashMap<u64, (oneshot::Sender<Option<Message>>, Arc<Port>)>,
     last_inbox: u64,
-    post: DeliveryQueue,
+    deliveries: DeliveryQueue,
     faults: BusFaults,
-    fired: BusFired,
+    fault_counts: BusFaultCounts,
     rng: Chance,
 }
 
@@ -117,37 +117,44 @@ pub struct MemBus {
 impl MemSwitch {
     /// Creates a switch whose random choices derive from `seed`.
     pub fn new(seed: u64) -> Self {
-        Self::under(seed, Process::real())
+        Self::with_process(seed, Process::real())
     }
 
     /// Like `new`, with delayed messages delivered by a task of `process`.
-    pub fn under(seed: u64, process: Process) -> Self {
+    pub fn with_process(seed: u64, process: Process) -> Self {
         let state = SwitchState {
-            interest: SubscriptionTable::default(),
-            waiting: HashMap::default(),
+            subscriptions: SubscriptionTable::default(),
+            requesters: HashMap::default(),
             last_inbox: 0,
-            post: DeliveryQueue::default(),
+            deliveries: DeliveryQueue::default(),
             faults: BusFaults::default(),
-            fired: BusFired::default(),
+            fault_counts: BusFaultCounts::default(),
             rng: Chance::seeded(seed),
         };
-        let sooner = tokio::sync::Notify::new();
-        Self { shared: Arc::new(SwitchShared { state: Mutex::new(state), wake_delivery: sooner, process }) }
+        let wake_delivery = tokio::sync::Notify::new();
+        Self { shared: Arc::new(SwitchShared { state: Mutex::new(state), wake_delivery, process }) }
+    }
+
+    /// Former name of [`Self::with_process`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `with_process`")]
+    pub fn under(seed: u64, process: Process) -> Self {
+        Self::with_process(seed, process)
     }
 
     /// Connects a new bus.
     pub fn bus(&self) -> MemBus {
-        self.plug(None)
+        self.connect(None)
     }
 
     /// Connects a new bus that is observed by `tap`.
     pub fn tapped_bus(&self, tap: Arc<dyn Tap>) -> MemBus {
-        self.plug(Some(tap))
+        self.connect(Some(tap))
     }
 
-    fn plug(&self, tap: Option<Arc<dyn Tap>>) -> MemBus {
+    fn connect(&self, tap: Option<Arc<dyn Tap>>) -> MemBus {
         let port = Port {
-            number: self.state().interest.next_id(),
+            number: self.state().subscriptions.next_id(),
             connected: AtomicBool::new(true),
             outbound_open: AtomicBool::new(true),
             inbound_open: AtomicBool::new(true),
@@ -170,8 +177,15 @@ impl MemSwitch {
     }
 
     /// How often each fault has occurred.
-    pub fn fired(&self) -> BusFired {
-        self.state().fired
+    pub fn fault_counts(&self) -> BusFaultCounts {
+        self.state().fault_counts
+    }
+
+    /// Former name of [`Self::fault_counts`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `fault_counts`")]
+    pub fn fired(&self) -> BusFaultCounts {
+        self.fault_counts()
     }
 
     fn state(&self) -> MutexGuard<'_, SwitchState> {
@@ -187,9 +201,16 @@ impl MemBus {
 
     /// Sets whether outbound and inbound messages get through. The loss is invisible to both this bus and the switch,
     /// so the bus is still assigned its share of a queue group's messages.
-    pub fn set_carries(&self, out: bool, into: bool) {
-        self.port.outbound_open.store(out, Ordering::SeqCst);
-        self.port.inbound_open.store(into, Ordering::SeqCst);
+    pub fn set_link_open(&self, outbound: bool, inbound: bool) {
+        self.port.outbound_open.store(outbound, Ordering::SeqCst);
+        self.port.inbound_open.store(inbound, Ordering::SeqCst);
+    }
+
+    /// Former name of [`Self::set_link_open`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `set_link_open`")]
+    pub fn set_carries(&self, outbound: bool, inbound: bool) {
+        self.set_link_open(outbound, inbound);
     }
 
     /// Sets the maximum one-way delay of messages to and from this bus, in whole milliseconds.
@@ -198,8 +219,15 @@ impl MemBus {
     }
 
     /// Simulates a round trip, which registers all of this bus's earlier subscriptions at the switch.
+    pub fn simulate_round_trip(&self) {
+        self.switch.state().subscriptions.register_all(self.port.number);
+    }
+
+    /// Former name of [`Self::simulate_round_trip`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `simulate_round_trip`")]
     pub fn made_round_trip(&self) {
-        self.switch.state().interest.register_all(self.port.number);
+        self.simulate_round_trip();
     }
 
     /// Number of this bus's requests that are awaiting a response.
@@ -249,7 +277,7 @@ impl Bus for MemBus {
             let mut state = self.switch.state();
             state.last_inbox += 1;
             let inbox = state.last_inbox;
-            state.waiting.insert(inbox, (tx, Arc::clone(&self.port)));
+            state.requesters.insert(inbox, (tx, Arc::clone(&self.port)));
             inbox
         };
         let _entry = InboxGuard::new(self.clone(), inbox);
@@ -266,8 +294,8 @@ impl Bus for MemBus {
         if !pattern::is_pattern(subject) {
             return Err(BusError::Client(format!("invalid subject '{subject}'")));
         }
-        let (to, messages) = mpsc::channel(capacity.max(1));
-        let id = self.switch.state().interest.add(subject, queue, to, &self.port);
+        let (sender, messages) = mpsc::channel(capacity.max(1));
+        let id = self.switch.state().subscriptions.add(subject, queue, sender, &self.port);
         self.switch.register_subscription(id);
         Ok(Box::new(MemSubscription { messages, id, switch: self.switch.clone() }))
     }
@@ -276,7 +304,7 @@ impl Bus for MemBus {
         if !self.is_connected() {
             return Err(BusError::Disconnected);
         }
-        self.made_round_trip();
+        self.simulate_round_trip();
         Ok(())
     }
 
@@ -308,7 +336,7 @@ impl InboxGuard {
 
 impl Drop for InboxGuard {
     fn drop(&mut self) {
-        self.bus.switch.state().waiting.remove(&self.inbox);
+        self.bus.switch.state().requesters.remove(&self.inbox);
         self.bus.port.pending.fetch_sub(1, Ordering::SeqCst);
     }
 }
@@ -323,7 +351,7 @@ struct MemSubscription {
 impl Source for MemSubscription {
     /// The switch knows which messages are in flight, so no count is needed.
     fn let_go(&mut self, _more: u64) {
-        self.switch.state().interest.remove(self.id);
+        self.switch.state().subscriptions.remove(self.id);
     }
 }
 
@@ -337,9 +365,14 @@ impl Stream for MemSubscription {
 
 impl Drop for MemSubscription {
     fn drop(&mut self) {
-        self.switch.state().interest.remove(self.id);
+        self.switch.state().subscriptions.remove(self.id);
     }
 }
+
+/// Former name of [`BusFaultCounts`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `BusFaultCounts`")]
+pub type BusFired = BusFaultCounts;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

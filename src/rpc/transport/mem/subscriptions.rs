@@ -20,17 +20,20 @@ pub(super) struct Subscriber {
     pub(super) id: u64,
     pattern: String,
     queue: Option<String>,
-    pub(super) to: mpsc::Sender<Message>,
+    pub(super) sender: mpsc::Sender<Message>,
     pub(super) port: Arc<Port>,
     /// The subscription has reached the switch.
     registered: AtomicBool,
     /// The subscription has ended.
-    gone: AtomicBool,
+    ended: AtomicBool,
 }
 
 impl Subscriber {
     fn is_reachable(&self) -> bool {
-        self.registered.load(Relaxed) && !self.gone.load(Relaxed) && self.port.is_connected() && !self.to.is_closed()
+        self.registered.load(Relaxed)
+            && !self.ended.load(Relaxed)
+            && self.port.is_connected()
+            && !self.sender.is_closed()
     }
 }
 
@@ -76,15 +79,15 @@ impl SubscriptionTable {
         &mut self,
         pattern: &str,
         queue: Option<&str>,
-        to: mpsc::Sender<Message>,
+        sender: mpsc::Sender<Message>,
         port: &Arc<Port>,
     ) -> u64 {
         let id = self.next_id();
         self.in_flight.entry(port.number).or_default().push(id);
         self.by_prefix.entry(literal_prefix(pattern).to_owned()).or_default().push(id);
         let (pattern, queue, port) = (pattern.to_owned(), queue.map(str::to_owned), Arc::clone(port));
-        let (known, gone) = (AtomicBool::new(false), AtomicBool::new(false));
-        let subscriber = Subscriber { id, pattern, queue, to, port, registered: known, gone };
+        let (registered, ended) = (AtomicBool::new(false), AtomicBool::new(false));
+        let subscriber = Subscriber { id, pattern, queue, sender, port, registered, ended };
         self.subscribers.insert(id, Arc::new(subscriber));
         id
     }
@@ -95,7 +98,7 @@ impl SubscriptionTable {
         subscriber.registered.store(true, Relaxed);
         let port = subscriber.port.number;
         if let Some(ids) = self.in_flight.get_mut(&port) {
-            ids.retain(|on_the_way| *on_the_way != id);
+            ids.retain(|other| *other != id);
             if ids.is_empty() {
                 self.in_flight.remove(&port);
             }
@@ -118,12 +121,12 @@ impl SubscriptionTable {
     pub(super) fn remove(&mut self, id: u64) {
         self.register(id);
         let Some(subscriber) = self.subscribers.remove(&id) else { return };
-        subscriber.gone.store(true, Relaxed);
+        subscriber.ended.store(true, Relaxed);
         // The cache holds a sender, and the stream ends only once all senders are dropped.
         self.match_cache.clear();
         let prefix = literal_prefix(&subscriber.pattern);
         if let Some(ids) = self.by_prefix.get_mut(prefix) {
-            ids.retain(|known| *known != id);
+            ids.retain(|other| *other != id);
             if ids.is_empty() {
                 self.by_prefix.remove(prefix);
             }
@@ -131,40 +134,41 @@ impl SubscriptionTable {
     }
 
     /// Chooses the recipients of a message: every matching plain subscription, and one member of each queue group.
-    pub(super) fn choose(&mut self, to: &str, rng: &Chance) -> Vec<Arc<Subscriber>> {
-        if !self.match_cache.contains_key(to) {
+    pub(super) fn choose(&mut self, subject: &str, rng: &Chance) -> Vec<Arc<Subscriber>> {
+        if !self.match_cache.contains_key(subject) {
             if self.match_cache.len() >= MATCH_CACHE_MAX {
                 self.match_cache.clear();
             }
-            self.match_cache.insert(to.to_owned(), self.find(to));
+            self.match_cache.insert(subject.to_owned(), self.find(subject));
         }
-        let Some(found) = self.match_cache.get(to) else { return Vec::new() };
-        let reachable = |of: &'_ &Arc<Subscriber>| of.is_reachable();
+        let Some(found) = self.match_cache.get(subject) else { return Vec::new() };
+        let reachable = |member: &'_ &Arc<Subscriber>| member.is_reachable();
         let mut chosen: Vec<_> = found.plain.iter().filter(reachable).cloned().collect();
         for queue in &found.queues {
             let last = queue.iter().filter(reachable).count().checked_sub(1);
-            let one = last.map(|last| rng.up_to(u64::try_from(last).unwrap_or(u64::MAX)));
-            let one = one.and_then(|one| queue.iter().filter(reachable).nth(usize::try_from(one).unwrap_or(0)));
-            chosen.extend(one.cloned());
+            let pick = last.map(|last| rng.up_to(u64::try_from(last).unwrap_or(u64::MAX)));
+            let pick = pick.and_then(|pick| queue.iter().filter(reachable).nth(usize::try_from(pick).unwrap_or(0)));
+            chosen.extend(pick.cloned());
         }
         chosen
     }
 
     /// The matching subscribers, in subscription order.
-    fn find(&self, to: &str) -> SubjectMatches {
-        let dots = to.match_indices('.').map(|(at, _)| &to[..at]);
-        let prefixes = std::iter::once("").chain(dots).chain(std::iter::once(to));
+    fn find(&self, subject: &str) -> SubjectMatches {
+        let dots = subject.match_indices('.').map(|(at, _)| &subject[..at]);
+        let prefixes = std::iter::once("").chain(dots).chain(std::iter::once(subject));
         let ids = prefixes.filter_map(|prefix| self.by_prefix.get(prefix)).flatten();
-        let known = ids.filter_map(|id| self.subscribers.get(id));
-        let mut matching: Vec<_> = known.filter(|known| pattern::matches(&known.pattern, to)).collect();
-        matching.sort_unstable_by_key(|known| known.id);
+        let candidates = ids.filter_map(|id| self.subscribers.get(id));
+        let mut matching: Vec<_> =
+            candidates.filter(|subscriber| pattern::matches(&subscriber.pattern, subject)).collect();
+        matching.sort_unstable_by_key(|subscriber| subscriber.id);
         let mut found = SubjectMatches::default();
         for subscriber in matching {
-            let of_same =
+            let is_same_group =
                 |queue: &&mut Vec<Arc<Subscriber>>| queue.first().is_some_and(|f| f.queue == subscriber.queue);
             if subscriber.queue.is_none() {
                 found.plain.push(Arc::clone(subscriber));
-            } else if let Some(queue) = found.queues.iter_mut().find(of_same) {
+            } else if let Some(queue) = found.queues.iter_mut().find(is_same_group) {
                 queue.push(Arc::clone(subscriber));
             } else {
                 found.queues.push(vec![Arc::clone(subscriber)]);

@@ -30,21 +30,21 @@ async fn the_same_seed_chooses_the_same_members_of_a_queue_group() {
 async fn a_disconnected_bus_gets_nothing_and_the_rest_of_its_queue_group_serves() {
     let switch = MemSwitch::new(1);
     let (one, two, sender) = (switch.bus(), switch.bus(), switch.bus());
-    let mut cut = one.subscribe("a", Some("q"), 64).await.unwrap();
+    let mut disconnected = one.subscribe("a", Some("q"), 64).await.unwrap();
     let mut serving = two.subscribe("a", Some("q"), 64).await.unwrap();
     one.set_connected(false);
     for _ in 0..16 {
         sender.publish(message("a")).await.unwrap();
     }
     assert_eq!(serving.by_ref().take(16).count().await, 16);
-    assert!(futures::FutureExt::now_or_never(cut.next()).is_none());
+    assert!(futures::FutureExt::now_or_never(disconnected.next()).is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_request_times_out() {
     let switch = MemSwitch::new(1);
     let bus = switch.bus();
-    let _deaf = bus.subscribe("a", None, 1).await.unwrap();
+    let _unread = bus.subscribe("a", None, 1).await.unwrap();
     switch.set_loss(1.0);
     let timeout = Duration::from_secs(60);
     let outcome = bus.request("a", Vec::new(), Bytes::new(), timeout).await;
@@ -70,7 +70,7 @@ async fn delayed_messages_keep_their_order_per_subject_and_overtake_each_other_a
     let of = |rest: u8| got.iter().copied().filter(|n| n % 2 == rest).collect::<Vec<_>>();
     assert!(of(0).is_sorted() && of(1).is_sorted(), "{got:?}");
     assert!(!got.is_sorted(), "{got:?}");
-    assert!(switch.fired().delayed > 10 && switch.fired().reordered > 0);
+    assert!(switch.fault_counts().delayed > 10 && switch.fault_counts().reordered > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -79,16 +79,16 @@ async fn a_duplicated_request_completes_once() {
     let (caller, bus) = (switch.bus(), switch.bus());
     let mut requests = bus.subscribe("a", None, 8).await.unwrap();
     switch.set_faults(BusFaults { duplicate: 1.0, ..BusFaults::default() });
-    let answering = async {
+    let responding = async {
         for _ in 0..2 {
             let reply = requests.next().await.unwrap().reply.unwrap();
             bus.publish(message(&reply)).await.unwrap();
         }
     };
-    let asking = caller.request("a", Vec::new(), Bytes::new(), Duration::from_secs(1));
-    let (answer, ()) = tokio::join!(asking, answering);
-    assert!(answer.is_ok());
-    assert_eq!(switch.fired().duplicated, 1);
+    let requesting = caller.request("a", Vec::new(), Bytes::new(), Duration::from_secs(1));
+    let (response, ()) = tokio::join!(requesting, responding);
+    assert!(response.is_ok());
+    assert_eq!(switch.fault_counts().duplicated, 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -96,16 +96,16 @@ async fn one_way_outages_drop_messages_silently() {
     let switch = MemSwitch::new(1);
     let (one, two) = (switch.bus(), switch.bus());
     let mut source = two.subscribe("a", None, 8).await.unwrap();
-    one.set_carries(false, true);
+    one.set_link_open(false, true);
     one.publish(message("a")).await.unwrap();
     let timeout = Duration::from_secs(1);
     let outcome = one.request("a", Vec::new(), Bytes::new(), timeout).await;
     assert_eq!(outcome, Err(RequestError::Timeout("a".to_owned(), timeout)));
-    one.set_carries(true, true);
-    two.set_carries(true, false);
+    one.set_link_open(true, true);
+    two.set_link_open(true, false);
     one.publish(message("a")).await.unwrap();
     assert!(futures::FutureExt::now_or_never(source.next()).is_none());
-    assert_eq!(switch.fired().swallowed, 3);
+    assert_eq!(switch.fault_counts().swallowed, 3);
 }
 
 #[tokio::test(start_paused = true)]
@@ -115,7 +115,7 @@ async fn no_responders_is_delayed_like_a_response() {
     bus.set_delay(Duration::from_millis(50));
     let outcome = bus.request("a", Vec::new(), Bytes::new(), Duration::from_secs(1)).await;
     assert_eq!(outcome, Err(RequestError::NoResponders("a".to_owned())));
-    assert!(switch.fired().delayed > 0);
+    assert!(switch.fault_counts().delayed > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -128,13 +128,13 @@ async fn a_delayed_subscription_is_registered_by_the_next_send_or_round_trip() {
         match then {
             "flush" => listener.flush().await.unwrap(),
             "publish" => listener.publish(message("b")).await.unwrap(),
-            "trip" => listener.made_round_trip(),
+            "trip" => listener.simulate_round_trip(),
             "wait" => tokio::time::sleep(Duration::from_millis(1001)).await,
             _ => {}
         }
         sender.publish(message("a")).await.unwrap();
         assert_eq!(futures::FutureExt::now_or_never(source.next()).is_some(), then != "nothing", "{then}");
-        assert_eq!(switch.fired().subscribed_late, round as u64 + 1);
+        assert_eq!(switch.fault_counts().subscribed_late, round as u64 + 1);
     }
 }
 

@@ -34,14 +34,14 @@ impl Stream for ListenerSource {
     type Item = Message;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Message>> {
-        self.subscription.poll_next(cx).map(|arrived| arrived.map(message))
+        self.subscription.poll_next(cx).map(|raw| raw.map(decode))
     }
 }
 
 /// Decodes a raw message. Invalid text is converted lossily, and the first problem is reported in `UNREADABLE_HEADER`.
-fn message(RawMessage { subject, reply, headers, payload }: RawMessage) -> Message {
+fn decode(RawMessage { subject, reply, headers, payload }: RawMessage) -> Message {
     let mut problem = None;
-    let subject = text(&subject, "subject", &mut problem);
+    let subject = decode_text(&subject, "subject", &mut problem);
     // A lossily decoded reply subject would reach no client, or the wrong one.
     let reply = reply.and_then(|reply| String::from_utf8(reply.into()).ok());
     let mut headers = read_headers(&headers, &mut problem);
@@ -50,7 +50,7 @@ fn message(RawMessage { subject, reply, headers, payload }: RawMessage) -> Messa
 }
 
 /// Decodes UTF-8 lossily, recording a problem if the bytes are invalid.
-fn text(bytes: &Bytes, what: &str, problem: &mut Option<String>) -> String {
+fn decode_text(bytes: &Bytes, what: &str, problem: &mut Option<String>) -> String {
     let text = String::from_utf8_lossy(bytes);
     if let Cow::Owned(lossy) = &text {
         problem.get_or_insert_with(|| format!("the {what} '{}' is not UTF-8", lossy.escape_debug()));
@@ -63,7 +63,7 @@ fn read_headers(block: &Bytes, problem: &mut Option<String>) -> Headers {
     if block.is_empty() {
         return Headers::new();
     }
-    let block = text(block, "header block", problem);
+    let block = decode_text(block, "header block", problem);
     let mut headers = Headers::new();
     for line in block.lines().skip_while(|line| line.starts_with(VERSION)).filter(|line| !line.is_empty()) {
         match (line.split_once(':'), headers.last_mut()) {
@@ -85,7 +85,7 @@ mod tests {
     fn received(subject: &[u8], headers: &[u8]) -> Message {
         let bytes = Bytes::copy_from_slice;
         let reply = Some(bytes(b"_INBOX.1"));
-        message(RawMessage { subject: bytes(subject), reply, headers: bytes(headers), payload: bytes(b"\xff") })
+        decode(RawMessage { subject: bytes(subject), reply, headers: bytes(headers), payload: bytes(b"\xff") })
     }
 
     fn header<'a>(message: &'a Message, name: &str) -> Option<&'a str> {
@@ -109,8 +109,8 @@ mod tests {
             (received(b"ring.get", b"NATS/1.0\r\nUser: Zo\xeb\r\n\r\n"), "is not UTF-8"),
             (received(b"ring.get", b"NATS/1.0\r\nno colon\r\n\r\n"), "the header line 'no colon' has no colon"),
         ] {
-            let wrong = header(&message, UNREADABLE_HEADER).unwrap_or_default();
-            assert!(wrong.contains(expected), "{wrong}");
+            let problem = header(&message, UNREADABLE_HEADER).unwrap_or_default();
+            assert!(problem.contains(expected), "{problem}");
         }
     }
 }

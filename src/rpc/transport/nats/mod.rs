@@ -55,7 +55,7 @@ impl NatsBus {
         if !self.connection.is_connected() {
             return Err(BusError::Disconnected);
         }
-        let (size, limit) = (wire_bytes(headers, payload), self.connection.max_payload());
+        let (size, limit) = (message_size(headers, payload), self.connection.max_payload());
         if size > limit { Err(BusError::TooLarge { size, limit }) } else { Ok(()) }
     }
 
@@ -88,7 +88,7 @@ impl From<&Connections> for NatsBus {
 }
 
 /// What the server counts against `max_payload`: the header block and the payload.
-fn wire_bytes(headers: &Headers, payload: &Bytes) -> usize {
+fn message_size(headers: &Headers, payload: &Bytes) -> usize {
     if headers.is_empty() {
         return payload.len();
     }
@@ -111,7 +111,7 @@ fn header_map(headers: &Headers) -> Result<Option<HeaderMap>, BusError> {
     Ok(Some(map))
 }
 
-fn received(message: async_nats::Message) -> Message {
+fn from_nats(message: async_nats::Message) -> Message {
     let no_responders = (message.status == Some(StatusCode::NO_RESPONDERS)).then(reply_relay::no_responders_header);
     let headers: Headers = message.headers.map_or_else(Vec::new, |map| {
         let pairs = map.iter().flat_map(|(name, values)| values.iter().map(move |value| (name, value)));
@@ -149,10 +149,10 @@ impl Bus for NatsBus {
         let inbox = self.connection.inbox();
         let response = match header_map(&headers)? {
             None if subject::takes_bundles(subject) => inbox.request_node(subject, payload, timeout).await,
-            map => Box::pin(inbox.request(ExpectedResponder::Listener, subject.into(), map, payload, timeout)).await,
+            map => Box::pin(inbox.request(ExpectedResponder::Subscriber, subject.into(), map, payload, timeout)).await,
         };
         match response {
-            Ok(message) => Ok(received(message)),
+            Ok(message) => Ok(from_nats(message)),
             Err(InboxError::NoResponders) => Err(RequestError::NoResponders(subject.to_owned())),
             Err(InboxError::Timeout) => Err(RequestError::Timeout(subject.to_owned(), timeout)),
             Err(error) => Err(RequestError::NotSent(self.to_bus_error(error))),
@@ -168,8 +168,8 @@ impl Bus for NatsBus {
             let subscription = listener.subscribe(subject, queue, capacity);
             // Do not wait out the round trip on a slow link: a message sent later on another connection is unlikely to
             // overtake the subscription.
-            let in_force = tokio::time::timeout(LISTENER_FLUSH_WAIT, listener.flush()).await;
-            if in_force.is_ok()
+            let flushed = tokio::time::timeout(LISTENER_FLUSH_WAIT, listener.flush()).await;
+            if flushed.is_ok()
                 || listener.is_connected()
                 || !listener.is_rejected() && tokio::time::timeout(SEND_TIMEOUT, listener.flush()).await.is_ok()
                 // NATS is down: both connections will recover together.
@@ -241,9 +241,9 @@ mod tests {
     #[test]
     fn headers_count_against_the_limit_and_their_absence_costs_nothing() {
         let payload = Bytes::from_static(b"12345");
-        assert_eq!(wire_bytes(&Vec::new(), &payload), 5);
+        assert_eq!(message_size(&Vec::new(), &payload), 5);
         let headers = vec![("A".to_owned(), "b".to_owned())];
-        assert_eq!(wire_bytes(&headers, &payload), "NATS/1.0\r\nA: b\r\n\r\n12345".len());
+        assert_eq!(message_size(&headers, &payload), "NATS/1.0\r\nA: b\r\n\r\n12345".len());
         assert_eq!(header_map(&Vec::new()), Ok(None));
     }
 

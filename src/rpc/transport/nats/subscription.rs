@@ -16,7 +16,7 @@ use futures::{FutureExt, Stream};
 use tokio::sync::watch;
 use tokio::task::unconstrained;
 
-use super::{NatsBus, received};
+use super::{NatsBus, from_nats};
 use crate::connect::{Bundler, SEND_TIMEOUT};
 use crate::rpc::wire::{BusError, Headers, Message, Source, Subscription, subject};
 
@@ -31,19 +31,19 @@ pub(super) async fn open(
         subject: subject.into(),
         queue: queue.map(str::to_owned),
     };
-    let (from, connects) = spec.subscribe().await?;
+    let (subscriber, connects) = spec.subscribe().await?;
     let bundler = subject::is_single_node_pattern(subject).then(|| bus.bundler().clone());
     let unread = UnreadBuffer { messages: VecDeque::new(), capacity, dropped: Arc::clone(&bus.dropped), bundler };
     let reconnected = changed(bus.connection.connected());
     Ok(Box::new(BoundedSubscription {
-        subscriber: from,
+        subscriber,
         spec,
         connects,
         reconnected,
         renewing: None,
         unread,
         received: 0,
-        leaving: UnsubscribeState::No,
+        unsubscribe_state: UnsubscribeState::Subscribed,
     }))
 }
 
@@ -67,8 +67,8 @@ impl SubscriptionSpec {
             }
             .map_err(|error| BusError::Client(error.to_string()))
         };
-        let from = tokio::time::timeout(SEND_TIMEOUT, subscribe).await.unwrap_or(Err(BusError::Disconnected))?;
-        Ok((from, connects))
+        let subscriber = tokio::time::timeout(SEND_TIMEOUT, subscribe).await.unwrap_or(Err(BusError::Disconnected))?;
+        Ok((subscriber, connects))
     }
 
     fn is_connected(&self) -> bool {
@@ -103,12 +103,12 @@ struct BoundedSubscription {
     renewing: Option<BoxFuture<'static, Result<(Subscriber, u64), BusError>>>,
     unread: UnreadBuffer,
     received: u64,
-    leaving: UnsubscribeState,
+    unsubscribe_state: UnsubscribeState,
 }
 
 /// Progress of a lossless unsubscribe.
 enum UnsubscribeState {
-    No,
+    Subscribed,
     /// Unsubscribe after this many more messages; not yet passed to the client.
     After(u64),
     Requested,
@@ -119,7 +119,7 @@ impl BoundedSubscription {
     /// does not, which would make a lossless unsubscribe impossible. Done immediately, while other clients are still
     /// reconnecting.
     fn renew(&mut self, cx: &mut Context<'_>) {
-        if matches!(self.leaving, UnsubscribeState::Requested) {
+        if matches!(self.unsubscribe_state, UnsubscribeState::Requested) {
             return;
         }
         if self.renewing.is_none() && self.is_outdated() {
@@ -147,9 +147,9 @@ impl BoundedSubscription {
 
     /// Advances a lossless unsubscribe. It uses unsubscribe-after, for which the server and client count messages
     /// exactly; a plain unsubscribe, or the client's own drain, drops messages in flight.
-    fn leave(&mut self, cx: &mut Context<'_>) {
+    fn advance_unsubscribe(&mut self, cx: &mut Context<'_>) {
         self.renew(cx);
-        let UnsubscribeState::After(more) = self.leaving else { return };
+        let UnsubscribeState::After(more) = self.unsubscribe_state else { return };
         // A command issued while disconnected would reach the server after the reconnect has reset its count.
         if !self.spec.is_connected() || self.renewing.is_some() || self.is_outdated() {
             return;
@@ -160,7 +160,7 @@ impl BoundedSubscription {
             unread.add(message);
         });
         if unconstrained(self.subscriber.unsubscribe_after(self.received + more)).now_or_never().is_some() {
-            self.leaving = UnsubscribeState::Requested;
+            self.unsubscribe_state = UnsubscribeState::Requested;
         }
     }
 
@@ -175,9 +175,9 @@ impl BoundedSubscription {
 }
 
 /// Passes ready messages to `each`, within the task's cooperative budget. Returns whether the subscription has ended.
-fn drain_ready(from: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(async_nats::Message)) -> bool {
+fn drain_ready(subscriber: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(async_nats::Message)) -> bool {
     loop {
-        match Pin::new(&mut *from).poll_next(cx) {
+        match Pin::new(&mut *subscriber).poll_next(cx) {
             Poll::Ready(Some(message)) => each(message),
             Poll::Ready(None) => return true,
             Poll::Pending => return false,
@@ -186,8 +186,8 @@ fn drain_ready(from: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut
 }
 
 /// Drains all ready messages regardless of the task's budget: any left behind would be lost or not counted.
-fn drain_all_ready(from: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(async_nats::Message)) {
-    let all = std::future::poll_fn(|cx| Poll::Ready(drain_ready(from, cx, &mut each)));
+fn drain_all_ready(subscriber: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(async_nats::Message)) {
+    let all = std::future::poll_fn(|cx| Poll::Ready(drain_ready(subscriber, cx, &mut each)));
     let _ = pin!(unconstrained(all)).poll(cx);
 }
 
@@ -201,25 +201,25 @@ struct UnreadBuffer {
 
 impl UnreadBuffer {
     fn add(&mut self, message: async_nats::Message) {
-        let mut keep = |message| match self.messages.len() < self.capacity {
+        let mut push = |message| match self.messages.len() < self.capacity {
             true => self.messages.push_back(message),
             false => _ = self.dropped.fetch_add(1, Ordering::Relaxed),
         };
         if let Some(requests) = self.bundler.as_ref().and_then(|bundler| bundler.unbundle(&message)) {
             let subject = message.subject.as_str();
             return requests.for_each(|(reply, payload)| {
-                keep(Message { subject: subject.to_owned(), reply: Some(reply), headers: Headers::new(), payload });
+                push(Message { subject: subject.to_owned(), reply: Some(reply), headers: Headers::new(), payload });
             });
         }
-        keep(received(message));
+        push(from_nats(message));
     }
 }
 
 impl Source for BoundedSubscription {
     fn let_go(&mut self, more: u64) {
-        self.leaving = UnsubscribeState::After(more);
+        self.unsubscribe_state = UnsubscribeState::After(more);
         // Whatever cannot be done immediately is done on the reader's next poll.
-        self.leave(&mut Context::from_waker(Waker::noop()));
+        self.advance_unsubscribe(&mut Context::from_waker(Waker::noop()));
     }
 }
 
@@ -229,7 +229,7 @@ impl Stream for BoundedSubscription {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Message>> {
         let this = &mut *self;
         loop {
-            this.leave(cx);
+            this.advance_unsubscribe(cx);
             let ended = this.buffer_ready(cx);
             if let Some(message) = this.unread.messages.pop_front() {
                 return Poll::Ready(Some(message));

@@ -1,8 +1,8 @@
 //! The connection pair of a process: one for data and one only for heartbeats, so that bulk data cannot delay them.
 //!
 //! Any number of nodes and clients, of any number of rings, can share a pair. Both connections leave a server that is
-//! isolated from its cluster (see `connection::failover`). Nodes also use a third, receive-only connection (see
-//! `listener`).
+//! isolated from its cluster (see `connection::failover`). Nodes also use a third connection, for plain clients'
+//! requests (see `listener`).
 
 use std::time::Duration;
 

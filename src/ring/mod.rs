@@ -7,8 +7,8 @@ mod event;
 mod io;
 mod lease;
 mod machine;
+mod metadata_backup;
 pub mod plan;
-mod remembered;
 mod settings;
 mod view;
 
@@ -17,5 +17,5 @@ pub(crate) use event::{RESTORE_FAILED, SNAPSHOT_FAILED};
 pub use io::{Action, CopySet, Input, Offer, OpId, Outcome};
 pub(crate) use machine::StaleRecords;
 pub use machine::{CopiesReport, Machine, MemberReport, MoveReport, PlacesReport, Report, Standing, Wait, WaitReport};
-pub(crate) use remembered::Remembered;
+pub(crate) use metadata_backup::Remembered;
 pub use settings::{Former, Identity, Timing};

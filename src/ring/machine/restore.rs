@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Action, Machine, OpId, Wakes};
 use crate::coord::{CasError, Claim, ClaimState, Key, Record, Revision};
-use crate::ring::remembered::{Remembered, claim_order, plan_order};
+use crate::ring::metadata_backup::{Remembered, claim_order, plan_order};
 use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, PartitionId, Time};
 

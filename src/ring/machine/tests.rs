@@ -1,22 +1,22 @@
 //! Tests of the state machine without I/O, from single steps to whole simulated rings.
 //!
-//! `rig` drives one machine step by step. `world` runs several against a store that delays, drops and reorders
+//! `harness` drives one machine step by step. `world` runs several against a store that delays, drops and reorders
 //! operations, and `explore` follows every interleaving of a small ring. Both are checked against `invariants`.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-mod away;
-mod coordinate;
-mod copies;
+mod coordinator;
 mod explore;
 mod failures;
-mod former;
+mod generation_fencing;
+mod handoff;
+mod harness;
 mod invariants;
 mod lease;
-mod leaving;
-mod moves;
 mod operators;
 mod recovery;
+mod replica_set;
 mod report;
+mod reservations;
 mod restore;
-mod rig;
+mod shutdown;
 mod world;

@@ -40,7 +40,7 @@
 //! its assignment is still vacant.
 //!
 //! # Algorithm
-//! Each partition starts on its cheapest node: its owner, else an in-sync replica, else any node (`start`). *Chains*
+//! Each partition starts on its cheapest node: its owner, else an in-sync replica, else any node (`initial`). *Chains*
 //! then repair the balance: `a` gives a partition to `b`, `b` gives one to `c`, and so on, changing only the counts at
 //! the two ends. A chain is an augmenting path in a minimum-cost flow problem with convex costs, so two theorems apply.
 //! First, if no cycle reduces the cost, an assignment is the cheapest for its counts, and it stays so if each chain
@@ -51,21 +51,21 @@
 //! Planning again from the result finds no improving chain, and so moves nothing.
 
 mod chain;
+mod degraded;
+mod initial;
 mod problem;
 mod records;
 mod rules;
 mod share;
-mod sparing;
-mod start;
 mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::{NodeName, PartitionCount, PartitionId};
+pub(crate) use degraded::plan_sparing;
 use problem::Problem;
 pub use records::{Planned, Wishes, plan_rows};
 use rules::Rules;
-pub(crate) use sparing::plan_sparing;
 
 /// A live member that the plan may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -205,5 +205,5 @@ fn solve_all(problem: &Problem<'_>) -> Result<Assignment, PlanError> {
 }
 
 fn solve(rules: &Rules<'_>) -> Vec<Vec<usize>> {
-    chain::improve(rules, start::place(rules)).holders
+    chain::improve(rules, initial::place(rules)).holders
 }

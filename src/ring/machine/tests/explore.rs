@@ -1,28 +1,28 @@
 //! Exhaustive model checking of a small ring, using the real state machines.
 //!
 //! Two nodes own one partition each and a third joins, with a budget of faults: a crash, a pause and a store timeout.
-//! `moves` enumerates the transitions, `search` follows them all, and `canon` identifies equivalent states. Every state
+//! `handoff` enumerates the transitions, `search` follows them all, and `fingerprint` identifies equivalent states. Every state
 //! must satisfy `invariants`. From every state, the ring must converge to a live owner for each partition if no further
 //! fault occurs. `docs/internals/exploration.md` describes the scope.
 //!
 //! `make explore` runs all scenarios up to a practical limit, and `EXPLORE=<name>` runs one. By default only the first
 //! states of two are explored.
 
-mod act;
-mod canon;
-mod kept;
-mod moves;
-mod rest;
+mod checks;
+mod coverage;
+mod executor;
+mod fingerprint;
 mod search;
+mod shared_part;
 mod state;
-mod tally;
-mod tell;
+mod trace;
+mod transitions;
 
 use std::time::Instant;
 
+use coverage::{CoverageEvent, SEEN};
 use search::{SearchResult, explore};
 use state::{Budget, Scenario, State};
-use tally::{CoverageEvent, SEEN};
 
 use crate::types::guard::Guard;
 

@@ -1,8 +1,8 @@
 //! Crashes at each step of a handoff, takeover, join or leave. Covers the rows of the failure table in
 //! docs/internals/failures.md that can be tested with a single machine.
 
-use super::moves::{idle, moving, offered, refused, ring_of_two, transferred};
-use super::rig::{LEASE_MS, Rig, claim, id, lease, member, no_response, plan};
+use super::handoff::{idle, moving, offered, refused, ring_of_two, transferred};
+use super::harness::{LEASE_MS, Rig, claim, id, lease, member, no_response, plan};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
 use crate::ring::io::Input;
 use crate::types::{Epoch, PartitionId};

@@ -1,6 +1,6 @@
 //! The node's own lease: acquisition, renewal, suspension and loss.
 
-use super::rig::{HEARTBEAT_MS, LEASE_MS, Rig, claim, id, lease, member, no_response, plan};
+use super::harness::{HEARTBEAT_MS, LEASE_MS, Rig, claim, id, lease, member, no_response, plan};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
 use crate::ring::event::Event;
 use crate::ring::io::Input;

@@ -1,6 +1,6 @@
 //! Operator controls: pause, cordon, pins and a malformed `config` record.
 
-use super::rig::{LEASE_MS, Rig, claim, id, lease, member, plan};
+use super::harness::{LEASE_MS, Rig, claim, id, lease, member, plan};
 use crate::coord::{ClaimState, Key, LeaseState, Record, Revision};
 use crate::ring::event::Event;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::copies::{HELD, all, claim, planned, ring, wants};
-use super::rig::{LEASE_MS, Rig, id, lease, no_response};
+use super::harness::{LEASE_MS, Rig, id, lease, no_response};
+use super::replica_set::{HELD, all, claim, planned, ring, wants};
 use crate::coord::{CasError, ClaimState, LeaseState, OnLoss, Record, RingConfig};
 use crate::ring::event::Event;
 use crate::ring::io::Input;

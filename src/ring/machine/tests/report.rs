@@ -1,7 +1,7 @@
 //! How a node reports partitions that other nodes own.
 
-use super::moves::ring_of_two;
-use super::rig::{Rig, claim, id, lease};
+use super::handoff::ring_of_two;
+use super::harness::{Rig, claim, id, lease};
 use crate::coord::{ClaimState, LeaseState};
 use crate::ring::machine::Standing;
 

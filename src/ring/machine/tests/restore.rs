@@ -1,10 +1,10 @@
 //! Restoring records after metadata loss. A node restores its own claims before acquiring its lease and other nodes'
 //! claims later. It never overwrites a newer record.
 
-use super::rig::{LEASE_MS, Rig, claim, id, name, plan};
+use super::harness::{LEASE_MS, Rig, claim, id, name, plan};
 use crate::coord::{ClaimState, Key, Record};
 use crate::ring::io::Input;
-use crate::ring::remembered::Remembered;
+use crate::ring::metadata_backup::Remembered;
 use crate::types::{Generation, Incarnation, NodeId, PartitionId};
 use uuid::Uuid;
 

@@ -8,17 +8,17 @@
 //! `RING_SEED=<n> cargo test --lib one_seed` replays one seed with its history. `RING_SEEDS=<n>` sets the number of
 //! seeds.
 
-mod act;
 mod checker;
-mod copying;
+mod executor;
 mod faults;
 mod guards;
-mod kept;
 mod operators;
 mod process;
-mod recovering;
+mod recovery;
+mod replica_retention;
+mod replication;
 mod store;
-mod suspended;
+mod suspension;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -79,7 +79,7 @@ enum WorldEvent {
     /// An offer reaches its target.
     Offer { from: usize, session: u32, to: NodeId, offer: Offer },
     /// A replication step.
-    Copying(copying::SimReplicationStep),
+    Copying(replication::SimReplicationStep),
     /// A fault is injected or healed.
     Fault(Fault),
 }
@@ -130,7 +130,7 @@ struct World {
     /// Whether partitions are replicated.
     replicates: bool,
     /// Per partition, the writes that the whole in-sync set has acknowledged.
-    committed: Vec<Vec<copying::SimVersion>>,
+    committed: Vec<Vec<replication::SimVersion>>,
 }
 
 impl World {

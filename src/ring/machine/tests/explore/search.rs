@@ -8,9 +8,9 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
-use super::moves::Move;
+use super::coverage::{CoverageEvent, Tally};
 use super::state::{Budget, State};
-use super::tally::{CoverageEvent, Tally};
+use super::transitions::Move;
 use crate::types::guard::{Guard, without};
 
 /// Identity hasher: fingerprints are already hashes.

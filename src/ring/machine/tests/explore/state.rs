@@ -1,6 +1,6 @@
 //! One state of the explored ring: the machines, the store and everything in flight.
 //!
-//! `State::settled` builds a scenario's initial state, which `moves` and `act` then modify. Cloning is cheap, because
+//! `State::settled` builds a scenario's initial state, which `transitions` and `executor` then modify. Cloning is cheap, because
 //! parts that a move does not change are shared.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::canon::{self, EPOCHS, LEASES, OPS, REVISIONS, TIMES, VERSIONS};
-use super::kept::SharedPart;
-use super::tally::Tally;
+use super::coverage::Tally;
+use super::fingerprint::{self, EPOCHS, LEASES, OPS, REVISIONS, TIMES, VERSIONS};
+use super::shared_part::SharedPart;
 use crate::coord::{
     CasError, Claim, ClaimState, Key, Lease, PlanRecord, Record, Revision, RingConfig, Update, WatchScope,
 };
@@ -223,12 +223,12 @@ impl Kv {
     fn next_revision(&mut self, key: &Key, record: &Record) -> Revision {
         let current = self.revision(key).0;
         let Record::Lease(lease) = record else {
-            let number = canon::key_number(key);
+            let number = fingerprint::key_number(key);
             return Revision((REVISIONS | number << 32).max(current) + 1);
         };
         let Key::Lease(node) = key else { return Revision(current + 1) };
         if self.lease(node).is_some_and(|before| before.incarnation == lease.incarnation) {
-            let birth = canon::birth(current);
+            let birth = fingerprint::birth(current);
             self.births[birth] += 1;
             return Revision(current + 1);
         }

@@ -5,8 +5,8 @@ use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
 use super::checker::Checked;
-use super::copying::SimReplica;
 use super::process::{WorldPartition, WorldProcess};
+use super::replication::SimReplica;
 use super::{LEASE, MS, World, WorldEvent};
 use crate::ring::io::Input;
 use crate::ring::machine::Machine;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::copying::SimReplica;
+use super::replication::SimReplica;
 use crate::coord::{Key, WatchScope};
 use crate::ring::io::Input;
 use crate::ring::machine::Machine;

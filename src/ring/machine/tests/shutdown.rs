@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::rig::{HEARTBEAT_MS, Rig, claim, id, lease, member, plan, timing};
+use super::harness::{HEARTBEAT_MS, Rig, claim, id, lease, member, plan, timing};
 use crate::coord::{ClaimState, LeaseState, Record};
 use crate::ring::event::Event;
 use crate::ring::io::Input;

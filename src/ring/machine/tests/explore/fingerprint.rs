@@ -15,7 +15,7 @@ use std::hash::{Hash, Hasher};
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::kept::SharedPart;
+use super::shared_part::SharedPart;
 use super::state::{InFlightWrite, Kv, LEASE, Node, State, TimedDelivery};
 use crate::coord::{Key, Record};
 use crate::ring::machine::Machine;

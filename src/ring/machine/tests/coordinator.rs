@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::rig::{HEARTBEAT_MS, LEASE_MS, Rig, claim, id, lease, member, plan};
+use super::harness::{HEARTBEAT_MS, LEASE_MS, Rig, claim, id, lease, member, plan};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record, Revision, Update};
 use crate::ring::event::Event;
 use crate::ring::io::Input;

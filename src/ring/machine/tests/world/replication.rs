@@ -2,7 +2,7 @@
 //!
 //! A serving owner writes and replicates to its followers, which accept only the latest epoch they know. A write is
 //! committed once every member of the in-sync set and of the pending set has it. From then on, every live member
-//! recorded in the claim must have it. `recovering` models recovery after a takeover.
+//! recorded in the claim must have it. `recovery` models recovery after a takeover.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use rand::RngExt;
 
 use super::checker::Checked;
 use super::process::WorldSlotMode;
-use super::recovering::SimRecovery;
+use super::recovery::SimRecovery;
 use super::{LEASE, MS, World, WorldEvent};
 use crate::ring::io::{CopySet, Input, OpId};
 use crate::types::{Epoch, NodeId, PartitionId};

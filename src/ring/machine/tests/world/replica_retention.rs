@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::checker::Checked;
-use super::copying::{SimReplicationStep, StepContext};
+use super::replication::{SimReplicationStep, StepContext};
 use super::{MS, World};
 use crate::coord::{Claim, ClaimState, Key, LeaseState, Record};
 use crate::types::{Epoch, PartitionId};

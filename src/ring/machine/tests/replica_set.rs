@@ -1,6 +1,6 @@
 //! Tests of in-sync set changes, handoffs to members and replicas on non-owners, asserted as lists of actions.
 
-use super::rig::{LEASE_MS, Rig, id, lease, member, no_response, plan};
+use super::harness::{LEASE_MS, Rig, id, lease, member, no_response, plan};
 use crate::coord::{CasError, Claim, ClaimState, Key, LeaseState, Record, Revision, RingConfig};
 use crate::ring::event::{Event, RemovalReason};
 use crate::ring::io::{Input, Offer, OpId};
@@ -20,7 +20,7 @@ pub(super) fn planned(
     let aged: Vec<(NodeId, u64)> = members.iter().cloned().zip(1..).collect();
     let (key, Record::Plan(mut plan)) = plan(version, &aged, gone, "-") else { panic!("a plan") };
     plan.members.iter_mut().for_each(|member| member.replicates = true);
-    plan.rows = vec![row.split(',').filter(|name| *name != "-").map(super::rig::name).collect()];
+    plan.rows = vec![row.split(',').filter(|name| *name != "-").map(super::harness::name).collect()];
     plan.config = config;
     (key, Record::Plan(plan))
 }
@@ -221,11 +221,11 @@ fn a_partition_moves_only_to_a_member_and_with_its_set() {
     caught_up(&mut rig, "n3");
     let moved = rig.ack("own.0");
     assert_eq!(moved, ["replicate 0 e4 n1#1 n2#1 n3#1 of 3", "park 0 e4"]);
-    assert_eq!(rig.feed(super::moves::idle(4)), ["on_release 0:e4 Handoff"]);
+    assert_eq!(rig.feed(super::handoff::idle(4)), ["on_release 0:e4 Handoff"]);
     assert_eq!(rig.hook(Ok(())), ["transfer 0 e4 to n3#1"]);
     let revision = rig.last;
     let offer = format!("offer 0 e4 @{revision} to n3#1 of n1#1 n2#1 n3#1");
-    assert_eq!(rig.feed(super::moves::transferred(4)), ["revoke 0".to_owned(), offer]);
+    assert_eq!(rig.feed(super::handoff::transferred(4)), ["revoke 0".to_owned(), offer]);
     let set = [id("n3", 1), id("n1", 1), id("n2", 1)];
     assert_eq!(rig.see(claim(5, &set, HELD)), ["forward 0", "unsubscribe 0", "keep copy 0 e5"]);
     // The new owner removes the replica from the set once it is unplanned. Only then does this node ask to drop it.
@@ -259,7 +259,7 @@ fn a_member_going_silent_aborts_the_handoff_and_is_removed() {
 
     let mut sent = full();
     sent.see(wants(2, "n2,n1,n3"));
-    sent.feed(super::moves::idle(4));
+    sent.feed(super::handoff::idle(4));
     assert_eq!(sent.hook(Ok(())), ["transfer 0 e4 to n2#1"]);
     let kept = [
         "revoke 0".to_owned(),
@@ -302,11 +302,11 @@ fn with_a_non_replicating_member_handoffs_transfer_the_state() {
     let (key, Record::Plan(mut plan)) = wants(2, "n2") else { panic!("a plan") };
     plan.members[1].replicates = false;
     assert_eq!(rig.see((key, Record::Plan(plan))), ["park 0 e4"]);
-    rig.feed(super::moves::idle(4));
+    rig.feed(super::handoff::idle(4));
     rig.hook(Ok(()));
     let revision = rig.last - 1;
     let offer = format!("offer 0 e4 @{revision} to n2#1");
-    assert_eq!(rig.feed(super::moves::transferred(4)), ["revoke 0".to_owned(), offer]);
+    assert_eq!(rig.feed(super::handoff::transferred(4)), ["revoke 0".to_owned(), offer]);
 }
 
 #[test]

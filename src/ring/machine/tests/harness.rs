@@ -16,7 +16,7 @@ use crate::coord::{
 use crate::ring::event::Event;
 use crate::ring::io::{Action, CopySet, Input, Offer, OpId};
 use crate::ring::machine::Machine;
-use crate::ring::remembered::Remembered;
+use crate::ring::metadata_backup::Remembered;
 use crate::ring::settings::{Former, Identity, Timing};
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionCount, PartitionId, Time};
 

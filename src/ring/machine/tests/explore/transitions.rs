@@ -3,9 +3,9 @@
 //! Messages to different destinations arrive in any order, and time advances only when nothing is overdue. Where two
 //! orders certainly lead to the same state, only one is explored; a comment justifies each such reduction.
 
-use super::kept::SharedPart;
+use super::coverage::{CoverageEvent, Tally};
+use super::shared_part::SharedPart;
 use super::state::{HEARTBEAT, InFlightWrite, InboxItem, Node, SimSlotMode, SimWatchItem, State, TimedDelivery};
-use super::tally::{CoverageEvent, Tally};
 use crate::coord::{CasError, Key, LeaseState, Record, Update};
 use crate::ring::io::{Action, Input, OpId};
 use crate::types::Time;
@@ -359,7 +359,7 @@ impl State {
         }
         if fate != HeartbeatFate::Acked {
             let (by, deadline, session) = (self.delivery_deadline(), self.now + *timeout, node.session);
-            let (op, key, record) = (*op, key.clone(), super::act::without_count(record.clone()));
+            let (op, key, record) = (*op, key.clone(), super::executor::without_count(record.clone()));
             let writing = InFlightWrite {
                 process: index,
                 session,
@@ -382,7 +382,7 @@ impl State {
             }
             return Ok(None);
         }
-        let record = super::act::without_count(record.clone());
+        let record = super::executor::without_count(record.clone());
         let (op, key) = (*op, key.clone());
         self.nodes[index] = SharedPart::new(node);
         let revision = self.kv.change().put(&key, &record, self.now);

@@ -4,7 +4,7 @@
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
-use super::canon::{Digestible, PartDigest};
+use super::fingerprint::{Digestible, PartDigest};
 
 /// A shared part and its cached digest, which mutation invalidates.
 #[derive(Debug, Clone)]

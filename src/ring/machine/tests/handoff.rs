@@ -1,6 +1,6 @@
 //! Claims and planned handoffs, checked as lists of actions.
 
-use super::rig::{LEASE_MS, Rig, claim, id, lease, member, no_response, plan, timing};
+use super::harness::{LEASE_MS, Rig, claim, id, lease, member, no_response, plan, timing};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
 use crate::ring::event::Event;
 use crate::ring::io::Input;

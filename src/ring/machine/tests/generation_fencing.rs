@@ -1,7 +1,7 @@
 //! The first plan of a new generation waits until every member of the last plan has rejoined, or twelve leases have
 //! passed. Also tests how claims from the previous generation are treated.
 
-use super::rig::{LEASE_MS, Rig, claim, id, lease, member, plan};
+use super::harness::{LEASE_MS, Rig, claim, id, lease, member, plan};
 use crate::coord::{ClaimState, Key, Knew, LeaseState, Record, Resumed};
 use crate::ring::event::Event;
 use crate::ring::io::Input;

@@ -1,8 +1,8 @@
 //! Executes the machines' actions in the model, standing in for the node's event loop, server and hooks, and for the
 //! store.
 
+use super::coverage::{CoverageEvent, Tally};
 use super::state::{InFlightWrite, InboxItem, Node, Part, SimSlotMode, SimWatchItem, State, TimedDelivery, follows};
-use super::tally::{CoverageEvent, Tally};
 use crate::coord::{CasError, Key, Lease, LeaseState, Record, Update};
 use crate::ring::io::{Action, Input, OpId, Outcome};
 use crate::ring::machine::tests::invariants::{Checked, GroundTruth, check_lease_transition};
@@ -84,7 +84,7 @@ impl State {
             }
             Action::WatchLeases(scope) => self.watch_leases(index, scope),
             Action::OpenGate(until) => self.node(index).gate = until,
-            Action::CloseGate => self.node(index).gate = Time::from_nanos(super::canon::TIMES),
+            Action::CloseGate => self.node(index).gate = Time::from_nanos(super::fingerprint::TIMES),
             Action::Park { partition, epoch } => self.park(index, partition, epoch),
             Action::Serve { partition, epoch } => self.serve(index, partition, epoch)?,
             Action::Forward { partition } => self.set_mode(index, partition, SimSlotMode::Forward),
@@ -278,7 +278,7 @@ impl State {
         let node = self.node(index);
         let session = node.session;
         (node.machine, node.paused, node.scope) = (None, false, None);
-        node.gate = Time::from_nanos(super::canon::TIMES);
+        node.gate = Time::from_nanos(super::fingerprint::TIMES);
         node.parts = [Part::default(); super::state::PARTITIONS.get() as usize];
         node.ring.clear();
         node.leases.clear();

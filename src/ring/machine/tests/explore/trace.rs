@@ -1,7 +1,7 @@
 //! Formats moves for counterexample traces.
 
-use super::moves::Move;
 use super::state::{InboxItem, SimWatchItem, State};
+use super::transitions::Move;
 use crate::coord::Update;
 use crate::ring::machine::tests::world::brief;
 

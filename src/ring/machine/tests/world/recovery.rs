@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::checker::Checked;
-use super::copying::{SimLeader, SimReplicationStep, SimVersion, StepContext};
+use super::replication::{SimLeader, SimReplicationStep, SimVersion, StepContext};
 use super::{MS, World, WorldEvent};
 use crate::ring::io::{CopySet, Input};
 use crate::types::{Consistency, Epoch, NodeId, PartitionId};

@@ -1,6 +1,6 @@
 //! Tests of reserved replica assignments: what the coordinator plans for a node that may return, and for how long.
 
-use super::rig::{LEASE_MS, Rig, id, lease, member, name};
+use super::harness::{LEASE_MS, Rig, id, lease, member, name};
 use crate::coord::{
     Claim, ClaimState, KeptPlaces, Key, LeaseState, MemberState, PlanMember, PlanRecord, Record, RingConfig,
 };

@@ -37,7 +37,7 @@ pub enum MemberChange {
 
 /// Why an offline node's replica assignments are no longer reserved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PlacesEnd {
+pub enum ReservationEnd {
     /// The node returned.
     Returned,
     /// The node did not return in time, or too few replicas remained. Its replicas are reassigned.
@@ -108,7 +108,7 @@ pub enum Event {
         /// The node.
         node: NodeName,
         /// Why the reservation ended.
-        end: PlacesEnd,
+        end: ReservationEnd,
     },
     /// This node became the coordinator (`true`) or ceased to be it (`false`).
     Coordinating(bool),

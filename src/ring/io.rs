@@ -190,7 +190,7 @@ impl Input {
 
 /// How an incarnation ended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Outcome {
+pub enum IncarnationOutcome {
     /// The node drained: it owns nothing and gave up its lease.
     Left,
     /// The drain timed out, and the lease was given up.
@@ -370,5 +370,5 @@ pub enum Action {
     /// Publish an event.
     Emit(Event),
     /// End this incarnation.
-    Finish(Outcome),
+    Finish(IncarnationOutcome),
 }

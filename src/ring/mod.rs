@@ -9,13 +9,47 @@ mod lease;
 mod machine;
 mod metadata_backup;
 pub mod plan;
+mod report;
 mod settings;
 mod view;
 
-pub use event::{Event, MemberChange, Origin, PlacesEnd, RemovalReason};
+pub use event::{Event, MemberChange, Origin, RemovalReason, ReservationEnd};
 pub(crate) use event::{RESTORE_FAILED, SNAPSHOT_FAILED};
-pub use io::{Action, CopySet, Input, Offer, OpId, Outcome};
+pub use io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId};
+pub use machine::Machine;
 pub(crate) use machine::StaleRecords;
-pub use machine::{CopiesReport, Machine, MemberReport, MoveReport, PlacesReport, Report, Standing, Wait, WaitReport};
 pub(crate) use metadata_backup::Remembered;
-pub use settings::{Former, Identity, Timing};
+pub use report::{
+    CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, ReservationReport, Wait, WaitReport,
+};
+pub use settings::{Identity, PreviousMembership, Timing};
+
+/// The former name of [`PreviousMembership`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `PreviousMembership`")]
+pub type Former = PreviousMembership;
+
+/// The former name of [`ReservationReport`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `ReservationReport`")]
+pub type PlacesReport = ReservationReport;
+
+/// The former name of [`MachineReport`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `MachineReport`")]
+pub type Report = MachineReport;
+
+/// The former name of [`IncarnationOutcome`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `IncarnationOutcome`")]
+pub use io::IncarnationOutcome as Outcome;
+
+/// The former name of [`ReservationEnd`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `ReservationEnd`")]
+pub use event::ReservationEnd as PlacesEnd;
+
+/// The former name of [`OwnershipStatus`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `OwnershipStatus`")]
+pub use report::OwnershipStatus as Standing;

@@ -28,12 +28,12 @@ pub struct Identity {
     /// Whether the node's service keeps replicas of partitions that it does not own.
     pub replicates: bool,
     /// What this process last knew of the ring, if it was a member before.
-    pub former: Option<Former>,
+    pub former: Option<PreviousMembership>,
 }
 
 /// The ring's membership as the node's previous incarnation last knew it.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Former {
+pub struct PreviousMembership {
     /// The generation of the newest known plan.
     pub generation: Generation,
     /// The version of that plan.

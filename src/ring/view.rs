@@ -195,6 +195,28 @@ impl View {
         self.planned.get(node)
     }
 
+    /// Whether this incarnation is a member of the plan.
+    pub(crate) fn is_planned(&self, id: &NodeId) -> bool {
+        self.plan_member(&id.node) == Some(id)
+    }
+
+    /// Whether this incarnation is a member of the plan and is not listed as gone.
+    pub(crate) fn is_live_target(&self, id: &NodeId) -> bool {
+        self.is_planned(id) && !self.plan_says_gone(id)
+    }
+
+    /// The incarnation that the plan names as the partition's owner, if it is a member of the plan.
+    pub(crate) fn planned_owner_id(&self, partition: PartitionId) -> Option<NodeId> {
+        let name = self.planned_owner(partition)?;
+        self.plan_member(name).cloned()
+    }
+
+    /// Whether the lease seen for `node` is live and belongs to this incarnation.
+    pub(crate) fn holds_lease(&self, node: &NodeName, incarnation: Incarnation) -> bool {
+        let lease = self.leases.get(node).map(|seen| &seen.record);
+        lease.is_some_and(|lease| lease.state == LeaseState::Live && lease.incarnation == incarnation)
+    }
+
     /// The plan member that has this incarnation's replicas: the incarnation itself, or a later one that retained its
     /// data.
     pub(crate) fn successor(&self, id: &NodeId) -> Option<&NodeId> {

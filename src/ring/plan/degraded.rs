@@ -11,16 +11,17 @@ use crate::types::{NodeName, PartitionId};
 
 /// Plans around the `degraded` nodes. `plan_with` plans under a given configuration; `claim` returns a partition's
 /// claim.
-pub(crate) fn plan_sparing<'a>(
+pub(crate) fn plan_around_degraded<'a>(
     degraded: &BTreeSet<NodeName>,
-    (members, config): (&[PlanMember], &RingConfig),
+    members: &[PlanMember],
+    config: &RingConfig,
     claim: impl Fn(PartitionId) -> Option<&'a Claim>,
     plan_with: impl Fn(&RingConfig) -> Result<Planned, PlanError>,
 ) -> Result<Planned, PlanError> {
     let best = plan_with(config)?;
-    let (mut config, mut sparing) = (config.clone(), None);
+    let (mut config, mut restricted) = (config.clone(), None);
     loop {
-        let plan: &Planned = sparing.as_ref().unwrap_or(&best);
+        let plan: &Planned = restricted.as_ref().unwrap_or(&best);
         let gains =
             |node: &&NodeName| (0..).zip(&plan.rows).any(|(id, row)| is_new_to(node, row, claim(PartitionId::new(id))));
         let gaining: Vec<NodeName> = degraded.difference(&config.cordoned).filter(gains).cloned().collect();
@@ -28,14 +29,14 @@ pub(crate) fn plan_sparing<'a>(
             break;
         }
         config.cordoned.extend(gaining);
-        sparing = Some(plan_with(&config)?);
+        restricted = Some(plan_with(&config)?);
     }
-    let Some(mut sparing) = sparing else { return Ok(best) };
+    let Some(mut restricted) = restricted else { return Ok(best) };
     let zones = members.iter().map(|member| (&member.id.node, member.zone.as_deref())).collect();
-    for (row, wanted) in sparing.rows.iter_mut().zip(best.rows) {
+    for (row, wanted) in restricted.rows.iter_mut().zip(best.rows) {
         restore_redundancy(row, wanted, &zones);
     }
-    Ok(sparing)
+    Ok(restricted)
 }
 
 /// Gives the row as many replicas and zones as the optimal plan has: a replica on a busy node is better than none.

@@ -62,9 +62,9 @@ mod validate;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::{NodeName, PartitionCount, PartitionId};
-pub(crate) use degraded::plan_sparing;
+pub(crate) use degraded::plan_around_degraded;
 use problem::Problem;
-pub use records::{Planned, Wishes, plan_rows};
+pub use records::{PlanConstraints, Planned, plan_rows};
 use rules::Rules;
 
 /// A live member that the plan may use.
@@ -207,3 +207,8 @@ fn solve_all(problem: &Problem<'_>) -> Result<Assignment, PlanError> {
 fn solve(rules: &Rules<'_>) -> Vec<Vec<usize>> {
     chain::improve(rules, initial::place(rules)).holders
 }
+
+/// The former name of [`PlanConstraints`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `PlanConstraints`")]
+pub type Wishes<'a> = PlanConstraints<'a>;

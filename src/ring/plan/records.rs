@@ -8,7 +8,7 @@ use crate::types::{Consistency, NodeId, NodeName, PartitionCount, PartitionId};
 
 /// Constraints on a plan.
 #[derive(Debug, Clone, Copy)]
-pub struct Wishes<'a> {
+pub struct PlanConstraints<'a> {
     /// The operators' configuration.
     pub config: &'a RingConfig,
     /// The former replica assignments of nodes that may return or have returned.
@@ -38,9 +38,9 @@ pub fn plan_rows<'a>(
     members: &[PlanMember],
     claim: impl Fn(PartitionId) -> Option<&'a Claim>,
     is_frozen: impl Fn(&PlanMember) -> bool,
-    wishes: Wishes<'_>,
+    constraints: PlanConstraints<'_>,
 ) -> Result<Planned, PlanError> {
-    let config = wishes.config;
+    let config = constraints.config;
     let live: BTreeMap<&NodeName, &NodeId> = members.iter().map(|member| (&member.id.node, &member.id)).collect();
     let is_live = |id: &&NodeId| live.get(&id.node) == Some(id);
     let has_successor = |id: &&NodeId| live.get(&id.node).is_some_and(|now| now.incarnation.continues(&id.incarnation));
@@ -65,7 +65,7 @@ pub fn plan_rows<'a>(
     let current: Vec<CurrentRow> = current.collect();
     let all_replicate = members.iter().all(|member| member.replicates);
     let keeps = all_replicate && config.consistency != Consistency::Strong;
-    let kept = if keeps { wishes.kept } else { &[] };
+    let kept = if keeps { constraints.kept } else { &[] };
     let absent: Vec<Absent> = kept.iter().map(absent).collect();
     let input = PlanInput {
         partitions,

@@ -6,8 +6,10 @@
 
 use std::time::Duration;
 
-use super::Machine;
+use super::failure_detector;
 use crate::coord::{LeaseState, PlanRecord, Revision};
+use crate::ring::machine::state::MachineState;
+use crate::ring::view::View;
 use crate::types::NodeName;
 use crate::types::guard::{self, Guard};
 
@@ -21,39 +23,38 @@ pub(crate) struct StaleRecords {
     pub(crate) member: Option<Revision>,
 }
 
-impl Machine {
-    /// Removes from the view, and returns, the records of ended leases that have not been written for `retention`. If
-    /// deleting one fails, the next watch delivers it again and its timer restarts.
-    pub(crate) fn take_stale(&mut self, retention: Duration) -> Vec<StaleRecords> {
-        let stale = self.stale(retention);
-        for StaleRecords { node, .. } in &stale {
-            self.view.leases.remove(node);
-            self.view.members.remove(node);
-            self.observer.forget(node);
-        }
-        stale
+/// Removes from the view, and returns, the records of ended leases that have not been written for `retention`. If
+/// deleting one fails, the next watch delivers it again and its timer restarts.
+pub(crate) fn take_stale(state: &mut MachineState, retention: Duration) -> Vec<StaleRecords> {
+    let stale = find_stale(state, retention);
+    for StaleRecords { node, .. } in &stale {
+        state.view.leases.remove(node);
+        state.view.members.remove(node);
+        state.observer.forget(node);
     }
+    stale
+}
 
-    fn stale(&self, kept: Duration) -> Vec<StaleRecords> {
-        let Some(plan) = self.view.plan.as_ref().filter(|_| self.monitors_all_leases() && self.plan_is_current())
-        else {
-            return Vec::new();
-        };
-        let ended = self.view.leases.iter().filter(|(node, seen)| {
-            seen.record.state != LeaseState::Live
-                && self.observer.silent_for(node, self.now) >= kept
-                && (!self.is_named(&plan.record, node) || !guard::holds(Guard::KeepWhileNamed))
-        });
-        let stale = ended.map(|(node, seen)| {
-            let member = self.view.members.get(node).map(|member| member.revision);
-            StaleRecords { node: node.clone(), lease: seen.revision, member }
-        });
-        stale.collect()
-    }
+fn find_stale(state: &MachineState, retention: Duration) -> Vec<StaleRecords> {
+    let Some(plan) =
+        state.view.plan.as_ref().filter(|_| failure_detector::monitors_all_leases(state) && state.plan_is_current())
+    else {
+        return Vec::new();
+    };
+    let ended = state.view.leases.iter().filter(|(node, seen)| {
+        seen.record.state != LeaseState::Live
+            && state.observer.silent_for(node, state.now) >= retention
+            && (!is_named(&state.view, &plan.record, node) || !guard::holds(Guard::KeepWhileNamed))
+    });
+    let stale = ended.map(|(node, seen)| {
+        let member = state.view.members.get(node).map(|member| member.revision);
+        StaleRecords { node: node.clone(), lease: seen.revision, member }
+    });
+    stale.collect()
+}
 
-    fn is_named(&self, plan: &PlanRecord, node: &NodeName) -> bool {
-        let planned = plan.members.iter().map(|member| &member.id).chain(&plan.gone);
-        let kept = plan.kept.iter().map(|places| &places.id);
-        planned.chain(kept).chain(self.view.named()).any(|id| id.node == *node)
-    }
+fn is_named(view: &View, plan: &PlanRecord, node: &NodeName) -> bool {
+    let planned = plan.members.iter().map(|member| &member.id).chain(&plan.gone);
+    let reserved = plan.kept.iter().map(|reservation| &reservation.id);
+    planned.chain(reserved).chain(view.named()).any(|id| id.node == *node)
 }

@@ -5,10 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use super::Machine;
-use crate::coord::{LeaseState, Member, MemberState, PlanMember};
+use crate::coord::{Member, MemberState, PlanMember};
+use crate::ring::lease::LeaseObserver;
+use crate::ring::machine::state::MachineState;
+use crate::ring::settings::Timing;
+use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Incarnation, NodeId, NodeName, Time};
+use crate::types::{NodeId, NodeName, Time};
 
 /// A live node's name and member record.
 pub(super) type LiveMember<'a> = (&'a NodeName, &'a Member);
@@ -22,87 +25,81 @@ pub(super) fn matches_plan_member(known: &PlanMember, (node, member): LiveMember
         && (*replicates, *return_ms) == (member.replicates, member.return_ms)
 }
 
-impl Machine {
-    /// Updates the timers for joining nodes and for leases not yet seen.
-    pub(super) fn await_members(&mut self) {
-        self.coordination.awaited = self.awaited();
-        self.coordination.joining = self.joining_nodes();
-    }
+/// Updates the timers for joining nodes and for leases not yet seen.
+pub(super) fn update_timers(state: &mut MachineState) {
+    state.coordination.awaited = awaited_members(state);
+    state.coordination.joining = joining_nodes(state);
+}
 
-    /// Live members, oldest first. Joining nodes are included only after the debounce, so that nodes that start
-    /// together are planned together.
-    pub(super) fn live_members(&self) -> Vec<LiveMember<'_>> {
-        let waits = self.is_debouncing_joins();
-        let mut live: Vec<LiveMember<'_>> =
-            self.announced().filter(|live| !waits || self.is_in_the_plan(*live)).collect();
-        live.sort_by_key(|(_, member)| member.since);
-        live
-    }
+/// Live members, oldest first. Joining nodes are included only after the debounce, so that nodes that start
+/// together are planned together.
+pub(super) fn live_members(state: &MachineState) -> Vec<LiveMember<'_>> {
+    let waits = is_debouncing_joins(state);
+    let mut live: Vec<LiveMember<'_>> =
+        announced_members(state).filter(|live| !waits || is_in_plan(&state.view, *live)).collect();
+    live.sort_by_key(|(_, member)| member.since);
+    live
+}
 
-    fn announced(&self) -> impl Iterator<Item = LiveMember<'_>> {
-        let announced = self.view.members.iter().map(|(node, seen)| (node, &seen.record));
-        announced.filter(|live| live.1.state != MemberState::Left && self.is_live(*live))
-    }
+fn announced_members(state: &MachineState) -> impl Iterator<Item = LiveMember<'_>> {
+    let announced = state.view.members.iter().map(|(node, seen)| (node, &seen.record));
+    announced.filter(|live| live.1.state != MemberState::Left && is_live(state, *live))
+}
 
-    fn plan_members(&self) -> impl Iterator<Item = &NodeId> {
-        self.view.plan.iter().flat_map(|plan| plan.record.members.iter().map(|member| &member.id))
-    }
+fn plan_members(view: &View) -> impl Iterator<Item = &NodeId> {
+    view.plan.iter().flat_map(|plan| plan.record.members.iter().map(|member| &member.id))
+}
 
-    fn is_in_the_plan(&self, (node, member): LiveMember<'_>) -> bool {
-        self.view.plan_member(node).is_some_and(|id| id.incarnation == member.incarnation)
-    }
+fn is_in_plan(view: &View, (node, member): LiveMember<'_>) -> bool {
+    view.plan_member(node).is_some_and(|id| id.incarnation == member.incarnation)
+}
 
-    /// Whether the member holds its lease, or its lease is still awaited.
-    fn is_live(&self, (node, member): LiveMember<'_>) -> bool {
-        let is_it = |id: &NodeId| id.node == *node && id.incarnation == member.incarnation;
-        let awaited = || self.coordination.awaited.iter().find(|(id, _)| is_it(id));
-        self.holds_lease(node, member.incarnation)
-            || awaited().is_some_and(|(_, since)| self.now < self.awaited_until(*since))
-    }
+/// Whether the member holds its lease, or its lease is still awaited.
+fn is_live(state: &MachineState, (node, member): LiveMember<'_>) -> bool {
+    let is_member = |id: &NodeId| id.node == *node && id.incarnation == member.incarnation;
+    let awaited = || state.coordination.awaited.iter().find(|(id, _)| is_member(id));
+    state.view.holds_lease(node, member.incarnation)
+        || awaited().is_some_and(|(_, since)| state.now < awaited_until(&state.timing, &state.observer, *since))
+}
 
-    pub(super) fn holds_lease(&self, node: &NodeName, incarnation: Incarnation) -> bool {
-        let lease = self.view.leases.get(node).map(|seen| &seen.record);
-        lease.is_some_and(|lease| lease.state == LeaseState::Live && lease.incarnation == incarnation)
-    }
+/// Members of this generation's plan whose leases this node has not seen, and since when. The plan's author did see
+/// them.
+fn awaited_members(state: &MachineState) -> BTreeMap<NodeId, Time> {
+    let current = state.plan_is_current() && guard::holds(Guard::AbsentLease);
+    let unseen = plan_members(&state.view).filter(|id| current && !state.view.holds_lease(&id.node, id.incarnation));
+    let unseen = unseen.filter(|id| !state.view.is_gone(id));
+    let since = |id: &NodeId| *state.coordination.awaited.get(id).unwrap_or(&state.now);
+    unseen.map(|id| (id.clone(), since(id))).collect()
+}
 
-    /// Members of this generation's plan whose leases this node has not seen, and since when. The plan's author did see
-    /// them.
-    fn awaited(&self) -> BTreeMap<NodeId, Time> {
-        let current = self.plan_is_current() && guard::holds(Guard::AbsentLease);
-        let unseen = self.plan_members().filter(|id| current && !self.holds_lease(&id.node, id.incarnation));
-        let unseen = unseen.filter(|id| !self.view.is_gone(id));
-        let since = |id: &NodeId| *self.coordination.awaited.get(id).unwrap_or(&self.now);
-        unseen.map(|id| (id.clone(), since(id))).collect()
-    }
+/// The wait is bounded, because a deleted lease never appears.
+fn awaited_until(timing: &Timing, observer: &LeaseObserver, since: Time) -> Time {
+    observer.clamp_to_restart(since) + timing.lease
+}
 
-    /// The wait is bounded, because a deleted lease never appears.
-    fn awaited_until(&self, since: Time) -> Time {
-        self.observer.clamp_to_restart(since) + self.timing.lease
+fn joining_nodes(state: &MachineState) -> BTreeMap<NodeId, Time> {
+    let mut joining = BTreeMap::new();
+    for (node, member) in announced_members(state).filter(|live| !is_in_plan(&state.view, *live)) {
+        let id = NodeId { node: node.clone(), incarnation: member.incarnation };
+        let since = state.coordination.joining.get(&id).copied().unwrap_or(state.now);
+        joining.insert(id, since);
     }
+    joining
+}
 
-    fn joining_nodes(&self) -> BTreeMap<NodeId, Time> {
-        let mut newcomers = BTreeMap::new();
-        for (node, member) in self.announced().filter(|live| !self.is_in_the_plan(*live)) {
-            let id = NodeId { node: node.clone(), incarnation: member.incarnation };
-            let since = self.coordination.joining.get(&id).copied().unwrap_or(self.now);
-            newcomers.insert(id, since);
-        }
-        newcomers
-    }
+/// Whether the join debounce is running. Each further joining node extends it, up to four times its length.
+fn is_debouncing_joins(state: &MachineState) -> bool {
+    let joining = &state.coordination.joining;
+    let (first, last) = (joining.values().min().copied(), joining.values().max().copied());
+    let debounce = state.timing.join_debounce;
+    first.zip(last).is_some_and(|(first, last)| state.now < (last + debounce).min(first + debounce * 4))
+}
 
-    /// Whether the join debounce is running. Each further joining node extends it, up to four times its length.
-    fn is_debouncing_joins(&self) -> bool {
-        let newcomers = &self.coordination.joining;
-        let (first, last) = (newcomers.values().min().copied(), newcomers.values().max().copied());
-        let debounce = self.timing.join_debounce;
-        first.zip(last).is_some_and(|(first, last)| self.now < (last + debounce).min(first + debounce * 4))
-    }
-
-    /// The deadlines at which the selection may change.
-    pub(super) fn member_wakes(&self) -> impl Iterator<Item = Time> + '_ {
-        let debounce = self.timing.join_debounce;
-        let newcomers = self.coordination.joining.values();
-        let awaited = self.coordination.awaited.values().map(|since| self.awaited_until(*since));
-        newcomers.flat_map(move |seen| [*seen + debounce, *seen + debounce * 4]).chain(awaited)
-    }
+/// The deadlines at which the selection may change.
+pub(super) fn wakes(state: &MachineState) -> impl Iterator<Item = Time> + '_ {
+    let debounce = state.timing.join_debounce;
+    let joining = state.coordination.joining.values();
+    let awaited =
+        state.coordination.awaited.values().map(|since| awaited_until(&state.timing, &state.observer, *since));
+    joining.flat_map(move |seen| [*seen + debounce, *seen + debounce * 4]).chain(awaited)
 }

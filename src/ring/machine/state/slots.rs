@@ -12,14 +12,14 @@ use std::hash::{Hash, Hasher};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::{Index, IndexMut};
 
-use super::OpId;
 use super::partition::{PartitionPhase, PartitionSlot};
+use crate::ring::io::OpId;
 use crate::ring::settings::Timing;
 use crate::types::{PartitionCount, PartitionId, Time};
 
 /// See the [module](self).
 #[derive(Debug, Clone)]
-pub(super) struct Slots {
+pub(crate) struct Slots {
     all: Vec<PartitionSlot>,
     partitions: PartitionCount,
     touched: BTreeSet<PartitionId>,
@@ -49,7 +49,7 @@ struct SlotIndex {
 }
 
 impl Slots {
-    pub(super) fn new(partitions: PartitionCount) -> Self {
+    pub(crate) fn new(partitions: PartitionCount) -> Self {
         let all: Vec<PartitionSlot> = partitions.ids().map(|_| PartitionSlot::default()).collect();
         Self {
             wakes: vec![None; all.len()],
@@ -64,22 +64,22 @@ impl Slots {
         }
     }
 
-    pub(super) fn touch(&mut self, partition: PartitionId) {
+    pub(crate) fn touch(&mut self, partition: PartitionId) {
         self.touched.insert(partition);
     }
 
-    pub(super) fn touch_all(&mut self) {
+    pub(crate) fn touch_all(&mut self) {
         self.all_touched = true;
     }
 
     /// Touches the partitions affected by a change in the lease's permissions.
-    pub(super) fn touch_leased(&mut self) {
+    pub(crate) fn touch_leased(&mut self) {
         self.touched.extend(&self.index.active);
         self.touched.append(&mut self.unclaimed);
     }
 
     /// Touches the partitions whose deadlines have passed.
-    pub(super) fn touch_due(&mut self, now: Time) {
+    pub(crate) fn touch_due(&mut self, now: Time) {
         while let Some((_, partition)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
             self.wake_at(partition, None);
             self.touched.insert(partition);
@@ -91,12 +91,12 @@ impl Slots {
 
     /// Takes the next partition after `after` to reconcile, in ascending order. Partitions waiting for a handoff slot
     /// are included while one is free.
-    pub(super) fn next_touched(&mut self, after: Option<PartitionId>, moves_at_most: usize) -> Option<PartitionId> {
+    pub(crate) fn next_touched(&mut self, after: Option<PartitionId>, max_handoffs: usize) -> Option<PartitionId> {
         let first = |of: &BTreeSet<PartitionId>| match after {
             Some(after) => of.range((Excluded(after), Unbounded)).next().copied(),
             None => of.first().copied(),
         };
-        let has_room = self.index.moving < moves_at_most;
+        let has_room = self.index.moving < max_handoffs;
         let waiting = has_room.then(|| first(&self.waiting)).flatten();
         let next = first(&self.touched).into_iter().chain(waiting).min()?;
         self.touched.remove(&next);
@@ -105,17 +105,17 @@ impl Slots {
     }
 
     /// Marks a partition as waiting for a free handoff slot.
-    pub(super) fn wait_for_room(&mut self, partition: PartitionId) {
+    pub(crate) fn wait_for_handoff_slot(&mut self, partition: PartitionId) {
         self.waiting.insert(partition);
     }
 
     /// Marks a partition as waiting for enough lease time to claim it.
-    pub(super) fn wait_for_lease(&mut self, partition: PartitionId) {
+    pub(crate) fn wait_for_lease(&mut self, partition: PartitionId) {
         self.unclaimed.insert(partition);
     }
 
     /// Schedules the next deadlines of partitions that have just been reconciled.
-    pub(super) fn reschedule(&mut self, partitions: &[PartitionId], now: Time, timing: &Timing) {
+    pub(crate) fn reschedule(&mut self, partitions: &[PartitionId], now: Time, timing: &Timing) {
         for partition in partitions {
             self.wake_at(*partition, self.all[partition.index()].next_wake(timing, now));
         }
@@ -130,7 +130,7 @@ impl Slots {
     }
 
     /// The earliest deadline of any partition.
-    pub(super) fn next_wake(&self, timing: &Timing, now: Time) -> Option<Time> {
+    pub(crate) fn next_wake(&self, timing: &Timing, now: Time) -> Option<Time> {
         let of_touched = self.touched.iter().filter_map(|p| self.all[p.index()].next_wake(timing, now));
         let later = (Excluded((now, PartitionId::new(u16::MAX))), Unbounded);
         of_touched.chain(self.due.range(later).next().map(|(at, _)| *at)).min()
@@ -138,12 +138,12 @@ impl Slots {
 
     /// Sets the phase, maintains the indexes and returns the previous phase. Any change to or from `NotOwned` or
     /// `Moving` must go through here.
-    pub(super) fn set_phase(&mut self, partition: PartitionId, phase: PartitionPhase) -> PartitionPhase {
-        let is_away = |phase: &PartitionPhase| matches!(phase, PartitionPhase::NotOwned);
+    pub(crate) fn set_phase(&mut self, partition: PartitionId, phase: PartitionPhase) -> PartitionPhase {
+        let is_not_owned = |phase: &PartitionPhase| matches!(phase, PartitionPhase::NotOwned);
         let is_moving = |phase: &PartitionPhase| matches!(phase, PartitionPhase::Moving(_));
-        let (away, moving) = (is_away(&phase), is_moving(&phase));
+        let (not_owned, moving) = (is_not_owned(&phase), is_moving(&phase));
         let before = std::mem::replace(&mut self[partition.index()].phase, phase);
-        match (is_away(&before), away) {
+        match (is_not_owned(&before), not_owned) {
             (true, false) => _ = self.index.active.insert(partition),
             (false, true) => _ = self.index.active.remove(&partition),
             _ => {}
@@ -153,45 +153,45 @@ impl Slots {
     }
 
     /// The number of handoffs in progress.
-    pub(super) fn moving(&self) -> usize {
+    pub(crate) fn moving(&self) -> usize {
         self.index.moving
     }
 
-    pub(super) fn none_active(&self) -> bool {
+    pub(crate) fn none_active(&self) -> bool {
         self.index.active.is_empty()
     }
 
-    pub(super) fn write_sent(&mut self, op: OpId, partition: PartitionId) {
+    pub(crate) fn write_sent(&mut self, op: OpId, partition: PartitionId) {
         self.index.writes.insert(op, partition);
     }
 
-    pub(super) fn write_done(&mut self, op: OpId) -> Option<PartitionId> {
+    pub(crate) fn write_done(&mut self, op: OpId) -> Option<PartitionId> {
         self.index.writes.remove(&op)
     }
 
     /// Records a hook call for `partitions`, which must be in ascending order.
-    pub(super) fn hook_called(&mut self, op: OpId, partitions: Vec<PartitionId>) {
+    pub(crate) fn hook_called(&mut self, op: OpId, partitions: Vec<PartitionId>) {
         self.index.hooks.insert(op, partitions);
     }
 
-    pub(super) fn hook_done(&mut self, op: OpId) -> Vec<PartitionId> {
+    pub(crate) fn hook_done(&mut self, op: OpId) -> Vec<PartitionId> {
         let concerned = self.with_hook(op);
         self.index.hooks.remove(&op);
         concerned
     }
 
     /// The partitions for which this hook call is still running.
-    pub(super) fn with_hook(&self, op: OpId) -> Vec<PartitionId> {
+    pub(crate) fn with_hook(&self, op: OpId) -> Vec<PartitionId> {
         let called = self.index.hooks.get(&op).into_iter().flatten();
         called.copied().filter(|p| self.all[p.index()].hook().is_some_and(|(_, hook)| hook.op == op)).collect()
     }
 
-    pub(super) fn exclude(&mut self, partition: PartitionId, until: Time) {
+    pub(crate) fn exclude(&mut self, partition: PartitionId, until: Time) {
         self[partition.index()].excluded_until = Some(until);
         self.index.excluded.insert(partition);
     }
 
-    pub(super) fn excluded(&self, now: Time) -> impl Iterator<Item = PartitionId> {
+    pub(crate) fn excluded(&self, now: Time) -> impl Iterator<Item = PartitionId> {
         self.index.excluded.iter().copied().filter(move |p| self.all[p.index()].is_excluded(now))
     }
 }

@@ -29,7 +29,7 @@ fn evictions(actions: &[String]) -> Vec<&str> {
 
 /// A snapshot of all leases, unchanged from the machine's view.
 fn all_leases(rig: &Rig) -> Input {
-    let leases = rig.machine.view.leases.iter().map(|(node, seen)| crate::coord::Update {
+    let leases = rig.machine.state.view.leases.iter().map(|(node, seen)| crate::coord::Update {
         key: Key::Lease(node.clone()),
         revision: seen.revision,
         record: Record::Lease(seen.record.clone()),

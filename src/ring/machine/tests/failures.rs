@@ -22,7 +22,7 @@ fn reclaim_actions(revision: u64) -> [String; 3] {
 
 /// The revision of `n1`'s own claim.
 fn own_claim(rig: &Rig) -> u64 {
-    rig.machine.view.claims[&PartitionId::new(0)].revision.0
+    rig.machine.state.view.claims[&PartitionId::new(0)].revision.0
 }
 
 fn about_own_0(actions: Vec<String>) -> Vec<String> {

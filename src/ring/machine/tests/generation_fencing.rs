@@ -5,16 +5,16 @@ use super::harness::{LEASE_MS, Rig, claim, id, lease, member, plan};
 use crate::coord::{ClaimState, Key, Knew, LeaseState, Record, Resumed};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
-use crate::ring::settings::Former;
+use crate::ring::settings::PreviousMembership;
 use crate::types::guard::{Guard, without};
 use crate::types::{Generation, Incarnation, NodeId};
 
 const BEFORE: Generation = Generation::new(1);
 
 /// What `n1`, as `n1#1`, last knew of the previous generation: a plan with these members.
-fn knew(version: u64, members: &[NodeId]) -> Option<Former> {
+fn knew(version: u64, members: &[NodeId]) -> Option<PreviousMembership> {
     let was = id("n1", 1).incarnation;
-    Some(Former { generation: BEFORE, version, members: members.to_vec(), was })
+    Some(PreviousMembership { generation: BEFORE, version, members: members.to_vec(), was })
 }
 
 /// The lease of `n2` in this generation.
@@ -39,7 +39,7 @@ fn join_generation(rig: &mut Rig, claims: Vec<(Key, Record)>, leases: Vec<(Key, 
 }
 
 /// Like `join_generation`, with replication and with `n2` as a member.
-fn joined_with_replicas(former: Option<Former>, leases: Vec<(Key, Record)>) -> Rig {
+fn joined_with_replicas(former: Option<PreviousMembership>, leases: Vec<(Key, Record)>) -> Rig {
     let mut rig = Rig::after_a_reset_with_replicas(former);
     join_generation(&mut rig, vec![], leases);
     rig.see(member("n2", 9, 100));
@@ -62,7 +62,7 @@ fn plans_after_the_join_debounce_once_all_members_have_rejoined() {
     assert!(plans(&rig), "{:?}", rig.events);
 }
 
-fn waits(former: Option<Former>, leases: Vec<(Key, Record)>) -> Vec<Event> {
+fn waits(former: Option<PreviousMembership>, leases: Vec<(Key, Record)>) -> Vec<Event> {
     let mut rig = joined_with_replicas(former, leases);
     rig.heartbeat_until(LEASE_MS * 12 - 1);
     assert!(!plans(&rig));
@@ -91,7 +91,7 @@ fn an_evicted_node_with_claims_is_remembered_because_its_set_may_still_serve() {
     let members = [(id("n1", 1), 5)];
     let mut rig = Rig::joined(1, vec![claim(0, id("n2", 1), 3, ClaimState::Held)]);
     rig.see(plan(7, &members, &[id("n2", 1)], "n1"));
-    let former = rig.machine.former().unwrap();
+    let former = rig.machine.previous_membership().unwrap();
     assert_eq!((former.version, former.members), (7, vec![id("n1", 1), id("n2", 1)]));
 }
 

@@ -4,7 +4,7 @@ use super::harness::{LEASE_MS, Rig, claim, id, lease, member, no_response, plan,
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
-use crate::ring::machine::Standing;
+use crate::ring::report::OwnershipStatus;
 use crate::types::{Epoch, PartitionId};
 
 const HELD: ClaimState = ClaimState::Held;
@@ -50,7 +50,7 @@ pub(super) fn refused(epoch: u64) -> Input {
 }
 
 /// The status of partition 0 in this node's report.
-fn standing(rig: &Rig) -> Standing {
+fn standing(rig: &Rig) -> OwnershipStatus {
     rig.machine.report().partitions[0].2
 }
 
@@ -118,10 +118,10 @@ fn an_abandoned_handoff_is_not_reported_as_serving_until_the_claim_is_decided() 
     let (mut rig, _) = offered();
     rig.feed(refused(4));
     rig.fail("own.0", no_response());
-    assert_eq!(standing(&rig), Standing::Starting, "its claim still names this node, which holds requests back");
+    assert_eq!(standing(&rig), OwnershipStatus::Starting, "its claim still names this node, which holds requests back");
     rig.see(claim(0, id("n1", 1), 5, HELD));
     assert_eq!(rig.hook(Ok(())), ["serve 0 e5"]);
-    assert_eq!(standing(&rig), Standing::Serving);
+    assert_eq!(standing(&rig), OwnershipStatus::Serving);
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn a_failed_on_own_releases_the_partition_and_excludes_it_temporarily() {
     let failed = rig.hook(Err("no disk"));
     assert_eq!(failed[..2], ["park 0 e4", "revoke 0"]);
     assert!(failed[2].ends_with("n1#1 e4 Released"), "{failed:?}");
-    assert_eq!(standing(&rig), Standing::Starting, "nobody serves it while it is given back");
+    assert_eq!(standing(&rig), OwnershipStatus::Starting, "nobody serves it while it is given back");
     let released = rig.ack("own.0");
     assert_eq!(released[..3], ["forward 0", "unsubscribe 0", "discard 0"]);
     rig.heartbeat_until(399);

@@ -14,10 +14,11 @@ use crate::coord::{
     RingConfig, WatchScope,
 };
 use crate::ring::event::Event;
-use crate::ring::io::{Action, CopySet, Input, Offer, OpId};
+use crate::ring::io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId};
 use crate::ring::machine::Machine;
+use crate::ring::machine::lifecycle::shutdown;
 use crate::ring::metadata_backup::Remembered;
-use crate::ring::settings::{Former, Identity, Timing};
+use crate::ring::settings::{Identity, PreviousMembership, Timing};
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionCount, PartitionId, Time};
 
 /// The lease used here, in milliseconds.
@@ -143,9 +144,9 @@ impl Rig {
     }
 
     /// Like `after_a_reset`, with replication. `former` is what the node knew of generation 1.
-    pub(super) fn after_a_reset_with_replicas(former: Option<Former>) -> Self {
+    pub(super) fn after_a_reset_with_replicas(former: Option<PreviousMembership>) -> Self {
         let mut rig = Self::build(1, timing(), (true, Generation::new(2)));
-        rig.machine.identity.former = former;
+        rig.machine.state.identity.former = former;
         rig
     }
 
@@ -156,7 +157,7 @@ impl Rig {
 
     /// The node's own lease, as last acknowledged.
     pub(super) fn own_lease(&self) -> Update {
-        let seen = &self.machine.view.leases[&name("n1")];
+        let seen = &self.machine.state.view.leases[&name("n1")];
         Update { key: Key::Lease(name("n1")), revision: seen.revision, record: Record::Lease(seen.record.clone()) }
     }
 
@@ -283,7 +284,7 @@ impl Rig {
 
     /// Makes the node release its lease immediately.
     pub(super) fn give_up(&mut self, reason: &str) -> Vec<String> {
-        self.machine.give_up(crate::ring::io::Outcome::GaveUp(reason.to_owned()));
+        shutdown::give_up(&mut self.machine.state, IncarnationOutcome::GaveUp(reason.to_owned()));
         self.feed(Input::Wake)
     }
 

@@ -7,7 +7,7 @@ use super::replica_set::{HELD, all, claim, planned, ring, wants};
 use crate::coord::{CasError, ClaimState, LeaseState, OnLoss, Record, RingConfig};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
-use crate::ring::machine::{Wait, WaitReport};
+use crate::ring::report::{Wait, WaitReport};
 use crate::types::guard::{Guard, without};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId};
 

@@ -4,7 +4,7 @@ use super::harness::{LEASE_MS, Rig, id, lease, member, name};
 use crate::coord::{
     Claim, ClaimState, KeptPlaces, Key, LeaseState, MemberState, PlanMember, PlanRecord, Record, RingConfig,
 };
-use crate::ring::event::{Event, PlacesEnd};
+use crate::ring::event::{Event, ReservationEnd};
 use crate::types::{Consistency, Epoch, Generation, NodeId, PartitionId};
 
 const PARTITIONS: u16 = 8;
@@ -48,7 +48,9 @@ fn live_until(rig: &mut Rig, until: u64, nodes: &[&str]) {
         let next = (rig.ms + LEASE_MS / 6).min(until);
         rig.heartbeat_until(next);
         for node in nodes {
-            let Some(seen) = rig.machine.view.leases.get(&name(node)).map(|seen| seen.record.clone()) else { continue };
+            let Some(seen) = rig.machine.state.view.leases.get(&name(node)).map(|seen| seen.record.clone()) else {
+                continue;
+            };
             if seen.state == LeaseState::Live {
                 let beat = seen.beat + 1;
                 rig.see((Key::Lease(name(node)), Record::Lease(crate::coord::Lease { beat, ..seen })));
@@ -58,7 +60,7 @@ fn live_until(rig: &mut Rig, until: u64, nodes: &[&str]) {
 }
 
 fn plan_of(rig: &Rig) -> PlanRecord {
-    rig.machine.view.plan.as_ref().unwrap().record.clone()
+    rig.machine.state.view.plan.as_ref().unwrap().record.clone()
 }
 
 /// Writes claims that match the plan.
@@ -91,7 +93,7 @@ fn reservations(plan: &PlanRecord) -> Vec<(&str, &[PartitionId])> {
 }
 
 fn leaves(rig: &mut Rig, node: &str) {
-    let seen = rig.machine.view.leases[&name(node)].record.clone();
+    let seen = rig.machine.state.view.leases[&name(node)].record.clone();
     rig.see((Key::Lease(name(node)), Record::Lease(crate::coord::Lease { state: LeaseState::Left, ..seen })));
 }
 
@@ -138,7 +140,7 @@ fn a_node_that_drains_to_return_is_not_replaced_before_its_delay() {
     let after = planned(&mut rig);
     assert!(after.kept.is_empty() && after.rows.iter().all(|row| row.len() == 3), "{after:?}");
     assert_ne!(after.rows, left.rows);
-    assert!(rig.events.contains(&Event::PlacesEnded { node: name("n3"), end: PlacesEnd::GivenUp }));
+    assert!(rig.events.contains(&Event::PlacesEnded { node: name("n3"), end: ReservationEnd::GivenUp }));
 }
 
 #[test]
@@ -156,10 +158,10 @@ fn a_node_that_returns_in_time_regains_its_assignments() {
     assert_eq!(assignments(&back, "n3"), assignments(&before, "n3"));
     assert_only_without(&back, &left, "n3");
     assert_eq!(back.kept, left.kept, "it has not caught up yet");
-    assert!(rig.events.contains(&Event::PlacesEnded { node: name("n3"), end: PlacesEnd::Returned }));
+    assert!(rig.events.contains(&Event::PlacesEnded { node: name("n3"), end: ReservationEnd::Returned }));
     assert!(rig.machine.report().places_kept.is_empty());
     // Recompute as a new coordinator would. The node has no in-sync replica, but keeps its assignments.
-    rig.machine.coordination.sound_at = None;
+    rig.machine.state.coordination.sound_at = None;
     live_until(&mut rig, until + LEASE_MS, &NODES);
     assert!(rig.pending.is_empty(), "{:?}", rig.pending);
     apply_plan(&mut rig);

@@ -4,6 +4,7 @@
 use super::harness::{LEASE_MS, Rig, claim, id, name, plan};
 use crate::coord::{ClaimState, Key, Record};
 use crate::ring::io::Input;
+use crate::ring::machine::generation::restore;
 use crate::ring::metadata_backup::Remembered;
 use crate::types::{Generation, Incarnation, NodeId, PartitionId};
 use uuid::Uuid;
@@ -17,11 +18,11 @@ fn own(start: u64, sequence: u64) -> NodeId {
 /// contains the second.
 fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Rig, Vec<String>) {
     let mut before = Rig::after_a_reset_with_replicas(None);
-    before.machine.identity.generation = Generation::new(1);
+    before.machine.state.identity.generation = Generation::new(1);
     let seen = seen.into_iter().map(|record| before.put(record)).collect();
     before.feed(Input::RingSnapshot(seen));
     let mut rig = Rig::after_a_reset_with_replicas(None);
-    rig.machine.identity.incarnation_id = own(0, 2).incarnation.id;
+    rig.machine.state.identity.incarnation_id = own(0, 2).incarnation.id;
     rig.remember(before.machine.remembered());
     let stored = stored.into_iter().map(|record| rig.put(record)).collect();
     rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
@@ -77,6 +78,6 @@ fn a_live_members_claim_is_restored_after_three_leases_if_still_missing() {
 fn a_service_without_replication_has_nothing_to_restore() {
     let mut rig = Rig::after_a_reset(1);
     rig.remember(Remembered::default());
-    assert!(rig.machine.has_restored());
+    assert!(restore::is_finished(&rig.machine.state));
     assert_eq!(rig.machine.waits(PartitionId::new(0)), None);
 }

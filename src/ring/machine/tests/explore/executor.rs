@@ -4,7 +4,7 @@
 use super::coverage::{CoverageEvent, Tally};
 use super::state::{InFlightWrite, InboxItem, Node, Part, SimSlotMode, SimWatchItem, State, TimedDelivery, follows};
 use crate::coord::{CasError, Key, Lease, LeaseState, Record, Update};
-use crate::ring::io::{Action, Input, OpId, Outcome};
+use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
 use crate::ring::machine::tests::invariants::{Checked, GroundTruth, check_lease_transition};
 use crate::types::{Epoch, NodeId, PartitionId, Time};
 
@@ -21,16 +21,17 @@ impl State {
     pub(super) fn forget_counts(&mut self, index: usize) {
         let node = self.nodes[index].change();
         let Some(machine) = &mut node.machine else { return };
-        if let Some(lease) = &mut machine.lease {
+        if let Some(lease) = &mut machine.state.lease {
             lease.beat = 0;
         }
         // The cached plan inputs are only compared for equality, and never match again once the claims or the plan have
         // changed.
-        let (claims, plan) = (machine.view.claims_version, machine.view.plan.as_ref().map(|plan| plan.revision));
-        let right_for = &mut machine.coordination.verified_inputs;
+        let (claims, plan) =
+            (machine.state.view.claims_version, machine.state.view.plan.as_ref().map(|plan| plan.revision));
+        let right_for = &mut machine.state.coordination.verified_inputs;
         right_for.take_if(|then| then.claims_version != claims || then.plan != plan);
         right_for.iter_mut().for_each(|then| then.claims_version = 0);
-        machine.view.claims_version = 0;
+        machine.state.view.claims_version = 0;
     }
 
     /// Feeds an input to a machine and executes its actions.
@@ -263,9 +264,9 @@ impl State {
     }
 
     /// Ends an incarnation. An evicted node may restart.
-    fn finished(&mut self, index: usize, outcome: &Outcome, tally: &mut Tally) -> Checked {
+    fn finished(&mut self, index: usize, outcome: &IncarnationOutcome, tally: &mut Tally) -> Checked {
         let session = self.nodes[index].session;
-        let Outcome::Evicted = outcome else {
+        let IncarnationOutcome::Evicted = outcome else {
             return Err(format!("{} ended as {outcome:?}", self.nodes[index].name));
         };
         self.checker.check_all_released(index, session)?;

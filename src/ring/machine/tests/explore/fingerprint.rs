@@ -19,6 +19,7 @@ use super::shared_part::SharedPart;
 use super::state::{InFlightWrite, Kv, LEASE, Node, State, TimedDelivery};
 use crate::coord::{Key, Record};
 use crate::ring::machine::Machine;
+use crate::ring::machine::state::MachineState;
 use crate::ring::machine::tests::invariants::{Checker, GroundTruth};
 use crate::types::Time;
 
@@ -122,8 +123,8 @@ impl Hasher for Recorder {
 /// Hashes everything that a machine's behaviour depends on. Its own clock is omitted, because a deadline can be in the
 /// past only if it is due.
 fn hash_machine(machine: &Machine, words: &mut Recorder) {
-    let Machine {
-        identity: who,
+    let MachineState {
+        identity,
         timing: _,
         now: _,
         view,
@@ -133,28 +134,28 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         lease,
         suspended_at,
         disconnected_at,
-        drain_requested_at: drain_asked_at,
-        leaves_permanently: leaves_for_good,
-        failure_reason: leaving_because,
+        drain_requested_at,
+        leaves_permanently,
+        failure_reason,
         member_op,
         member_retry_at,
-        member_conflict_at: member_refused_at,
+        member_conflict_at,
         observer,
         coordination,
         slots,
-        last_reconcile_context: looked_at_with,
+        last_reconcile_context,
         // These matter only in later generations, which the model does not have.
-        began: _,
+        started_at: _,
         restoring: _,
         former_sets_reported: _,
         store_revision: _,
         last_op: _,
-        out: _,
-    } = machine;
-    who.incarnation_id.hash(words);
+        actions: _,
+    } = &machine.state;
+    identity.incarnation_id.hash(words);
     (view, ring_seen, leases_seen, stage, lease).hash(words);
-    (suspended_at, disconnected_at, drain_asked_at, leaves_for_good, leaving_because).hash(words);
-    (member_op, member_retry_at, member_refused_at, observer, coordination, slots, looked_at_with).hash(words);
+    (suspended_at, disconnected_at, drain_requested_at, leaves_permanently, failure_reason).hash(words);
+    (member_op, member_retry_at, member_conflict_at, observer, coordination, slots, last_reconcile_context).hash(words);
 }
 
 /// Hashes a pending item. All overdue times are equivalent.

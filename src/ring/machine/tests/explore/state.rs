@@ -358,7 +358,7 @@ impl State {
             former: None,
         };
         let mut machine = Machine::new(identity, timing(), now);
-        machine.last_op = OPS | incarnation << 32;
+        machine.state.last_op = OPS | incarnation << 32;
         let scope = machine.first_scope();
         node.machine = Some(machine);
         let updates = self.kv.snapshot(|key| !matches!(key, Key::Lease(_)));

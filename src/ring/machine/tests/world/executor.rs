@@ -6,7 +6,7 @@ use super::checker::Checked;
 use super::process::WorldSlotMode;
 use super::store::WorldWrite;
 use super::{LEASE, MS, World, WorldEvent};
-use crate::ring::io::{Action, Input, Offer, OpId, Outcome};
+use crate::ring::io::{Action, IncarnationOutcome, Input, Offer, OpId};
 use crate::types::{Epoch, NodeId, PartitionId};
 
 /// Offer IDs start here so as not to collide with the machine's own operation IDs, which start at zero.
@@ -299,21 +299,21 @@ impl World {
     }
 
     /// Ends an incarnation. The outcome decides whether the process rejoins or exits.
-    fn finished(&mut self, process: usize, outcome: Outcome) -> Checked {
+    fn finished(&mut self, process: usize, outcome: IncarnationOutcome) -> Checked {
         let run_id = self.processes[process].run_id;
         self.end_session(process);
         match outcome {
-            Outcome::Evicted | Outcome::StoreReset(_) => {
+            IncarnationOutcome::Evicted | IncarnationOutcome::StoreReset(_) => {
                 self.checker.check_all_released(process, run_id)?;
                 let delay = self.rng.random_range(MS..=100 * MS);
                 self.start_later(process, delay);
             }
-            Outcome::Left => {
+            IncarnationOutcome::Left => {
                 self.checker.check_all_released(process, run_id)?;
                 self.exit_process(process, 30);
             }
-            Outcome::NameLive { .. } => self.exit_process(process, 50),
-            Outcome::HookHung | Outcome::DrainIncomplete | Outcome::GaveUp(_) => {
+            IncarnationOutcome::NameLive { .. } => self.exit_process(process, 50),
+            IncarnationOutcome::HookHung | IncarnationOutcome::DrainIncomplete | IncarnationOutcome::GaveUp(_) => {
                 self.exit_process(process, super::faults::RESTART_PERCENT)
             }
         }

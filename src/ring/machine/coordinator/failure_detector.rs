@@ -1,0 +1,187 @@
+//! Watches the leases of older members to decide whether this node coordinates and, if it does, evicts silent members.
+//!
+//! A node that does not coordinate watches only a few leases. It declares others failed only while its own heartbeats
+//! succeed.
+
+use std::time::Duration;
+
+use crate::coord::{CasError, Key, Lease, LeaseState, MemberState, Record, Revision, Update, WatchScope};
+use crate::ring::event::Event;
+use crate::ring::io::Action;
+use crate::ring::machine::state::{Coordination, MachineState};
+use crate::ring::view::View;
+use crate::types::guard::{self, Guard};
+use crate::types::{Incarnation, NodeId, NodeName};
+
+/// A member older than this node. Sorts oldest first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct OlderMember<'a> {
+    since: Revision,
+    node: &'a NodeName,
+    incarnation: Incarnation,
+}
+
+/// The coordinator as seen by this node: the oldest member that is not known to be gone.
+pub(crate) fn current_coordinator(state: &MachineState) -> Option<NodeId> {
+    let older = older_members(state);
+    let member = older.iter().find(|member| !has_ended(&state.view, member) && !is_missing(state, member));
+    member.map(|member| NodeId { node: member.node.clone(), incarnation: member.incarnation }).or_else(|| state.id())
+}
+
+/// Members older than this node, oldest first, whether in the plan or only announced.
+fn older_members(state: &MachineState) -> Vec<OlderMember<'_>> {
+    let Some(own) = &state.lease else { return Vec::new() };
+    let planned = state.view.plan.iter().flat_map(|plan| &plan.record.members);
+    let planned = planned.map(|member| (member.since, &member.id.node, member.id.incarnation));
+    let announced = state.view.members.iter().filter(|(_, seen)| seen.record.state != MemberState::Left);
+    let announced = announced.map(|(node, seen)| (seen.record.since, node, seen.record.incarnation));
+    let older = planned.chain(announced).filter(|(since, node, _)| *since < own.since && **node != state.identity.node);
+    let mut sorted = Vec::with_capacity(2 * state.view.members.len());
+    sorted.extend(older.map(|(since, node, incarnation)| OlderMember { since, node, incarnation }));
+    sorted.sort_unstable();
+    // A member that is both planned and announced has the same age in both, so its entries are equal.
+    sorted.dedup();
+    sorted
+}
+
+/// The older members whose leases to watch, or `None` if none seems alive and this node should coordinate.
+///
+/// These are the silent ones before the first live one, that one, and as many again as are silent. Doubling the
+/// window detects many simultaneous failures within a few leases, rather than one per lease.
+pub(super) fn older_members_to_watch(state: &MachineState) -> Option<Vec<NodeName>> {
+    let mut remaining = older_members(state);
+    remaining.retain(|member| !has_ended(&state.view, member));
+    let silent = remaining.iter().take_while(|member| !may_plan(state, member)).count();
+    (silent < remaining.len()).then(|| {
+        // Leave room for this node's own name.
+        let mut names = Vec::with_capacity(2 * silent + 2);
+        names.extend(remaining.iter().take(2 * silent + 1).map(|member| member.node.clone()));
+        names
+    })
+}
+
+/// A watch scope covering the leases of `names` and of this node.
+pub(super) fn scope_with(state: &mut MachineState, mut names: Vec<NodeName>) -> WatchScope {
+    names.iter().for_each(|name| state.observer.expect_lease(name, state.now));
+    names.push(state.identity.node.clone());
+    names.sort_unstable();
+    names.dedup();
+    WatchScope::Leases(names)
+}
+
+pub(super) fn set_watch_scope(state: &mut MachineState, scope: WatchScope) {
+    if state.coordination.scope.as_ref() == Some(&scope) {
+        return;
+    }
+    state.coordination.all_leases_seen = false;
+    let before = state.coordination.scope.replace(scope.clone());
+    state.coordination.scope_before = before.filter(|_| scope == WatchScope::AllLeases);
+    state.actions.push(Action::WatchLeases(scope));
+}
+
+/// Forgets live leases that are in the watch's scope but absent from its snapshot. A watch that is being replaced
+/// may deliver one more snapshot; the next watch restores any lease wrongly forgotten because of it.
+pub(crate) fn forget_removed_leases(state: &mut MachineState, all: bool, snapshot: &[Update]) {
+    let (own, scope) = (&state.identity.node, &state.coordination.scope);
+    let in_scope = |node: &NodeName| matches!(scope, Some(WatchScope::Leases(names)) if names.contains(node));
+    state.view.forget_missing_leases(snapshot, |node| node != own && (all || in_scope(node)));
+    state.observer.mark_missing_except(&state.view.leases);
+}
+
+fn has_ended(view: &View, member: &OlderMember<'_>) -> bool {
+    view.has_ended(member.node, member.incarnation)
+}
+
+/// Whether to defer to this older member, which has not ended, as the coordinator.
+fn may_plan(state: &MachineState, member: &OlderMember<'_>) -> bool {
+    !state.is_silent(member.node, member.incarnation) && !is_missing(state, member)
+}
+
+/// Whether this older member's lease has been expected but not seen for a whole lease duration.
+///
+/// This is no proof of failure, so the member is neither evicted nor replaced. But a deleted lease never appears,
+/// and two coordinators are harmless. After a store rollback, the lease of an earlier incarnation may be there
+/// instead, with the member known only from an announcement that landed after the rollback.
+fn is_missing(state: &MachineState, member: &OlderMember<'_>) -> bool {
+    match state.view.leases.get(member.node) {
+        Some(seen) if seen.record.incarnation != member.incarnation => {
+            state.now >= state.observer.expires_at(member.node, seen)
+        }
+        _ => state.observer.missing_since(member.node).is_some_and(|since| state.now >= since + state.timing.lease),
+    }
+}
+
+/// A node may declare others failed only while its own heartbeats succeed: shortly after an acknowledgement.
+pub(super) fn may_detect_failures(state: &MachineState) -> bool {
+    state.may_act()
+        && (!guard::holds(Guard::JudgeWhileHeard)
+            || state.lease.as_ref().is_some_and(|lease| state.now.since(lease.acked_at()) <= state.timing.beat()))
+}
+
+/// Whether this node coordinates, has seen all leases, and may currently declare them expired.
+pub(super) fn monitors_all_leases(state: &MachineState) -> bool {
+    state.coordination.coordinating && state.coordination.all_leases_seen && may_detect_failures(state)
+}
+
+/// Whether the view of this lease is current. Until the snapshot of all leases arrives, only the previously watched
+/// ones are.
+///
+/// An eviction based on a stale lease would conflict and restart the timers for older members without a lease, so
+/// this node might never plan.
+fn is_watched(coordination: &Coordination, node: &NodeName) -> bool {
+    let Coordination { all_leases_seen, scope_before, .. } = coordination;
+    *all_leases_seen || matches!(scope_before, Some(WatchScope::Leases(names)) if names.contains(node))
+}
+
+pub(super) fn evict_silent(state: &mut MachineState) {
+    let silent: Vec<(NodeName, Revision, Lease)> = state
+        .view
+        .leases
+        .iter()
+        .filter(|(node, seen)| {
+            **node != state.identity.node
+                && seen.record.state == LeaseState::Live
+                && is_watched(&state.coordination, node)
+                && state.now >= state.observer.expires_at(node, seen)
+        })
+        .map(|(node, seen)| (node.clone(), seen.revision, seen.record.clone()))
+        .collect();
+    for (node, expected, lease) in silent {
+        let id = NodeId { node: node.clone(), incarnation: lease.incarnation };
+        if state.coordination.evictions.values().any(|(known, _)| *known == id) {
+            continue;
+        }
+        let op = state.next_op();
+        let silent = state.observer.silent_for(&node, state.now);
+        state.coordination.evictions.insert(op, (id, silent));
+        state.actions.push(Action::Cas {
+            op,
+            key: Key::Lease(node),
+            expected,
+            record: Record::Lease(Lease { state: LeaseState::Evicted, ..lease }),
+            heartbeat: true,
+            subscribe: None,
+            timeout: state.timing.beat(),
+        });
+    }
+}
+
+pub(super) fn eviction_done(
+    state: &mut MachineState,
+    id: &NodeId,
+    silent: Duration,
+    result: &Result<Revision, CasError>,
+) {
+    match result {
+        Ok(revision) => {
+            if let Some(seen) = state.view.leases.get(&id.node) {
+                let lease = Lease { state: LeaseState::Evicted, ..seen.record.clone() };
+                state.view.apply(Key::Lease(id.node.clone()), *revision, Record::Lease(lease));
+            }
+            state.emit(Event::Evicted { node: id.node.clone(), silent });
+        }
+        // The lease was renewed, another node evicted it, or the outcome is unknown. Restart the timers.
+        Err(_) if guard::holds(Guard::ObserverConflict) => state.observer.restart(state.now),
+        Err(_) => {}
+    }
+}

@@ -1,0 +1,122 @@
+//! The coordinator's role: evicting failed members and writing the plan. Start at [`advance`].
+//!
+//! There is no election. Members are ordered by the creation of their lease, and a node coordinates when all older
+//! members are gone or silent. Two nodes may safely do so at once, because evictions and plans are both
+//! compare-and-sets at the last seen revision.
+//!
+//! - `failure_detector`: which node coordinates, which leases to watch, and evictions.
+//! - `members`, `reservations`: the inputs of the next plan.
+//! - `planning`: computing and writing the plan.
+//! - `gc`: clean-up of departed nodes' records.
+
+pub(super) mod failure_detector;
+pub(super) mod gc;
+mod members;
+pub(super) mod planning;
+pub(super) mod reservations;
+
+use std::collections::BTreeMap;
+
+use super::generation::fencing;
+use super::state::{Coordination, MachineState, Wakes};
+use crate::coord::{CasError, Key, LeaseState, Record, Revision, WatchScope};
+use crate::ring::event::{Event, MemberChange};
+use crate::ring::io::OpId;
+use crate::types::guard::{self, Guard};
+use crate::types::{NodeName, Time};
+
+/// Forces a membership check, after an input that concerns more than partitions.
+pub(super) fn mark_membership_dirty(coordination: &mut Coordination) {
+    coordination.settled_until = Time::ZERO;
+}
+
+pub(super) fn advance(state: &mut MachineState) {
+    if state.now < state.coordination.settled_until {
+        return;
+    }
+    check_membership(state);
+    if !state.coordination.coordinating {
+        let mut wakes = Wakes { now: state.now, next: None };
+        add_wakes(state, &mut wakes);
+        state.coordination.settled_until = wakes.next.unwrap_or(state.now + state.timing.lease);
+    }
+}
+
+fn check_membership(state: &mut MachineState) {
+    note_member_changes(state);
+    reservations::note_absences(state);
+    let older = failure_detector::older_members_to_watch(state);
+    let coordinating = older.is_none();
+    let scope = older.map_or(WatchScope::AllLeases, |older| failure_detector::scope_with(state, older));
+    failure_detector::set_watch_scope(state, scope);
+    if std::mem::replace(&mut state.coordination.coordinating, coordinating) != coordinating {
+        state.emit(Event::Coordinating(coordinating));
+    }
+    if !coordinating || !failure_detector::may_detect_failures(state) {
+        return;
+    }
+    failure_detector::evict_silent(state);
+    if state.coordination.all_leases_seen || !guard::holds(Guard::AllLeasesSeen) {
+        planning::plan_if_needed(state);
+    }
+}
+
+/// Emits events for members that joined, began to drain or left, according to the plan.
+fn note_member_changes(state: &mut MachineState) {
+    let Some(plan) = &state.view.plan else { return };
+    let (members, known) = (&plan.record.members, &state.coordination.known_members);
+    if members.len() == known.len() && members.iter().all(|m| known.get(&m.id.node) == Some(&m.draining)) {
+        return;
+    }
+    let current: BTreeMap<NodeName, bool> =
+        plan.record.members.iter().map(|member| (member.id.node.clone(), member.draining)).collect();
+    if current == state.coordination.known_members {
+        return;
+    }
+    let before = std::mem::replace(&mut state.coordination.known_members, current.clone());
+    for (node, draining) in &current {
+        match before.get(node) {
+            None => state.emit(Event::Member { node: node.clone(), change: MemberChange::Joined }),
+            Some(false) if *draining => {
+                state.emit(Event::Member { node: node.clone(), change: MemberChange::Draining });
+            }
+            Some(_) => {}
+        }
+    }
+    for node in before.keys().filter(|node| !current.contains_key(*node)) {
+        state.emit(Event::Member { node: node.clone(), change: MemberChange::Gone });
+    }
+}
+
+pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revision, CasError>) -> bool {
+    if let Some((id, silent)) = state.coordination.evictions.remove(&op) {
+        failure_detector::eviction_done(state, &id, silent, result);
+        return true;
+    }
+    let Some(written) = state.coordination.plan_op.take_if(|written| written.op == op) else { return false };
+    match result {
+        Ok(revision) => {
+            if written.sound {
+                state.coordination.sound_at = Some(*revision);
+            }
+            // The acknowledgement may arrive before the watch update. Without this, the same plan would be written
+            // again.
+            state.view.apply(Key::Plan, *revision, Record::Plan(written.plan));
+        }
+        Err(_) => state.coordination.plan_retry_at = state.now + state.timing.beat(),
+    }
+    true
+}
+
+pub(super) fn add_wakes(state: &MachineState, wakes: &mut Wakes) {
+    let others = state.view.leases.iter();
+    let others = others.filter(|(node, seen)| **node != state.identity.node && seen.record.state == LeaseState::Live);
+    wakes.extend(others.map(|(node, seen)| state.observer.expires_at(node, seen)));
+    wakes.extend(state.observer.missing().map(|since| since + state.timing.lease));
+    wakes.extend(members::wakes(state));
+    wakes.extend(fencing::next_wake(state));
+    wakes.extend(reservations::wakes(state));
+    if state.coordination.plan_op.is_none() {
+        wakes.extend([state.coordination.plan_retry_at]);
+    }
+}

@@ -1,0 +1,181 @@
+//! One step of the machine: routes the input to its handler, then advances every part in a fixed order. Start at
+//! [`step`].
+
+use super::coordinator::{self, failure_detector};
+use super::generation::restore;
+use super::lifecycle::{self, own_lease, records, shutdown};
+use super::partition::{self, followers, handoff, hooks, recovery, replica_set};
+use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
+use crate::coord::{CasError, Key, Record, Revision, Update};
+use crate::ring::event::Event;
+use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
+use crate::types::Time;
+use crate::types::guard::{self, Guard};
+
+/// Applies an input, then reconciles. Returns the actions that both produced.
+pub(super) fn step(state: &mut MachineState, now: Time, input: Input) -> Vec<Action> {
+    state.now = state.now.max(now);
+    if state.stage != Stage::Over {
+        if !input.is_about_partitions() {
+            coordinator::mark_membership_dirty(&mut state.coordination);
+        }
+        handle_input(state, input);
+        advance(state);
+    }
+    std::mem::take(&mut state.actions)
+}
+
+fn handle_input(state: &mut MachineState, input: Input) {
+    match input {
+        Input::Wake => {}
+        Input::RingSnapshot(updates) => {
+            for update in updates {
+                apply_update(state, update);
+                if !guard::holds(Guard::SnapshotAsUnit) {
+                    state.ring_seen = true;
+                    advance(state);
+                }
+            }
+            state.ring_seen = true;
+        }
+        Input::RingChange(update) => apply_update(state, update),
+        Input::LeaseSnapshot { all, leases } => {
+            failure_detector::forget_removed_leases(state, all, &leases);
+            leases.into_iter().for_each(|update| apply_update(state, update));
+            state.leases_seen = true;
+            state.coordination.all_leases_seen |= all;
+        }
+        Input::LeaseChange(update) => apply_update(state, update),
+        Input::Cas { op, result } => cas_done(state, op, result),
+        Input::Hook { .. } | Input::Idle { .. } | Input::Transferred { .. } if state.is_giving_up() => {}
+        Input::Recovered { partition, epoch, result } => recovery::handle_result(state, partition, epoch, result),
+        Input::CopyBegun { partition } => replica_set::full_sync_begun(state, partition),
+        Input::CaughtUp { partition, epoch, node, op } => followers::caught_up(state, partition, epoch, &node, op),
+        Input::Silent { partition, epoch, node } => followers::went_silent(state, partition, epoch, &node),
+        Input::Heard { partition, epoch, node } => followers::responded(state, partition, epoch, &node),
+        Input::Hook { op, result } => {
+            hooks::hook_done(state, op, result);
+            shutdown::finish_if_losses_notified(state);
+        }
+        Input::Idle { partition, epoch } => handoff::mark_idle(&mut state.slots, partition, epoch),
+        Input::Pressure { partition } => handoff::abandon_under_pressure(state, partition),
+        Input::Transferred { partition, epoch, result } => handoff::transfer_done(state, partition, epoch, result),
+        Input::Offered { op, offer } => handoff::handle_offer(state, op, &offer),
+        Input::OfferRefused { partition, epoch, reason } => handoff::offer_rejected(state, partition, epoch, reason),
+        Input::Connection(up) => own_lease::connection_changed(state, up),
+        Input::StoreReset(reason) => shutdown::store_reset(state, reason),
+        Input::Drain => shutdown::request_drain(state),
+        Input::DrainForGood => shutdown::drain_permanently(state),
+        Input::LetGone => shutdown::subscriptions_released(&mut state.stage),
+        Input::GiveUp(reason) => shutdown::drain_after_failure(state, reason),
+    }
+}
+
+fn apply_update(state: &mut MachineState, update: Update) {
+    let Update { key, revision, record } = update;
+    if let Record::Meta(meta) = &record {
+        if meta.generation != state.identity.generation {
+            shutdown::store_reset(state, format!("the ring has moved to generation {}", meta.generation));
+        }
+        return;
+    }
+    let own_lease = matches!(&key, Key::Lease(node) if *node == state.identity.node);
+    if let Key::Lease(node) = &key {
+        state.observer.saw(node, revision, state.now);
+    }
+    let partition = match &key {
+        Key::Own(partition) => Some(*partition),
+        _ => None,
+    };
+    let is_config = key == Key::Config;
+    let known_incarnation = own_lease::stored_holder(&state.view, &state.identity);
+    if !state.view.apply(key, revision, record) {
+        return;
+    }
+    if is_config {
+        config_changed(state);
+    }
+    if own_lease {
+        own_lease::record_changed(state, known_incarnation);
+    }
+    if let Some(partition) = partition.filter(|p| state.identity.partitions.contains(*p)) {
+        state.slots.touch(partition);
+        state.emit_route(partition);
+    }
+}
+
+fn config_changed(state: &mut MachineState) {
+    let config = state.view.config_in_force();
+    state.emit(match state.view.config_error() {
+        Some(reason) => Event::ConfigRefused { reason: reason.to_owned() },
+        None => Event::Config { paused: config.paused, cordoned: config.cordoned, pins: config.pins },
+    });
+}
+
+/// Passes the result of a compare-and-set to the part of the machine that sent it.
+fn cas_done(state: &mut MachineState, op: OpId, result: Result<Revision, CasError>) {
+    let handled = own_lease::cas_done(state, op, &result)
+        || coordinator::cas_done(state, op, &result)
+        || restore::cas_done(state, op, &result)
+        || records::member_cas_done(state, op, &result);
+    if !handled {
+        partition::cas_done(state, op, &result);
+    }
+}
+
+/// Advances the lifecycle, coordination and every partition that needs reconciling.
+fn advance(state: &mut MachineState) {
+    if !matches!(state.stage, Stage::Losing { .. } | Stage::GivingUp { .. }) {
+        restore::advance(state);
+    }
+    shutdown::leave_without_lease(state);
+    lifecycle::advance(state);
+    if state.lease.is_none() || (guard::holds(Guard::SnapshotAsUnit) && !state.ring_seen) {
+        return;
+    }
+    if !state.is_participating() {
+        return;
+    }
+    coordinator::advance(state);
+    records::announce(state);
+    touch_affected(state);
+    state.slots.touch_due(state.now);
+    let mut reconciled = Vec::new();
+    while let Some(partition) = state.slots.next_touched(reconciled.last().copied(), state.timing.parallel_moves) {
+        if hooks::check_time_limit(state, partition) {
+            shutdown::give_up(state, IncarnationOutcome::HookHung);
+        }
+        partition::reconcile(state, partition);
+        reconciled.push(partition);
+        // A hook that reached its time limit ends the incarnation.
+        if !state.is_participating() {
+            return;
+        }
+    }
+    hooks::start_owned(state, &reconciled);
+    state.slots.reschedule(&reconciled, state.now, &state.timing);
+    shutdown::advance_drain(state);
+}
+
+/// Marks for reconciliation the partitions affected by a change in node-wide state.
+fn touch_affected(state: &mut MachineState) {
+    let plan = state.view.plan.as_ref().map(|plan| plan.revision);
+    let context = ReconcileContext { plan, participating: state.is_participating(), draining: state.is_draining() };
+    let allowed = LeasePermissions { to_act: state.may_act(), to_claim: state.may_claim() };
+    match state.last_reconcile_context.replace((context, allowed)) {
+        Some((before, _)) if before != context => state.slots.touch_all(),
+        Some((_, before)) if before != allowed => state.slots.touch_leased(),
+        Some(_) => {}
+        None => state.slots.touch_all(),
+    }
+}
+
+/// The earliest deadline of any part of the machine.
+pub(super) fn next_wake(state: &MachineState) -> Option<Time> {
+    let mut wakes = Wakes { now: state.now, next: None };
+    lifecycle::add_wakes(state, &mut wakes);
+    coordinator::add_wakes(state, &mut wakes);
+    restore::add_wakes(state, &mut wakes);
+    wakes.extend(state.slots.next_wake(&state.timing, state.now));
+    wakes.next
+}

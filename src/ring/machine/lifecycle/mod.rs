@@ -1,0 +1,71 @@
+//! The lifecycle of this node's incarnation, from acquiring its lease to finishing.
+//!
+//! [`Stage`] lists the states; start at [`advance`]. `records` writes this node's lease and member records, `shutdown`
+//! ends the incarnation, and `own_lease` acquires and renews the lease.
+
+pub(super) mod own_lease;
+pub(super) mod records;
+pub(super) mod shutdown;
+
+use super::generation::restore;
+use super::state::{MachineState, Stage, Wakes};
+use crate::types::guard::{self, Guard};
+
+pub(super) fn advance(state: &mut MachineState) {
+    if let Stage::HoldingOff { until } = state.stage
+        && ((state.now >= until && restore::is_finished(state)) || is_generation_established(state))
+    {
+        state.stage = Stage::Seeking { beats: 0, announced: false };
+    }
+    if matches!(state.stage, Stage::Seeking { .. })
+        && state.leases_seen
+        && (state.ring_seen || !guard::holds(Guard::SnapshotAsUnit))
+    {
+        own_lease::seek(state);
+    }
+    own_lease::advance_acquisition(state);
+    if matches!(state.stage, Stage::Running | Stage::Lingering { .. }) {
+        own_lease::heartbeat_if_due(state);
+        own_lease::notice_suspension(state);
+    }
+    shutdown::advance_giving_up(state);
+    if let Stage::GivingUp { until, .. } | Stage::Losing { until, .. } = state.stage
+        && state.now >= until
+    {
+        shutdown::finish_now(state);
+    }
+}
+
+/// Whether no node can still act under the previous generation: there was none, or this generation has a plan,
+/// whose author held off before taking its lease.
+///
+/// `meta` alone is not enough. It may have only just been written, and a node that has not seen it can act for 3/4
+/// of a lease.
+fn is_generation_established(state: &MachineState) -> bool {
+    !state.identity.generation.has_former() || state.plan_is_current() || !guard::holds(Guard::HoldOff)
+}
+
+pub(super) fn add_wakes(state: &MachineState, wakes: &mut Wakes) {
+    match &state.stage {
+        Stage::HoldingOff { until } => wakes.extend([*until]),
+        Stage::Lingering { since, .. } => {
+            wakes.extend([*since + state.timing.linger, *since + state.timing.let_go_limit]);
+        }
+        Stage::GivingUp { until, .. } | Stage::Losing { until, .. } => wakes.extend([*until]),
+        Stage::Acquiring(acquisition) if acquisition.op.is_none() => wakes.extend([acquisition.retry_at]),
+        Stage::Seeking { .. } => {
+            let own = state.view.leases.get(&state.identity.node);
+            wakes.extend(own.map(|seen| state.observer.expires_at(&state.identity.node, seen)));
+        }
+        _ => {}
+    }
+    if let Some(lease) = &state.lease {
+        wakes.extend(lease.next_wake());
+        wakes.extend([lease.act_until(&state.timing)]);
+    }
+    wakes.extend(state.drain_requested_at.map(|at| at + state.timing.drain_timeout));
+    wakes.extend(shutdown::leaves_without_lease_at(state));
+    if state.member_op.is_none() {
+        wakes.extend([state.member_retry_at]);
+    }
+}

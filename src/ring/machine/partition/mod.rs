@@ -1,0 +1,138 @@
+//! The lifecycle of one partition on this node: claiming, starting, serving, releasing and losing it. Start at
+//! [`reconcile`].
+//!
+//! The claim in the store is authoritative; `PartitionPhase` is this node's progress relative to it. Every change of
+//! owner is one compare-and-set at the last seen revision. A write that timed out may still land, so requests stay
+//! parked until a later revision is seen or the write is definitely acknowledged or rejected.
+//!
+//! Each file uses only earlier ones:
+//!
+//! - `replica_set`: the in-sync set and learners.
+//! - `release`: releasing or losing a partition.
+//! - `recovery`: collecting the survivors' state after a takeover.
+//! - `claim`: writing a claim and settling its outcome.
+//! - `takeover`: deciding whether to claim an unowned partition.
+//! - `handoff`: transferring a partition to another node.
+//! - `followers`: reports about followers' progress.
+//! - `hooks`: the service's `on_own` calls, and the results and time limits of all hooks.
+
+mod claim;
+pub(super) mod followers;
+pub(super) mod handoff;
+pub(super) mod hooks;
+pub(super) mod recovery;
+pub(super) mod release;
+pub(super) mod replica_set;
+pub(super) mod takeover;
+
+use super::state::{MachineState, PartitionPhase};
+use crate::coord::{CasError, Revision};
+use crate::ring::io::OpId;
+use crate::types::guard::{self, Guard};
+use crate::types::{Epoch, PartitionId};
+
+/// Moves one partition a step towards the plan.
+pub(super) fn reconcile(state: &mut MachineState, partition: PartitionId) {
+    match &state.slot(partition).phase {
+        PartitionPhase::NotOwned => {
+            takeover::consider_claiming(state, partition);
+            if matches!(state.slot(partition).phase, PartitionPhase::NotOwned) {
+                replica_set::publish_replica_wanted(state, partition);
+            }
+        }
+        PartitionPhase::Claiming(_) => claim::advance(state, partition),
+        PartitionPhase::Serving { epoch, revision } => {
+            let (epoch, revision) = (*epoch, *revision);
+            let revision = replica_set::adopt_change(state, partition, epoch, revision);
+            if is_superseded(state, partition, revision) {
+                release::lose_partition(state, partition);
+            } else if state.identity.replicates {
+                reconcile_owned(state, partition, epoch, revision);
+            } else {
+                handoff::begin_if_planned(state, partition, epoch, revision);
+            }
+        }
+        PartitionPhase::Owned { revision, .. } | PartitionPhase::Starting { revision, .. } => {
+            let revision = *revision;
+            if is_superseded(state, partition, revision) {
+                release::lose_partition(state, partition);
+            }
+        }
+        PartitionPhase::Recovering { .. } => recovery::advance(state, partition),
+        PartitionPhase::Moving(_) => handoff::advance(state, partition),
+        PartitionPhase::Releasing { .. } => release::advance(state, partition),
+        PartitionPhase::LostWhileStarting { .. } | PartitionPhase::Losing { .. } => {}
+    }
+}
+
+/// Moves a partition that this node serves, and its in-sync set, towards the plan.
+fn reconcile_owned(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revision: Revision) {
+    replica_set::choose_learners(state, partition);
+    replica_set::cancel_obsolete_change(state, partition);
+    if state.slot(partition).replication.change.is_some() {
+        replica_set::send_change(state, partition);
+    } else {
+        let next = replica_set::next_set(state, partition);
+        let broken = next.as_ref().is_some_and(|_| replica_set::has_unfit_member(state, partition));
+        // An unresponsive member would stall the handoff.
+        if !broken {
+            handoff::begin_if_planned(state, partition, epoch, revision);
+        }
+        let serving = matches!(state.slot(partition).phase, PartitionPhase::Serving { .. });
+        // Start only with enough lease time left to learn the outcome, because until then every write must reach
+        // both sets.
+        if let Some(next) = next.filter(|_| serving && state.may_claim()) {
+            replica_set::begin_change(state, partition, revision, next);
+        }
+    }
+    replica_set::publish(state, partition);
+}
+
+/// Whether a later revision of the claim no longer names this node as its holder. If so, this node's lease has
+/// already ended and it cannot act, although it may not know that yet. See `docs/internals/guards.md`.
+fn is_superseded(state: &MachineState, partition: PartitionId, revision: Revision) -> bool {
+    let later = state.view.claims.get(&partition).filter(|seen| seen.revision > revision);
+    later.is_some_and(|seen| !seen.record.holder().is_some_and(|id| state.is_me(id)))
+}
+
+pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revision, CasError>) {
+    let retry_at = state.now + state.timing.beat();
+    let Some(partition) = state.slots.write_done(op) else { return };
+    let slot = state.slot(partition);
+    let awaited = match &slot.phase {
+        PartitionPhase::Claiming(claiming) => claiming.op,
+        PartitionPhase::Releasing { op, .. } => *op,
+        PartitionPhase::Recovering { held, .. } => held.as_ref().and_then(|held| held.op),
+        PartitionPhase::Serving { .. } => slot.replication.change.as_ref().and_then(|change| change.op),
+        _ => None,
+    };
+    if awaited != Some(op) {
+        return;
+    }
+    match &mut state.slots[partition.index()].phase {
+        PartitionPhase::Claiming(claiming) => {
+            claiming.op = None;
+            match result {
+                Ok(revision) => claim::won(state, partition, *revision),
+                Err(CasError::Conflict) if !claiming.awaits_the_watch() => claim::lost(state, partition),
+                Err(CasError::Unknown(_)) if !guard::holds(Guard::UnsettledClaim) => claim::lost(state, partition),
+                // The watch shows who won.
+                Err(CasError::Conflict) => claiming.retry_at = retry_at,
+                Err(_) => {
+                    claiming.unsettled = true;
+                    claiming.retry_at = retry_at;
+                }
+            }
+        }
+        PartitionPhase::Releasing { op, retry_at: at, .. } => {
+            *op = None;
+            *at = retry_at;
+            if let Ok(revision) = result {
+                release::finish_release(state, partition, *revision);
+            }
+        }
+        PartitionPhase::Recovering { .. } => recovery::cas_done(state, partition, result),
+        PartitionPhase::Serving { .. } => replica_set::change_done(state, partition, result),
+        _ => {}
+    }
+}

@@ -1,0 +1,295 @@
+//! The read-only methods of [`Machine`]: status reports, and what the driver needs to know about the ring.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::Machine;
+use super::coordinator::{failure_detector, reservations};
+use super::generation::fencing;
+use super::partition::takeover;
+use super::state::{HandoffStep, MachineState, PartitionPhase, Stage};
+use crate::coord::{ClaimState, LeaseState, Member, MemberState, Revision, RingConfig, WatchScope};
+use crate::ring::lease::OwnLease;
+use crate::ring::metadata_backup::Remembered;
+use crate::ring::report::{CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, WaitReport};
+use crate::ring::settings::PreviousMembership;
+use crate::ring::view::{Revisioned, View};
+use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, Time};
+
+impl Machine {
+    /// The ID of this incarnation, or `None` before it has its lease.
+    pub fn id(&self) -> Option<NodeId> {
+        self.state.id()
+    }
+
+    /// Whether it has its lease and is in the plan.
+    pub fn has_joined(&self) -> bool {
+        self.state.has_joined()
+    }
+
+    /// Returns this node's current status and view of the ring.
+    pub fn report(&self) -> MachineReport {
+        MachineReport {
+            partitions: self.state.identity.partitions.ids().map(|p| partition_report(&self.state, p)).collect(),
+            copies: self.state.identity.partitions.ids().map(|p| self.copies_report(p)).collect(),
+            waits: takeover::all_waits(&self.state),
+            places_kept: reservations::reports(&self.state),
+            moves: move_reports(&self.state),
+            ..self.brief_report()
+        }
+    }
+
+    /// Like `report`, without the per-partition details.
+    pub(crate) fn brief_report(&self) -> MachineReport {
+        MachineReport {
+            start: self.state.lease.as_ref().map_or(0, |lease| lease.incarnation.start),
+            joined: self.state.has_joined(),
+            suspended: self.state.lease.is_some() && !self.state.may_act(),
+            draining: self.state.is_draining(),
+            over: matches!(self.state.stage, Stage::Over | Stage::Losing { .. } | Stage::GivingUp { .. }),
+            lease_margin: lease_margin(&self.state),
+            plan_version: self.state.view.plan.as_ref().map_or(0, |plan| plan.record.version),
+            members: member_reports(&self.state),
+            rules: self.state.view.config_in_force().copy_rules(),
+            copies_wanted: attainable_replicas(&self.state.view),
+            table_seen: self.state.ring_seen,
+            ..MachineReport::default()
+        }
+    }
+
+    /// Reports the replicas of a partition.
+    pub fn copies_report(&self, partition: PartitionId) -> CopiesReport {
+        let names = |ids: &[NodeId]| ids.iter().map(|id| id.node.clone()).collect();
+        let claim = self.state.view.claims.get(&partition).map(|seen| &seen.record);
+        let replication = &self.state.slot(partition).replication;
+        CopiesReport {
+            in_sync: claim.map(|claim| names(&claim.replicas)).unwrap_or_default(),
+            live: claim.map_or(0, |claim| claim.replicas.iter().filter(|id| self.state.view.is_planned(id)).count()),
+            pending: replication.change.as_ref().map(|change| names(&change.claim.replicas)),
+            learners: replication.learners().map(|(id, caught_up)| (id.node.clone(), caught_up)).collect(),
+        }
+    }
+
+    /// Reports the wait of each partition whose replicas are all lost.
+    pub fn all_waits(&self) -> Vec<(PartitionId, WaitReport)> {
+        takeover::all_waits(&self.state)
+    }
+
+    /// What an ownerless partition is waiting for, if every replica in its claim is gone. Applies whichever node is to
+    /// start it.
+    pub fn waits(&self, partition: PartitionId) -> Option<WaitReport> {
+        takeover::wait_report(&self.state, partition)
+    }
+
+    /// The state that the next incarnation needs from this one and its predecessors.
+    pub fn previous_membership(&self) -> Option<PreviousMembership> {
+        fencing::previous_membership(&self.state)
+    }
+
+    /// The former name of [`Machine::previous_membership`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `previous_membership`")]
+    pub fn former(&self) -> Option<PreviousMembership> {
+        self.previous_membership()
+    }
+
+    /// The initial scope of the lease watch.
+    pub fn first_scope(&self) -> WatchScope {
+        WatchScope::Leases(vec![self.state.identity.node.clone()])
+    }
+
+    /// When this node's lease was last acknowledged, if it had one.
+    pub(crate) fn lease_acked_at(&self) -> Option<Time> {
+        self.state.lease.as_ref().map(OwnLease::acked_at)
+    }
+
+    /// This incarnation's UUID and its number of lease renewals.
+    pub(crate) fn renewals(&self) -> Option<(uuid::Uuid, u64)> {
+        self.state.lease.as_ref().map(|lease| (lease.incarnation.id, lease.beat))
+    }
+
+    /// The number of partitions owned here that the plan assigns to other nodes.
+    pub(crate) fn moves_due(&self) -> usize {
+        let owned = self
+            .state
+            .view
+            .claims
+            .iter()
+            .filter(|(_, seen)| seen.record.holder().is_some_and(|id| self.state.is_me(id)));
+        owned
+            .filter(|(id, _)| {
+                self.state.view.planned_owner(**id).is_some_and(|planned| *planned != self.state.identity.node)
+            })
+            .count()
+    }
+
+    /// The number of partitions with fewer live replicas than are attainable. Cheap enough to call every second.
+    pub(crate) fn under_replicated(&self) -> usize {
+        let (wanted, all) = (attainable_replicas(&self.state.view), usize::from(self.state.identity.partitions.get()));
+        let unplanned: Vec<&NodeId> = self.state.view.named().filter(|id| !self.state.view.is_planned(id)).collect();
+        let sets = self.state.view.claims.values().map(|seen| &seen.record.replicas);
+        let complete = sets.filter(|set| set.iter().filter(|id| !unplanned.contains(id)).count() >= wanted).count();
+        if wanted == 0 { 0 } else { all.saturating_sub(complete) }
+    }
+
+    /// The ring configuration in force.
+    pub(crate) fn config(&self) -> RingConfig {
+        self.state.view.config_in_force()
+    }
+
+    /// Whether the node's last seen lease is marked as evicted.
+    pub(crate) fn was_evicted(&self, node: &NodeName) -> bool {
+        self.state.view.leases.get(node).is_some_and(|seen| seen.record.state == LeaseState::Evicted)
+    }
+
+    /// The TTL of entries stored without one, and whether reads renew it.
+    pub(crate) fn default_ttl(&self) -> (Option<Duration>, bool) {
+        let config = self.state.view.config_in_force();
+        (config.default_ttl_ms.map(Duration::from_millis), config.sliding)
+    }
+
+    /// The default read preference for *eventual* reads.
+    pub(crate) fn read_from(&self) -> ReadFrom {
+        self.state.view.config_in_force().read_from
+    }
+
+    /// A member that runs a version older than `release` (major, minor), if any.
+    pub(crate) fn outdated(&self, release: (u32, u32)) -> Option<NodeName> {
+        let plan = self.state.view.plan.as_ref()?;
+        let is_older = |node: &NodeName| {
+            let version = self.state.view.members.get(node).map_or("", |seen| seen.record.version.as_str());
+            let mut numbers = version.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
+            (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) < release
+        };
+        plan.record.members.iter().map(|member| &member.id.node).find(|node| is_older(node)).cloned()
+    }
+
+    /// The default consistency level.
+    pub(crate) fn consistency(&self) -> Consistency {
+        self.state.view.config_in_force().consistency
+    }
+
+    /// The partition's in-sync set, including its owner.
+    pub(crate) fn holders(&self, partition: PartitionId) -> Vec<NodeId> {
+        self.state.view.claims.get(&partition).map(|seen| seen.record.replicas.clone()).unwrap_or_default()
+    }
+
+    /// The records for the next incarnation to remember.
+    pub(crate) fn remembered(&self) -> Remembered {
+        self.state.restoring.known.clone().merge_view(&self.state.view)
+    }
+
+    /// A value that changes whenever the remembered records do.
+    pub(crate) fn remembered_version(&self) -> (u64, Option<Revision>) {
+        let (plan, config) = (self.state.view.plan.as_ref(), self.state.view.config.as_ref());
+        (self.state.view.claims_version, plan.map(|seen| seen.revision).max(config.map(|seen| seen.revision)))
+    }
+
+    /// Whether the partition has a claim that names no incarnation of this node.
+    pub(crate) fn claim_omits_me(&self, partition: PartitionId) -> bool {
+        let claim = self.state.view.claims.get(&partition).map(|seen| &seen.record);
+        claim.is_some_and(|claim| {
+            claim.replicas.iter().chain([&claim.owner]).all(|id| id.node != self.state.identity.node)
+        })
+    }
+}
+
+fn member_reports(state: &MachineState) -> Vec<MemberReport> {
+    let owned = owned_counts(&state.view);
+    let coordinator =
+        if state.coordination.coordinating { state.id() } else { failure_detector::current_coordinator(state) };
+    let report = |(node, seen): (&NodeName, &Revisioned<Member>)| MemberReport {
+        node: node.clone(),
+        state: member_state(&state.view, node, &seen.record),
+        member: seen.record.clone(),
+        owned: owned.get(node).copied().unwrap_or(0),
+        coordinator: coordinator.as_ref().is_some_and(|id| id.node == *node),
+    };
+    state.view.members.iter().map(report).collect()
+}
+
+fn owned_counts(view: &View) -> BTreeMap<NodeName, usize> {
+    let mut owned = BTreeMap::new();
+    for (id, count) in view.held_by() {
+        *owned.entry(id.node.clone()).or_default() += count;
+    }
+    owned
+}
+
+fn member_state(view: &View, node: &NodeName, member: &Member) -> &'static str {
+    let planned = view.plan_member(node).is_some_and(|id| id.incarnation == member.incarnation);
+    let evicted = view
+        .leases
+        .get(node)
+        .is_some_and(|seen| seen.record.incarnation == member.incarnation && seen.record.state == LeaseState::Evicted);
+    let was_planned = view.plan.as_ref().is_some_and(|plan| {
+        plan.record.members.iter().map(|m| m.since).max().is_some_and(|youngest| member.since <= youngest)
+    });
+    match member.state {
+        MemberState::Left => "left",
+        _ if evicted => "unreachable",
+        MemberState::Draining if planned => "draining",
+        MemberState::Active if planned => "active",
+        _ if was_planned => "unreachable",
+        _ => "joining",
+    }
+}
+
+fn partition_report(state: &MachineState, partition: PartitionId) -> (Option<NodeName>, Epoch, OwnershipStatus) {
+    let claim = state.view.claims.get(&partition).map(|seen| &seen.record);
+    let epoch = claim.map_or(Epoch::ZERO, |claim| claim.epoch);
+    let holder = claim.and_then(|claim| claim.holder());
+    let standing = match (&state.slot(partition).phase, holder) {
+        (PartitionPhase::Moving(_), _) => OwnershipStatus::Moving,
+        (PartitionPhase::Recovering { .. } | PartitionPhase::Owned { .. } | PartitionPhase::Starting { .. }, _) => {
+            OwnershipStatus::Starting
+        }
+        (_, None) => OwnershipStatus::Unowned,
+        // A handoff is being abandoned or the partition released. Requests are parked until the store confirms it.
+        (phase, Some(id)) if state.is_me(id) && !matches!(phase, PartitionPhase::Serving { .. }) => {
+            OwnershipStatus::Starting
+        }
+        // An earlier incarnation of this node.
+        (_, Some(id)) if id.node == state.identity.node && !state.is_me(id) => OwnershipStatus::Orphaned,
+        // The owner is gone according to the plan, or to its lease if no plan says so yet.
+        (_, Some(id)) if !state.is_me(id) && (state.view.is_gone(id) || !state.view.is_planned(id)) => {
+            OwnershipStatus::Orphaned
+        }
+        // The successor serves only after it has recovered the other replicas' writes.
+        (_, Some(_)) if claim.is_some_and(|claim| claim.state == ClaimState::Recovering) => OwnershipStatus::Starting,
+        (_, Some(_)) => OwnershipStatus::Serving,
+    };
+    (holder.map(|id| id.node.clone()), epoch, standing)
+}
+
+fn attainable_replicas(view: &View) -> usize {
+    let members = view.plan.as_ref().map_or(&[][..], |plan| &plan.record.members);
+    if !members.iter().all(|member| member.replicates) {
+        return 1;
+    }
+    let staying = members.iter().filter(|member| !member.draining).count();
+    view.config_in_force().factor().get().min(staying)
+}
+
+fn move_reports(state: &MachineState) -> Vec<MoveReport> {
+    let report = |partition: PartitionId| match &state.slot(partition).phase {
+        PartitionPhase::Moving(handoff) => Some(MoveReport {
+            partition,
+            to: handoff.to.as_ref().map(|id| id.node.clone()),
+            step: match handoff.step {
+                HandoffStep::Parking { .. } => "parking",
+                HandoffStep::Releasing { .. } => "releasing",
+                HandoffStep::Transferring => "transferring",
+                HandoffStep::Offering => "switching",
+            },
+            elapsed: state.now.since(handoff.started),
+        }),
+        _ => None,
+    };
+    state.identity.partitions.ids().filter_map(report).collect()
+}
+
+/// How long this node may act without a further heartbeat.
+fn lease_margin(state: &MachineState) -> Duration {
+    state.lease.as_ref().map_or(Duration::ZERO, |lease| lease.act_until(&state.timing).since(state.now))
+}

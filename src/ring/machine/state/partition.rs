@@ -1,0 +1,141 @@
+//! This node's state for one partition: its phase, and the claim write, hook or handoff in progress.
+
+use super::replica_set::{ClaimChange, ReplicaSetState};
+use crate::coord::{Claim, Revision};
+use crate::ring::event::Origin;
+use crate::ring::io::OpId;
+use crate::ring::settings::Timing;
+use crate::types::guard::{self, Guard};
+use crate::types::{Epoch, NodeId, Time};
+
+/// This node's state for one partition.
+#[derive(Debug, Clone, Default, Hash)]
+pub(crate) enum PartitionPhase {
+    /// Not the owner, with nothing in progress.
+    #[default]
+    NotOwned,
+    /// The claim is being written, and requests are parked.
+    Claiming(Claiming),
+    /// Collecting state from the survivors, then recording the set of those that have it.
+    Recovering { epoch: Epoch, revision: Revision, origin: Origin, held: Option<Box<ClaimChange>> },
+    /// The claim is held. `on_own` is deferred to the end of this step, to be batched.
+    Owned { epoch: Epoch, revision: Revision, origin: Origin },
+    /// `on_own` is running.
+    Starting { hook: RunningHook, epoch: Epoch, revision: Revision, origin: Origin },
+    /// Requests are executed.
+    Serving { epoch: Epoch, revision: Revision },
+    /// A handoff is in progress.
+    Moving(Handoff),
+    /// The claim is being written as released, with no successor.
+    Releasing { op: Option<OpId>, expected: Revision, claim: Claim, retry_at: Time },
+    /// Lost while `on_own` is running. `on_release` must wait for it.
+    LostWhileStarting { hook: RunningHook, epoch: Epoch },
+    /// `on_release(Lost)` is running.
+    Losing { hook: RunningHook },
+}
+
+/// A claim being written.
+#[derive(Debug, Clone, Hash)]
+pub(crate) struct Claiming {
+    pub(crate) op: Option<OpId>,
+    pub(crate) expected: Revision,
+    pub(crate) claim: Claim,
+    pub(crate) origin: Origin,
+    pub(crate) unsettled: bool,
+    pub(crate) retry_at: Time,
+    /// The handoff that this claim abandons, if any. If the target wins instead, the handoff completes after all.
+    pub(crate) abandoned: Option<Handoff>,
+}
+
+impl Claiming {
+    /// Whether a conflict is inconclusive. An earlier attempt may have won; or, when abandoning a handoff, a store
+    /// leader change may have caused the conflict, so it does not prove that the target won.
+    pub(crate) fn awaits_the_watch(&self) -> bool {
+        self.unsettled || (self.abandoned.is_some() && guard::holds(Guard::ConflictOfAbandoned))
+    }
+}
+
+#[derive(Debug, Clone, Copy, Hash)]
+pub(crate) struct RunningHook {
+    pub(crate) op: OpId,
+    pub(crate) since: Time,
+    pub(crate) reported: bool,
+}
+
+/// An outgoing handoff.
+#[derive(Debug, Clone, Hash)]
+pub(crate) struct Handoff {
+    /// The target, or `None` if the last node is leaving and releases the partition.
+    pub(crate) to: Option<NodeId>,
+    pub(crate) epoch: Epoch,
+    pub(crate) revision: Revision,
+    pub(crate) step: HandoffStep,
+    pub(crate) started: Time,
+    pub(crate) deadline: Time,
+    pub(crate) bytes: u64,
+    /// The target is an in-sync replica, so no state is sent.
+    pub(crate) in_sync: bool,
+}
+
+/// The current step of a handoff.
+#[derive(Debug, Clone, Hash)]
+pub(crate) enum HandoffStep {
+    /// New requests are parked while running ones finish. `idle` is set once none is running.
+    Parking { idle: bool },
+    /// `on_release(Handoff)` is running.
+    Releasing { hook: RunningHook },
+    /// The state is streamed to the target.
+    Transferring,
+    /// The target may claim the partition, so this epoch is never served again.
+    Offering,
+}
+
+/// Everything that this node tracks for one partition.
+#[derive(Debug, Clone, Default, Hash)]
+pub(crate) struct PartitionSlot {
+    pub(crate) phase: PartitionPhase,
+    /// Earliest start of the next handoff.
+    pub(crate) move_retry_at: Time,
+    pub(crate) move_failures: u32,
+    /// A claim at this revision was rejected. Retry only at a later revision or after this time.
+    pub(crate) rejected_at: Option<(Revision, Time)>,
+    pub(crate) excluded_until: Option<Time>,
+    pub(crate) start_failures: u32,
+    pub(crate) replication: ReplicaSetState,
+}
+
+impl PartitionSlot {
+    pub(crate) fn is_excluded(&self, now: Time) -> bool {
+        self.excluded_until.is_some_and(|until| now < until)
+    }
+
+    pub(crate) fn hook(&self) -> Option<(&'static str, &RunningHook)> {
+        match &self.phase {
+            PartitionPhase::Starting { hook, .. } | PartitionPhase::LostWhileStarting { hook, .. } => {
+                Some(("on_own", hook))
+            }
+            PartitionPhase::Losing { hook } => Some(("on_release", hook)),
+            PartitionPhase::Moving(Handoff { step: HandoffStep::Releasing { hook }, .. }) => Some(("on_release", hook)),
+            _ => None,
+        }
+    }
+
+    /// The partition's next deadline after `now`.
+    pub(crate) fn next_wake(&self, timing: &Timing, now: Time) -> Option<Time> {
+        let hook = self.hook().map(|(_, hook)| {
+            let after = if hook.reported { timing.hook_limit } else { timing.hook_slow.min(timing.hook_limit) };
+            hook.since + after
+        });
+        let phase = match &self.phase {
+            PartitionPhase::Claiming(claiming) if claiming.op.is_none() => Some(claiming.retry_at),
+            PartitionPhase::Releasing { op: None, retry_at, .. } => Some(*retry_at),
+            PartitionPhase::Moving(handoff) => Some(handoff.deadline),
+            PartitionPhase::Serving { .. } => Some(self.move_retry_at),
+            PartitionPhase::NotOwned => self.excluded_until,
+            PartitionPhase::Recovering { held: Some(held), .. } if held.op.is_none() => Some(held.retry_at),
+            _ => None,
+        };
+        let rejected = self.rejected_at.map(|(_, until)| until);
+        [hook, phase, rejected].into_iter().flatten().chain(self.replication.wakes()).filter(|at| *at > now).min()
+    }
+}

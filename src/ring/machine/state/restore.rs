@@ -1,0 +1,36 @@
+//! Progress in restoring the previous generation's records after metadata loss.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::coord::{Key, Record, Revision};
+use crate::ring::io::OpId;
+use crate::ring::metadata_backup::Remembered;
+use crate::types::Time;
+
+/// The remembered records, and those still to be restored.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct RestoreState {
+    pub(crate) known: Remembered,
+    pub(crate) remaining: BTreeSet<Key>,
+    pub(crate) writes: BTreeMap<OpId, Key>,
+    pub(crate) retry_at: Time,
+    /// The revision of the `config` that belongs to the plan being replaced. A `config` that an operator wrote since is
+    /// never overwritten.
+    pub(crate) outdated_config: Option<Revision>,
+}
+
+impl RestoreState {
+    pub(crate) fn record(&self, key: &Key) -> Option<Record> {
+        match key {
+            Key::Own(partition) => self.known.claims.get(partition).map(|known| Record::Own(known.claim.clone())),
+            Key::Plan => self.known.plan.clone().map(Record::Plan),
+            Key::Config => self.known.config.clone().map(|config| Record::Config(Ok(config))),
+            _ => None,
+        }
+    }
+
+    /// Whether the claim's owner was alive when last seen, and so gets the first chance to restore it.
+    pub(crate) fn waits_for_owner(&self, key: &Key) -> bool {
+        matches!(key, Key::Own(partition) if self.known.claims.get(partition).is_some_and(|known| known.owner_lived))
+    }
+}

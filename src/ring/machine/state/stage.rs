@@ -1,0 +1,41 @@
+//! The lifecycle stages of an incarnation. `lifecycle` holds the transitions between them.
+
+use crate::coord::Revision;
+use crate::ring::io::{IncarnationOutcome, OpId};
+use crate::types::{Incarnation, Time};
+
+/// The lifecycle stage of this incarnation.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Stage {
+    /// Waiting for the previous generation's gates to close before taking a lease.
+    HoldingOff { until: Time },
+    /// Waiting to read the lease of this node's name, or for another holder's lease to expire.
+    Seeking { beats: u32, announced: bool },
+    /// Creating the lease.
+    Acquiring(Acquisition),
+    /// Holding the lease, possibly suspended.
+    Running,
+    /// Drained and releasing subscriptions, but still forwarding requests.
+    Lingering { since: Time, unsubscribed: bool },
+    /// Giving up the lease. `tried` is the expected revision of the last attempt.
+    GivingUp { op: Option<OpId>, tried: Revision, outcome: IncarnationOutcome, until: Time },
+    /// Evicted or reset, and notifying the service.
+    Losing { outcome: IncarnationOutcome, until: Time },
+    /// The incarnation has ended.
+    Over,
+}
+
+/// An attempt to create this node's lease.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Acquisition {
+    pub(crate) op: Option<OpId>,
+    pub(crate) expected: Revision,
+    pub(crate) incarnation: Incarnation,
+    /// The write may be sent several times, and it is not always known which attempt landed.
+    pub(crate) first_sent: Time,
+    pub(crate) last_sent: Time,
+    pub(crate) unsettled: bool,
+    /// No attempt landed: the view of this name's lease is stale.
+    pub(crate) rejected: bool,
+    pub(crate) retry_at: Time,
+}

@@ -79,7 +79,7 @@ fn apply_update(state: &mut MachineState, update: Update) {
         }
         return;
     }
-    let own_lease = matches!(&key, Key::Lease(node) if *node == state.identity.node);
+    let is_own_lease = matches!(&key, Key::Lease(node) if *node == state.identity.node);
     if let Key::Lease(node) = &key {
         state.observer.saw(node, revision, state.now);
     }
@@ -95,7 +95,7 @@ fn apply_update(state: &mut MachineState, update: Update) {
     if is_config {
         config_changed(state);
     }
-    if own_lease {
+    if is_own_lease {
         own_lease::record_changed(state, known_incarnation);
     }
     if let Some(partition) = partition.filter(|p| state.identity.partitions.contains(*p)) {

@@ -22,7 +22,7 @@ impl Machine {
         self.state.id()
     }
 
-    /// Whether it has its lease and is in the plan.
+    /// Whether this node has its lease and is in the plan.
     pub fn has_joined(&self) -> bool {
         self.state.has_joined()
     }

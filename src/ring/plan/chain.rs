@@ -184,7 +184,7 @@ impl Graph<'_> {
             let partition = self.via[from * self.rules.nodes() + to];
             let Placement { holders, held } = &mut self.placement;
             holders[partition].iter_mut().filter(|holder| **holder == from).for_each(|holder| *holder = to);
-            held[from].retain(|&kept| kept != partition);
+            held[from].retain(|&other| other != partition);
             held[to].push(partition);
             stale.insert((from, partition));
             stale.extend(holders[partition].iter().map(|&holder| (holder, partition)));

@@ -5,7 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{PlanError, Planned};
+use super::model::PlanError;
+use super::records::Planned;
 use crate::coord::{Claim, PlanMember, RingConfig};
 use crate::types::{NodeName, PartitionId};
 

@@ -53,160 +53,18 @@
 mod chain;
 mod degraded;
 mod initial;
+mod model;
 mod problem;
 mod records;
 mod rules;
 mod share;
+mod solve;
 mod validate;
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use crate::types::{NodeName, PartitionCount, PartitionId};
 pub(crate) use degraded::plan_around_degraded;
-use problem::Problem;
+pub use model::{Absent, Assignment, Candidate, CurrentRow, PlanError, PlanInput};
 pub use records::{PlanConstraints, Planned, plan_rows};
-use rules::Rules;
-
-/// A live member that the plan may use.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Candidate {
-    /// The node's name.
-    pub node: NodeName,
-    /// The node's failure zone.
-    pub zone: Option<String>,
-    /// The node's share relative to other nodes; at least 1.
-    pub weight: u32,
-    /// The node is leaving: it is assigned nothing, even if it is frozen.
-    pub draining: bool,
-    /// The node appears suspended: it keeps its assignments and gets no new ones, as owner or replica.
-    pub frozen: bool,
-    /// An operator cordoned the node: it keeps its assignments and gets no new ones while another node can take them.
-    pub cordoned: bool,
-    /// Partitions that the node must neither own nor replicate.
-    pub excluded: BTreeSet<PartitionId>,
-}
-
-/// A partition's current holders. Names that are not candidates are ignored, because they are not live.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct CurrentRow {
-    /// The live owner, if there is one.
-    pub owner: Option<NodeName>,
-    /// The other in-sync replicas.
-    pub replicas: Vec<NodeName>,
-}
-
-/// A node that held replicas and may return. It counts as returned if a candidate has its name and is not draining.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Absent {
-    /// The node's name.
-    pub node: NodeName,
-    /// The node's failure zone. Its reserved assignments count as occupying this zone.
-    pub zone: Option<String>,
-    /// The partitions of which the node held a replica.
-    pub places: BTreeSet<PartitionId>,
-}
-
-/// Everything a plan depends on.
-#[derive(Debug, Clone, Copy)]
-pub struct PlanInput<'a> {
-    /// How many partitions the ring has.
-    pub partitions: PartitionCount,
-    /// Replicas per partition, including the owner's; at least 1.
-    pub replicas: usize,
-    /// Live members, in any order.
-    pub candidates: &'a [Candidate],
-    /// One row per partition.
-    pub current: &'a [CurrentRow],
-    /// Whether rebalancing is paused: partitions with an eligible owner stay there.
-    pub paused: bool,
-    /// Owners chosen by operators. Pins to non-candidates or of unknown partitions are ignored.
-    pub pins: &'a BTreeMap<PartitionId, NodeName>,
-    /// Nodes that may return, in any order and without duplicates.
-    pub absent: &'a [Absent],
-}
-
-/// The plan.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Assignment {
-    /// For each partition, the planned owner followed by the other replicas sorted by name. Empty if no node may own
-    /// it.
-    pub rows: Vec<Vec<NodeName>>,
-    /// For each partition, the absent nodes whose assignment is reserved, sorted by name.
-    pub kept: Vec<Vec<NodeName>>,
-}
-
-/// Why planning failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PlanError {
-    /// The number of current rows differs from the number of partitions.
-    #[error("the current assignment has {given} rows, but the ring has {partitions} partitions")]
-    Rows {
-        /// Rows given.
-        given: usize,
-        /// Rows needed.
-        partitions: usize,
-    },
-    /// The replica count is zero.
-    #[error("replicas is 0: expected at least 1 (the owner counts as one)")]
-    NoReplicas,
-    /// A candidate's weight is zero.
-    #[error("the weight of node {node} is 0: expected at least 1")]
-    ZeroWeight {
-        /// The candidate's name.
-        node: NodeName,
-    },
-    /// Two candidates have the same name.
-    #[error("node {node} is listed twice as a candidate")]
-    Duplicate {
-        /// The duplicated name.
-        node: NodeName,
-    },
-    /// The result failed the planner's own validation. This is a bug.
-    #[error("the computed plan breaks the rule '{rule}' at {at}: this is a bug in the planner, please report it")]
-    Invalid {
-        /// The rule that was broken.
-        rule: &'static str,
-        /// The partition or node.
-        at: String,
-    },
-}
-
-/// Computes the optimal plan for `input`, as the [module](self) defines it.
-///
-/// # Errors
-/// [`PlanError`] if the input is inconsistent.
-pub fn plan(input: &PlanInput<'_>) -> Result<Assignment, PlanError> {
-    let planned = solve_all(&Problem::new(input)?)?;
-    let is_offline = |absent: &Absent| !input.candidates.iter().any(|c| c.node == absent.node && !c.draining);
-    if !input.absent.iter().any(is_offline) || planned.kept.iter().any(|kept| !kept.is_empty()) {
-        return Ok(planned);
-    }
-    // No assignment was reserved, so replan without the offline nodes to let replicas rebalance.
-    let returned: Vec<Absent> = input.absent.iter().filter(|absent| !is_offline(absent)).cloned().collect();
-    solve_all(&Problem::new(&PlanInput { absent: &returned, ..*input })?)
-}
-
-fn solve_all(problem: &Problem<'_>) -> Result<Assignment, PlanError> {
-    let owners: Vec<Option<usize>> =
-        solve(&Rules::for_owners(problem)).iter().map(|holders| holders.first().copied()).collect();
-    let mut rows: Vec<Vec<usize>> = owners.iter().map(|owner| owner.iter().copied().collect()).collect();
-    let kept = problem.rows.iter().zip(&owners).map(|(row, owner)| problem.reserved_assignments(row, *owner));
-    let kept: Vec<Vec<usize>> = kept.collect();
-    if problem.replicas > 1 {
-        for (row, mut others) in rows.iter_mut().zip(solve(&Rules::for_replicas(problem, &owners, &kept))) {
-            others.sort_unstable();
-            row.append(&mut others);
-        }
-    }
-    validate::check(problem, &rows, &kept)?;
-    let named = |row: Vec<usize>| row.into_iter().map(|node| problem.nodes[node].node.clone()).collect();
-    let absent = |kept: Vec<usize>| kept.into_iter().map(|at| problem.absent[at].node.node.clone()).collect();
-    Ok(Assignment { rows: rows.into_iter().map(named).collect(), kept: kept.into_iter().map(absent).collect() })
-}
-
-fn solve(rules: &Rules<'_>) -> Vec<Vec<usize>> {
-    chain::improve(rules, initial::place(rules)).holders
-}
+pub use solve::plan;
 
 /// The former name of [`PlanConstraints`].
 #[doc(hidden)]

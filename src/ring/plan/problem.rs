@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Absent, Candidate, CurrentRow, PlanError, PlanInput};
+use super::model::{Absent, Candidate, CurrentRow, PlanError, PlanInput};
 use crate::types::{NodeName, PartitionId};
 
 /// The input to both planning stages.
@@ -72,8 +72,8 @@ impl<'a> Problem<'a> {
         let names: BTreeSet<Option<&str>> = nodes.iter().map(|c| c.zone.as_deref()).chain(zones_of_absent).collect();
         let zone_numbers: BTreeMap<Option<&str>, usize> = names.into_iter().zip(0..).collect();
         let zones = nodes.iter().map(|c| zone_numbers[&c.zone.as_deref()]).collect();
-        let away = |node: &'a Absent| AbsentNode { node, zone: zone_numbers[&node.zone.as_deref()] };
-        let absent = absent.into_iter().map(away).collect();
+        let indexed = |node: &'a Absent| AbsentNode { node, zone: zone_numbers[&node.zone.as_deref()] };
+        let absent = absent.into_iter().map(indexed).collect();
         let mut problem = Self { nodes, zones, rows, replicas: input.replicas, paused: input.paused, absent };
         let owners: Vec<AllowedOwners> = problem.rows.iter().map(|row| problem.owners_of(row)).collect();
         problem.rows.iter_mut().zip(owners).for_each(|(row, owners)| row.owners = owners);
@@ -85,10 +85,10 @@ impl<'a> Problem<'a> {
         let owner = row.owner.filter(usable);
         let frozen = |node: usize| self.nodes[node].frozen;
         let keeps = |node: usize| self.paused || self.nodes[node].cordoned;
-        let kept_anyway = owner.filter(|&node| frozen(node));
+        let frozen_owner = owner.filter(|&node| frozen(node));
         let pinned = row.pin.filter(usable).filter(|&node| !frozen(node));
-        let kept = owner.filter(|&node| keeps(node));
-        if let Some(node) = kept_anyway.or(pinned).or(kept) {
+        let retained = owner.filter(|&node| keeps(node));
+        if let Some(node) = frozen_owner.or(pinned).or(retained) {
             return AllowedOwners::Only(node);
         }
         let open = |node: usize| usable(&node) && !frozen(node) && !self.nodes[node].cordoned;
@@ -134,10 +134,10 @@ impl<'a> Problem<'a> {
         let count = |holds: &dyn Fn(usize) -> bool| (0..self.nodes.len()).filter(|&node| holds(node)).count();
         let filled = count(&|node| node == owner || self.has_replica(row, node));
         let possible = count(&|node| node == owner || self.may_replicate(row, node));
-        let had_it = (0..self.absent.len()).filter(|&at| self.absent[at].node.places.contains(&row.partition));
-        let kept: Vec<usize> = had_it.take(self.replicas.saturating_sub(filled)).collect();
+        let former_holders = (0..self.absent.len()).filter(|&at| self.absent[at].node.places.contains(&row.partition));
+        let reserved: Vec<usize> = former_holders.take(self.replicas.saturating_sub(filled)).collect();
         let safe = self.are_enough(count(&|node| row.is_in_sync(node) && self.has_replica(row, node)));
-        if safe && possible + kept.len() > self.replicas { kept } else { Vec::new() }
+        if safe && possible + reserved.len() > self.replicas { reserved } else { Vec::new() }
     }
 
     /// Whether this many in-sync replicas make it safe to wait for an absent one: a majority, and at least two.

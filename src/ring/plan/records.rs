@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Absent, Assignment, Candidate, CurrentRow, PlanError, PlanInput, plan};
+use super::model::{Absent, Assignment, Candidate, CurrentRow, PlanError, PlanInput};
+use super::solve::plan;
 use crate::coord::{Claim, KeptPlaces, PlanMember, RingConfig};
 use crate::types::{Consistency, NodeId, NodeName, PartitionCount, PartitionId};
 
@@ -95,8 +96,8 @@ fn still_reserved(
     partitions: PartitionCount,
 ) -> KeptPlaces {
     let name = &places.id.node;
-    let is_back = candidates.iter().any(|candidate| candidate.node == *name && !candidate.draining);
-    let named = if is_back { &plan.rows } else { &plan.kept };
+    let has_returned = candidates.iter().any(|candidate| candidate.node == *name && !candidate.draining);
+    let named = if has_returned { &plan.rows } else { &plan.kept };
     let here = |partition: &PartitionId| {
         partitions.contains(*partition) && named.get(partition.index()).is_some_and(|names| names.contains(name))
     };

@@ -36,9 +36,9 @@ impl<'a> Rules<'a> {
         let max_full_syncs = u32::try_from(problem.rows.len()).unwrap_or(u32::MAX / 4);
         let cost = |row: &PartitionRow, node: usize| {
             // A move that is forced occurs in every plan, so it need not be counted.
-            let keeper = row.owner.filter(|&owner| problem.may_own(row, owner));
+            let eligible_owner = row.owner.filter(|&owner| problem.may_own(row, owner));
             let full_sync = u32::from(!row.in_sync.contains(&node));
-            match keeper {
+            match eligible_owner {
                 _ if !problem.may_own(row, node) => FORBIDDEN,
                 Some(owner) if owner == node => 0,
                 Some(_) => max_full_syncs + 1 + full_sync,
@@ -51,7 +51,7 @@ impl<'a> Rules<'a> {
 
     /// The slots other than the owner's and the reserved ones. `kept` lists, per partition, the absent nodes with a
     /// reservation.
-    pub(super) fn for_replicas(problem: &'a Problem<'_>, owners: &[Option<usize>], kept: &[Vec<usize>]) -> Self {
+    pub(super) fn for_replicas(problem: &'a Problem<'_>, owners: &[Option<usize>], reserved: &[Vec<usize>]) -> Self {
         let cost = |row: &PartitionRow, node: usize| {
             let owner = owners[row.partition.index()];
             if owner.is_none() || owner == Some(node) || !problem.may_replicate(row, node) {
@@ -61,12 +61,12 @@ impl<'a> Rules<'a> {
             }
         };
         let fixed = |row: &PartitionRow, node: usize| problem.keeps_replica(row, node);
-        let zones_of = |(owner, kept): (&Option<usize>, &Vec<usize>)| {
+        let zones_of = |(owner, reserved): (&Option<usize>, &Vec<usize>)| {
             let owner = owner.iter().map(|&owner| problem.zones[owner]);
-            owner.chain(kept.iter().map(|&absent| problem.absent[absent].zone)).collect()
+            owner.chain(reserved.iter().map(|&absent| problem.absent[absent].zone)).collect()
         };
-        let taken = owners.iter().zip(kept).map(zones_of).collect();
-        let wanted: Vec<usize> = kept.iter().map(|kept| problem.replicas - 1 - kept.len()).collect();
+        let taken = owners.iter().zip(reserved).map(zones_of).collect();
+        let wanted: Vec<usize> = reserved.iter().map(|reserved| problem.replicas - 1 - reserved.len()).collect();
         Self::new(problem, taken, &wanted, cost, fixed)
     }
 

@@ -2,25 +2,30 @@
 
 use std::collections::BTreeSet;
 
-use super::PlanError;
+use super::model::PlanError;
 use super::problem::{PartitionRow, Problem};
 use super::share::Share;
 
 /// Rejects a plan that breaks a rule.
-pub(super) fn check(problem: &Problem<'_>, rows: &[Vec<usize>], kept: &[Vec<usize>]) -> Result<(), PlanError> {
-    for ((row, planned), kept) in problem.rows.iter().zip(rows).zip(kept) {
-        if let Some(rule) = broken_rule(problem, row, planned, kept) {
+pub(super) fn check(problem: &Problem<'_>, rows: &[Vec<usize>], reserved: &[Vec<usize>]) -> Result<(), PlanError> {
+    for ((row, planned), reserved) in problem.rows.iter().zip(rows).zip(reserved) {
+        if let Some(rule) = broken_rule(problem, row, planned, reserved) {
             return Err(PlanError::Invalid { rule, at: format!("partition {}", row.partition) });
         }
     }
     check_balance(problem, rows)
 }
 
-fn broken_rule(problem: &Problem<'_>, row: &PartitionRow, planned: &[usize], kept: &[usize]) -> Option<&'static str> {
+fn broken_rule(
+    problem: &Problem<'_>,
+    row: &PartitionRow,
+    planned: &[usize],
+    reserved: &[usize],
+) -> Option<&'static str> {
     let nodes = 0..problem.nodes.len();
     let Some((&owner, others)) = planned.split_first() else {
-        let unowned_in_vain = nodes.into_iter().any(|node| problem.may_own(row, node));
-        return unowned_in_vain.then_some("a partition is assigned if any node may own it");
+        let could_be_owned = nodes.into_iter().any(|node| problem.may_own(row, node));
+        return could_be_owned.then_some("a partition is assigned if any node may own it");
     };
     if problem.excludes(row, owner) {
         return Some("the planned owner is allowed to own the partition");
@@ -35,10 +40,10 @@ fn broken_rule(problem: &Problem<'_>, row: &PartitionRow, planned: &[usize], kep
         return Some(rule);
     }
     let possible = nodes.into_iter().filter(|&node| node == owner || problem.may_replicate(row, node)).count();
-    if let Some(rule) = broken_reservation_rule(problem, row, planned, kept) {
+    if let Some(rule) = broken_reservation_rule(problem, row, planned, reserved) {
         return Some(rule);
     }
-    let wanted = problem.replicas - kept.len();
+    let wanted = problem.replicas - reserved.len();
     (planned.len() != wanted.min(possible)).then_some("as many replicas as configured and possible")
 }
 
@@ -47,15 +52,15 @@ fn broken_reservation_rule(
     problem: &Problem<'_>,
     row: &PartitionRow,
     planned: &[usize],
-    kept: &[usize],
+    reserved: &[usize],
 ) -> Option<&'static str> {
-    let had_it = |&at: &usize| problem.absent[at].node.places.contains(&row.partition);
-    if !kept.iter().all(had_it) {
+    let held_replica = |&at: &usize| problem.absent[at].node.places.contains(&row.partition);
+    if !reserved.iter().all(held_replica) {
         return Some("replica assignments are reserved only for their previous holders");
     }
     let in_sync = planned.iter().filter(|&&node| row.is_in_sync(node)).count();
-    let enough = problem.are_enough(in_sync) && in_sync + kept.len() <= problem.replicas;
-    (!kept.is_empty() && !enough).then_some("replica assignments are reserved only if enough replicas remain")
+    let enough = problem.are_enough(in_sync) && in_sync + reserved.len() <= problem.replicas;
+    (!reserved.is_empty() && !enough).then_some("replica assignments are reserved only if enough replicas remain")
 }
 
 /// Checks the planned owner against freezes, pins, pause and cordons, in order of precedence.
@@ -77,8 +82,8 @@ fn broken_owner_rule(problem: &Problem<'_>, row: &PartitionRow, owner: usize) ->
     }
     let others = (0..problem.nodes.len()).filter(|&node| can(node));
     let mut others = others.filter(|&node| !problem.nodes[node].frozen && !problem.nodes[node].cordoned);
-    let in_vain = problem.nodes[owner].cordoned && others.next().is_some();
-    in_vain.then_some("cordoned nodes get no new partitions while other nodes can take them")
+    let is_avoidable = problem.nodes[owner].cordoned && others.next().is_some();
+    is_avoidable.then_some("cordoned nodes get no new partitions while other nodes can take them")
 }
 
 /// Checks that every owner count is the quota rounded down or up. Skipped if bindings or exclusions may make that

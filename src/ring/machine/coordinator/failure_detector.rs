@@ -69,6 +69,7 @@ pub(super) fn scope_with(state: &mut MachineState, mut names: Vec<NodeName>) -> 
     WatchScope::Leases(names)
 }
 
+/// Replaces the lease watch if its scope has changed.
 pub(super) fn set_watch_scope(state: &mut MachineState, scope: WatchScope) {
     if state.coordination.scope.as_ref() == Some(&scope) {
         return;
@@ -133,6 +134,7 @@ fn is_watched(coordination: &Coordination, node: &NodeName) -> bool {
     *all_leases_seen || matches!(scope_before, Some(WatchScope::Leases(names)) if names.contains(node))
 }
 
+/// Evicts every watched member whose lease has expired, unless that eviction is already in flight.
 pub(super) fn evict_silent(state: &mut MachineState) {
     let silent: Vec<(NodeName, Revision, Lease)> = state
         .view
@@ -166,6 +168,7 @@ pub(super) fn evict_silent(state: &mut MachineState) {
     }
 }
 
+/// Handles the result of evicting `id`, which had been silent for `silent`.
 pub(super) fn eviction_done(
     state: &mut MachineState,
     id: &NodeId,

@@ -14,10 +14,14 @@ use crate::types::guard::{self, Guard};
 use crate::types::{NodeId, NodeName, Time};
 
 /// A live node's name and member record.
-pub(super) type LiveMember<'a> = (&'a NodeName, &'a Member);
+#[derive(Clone, Copy)]
+pub(super) struct LiveMember<'a> {
+    pub(super) node: &'a NodeName,
+    pub(super) member: &'a Member,
+}
 
 /// Whether `known` equals [`PlanMember::announced`] for this member, without allocating.
-pub(super) fn matches_plan_member(known: &PlanMember, (node, member): LiveMember<'_>) -> bool {
+pub(super) fn matches_plan_member(known: &PlanMember, LiveMember { node, member }: LiveMember<'_>) -> bool {
     let PlanMember { id, since, draining, zone, weight, excluded, replicates, return_ms } = known;
     (&id.node, id.incarnation, *since) == (node, member.incarnation, member.since)
         && *draining == (member.state == MemberState::Draining)
@@ -37,25 +41,25 @@ pub(super) fn live_members(state: &MachineState) -> Vec<LiveMember<'_>> {
     let waits = is_debouncing_joins(state);
     let mut live: Vec<LiveMember<'_>> =
         announced_members(state).filter(|live| !waits || is_in_plan(&state.view, *live)).collect();
-    live.sort_by_key(|(_, member)| member.since);
+    live.sort_by_key(|live| live.member.since);
     live
 }
 
 fn announced_members(state: &MachineState) -> impl Iterator<Item = LiveMember<'_>> {
-    let announced = state.view.members.iter().map(|(node, seen)| (node, &seen.record));
-    announced.filter(|live| live.1.state != MemberState::Left && is_live(state, *live))
+    let announced = state.view.members.iter().map(|(node, seen)| LiveMember { node, member: &seen.record });
+    announced.filter(|live| live.member.state != MemberState::Left && is_live(state, *live))
 }
 
 fn plan_members(view: &View) -> impl Iterator<Item = &NodeId> {
     view.plan.iter().flat_map(|plan| plan.record.members.iter().map(|member| &member.id))
 }
 
-fn is_in_plan(view: &View, (node, member): LiveMember<'_>) -> bool {
+fn is_in_plan(view: &View, LiveMember { node, member }: LiveMember<'_>) -> bool {
     view.plan_member(node).is_some_and(|id| id.incarnation == member.incarnation)
 }
 
 /// Whether the member holds its lease, or its lease is still awaited.
-fn is_live(state: &MachineState, (node, member): LiveMember<'_>) -> bool {
+fn is_live(state: &MachineState, LiveMember { node, member }: LiveMember<'_>) -> bool {
     let is_member = |id: &NodeId| id.node == *node && id.incarnation == member.incarnation;
     let awaited = || state.coordination.awaited.iter().find(|(id, _)| is_member(id));
     state.view.holds_lease(node, member.incarnation)
@@ -79,7 +83,7 @@ fn awaited_until(timing: &Timing, observer: &LeaseObserver, since: Time) -> Time
 
 fn joining_nodes(state: &MachineState) -> BTreeMap<NodeId, Time> {
     let mut joining = BTreeMap::new();
-    for (node, member) in announced_members(state).filter(|live| !is_in_plan(&state.view, *live)) {
+    for LiveMember { node, member } in announced_members(state).filter(|live| !is_in_plan(&state.view, *live)) {
         let id = NodeId { node: node.clone(), incarnation: member.incarnation };
         let since = state.coordination.joining.get(&id).copied().unwrap_or(state.now);
         joining.insert(id, since);

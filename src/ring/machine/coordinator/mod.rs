@@ -30,6 +30,7 @@ pub(super) fn mark_membership_dirty(coordination: &mut Coordination) {
     coordination.settled_until = Time::ZERO;
 }
 
+/// Checks the membership, unless nothing that affects it can have changed. The coordinator then evicts and plans.
 pub(super) fn advance(state: &mut MachineState) {
     if state.now < state.coordination.settled_until {
         return;
@@ -88,6 +89,7 @@ fn note_member_changes(state: &mut MachineState) {
     }
 }
 
+/// Handles the result of an eviction or a plan write. Returns whether `op` was such a write.
 pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revision, CasError>) -> bool {
     if let Some((id, silent)) = state.coordination.evictions.remove(&op) {
         failure_detector::eviction_done(state, &id, silent, result);

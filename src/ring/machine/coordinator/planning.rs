@@ -17,6 +17,7 @@ use crate::ring::settings::Identity;
 use crate::ring::view::View;
 use crate::types::{NodeId, NodeName};
 
+/// Writes a new plan if the stored one no longer matches its inputs.
 pub(super) fn plan_if_needed(state: &mut MachineState) {
     members::update_timers(state);
     if !fencing::have_former_sets_ended(state) {
@@ -35,7 +36,7 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
     {
         return;
     }
-    let members: Vec<PlanMember> = live.iter().map(|(node, member)| PlanMember::announced(node, member)).collect();
+    let members: Vec<PlanMember> = live.iter().map(|live| PlanMember::announced(live.node, live.member)).collect();
     let inputs = plan_inputs(state, &members, &reservations);
     let frozen = inputs.frozen.contains(&true);
     let current = state.view.plan.as_ref().filter(|plan| plan.record.generation == state.identity.generation);

@@ -70,10 +70,10 @@ pub(super) fn for_next_plan(state: &MachineState, live: &[LiveMember<'_>]) -> Ve
     }
     for member in &plan.members {
         let name = &member.id.node;
-        let record = live.iter().find(|(node, record)| *node == name && record.incarnation == member.id.incarnation);
-        let return_ms = match record {
+        let record = live.iter().find(|live| live.node == name && live.member.incarnation == member.id.incarnation);
+        let return_ms = match record.map(|live| live.member) {
             None => member.return_ms,
-            Some((_, record)) if record.state == MemberState::Draining => record.return_ms,
+            Some(record) if record.state == MemberState::Draining => record.return_ms,
             Some(_) => continue,
         };
         if return_ms == 0 || reserved.get(name).is_some_and(|reservation| reservation.id == member.id) {

@@ -11,6 +11,7 @@ use super::generation::restore;
 use super::state::{MachineState, Stage, Wakes};
 use crate::types::guard::{self, Guard};
 
+/// Performs the stage transitions and lease writes that are due.
 pub(super) fn advance(state: &mut MachineState) {
     if let Stage::HoldingOff { until } = state.stage
         && ((state.now >= until && restore::is_finished(state)) || is_generation_established(state))

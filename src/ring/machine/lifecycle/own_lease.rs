@@ -17,6 +17,7 @@ use crate::types::{Epoch, Incarnation, NodeId, Time};
 /// when the holder died.
 const LIVE_AFTER_HEARTBEATS: u32 = 2;
 
+/// The incarnation that the view shows as holding the lease of this node's name.
 pub(crate) fn stored_holder(view: &View, identity: &Identity) -> Option<Incarnation> {
     view.leases.get(&identity.node).map(|seen| seen.record.incarnation)
 }
@@ -273,6 +274,7 @@ fn notice_resumption(state: &mut MachineState) {
     }
 }
 
+/// Records that the data connection went up or down.
 pub(crate) fn connection_changed(state: &mut MachineState, up: bool) {
     if up {
         if guard::holds(Guard::ObserverReconnect) {

@@ -143,6 +143,7 @@ pub(super) fn lose_membership(state: &mut MachineState, outcome: IncarnationOutc
     finish_if_losses_notified(state);
 }
 
+/// Ends the incarnation because the store was recreated or rolled back.
 pub(crate) fn store_reset(state: &mut MachineState, reason: String) {
     // The service is still being notified of an eviction, but the next incarnation must join a new generation.
     if let Stage::Losing { outcome, .. } = &mut state.stage
@@ -165,6 +166,7 @@ pub(crate) fn finish_if_losses_notified(state: &mut MachineState) {
     }
 }
 
+/// In `GivingUp` or `Losing`, ends the incarnation without waiting any longer.
 pub(super) fn finish_now(state: &mut MachineState) {
     match std::mem::replace(&mut state.stage, Stage::Over) {
         Stage::GivingUp { outcome, .. } => finish(state, outcome),
@@ -177,6 +179,7 @@ pub(super) fn finish_now(state: &mut MachineState) {
     }
 }
 
+/// Ends the incarnation with `outcome`.
 pub(super) fn finish(state: &mut MachineState, outcome: IncarnationOutcome) {
     state.stage = Stage::Over;
     state.actions.push(Action::CloseGate);

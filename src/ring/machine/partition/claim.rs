@@ -35,6 +35,7 @@ pub(super) fn begin(state: &mut MachineState, partition: PartitionId, request: C
     advance(state, partition);
 }
 
+/// Settles the claim from a later revision, or sends it when due.
 pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     let PartitionPhase::Claiming(claiming) = &state.slot(partition).phase else { return };
     if let Some(seen) = state.view.claims.get(&partition)

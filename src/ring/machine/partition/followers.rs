@@ -9,6 +9,7 @@ use crate::ring::machine::state::{FollowerSilence, MachineState};
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, NodeId, PartitionId};
 
+/// Records that a learner or an added member has caught up, as of the `Action::Replicate` identified by `op`.
 pub(crate) fn caught_up(state: &mut MachineState, partition: PartitionId, epoch: Epoch, node: &NodeId, op: OpId) {
     if !state.identity.partitions.contains(partition) || replica_set::owned_epoch(state, partition) != Some(epoch) {
         return;

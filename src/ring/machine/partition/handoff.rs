@@ -159,6 +159,7 @@ pub(crate) fn transfer_done(
     }
 }
 
+/// Abandons the handoff whose offer the target rejected.
 pub(crate) fn offer_rejected(state: &mut MachineState, partition: PartitionId, epoch: Epoch, reason: String) {
     if handoff_mut(&mut state.slots, partition)
         .is_some_and(|m| m.epoch == epoch && matches!(m.step, HandoffStep::Offering))
@@ -189,6 +190,7 @@ pub(super) fn abandon_if_stalled(state: &mut MachineState, partition: PartitionI
     }
 }
 
+/// Completes or abandons the handoff, or calls `on_release` once no request is running.
 pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     let PartitionPhase::Moving(handoff) = &state.slot(partition).phase else { return };
     let claim = state.view.claims.get(&partition);

@@ -44,6 +44,7 @@ fn call_on_own(state: &mut MachineState, origin: Origin, grants: Vec<(PartitionI
     state.actions.push(Action::OnOwn { op: hook.op, grants, origin });
 }
 
+/// Handles the result of a hook call, for each partition that it covered.
 pub(crate) fn hook_done(state: &mut MachineState, op: OpId, result: Result<(), String>) {
     let concerned = state.slots.hook_done(op);
     if let Err(reason) = &result

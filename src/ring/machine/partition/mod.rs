@@ -95,6 +95,7 @@ fn is_superseded(state: &MachineState, partition: PartitionId, revision: Revisio
     later.is_some_and(|seen| !seen.record.holder().is_some_and(|id| state.is_me(id)))
 }
 
+/// Passes the result of a claim write to the phase that awaits it, if any still does.
 pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revision, CasError>) {
     let retry_at = state.now + state.timing.beat();
     let Some(partition) = state.slots.write_done(op) else { return };

@@ -70,6 +70,7 @@ fn abort(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revisio
     release::release_claim(state, partition, epoch, revision, replicas);
 }
 
+/// Ends the recovery once a later revision of the claim is seen, or sends the recovered set when due.
 pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     let PartitionPhase::Recovering { epoch, revision, origin, held } = &state.slot(partition).phase else { return };
     let (epoch, revision, origin) = (*epoch, *revision, *origin);

@@ -55,6 +55,7 @@ pub(super) fn release_claim(
     advance(state, partition);
 }
 
+/// Finishes the release once a later revision of the claim is seen, or sends it when due.
 pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     let PartitionPhase::Releasing { op, expected, claim, retry_at } = &state.slot(partition).phase else { return };
     if let Some(seen) = state.view.claims.get(&partition)
@@ -162,6 +163,7 @@ fn lose_during_handoff(
     }
 }
 
+/// Calls `on_release(Lost)` once for all of `grants`.
 pub(super) fn notify_lost(state: &mut MachineState, grants: Vec<(PartitionId, Epoch)>) {
     if grants.is_empty() {
         return;

@@ -75,6 +75,7 @@ pub(super) fn has_unfit_member(state: &MachineState, partition: PartitionId) -> 
     own_set(state, partition).iter().any(|id| !is_fit(state, partition, id))
 }
 
+/// Makes a learner of each planned replica that is neither in the set nor backing off.
 pub(super) fn choose_learners(state: &mut MachineState, partition: PartitionId) {
     let (members, now) = (own_set(state, partition), state.now);
     let may_learn = |id: &NodeId| {
@@ -118,6 +119,7 @@ pub(super) fn next_set(state: &MachineState, partition: PartitionId) -> Option<V
     (differs && !members.is_empty()).then_some(next)
 }
 
+/// Starts replacing the recorded set with `replicas`.
 pub(super) fn begin_change(
     state: &mut MachineState,
     partition: PartitionId,

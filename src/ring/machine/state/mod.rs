@@ -133,7 +133,7 @@ impl MachineState {
         id.node == self.identity.node && self.lease.as_ref().is_some_and(|lease| lease.incarnation == id.incarnation)
     }
 
-    /// Whether it has its lease and is in the plan.
+    /// Whether this node has its lease and is in the plan.
     pub(super) fn has_joined(&self) -> bool {
         self.id().is_some_and(|id| self.view.is_planned(&id))
     }
@@ -162,6 +162,7 @@ impl MachineState {
         self.drain_requested_at.is_some()
     }
 
+    /// How long, in milliseconds, this node asks for its replica assignments to stay reserved once it is gone.
     pub(super) fn return_ms(&self) -> u64 {
         let returns = match (self.is_draining(), self.leaves_permanently) {
             (false, _) => self.timing.returns_after_eviction,
@@ -187,9 +188,10 @@ impl MachineState {
     }
 
     pub(super) fn plan_is_current(&self) -> bool {
-        self.view.plan.as_ref().is_some_and(|plan| plan.record.generation == self.identity.generation)
+        self.current_plan().is_some()
     }
 
+    /// The plan, if it belongs to this generation.
     pub(super) fn current_plan(&self) -> Option<&PlanRecord> {
         self.view.plan.as_ref().map(|plan| &plan.record).filter(|plan| plan.generation == self.identity.generation)
     }

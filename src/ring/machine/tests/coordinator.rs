@@ -2,25 +2,25 @@
 
 use std::time::Duration;
 
-use super::harness::{HEARTBEAT_MS, LEASE_MS, Rig, claim, id, lease, member, plan};
+use super::harness::{HEARTBEAT_MS, Harness, LEASE_MS, claim, id, lease, member, plan};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record, Revision, Update};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
 use crate::types::guard::{Guard, without};
 
-/// A rig in which `n1` has joined a ring of the given older members.
-fn younger(older: &[&str]) -> Rig {
+/// A harness in which `n1` has joined a ring of the given older members.
+fn younger(older: &[&str]) -> Harness {
     let mut records = Vec::new();
     let mut members = Vec::new();
-    for (age, elder) in (1..).zip(older) {
-        records.push(lease(elder, 1, 1, LeaseState::Live));
-        records.push(member(elder, 1, age));
-        members.push((id(elder, 1), age));
+    for (age, older_node) in (1..).zip(older) {
+        records.push(lease(older_node, 1, 1, LeaseState::Live));
+        records.push(member(older_node, 1, age));
+        members.push((id(older_node, 1), age));
     }
     members.push((id("n1", 1), 2 + 2 * older.len() as u64 + 1));
     records.push(claim(0, id(older[0], 1), 1, ClaimState::Held));
     records.push(plan(1, &members, &[], older[0]));
-    Rig::joined(1, records)
+    Harness::joined(1, records)
 }
 
 fn evictions(actions: &[String]) -> Vec<&str> {
@@ -28,8 +28,8 @@ fn evictions(actions: &[String]) -> Vec<&str> {
 }
 
 /// A snapshot of all leases, unchanged from the machine's view.
-fn all_leases(rig: &Rig) -> Input {
-    let leases = rig.machine.state.view.leases.iter().map(|(node, seen)| crate::coord::Update {
+fn all_leases(harness: &Harness) -> Input {
+    let leases = harness.machine.state.view.leases.iter().map(|(node, seen)| crate::coord::Update {
         key: Key::Lease(node.clone()),
         revision: seen.revision,
         record: Record::Lease(seen.record.clone()),
@@ -38,16 +38,16 @@ fn all_leases(rig: &Rig) -> Input {
 }
 
 /// When a lease seen now would expire.
-fn expiry(rig: &Rig) -> u64 {
-    rig.ms + LEASE_MS
+fn expiry(harness: &Harness) -> u64 {
+    harness.ms + LEASE_MS
 }
 
 #[test]
 fn the_first_node_takes_its_lease_announces_plans_claims_everything_and_serves() {
-    let mut rig = Rig::new(64);
-    assert!(rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] }).is_empty());
-    assert_eq!(rig.feed(Input::RingSnapshot(vec![])), ["cas lease.n1@0 #1 beat 0 Live"]);
-    let held = rig.ack_after_watch("lease.n1");
+    let mut harness = Harness::new(64);
+    assert!(harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] }).is_empty());
+    assert_eq!(harness.feed(Input::RingSnapshot(vec![])), ["cas lease.n1@0 #1 beat 0 Live"]);
+    let held = harness.ack_after_watch("lease.n1");
     let gate = format!("gate until {}", LEASE_MS * 3 / 4);
     assert_eq!(held, [gate.as_str(), "watch all leases", "cas member.n1@0 #1 Active not []"]);
     let leases = vec![Update {
@@ -55,97 +55,97 @@ fn the_first_node_takes_its_lease_announces_plans_claims_everything_and_serves()
         revision: Revision(1),
         record: lease("n1", 1, 0, LeaseState::Live).1,
     }];
-    assert!(rig.feed(Input::LeaseSnapshot { all: true, leases }).is_empty());
-    assert!(rig.ack("member.n1").is_empty(), "newcomers wait for others");
-    assert!(rig.heartbeat_until(499).is_empty());
-    let planned = rig.heartbeat_until(500);
+    assert!(harness.feed(Input::LeaseSnapshot { all: true, leases }).is_empty());
+    assert!(harness.ack("member.n1").is_empty(), "newcomers wait for others");
+    assert!(harness.heartbeat_until(499).is_empty());
+    let planned = harness.heartbeat_until(500);
     assert!(planned[0].starts_with("cas plan@0 v1 by n1#1 gone [] rows n1 n1"), "{planned:?}");
-    let claims = rig.ack("plan");
+    let claims = harness.ack("plan");
     assert_eq!(claims.len(), 128);
     assert_eq!(claims[..2], ["park 0 e1", "cas own.0@0 n1#1 e1 Held +subscribe"]);
-    let updates: Vec<_> = std::mem::take(&mut rig.pending);
+    let updates: Vec<_> = std::mem::take(&mut harness.pending);
     let updates = updates.into_iter().filter(|p| matches!(p.key, Key::Own(_)));
     let updates = updates.map(|pending| (pending.key, pending.record)).collect::<Vec<_>>();
-    let updates = updates.into_iter().map(|record| rig.put(record)).collect();
-    let started = rig.feed(Input::RingSnapshot(updates));
+    let updates = updates.into_iter().map(|record| harness.put(record)).collect();
+    let started = harness.feed(Input::RingSnapshot(updates));
     assert_eq!(started.len(), 1, "one call for all that came together");
     assert!(started[0].starts_with("on_own 0:e1 1:e1") && started[0].ends_with("Initial"));
-    let serving = rig.hook(Ok(()));
+    let serving = harness.hook(Ok(()));
     assert_eq!((serving.len(), serving[63].as_str()), (64, "serve 63 e1"));
 }
 
 #[test]
 fn a_second_node_is_given_exactly_half_and_moves_run_a_few_at_a_time() {
-    let mut rig = Rig::joined(64, vec![]);
-    rig.heartbeat_until(500);
-    rig.ack("plan");
+    let mut harness = Harness::joined(64, vec![]);
+    harness.heartbeat_until(500);
+    harness.ack("plan");
     for partition in 0..64 {
-        rig.ack(&format!("own.{partition}"));
-        rig.hook(Ok(()));
+        harness.ack(&format!("own.{partition}"));
+        harness.hook(Ok(()));
     }
-    rig.see(lease("n2", 1, 0, LeaseState::Live));
-    rig.see(member("n2", 1, rig.last));
-    let planned = rig.heartbeat_until(rig.ms + 500);
+    harness.see(lease("n2", 1, 0, LeaseState::Live));
+    harness.see(member("n2", 1, harness.last));
+    let planned = harness.heartbeat_until(harness.ms + 500);
     let rows = planned.iter().find(|action| action.starts_with("cas plan")).expect("a plan");
     assert_eq!(rows.matches(" n2").count(), 32, "{rows}");
-    assert!(rig.events.iter().any(|event| matches!(event, Event::Planned { moves: 32, members: 2, .. })));
-    let parked = rig.ack("plan");
+    assert!(harness.events.iter().any(|event| matches!(event, Event::Planned { moves: 32, members: 2, .. })));
+    let parked = harness.ack("plan");
     assert_eq!(parked.len(), 4, "{parked:?}");
     assert!(parked.iter().all(|action| action.starts_with("park ")), "{parked:?}");
 }
 
 #[test]
 fn the_next_oldest_evicts_a_silent_coordinator_after_a_full_lease_and_takes_over_by_plan() {
-    let mut rig = younger(&["n2"]);
-    let at = expiry(&rig);
-    assert_eq!(evictions(&rig.heartbeat_until(at - 1)), Vec::<&str>::new());
-    assert_eq!(evictions(&rig.heartbeat_until(at)), ["cas lease.n2@1 #1 beat 1 Evicted"]);
-    rig.ack("lease.n2");
-    let leases = [lease("n2", 1, 1, LeaseState::Evicted)].into_iter().map(|record| rig.put(record)).collect();
-    rig.feed(Input::LeaseSnapshot { all: true, leases });
-    let planned: Vec<_> = rig.pending.iter().filter(|p| p.key == Key::Plan).collect();
+    let mut harness = younger(&["n2"]);
+    let at = expiry(&harness);
+    assert_eq!(evictions(&harness.heartbeat_until(at - 1)), Vec::<&str>::new());
+    assert_eq!(evictions(&harness.heartbeat_until(at)), ["cas lease.n2@1 #1 beat 1 Evicted"]);
+    harness.ack("lease.n2");
+    let leases = [lease("n2", 1, 1, LeaseState::Evicted)].into_iter().map(|record| harness.put(record)).collect();
+    harness.feed(Input::LeaseSnapshot { all: true, leases });
+    let planned: Vec<_> = harness.pending.iter().filter(|p| p.key == Key::Plan).collect();
     let Record::Plan(written) = &planned[0].record else { panic!("no plan") };
     assert_eq!(written.gone, [id("n2", 1)]);
-    let taken = rig.ack("plan");
+    let taken = harness.ack("plan");
     assert_eq!(taken, ["park 0 e2", "cas own.0@3 n1#1 e2 Held +subscribe"]);
-    let started = rig.ack("own.0");
+    let started = harness.ack("own.0");
     assert!(started[0].ends_with("gone [] rows n1"), "no claim names it any more: {started:?}");
     assert_eq!(started[1], "on_own 0:e2 Takeover");
 }
 
 #[test]
 fn a_renewal_restarts_the_expiry_timer() {
-    let mut rig = younger(&["n2"]);
-    rig.heartbeat_until(LEASE_MS - HEARTBEAT_MS);
-    rig.see(lease("n2", 1, 2, LeaseState::Live));
-    let at = expiry(&rig);
-    assert!(evictions(&rig.heartbeat_until(at - 1)).is_empty());
-    assert_eq!(evictions(&rig.heartbeat_until(at)).len(), 1);
+    let mut harness = younger(&["n2"]);
+    harness.heartbeat_until(LEASE_MS - HEARTBEAT_MS);
+    harness.see(lease("n2", 1, 2, LeaseState::Live));
+    let at = expiry(&harness);
+    assert!(evictions(&harness.heartbeat_until(at - 1)).is_empty());
+    assert_eq!(evictions(&harness.heartbeat_until(at)).len(), 1);
 }
 
 #[test]
 fn a_heartbeat_gap_over_a_third_of_a_lease_restarts_the_expiry_timers() {
-    let mut rig = younger(&["n2"]);
-    let start = rig.ms;
-    rig.heartbeat_until(start + LEASE_MS / 2);
+    let mut harness = younger(&["n2"]);
+    let start = harness.ms;
+    harness.heartbeat_until(start + LEASE_MS / 2);
     // No acknowledgement for half a lease, then one.
-    rig.wake_at(start + LEASE_MS);
-    rig.ms = start + LEASE_MS + 10;
-    assert!(evictions(&rig.ack("lease.n1")).is_empty(), "it cannot tell whose fault the silence is");
+    harness.wake_at(start + LEASE_MS);
+    harness.ms = start + LEASE_MS + 10;
+    assert!(evictions(&harness.ack("lease.n1")).is_empty(), "it cannot tell whose fault the silence is");
     // It waits a full lease plus the length of its own gap.
     let acknowledged = start + LEASE_MS + 10;
-    assert!(evictions(&rig.heartbeat_until(acknowledged + LEASE_MS + LEASE_MS / 3)).is_empty());
-    assert_eq!(evictions(&rig.heartbeat_until(acknowledged + LEASE_MS * 2)).len(), 1);
+    assert!(evictions(&harness.heartbeat_until(acknowledged + LEASE_MS + LEASE_MS / 3)).is_empty());
+    assert_eq!(evictions(&harness.heartbeat_until(acknowledged + LEASE_MS * 2)).len(), 1);
 }
 
 #[test]
 fn nobody_is_evicted_by_an_observer_without_a_fresh_acknowledgement_of_its_own() {
-    let mut rig = younger(&["n2"]);
-    let at = expiry(&rig);
-    rig.heartbeat_until(at - HEARTBEAT_MS - 20);
+    let mut harness = younger(&["n2"]);
+    let at = expiry(&harness);
+    harness.heartbeat_until(at - HEARTBEAT_MS - 20);
     // Heartbeats are sent but not acknowledged.
     for ms in at - HEARTBEAT_MS - 20..at + 2 * LEASE_MS {
-        let actions = rig.wake_at(ms);
+        let actions = harness.wake_at(ms);
         let fresh = ms <= at - HEARTBEAT_MS - 20 + HEARTBEAT_MS;
         assert!(fresh || evictions(&actions).is_empty(), "at {ms}: {actions:?}");
     }
@@ -153,32 +153,36 @@ fn nobody_is_evicted_by_an_observer_without_a_fresh_acknowledgement_of_its_own()
 
 #[test]
 fn a_reconnect_or_an_eviction_conflict_restarts_the_expiry_timers() {
-    let mut rig = younger(&["n2"]);
-    rig.heartbeat_until(LEASE_MS / 2);
-    rig.feed(Input::Connection(false));
-    rig.feed(Input::Connection(true));
-    let reconnected = expiry(&rig);
-    assert!(evictions(&rig.heartbeat_until(reconnected - 1)).is_empty());
-    assert_eq!(evictions(&rig.heartbeat_until(reconnected)).len(), 1);
-    rig.fail("lease.n2", CasError::Conflict);
-    let conflicted = expiry(&rig);
-    assert!(evictions(&rig.heartbeat_until(conflicted - 1)).is_empty());
-    assert_eq!(evictions(&rig.heartbeat_until(conflicted)).len(), 1);
+    let mut harness = younger(&["n2"]);
+    harness.heartbeat_until(LEASE_MS / 2);
+    harness.feed(Input::Connection(false));
+    harness.feed(Input::Connection(true));
+    let reconnected = expiry(&harness);
+    assert!(evictions(&harness.heartbeat_until(reconnected - 1)).is_empty());
+    assert_eq!(evictions(&harness.heartbeat_until(reconnected)).len(), 1);
+    harness.fail("lease.n2", CasError::Conflict);
+    let conflicted = expiry(&harness);
+    assert!(evictions(&harness.heartbeat_until(conflicted - 1)).is_empty());
+    assert_eq!(evictions(&harness.heartbeat_until(conflicted)).len(), 1);
 }
 
 #[test]
 fn the_third_node_evicts_both_older_members_only_if_both_are_silent() {
-    let mut rig = younger(&["n3", "n2"]);
-    let at = expiry(&rig);
-    assert_eq!(evictions(&rig.heartbeat_until(at)), ["cas lease.n3@1 #1 beat 1 Evicted"], "only its lease was watched");
-    let as_known = all_leases(&rig);
-    assert_eq!(evictions(&rig.feed(as_known)), ["cas lease.n2@2 #1 beat 1 Evicted"]);
+    let mut harness = younger(&["n3", "n2"]);
+    let at = expiry(&harness);
+    assert_eq!(
+        evictions(&harness.heartbeat_until(at)),
+        ["cas lease.n3@1 #1 beat 1 Evicted"],
+        "only its lease was watched"
+    );
+    let as_known = all_leases(&harness);
+    assert_eq!(evictions(&harness.feed(as_known)), ["cas lease.n2@2 #1 beat 1 Evicted"]);
 
-    let mut rig = younger(&["n3", "n2"]);
-    rig.heartbeat_until(LEASE_MS / 2);
-    rig.see(lease("n2", 1, 2, LeaseState::Live));
-    let at = expiry(&rig);
-    let quiet = rig.heartbeat_until(at - 1);
+    let mut harness = younger(&["n3", "n2"]);
+    harness.heartbeat_until(LEASE_MS / 2);
+    harness.see(lease("n2", 1, 2, LeaseState::Live));
+    let at = expiry(&harness);
+    let quiet = harness.heartbeat_until(at - 1);
     assert!(evictions(&quiet).is_empty(), "that is for n2 to do: {quiet:?}");
 }
 
@@ -187,158 +191,159 @@ fn an_older_member_without_a_lease_is_awaited_for_one_lease_and_not_evicted() {
     // The store has the claim of n2 and a plan that lists it, but not its lease.
     let planned = [(id("n2", 1), 1), (id("n1", 1), 5)];
     let records = [member("n2", 1, 1), claim(0, id("n2", 1), 1, ClaimState::Held), plan(1, &planned, &[], "n2")];
-    let mut rig = Rig::joined(1, records.into());
-    let at = expiry(&rig);
-    let waits = rig.heartbeat_until(at - 1);
+    let mut harness = Harness::joined(1, records.into());
+    let at = expiry(&harness);
+    let waits = harness.heartbeat_until(at - 1);
     assert_eq!(waits, [""; 0], "n2 may be there: its lease may be on its way");
-    assert_eq!(rig.heartbeat_until(at), ["watch all leases"]);
-    let own = rig.put(lease("n1", 1, 9, LeaseState::Live));
-    rig.feed(Input::LeaseSnapshot { all: true, leases: vec![own] });
-    rig.heartbeat_until(at + LEASE_MS / 2);
-    assert_eq!(planned_for(&rig), ["n2", "n1"], "a member of the plan is planned for during another lease");
-    rig.ack("plan");
-    rig.heartbeat_until(at + 2 * LEASE_MS);
-    let Some(Record::Plan(written)) = rig.pending.iter().find(|p| p.key == Key::Plan).map(|p| &p.record) else {
-        panic!("nobody plans: {:?}", rig.pending)
+    assert_eq!(harness.heartbeat_until(at), ["watch all leases"]);
+    let own = harness.put(lease("n1", 1, 9, LeaseState::Live));
+    harness.feed(Input::LeaseSnapshot { all: true, leases: vec![own] });
+    harness.heartbeat_until(at + LEASE_MS / 2);
+    assert_eq!(planned_for(&harness), ["n2", "n1"], "a member of the plan is planned for during another lease");
+    harness.ack("plan");
+    harness.heartbeat_until(at + 2 * LEASE_MS);
+    let Some(Record::Plan(written)) = harness.pending.iter().find(|p| p.key == Key::Plan).map(|p| &p.record) else {
+        panic!("nobody plans: {:?}", harness.pending)
     };
     assert_eq!(written.members.iter().map(|member| member.id.clone()).collect::<Vec<_>>(), [id("n1", 1)]);
     assert_eq!(written.gone, [], "absence proves nothing");
     assert!(
-        !rig.pending.iter().any(|p| matches!(p.key, Key::Own(_)) || p.key == lease("n2", 1, 0, LeaseState::Live).0)
+        !harness.pending.iter().any(|p| matches!(p.key, Key::Own(_)) || p.key == lease("n2", 1, 0, LeaseState::Live).0)
     );
 }
 
 #[test]
 fn an_older_member_whose_lease_was_deleted_is_awaited_for_one_lease() {
-    let mut rig = younger(&["n2"]);
-    let at = expiry(&rig);
-    assert_eq!(evictions(&rig.heartbeat_until(at)), ["cas lease.n2@1 #1 beat 1 Evicted"]);
+    let mut harness = younger(&["n2"]);
+    let at = expiry(&harness);
+    assert_eq!(evictions(&harness.heartbeat_until(at)), ["cas lease.n2@1 #1 beat 1 Evicted"]);
     // The eviction fails because the lease was deleted. The snapshot shows that before the conflict arrives.
-    let own = rig.own_lease();
-    rig.feed(Input::LeaseSnapshot { all: true, leases: vec![own.clone()] });
-    rig.fail("lease.n2", CasError::Conflict);
-    let conflicted = expiry(&rig);
-    assert_eq!(rig.heartbeat_until(conflicted - 1), [""; 0]);
-    assert_eq!(rig.heartbeat_until(conflicted), ["watch all leases"]);
-    rig.feed(Input::LeaseSnapshot { all: true, leases: vec![own] });
-    assert_eq!(planned_for(&rig), ["n1"]);
+    let own = harness.own_lease();
+    harness.feed(Input::LeaseSnapshot { all: true, leases: vec![own.clone()] });
+    harness.fail("lease.n2", CasError::Conflict);
+    let conflicted = expiry(&harness);
+    assert_eq!(harness.heartbeat_until(conflicted - 1), [""; 0]);
+    assert_eq!(harness.heartbeat_until(conflicted), ["watch all leases"]);
+    harness.feed(Input::LeaseSnapshot { all: true, leases: vec![own] });
+    assert_eq!(planned_for(&harness), ["n1"]);
 }
 
 #[test]
 fn an_older_member_announced_after_a_rollback_is_awaited_for_one_lease() {
     // A rollback replaced the second incarnation's lease with the first's, while its member record was in flight.
     let first = || lease("n2", 1, 1, LeaseState::Evicted);
-    let mut rig = Rig::joined(1, vec![first(), member("n2", 2, 1)]);
-    let at = expiry(&rig);
-    assert_eq!(rig.heartbeat_until(at - 1), [""; 0], "n2 may be there: its lease may be on its way");
-    assert_eq!(rig.heartbeat_until(at), ["watch all leases"]);
-    let (own, (key, record)) = (rig.own_lease(), first());
+    let mut harness = Harness::joined(1, vec![first(), member("n2", 2, 1)]);
+    let at = expiry(&harness);
+    assert_eq!(harness.heartbeat_until(at - 1), [""; 0], "n2 may be there: its lease may be on its way");
+    assert_eq!(harness.heartbeat_until(at), ["watch all leases"]);
+    let (own, (key, record)) = (harness.own_lease(), first());
     let as_before = Update { key, revision: Revision(1), record };
-    rig.feed(Input::LeaseSnapshot { all: true, leases: vec![as_before, own] });
-    rig.heartbeat_until(at + LEASE_MS / 2);
-    assert_eq!(planned_for(&rig), ["n1"]);
+    harness.feed(Input::LeaseSnapshot { all: true, leases: vec![as_before, own] });
+    harness.heartbeat_until(at + LEASE_MS / 2);
+    assert_eq!(planned_for(&harness), ["n1"]);
 }
 
 #[test]
 fn eviction_of_a_deleted_lease_is_attempted_only_once() {
-    let mut rig = younger(&["n2"]);
-    let at = expiry(&rig);
-    assert_eq!(evictions(&rig.heartbeat_until(at)).len(), 1);
+    let mut harness = younger(&["n2"]);
+    let at = expiry(&harness);
+    assert_eq!(evictions(&harness.heartbeat_until(at)).len(), 1);
     // The conflict arrives before the snapshot of all leases, so n1 defers to n2 and watches its lease again.
-    rig.fail("lease.n2", CasError::Conflict);
-    let own = rig.own_lease();
-    rig.feed(Input::LeaseSnapshot { all: false, leases: vec![own] });
-    let conflicted = expiry(&rig);
-    assert_eq!(rig.heartbeat_until(conflicted), ["watch all leases"]);
+    harness.fail("lease.n2", CasError::Conflict);
+    let own = harness.own_lease();
+    harness.feed(Input::LeaseSnapshot { all: false, leases: vec![own] });
+    let conflicted = expiry(&harness);
+    assert_eq!(harness.heartbeat_until(conflicted), ["watch all leases"]);
 }
 
 #[test]
 fn an_unwatched_lease_is_checked_only_after_the_snapshot_of_all_leases() {
     // The lease of n2 no longer exists. That of n3 was seen once, and has been renewed since.
-    let mut rig = Rig::joined(1, vec![member("n2", 1, 1), lease("n3", 1, 1, LeaseState::Live)]);
-    let at = expiry(&rig);
-    assert_eq!(rig.heartbeat_until(at), ["watch all leases"], "evicted in vain, n3 would make n1 wait for n2 anew");
-    let renewed = rig.put(lease("n3", 1, 7, LeaseState::Live));
-    let leases = vec![renewed, rig.own_lease()];
-    rig.feed(Input::LeaseSnapshot { all: true, leases });
-    assert_eq!(evictions(&rig.heartbeat_until(at + LEASE_MS / 2)), [""; 0]);
-    assert_eq!(planned_for(&rig), ["n1"]);
+    let mut harness = Harness::joined(1, vec![member("n2", 1, 1), lease("n3", 1, 1, LeaseState::Live)]);
+    let at = expiry(&harness);
+    assert_eq!(harness.heartbeat_until(at), ["watch all leases"], "evicted in vain, n3 would make n1 wait for n2 anew");
+    let renewed = harness.put(lease("n3", 1, 7, LeaseState::Live));
+    let leases = vec![renewed, harness.own_lease()];
+    harness.feed(Input::LeaseSnapshot { all: true, leases });
+    assert_eq!(evictions(&harness.heartbeat_until(at + LEASE_MS / 2)), [""; 0]);
+    assert_eq!(planned_for(&harness), ["n1"]);
 }
 
 #[test]
 fn eight_failed_older_members_are_detected_within_four_leases() {
-    let elders = ["n2", "n3", "n4", "n5", "n6", "n7", "n8", "n9"];
-    let ages: Vec<_> = elders.iter().zip(1..).map(|(elder, age)| (id(elder, 1), age)).collect();
-    let announced = elders.iter().zip(1..).map(|(elder, age)| member(elder, 1, age));
-    let mut rig = Rig::joined(1, announced.chain([plan(1, &ages, &[], "n2")]).collect());
-    let begun = rig.ms;
-    while !rig.heartbeat_until(rig.ms + HEARTBEAT_MS).iter().any(|action| action == "watch all leases") {
-        assert!(rig.ms < begun + 9 * LEASE_MS);
+    let older_nodes = ["n2", "n3", "n4", "n5", "n6", "n7", "n8", "n9"];
+    let ages: Vec<_> = older_nodes.iter().zip(1..).map(|(older_node, age)| (id(older_node, 1), age)).collect();
+    let announced = older_nodes.iter().zip(1..).map(|(older_node, age)| member(older_node, 1, age));
+    let mut harness = Harness::joined(1, announced.chain([plan(1, &ages, &[], "n2")]).collect());
+    let begun = harness.ms;
+    while !harness.heartbeat_until(harness.ms + HEARTBEAT_MS).iter().any(|action| action == "watch all leases") {
+        assert!(harness.ms < begun + 9 * LEASE_MS);
     }
-    let leases = (rig.ms - begun).div_ceil(LEASE_MS);
+    let leases = (harness.ms - begun).div_ceil(LEASE_MS);
     assert_eq!(leases, 4, "one, three, seven, all of them");
 }
 
 #[test]
 fn a_reconnect_restarts_the_wait_for_a_missing_lease() {
-    let mut rig = Rig::joined(1, vec![member("n2", 1, 1), plan(1, &[(id("n2", 1), 1)], &[], "n2")]);
-    rig.heartbeat_until(LEASE_MS / 2);
-    rig.feed(Input::Connection(false));
-    rig.feed(Input::Connection(true));
-    let reconnected = expiry(&rig);
-    assert_eq!(rig.heartbeat_until(reconnected - 1), [""; 0]);
-    assert_eq!(rig.heartbeat_until(reconnected), ["watch all leases"]);
+    let mut harness = Harness::joined(1, vec![member("n2", 1, 1), plan(1, &[(id("n2", 1), 1)], &[], "n2")]);
+    harness.heartbeat_until(LEASE_MS / 2);
+    harness.feed(Input::Connection(false));
+    harness.feed(Input::Connection(true));
+    let reconnected = expiry(&harness);
+    assert_eq!(harness.heartbeat_until(reconnected - 1), [""; 0]);
+    assert_eq!(harness.heartbeat_until(reconnected), ["watch all leases"]);
 }
 
 #[test]
 fn nobody_is_planned_before_all_leases_were_seen() {
-    let mut rig = Rig::new(1);
-    rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
-    rig.feed(Input::RingSnapshot(vec![]));
-    rig.ack_after_watch("lease.n1");
-    rig.ack_after_watch("member.n1");
-    let planned = rig.heartbeat_until(LEASE_MS);
+    let mut harness = Harness::new(1);
+    harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
+    harness.feed(Input::RingSnapshot(vec![]));
+    harness.ack_after_watch("lease.n1");
+    harness.ack_after_watch("member.n1");
+    let planned = harness.heartbeat_until(LEASE_MS);
     assert!(!planned.iter().any(|action| action.starts_with("cas plan")), "{planned:?}");
 }
 
 #[test]
 fn a_plan_made_while_a_member_was_frozen_is_recomputed() {
-    let mut rig = Rig::joined(2, vec![]);
-    rig.heartbeat_until(500);
-    rig.ack("plan");
+    let mut harness = Harness::joined(2, vec![]);
+    harness.heartbeat_until(500);
+    harness.ack("plan");
     for partition in ["own.0", "own.1"] {
-        rig.ack(partition);
-        rig.hook(Ok(()));
+        harness.ack(partition);
+        harness.hook(Ok(()));
     }
-    rig.see(lease("n2", 1, 0, LeaseState::Live));
-    let since = rig.last;
-    rig.see(member("n2", 1, since));
+    harness.see(lease("n2", 1, 0, LeaseState::Live));
+    let since = harness.last;
+    harness.see(member("n2", 1, since));
     // By planning time n2 has been silent for over half a lease, so it gets no partition.
-    rig.heartbeat_until(rig.ms + LEASE_MS / 2 - 101);
-    rig.pending.retain(|pending| pending.key != Key::Plan);
+    harness.heartbeat_until(harness.ms + LEASE_MS / 2 - 101);
+    harness.pending.retain(|pending| pending.key != Key::Plan);
     let mut frozen = plan(2, &[(id("n1", 1), 1), (id("n2", 1), since)], &[], "n1 n1");
     if let Record::Plan(plan) = &mut frozen.1 {
         plan.author = id("n2", 1);
     }
-    rig.see(frozen);
-    let again = rig.see(lease("n2", 1, 1, LeaseState::Live));
-    let asked = |rig: &Rig, actions: &[String]| {
-        actions.iter().any(|action| action.starts_with("cas plan")) || rig.pending.iter().any(|p| p.key == Key::Plan)
+    harness.see(frozen);
+    let again = harness.see(lease("n2", 1, 1, LeaseState::Live));
+    let asked = |harness: &Harness, actions: &[String]| {
+        actions.iter().any(|action| action.starts_with("cas plan"))
+            || harness.pending.iter().any(|p| p.key == Key::Plan)
     };
-    assert!(asked(&rig, &again), "{again:?}");
+    assert!(asked(&harness, &again), "{again:?}");
 }
 
 #[test]
 fn a_lease_missing_from_the_snapshot_is_neither_evicted_nor_planned_for() {
-    let mut rig = Rig::joined(2, vec![]);
-    rig.see(lease("n2", 1, 0, LeaseState::Live));
-    let since = rig.last;
-    rig.see(member("n2", 1, since));
+    let mut harness = Harness::joined(2, vec![]);
+    harness.see(lease("n2", 1, 0, LeaseState::Live));
+    let since = harness.last;
+    harness.see(member("n2", 1, since));
     // The lease record was deleted, long after its node had stopped.
-    rig.feed(Input::LeaseSnapshot { all: true, leases: vec![] });
-    let actions = rig.heartbeat_until(3 * LEASE_MS);
+    harness.feed(Input::LeaseSnapshot { all: true, leases: vec![] });
+    let actions = harness.heartbeat_until(3 * LEASE_MS);
     assert!(!actions.iter().any(|action| action.starts_with("cas lease.n2")), "{actions:?}");
-    let planned: Vec<_> = rig.pending.iter().filter(|pending| pending.key == Key::Plan).collect();
+    let planned: Vec<_> = harness.pending.iter().filter(|pending| pending.key == Key::Plan).collect();
     let members = planned.iter().filter_map(|pending| match &pending.record {
         Record::Plan(plan) => Some(plan.members.len()),
         _ => None,
@@ -347,8 +352,8 @@ fn a_lease_missing_from_the_snapshot_is_neither_evicted_nor_planned_for() {
 }
 
 /// The members of the latest pending plan.
-fn planned_for(rig: &Rig) -> Vec<String> {
-    let mut plans = rig.pending.iter().filter_map(|pending| match &pending.record {
+fn planned_for(harness: &Harness) -> Vec<String> {
+    let mut plans = harness.pending.iter().filter_map(|pending| match &pending.record {
         Record::Plan(plan) => Some(plan),
         _ => None,
     });
@@ -357,49 +362,49 @@ fn planned_for(rig: &Rig) -> Vec<String> {
 
 #[test]
 fn a_member_of_the_plan_whose_lease_is_not_seen_yet_is_planned_for_during_a_lease() {
-    let mut rig = Rig::joined(2, vec![]);
-    rig.heartbeat_until(500);
-    rig.ack("plan");
+    let mut harness = Harness::joined(2, vec![]);
+    harness.heartbeat_until(500);
+    harness.ack("plan");
     // The younger n2 also wrote a plan. The plan and its member record have arrived, but its lease comes through
     // another watch.
-    let since = rig.last;
-    rig.see(member("n2", 1, since));
-    rig.see(plan(2, &[(id("n1", 1), 1), (id("n2", 1), since)], &[], "n2"));
-    assert_eq!(planned_for(&rig), ["n1", "n2"]);
-    rig.ack("plan");
-    let at = rig.ms + LEASE_MS;
-    rig.heartbeat_until(at - 1);
-    assert_eq!(planned_for(&rig), [""; 0], "nothing else to plan");
-    rig.heartbeat_until(at);
-    assert_eq!(planned_for(&rig), ["n1"], "nobody renews it: it was removed");
+    let since = harness.last;
+    harness.see(member("n2", 1, since));
+    harness.see(plan(2, &[(id("n1", 1), 1), (id("n2", 1), since)], &[], "n2"));
+    assert_eq!(planned_for(&harness), ["n1", "n2"]);
+    harness.ack("plan");
+    let at = harness.ms + LEASE_MS;
+    harness.heartbeat_until(at - 1);
+    assert_eq!(planned_for(&harness), [""; 0], "nothing else to plan");
+    harness.heartbeat_until(at);
+    assert_eq!(planned_for(&harness), ["n1"], "nobody renews it: it was removed");
 }
 
-/// A rig in which `n2` has been evicted, but a claim still names it.
-fn with_a_dead_owner() -> Rig {
-    let mut rig = younger(&["n2"]);
-    let at = expiry(&rig);
-    rig.heartbeat_until(at);
-    rig.ack("lease.n2");
-    let leases = [lease("n2", 1, 1, LeaseState::Evicted)].into_iter().map(|record| rig.put(record)).collect();
-    rig.feed(Input::LeaseSnapshot { all: true, leases });
-    rig.ack("plan");
-    rig
+/// A harness in which `n2` has been evicted, but a claim still names it.
+fn with_a_dead_owner() -> Harness {
+    let mut harness = younger(&["n2"]);
+    let at = expiry(&harness);
+    harness.heartbeat_until(at);
+    harness.ack("lease.n2");
+    let leases = [lease("n2", 1, 1, LeaseState::Evicted)].into_iter().map(|record| harness.put(record)).collect();
+    harness.feed(Input::LeaseSnapshot { all: true, leases });
+    harness.ack("plan");
+    harness
 }
 
 #[test]
 fn the_records_of_a_dead_owner_stay_for_as_long_as_a_claim_names_it() {
-    let mut rig = with_a_dead_owner();
-    assert_eq!(rig.machine.take_stale(Duration::ZERO), []);
+    let mut harness = with_a_dead_owner();
+    assert_eq!(harness.machine.take_stale(Duration::ZERO), []);
     let without = || {
         let _off = without(&[Guard::KeepWhileNamed]);
         with_a_dead_owner().machine.take_stale(Duration::ZERO)
     };
     assert!(matches!(&without()[..], [stale] if stale.node.as_str() == "n2"));
-    rig.ack("own.0");
-    rig.heartbeat_until(rig.ms + HEARTBEAT_MS);
-    rig.ack("plan");
-    assert_eq!(rig.machine.take_stale(Duration::from_secs(60)), [], "it has only just ended");
-    let stale = rig.machine.take_stale(Duration::ZERO);
+    harness.ack("own.0");
+    harness.heartbeat_until(harness.ms + HEARTBEAT_MS);
+    harness.ack("plan");
+    assert_eq!(harness.machine.take_stale(Duration::from_secs(60)), [], "it has only just ended");
+    let stale = harness.machine.take_stale(Duration::ZERO);
     assert!(matches!(&stale[..], [stale] if stale.node.as_str() == "n2" && stale.member.is_some()), "{stale:?}");
-    assert_eq!(rig.machine.take_stale(Duration::ZERO), [], "it is told once");
+    assert_eq!(harness.machine.take_stale(Duration::ZERO), [], "it is told once");
 }

@@ -1,9 +1,9 @@
 //! Exhaustive model checking of a small ring, using the real state machines.
 //!
 //! Two nodes own one partition each and a third joins, with a budget of faults: a crash, a pause and a store timeout.
-//! `handoff` enumerates the transitions, `search` follows them all, and `fingerprint` identifies equivalent states. Every state
-//! must satisfy `invariants`. From every state, the ring must converge to a live owner for each partition if no further
-//! fault occurs. `docs/internals/exploration.md` describes the scope.
+//! `transitions` enumerates the transitions, `search` follows them all, and `fingerprint` identifies equivalent states.
+//! Every state must satisfy `invariants`. From every state, the ring must converge to a live owner for each partition
+//! if no further fault occurs. `docs/internals/exploration.md` describes the scope.
 //!
 //! `make explore` runs all scenarios up to a practical limit, and `EXPLORE=<name>` runs one. By default only the first
 //! states of two are explored.
@@ -70,9 +70,9 @@ fn report(scenario: &Scenario, found: &SearchResult, seconds: f64) {
     eprintln!("{:<16} {states:>10} states {moves:>11} moves depth {depth:>4} {seconds:>7.1} s {end}", scenario.name);
     let seen: Vec<String> = SEEN.iter().map(|seen| format!("{seen:?} {}", found.tally.of(*seen))).collect();
     eprintln!("    {}\n    given up: {:?}", seen.join(", "), found.tally.reasons());
-    if let Some((reason, way)) = &found.broken {
+    if let Some((reason, path)) = &found.broken {
         eprintln!("    {reason}");
-        way.iter().for_each(|line| eprintln!("    {line}"));
+        path.iter().for_each(|line| eprintln!("    {line}"));
     }
 }
 
@@ -153,7 +153,7 @@ fn print_where_found(guard: Guard, limit: u64) {
     for name in ["join", "pair-crash", "pair-pause", "pair-timeout"] {
         let found = explore(State::settled(named(name)), limit, &[guard]);
         let broken =
-            found.broken.map_or_else(|| "-".to_owned(), |(reason, way)| format!("{} moves: {reason}", way.len()));
+            found.broken.map_or_else(|| "-".to_owned(), |(reason, path)| format!("{} moves: {reason}", path.len()));
         eprintln!("{:<24} {name:<14} {:>7} states {broken}", guard.name(), found.states);
     }
 }

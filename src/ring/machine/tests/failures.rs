@@ -2,7 +2,7 @@
 //! docs/internals/failures.md that can be tested with a single machine.
 
 use super::handoff::{idle, moving, offered, refused, ring_of_two, transferred};
-use super::harness::{LEASE_MS, Rig, claim, id, lease, member, no_response, plan};
+use super::harness::{Harness, LEASE_MS, claim, id, lease, member, no_response, plan};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
 use crate::ring::io::Input;
 use crate::types::{Epoch, PartitionId};
@@ -21,8 +21,8 @@ fn reclaim_actions(revision: u64) -> [String; 3] {
 }
 
 /// The revision of `n1`'s own claim.
-fn own_claim(rig: &Rig) -> u64 {
-    rig.machine.state.view.claims[&PartitionId::new(0)].revision.0
+fn own_claim(harness: &Harness) -> u64 {
+    harness.machine.state.view.claims[&PartitionId::new(0)].revision.0
 }
 
 fn about_own_0(actions: Vec<String>) -> Vec<String> {
@@ -31,19 +31,19 @@ fn about_own_0(actions: Vec<String>) -> Vec<String> {
 
 #[test]
 fn target_crash_before_on_release_resumes_at_the_same_epoch() {
-    let mut rig = moving();
-    assert_eq!(rig.see(without_n2(3)), ["serve 0 e4"]);
+    let mut harness = moving();
+    assert_eq!(harness.see(without_n2(3)), ["serve 0 e4"]);
 }
 
 #[test]
 fn target_crash_during_on_release_is_handled_after_the_hook() {
-    let mut rig = moving();
-    rig.feed(idle(4));
-    assert!(rig.see(without_n2(3)).is_empty(), "calls for one partition never overlap");
-    let revision = own_claim(&rig);
-    let back = rig.hook(Ok(()));
+    let mut harness = moving();
+    harness.feed(idle(4));
+    assert!(harness.see(without_n2(3)).is_empty(), "calls for one partition never overlap");
+    let revision = own_claim(&harness);
+    let back = harness.hook(Ok(()));
     assert_eq!(back[back.len() - 3..], reclaim_actions(revision));
-    assert_eq!(rig.ack("own.0"), ["on_own 0:e5 Abandoned"]);
+    assert_eq!(harness.ack("own.0"), ["on_own 0:e5 Abandoned"]);
 }
 
 #[test]
@@ -51,49 +51,52 @@ fn target_crash_during_transfer_or_offer_leaves_the_owner_at_the_next_epoch() {
     let mut sending = moving();
     sending.feed(idle(4));
     sending.hook(Ok(()));
-    for mut rig in [sending, offered().0] {
-        let revision = own_claim(&rig);
-        assert_eq!(rig.see(without_n2(3)), reclaim_actions(revision));
-        assert_eq!(rig.ack("own.0"), ["on_own 0:e5 Abandoned"]);
-        assert_eq!(rig.hook(Ok(())), ["serve 0 e5"]);
-        assert!(rig.feed(transferred(4)).is_empty() && rig.feed(refused(4)).is_empty(), "what comes late is not meant");
+    for mut harness in [sending, offered().0] {
+        let revision = own_claim(&harness);
+        assert_eq!(harness.see(without_n2(3)), reclaim_actions(revision));
+        assert_eq!(harness.ack("own.0"), ["on_own 0:e5 Abandoned"]);
+        assert_eq!(harness.hook(Ok(())), ["serve 0 e5"]);
+        assert!(
+            harness.feed(transferred(4)).is_empty() && harness.feed(refused(4)).is_empty(),
+            "what comes late is not meant"
+        );
     }
 }
 
 #[test]
 fn a_target_that_dies_after_its_claim_is_taken_over_like_any_owner() {
-    let (mut rig, _) = offered();
-    assert_eq!(rig.see(claim(0, id("n2", 1), 5, HELD)), RELEASE_ACTIONS);
-    let revision = rig.last;
-    let taken = rig.see(without_n2(3));
+    let (mut harness, _) = offered();
+    assert_eq!(harness.see(claim(0, id("n2", 1), 5, HELD)), RELEASE_ACTIONS);
+    let revision = harness.last;
+    let taken = harness.see(without_n2(3));
     assert_eq!(taken, ["park 0 e6".to_owned(), format!("cas own.0@{revision} n1#1 e6 Held +subscribe")]);
-    assert_eq!(rig.ack("own.0"), ["on_own 0:e6 Takeover"]);
+    assert_eq!(harness.ack("own.0"), ["on_own 0:e6 Takeover"]);
 }
 
 #[test]
 fn owner_crash_before_its_offer_causes_a_takeover_and_a_late_offer_is_rejected() {
-    let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
-    assert_eq!(rig.see(without_n2(2)), ["park 0 e4", "cas own.0@3 n1#1 e4 Held +subscribe"]);
-    assert_eq!(rig.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"the partition is busy on the target\")"]);
-    assert_eq!(rig.ack("own.0"), ["on_own 0:e4 Takeover"], "and not with a state that may be half of it");
+    let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
+    assert_eq!(harness.see(without_n2(2)), ["park 0 e4", "cas own.0@3 n1#1 e4 Held +subscribe"]);
+    assert_eq!(harness.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"the partition is busy on the target\")"]);
+    assert_eq!(harness.ack("own.0"), ["on_own 0:e4 Takeover"], "and not with a state that may be half of it");
 }
 
 #[test]
 fn an_owner_that_dies_after_its_offer_leaves_one_claim_and_the_state_with_the_target() {
-    let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
-    rig.offer(0, 3, 3, id("n2", 1));
-    assert!(rig.see(without_n2(2)).is_empty(), "the claim on its way is the one");
-    assert_eq!(rig.ack("own.0"), ["on_own 0:e4 Switch"]);
-    assert_eq!(rig.hook(Ok(())), ["serve 0 e4"]);
+    let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
+    harness.offer(0, 3, 3, id("n2", 1));
+    assert!(harness.see(without_n2(2)).is_empty(), "the claim on its way is the one");
+    assert_eq!(harness.ack("own.0"), ["on_own 0:e4 Switch"]);
+    assert_eq!(harness.hook(Ok(())), ["serve 0 e4"]);
 }
 
 #[test]
 fn unacknowledged_reclaim_stays_parked_until_either_claim_is_seen() {
     let unanswered = || {
-        let (mut rig, _) = offered();
-        rig.feed(refused(4));
-        assert!(rig.fail("own.0", no_response()).is_empty());
-        rig
+        let (mut harness, _) = offered();
+        harness.feed(refused(4));
+        assert!(harness.fail("own.0", no_response()).is_empty());
+        harness
     };
     let mut target_won = unanswered();
     assert_eq!(target_won.see(claim(0, id("n2", 1), 5, HELD)), RELEASE_ACTIONS);
@@ -122,56 +125,56 @@ fn eviction_during_handoff_reports_a_loss_unless_on_release_was_already_called()
 
 #[test]
 fn transfer_failure_while_nats_is_down_is_abandoned_after_reconnect_without_serving() {
-    let mut rig = moving();
-    rig.feed(idle(4));
-    rig.hook(Ok(()));
-    let revision = own_claim(&rig);
-    rig.ms += LEASE_MS;
+    let mut harness = moving();
+    harness.feed(idle(4));
+    harness.hook(Ok(()));
+    let revision = own_claim(&harness);
+    harness.ms += LEASE_MS;
     let result = Err("no answer".to_owned());
     let broken = Input::Transferred { partition: PartitionId::new(0), epoch: Epoch::new(4), result };
-    assert_eq!(about_own_0(rig.feed(broken)), reclaim_actions(revision)[..2]);
-    let back = rig.ack("lease.n1");
+    assert_eq!(about_own_0(harness.feed(broken)), reclaim_actions(revision)[..2]);
+    let back = harness.ack("lease.n1");
     assert!(back.contains(&reclaim_actions(revision)[2]), "{back:?}");
-    assert_eq!(rig.ack("own.0"), ["on_own 0:e5 Abandoned"]);
+    assert_eq!(harness.ack("own.0"), ["on_own 0:e5 Abandoned"]);
 }
 
 #[test]
 fn a_claim_that_loses_the_race_is_dropped() {
-    let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
-    rig.see(without_n2(2));
-    assert_eq!(rig.fail("own.0", CasError::Conflict), RELEASE_ACTIONS);
-    assert!(rig.see(claim(0, id("n3", 1), 4, HELD)).is_empty(), "it is not gone");
+    let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
+    harness.see(without_n2(2));
+    assert_eq!(harness.fail("own.0", CasError::Conflict), RELEASE_ACTIONS);
+    assert!(harness.see(claim(0, id("n3", 1), 4, HELD)).is_empty(), "it is not gone");
 }
 
 /// `n1` is the coordinator and `n2` has announced that it is joining.
-fn with_joining_node() -> Rig {
-    let mut rig = Rig::joined(2, vec![]);
-    rig.heartbeat_until(600);
-    rig.ack("plan");
-    rig.see(lease("n2", 1, 0, LeaseState::Live));
-    let since = rig.last;
-    rig.see(member("n2", 1, since));
-    rig
+fn with_joining_node() -> Harness {
+    let mut harness = Harness::joined(2, vec![]);
+    harness.heartbeat_until(600);
+    harness.ack("plan");
+    harness.see(lease("n2", 1, 0, LeaseState::Live));
+    let since = harness.last;
+    harness.see(member("n2", 1, since));
+    harness
 }
 
 #[test]
 fn joining_node_crash_before_the_plan_moves_nothing() {
-    let mut rig = with_joining_node();
-    rig.see(lease("n2", 1, 1, LeaseState::Evicted));
-    let quiet = rig.heartbeat_until(rig.ms + LEASE_MS);
+    let mut harness = with_joining_node();
+    harness.see(lease("n2", 1, 1, LeaseState::Evicted));
+    let quiet = harness.heartbeat_until(harness.ms + LEASE_MS);
     assert!(!quiet.iter().any(|action| action.starts_with("cas plan")), "{quiet:?}");
 }
 
 #[test]
 fn joining_node_crash_after_the_plan_causes_a_new_plan() {
-    let mut rig = with_joining_node();
-    let planned = rig.heartbeat_until(rig.ms + 500);
+    let mut harness = with_joining_node();
+    let planned = harness.heartbeat_until(harness.ms + 500);
     assert!(
         planned.iter().any(|action| action.starts_with("cas plan@") && action.ends_with("rows n1 n2")),
         "{planned:?}"
     );
-    rig.ack("plan");
-    let replanned = rig.see(lease("n2", 1, 1, LeaseState::Evicted));
+    harness.ack("plan");
+    let replanned = harness.see(lease("n2", 1, 1, LeaseState::Evicted));
     assert!(
         replanned.iter().any(|action| action.starts_with("cas plan@") && action.ends_with("rows n1 n1")),
         "{replanned:?}"
@@ -180,20 +183,20 @@ fn joining_node_crash_after_the_plan_causes_a_new_plan() {
 
 #[test]
 fn an_unacknowledged_plan_that_was_applied_is_not_rewritten() {
-    let mut rig = with_joining_node();
-    rig.heartbeat_until(rig.ms + 500);
-    let at = rig.pending.iter().position(|pending| pending.key == Key::Plan).unwrap();
-    let written = rig.pending[at].clone();
-    rig.fail("plan", no_response());
-    let seen = rig.see((written.key, written.record));
-    let later = rig.heartbeat_until(rig.ms + LEASE_MS / 2);
+    let mut harness = with_joining_node();
+    harness.heartbeat_until(harness.ms + 500);
+    let at = harness.pending.iter().position(|pending| pending.key == Key::Plan).unwrap();
+    let written = harness.pending[at].clone();
+    harness.fail("plan", no_response());
+    let seen = harness.see((written.key, written.record));
+    let later = harness.heartbeat_until(harness.ms + LEASE_MS / 2);
     assert!(!seen.iter().chain(&later).any(|action| action.starts_with("cas plan")), "{seen:?} {later:?}");
 }
 
 #[test]
 fn the_node_stops_even_if_its_lease_release_is_unacknowledged() {
-    let mut rig = Rig::joined(1, ring_of_two("n2", "n2"));
-    let given_up = rig.give_up("told to");
+    let mut harness = Harness::joined(1, ring_of_two("n2", "n2"));
+    let given_up = harness.give_up("told to");
     assert_eq!(given_up[0], "gate closed");
-    assert_eq!(rig.fail("lease.n1", no_response()).last().unwrap(), "finish GaveUp(\"told to\")");
+    assert_eq!(harness.fail("lease.n1", no_response()).last().unwrap(), "finish GaveUp(\"told to\")");
 }

@@ -1,7 +1,7 @@
 //! The first plan of a new generation waits until every member of the last plan has rejoined, or twelve leases have
 //! passed. Also tests how claims from the previous generation are treated.
 
-use super::harness::{LEASE_MS, Rig, claim, id, lease, member, plan};
+use super::harness::{Harness, LEASE_MS, claim, id, lease, member, plan};
 use crate::coord::{ClaimState, Key, Knew, LeaseState, Record, Resumed};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
@@ -26,28 +26,28 @@ fn rejoined_lease(knew: Option<(u64, Incarnation)>) -> (Key, Record) {
 }
 
 /// `n1` acquires its lease in generation 2, in a store with these claims and other nodes' leases.
-fn join_generation(rig: &mut Rig, claims: Vec<(Key, Record)>, leases: Vec<(Key, Record)>) {
-    let claims = claims.into_iter().map(|claim| rig.put(claim)).collect();
-    rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
-    rig.feed(Input::RingSnapshot(claims));
-    rig.wake_at(LEASE_MS);
-    rig.ack_after_watch("lease.n1");
-    let own = rig.own_lease();
-    let leases = leases.into_iter().map(|lease| rig.put(lease)).chain([own]).collect();
-    rig.feed(Input::LeaseSnapshot { all: true, leases });
-    rig.ack_after_watch("member.n1");
+fn join_generation(harness: &mut Harness, claims: Vec<(Key, Record)>, leases: Vec<(Key, Record)>) {
+    let claims = claims.into_iter().map(|claim| harness.put(claim)).collect();
+    harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
+    harness.feed(Input::RingSnapshot(claims));
+    harness.wake_at(LEASE_MS);
+    harness.ack_after_watch("lease.n1");
+    let own = harness.own_lease();
+    let leases = leases.into_iter().map(|lease| harness.put(lease)).chain([own]).collect();
+    harness.feed(Input::LeaseSnapshot { all: true, leases });
+    harness.ack_after_watch("member.n1");
 }
 
 /// Like `join_generation`, with replication and with `n2` as a member.
-fn joined_with_replicas(former: Option<PreviousMembership>, leases: Vec<(Key, Record)>) -> Rig {
-    let mut rig = Rig::after_a_reset_with_replicas(former);
-    join_generation(&mut rig, vec![], leases);
-    rig.see(member("n2", 9, 100));
-    rig
+fn joined_with_replicas(former: Option<PreviousMembership>, leases: Vec<(Key, Record)>) -> Harness {
+    let mut harness = Harness::after_a_reset_with_replicas(former);
+    join_generation(&mut harness, vec![], leases);
+    harness.see(member("n2", 9, 100));
+    harness
 }
 
-fn plans(rig: &Rig) -> bool {
-    rig.pending.iter().any(|pending| pending.key == Key::Plan)
+fn plans(harness: &Harness) -> bool {
+    harness.pending.iter().any(|pending| pending.key == Key::Plan)
 }
 
 fn was(node: &str) -> Incarnation {
@@ -57,18 +57,18 @@ fn was(node: &str) -> Incarnation {
 #[test]
 fn plans_after_the_join_debounce_once_all_members_have_rejoined() {
     let both = [id("n1", 1), id("n2", 1)];
-    let mut rig = joined_with_replicas(knew(3, &both), vec![rejoined_lease(Some((3, was("n2"))))]);
-    rig.heartbeat_until(LEASE_MS * 3 / 2);
-    assert!(plans(&rig), "{:?}", rig.events);
+    let mut harness = joined_with_replicas(knew(3, &both), vec![rejoined_lease(Some((3, was("n2"))))]);
+    harness.heartbeat_until(LEASE_MS * 3 / 2);
+    assert!(plans(&harness), "{:?}", harness.events);
 }
 
 fn waits(former: Option<PreviousMembership>, leases: Vec<(Key, Record)>) -> Vec<Event> {
-    let mut rig = joined_with_replicas(former, leases);
-    rig.heartbeat_until(LEASE_MS * 12 - 1);
-    assert!(!plans(&rig));
-    rig.heartbeat_until(LEASE_MS * 12 + 1);
-    assert!(plans(&rig));
-    rig.events.into_iter().filter(|event| matches!(event, Event::FormerSets { .. })).collect()
+    let mut harness = joined_with_replicas(former, leases);
+    harness.heartbeat_until(LEASE_MS * 12 - 1);
+    assert!(!plans(&harness));
+    harness.heartbeat_until(LEASE_MS * 12 + 1);
+    assert!(plans(&harness));
+    harness.events.into_iter().filter(|event| matches!(event, Event::FormerSets { .. })).collect()
 }
 
 #[test]
@@ -89,30 +89,30 @@ fn waits_for_members_that_may_still_be_serving_in_isolation() {
 #[test]
 fn an_evicted_node_with_claims_is_remembered_because_its_set_may_still_serve() {
     let members = [(id("n1", 1), 5)];
-    let mut rig = Rig::joined(1, vec![claim(0, id("n2", 1), 3, ClaimState::Held)]);
-    rig.see(plan(7, &members, &[id("n2", 1)], "n1"));
-    let former = rig.machine.previous_membership().unwrap();
+    let mut harness = Harness::joined(1, vec![claim(0, id("n2", 1), 3, ClaimState::Held)]);
+    harness.see(plan(7, &members, &[id("n2", 1)], "n1"));
+    let former = harness.machine.previous_membership().unwrap();
     assert_eq!((former.version, former.members), (7, vec![id("n1", 1), id("n2", 1)]));
 }
 
 #[test]
 fn without_that_rule_partitions_are_given_out_at_once() {
     let _off = without(&[Guard::FormerSetsEnd]);
-    let mut rig = joined_with_replicas(None, vec![]);
-    rig.heartbeat_until(LEASE_MS * 3 / 2);
-    assert!(plans(&rig));
+    let mut harness = joined_with_replicas(None, vec![]);
+    harness.heartbeat_until(LEASE_MS * 3 / 2);
+    assert!(plans(&harness));
 }
 
 /// `n1` plans alone in generation 2, without replication.
-fn planned_beside(claim: (Key, Record), leases: Vec<(Key, Record)>) -> Rig {
-    let mut rig = Rig::after_a_reset(1);
-    join_generation(&mut rig, vec![claim], leases);
-    rig.heartbeat_until(LEASE_MS * 3 / 2);
-    rig
+fn planned_beside(claim: (Key, Record), leases: Vec<(Key, Record)>) -> Harness {
+    let mut harness = Harness::after_a_reset(1);
+    join_generation(&mut harness, vec![claim], leases);
+    harness.heartbeat_until(LEASE_MS * 3 / 2);
+    harness
 }
 
-fn gone(rig: &Rig) -> Vec<NodeId> {
-    let plan = rig.pending.iter().find_map(|pending| match &pending.record {
+fn gone(harness: &Harness) -> Vec<NodeId> {
+    let plan = harness.pending.iter().find_map(|pending| match &pending.record {
         Record::Plan(plan) => Some(plan),
         _ => None,
     });
@@ -121,9 +121,9 @@ fn gone(rig: &Rig) -> Vec<NodeId> {
 
 #[test]
 fn a_claim_applied_after_a_rollback_is_taken_over_though_its_owner_has_no_lease() {
-    let mut rig = planned_beside(claim(0, id("n2", 1), 1, ClaimState::Held), vec![]);
-    assert_eq!(gone(&rig), [id("n2", 1)]);
-    assert_eq!(rig.ack("plan"), ["park 0 e4294967297", "cas own.0@1 n1#4294967297 e4294967297 Held +subscribe"]);
+    let mut harness = planned_beside(claim(0, id("n2", 1), 1, ClaimState::Held), vec![]);
+    assert_eq!(gone(&harness), [id("n2", 1)]);
+    assert_eq!(harness.ack("plan"), ["park 0 e4294967297", "cas own.0@1 n1#4294967297 e4294967297 Held +subscribe"]);
     // In a recreated store, a node's start counter begins at one again.
     let later_start = claim(0, id("n2", 3), 1, ClaimState::Held);
     assert_eq!(gone(&planned_beside(later_start, vec![lease("n2", 1, 1, LeaseState::Live)])), [id("n2", 3)]);

@@ -1,6 +1,6 @@
 //! Claims and planned handoffs, checked as lists of actions.
 
-use super::harness::{LEASE_MS, Rig, claim, id, lease, member, no_response, plan, timing};
+use super::harness::{Harness, LEASE_MS, claim, id, lease, member, no_response, plan, timing};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
@@ -21,20 +21,20 @@ pub(super) fn ring_of_two(owner: &str, planned: &str) -> Vec<(Key, Record)> {
 }
 
 /// `n1` owns partition 0 at epoch 4, as planned by `n2`.
-fn owning() -> Rig {
-    let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
-    rig.offer(0, 3, 3, id("n2", 1));
-    rig.ack("own.0");
-    assert_eq!(rig.hook(Ok(())), ["serve 0 e4"]);
-    rig
+fn owning() -> Harness {
+    let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
+    harness.offer(0, 3, 3, id("n2", 1));
+    harness.ack("own.0");
+    assert_eq!(harness.hook(Ok(())), ["serve 0 e4"]);
+    harness
 }
 
 /// Like `owning`, but the plan now assigns the partition to `n2`.
-pub(super) fn moving() -> Rig {
-    let mut rig = owning();
+pub(super) fn moving() -> Harness {
+    let mut harness = owning();
     let members = [(id("n2", 1), 1), (id("n1", 1), 5)];
-    assert_eq!(rig.see(plan(2, &members, &[], "n2")), ["park 0 e4"]);
-    rig
+    assert_eq!(harness.see(plan(2, &members, &[], "n2")), ["park 0 e4"]);
+    harness
 }
 
 pub(super) fn idle(epoch: u64) -> Input {
@@ -50,110 +50,114 @@ pub(super) fn refused(epoch: u64) -> Input {
 }
 
 /// The status of partition 0 in this node's report.
-fn standing(rig: &Rig) -> OwnershipStatus {
-    rig.machine.report().partitions[0].2
+fn standing(harness: &Harness) -> OwnershipStatus {
+    harness.machine.report().partitions[0].2
 }
 
 /// Runs a handoff up to the offer. Also returns the claim's revision.
-pub(super) fn offered() -> (Rig, u64) {
-    let mut rig = moving();
-    assert_eq!(rig.feed(idle(4)), ["on_release 0:e4 Handoff"]);
-    assert_eq!(rig.hook(Ok(())), ["transfer 0 e4 to n2#1"]);
-    let offer = rig.feed(transferred(4));
-    let revision = rig.last - 1;
+pub(super) fn offered() -> (Harness, u64) {
+    let mut harness = moving();
+    assert_eq!(harness.feed(idle(4)), ["on_release 0:e4 Handoff"]);
+    assert_eq!(harness.hook(Ok(())), ["transfer 0 e4 to n2#1"]);
+    let offer = harness.feed(transferred(4));
+    let revision = harness.last - 1;
     assert_eq!(offer, ["revoke 0".to_owned(), format!("offer 0 e4 @{revision} to n2#1")]);
-    (rig, revision)
+    (harness, revision)
 }
 
 #[test]
 fn the_owner_parks_releases_transfers_offers_and_forwards_once_the_target_has_it() {
-    let (mut rig, _) = offered();
-    assert!(rig.feed(idle(4)).is_empty(), "a repeated notice changes nothing");
-    assert!(rig.feed(transferred(4)).is_empty());
-    assert_eq!(rig.see(claim(0, id("n2", 1), 5, HELD)), ["forward 0", "unsubscribe 0", "discard 0"]);
+    let (mut harness, _) = offered();
+    assert!(harness.feed(idle(4)).is_empty(), "a repeated notice changes nothing");
+    assert!(harness.feed(transferred(4)).is_empty());
+    assert_eq!(harness.see(claim(0, id("n2", 1), 5, HELD)), ["forward 0", "unsubscribe 0", "discard 0"]);
 }
 
 #[test]
 fn the_target_parks_subscribes_and_claims_then_starts_then_serves() {
-    let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
-    let accepted = rig.offer(0, 3, 3, id("n2", 1));
+    let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
+    let accepted = harness.offer(0, 3, 3, id("n2", 1));
     assert_eq!(accepted, ["answer Ok(())", "park 0 e4", "cas own.0@3 n1#1 e4 Held +subscribe"]);
-    assert_eq!(rig.ack("own.0"), ["on_own 0:e4 Switch"]);
-    assert_eq!(rig.hook(Ok(())), ["serve 0 e4"]);
+    assert_eq!(harness.ack("own.0"), ["on_own 0:e4 Switch"]);
+    assert_eq!(harness.hook(Ok(())), ["serve 0 e4"]);
 }
 
 #[test]
 fn a_partition_that_comes_ahead_of_its_plan_does_not_go_straight_back() {
-    let mut rig = Rig::joined(1, ring_of_two("n2", "n2"));
-    rig.offer(0, 3, 3, id("n2", 1));
-    rig.ack("own.0");
-    assert_eq!(rig.hook(Ok(())), ["serve 0 e4"]);
+    let mut harness = Harness::joined(1, ring_of_two("n2", "n2"));
+    harness.offer(0, 3, 3, id("n2", 1));
+    harness.ack("own.0");
+    assert_eq!(harness.hook(Ok(())), ["serve 0 e4"]);
     let wait = u64::try_from(timing().backoff.as_millis()).unwrap();
-    assert!(rig.heartbeat_until(wait - 1).is_empty(), "the plan that gives it to this node may be on its way");
-    assert_eq!(rig.heartbeat_until(wait), ["park 0 e4"], "where it is not, the known one holds");
+    assert!(harness.heartbeat_until(wait - 1).is_empty(), "the plan that gives it to this node may be on its way");
+    assert_eq!(harness.heartbeat_until(wait), ["park 0 e4"], "where it is not, the known one holds");
 }
 
 #[test]
 fn an_offer_is_rejected_with_less_than_half_a_lease_left_or_a_newer_claim_known() {
-    let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
-    rig.see(claim(0, id("n2", 1), 4, HELD));
-    assert_eq!(rig.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"the target knows a newer claim\")"]);
-    rig.ms = LEASE_MS / 4 + 1;
-    let late = rig.offer(0, 4, rig.last, id("n2", 1));
+    let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
+    harness.see(claim(0, id("n2", 1), 4, HELD));
+    assert_eq!(harness.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"the target knows a newer claim\")"]);
+    harness.ms = LEASE_MS / 4 + 1;
+    let late = harness.offer(0, 4, harness.last, id("n2", 1));
     assert_eq!(late[0], "answer Err(\"the target has less than half of its lease left\")");
 }
 
 #[test]
 fn a_rejected_offer_is_abandoned_by_claiming_the_next_epoch_at_the_same_revision() {
-    let (mut rig, revision) = offered();
-    let abandoned = rig.feed(refused(4));
+    let (mut harness, revision) = offered();
+    let abandoned = harness.feed(refused(4));
     let cas = format!("cas own.0@{revision} n1#1 e5 Held +subscribe");
     assert_eq!(abandoned, ["revoke 0".to_owned(), "park 0 e5".to_owned(), cas]);
-    assert_eq!(rig.ack("own.0"), ["on_own 0:e5 Abandoned"]);
-    assert_eq!(rig.hook(Ok(())), ["serve 0 e5"]);
+    assert_eq!(harness.ack("own.0"), ["on_own 0:e5 Abandoned"]);
+    assert_eq!(harness.hook(Ok(())), ["serve 0 e5"]);
 }
 
 #[test]
 fn an_abandoned_handoff_is_not_reported_as_serving_until_the_claim_is_decided() {
-    let (mut rig, _) = offered();
-    rig.feed(refused(4));
-    rig.fail("own.0", no_response());
-    assert_eq!(standing(&rig), OwnershipStatus::Starting, "its claim still names this node, which holds requests back");
-    rig.see(claim(0, id("n1", 1), 5, HELD));
-    assert_eq!(rig.hook(Ok(())), ["serve 0 e5"]);
-    assert_eq!(standing(&rig), OwnershipStatus::Serving);
+    let (mut harness, _) = offered();
+    harness.feed(refused(4));
+    harness.fail("own.0", no_response());
+    assert_eq!(
+        standing(&harness),
+        OwnershipStatus::Starting,
+        "its claim still names this node, which holds requests back"
+    );
+    harness.see(claim(0, id("n1", 1), 5, HELD));
+    assert_eq!(harness.hook(Ok(())), ["serve 0 e5"]);
+    assert_eq!(standing(&harness), OwnershipStatus::Serving);
 }
 
 #[test]
 fn an_abandoned_move_whose_target_won_is_handed_over_after_all() {
-    let (mut rig, _) = offered();
-    rig.feed(refused(4));
-    assert!(rig.fail("own.0", CasError::Conflict).is_empty(), "the watch tells who won");
-    assert_eq!(rig.see(claim(0, id("n2", 1), 5, HELD)), ["forward 0", "unsubscribe 0", "discard 0"]);
+    let (mut harness, _) = offered();
+    harness.feed(refused(4));
+    assert!(harness.fail("own.0", CasError::Conflict).is_empty(), "the watch tells who won");
+    assert_eq!(harness.see(claim(0, id("n2", 1), 5, HELD)), ["forward 0", "unsubscribe 0", "discard 0"]);
 }
 
 #[test]
 fn backpressure_while_parked_resumes_serving_at_the_same_epoch() {
-    let mut rig = moving();
-    assert_eq!(rig.feed(Input::Pressure { partition: PartitionId::new(0) }), ["serve 0 e4"]);
-    assert!(rig.feed(idle(4)).is_empty());
-    assert_eq!(rig.heartbeat_until(rig.ms + 101), ["park 0 e4"]);
+    let mut harness = moving();
+    assert_eq!(harness.feed(Input::Pressure { partition: PartitionId::new(0) }), ["serve 0 e4"]);
+    assert!(harness.feed(idle(4)).is_empty());
+    assert_eq!(harness.heartbeat_until(harness.ms + 101), ["park 0 e4"]);
 }
 
 #[test]
 fn backpressure_during_on_release_abandons_the_handoff_after_the_hook() {
-    let mut rig = moving();
-    rig.feed(idle(4));
-    assert!(rig.feed(Input::Pressure { partition: PartitionId::new(0) }).is_empty());
-    let abandoned = rig.hook(Ok(()));
+    let mut harness = moving();
+    harness.feed(idle(4));
+    assert!(harness.feed(Input::Pressure { partition: PartitionId::new(0) }).is_empty());
+    let abandoned = harness.hook(Ok(()));
     assert_eq!(abandoned[..2], ["revoke 0", "park 0 e5"]);
     assert!(abandoned[2].starts_with("cas own.0@"), "{abandoned:?}");
 }
 
 #[test]
 fn an_undecided_offer_is_abandoned_at_its_deadline_and_the_epoch_given_away_is_not_served_again() {
-    let (mut rig, revision) = offered();
-    let mut later = rig.heartbeat_until(rig.ms + 5000);
+    let (mut harness, revision) = offered();
+    let mut later = harness.heartbeat_until(harness.ms + 5000);
     // Ignore the unrelated eviction of the silent coordinator.
     later.retain(|action| !action.contains("leases") && !action.contains("lease.n2"));
     let cas = format!("cas own.0@{revision} n1#1 e5 Held +subscribe");
@@ -162,47 +166,47 @@ fn an_undecided_offer_is_abandoned_at_its_deadline_and_the_epoch_given_away_is_n
 
 #[test]
 fn a_takeover_while_parked_notifies_the_service_of_the_loss() {
-    let mut rig = moving();
-    let lost = rig.see(claim(0, id("n2", 1), 5, HELD));
+    let mut harness = moving();
+    let lost = harness.see(claim(0, id("n2", 1), 5, HELD));
     assert_eq!(lost, ["revoke 0", "forward 0", "on_release 0:e4 Lost"]);
-    assert_eq!(rig.hook(Ok(())), ["forward 0", "unsubscribe 0", "discard 0"]);
+    assert_eq!(harness.hook(Ok(())), ["forward 0", "unsubscribe 0", "discard 0"]);
 }
 
 #[test]
 fn a_partition_taken_over_while_on_release_runs_waits_for_it() {
-    let mut rig = moving();
-    rig.feed(idle(4));
-    assert_eq!(rig.see(claim(0, id("n2", 1), 5, HELD)), ["revoke 0", "forward 0"]);
-    assert_eq!(rig.hook(Ok(())), ["forward 0", "unsubscribe 0", "discard 0"]);
+    let mut harness = moving();
+    harness.feed(idle(4));
+    assert_eq!(harness.see(claim(0, id("n2", 1), 5, HELD)), ["revoke 0", "forward 0"]);
+    assert_eq!(harness.hook(Ok(())), ["forward 0", "unsubscribe 0", "discard 0"]);
 }
 
 #[test]
 fn the_handoff_hook_is_deferred_while_suspended() {
-    let mut rig = moving();
-    rig.ms += LEASE_MS;
-    let suspended = rig.feed(idle(4));
+    let mut harness = moving();
+    harness.ms += LEASE_MS;
+    let suspended = harness.feed(idle(4));
     assert!(!suspended.iter().any(|action| action.starts_with("on_release")), "{suspended:?}");
-    let resumed = rig.ack("lease.n1");
+    let resumed = harness.ack("lease.n1");
     assert!(resumed.contains(&"on_release 0:e4 Handoff".to_owned()), "{resumed:?}");
 }
 
 #[test]
 fn nothing_is_started_while_suspended() {
-    let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
-    rig.offer(0, 3, 3, id("n2", 1));
-    rig.wake_at(LEASE_MS);
-    assert!(rig.ack("own.0").is_empty());
-    assert_eq!(rig.ack("lease.n1").last().unwrap(), "on_own 0:e4 Switch");
+    let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
+    harness.offer(0, 3, 3, id("n2", 1));
+    harness.wake_at(LEASE_MS);
+    assert!(harness.ack("own.0").is_empty());
+    assert_eq!(harness.ack("lease.n1").last().unwrap(), "on_own 0:e4 Switch");
 }
 
 #[test]
 fn an_unacknowledged_claim_stays_parked_until_the_watch_a_retry_or_another_claim_settles_it() {
     let timed_out = || {
-        let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
-        rig.offer(0, 3, 3, id("n2", 1));
-        let quiet = rig.fail("own.0", no_response());
+        let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
+        harness.offer(0, 3, 3, id("n2", 1));
+        let quiet = harness.fail("own.0", no_response());
         assert!(quiet.is_empty(), "{quiet:?}");
-        rig
+        harness
     };
     let mut watched = timed_out();
     assert_eq!(watched.see(claim(0, id("n1", 1), 4, HELD)), ["on_own 0:e4 Switch"]);
@@ -220,89 +224,89 @@ fn an_unacknowledged_claim_stays_parked_until_the_watch_a_retry_or_another_claim
 
 #[test]
 fn a_claim_seen_before_the_plan_of_its_owner_changes_nothing() {
-    let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
+    let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
     // The owner has no member record and is in no plan, but that does not prove it is gone.
-    assert!(rig.see(claim(0, id("n9", 1), 4, HELD)).is_empty());
+    assert!(harness.see(claim(0, id("n9", 1), 4, HELD)).is_empty());
     let members = [(id("n2", 1), 1), (id("n1", 1), 5)];
-    assert!(rig.see(plan(2, &members, &[], "n1")).is_empty());
+    assert!(harness.see(plan(2, &members, &[], "n1")).is_empty());
     // A different incarnation of the owner is gone.
-    assert!(rig.see(plan(3, &members, &[id("n9", 2)], "n1")).is_empty());
-    let taken = rig.see(plan(4, &members, &[id("n9", 1)], "n1"));
-    let revision = rig.last - 3;
+    assert!(harness.see(plan(3, &members, &[id("n9", 2)], "n1")).is_empty());
+    let taken = harness.see(plan(4, &members, &[id("n9", 1)], "n1"));
+    let revision = harness.last - 3;
     assert_eq!(taken, ["park 0 e5".to_owned(), format!("cas own.0@{revision} n1#1 e5 Held +subscribe")]);
 }
 
 #[test]
 fn the_first_snapshot_is_one_unit() {
-    let mut rig = Rig::new(1);
-    rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
+    let mut harness = Harness::new(1);
+    harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
     // The claim's owner is in no plan seen here, which does not prove that it is gone.
     let records =
         [member("n2", 1, 1), claim(0, id("n3", 1), 2, HELD), plan(9, &[(id("n2", 1), 1), (id("n1", 1), 4)], &[], "n1")];
-    let updates = records.into_iter().map(|record| rig.put(record)).collect();
-    assert_eq!(rig.feed(Input::RingSnapshot(updates)), ["cas lease.n1@0 #1 beat 0 Live"]);
-    let first = rig.ack_after_watch("lease.n1");
+    let updates = records.into_iter().map(|record| harness.put(record)).collect();
+    assert_eq!(harness.feed(Input::RingSnapshot(updates)), ["cas lease.n1@0 #1 beat 0 Live"]);
+    let first = harness.ack_after_watch("lease.n1");
     assert!(!first.iter().any(|action| action.contains("own.0")), "{first:?}");
 }
 
 #[test]
 fn a_failed_on_own_releases_the_partition_and_excludes_it_temporarily() {
-    let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
-    rig.offer(0, 3, 3, id("n2", 1));
-    rig.ack("own.0");
-    let failed = rig.hook(Err("no disk"));
+    let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
+    harness.offer(0, 3, 3, id("n2", 1));
+    harness.ack("own.0");
+    let failed = harness.hook(Err("no disk"));
     assert_eq!(failed[..2], ["park 0 e4", "revoke 0"]);
     assert!(failed[2].ends_with("n1#1 e4 Released"), "{failed:?}");
-    assert_eq!(standing(&rig), OwnershipStatus::Starting, "nobody serves it while it is given back");
-    let released = rig.ack("own.0");
+    assert_eq!(standing(&harness), OwnershipStatus::Starting, "nobody serves it while it is given back");
+    let released = harness.ack("own.0");
     assert_eq!(released[..3], ["forward 0", "unsubscribe 0", "discard 0"]);
-    rig.heartbeat_until(399);
-    let excluded = rig
+    harness.heartbeat_until(399);
+    let excluded = harness
         .pending
         .iter()
         .any(|pending| matches!(&pending.record, Record::Member(member) if member.excluded == [PartitionId::new(0)]));
-    assert!(excluded, "{:?}", rig.pending);
+    assert!(excluded, "{:?}", harness.pending);
     // The plan still assigns it here, but the node must wait for the backoff.
-    assert!(rig.heartbeat_until(399).is_empty());
-    rig.ack_after_watch("member.n1");
-    let again = rig.heartbeat_until(401);
+    assert!(harness.heartbeat_until(399).is_empty());
+    harness.ack_after_watch("member.n1");
+    let again = harness.heartbeat_until(401);
     assert!(again.iter().any(|action| action.starts_with("cas own.0") && action.contains("e5 Held")), "{again:?}");
 }
 
 #[test]
 fn a_failed_batch_is_retried_one_by_one_and_only_the_failures_are_released() {
-    let mut rig = Rig::joined(2, vec![]);
-    rig.heartbeat_until(600);
-    rig.ack("plan");
-    let [first, second] = [rig.pending[0].clone(), rig.pending[1].clone()];
+    let mut harness = Harness::joined(2, vec![]);
+    harness.heartbeat_until(600);
+    harness.ack("plan");
+    let [first, second] = [harness.pending[0].clone(), harness.pending[1].clone()];
     // One snapshot delivers both claims in the same step.
-    let updates = [first, second].into_iter().map(|pending| rig.put((pending.key, pending.record))).collect();
-    assert_eq!(rig.feed(Input::RingSnapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
-    assert_eq!(rig.hook(Err("one of them")), ["on_own 0:e1 Initial", "on_own 1:e1 Initial"]);
-    assert_eq!(rig.hook(Ok(())), ["serve 0 e1"]);
-    assert_eq!(rig.hook(Err("this one"))[..2], ["park 1 e1", "revoke 1"]);
+    let updates = [first, second].into_iter().map(|pending| harness.put((pending.key, pending.record))).collect();
+    assert_eq!(harness.feed(Input::RingSnapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
+    assert_eq!(harness.hook(Err("one of them")), ["on_own 0:e1 Initial", "on_own 1:e1 Initial"]);
+    assert_eq!(harness.hook(Ok(())), ["serve 0 e1"]);
+    assert_eq!(harness.hook(Err("this one"))[..2], ["park 1 e1", "revoke 1"]);
 }
 
 #[test]
 fn a_failure_event_names_the_hook_that_failed() {
-    let failed = |rig: &Rig| {
-        let hooks = rig.events.iter().filter_map(|event| match event {
+    let failed = |harness: &Harness| {
+        let hooks = harness.events.iter().filter_map(|event| match event {
             Event::HookFailed { hook, .. } => Some(*hook),
             _ => None,
         });
         hooks.collect::<Vec<_>>()
     };
     for (reason, hook) in [("no disk", "on_own"), ("restore failed: no disk", "restore")] {
-        let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
-        rig.offer(0, 3, 3, id("n2", 1));
-        rig.ack("own.0");
-        rig.hook(Err(reason));
-        assert_eq!(failed(&rig), [hook]);
+        let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
+        harness.offer(0, 3, 3, id("n2", 1));
+        harness.ack("own.0");
+        harness.hook(Err(reason));
+        assert_eq!(failed(&harness), [hook]);
     }
-    let mut rig = moving();
-    rig.feed(idle(4));
-    rig.hook(Ok(()));
+    let mut harness = moving();
+    harness.feed(idle(4));
+    harness.hook(Ok(()));
     let result = Err("snapshot failed: no disk".to_owned());
-    rig.feed(Input::Transferred { partition: PartitionId::new(0), epoch: Epoch::new(4), result });
-    assert_eq!(failed(&rig), ["snapshot"]);
+    harness.feed(Input::Transferred { partition: PartitionId::new(0), epoch: Epoch::new(4), result });
+    assert_eq!(failed(&harness), ["snapshot"]);
 }

@@ -1,7 +1,7 @@
 //! Test harness that drives one machine step by step, with a millisecond clock and a store that only counts revisions.
 //!
 //! Each action is rendered as short text so that tests can compare whole action lists. Routes are dropped and events
-//! are collected separately ([`Rig::events`]).
+//! are collected separately ([`Harness::events`]).
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ pub(super) struct RigWrite {
 }
 
 /// The machine of node `n1` and its outstanding operations.
-pub(super) struct Rig {
+pub(super) struct Harness {
     pub(super) machine: Machine,
     pub(super) ms: u64,
     pub(super) last: u64,
@@ -55,7 +55,7 @@ pub(super) fn own_uuid() -> Uuid {
     Uuid::from_u128(1)
 }
 
-/// All IDs share the rig's UUID, so `id("n1", 1)` is the machine's own first incarnation.
+/// All IDs share the harness's UUID, so `id("n1", 1)` is the machine's own first incarnation.
 pub(super) fn id(node: &str, start: u64) -> NodeId {
     NodeId { node: name(node), incarnation: Incarnation { start, id: own_uuid() } }
 }
@@ -122,32 +122,32 @@ pub(super) fn plan(version: u64, members: &[(NodeId, u64)], gone: &[NodeId], row
     (Key::Plan, Record::Plan(plan))
 }
 
-impl Rig {
+impl Harness {
     pub(super) fn new(partitions: u16) -> Self {
         Self::with(partitions, timing())
     }
 
     pub(super) fn with(partitions: u16, timing: Timing) -> Self {
-        Self::build(partitions, timing, (false, Generation::new(1)))
+        Self::build(partitions, timing, false, Generation::new(1))
     }
 
     /// Like `joined`, with replication.
     pub(super) fn with_replicas(partitions: u16, records: Vec<(Key, Record)>) -> Self {
-        let mut rig = Self::build(partitions, timing(), (true, Generation::new(1)));
-        rig.join(records);
-        rig
+        let mut harness = Self::build(partitions, timing(), true, Generation::new(1));
+        harness.join(records);
+        harness
     }
 
     /// A node in generation 2, after metadata loss.
     pub(super) fn after_a_reset(partitions: u16) -> Self {
-        Self::build(partitions, timing(), (false, Generation::new(2)))
+        Self::build(partitions, timing(), false, Generation::new(2))
     }
 
     /// Like `after_a_reset`, with replication. `former` is what the node knew of generation 1.
     pub(super) fn after_a_reset_with_replicas(former: Option<PreviousMembership>) -> Self {
-        let mut rig = Self::build(1, timing(), (true, Generation::new(2)));
-        rig.machine.state.identity.former = former;
-        rig
+        let mut harness = Self::build(1, timing(), true, Generation::new(2));
+        harness.machine.state.identity.former = former;
+        harness
     }
 
     /// Gives the machine the records remembered by its previous incarnation.
@@ -161,7 +161,7 @@ impl Rig {
         Update { key: Key::Lease(name("n1")), revision: seen.revision, record: Record::Lease(seen.record.clone()) }
     }
 
-    fn build(partitions: u16, timing: Timing, (replicates, generation): (bool, Generation)) -> Self {
+    fn build(partitions: u16, timing: Timing, replicates: bool, generation: Generation) -> Self {
         let identity = Identity {
             node: name("n1"),
             incarnation_id: own_uuid(),
@@ -189,9 +189,9 @@ impl Rig {
 
     /// A node `n1` that holds its lease (at revision `since`) in a ring with these records.
     pub(super) fn joined(partitions: u16, records: Vec<(Key, Record)>) -> Self {
-        let mut rig = Self::new(partitions);
-        rig.join(records);
-        rig
+        let mut harness = Self::new(partitions);
+        harness.join(records);
+        harness
     }
 
     pub(super) fn join(&mut self, records: Vec<(Key, Record)>) {

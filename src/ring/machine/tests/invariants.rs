@@ -46,7 +46,7 @@ pub(super) type HookKey = (usize, u32, PartitionId);
 pub(super) struct Checker {
     executed_by: BTreeMap<(PartitionId, Epoch), Incarnation>,
     offered: BTreeSet<(PartitionId, Epoch, NodeId, NodeId)>,
-    given_away: BTreeSet<(PartitionId, Epoch, NodeId)>,
+    offered_epochs: BTreeSet<(PartitionId, Epoch, NodeId)>,
     hooks: BTreeMap<HookKey, Hooks>,
     running: BTreeMap<(usize, u32, OpId), Vec<PartitionId>>,
 }
@@ -115,33 +115,33 @@ impl Checker {
     }
 
     pub(super) fn offered(&mut self, partition: PartitionId, epoch: Epoch, from: NodeId, to: NodeId) {
-        self.given_away.insert((partition, epoch, from.clone()));
+        self.offered_epochs.insert((partition, epoch, from.clone()));
         self.offered.insert((partition, epoch, from, to));
     }
 
-    pub(super) fn on_own(&mut self, place: HookKey, epoch: Epoch, op: OpId) -> Checked {
-        let hooks = self.hooks.entry(place).or_default();
+    pub(super) fn on_own(&mut self, hook_key: HookKey, epoch: Epoch, op: OpId) -> Checked {
+        let hooks = self.hooks.entry(hook_key).or_default();
         let fits = match hooks.calls {
             LastHookCall::None => true,
             LastHookCall::Released { epoch: last } => epoch > last,
             LastHookCall::Owned { epoch: last, ok } => !ok && epoch >= last,
         };
         if !fits || hooks.running.is_some() {
-            return Err(format!("{place:?}: on_own e{epoch} after {hooks:?}"));
+            return Err(format!("{hook_key:?}: on_own e{epoch} after {hooks:?}"));
         }
         *hooks = Hooks { calls: LastHookCall::Owned { epoch, ok: false }, running: Some(op) };
-        self.running.entry((place.0, place.1, op)).or_default().push(place.2);
+        self.running.entry((hook_key.0, hook_key.1, op)).or_default().push(hook_key.2);
         Ok(())
     }
 
-    pub(super) fn on_release(&mut self, place: HookKey, epoch: Epoch, op: OpId) -> Checked {
-        let hooks = self.hooks.entry(place).or_default();
+    pub(super) fn on_release(&mut self, hook_key: HookKey, epoch: Epoch, op: OpId) -> Checked {
+        let hooks = self.hooks.entry(hook_key).or_default();
         let owned = matches!(hooks.calls, LastHookCall::Owned { epoch: last, .. } if last == epoch);
         if !owned || hooks.running.is_some() {
-            return Err(format!("{place:?}: on_release e{epoch} after {hooks:?}"));
+            return Err(format!("{hook_key:?}: on_release e{epoch} after {hooks:?}"));
         }
         *hooks = Hooks { calls: LastHookCall::Released { epoch }, running: Some(op) };
-        self.running.entry((place.0, place.1, op)).or_default().push(place.2);
+        self.running.entry((hook_key.0, hook_key.1, op)).or_default().push(hook_key.2);
         Ok(())
     }
 
@@ -157,29 +157,30 @@ impl Checker {
 
     /// Checks that a partition is served only after `on_own` succeeded at this epoch, and never at an epoch that was
     /// already offered.
-    pub(super) fn served(&self, place: HookKey, epoch: Epoch, id: &NodeId) -> Checked {
-        let hooks = self.hooks.get(&place).cloned().unwrap_or_default();
+    pub(super) fn served(&self, hook_key: HookKey, epoch: Epoch, id: &NodeId) -> Checked {
+        let hooks = self.hooks.get(&hook_key).cloned().unwrap_or_default();
         if hooks.calls != (LastHookCall::Owned { epoch, ok: true }) || hooks.running.is_some() {
-            return Err(format!("{place:?}: served at e{epoch} after {hooks:?}"));
+            return Err(format!("{hook_key:?}: served at e{epoch} after {hooks:?}"));
         }
-        if self.given_away.contains(&(place.2, epoch, id.clone())) {
-            return Err(format!("{place:?}: e{epoch} is served again after it was offered"));
+        if self.offered_epochs.contains(&(hook_key.2, epoch, id.clone())) {
+            return Err(format!("{hook_key:?}: e{epoch} is served again after it was offered"));
         }
         Ok(())
     }
 
     /// Checks that a finished machine has no running hook and has called `on_release` for every partition it owned.
     pub(super) fn check_all_released(&self, process: usize, run_id: u32) -> Checked {
-        let of_this = |place: &HookKey| place.0 == process && place.1 == run_id;
-        let untold = self.hooks.iter().find(|(place, hooks)| {
-            of_this(place) && (hooks.running.is_some() || matches!(hooks.calls, LastHookCall::Owned { ok: true, .. }))
+        let of_this = |hook_key: &HookKey| hook_key.0 == process && hook_key.1 == run_id;
+        let unreleased = self.hooks.iter().find(|(hook_key, hooks)| {
+            of_this(hook_key)
+                && (hooks.running.is_some() || matches!(hooks.calls, LastHookCall::Owned { ok: true, .. }))
         });
-        untold.map_or(Ok(()), |(place, hooks)| Err(format!("{place:?}: over, and left at {hooks:?}")))
+        unreleased.map_or(Ok(()), |(hook_key, hooks)| Err(format!("{hook_key:?}: over, and left at {hooks:?}")))
     }
 
     pub(super) fn forget_run(&mut self, process: usize, run_id: u32) {
-        self.hooks.retain(|place, _| (place.0, place.1) != (process, run_id));
-        self.running.retain(|place, _| (place.0, place.1) != (process, run_id));
+        self.hooks.retain(|hook_key, _| (hook_key.0, hook_key.1) != (process, run_id));
+        self.running.retain(|hook_key, _| (hook_key.0, hook_key.1) != (process, run_id));
     }
 
     /// Drops history from before the claim's current epoch. Any later event that contradicts that history also
@@ -187,7 +188,7 @@ impl Checker {
     pub(super) fn forget_before(&mut self, partition: PartitionId, epoch: Epoch) {
         self.executed_by.retain(|(p, e), _| *p != partition || *e >= epoch);
         self.offered.retain(|(p, e, ..)| *p != partition || *e >= epoch);
-        self.given_away.retain(|(p, e, _)| *p != partition || e.next() >= epoch);
+        self.offered_epochs.retain(|(p, e, _)| *p != partition || e.next() >= epoch);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Operator controls: pause, cordon, pins and a malformed `config` record.
 
-use super::harness::{LEASE_MS, Rig, claim, id, lease, member, plan};
+use super::harness::{Harness, LEASE_MS, claim, id, lease, member, plan};
 use crate::coord::{ClaimState, Key, LeaseState, Record, Revision};
 use crate::ring::event::Event;
 
@@ -10,31 +10,31 @@ fn config(text: &str) -> (Key, Record) {
 }
 
 /// `n1` alone owns four partitions, with these `config` fields.
-fn alone(text: &str) -> Rig {
-    let mut rig = Rig::joined(4, vec![config(text)]);
-    rig.heartbeat_until(500);
-    rig.ack("plan");
+fn alone(text: &str) -> Harness {
+    let mut harness = Harness::joined(4, vec![config(text)]);
+    harness.heartbeat_until(500);
+    harness.ack("plan");
     for partition in 0..4 {
-        rig.ack(&format!("own.{partition}"));
-        rig.hook(Ok(()));
+        harness.ack(&format!("own.{partition}"));
+        harness.hook(Ok(()));
     }
-    rig
+    harness
 }
 
 /// Joins `n2` and returns the coordinator's actions.
-fn second_joins(rig: &mut Rig) -> Vec<String> {
-    rig.see(lease("n2", 1, 0, LeaseState::Live));
-    rig.see(member("n2", 1, rig.last));
-    let mut actions = rig.heartbeat_until(rig.ms + 500);
-    actions.extend(rig.ack("plan"));
+fn second_joins(harness: &mut Harness) -> Vec<String> {
+    harness.see(lease("n2", 1, 0, LeaseState::Live));
+    harness.see(member("n2", 1, harness.last));
+    let mut actions = harness.heartbeat_until(harness.ms + 500);
+    actions.extend(harness.ack("plan"));
     actions
 }
 
 /// Writes a config. Returns the rows of the resulting plan and the actions after its acknowledgement.
-fn replanned(rig: &mut Rig, text: &str) -> (String, Vec<String>) {
-    let actions = rig.see(config(text));
+fn replanned(harness: &mut Harness, text: &str) -> (String, Vec<String>) {
+    let actions = harness.see(config(text));
     let rows = actions.iter().find_map(|action| action.split_once("rows ")).map(|(_, rows)| rows.to_owned());
-    let followed = if rows.is_some() { rig.ack("plan") } else { Vec::new() };
+    let followed = if rows.is_some() { harness.ack("plan") } else { Vec::new() };
     (rows.unwrap_or_default(), followed)
 }
 
@@ -44,54 +44,54 @@ fn rows(actions: &[String]) -> &str {
 
 #[test]
 fn a_node_that_joins_a_paused_ring_is_a_member_without_partitions_until_it_is_resumed() {
-    let mut rig = alone(r#""paused":true"#);
-    let joined = second_joins(&mut rig);
+    let mut harness = alone(r#""paused":true"#);
+    let joined = second_joins(&mut harness);
     assert_eq!(joined.len(), 1, "{joined:?}");
     assert_eq!(rows(&joined), "n1 n1 n1 n1");
-    let (rows, followed) = replanned(&mut rig, r#""paused":false"#);
+    let (rows, followed) = replanned(&mut harness, r#""paused":false"#);
     assert_eq!(rows.matches("n2").count(), 2, "{rows}");
     assert_eq!(followed.iter().filter(|action| action.starts_with("park ")).count(), 2, "{followed:?}");
 }
 
 #[test]
 fn a_cordoned_node_gets_nothing_until_it_is_uncordoned() {
-    let mut rig = alone(r#""cordoned":["n2"]"#);
-    let joined = second_joins(&mut rig);
+    let mut harness = alone(r#""cordoned":["n2"]"#);
+    let joined = second_joins(&mut harness);
     assert_eq!(rows(&joined), "n1 n1 n1 n1");
-    let (rows, _) = replanned(&mut rig, r#""cordoned":[]"#);
+    let (rows, _) = replanned(&mut harness, r#""cordoned":[]"#);
     assert_eq!(rows.matches("n2").count(), 2, "{rows}");
 }
 
 #[test]
 fn a_pin_moves_its_partition_even_to_a_cordoned_node_of_a_paused_ring() {
-    let mut rig = alone(r#""paused":true,"cordoned":["n2"]"#);
-    second_joins(&mut rig);
+    let mut harness = alone(r#""paused":true,"cordoned":["n2"]"#);
+    second_joins(&mut harness);
     let (rows, followed) =
-        replanned(&mut rig, r#""paused":true,"cordoned":["n2"],"pins":{"2":"n2","9":"n2","1":"n7"}"#);
+        replanned(&mut harness, r#""paused":true,"cordoned":["n2"],"pins":{"2":"n2","9":"n2","1":"n7"}"#);
     assert_eq!(rows, "n1 n1 n2 n1");
     assert_eq!(followed, ["park 2 e1"]);
 }
 
 #[test]
 fn an_equivalent_config_writes_no_plan() {
-    let mut rig = alone(r#""paused":true"#);
-    let (rows, _) = replanned(&mut rig, r#""paused":true,"later":7"#);
+    let mut harness = alone(r#""paused":true"#);
+    let (rows, _) = replanned(&mut harness, r#""paused":true,"later":7"#);
     assert_eq!(rows, "");
 }
 
 #[test]
 fn a_malformed_config_keeps_the_last_good_one_and_is_reported_once() {
-    let mut rig = alone(r#""paused":true"#);
-    rig.events.clear();
-    let bad = rig.put(config(r#""paused":"yes""#));
-    assert!(rig.see_at(bad.clone()).is_empty());
+    let mut harness = alone(r#""paused":true"#);
+    harness.events.clear();
+    let bad = harness.put(config(r#""paused":"yes""#));
+    assert!(harness.see_at(bad.clone()).is_empty());
     // The same update again, as after a relist.
-    assert!(rig.see_at(bad).is_empty());
-    let refused = rig.events.iter().filter(|event| matches!(event, Event::ConfigRefused { .. })).count();
-    assert_eq!(refused, 1, "{:?}", rig.events);
-    let joined = second_joins(&mut rig);
+    assert!(harness.see_at(bad).is_empty());
+    let refused = harness.events.iter().filter(|event| matches!(event, Event::ConfigRefused { .. })).count();
+    assert_eq!(refused, 1, "{:?}", harness.events);
+    let joined = second_joins(&mut harness);
     assert_eq!(rows(&joined), "n1 n1 n1 n1", "still paused");
-    let (rows, _) = replanned(&mut rig, r#""paused":false"#);
+    let (rows, _) = replanned(&mut harness, r#""paused":false"#);
     assert_eq!(rows.matches("n2").count(), 2, "{rows}");
 }
 
@@ -110,10 +110,10 @@ fn a_new_coordinator_without_a_readable_config_uses_the_previous_plans_config() 
         records.extend((0..4).map(|partition| claim(partition, id("n2", 1), 1, ClaimState::Held)));
         records.push(paused_plan(7, &[(id("n2", 1), 1000)], "n2 n2 n2 n2"));
         records.extend(unreadable);
-        let mut rig = Rig::joined(4, records);
-        let planned = rig.heartbeat_until(LEASE_MS / 2 - 1);
+        let mut harness = Harness::joined(4, records);
+        let planned = harness.heartbeat_until(LEASE_MS / 2 - 1);
         assert_eq!(rows(&planned), "n2 n2 n2 n2", "with n1 as a member, and nothing for it");
-        assert!(rig.pending.iter().any(|pending| match &pending.record {
+        assert!(harness.pending.iter().any(|pending| match &pending.record {
             Record::Plan(plan) => plan.config.paused && plan.members.len() == 2,
             _ => false,
         }));
@@ -122,11 +122,11 @@ fn a_new_coordinator_without_a_readable_config_uses_the_previous_plans_config() 
 
 #[test]
 fn a_move_that_lands_after_the_ring_was_paused_is_planned_where_it_landed() {
-    let mut rig = alone(r#""paused":false"#);
-    second_joins(&mut rig);
-    let (rows, _) = replanned(&mut rig, r#""paused":true"#);
+    let mut harness = alone(r#""paused":false"#);
+    second_joins(&mut harness);
+    let (rows, _) = replanned(&mut harness, r#""paused":true"#);
     assert_eq!(rows, "n1 n1 n1 n1");
-    let landed = rig.see(claim(0, id("n2", 1), 2, ClaimState::Held));
+    let landed = harness.see(claim(0, id("n2", 1), 2, ClaimState::Held));
     let planned = landed.iter().find(|action| action.starts_with("cas plan")).cloned().unwrap_or_default();
     assert!(planned.ends_with("rows n2 n1 n1 n1"), "{landed:?}");
 }
@@ -140,22 +140,22 @@ fn the_target_of_a_move_that_lands_in_a_paused_ring_keeps_it_until_the_next_plan
         claim(0, id("n2", 1), 1, ClaimState::Held),
         plan(1, &members, &[], "n1"),
     ];
-    let mut rig = Rig::joined(1, records);
-    rig.offer(0, 1, 3, id("n2", 1));
-    rig.see(paused_plan(2, &members, "n2"));
-    rig.ack("own.0");
-    let serving = rig.hook(Ok(()));
+    let mut harness = Harness::joined(1, records);
+    harness.offer(0, 1, 3, id("n2", 1));
+    harness.see(paused_plan(2, &members, "n2"));
+    harness.ack("own.0");
+    let serving = harness.hook(Ok(()));
     assert_eq!(serving, ["serve 0 e2"], "it does not go back at once");
-    assert_eq!(rig.see(paused_plan(3, &members, "n1")), Vec::<String>::new());
-    assert_eq!(rig.see(plan(4, &members, &[], "n2")), ["park 0 e2"]);
+    assert_eq!(harness.see(paused_plan(3, &members, "n1")), Vec::<String>::new());
+    assert_eq!(harness.see(plan(4, &members, &[], "n2")), ["park 0 e2"]);
 }
 
 #[test]
 fn an_older_config_that_is_seen_late_changes_nothing() {
-    let mut rig = alone(r#""paused":true"#);
-    let mut late = rig.put(config(r#""paused":false"#));
+    let mut harness = alone(r#""paused":true"#);
+    let mut late = harness.put(config(r#""paused":false"#));
     late.revision = Revision(1);
-    rig.events.clear();
-    assert!(rig.see_at(late).is_empty());
-    assert!(rig.events.is_empty(), "{:?}", rig.events);
+    harness.events.clear();
+    assert!(harness.see_at(late).is_empty());
+    assert!(harness.events.is_empty(), "{:?}", harness.events);
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::harness::{LEASE_MS, Rig, id, lease, no_response};
+use super::harness::{Harness, LEASE_MS, id, lease, no_response};
 use super::replica_set::{HELD, all, claim, planned, ring, wants};
 use crate::coord::{CasError, ClaimState, LeaseState, OnLoss, Record, RingConfig};
 use crate::ring::event::Event;
@@ -15,31 +15,31 @@ const P: PartitionId = PartitionId::new(0);
 const RECOVERING: ClaimState = ClaimState::Recovering;
 
 /// The owner `n4` is gone, leaving the in-sync set `set`. The plan assigns the partition to `row`.
-fn orphaned(set: &[NodeId], row: &str) -> Rig {
+fn orphaned(set: &[NodeId], row: &str) -> Harness {
     orphaned_as(set, &[id("n4", 1)], row, RingConfig::default(), HELD)
 }
 
-fn orphaned_as(set: &[NodeId], gone: &[NodeId], row: &str, config: RingConfig, state: ClaimState) -> Rig {
-    let mut rig = ring(claim(3, set, state), wants(1, "n2"));
-    rig.events.clear();
-    assert!(rig.pending.is_empty());
-    rig.see(planned(2, &all(), gone, row, config));
-    rig
+fn orphaned_as(set: &[NodeId], gone: &[NodeId], row: &str, config: RingConfig, state: ClaimState) -> Harness {
+    let mut harness = ring(claim(3, set, state), wants(1, "n2"));
+    harness.events.clear();
+    assert!(harness.pending.is_empty());
+    harness.see(planned(2, &all(), gone, row, config));
+    harness
 }
 
 /// How long to wait before starting empty when the whole in-sync set is gone.
 const EMPTY_START_DELAY: Duration = Duration::from_millis(11 * LEASE_MS);
 
 /// Advances time while all nodes renew their leases.
-fn advance(rig: &mut Rig, ms: u64) {
-    let end = rig.ms + ms;
+fn advance(harness: &mut Harness, ms: u64) {
+    let end = harness.ms + ms;
     for beat in 100.. {
-        if rig.ms >= end {
+        if harness.ms >= end {
             return;
         }
-        rig.heartbeat_until((rig.ms + LEASE_MS / 4).min(end));
-        rig.see(lease("n2", 1, beat, LeaseState::Live));
-        rig.see(lease("n3", 1, beat, LeaseState::Live));
+        harness.heartbeat_until((harness.ms + LEASE_MS / 4).min(end));
+        harness.see(lease("n2", 1, beat, LeaseState::Live));
+        harness.see(lease("n3", 1, beat, LeaseState::Live));
     }
 }
 
@@ -47,59 +47,59 @@ fn recovered(in_sync: &[NodeId]) -> Input {
     Input::Recovered { partition: P, epoch: Epoch::new(4), result: Ok(in_sync.to_vec()) }
 }
 
-fn claims(rig: &Rig) -> usize {
-    rig.pending.iter().filter(|pending| pending.key.text() == "own.0").count()
+fn claims(harness: &Harness) -> usize {
+    harness.pending.iter().filter(|pending| pending.key.text() == "own.0").count()
 }
 
 /// `n1` has taken over with `n2` as the other survivor, and recovery is in flight.
-fn recovering() -> Rig {
-    let mut rig = orphaned(&[id("n4", 1), id("n1", 1), id("n2", 1)], "n1,n2,n3");
-    assert_eq!(claims(&rig), 1);
-    assert_eq!(rig.ack("own.0"), ["recover 0 e4 from n1#1 n2#1"]);
-    assert_eq!(rig.events, [Event::Recovering { partition: P }]);
-    rig
+fn recovering() -> Harness {
+    let mut harness = orphaned(&[id("n4", 1), id("n1", 1), id("n2", 1)], "n1,n2,n3");
+    assert_eq!(claims(&harness), 1);
+    assert_eq!(harness.ack("own.0"), ["recover 0 e4 from n1#1 n2#1"]);
+    assert_eq!(harness.events, [Event::Recovering { partition: P }]);
+    harness
 }
 
 #[test]
 fn an_in_sync_replica_takes_over_recovers_records_the_set_and_serves() {
-    let mut rig = recovering();
-    let revision = rig.last;
-    assert_eq!(rig.feed(recovered(&[id("n2", 1)])), [format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n2#1]")]);
-    assert!(rig.feed(recovered(&[])).is_empty(), "said once");
-    assert_eq!(rig.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 of 3", "on_own 0:e4 Takeover"]);
-    assert_eq!(rig.hook(Ok(())), ["serve 0 e4", "replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
+    let mut harness = recovering();
+    let revision = harness.last;
+    assert_eq!(harness.feed(recovered(&[id("n2", 1)])), [format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n2#1]")]);
+    assert!(harness.feed(recovered(&[])).is_empty(), "said once");
+    assert_eq!(harness.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 of 3", "on_own 0:e4 Takeover"]);
+    assert_eq!(harness.hook(Ok(())), ["serve 0 e4", "replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
 }
 
 #[test]
 fn an_incomplete_replica_releases_the_partition_to_the_rest_of_the_set() {
-    let mut rig = recovering();
-    let revision = rig.last;
+    let mut harness = recovering();
+    let revision = harness.last;
     let nothing = Input::Recovered { partition: P, epoch: Epoch::new(4), result: Err("half a copy".to_owned()) };
-    let actions = rig.feed(nothing);
+    let actions = harness.feed(nothing);
     assert!(actions.contains(&format!("cas own.0@{revision} n1#1 e4 Released")), "{actions:?}");
-    let released = rig.pending.iter().find_map(|pending| match &pending.record {
+    let released = harness.pending.iter().find_map(|pending| match &pending.record {
         Record::Own(claim) => Some(claim.replicas.clone()),
         _ => None,
     });
     assert_eq!(released, Some(vec![id("n2", 1)]));
-    assert!(rig.events.contains(&Event::RecoveryFailed { partition: P, reason: "half a copy".to_owned() }));
+    assert!(harness.events.contains(&Event::RecoveryFailed { partition: P, reason: "half a copy".to_owned() }));
 }
 
 #[test]
 fn unresponsive_survivors_and_non_members_are_left_out_of_the_recovered_set() {
-    let mut rig = recovering();
-    let revision = rig.last;
-    assert_eq!(rig.feed(recovered(&[id("n3", 1)])), [format!("cas own.0@{revision} n1#1 e4 Held")]);
-    assert_eq!(rig.ack("own.0"), ["replicate 0 e4 n1#1 of 3", "on_own 0:e4 Takeover"]);
+    let mut harness = recovering();
+    let revision = harness.last;
+    assert_eq!(harness.feed(recovered(&[id("n3", 1)])), [format!("cas own.0@{revision} n1#1 e4 Held")]);
+    assert_eq!(harness.ack("own.0"), ["replicate 0 e4 n1#1 of 3", "on_own 0:e4 Takeover"]);
 }
 
 #[test]
 fn an_unacknowledged_recovered_set_is_retried_until_settled() {
     let timed_out = || {
-        let mut rig = recovering();
-        rig.feed(recovered(&[id("n2", 1)]));
-        assert!(rig.fail("own.0", no_response()).is_empty());
-        rig
+        let mut harness = recovering();
+        harness.feed(recovered(&[id("n2", 1)]));
+        assert!(harness.fail("own.0", no_response()).is_empty());
+        harness
     };
     let started = ["replicate 0 e4 n1#1 n2#1 of 3", "on_own 0:e4 Takeover"];
     let mut landed = timed_out();
@@ -119,8 +119,8 @@ fn an_unacknowledged_recovered_set_is_retried_until_settled() {
 #[test]
 fn a_recovering_owner_that_dies_is_followed_by_another_survivor() {
     let set = [id("n4", 1), id("n1", 1), id("n2", 1)];
-    let mut rig = orphaned_as(&set, &[id("n4", 1)], "n1,n2", RingConfig::default(), RECOVERING);
-    assert_eq!(rig.ack("own.0"), ["recover 0 e4 from n1#1 n2#1"]);
+    let mut harness = orphaned_as(&set, &[id("n4", 1)], "n1,n2", RingConfig::default(), RECOVERING);
+    assert_eq!(harness.ack("own.0"), ["recover 0 e4 from n1#1 n2#1"]);
 }
 
 #[test]
@@ -141,29 +141,29 @@ fn only_the_first_planned_in_sync_incarnation_takes_over() {
 
 #[test]
 fn a_released_partition_goes_to_a_node_with_a_replica() {
-    let given_back = |set: &[NodeId]| orphaned_as(set, &[], "n1,n2", RingConfig::default(), ClaimState::Released);
-    let mut rig = given_back(&[id("n2", 1), id("n1", 1)]);
-    assert_eq!(rig.ack("own.0"), ["recover 0 e4 from n1#1 n2#1"]);
-    assert_eq!(claims(&given_back(&[id("n2", 1), id("n3", 1)])), 0);
+    let released = |set: &[NodeId]| orphaned_as(set, &[], "n1,n2", RingConfig::default(), ClaimState::Released);
+    let mut harness = released(&[id("n2", 1), id("n1", 1)]);
+    assert_eq!(harness.ack("own.0"), ["recover 0 e4 from n1#1 n2#1"]);
+    assert_eq!(claims(&released(&[id("n2", 1), id("n3", 1)])), 0);
 }
 
 #[test]
 fn where_the_whole_set_is_gone_the_planned_owner_starts_empty_if_the_loss_is_accepted() {
     let (set, gone) = ([id("n4", 1), id("n5", 1)], [id("n4", 1), id("n5", 1)]);
-    let mut rig = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), HELD);
+    let mut harness = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), HELD);
     // If merely isolated from the store, the old set may keep serving for ten leases.
-    assert_eq!(rig.events, [Event::StartsEmptyLater { partition: P, after: EMPTY_START_DELAY }]);
+    assert_eq!(harness.events, [Event::StartsEmptyLater { partition: P, after: EMPTY_START_DELAY }]);
     let lost: Vec<NodeName> = set.iter().map(|id| id.node.clone()).collect();
-    let waits = |rig: &Rig| rig.machine.report().waits;
+    let waits = |harness: &Harness| harness.machine.report().waits;
     let left = |left| vec![(P, WaitReport { wait: Wait::EmptyStart { left }, lost: lost.clone() })];
-    assert_eq!(waits(&rig), left(EMPTY_START_DELAY));
-    advance(&mut rig, 11 * LEASE_MS - 1);
-    assert_eq!(claims(&rig), 0);
-    assert_eq!(waits(&rig), left(Duration::from_millis(1)));
-    advance(&mut rig, LEASE_MS);
-    assert_eq!(waits(&rig), []);
-    assert_eq!(rig.events[1..], [Event::Lost { partition: P, accepted: true }]);
-    let begun = rig.ack("own.0");
+    assert_eq!(waits(&harness), left(EMPTY_START_DELAY));
+    advance(&mut harness, 11 * LEASE_MS - 1);
+    assert_eq!(claims(&harness), 0);
+    assert_eq!(waits(&harness), left(Duration::from_millis(1)));
+    advance(&mut harness, LEASE_MS);
+    assert_eq!(waits(&harness), []);
+    assert_eq!(harness.events[1..], [Event::Lost { partition: P, accepted: true }]);
+    let begun = harness.ack("own.0");
     assert_eq!(begun, ["discard 0", "replicate 0 e4 n1#1 of 3", "on_own 0:e4 Takeover"]);
     // One of them is not known to be gone.
     let unproven = orphaned_as(&set, &gone[..1], "n1,n2", RingConfig::default(), HELD);
@@ -178,15 +178,15 @@ fn with_on_loss_wait_a_lost_partition_waits_and_is_reported_once() {
     let (set, gone) = ([id("n4", 1), id("n5", 1)], [id("n4", 1), id("n5", 1)]);
     let mut wait = RingConfig::default();
     wait.on_loss = OnLoss::Wait;
-    let mut rig = orphaned_as(&set, &gone, "n1,n2", wait.clone(), HELD);
-    assert_eq!((claims(&rig), rig.events.clone()), (0, vec![Event::Lost { partition: P, accepted: false }]));
-    rig.see(planned(3, &all(), &gone, "n1,n3", wait));
-    assert_eq!(rig.events.len(), 1);
-    advance(&mut rig, 12 * LEASE_MS);
+    let mut harness = orphaned_as(&set, &gone, "n1,n2", wait.clone(), HELD);
+    assert_eq!((claims(&harness), harness.events.clone()), (0, vec![Event::Lost { partition: P, accepted: false }]));
+    harness.see(planned(3, &all(), &gone, "n1,n3", wait));
+    assert_eq!(harness.events.len(), 1);
+    advance(&mut harness, 12 * LEASE_MS);
     let lost = set.iter().map(|id| id.node.clone()).collect();
-    assert_eq!(rig.machine.report().waits, [(P, WaitReport { wait: Wait::Acceptance, lost })]);
-    rig.see(planned(4, &all(), &gone, "n1,n3", RingConfig::default()));
-    assert_eq!(claims(&rig), 1, "accepted now, and whoever was cut off serves no more");
+    assert_eq!(harness.machine.report().waits, [(P, WaitReport { wait: Wait::Acceptance, lost })]);
+    harness.see(planned(4, &all(), &gone, "n1,n3", RingConfig::default()));
+    assert_eq!(claims(&harness), 1, "accepted now, and whoever was cut off serves no more");
 }
 
 #[test]
@@ -195,27 +195,27 @@ fn with_on_loss_wait_a_partition_released_by_the_last_node_waits() {
     wait.on_loss = OnLoss::Wait;
     let (key, Record::Own(mut last)) = claim(3, &[id("n4", 1)], ClaimState::Released) else { panic!("a claim") };
     last.replicas.clear();
-    let mut rig = ring((key, Record::Own(last)), wants(1, "n2"));
-    rig.events.clear();
-    rig.see(planned(2, &all(), &[], "n1,n2", wait));
-    assert_eq!((claims(&rig), rig.events.clone()), (0, vec![Event::Lost { partition: P, accepted: false }]));
-    rig.see(planned(3, &all(), &[], "n1,n3", RingConfig::default()));
-    assert_eq!(claims(&rig), 1, "accepted now");
+    let mut harness = ring((key, Record::Own(last)), wants(1, "n2"));
+    harness.events.clear();
+    harness.see(planned(2, &all(), &[], "n1,n2", wait));
+    assert_eq!((claims(&harness), harness.events.clone()), (0, vec![Event::Lost { partition: P, accepted: false }]));
+    harness.see(planned(3, &all(), &[], "n1,n3", RingConfig::default()));
+    assert_eq!(claims(&harness), 1, "accepted now");
 }
 
 #[test]
 fn a_lone_owner_is_replaced_at_once_unless_it_was_recovering() {
     let (set, gone) = ([id("n4", 1)], [id("n4", 1)]);
-    let rig = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), HELD);
-    assert_eq!((claims(&rig), rig.events), (1, vec![Event::Lost { partition: P, accepted: true }]));
+    let harness = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), HELD);
+    assert_eq!((claims(&harness), harness.events), (1, vec![Event::Lost { partition: P, accepted: true }]));
     // The owner may have claimed the partition without yet fencing the set that it recovers from.
-    let mut rig = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), RECOVERING);
+    let mut harness = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), RECOVERING);
     assert_eq!(
-        (claims(&rig), rig.events.clone()),
+        (claims(&harness), harness.events.clone()),
         (0, vec![Event::StartsEmptyLater { partition: P, after: EMPTY_START_DELAY }])
     );
-    advance(&mut rig, 11 * LEASE_MS);
-    assert_eq!(claims(&rig), 1);
+    advance(&mut harness, 11 * LEASE_MS);
+    assert_eq!(claims(&harness), 1);
 }
 
 #[test]

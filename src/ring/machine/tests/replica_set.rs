@@ -1,6 +1,6 @@
 //! Tests of in-sync set changes, handoffs to members and replicas on non-owners, asserted as lists of actions.
 
-use super::harness::{LEASE_MS, Rig, id, lease, member, no_response, plan};
+use super::harness::{Harness, LEASE_MS, id, lease, member, no_response, plan};
 use crate::coord::{CasError, Claim, ClaimState, Key, LeaseState, Record, Revision, RingConfig};
 use crate::ring::event::{Event, RemovalReason};
 use crate::ring::io::{Input, Offer, OpId};
@@ -39,102 +39,102 @@ pub(super) fn claim(epoch: u64, set: &[NodeId], state: ClaimState) -> (Key, Reco
 }
 
 /// A ring of `n2`, `n3`, `n1` with this claim (at revision 5) and plan.
-pub(super) fn ring(claim: (Key, Record), plan: (Key, Record)) -> Rig {
+pub(super) fn ring(claim: (Key, Record), plan: (Key, Record)) -> Harness {
     let leases = [lease("n2", 1, 1, LeaseState::Live), lease("n3", 1, 1, LeaseState::Live)];
     let others = [member("n2", 1, 1), member("n3", 1, 2), claim, plan];
-    Rig::with_replicas(1, leases.into_iter().chain(others).collect())
+    Harness::with_replicas(1, leases.into_iter().chain(others).collect())
 }
 
-fn offer_to(rig: &mut Rig, set: &[NodeId]) -> Vec<String> {
+fn offer_to(harness: &mut Harness, set: &[NodeId]) -> Vec<String> {
     let (epoch, revision, from) = (Epoch::new(3), Revision(5), id("n2", 1));
     let offer = Offer { partition: P, epoch, revision, from, replicas: set.to_vec() };
-    rig.feed(Input::Offered { op: OpId(1 << 62), offer })
+    harness.feed(Input::Offered { op: OpId(1 << 62), offer })
 }
 
 /// `n1` serves at epoch 4, with `n2` in sync and `n3` as a learner, as planned.
-fn serving() -> Rig {
+fn serving() -> Harness {
     let set = [id("n2", 1), id("n1", 1)];
-    let mut rig = ring(claim(3, &set, HELD), wants(1, "n1,n2,n3"));
-    let accepted = offer_to(&mut rig, &set);
+    let mut harness = ring(claim(3, &set, HELD), wants(1, "n1,n2,n3"));
+    let accepted = offer_to(&mut harness, &set);
     assert_eq!(accepted, ["answer Ok(())", "park 0 e4", "cas own.0@5 n1#1 e4 Held [n1#1 n2#1] +subscribe"]);
-    assert_eq!(rig.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 of 3", "on_own 0:e4 Switch"]);
-    assert_eq!(rig.hook(Ok(())), ["serve 0 e4", "replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
-    rig
+    assert_eq!(harness.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 of 3", "on_own 0:e4 Switch"]);
+    assert_eq!(harness.hook(Ok(())), ["serve 0 e4", "replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
+    harness
 }
 
-pub(super) fn caught_up(rig: &mut Rig, node: &str) -> Vec<String> {
-    let op = rig.replicated;
-    rig.feed(Input::CaughtUp { partition: P, epoch: Epoch::new(4), node: id(node, 1), op })
+pub(super) fn caught_up(harness: &mut Harness, node: &str) -> Vec<String> {
+    let op = harness.replicated;
+    harness.feed(Input::CaughtUp { partition: P, epoch: Epoch::new(4), node: id(node, 1), op })
 }
 
-fn silent(rig: &mut Rig, node: &str) -> Vec<String> {
-    rig.feed(Input::Silent { partition: P, epoch: Epoch::new(4), node: id(node, 1) })
+fn silent(harness: &mut Harness, node: &str) -> Vec<String> {
+    harness.feed(Input::Silent { partition: P, epoch: Epoch::new(4), node: id(node, 1) })
 }
 
 fn adds(revision: u64) -> String {
     format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n2#1 n3#1]")
 }
 
-fn responded(rig: &mut Rig, node: &str) -> Vec<String> {
-    rig.feed(Input::Heard { partition: P, epoch: Epoch::new(4), node: id(node, 1) })
+fn responded(harness: &mut Harness, node: &str) -> Vec<String> {
+    harness.feed(Input::Heard { partition: P, epoch: Epoch::new(4), node: id(node, 1) })
 }
 
 #[test]
 fn a_silent_member_that_responds_before_its_removal_stays_in_the_set() {
-    let mut rig = serving();
+    let mut harness = serving();
     // Too little of the lease remains to start a set change.
-    rig.ms += LEASE_MS / 2;
-    let mut others = silent(&mut rig, "n2");
-    others.extend(responded(&mut rig, "n2"));
-    rig.ack("lease.n1");
-    others.extend(rig.heartbeat_until(rig.ms + LEASE_MS / 4));
+    harness.ms += LEASE_MS / 2;
+    let mut others = silent(&mut harness, "n2");
+    others.extend(responded(&mut harness, "n2"));
+    harness.ack("lease.n1");
+    others.extend(harness.heartbeat_until(harness.ms + LEASE_MS / 4));
     assert!(!others.iter().any(|action| action.starts_with("cas own.0")), "{others:?}");
     // Without a response, it is removed.
-    assert!(silent(&mut rig, "n2").iter().any(|action| action.starts_with("cas own.0")));
+    assert!(silent(&mut harness, "n2").iter().any(|action| action.starts_with("cas own.0")));
 }
 
 /// A rig with the change that adds `n3` in flight, and the revision that the change expects.
-fn adding() -> (Rig, u64) {
-    let mut rig = serving();
-    assert_eq!(caught_up(&mut rig, "n3"), ["replicate 0 e4 n1#1 n2#1 -> n1#1 n2#1 n3#1 of 3"]);
-    let revision = rig.last;
-    assert_eq!(caught_up(&mut rig, "n3"), [adds(revision)]);
-    (rig, revision)
+fn adding() -> (Harness, u64) {
+    let mut harness = serving();
+    assert_eq!(caught_up(&mut harness, "n3"), ["replicate 0 e4 n1#1 n2#1 -> n1#1 n2#1 n3#1 of 3"]);
+    let revision = harness.last;
+    assert_eq!(caught_up(&mut harness, "n3"), [adds(revision)]);
+    (harness, revision)
 }
 
 /// All three are in sync.
-fn full() -> Rig {
-    let (mut rig, _) = adding();
-    assert_eq!(rig.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 n3#1 of 3"]);
-    rig.events.clear();
-    rig
+fn full() -> Harness {
+    let (mut harness, _) = adding();
+    assert_eq!(harness.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 n3#1 of 3"]);
+    harness.events.clear();
+    harness
 }
 
 #[test]
 fn a_caught_up_learner_is_recorded_once_both_sets_have_all_earlier_writes() {
-    let (mut rig, _) = adding();
-    assert_eq!(rig.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 n3#1 of 3"]);
-    assert!(rig.events.contains(&Event::ReplicaAdded { partition: P, node: id("n3", 1).node }));
-    assert!(caught_up(&mut rig, "n3").is_empty(), "told again it changes nothing");
+    let (mut harness, _) = adding();
+    assert_eq!(harness.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 n3#1 of 3"]);
+    assert!(harness.events.contains(&Event::ReplicaAdded { partition: P, node: id("n3", 1).node }));
+    assert!(caught_up(&mut harness, "n3").is_empty(), "told again it changes nothing");
 }
 
 #[test]
 fn a_caught_up_report_from_before_a_learner_was_re_added_is_ignored() {
-    let mut rig = serving();
-    let early = rig.replicated;
-    assert_eq!(rig.see(wants(2, "n1,n2")), ["replicate 0 e4 n1#1 n2#1 of 3"]);
-    assert_eq!(rig.see(wants(3, "n1,n2,n3")), ["replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
+    let mut harness = serving();
+    let early = harness.replicated;
+    assert_eq!(harness.see(wants(2, "n1,n2")), ["replicate 0 e4 n1#1 n2#1 of 3"]);
+    assert_eq!(harness.see(wants(3, "n1,n2,n3")), ["replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
     let node = id("n3", 1);
-    assert!(rig.feed(Input::CaughtUp { partition: P, epoch: Epoch::new(4), node, op: early }).is_empty());
-    assert_eq!(caught_up(&mut rig, "n3"), ["replicate 0 e4 n1#1 n2#1 -> n1#1 n2#1 n3#1 of 3"]);
+    assert!(harness.feed(Input::CaughtUp { partition: P, epoch: Epoch::new(4), node, op: early }).is_empty());
+    assert_eq!(caught_up(&mut harness, "n3"), ["replicate 0 e4 n1#1 n2#1 -> n1#1 n2#1 n3#1 of 3"]);
 }
 
 #[test]
 fn a_timed_out_change_stays_pending_until_the_watch_or_a_retry_settles_it() {
     let timed_out = || {
-        let (mut rig, revision) = adding();
-        assert!(rig.fail("own.0", no_response()).is_empty());
-        (rig, revision)
+        let (mut harness, revision) = adding();
+        assert!(harness.fail("own.0", no_response()).is_empty());
+        (harness, revision)
     };
     let set = [id("n1", 1), id("n2", 1), id("n3", 1)];
     let settled = ["replicate 0 e4 n1#1 n2#1 n3#1 of 3"];
@@ -153,11 +153,11 @@ fn a_timed_out_change_stays_pending_until_the_watch_or_a_retry_settles_it() {
 
 #[test]
 fn a_change_that_loses_against_a_takeover_ends_with_the_partition() {
-    let (mut rig, _) = adding();
-    rig.fail("own.0", no_response());
-    let lost = rig.see(claim(5, &[id("n2", 1), id("n1", 1)], ClaimState::Recovering));
+    let (mut harness, _) = adding();
+    harness.fail("own.0", no_response());
+    let lost = harness.see(claim(5, &[id("n2", 1), id("n1", 1)], ClaimState::Recovering));
     assert_eq!(lost, ["revoke 0", "forward 0", "on_release 0:e4 Lost"]);
-    assert_eq!(rig.hook(Ok(())), ["forward 0", "unsubscribe 0", "keep copy 0 e5"]);
+    assert_eq!(harness.hook(Ok(())), ["forward 0", "unsubscribe 0", "keep copy 0 e5"]);
 }
 
 #[test]
@@ -185,29 +185,29 @@ fn a_learner_that_dies_while_it_is_added_holds_nothing_up() {
 
 #[test]
 fn a_silent_member_is_removed_at_once_and_becomes_a_learner_after_a_backoff() {
-    let mut rig = full();
-    let revision = rig.last;
+    let mut harness = full();
+    let revision = harness.last;
     let removed = [
         "replicate 0 e4 n1#1 n2#1 n3#1 -> n1#1 n2#1 of 3".to_owned(),
         format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n2#1]"),
     ];
-    assert_eq!(silent(&mut rig, "n3"), removed);
-    assert_eq!(rig.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 of 3"]);
+    assert_eq!(silent(&mut harness, "n3"), removed);
+    assert_eq!(harness.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 of 3"]);
     let node = id("n3", 1).node;
-    assert!(rig.events.contains(&Event::ReplicaRemoved { partition: P, node, why: RemovalReason::Silent }));
-    assert_eq!(rig.heartbeat_until(rig.ms + 101), ["replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
+    assert!(harness.events.contains(&Event::ReplicaRemoved { partition: P, node, why: RemovalReason::Silent }));
+    assert_eq!(harness.heartbeat_until(harness.ms + 101), ["replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
 }
 
 #[test]
 fn an_unplanned_member_is_removed_only_once_all_planned_ones_are_in_sync() {
     let set = [id("n2", 1), id("n1", 1)];
-    let mut rig = ring(claim(3, &set, HELD), wants(1, "n1,n3"));
-    offer_to(&mut rig, &set);
-    rig.ack("own.0");
-    assert_eq!(rig.hook(Ok(())), ["serve 0 e4", "replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
-    assert_eq!(caught_up(&mut rig, "n3"), ["replicate 0 e4 n1#1 n2#1 -> n1#1 n3#1 of 3"]);
-    let revision = rig.last;
-    assert_eq!(caught_up(&mut rig, "n3"), [format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n3#1]")]);
+    let mut harness = ring(claim(3, &set, HELD), wants(1, "n1,n3"));
+    offer_to(&mut harness, &set);
+    harness.ack("own.0");
+    assert_eq!(harness.hook(Ok(())), ["serve 0 e4", "replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
+    assert_eq!(caught_up(&mut harness, "n3"), ["replicate 0 e4 n1#1 n2#1 -> n1#1 n3#1 of 3"]);
+    let revision = harness.last;
+    assert_eq!(caught_up(&mut harness, "n3"), [format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n3#1]")]);
     // While the plan assigns no nodes, all members stay.
     let mut frozen = full();
     assert!(frozen.see(wants(2, "-")).is_empty());
@@ -215,34 +215,34 @@ fn an_unplanned_member_is_removed_only_once_all_planned_ones_are_in_sync() {
 
 #[test]
 fn a_partition_moves_only_to_a_member_and_with_its_set() {
-    let mut rig = serving();
-    assert!(rig.see(wants(2, "n3,n1,n2")).is_empty(), "it learns first");
-    caught_up(&mut rig, "n3");
-    caught_up(&mut rig, "n3");
-    let moved = rig.ack("own.0");
+    let mut harness = serving();
+    assert!(harness.see(wants(2, "n3,n1,n2")).is_empty(), "it learns first");
+    caught_up(&mut harness, "n3");
+    caught_up(&mut harness, "n3");
+    let moved = harness.ack("own.0");
     assert_eq!(moved, ["replicate 0 e4 n1#1 n2#1 n3#1 of 3", "park 0 e4"]);
-    assert_eq!(rig.feed(super::handoff::idle(4)), ["on_release 0:e4 Handoff"]);
-    assert_eq!(rig.hook(Ok(())), ["transfer 0 e4 to n3#1"]);
-    let revision = rig.last;
+    assert_eq!(harness.feed(super::handoff::idle(4)), ["on_release 0:e4 Handoff"]);
+    assert_eq!(harness.hook(Ok(())), ["transfer 0 e4 to n3#1"]);
+    let revision = harness.last;
     let offer = format!("offer 0 e4 @{revision} to n3#1 of n1#1 n2#1 n3#1");
-    assert_eq!(rig.feed(super::handoff::transferred(4)), ["revoke 0".to_owned(), offer]);
+    assert_eq!(harness.feed(super::handoff::transferred(4)), ["revoke 0".to_owned(), offer]);
     let set = [id("n3", 1), id("n1", 1), id("n2", 1)];
-    assert_eq!(rig.see(claim(5, &set, HELD)), ["forward 0", "unsubscribe 0", "keep copy 0 e5"]);
+    assert_eq!(harness.see(claim(5, &set, HELD)), ["forward 0", "unsubscribe 0", "keep copy 0 e5"]);
     // The new owner removes the replica from the set once it is unplanned. Only then does this node ask to drop it.
-    rig.see(wants(3, "n3,n2"));
-    assert_eq!(rig.see(claim(5, &[id("n3", 1), id("n2", 1)], HELD)), ["drop copy 0 e5"]);
+    harness.see(wants(3, "n3,n2"));
+    assert_eq!(harness.see(claim(5, &[id("n3", 1), id("n2", 1)], HELD)), ["drop copy 0 e5"]);
 }
 
 /// The owner acts on a plan that assigns the replica here, after this node has already seen the next plan.
 #[test]
 fn a_full_sync_that_begins_after_a_drop_is_dropped_again() {
     let set = [id("n3", 1), id("n2", 1)];
-    let mut rig = ring(claim(5, &set, HELD), wants(1, "n3,n2,n1"));
-    assert_eq!(rig.see(wants(2, "n3,n2")), ["drop copy 0 e5"]);
-    assert!(rig.see(claim(5, &set, HELD)).is_empty(), "it was told, and nothing has changed");
-    assert_eq!(rig.feed(Input::CopyBegun { partition: P }), ["drop copy 0 e5"]);
-    rig.see(wants(3, "n3,n2,n1"));
-    assert_eq!(rig.feed(Input::CopyBegun { partition: P }), ["keep copy 0 e5"]);
+    let mut harness = ring(claim(5, &set, HELD), wants(1, "n3,n2,n1"));
+    assert_eq!(harness.see(wants(2, "n3,n2")), ["drop copy 0 e5"]);
+    assert!(harness.see(claim(5, &set, HELD)).is_empty(), "it was told, and nothing has changed");
+    assert_eq!(harness.feed(Input::CopyBegun { partition: P }), ["drop copy 0 e5"]);
+    harness.see(wants(3, "n3,n2,n1"));
+    assert_eq!(harness.feed(Input::CopyBegun { partition: P }), ["keep copy 0 e5"]);
 }
 
 #[test]
@@ -280,43 +280,43 @@ fn a_member_going_silent_aborts_the_handoff_and_is_removed() {
 #[test]
 fn a_target_outside_the_offered_set_rejects_the_offer() {
     let set = [id("n2", 1), id("n3", 1)];
-    let mut rig = ring(claim(3, &set, HELD), wants(1, "n1,n2"));
-    let refused = offer_to(&mut rig, &set);
+    let mut harness = ring(claim(3, &set, HELD), wants(1, "n1,n2"));
+    let refused = offer_to(&mut harness, &set);
     assert_eq!(refused, ["answer Err(\"the target is not in the partition's in-sync set\")"]);
 }
 
 #[test]
 fn a_failed_start_releases_the_claim_with_its_in_sync_set() {
     let set = [id("n2", 1), id("n1", 1)];
-    let mut rig = ring(claim(3, &set, HELD), wants(1, "n1,n2,n3"));
-    offer_to(&mut rig, &set);
-    rig.ack("own.0");
-    let revision = rig.last;
-    let released = rig.hook(Err("no disk"));
+    let mut harness = ring(claim(3, &set, HELD), wants(1, "n1,n2,n3"));
+    offer_to(&mut harness, &set);
+    harness.ack("own.0");
+    let revision = harness.last;
+    let released = harness.hook(Err("no disk"));
     assert_eq!(released[2], format!("cas own.0@{revision} n1#1 e4 Released [n1#1 n2#1]"));
 }
 
 #[test]
 fn with_a_non_replicating_member_handoffs_transfer_the_state() {
-    let mut rig = full();
+    let mut harness = full();
     let (key, Record::Plan(mut plan)) = wants(2, "n2") else { panic!("a plan") };
     plan.members[1].replicates = false;
-    assert_eq!(rig.see((key, Record::Plan(plan))), ["park 0 e4"]);
-    rig.feed(super::handoff::idle(4));
-    rig.hook(Ok(()));
-    let revision = rig.last - 1;
+    assert_eq!(harness.see((key, Record::Plan(plan))), ["park 0 e4"]);
+    harness.feed(super::handoff::idle(4));
+    harness.hook(Ok(()));
+    let revision = harness.last - 1;
     let offer = format!("offer 0 e4 @{revision} to n2#1");
-    assert_eq!(rig.feed(super::handoff::transferred(4)), ["revoke 0".to_owned(), offer]);
+    assert_eq!(harness.feed(super::handoff::transferred(4)), ["revoke 0".to_owned(), offer]);
 }
 
 #[test]
 fn a_leaving_node_waits_until_no_claim_lists_it() {
     let set = [id("n2", 1), id("n3", 1), id("n1", 1)];
-    let mut rig = ring(claim(3, &set, HELD), wants(1, "n2,n3,n1"));
-    rig.feed(Input::Drain);
-    assert!(!rig.let_go_requested);
-    rig.see(wants(2, "n2,n3"));
-    assert!(!rig.let_go_requested);
-    rig.see(claim(3, &set[..2], HELD));
-    assert!(rig.let_go_requested);
+    let mut harness = ring(claim(3, &set, HELD), wants(1, "n2,n3,n1"));
+    harness.feed(Input::Drain);
+    assert!(!harness.let_go_requested);
+    harness.see(wants(2, "n2,n3"));
+    assert!(!harness.let_go_requested);
+    harness.see(claim(3, &set[..2], HELD));
+    assert!(harness.let_go_requested);
 }

@@ -1,6 +1,6 @@
 //! Tests of reserved replica assignments: what the coordinator plans for a node that may return, and for how long.
 
-use super::harness::{LEASE_MS, Rig, id, lease, member, name};
+use super::harness::{Harness, LEASE_MS, id, lease, member, name};
 use crate::coord::{
     Claim, ClaimState, KeptPlaces, Key, LeaseState, MemberState, PlanMember, PlanRecord, Record, RingConfig,
 };
@@ -17,8 +17,8 @@ fn member_record(node: &str, start: u64, state: MemberState, return_ms: u64) -> 
     (key, Record::Member(crate::coord::Member { state, return_ms, replicates: true, ..record }))
 }
 
-/// A rig in which `n1` is the cordoned coordinator, and the younger nodes hold the claims that it planned.
-fn coordinating(consistency: Consistency, evicted_ms: u64) -> Rig {
+/// A harness in which `n1` is the cordoned coordinator, and the younger nodes hold the claims that it planned.
+fn coordinating(consistency: Consistency, evicted_ms: u64) -> Harness {
     let cordoned = [name("n1")].into();
     let mut config = RingConfig::default();
     (config.cordoned, config.consistency) = (cordoned, consistency);
@@ -26,61 +26,61 @@ fn coordinating(consistency: Consistency, evicted_ms: u64) -> Rig {
     for node in NODES {
         records.extend([lease(node, 1, 1, LeaseState::Live), member_record(node, 1, MemberState::Active, evicted_ms)]);
     }
-    let mut rig = Rig::with_replicas(PARTITIONS, records);
-    settle(&mut rig);
-    rig
+    let mut harness = Harness::with_replicas(PARTITIONS, records);
+    settle(&mut harness);
+    harness
 }
 
 /// Lets the other nodes renew their leases, and applies the plan.
-fn settle(rig: &mut Rig) {
+fn settle(harness: &mut Harness) {
     for _ in 0..4 {
-        let until = rig.ms + LEASE_MS / 4;
-        live_until(rig, until, &NODES);
-        if rig.pending.iter().any(|pending| pending.key == Key::Plan) {
-            rig.ack_after_watch("plan");
+        let until = harness.ms + LEASE_MS / 4;
+        live_until(harness, until, &NODES);
+        if harness.pending.iter().any(|pending| pending.key == Key::Plan) {
+            harness.ack_after_watch("plan");
         }
     }
-    apply_plan(rig);
+    apply_plan(harness);
 }
 
-fn live_until(rig: &mut Rig, until: u64, nodes: &[&str]) {
-    while rig.ms < until {
-        let next = (rig.ms + LEASE_MS / 6).min(until);
-        rig.heartbeat_until(next);
+fn live_until(harness: &mut Harness, until: u64, nodes: &[&str]) {
+    while harness.ms < until {
+        let next = (harness.ms + LEASE_MS / 6).min(until);
+        harness.heartbeat_until(next);
         for node in nodes {
-            let Some(seen) = rig.machine.state.view.leases.get(&name(node)).map(|seen| seen.record.clone()) else {
+            let Some(seen) = harness.machine.state.view.leases.get(&name(node)).map(|seen| seen.record.clone()) else {
                 continue;
             };
             if seen.state == LeaseState::Live {
                 let beat = seen.beat + 1;
-                rig.see((Key::Lease(name(node)), Record::Lease(crate::coord::Lease { beat, ..seen })));
+                harness.see((Key::Lease(name(node)), Record::Lease(crate::coord::Lease { beat, ..seen })));
             }
         }
     }
 }
 
-fn plan_of(rig: &Rig) -> PlanRecord {
-    rig.machine.state.view.plan.as_ref().unwrap().record.clone()
+fn plan_of(harness: &Harness) -> PlanRecord {
+    harness.machine.state.view.plan.as_ref().unwrap().record.clone()
 }
 
 /// Writes claims that match the plan.
-fn apply_plan(rig: &mut Rig) {
-    let plan = plan_of(rig);
+fn apply_plan(harness: &mut Harness) {
+    let plan = plan_of(harness);
     let id_of = |name: &crate::types::NodeName| {
         plan.members.iter().map(|m: &PlanMember| &m.id).find(|id| id.node == *name).unwrap().clone()
     };
     for (row, partition) in plan.rows.iter().zip(0..) {
         let replicas: Vec<NodeId> = row.iter().map(id_of).collect();
-        let (generation, epoch, owner) = (Generation::new(1), Epoch::new(rig.last), replicas[0].clone());
+        let (generation, epoch, owner) = (Generation::new(1), Epoch::new(harness.last), replicas[0].clone());
         let claim = Claim { generation, epoch, owner, replicas, state: ClaimState::Held };
-        rig.see((Key::Own(PartitionId::new(partition)), Record::Own(claim)));
+        harness.see((Key::Own(PartitionId::new(partition)), Record::Own(claim)));
     }
 }
 
 /// Acknowledges the pending plan write and returns the plan.
-fn planned(rig: &mut Rig) -> PlanRecord {
-    rig.ack_after_watch("plan");
-    plan_of(rig)
+fn planned(harness: &mut Harness) -> PlanRecord {
+    harness.ack_after_watch("plan");
+    plan_of(harness)
 }
 
 fn assignments(plan: &PlanRecord, node: &str) -> Vec<PartitionId> {
@@ -92,9 +92,9 @@ fn reservations(plan: &PlanRecord) -> Vec<(&str, &[PartitionId])> {
     plan.kept.iter().map(|KeptPlaces { id, partitions, .. }| (id.node.as_str(), &partitions[..])).collect()
 }
 
-fn leaves(rig: &mut Rig, node: &str) {
-    let seen = rig.machine.state.view.leases[&name(node)].record.clone();
-    rig.see((Key::Lease(name(node)), Record::Lease(crate::coord::Lease { state: LeaseState::Left, ..seen })));
+fn leaves(harness: &mut Harness, node: &str) {
+    let seen = harness.machine.state.view.leases[&name(node)].record.clone();
+    harness.see((Key::Lease(name(node)), Record::Lease(crate::coord::Lease { state: LeaseState::Left, ..seen })));
 }
 
 /// Asserts that each row of `after` has the same nodes as in `before`, minus `node`.
@@ -109,15 +109,15 @@ fn assert_only_without(before: &PlanRecord, after: &PlanRecord, node: &str) {
 }
 
 /// Drains `n3` with the intention to return. Returns the plans before and after.
-fn left_to_return(rig: &mut Rig) -> (PlanRecord, PlanRecord) {
-    let before = plan_of(rig);
-    rig.see(member_record("n3", 1, MemberState::Draining, DELAY_MS));
-    let draining = planned(rig);
+fn left_to_return(harness: &mut Harness) -> (PlanRecord, PlanRecord) {
+    let before = plan_of(harness);
+    harness.see(member_record("n3", 1, MemberState::Draining, DELAY_MS));
+    let draining = planned(harness);
     assert_eq!(reservations(&draining), [("n3", &assignments(&before, "n3")[..])]);
     assert_only_without(&before, &draining, "n3");
-    apply_plan(rig);
-    leaves(rig, "n3");
-    let left = planned(rig);
+    apply_plan(harness);
+    leaves(harness, "n3");
+    let left = planned(harness);
     assert_eq!((&left.rows, &left.kept), (&draining.rows, &draining.kept));
     assert!(!left.members.iter().any(|member| member.id.node == name("n3")));
     (before, left)
@@ -125,64 +125,64 @@ fn left_to_return(rig: &mut Rig) -> (PlanRecord, PlanRecord) {
 
 #[test]
 fn a_node_that_drains_to_return_is_not_replaced_before_its_delay() {
-    let mut rig = coordinating(Consistency::Quorum, 0);
-    let (before, left) = left_to_return(&mut rig);
+    let mut harness = coordinating(Consistency::Quorum, 0);
+    let (before, left) = left_to_return(&mut harness);
     let places = assignments(&before, "n3").len();
     let within = std::time::Duration::from_millis(DELAY_MS);
-    assert!(rig.events.contains(&Event::PlacesKept { node: name("n3"), places, within }), "{:?}", rig.events);
-    let end = rig.ms + DELAY_MS;
-    live_until(&mut rig, end - 1, &NODES);
-    assert!(rig.pending.is_empty(), "{:?}", rig.pending);
-    let report = rig.machine.report().places_kept;
+    assert!(harness.events.contains(&Event::PlacesKept { node: name("n3"), places, within }), "{:?}", harness.events);
+    let end = harness.ms + DELAY_MS;
+    live_until(&mut harness, end - 1, &NODES);
+    assert!(harness.pending.is_empty(), "{:?}", harness.pending);
+    let report = harness.machine.report().places_kept;
     assert_eq!((report[0].node.as_str(), report[0].places), ("n3", places));
     assert_eq!(report[0].remaining.as_millis(), 1);
-    live_until(&mut rig, end, &NODES);
-    let after = planned(&mut rig);
+    live_until(&mut harness, end, &NODES);
+    let after = planned(&mut harness);
     assert!(after.kept.is_empty() && after.rows.iter().all(|row| row.len() == 3), "{after:?}");
     assert_ne!(after.rows, left.rows);
-    assert!(rig.events.contains(&Event::PlacesEnded { node: name("n3"), end: ReservationEnd::GivenUp }));
+    assert!(harness.events.contains(&Event::PlacesEnded { node: name("n3"), end: ReservationEnd::GivenUp }));
 }
 
 #[test]
 fn a_node_that_returns_in_time_regains_its_assignments() {
-    let mut rig = coordinating(Consistency::Eventual, 0);
-    let (before, left) = left_to_return(&mut rig);
-    let nearly = rig.ms + DELAY_MS - 50;
-    live_until(&mut rig, nearly, &NODES);
-    rig.see(lease("n3", 2, 1, LeaseState::Live));
-    rig.see(member_record("n3", 2, MemberState::Active, 0));
+    let mut harness = coordinating(Consistency::Eventual, 0);
+    let (before, left) = left_to_return(&mut harness);
+    let nearly = harness.ms + DELAY_MS - 50;
+    live_until(&mut harness, nearly, &NODES);
+    harness.see(lease("n3", 2, 1, LeaseState::Live));
+    harness.see(member_record("n3", 2, MemberState::Active, 0));
     // The reservation expires while the node is waiting to be planned.
-    let until = rig.ms + 600;
-    live_until(&mut rig, until, &NODES);
-    let back = planned(&mut rig);
+    let until = harness.ms + 600;
+    live_until(&mut harness, until, &NODES);
+    let back = planned(&mut harness);
     assert_eq!(assignments(&back, "n3"), assignments(&before, "n3"));
     assert_only_without(&back, &left, "n3");
     assert_eq!(back.kept, left.kept, "it has not caught up yet");
-    assert!(rig.events.contains(&Event::PlacesEnded { node: name("n3"), end: ReservationEnd::Returned }));
-    assert!(rig.machine.report().places_kept.is_empty());
+    assert!(harness.events.contains(&Event::PlacesEnded { node: name("n3"), end: ReservationEnd::Returned }));
+    assert!(harness.machine.report().places_kept.is_empty());
     // Recompute as a new coordinator would. The node has no in-sync replica, but keeps its assignments.
-    rig.machine.state.coordination.sound_at = None;
-    live_until(&mut rig, until + LEASE_MS, &NODES);
-    assert!(rig.pending.is_empty(), "{:?}", rig.pending);
-    apply_plan(&mut rig);
-    let settled = planned(&mut rig);
+    harness.machine.state.coordination.sound_at = None;
+    live_until(&mut harness, until + LEASE_MS, &NODES);
+    assert!(harness.pending.is_empty(), "{:?}", harness.pending);
+    apply_plan(&mut harness);
+    let settled = planned(&mut harness);
     assert_eq!((settled.rows, settled.kept.len()), (back.rows, 0));
 }
 
 #[test]
 fn an_evicted_node_is_replaced_at_once_unless_it_set_a_return_delay() {
     for (evicted_ms, waits) in [(0, false), (DELAY_MS, true)] {
-        let mut rig = coordinating(Consistency::Quorum, evicted_ms);
-        let before = plan_of(&rig);
+        let mut harness = coordinating(Consistency::Quorum, evicted_ms);
+        let before = plan_of(&harness);
         let others = ["n2", "n4", "n5"];
-        let until = rig.ms + 2 * LEASE_MS;
-        while !rig.pending.iter().any(|pending| pending.key == Key::Lease(name("n3"))) {
-            assert!(rig.ms < until, "evicted");
-            let next = rig.ms + LEASE_MS / 6;
-            live_until(&mut rig, next, &others);
+        let until = harness.ms + 2 * LEASE_MS;
+        while !harness.pending.iter().any(|pending| pending.key == Key::Lease(name("n3"))) {
+            assert!(harness.ms < until, "evicted");
+            let next = harness.ms + LEASE_MS / 6;
+            live_until(&mut harness, next, &others);
         }
-        rig.ack("lease.n3");
-        let after = planned(&mut rig);
+        harness.ack("lease.n3");
+        let after = planned(&mut harness);
         let full = after.rows.iter().all(|row| row.len() == 3);
         assert_eq!((reservations(&after).is_empty(), full), (!waits, !waits), "{after:?}");
         assert!(after.rows.iter().all(|row| row.len() >= 2 && !row.contains(&name("n3"))));
@@ -195,19 +195,19 @@ fn an_evicted_node_is_replaced_at_once_unless_it_set_a_return_delay() {
 /// A strong write needs every replica.
 #[test]
 fn nothing_is_reserved_at_strong_consistency() {
-    let mut rig = coordinating(Consistency::Strong, DELAY_MS);
-    rig.see(member_record("n3", 1, MemberState::Draining, DELAY_MS));
-    let after = planned(&mut rig);
+    let mut harness = coordinating(Consistency::Strong, DELAY_MS);
+    harness.see(member_record("n3", 1, MemberState::Draining, DELAY_MS));
+    let after = planned(&mut harness);
     assert!(after.kept.is_empty() && after.rows.iter().all(|row| row.len() == 3), "{after:?}");
 }
 
 /// One replica of three cannot form a quorum.
 #[test]
 fn a_second_departure_is_replaced_if_only_one_replica_would_remain() {
-    let mut rig = coordinating(Consistency::Quorum, 0);
-    left_to_return(&mut rig);
-    rig.see(member_record("n4", 1, MemberState::Draining, DELAY_MS));
-    let after = planned(&mut rig);
+    let mut harness = coordinating(Consistency::Quorum, 0);
+    left_to_return(&mut harness);
+    harness.see(member_record("n4", 1, MemberState::Draining, DELAY_MS));
+    let after = planned(&mut harness);
     let missing: Vec<usize> = after.rows.iter().map(|row| 3 - row.len()).collect();
     // Two members remain. Each partition has a replica on both, so a reservation would withhold nothing.
     assert_eq!(missing, [1; PARTITIONS as usize], "{after:?}");
@@ -217,15 +217,15 @@ fn a_second_departure_is_replaced_if_only_one_replica_would_remain() {
 /// A new coordinator continues the countdown from when it first saw the absence itself.
 #[test]
 fn a_new_coordinator_gives_up_no_later_than_the_delay_after_it_saw_the_absence() {
-    let mut rig = coordinating(Consistency::Quorum, 0);
-    let (_, left) = left_to_return(&mut rig);
-    let began = rig.ms;
+    let mut harness = coordinating(Consistency::Quorum, 0);
+    let (_, left) = left_to_return(&mut harness);
+    let began = harness.ms;
     // An identical plan from another author.
     let again = PlanRecord { version: left.version + 1, author: id("n2", 1), ..left };
-    live_until(&mut rig, began + DELAY_MS / 2, &NODES);
-    rig.see((Key::Plan, Record::Plan(again)));
-    live_until(&mut rig, began + DELAY_MS - 1, &NODES);
-    assert!(rig.pending.is_empty(), "{:?}", rig.pending);
-    live_until(&mut rig, began + DELAY_MS, &NODES);
-    assert!(planned(&mut rig).kept.is_empty());
+    live_until(&mut harness, began + DELAY_MS / 2, &NODES);
+    harness.see((Key::Plan, Record::Plan(again)));
+    live_until(&mut harness, began + DELAY_MS - 1, &NODES);
+    assert!(harness.pending.is_empty(), "{:?}", harness.pending);
+    live_until(&mut harness, began + DELAY_MS, &NODES);
+    assert!(planned(&mut harness).kept.is_empty());
 }

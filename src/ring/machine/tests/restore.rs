@@ -1,7 +1,7 @@
 //! Restoring records after metadata loss. A node restores its own claims before acquiring its lease and other nodes'
 //! claims later. It never overwrites a newer record.
 
-use super::harness::{LEASE_MS, Rig, claim, id, name, plan};
+use super::harness::{Harness, LEASE_MS, claim, id, name, plan};
 use crate::coord::{ClaimState, Key, Record};
 use crate::ring::io::Input;
 use crate::ring::machine::generation::restore;
@@ -16,19 +16,19 @@ fn own(start: u64, sequence: u64) -> NodeId {
 
 /// Starts the next incarnation of an `n1` that saw the first list of records in generation 1, against a store that
 /// contains the second.
-fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Rig, Vec<String>) {
-    let mut before = Rig::after_a_reset_with_replicas(None);
+fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Harness, Vec<String>) {
+    let mut before = Harness::after_a_reset_with_replicas(None);
     before.machine.state.identity.generation = Generation::new(1);
     let seen = seen.into_iter().map(|record| before.put(record)).collect();
     before.feed(Input::RingSnapshot(seen));
-    let mut rig = Rig::after_a_reset_with_replicas(None);
-    rig.machine.state.identity.incarnation_id = own(0, 2).incarnation.id;
-    rig.remember(before.machine.remembered());
-    let stored = stored.into_iter().map(|record| rig.put(record)).collect();
-    rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
-    rig.feed(Input::RingSnapshot(stored));
-    let actions = rig.wake_at(LEASE_MS / 2);
-    (rig, actions)
+    let mut harness = Harness::after_a_reset_with_replicas(None);
+    harness.machine.state.identity.incarnation_id = own(0, 2).incarnation.id;
+    harness.remember(before.machine.remembered());
+    let stored = stored.into_iter().map(|record| harness.put(record)).collect();
+    harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
+    harness.feed(Input::RingSnapshot(stored));
+    let actions = harness.wake_at(LEASE_MS / 2);
+    (harness, actions)
 }
 
 fn writes(actions: &[String]) -> Vec<&str> {
@@ -38,24 +38,24 @@ fn writes(actions: &[String]) -> Vec<&str> {
 
 #[test]
 fn an_owner_restores_its_claims_as_released_before_acquiring_its_lease() {
-    let (mut rig, actions) = next_incarnation(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![]);
+    let (mut harness, actions) = next_incarnation(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![]);
     assert_eq!(writes(&actions), ["cas own.0@0 n1#1 e5 Released"]);
-    assert_eq!(writes(&rig.wake_at(LEASE_MS)), [] as [&str; 0], "its lease waits for it");
-    rig.ack("own.0");
-    assert!(rig.pending.iter().any(|pending| pending.key == Key::Lease(name("n1"))));
+    assert_eq!(writes(&harness.wake_at(LEASE_MS)), [] as [&str; 0], "its lease waits for it");
+    harness.ack("own.0");
+    assert!(harness.pending.iter().any(|pending| pending.key == Key::Lease(name("n1"))));
 }
 
 #[test]
 fn a_newer_stored_claim_is_not_overwritten() {
-    let there = claim(0, id("n2", 1), 6, ClaimState::Held);
-    let (_, actions) = next_incarnation(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![there]);
+    let stored = claim(0, id("n2", 1), 6, ClaimState::Held);
+    let (_, actions) = next_incarnation(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![stored]);
     assert_eq!(writes(&actions), [] as [&str; 0]);
 }
 
 #[test]
 fn an_older_stored_claim_is_replaced() {
-    let there = claim(0, own(1, 1), 4, ClaimState::Held);
-    let (_, actions) = next_incarnation(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![there]);
+    let stored = claim(0, own(1, 1), 4, ClaimState::Held);
+    let (_, actions) = next_incarnation(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![stored]);
     assert_eq!(writes(&actions), ["cas own.0@1 n1#1 e5 Released"]);
 }
 
@@ -63,21 +63,21 @@ fn an_older_stored_claim_is_replaced() {
 fn a_live_members_claim_is_restored_after_three_leases_if_still_missing() {
     let members = [(id("n2", 1), 5)];
     let seen = vec![plan(7, &members, &[], "n2"), claim(0, id("n2", 1), 5, ClaimState::Held)];
-    let (mut rig, actions) = next_incarnation(seen, vec![]);
+    let (mut harness, actions) = next_incarnation(seen, vec![]);
     assert!(matches!(writes(&actions)[..], [plan] if plan.starts_with("cas plan@0")), "{actions:?}");
-    rig.ack("plan");
-    rig.wake_at(LEASE_MS);
-    rig.ack_after_watch("lease.n1");
-    let before = rig.heartbeat_until(LEASE_MS * 3 - 1);
+    harness.ack("plan");
+    harness.wake_at(LEASE_MS);
+    harness.ack_after_watch("lease.n1");
+    let before = harness.heartbeat_until(LEASE_MS * 3 - 1);
     assert!(!writes(&before).iter().any(|write| write.starts_with("cas own")), "{before:?}");
-    let after = rig.heartbeat_until(LEASE_MS * 3);
+    let after = harness.heartbeat_until(LEASE_MS * 3);
     assert!(writes(&after).contains(&"cas own.0@0 n2#1 e5 Held"), "{after:?}");
 }
 
 #[test]
 fn a_service_without_replication_has_nothing_to_restore() {
-    let mut rig = Rig::after_a_reset(1);
-    rig.remember(Remembered::default());
-    assert!(restore::is_finished(&rig.machine.state));
-    assert_eq!(rig.machine.waits(PartitionId::new(0)), None);
+    let mut harness = Harness::after_a_reset(1);
+    harness.remember(Remembered::default());
+    assert!(restore::is_finished(&harness.machine.state));
+    assert_eq!(harness.machine.waits(PartitionId::new(0)), None);
 }

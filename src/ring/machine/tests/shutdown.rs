@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use super::harness::{HEARTBEAT_MS, Rig, claim, id, lease, member, plan, timing};
+use super::harness::{HEARTBEAT_MS, Harness, claim, id, lease, member, plan, timing};
 use crate::coord::{ClaimState, LeaseState, Record};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
 use crate::types::{Epoch, PartitionId};
 
 /// `n1`, alone, serves both partitions at epoch 1.
-fn alone() -> Rig {
-    let mut rig = Rig::joined(2, vec![]);
-    rig.heartbeat_until(600);
-    rig.ack("plan");
+fn alone() -> Harness {
+    let mut harness = Harness::joined(2, vec![]);
+    harness.heartbeat_until(600);
+    harness.ack("plan");
     for partition in ["own.0", "own.1"] {
-        rig.ack_after_watch(partition);
-        rig.hook(Ok(()));
+        harness.ack_after_watch(partition);
+        harness.hook(Ok(()));
     }
-    rig
+    harness
 }
 
 fn idle(partition: u16) -> Input {
@@ -26,94 +26,94 @@ fn idle(partition: u16) -> Input {
 
 #[test]
 fn the_last_node_releases_to_nobody_lingers_and_gives_its_lease_up() {
-    let mut rig = alone();
-    let drain = rig.feed(Input::Drain);
+    let mut harness = alone();
+    let drain = harness.feed(Input::Drain);
     assert!(drain[0].ends_with("#1 Draining not []"), "{drain:?}");
-    let planned = rig.ack("member.n1");
+    let planned = harness.ack("member.n1");
     assert!(planned[0].ends_with("rows - -"), "{planned:?}");
-    assert_eq!(rig.ack("plan"), ["park 0 e1", "park 1 e1"]);
+    assert_eq!(harness.ack("plan"), ["park 0 e1", "park 1 e1"]);
     for (partition, own) in [(0, "own.0"), (1, "own.1")] {
-        assert_eq!(rig.feed(idle(partition)), [format!("on_release {partition}:e1 Handoff")]);
-        let released = rig.hook(Ok(()));
+        assert_eq!(harness.feed(idle(partition)), [format!("on_release {partition}:e1 Handoff")]);
+        let released = harness.hook(Ok(()));
         assert!(released[2].ends_with("n1#1 e1 Released"), "{released:?}");
         assert_eq!(
-            rig.ack(own)[..3],
+            harness.ack(own)[..3],
             [format!("forward {partition}"), format!("unsubscribe {partition}"), format!("discard {partition}")]
         );
     }
-    let emptied = rig.ms;
-    assert!(rig.let_go_requested, "its subscriptions are let go of");
-    assert!(rig.feed(Input::LetGone).is_empty(), "it lingers");
+    let emptied = harness.ms;
+    assert!(harness.let_go_requested, "its subscriptions are let go of");
+    assert!(harness.feed(Input::LetGone).is_empty(), "it lingers");
     let linger = u64::try_from(timing().linger.as_millis()).unwrap();
-    assert!(rig.heartbeat_until(emptied + linger - 1).is_empty());
-    let left = rig.heartbeat_until(emptied + linger);
+    assert!(harness.heartbeat_until(emptied + linger - 1).is_empty());
+    let left = harness.heartbeat_until(emptied + linger);
     assert_eq!(left[0], "gate closed");
     assert!(left.iter().any(|action| action.starts_with("cas member.n1") && action.contains("Left")), "{left:?}");
-    let last = rig.pending.iter().filter(|p| p.key.text() == "lease.n1");
-    assert!(last.clone().count() == 1, "{:?}", rig.pending);
-    rig.ack("member.n1");
-    assert_eq!(rig.ack("lease.n1"), ["gate closed", "finish Left"]);
+    let last = harness.pending.iter().filter(|p| p.key.text() == "lease.n1");
+    assert!(last.clone().count() == 1, "{:?}", harness.pending);
+    harness.ack("member.n1");
+    assert_eq!(harness.ack("lease.n1"), ["gate closed", "finish Left"]);
 }
 
 #[test]
 fn the_lease_is_released_only_after_an_in_flight_heartbeat_completes() {
-    let mut rig = alone();
-    let beat = rig.machine.next_wake().unwrap().as_nanos() / 1_000_000;
-    assert!(rig.wake_at(beat)[0].starts_with("cas lease.n1"));
-    let gave_up = rig.give_up("tired");
+    let mut harness = alone();
+    let beat = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
+    assert!(harness.wake_at(beat)[0].starts_with("cas lease.n1"));
+    let gave_up = harness.give_up("tired");
     assert!(
         gave_up[0] == "gate closed" && !gave_up.iter().any(|action| action.starts_with("cas lease")),
         "{gave_up:?}"
     );
-    let left = rig.ack("lease.n1");
+    let left = harness.ack("lease.n1");
     assert_eq!(left.len(), 1, "the gate stays closed: {left:?}");
-    assert!(left[0].starts_with(&format!("cas lease.n1@{} ", rig.last)) && left[0].ends_with("Left"), "{left:?}");
-    assert_eq!(rig.ack("lease.n1").last().unwrap(), "finish GaveUp(\"tired\")");
+    assert!(left[0].starts_with(&format!("cas lease.n1@{} ", harness.last)) && left[0].ends_with("Left"), "{left:?}");
+    assert_eq!(harness.ack("lease.n1").last().unwrap(), "finish GaveUp(\"tired\")");
 }
 
 #[test]
 fn no_hook_is_called_after_giving_up() {
-    let mut rig = alone();
-    rig.feed(Input::Drain);
-    rig.ack("member.n1");
-    rig.ack("plan");
-    rig.give_up("tired");
-    assert!(rig.feed(idle(0)).is_empty());
+    let mut harness = alone();
+    harness.feed(Input::Drain);
+    harness.ack("member.n1");
+    harness.ack("plan");
+    harness.give_up("tired");
+    assert!(harness.feed(idle(0)).is_empty());
 }
 
 #[test]
 fn an_unrecoverable_node_drains_and_reports_the_reason() {
-    let mut rig = alone();
-    let drain = rig.feed(Input::GiveUp("a task kept failing".to_owned()));
+    let mut harness = alone();
+    let drain = harness.feed(Input::GiveUp("a task kept failing".to_owned()));
     assert!(drain[0].starts_with("cas member.n1") && drain[0].contains("Draining"), "{drain:?}");
-    rig.ack("member.n1");
-    rig.ack("plan");
+    harness.ack("member.n1");
+    harness.ack("plan");
     for (partition, own) in [(0, "own.0"), (1, "own.1")] {
-        rig.feed(idle(partition));
-        rig.hook(Ok(()));
-        rig.ack(own);
+        harness.feed(idle(partition));
+        harness.hook(Ok(()));
+        harness.ack(own);
     }
-    rig.feed(Input::LetGone);
+    harness.feed(Input::LetGone);
     let linger = u64::try_from(timing().linger.as_millis()).unwrap();
-    rig.heartbeat_until(rig.ms + linger);
-    rig.ack("member.n1");
-    assert_eq!(rig.ack("lease.n1").last().unwrap(), "finish GaveUp(\"a task kept failing\")");
+    harness.heartbeat_until(harness.ms + linger);
+    harness.ack("member.n1");
+    assert_eq!(harness.ack("lease.n1").last().unwrap(), "finish GaveUp(\"a task kept failing\")");
 }
 
 #[test]
 fn two_nodes_that_drain_at_once_give_each_other_nothing() {
-    let mut rig = alone();
-    rig.feed(Input::Drain);
-    let refused = rig.offer(0, 1, 1, id("n2", 1));
+    let mut harness = alone();
+    harness.feed(Input::Drain);
+    let refused = harness.offer(0, 1, 1, id("n2", 1));
     assert_eq!(refused, ["answer Err(\"draining\")"]);
     let other = member("n2", 1, 90);
     let Record::Member(mut draining) = other.1 else { unreachable!() };
     draining.state = crate::coord::MemberState::Draining;
-    rig.see(lease("n2", 1, 0, LeaseState::Live));
-    rig.see((other.0, Record::Member(draining)));
-    rig.ack("member.n1");
-    assert!(rig.heartbeat_until(rig.ms + HEARTBEAT_MS).iter().all(|action| !action.contains("transfer")));
-    let planned: Vec<&Record> = rig.pending.iter().map(|pending| &pending.record).collect();
+    harness.see(lease("n2", 1, 0, LeaseState::Live));
+    harness.see((other.0, Record::Member(draining)));
+    harness.ack("member.n1");
+    assert!(harness.heartbeat_until(harness.ms + HEARTBEAT_MS).iter().all(|action| !action.contains("transfer")));
+    let planned: Vec<&Record> = harness.pending.iter().map(|pending| &pending.record).collect();
     assert!(
         planned
             .iter()
@@ -123,15 +123,15 @@ fn two_nodes_that_drain_at_once_give_each_other_nothing() {
 
 #[test]
 fn a_drain_that_does_not_finish_in_time_gives_the_lease_up() {
-    let mut rig = alone();
-    rig.feed(Input::Drain);
+    let mut harness = alone();
+    harness.feed(Input::Drain);
     let limit = u64::try_from(timing().drain_timeout.as_millis()).unwrap();
-    rig.heartbeat_until(rig.ms + limit);
-    rig.ack("member.n1");
+    harness.heartbeat_until(harness.ms + limit);
+    harness.ack("member.n1");
     assert!(
-        rig.pending.iter().any(|p| matches!(&p.record, Record::Lease(l) if l.state == LeaseState::Left)),
+        harness.pending.iter().any(|p| matches!(&p.record, Record::Lease(l) if l.state == LeaseState::Left)),
         "{:?}",
-        rig.pending
+        harness.pending
     );
 }
 
@@ -139,33 +139,33 @@ fn a_drain_that_does_not_finish_in_time_gives_the_lease_up() {
 fn a_hook_that_meets_its_limit_costs_the_node_its_lease_and_is_reported_once() {
     let members = [(id("n2", 1), 1), (id("n1", 1), 3)];
     let records = vec![lease("n2", 1, 1, LeaseState::Live), member("n2", 1, 1), plan(1, &members, &[], "n1 n1")];
-    let mut rig = Rig::with(2, crate::ring::settings::Timing { hook_slow: Duration::from_secs(1), ..timing() });
-    rig.join(records);
-    let [first, second] = [rig.pending[0].clone(), rig.pending[1].clone()];
-    let updates = [first, second].into_iter().map(|pending| rig.put((pending.key, pending.record))).collect();
-    assert_eq!(rig.feed(Input::RingSnapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
-    let began = rig.ms;
-    rig.heartbeat_until(began + 4999);
-    assert_eq!(rig.events.iter().filter(|event| matches!(event, Event::HookSlow { .. })).count(), 1);
-    let hung = rig.heartbeat_until(began + 5000);
+    let mut harness = Harness::with(2, crate::ring::settings::Timing { hook_slow: Duration::from_secs(1), ..timing() });
+    harness.join(records);
+    let [first, second] = [harness.pending[0].clone(), harness.pending[1].clone()];
+    let updates = [first, second].into_iter().map(|pending| harness.put((pending.key, pending.record))).collect();
+    assert_eq!(harness.feed(Input::RingSnapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
+    let began = harness.ms;
+    harness.heartbeat_until(began + 4999);
+    assert_eq!(harness.events.iter().filter(|event| matches!(event, Event::HookSlow { .. })).count(), 1);
+    let hung = harness.heartbeat_until(began + 5000);
     assert_eq!(hung[0], "gate closed");
-    assert_eq!(rig.events.iter().filter(|event| matches!(event, Event::HookHung { .. })).count(), 1);
-    while !rig.pending.iter().any(|p| matches!(&p.record, Record::Lease(l) if l.state == LeaseState::Left)) {
-        rig.ack("lease.n1");
+    assert_eq!(harness.events.iter().filter(|event| matches!(event, Event::HookHung { .. })).count(), 1);
+    while !harness.pending.iter().any(|p| matches!(&p.record, Record::Lease(l) if l.state == LeaseState::Left)) {
+        harness.ack("lease.n1");
     }
-    assert_eq!(rig.ack("lease.n1").last().unwrap(), "finish HookHung");
+    assert_eq!(harness.ack("lease.n1").last().unwrap(), "finish HookHung");
 }
 
 #[test]
 fn a_partition_lost_while_it_starts_is_released_after_its_start() {
-    let mut rig = Rig::joined(2, vec![]);
-    rig.heartbeat_until(600);
-    rig.ack("plan");
-    rig.ack("own.0");
-    let lost = rig.see(claim(0, id("n2", 1), 2, ClaimState::Held));
+    let mut harness = Harness::joined(2, vec![]);
+    harness.heartbeat_until(600);
+    harness.ack("plan");
+    harness.ack("own.0");
+    let lost = harness.see(claim(0, id("n2", 1), 2, ClaimState::Held));
     assert_eq!(lost, ["revoke 0", "forward 0"]);
-    assert_eq!(rig.hook(Ok(())), ["on_release 0:e1 Lost"]);
-    assert_eq!(rig.hook(Ok(())), ["forward 0", "unsubscribe 0", "discard 0"]);
+    assert_eq!(harness.hook(Ok(())), ["on_release 0:e1 Lost"]);
+    assert_eq!(harness.hook(Ok(())), ["forward 0", "unsubscribe 0", "discard 0"]);
 }
 
 /// A plan in which `n1` is draining, and optionally `n2` too.
@@ -182,14 +182,14 @@ fn leaving_plan(version: u64, rows: &str, n2_leaves: bool) -> (crate::coord::Key
 fn a_draining_node_keeps_unassigned_partitions_while_a_silent_member_remains() {
     let members = [(id("n2", 1), 1), (id("n1", 1), 3)];
     let records = vec![lease("n2", 1, 1, LeaseState::Live), member("n2", 1, 1), plan(1, &members, &[], "n1 n1")];
-    let mut rig = Rig::joined(2, records);
-    rig.ack_after_watch("own.0");
-    rig.hook(Ok(()));
-    rig.ack_after_watch("own.1");
-    rig.hook(Ok(()));
-    rig.feed(Input::Drain);
-    rig.ack("member.n1");
-    assert!(rig.see(leaving_plan(2, "- -", false)).is_empty(), "n2 may be planned for again");
-    assert_eq!(rig.see(leaving_plan(3, "n2 -", false)), ["park 0 e1"]);
-    assert_eq!(rig.see(leaving_plan(4, "n2 -", true)), ["park 1 e1"], "nobody stays");
+    let mut harness = Harness::joined(2, records);
+    harness.ack_after_watch("own.0");
+    harness.hook(Ok(()));
+    harness.ack_after_watch("own.1");
+    harness.hook(Ok(()));
+    harness.feed(Input::Drain);
+    harness.ack("member.n1");
+    assert!(harness.see(leaving_plan(2, "- -", false)).is_empty(), "n2 may be planned for again");
+    assert_eq!(harness.see(leaving_plan(3, "n2 -", false)), ["park 0 e1"]);
+    assert_eq!(harness.see(leaving_plan(4, "n2 -", true)), ["park 1 e1"], "nobody stays");
 }

@@ -32,7 +32,7 @@ use crate::ring::io::{Input, Offer, OpId};
 use crate::ring::settings::Timing;
 use crate::types::{NodeId, NodeName, PartitionCount, PartitionId};
 use checker::{Checked, Checker};
-use faults::{Fault, Odds, one_of};
+use faults::{Fault, FaultRates, one_of};
 use process::WorldProcess;
 use store::{WorldStore, WorldWrite};
 
@@ -117,7 +117,7 @@ struct World {
     kv: WorldStore,
     processes: Vec<WorldProcess>,
     checker: Checker,
-    odds: Odds,
+    fault_rates: FaultRates,
     timing: Timing,
     partitions: PartitionCount,
     nats_down: bool,
@@ -138,7 +138,7 @@ impl World {
         let mut rng = StdRng::seed_from_u64(seed);
         let nodes = rng.random_range(1..=5_usize);
         let partitions = PartitionCount::new(rng.random_range(1..=8)).expect("in range");
-        let odds = Odds::draw(&mut rng);
+        let fault_rates = FaultRates::draw(&mut rng);
         let mut world = Self {
             rng,
             now: 0,
@@ -147,7 +147,7 @@ impl World {
             kv: WorldStore::default(),
             processes: Vec::new(),
             checker: Checker::default(),
-            odds,
+            fault_rates,
             timing: timing(),
             partitions,
             nats_down: false,
@@ -201,8 +201,8 @@ impl World {
             WorldEvent::Drained { process, session, partition, parking } => {
                 self.parked_idle(process, session, partition, parking)?;
             }
-            WorldEvent::HookEnds { process, run_id: life, session, op, result } => {
-                self.hook_ends(process, life, session, op, result)?;
+            WorldEvent::HookEnds { process, run_id, session, op, result } => {
+                self.hook_ends(process, run_id, session, op, result)?;
             }
             WorldEvent::Offer { from, session, to, offer } => self.offer_arrives(from, session, &to, offer)?,
             WorldEvent::Copying(step) => self.copying(step)?,
@@ -279,8 +279,8 @@ fn play_returning(seed: u64, history: bool) -> (Checked, Vec<String>) {
 }
 
 fn play_in(mut world: World) -> (Checked, Vec<String>) {
-    let troubled = world.odds.trouble_for;
-    let result = world.run(troubled).and_then(|()| world.heal()).and_then(|()| world.run_until_settled());
+    let heals_at = world.fault_rates.fault_duration;
+    let result = world.run(heals_at).and_then(|()| world.heal()).and_then(|()| world.run_until_settled());
     (result, world.history.unwrap_or_default())
 }
 

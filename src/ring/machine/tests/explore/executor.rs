@@ -28,9 +28,9 @@ impl State {
         // changed.
         let (claims, plan) =
             (machine.state.view.claims_version, machine.state.view.plan.as_ref().map(|plan| plan.revision));
-        let right_for = &mut machine.state.coordination.verified_inputs;
-        right_for.take_if(|then| then.claims_version != claims || then.plan != plan);
-        right_for.iter_mut().for_each(|then| then.claims_version = 0);
+        let verified = &mut machine.state.coordination.verified_inputs;
+        verified.take_if(|inputs| inputs.claims_version != claims || inputs.plan != plan);
+        verified.iter_mut().for_each(|inputs| inputs.claims_version = 0);
         machine.state.view.claims_version = 0;
     }
 

@@ -303,13 +303,14 @@ impl State {
         let mut parts: Vec<&PartDigest> = nodes.iter().map(SharedPart::cached_digest).collect();
         parts.extend([kv.cached_digest(), checker.cached_digest()]);
         let writes: Vec<Words> = writes.iter().map(digest_write).collect();
-        let told = parts.iter().flat_map(|told| std::iter::once(&told.body).chain(&told.set)).chain(&writes);
-        let revisions = told.flat_map(|words| &words.marked).filter(|word| matches!(**word & MARK, REVISIONS | LEASES));
+        let all_words = parts.iter().flat_map(|part| std::iter::once(&part.body).chain(&part.set)).chain(&writes);
+        let revisions =
+            all_words.flat_map(|words| &words.marked).filter(|word| matches!(**word & MARK, REVISIONS | LEASES));
         let mut canon = Canon::new(kv, *now, revisions.copied().collect());
         canon.put(&recorded(|words| left.hash(words)));
-        for told in parts {
-            canon.put(&told.body);
-            canon.put_set(&told.set);
+        for part in parts {
+            canon.put(&part.body);
+            canon.put_set(&part.set);
         }
         canon.put_set(&writes);
         xxh3_128(&canon.bytes)

@@ -64,7 +64,7 @@ struct StateGraph {
     reached: Vec<Reached>,
     /// Fault-free transitions, as (from, to).
     edges: Vec<(u32, u32)>,
-    at_rest: Vec<u32>,
+    converged: Vec<u32>,
 }
 
 /// One worker's results for one level of the search.
@@ -73,7 +73,7 @@ struct LevelResult {
     next: Vec<u32>,
     reached: Vec<(u32, Reached)>,
     edges: Vec<(u32, u32)>,
-    at_rest: Vec<u32>,
+    converged: Vec<u32>,
     moves: u64,
     tally: Tally,
     broken: Option<(u32, Move, String)>,
@@ -134,38 +134,38 @@ impl StateGraph {
         (id, new)
     }
 
-    fn expand(&self, id: u32, state: &State, harvest: &mut LevelResult) {
+    fn expand(&self, id: u32, state: &State, result: &mut LevelResult) {
         let done = self.reached[id as usize].done;
         if state.unconverged_reason().is_none() {
-            harvest.at_rest.push(id);
-            harvest.tally.count(CoverageEvent::AtRest);
+            result.converged.push(id);
+            result.tally.count(CoverageEvent::AtRest);
             if state.left == Budget::default() {
-                harvest.tally.count(CoverageEvent::AllDone);
+                result.tally.count(CoverageEvent::AllDone);
             }
             if done == (Milestones { switch: true, takeover: true }) {
-                harvest.tally.count(CoverageEvent::SwitchedAndTakenOver);
+                result.tally.count(CoverageEvent::SwitchedAndTakenOver);
             }
         }
         for step in state.moves() {
-            harvest.moves += 1;
+            result.moves += 1;
             let mut tally = Tally::default();
             let after = state.after(step, &mut tally);
-            harvest.tally.add(&tally);
+            result.tally.add(&tally);
             let next = match after {
                 Ok(next) => next,
                 Err(reason) => {
-                    harvest.broken.get_or_insert((id, step, reason));
+                    result.broken.get_or_insert((id, step, reason));
                     continue;
                 }
             };
             let (to, new) = self.intern(next.fingerprint());
             if !state.is_fault(step) && to != id {
-                harvest.edges.push((id, to));
+                result.edges.push((id, to));
             }
             if new {
                 let done = done.with(|seen| tally.of(seen) > 0);
-                harvest.reached.push((to, Reached { from: id, by: step, done }));
-                harvest.next.push(to);
+                result.reached.push((to, Reached { from: id, by: step, done }));
+                result.next.push(to);
             }
         }
     }
@@ -175,15 +175,15 @@ impl StateGraph {
         let threads = std::thread::available_parallelism().map_or(2, usize::from);
         let work = || {
             let _off = without(off);
-            let mut harvest = LevelResult::default();
-            let mut way = PathReplayer { known: self, states: vec![(0, first.clone())] };
+            let mut result = LevelResult::default();
+            let mut replayer = PathReplayer { known: self, states: vec![(0, first.clone())] };
             loop {
                 let from = position.fetch_add(64, Ordering::Relaxed);
-                if from >= frontier.len() || harvest.broken.is_some() {
-                    return harvest;
+                if from >= frontier.len() || result.broken.is_some() {
+                    return result;
                 }
                 let until = (from + 64).min(frontier.len());
-                frontier[from..until].iter().for_each(|id| self.expand(*id, way.to(*id), &mut harvest));
+                frontier[from..until].iter().for_each(|id| self.expand(*id, replayer.to(*id), &mut result));
             }
         };
         std::thread::scope(|scope| {
@@ -193,16 +193,16 @@ impl StateGraph {
     }
 
     /// Merges the results of a level and returns the next frontier.
-    fn merge_level(&mut self, harvests: Vec<LevelResult>, found: &mut SearchResult) -> Vec<u32> {
+    fn merge_level(&mut self, results: Vec<LevelResult>, found: &mut SearchResult) -> Vec<u32> {
         self.reached.resize(self.count.load(Ordering::Relaxed) as usize, FIRST);
         let mut next = Vec::new();
-        for harvest in harvests {
-            harvest.reached.into_iter().for_each(|(id, reached)| self.reached[id as usize] = reached);
-            self.edges.extend(harvest.edges);
-            self.at_rest.extend(harvest.at_rest);
-            next.extend(harvest.next);
-            found.moves += harvest.moves;
-            found.tally.add(&harvest.tally);
+        for result in results {
+            result.reached.into_iter().for_each(|(id, reached)| self.reached[id as usize] = reached);
+            self.edges.extend(result.edges);
+            self.converged.extend(result.converged);
+            next.extend(result.next);
+            found.moves += result.moves;
+            found.tally.add(&result.tally);
         }
         next
     }
@@ -220,7 +220,7 @@ impl StateGraph {
             filled[*to as usize] += 1;
         }
         let mut reaches = vec![false; count];
-        let mut open = self.at_rest.clone();
+        let mut open = self.converged.clone();
         open.iter().for_each(|id| reaches[*id as usize] = true);
         while let Some(id) = open.pop() {
             for from in &sources[starts[id as usize] as usize..starts[id as usize + 1] as usize] {
@@ -265,14 +265,14 @@ pub(super) fn explore(first: State, limit: u64, off: &[Guard]) -> SearchResult {
     let _off = without(off);
     let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
     let mut known =
-        StateGraph { shards, count: AtomicU32::new(0), reached: vec![FIRST], edges: Vec::new(), at_rest: Vec::new() };
+        StateGraph { shards, count: AtomicU32::new(0), reached: vec![FIRST], edges: Vec::new(), converged: Vec::new() };
     let mut found = SearchResult::default();
     let (id, _) = known.intern(first.fingerprint());
     let mut frontier = vec![id];
     while !frontier.is_empty() {
-        let mut harvests = known.level(&first, &frontier, off);
-        let broken = harvests.iter_mut().find_map(|harvest| harvest.broken.take());
-        frontier = known.merge_level(harvests, &mut found);
+        let mut results = known.level(&first, &frontier, off);
+        let broken = results.iter_mut().find_map(|result| result.broken.take());
+        frontier = known.merge_level(results, &mut found);
         found.states = u64::from(known.count.load(Ordering::Relaxed));
         if let Some((id, step, reason)) = broken {
             let mut path = known.path_to(id);

@@ -1,7 +1,7 @@
 //! One state of the explored ring: the machines, the store and everything in flight.
 //!
-//! `State::settled` builds a scenario's initial state, which `transitions` and `executor` then modify. Cloning is cheap, because
-//! parts that a move does not change are shared.
+//! `State::settled` builds a scenario's initial state, which `transitions` and `executor` then modify. Cloning is
+//! cheap, because parts that a move does not change are shared.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub(super) struct Scenario {
     pub(super) lag_ms: u64,
     /// Whether an evicted node restarts as a new incarnation.
     pub(super) returns: bool,
-    /// Whether pending messages are delivered in one fixed order: see `moves`.
+    /// Whether pending messages are delivered in one fixed order: see `transitions`.
     pub(super) in_turn: bool,
 }
 
@@ -285,7 +285,7 @@ fn former_owner() -> NodeId {
 }
 
 /// The store of a ring that ran before and released its partitions, so that epochs and plan versions start at their
-/// `canon` base values.
+/// `fingerprint` base values.
 fn initial_store() -> Kv {
     let mut kv = Kv::default();
     let (generation, owner) = (Generation::new(1), former_owner());

@@ -179,14 +179,14 @@ impl State {
     }
 
     fn can_arrive(&self, pending: &TimedDelivery<InboxItem>) -> bool {
-        let there = match &pending.what {
+        let is_present = match &pending.what {
             // A paused target cannot acknowledge chunks.
             InboxItem::Transferred { to, .. } => {
                 !self.nodes.iter().any(|node| node.paused && node.id().as_ref() == Some(to))
             }
             _ => true,
         };
-        pending.from <= self.now && there
+        pending.from <= self.now && is_present
     }
 
     /// The next deadline in the model.
@@ -306,8 +306,8 @@ impl State {
                 Input::Idle { partition, epoch }
             }
             InboxItem::Transferred { to, partition, epoch } => {
-                let there = self.nodes.iter().any(|node| node.id().as_ref() == Some(&to));
-                let result = if there { Ok(1) } else { Err("no responders".to_owned()) };
+                let is_present = self.nodes.iter().any(|node| node.id().as_ref() == Some(&to));
+                let result = if is_present { Ok(1) } else { Err("no responders".to_owned()) };
                 Input::Transferred { partition, epoch, result }
             }
             InboxItem::Offered(offer) => {

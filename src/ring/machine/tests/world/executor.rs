@@ -112,7 +112,7 @@ impl World {
                 self.schedule_in(delay, WorldEvent::Deliver { process, session, input: Input::LetGone });
             }
             Action::Replicate { op, partition, epoch, copies } => {
-                self.replicate(process, (op, partition, epoch), copies);
+                self.replicate(process, op, partition, epoch, copies);
             }
             Action::Recover { partition, epoch, survivors } => self.recover(process, partition, epoch, &survivors),
             Action::Copy { partition, epoch, wanted } => self.copy(process, partition, epoch, wanted)?,
@@ -218,11 +218,11 @@ impl World {
         let (run_id, session) = (self.processes[process].run_id, self.processes[process].session);
         let longest = match self.rng.random_range(0..100) {
             _ if !self.faulty => 20 * MS,
-            roll if roll < self.odds.hang => 6 * LEASE,
-            roll if roll < self.odds.hang + 6 => 2 * LEASE,
+            roll if roll < self.fault_rates.hang => 6 * LEASE,
+            roll if roll < self.fault_rates.hang + 6 => 2 * LEASE,
             _ => 60 * MS,
         };
-        let failed = self.faulty && self.roll_percent(self.odds.hook_fails);
+        let failed = self.faulty && self.roll_percent(self.fault_rates.hook_fails);
         let result = if failed { Err("no luck".to_owned()) } else { Ok(()) };
         let delay = self.rng.random_range(MS / 10..=longest);
         self.schedule_in(delay, WorldEvent::HookEnds { process, run_id, session, op, result });
@@ -245,7 +245,7 @@ impl World {
 
     fn transfer(&mut self, process: usize, partition: PartitionId, epoch: Epoch) {
         let session = self.processes[process].session;
-        let failed = self.faulty && self.roll_percent(self.odds.lost);
+        let failed = self.faulty && self.roll_percent(self.fault_rates.lost);
         let result = if failed { Err("chunk lost".to_owned()) } else { Ok(100) };
         let longest = if self.faulty && self.roll_percent(5) { 2 * LEASE } else { 40 * MS };
         let delay = self.rng.random_range(MS..=longest);
@@ -259,7 +259,7 @@ impl World {
         self.checker.offered(offer.partition, offer.epoch, offer.from.clone(), to.clone());
         let session = self.processes[from].session;
         let copies = match self.rng.random_range(0..100) {
-            roll if self.faulty && roll < self.odds.lost => 0,
+            roll if self.faulty && roll < self.fault_rates.lost => 0,
             roll if self.faulty && roll > 95 => 2,
             _ => 1,
         };
@@ -288,7 +288,7 @@ impl World {
 
     fn reply_to_offer(&mut self, op: OpId, result: Result<(), String>) {
         let Some((process, session, offer)) = self.offers.remove(&op) else { return };
-        let lost = self.faulty && self.roll_percent(self.odds.lost);
+        let lost = self.faulty && self.roll_percent(self.fault_rates.lost);
         if let Err(reason) = result
             && !lost
         {

@@ -24,33 +24,33 @@ const ISOLATION_DURATION: u64 = 18 * LEASE;
 
 /// Fault probabilities, in percent, and delays. Generated once per seed.
 #[derive(Debug, Clone)]
-pub(super) struct Odds {
+pub(super) struct FaultRates {
     /// Writes whose outcome stays unknown.
-    pub(super) unsure: u32,
+    pub(super) unknown_outcome: u32,
     /// Maximum latency of a write to the store, and of its response.
-    pub(super) trip: u64,
+    pub(super) max_latency: u64,
     pub(super) hook_fails: u32,
     /// Hooks that outlast their limit.
     pub(super) hang: u32,
     /// Messages and transfers that are lost.
     pub(super) lost: u32,
     /// When everything heals.
-    pub(super) trouble_for: u64,
+    pub(super) fault_duration: u64,
 }
 
 pub(super) fn one_of<T: Copy>(rng: &mut StdRng, choices: &[T]) -> T {
     choices[rng.random_range(0..choices.len())]
 }
 
-impl Odds {
+impl FaultRates {
     pub(super) fn draw(rng: &mut StdRng) -> Self {
         Self {
-            unsure: one_of(rng, &[0, 0, 2, 8, 25]),
-            trip: one_of(rng, &[2, 2, 20, 120]) * MS,
+            unknown_outcome: one_of(rng, &[0, 0, 2, 8, 25]),
+            max_latency: one_of(rng, &[2, 2, 20, 120]) * MS,
             hook_fails: one_of(rng, &[0, 0, 10, 30]),
             hang: one_of(rng, &[0, 0, 0, 2]),
             lost: one_of(rng, &[0, 5, 20]),
-            trouble_for: rng.random_range(3..=8) * LEASE,
+            fault_duration: rng.random_range(3..=8) * LEASE,
         }
     }
 }
@@ -108,7 +108,7 @@ impl World {
     }
 
     pub(super) fn schedule_faults(&mut self, nodes: usize) {
-        let end = self.odds.trouble_for;
+        let end = self.fault_rates.fault_duration;
         for process in 0..nodes {
             let latest = if self.roll_percent(60) { LEASE / 4 } else { end };
             let at = self.rng.random_range(0..latest);
@@ -136,10 +136,10 @@ impl World {
             return;
         }
         let mut rng = StdRng::seed_from_u64(seed);
-        self.odds.trouble_for = ISOLATION_DURATION;
+        self.fault_rates.fault_duration = ISOLATION_DURATION;
         let at = rng.random_range(LEASE..3 * LEASE);
-        let (from, parted) = (rng.random_range(0..nodes), rng.random_range(1..nodes));
-        for process in (from..from + parted).map(|process| process % nodes) {
+        let (from, isolated) = (rng.random_range(0..nodes), rng.random_range(1..nodes));
+        for process in (from..from + isolated).map(|process| process % nodes) {
             self.schedule_at(at + rng.random_range(0..MS), WorldEvent::Fault(Fault::Isolate(process)));
         }
     }
@@ -150,13 +150,13 @@ impl World {
 
     pub(super) fn inject(&mut self, fault: Fault) -> Checked {
         self.note(|| format!("!! {fault:?}"));
-        let far = self.rng.random_range(LEASE / 10..=5 * LEASE / 2);
+        let duration = self.rng.random_range(LEASE / 10..=5 * LEASE / 2);
         match fault {
             Fault::Start(process) => self.start(process),
             Fault::Pause(process) if self.faulty && !self.processes[process].paused => {
                 self.processes[process].paused = true;
                 let run_id = self.processes[process].run_id;
-                self.schedule_in(far, WorldEvent::Fault(Fault::Resume(process, run_id)));
+                self.schedule_in(duration, WorldEvent::Fault(Fault::Resume(process, run_id)));
                 Ok(())
             }
             Fault::Resume(process, run_id) if self.processes[process].run_id == run_id => self.resume(process),
@@ -171,13 +171,13 @@ impl World {
                 self.deliver(process, session, Input::Drain)
             }
             Fault::Cut(process) if self.faulty => {
-                self.schedule_in(far, WorldEvent::Fault(Fault::Reconnect(process)));
+                self.schedule_in(duration, WorldEvent::Fault(Fault::Reconnect(process)));
                 self.link(process, false)
             }
             Fault::Isolate(process) => self.link(process, false),
             Fault::Reconnect(process) => self.link(process, true),
             Fault::NatsDown if self.faulty => {
-                self.schedule_in(far, WorldEvent::Fault(Fault::NatsUp));
+                self.schedule_in(duration, WorldEvent::Fault(Fault::NatsUp));
                 self.nats(false)
             }
             Fault::NatsUp => self.nats(true),

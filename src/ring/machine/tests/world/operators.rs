@@ -16,7 +16,7 @@ impl World {
             return;
         }
         for _ in 0..self.rng.random_range(1..=4) {
-            let at = self.rng.random_range(0..self.odds.trouble_for);
+            let at = self.rng.random_range(0..self.fault_rates.fault_duration);
             self.schedule_at(at, WorldEvent::Fault(Fault::Reconfigure));
         }
     }

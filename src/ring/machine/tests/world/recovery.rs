@@ -34,17 +34,17 @@ impl World {
             consistency: Consistency::Eventual,
         };
         let mut lead = SimLeader::new(epoch, set);
-        lead.gathering = Some(SimRecovery::default());
+        lead.recovery = Some(SimRecovery::default());
         held.lead = Some(lead);
         let at = self.at(process, partition, epoch);
         for to in survivors.iter().skip(1) {
-            let lost = self.faulty && self.roll_percent(self.odds.lost);
+            let lost = self.faulty && self.roll_percent(self.fault_rates.lost);
             if !lost {
                 self.later(MS / 10, 20 * MS, SimReplicationStep::Promise { at, to: to.clone() });
             }
         }
         let wait = if survivors.len() > 1 { 100 * MS } else { MS };
-        self.later(wait, wait, SimReplicationStep::Gather { at, last: false });
+        self.later(wait, wait, SimReplicationStep::MergeLogs { at, last: false });
     }
 
     pub(super) fn promise(&mut self, process: usize, at: StepContext, to: NodeId) -> Checked {
@@ -59,22 +59,22 @@ impl World {
         Ok(())
     }
 
-    fn gathering(&mut self, at: StepContext) -> Option<&mut SimLeader> {
+    fn recovery(&mut self, at: StepContext) -> Option<&mut SimLeader> {
         let lead = self.held(at.process, at.partition).lead.as_mut()?;
-        (lead.epoch == at.epoch && lead.gathering.is_some()).then_some(lead)
+        (lead.epoch == at.epoch && lead.recovery.is_some()).then_some(lead)
     }
 
     pub(super) fn promised(&mut self, at: StepContext, from: NodeId, log: Option<Vec<SimVersion>>) -> Checked {
-        if let Some(gathering) = self.gathering(at).and_then(|lead| lead.gathering.as_mut())
-            && !gathering.feeding
+        if let Some(recovery) = self.recovery(at).and_then(|lead| lead.recovery.as_mut())
+            && !recovery.feeding
         {
-            gathering.responses.insert(from, log);
+            recovery.responses.insert(from, log);
         }
         Ok(())
     }
 
-    pub(super) fn gather(&mut self, at: StepContext, last: bool) -> Checked {
-        let Some(lead) = self.gathering(at) else { return Ok(()) };
+    pub(super) fn merge_logs(&mut self, at: StepContext, last: bool) -> Checked {
+        let Some(lead) = self.recovery(at) else { return Ok(()) };
         if last {
             let everything = lead.followers.clone();
             let length = self.held(at.process, at.partition).log.as_ref().map_or(0, Vec::len);
@@ -83,9 +83,9 @@ impl World {
             let input = Input::Recovered { partition: at.partition, epoch: at.epoch, result: Ok(in_sync) };
             return self.deliver(at.process, at.session, input);
         }
-        let Some(gathering) = &mut lead.gathering else { return Ok(()) };
-        gathering.feeding = true;
-        let responses = gathering.responses.clone();
+        let Some(recovery) = &mut lead.recovery else { return Ok(()) };
+        recovery.feeding = true;
+        let responses = recovery.responses.clone();
         let held = self.held(at.process, at.partition);
         let own = held.log.take().unwrap_or_default();
         let all = responses.values().flatten().cloned().chain([own]);
@@ -98,7 +98,7 @@ impl World {
             lead.follow(fed, 0);
         }
         self.start_ticking(at.process, at.partition);
-        self.schedule_in(wait, WorldEvent::Copying(SimReplicationStep::Gather { at, last: true }));
+        self.schedule_in(wait, WorldEvent::Copying(SimReplicationStep::MergeLogs { at, last: true }));
         self.check_replicas(at.partition)
     }
 }

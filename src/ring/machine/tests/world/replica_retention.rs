@@ -35,17 +35,17 @@ impl World {
     /// Checks a claim before it is written: committed writes must survive unless no live node has them.
     pub(super) fn record_claim(&mut self, partition: PartitionId, after: &Claim) -> Checked {
         let Some(before) = self.kv.claim(partition).filter(|_| self.replicates).cloned() else { return Ok(()) };
-        let kept = after.replicas.iter().any(|id| before.replicas.contains(id));
-        if kept || (before.replicas.is_empty() && self.committed[partition.index()].is_empty()) {
+        let retains_member = after.replicas.iter().any(|id| before.replicas.contains(id));
+        if retains_member || (before.replicas.is_empty() && self.committed[partition.index()].is_empty()) {
             return Ok(());
         }
-        let lives = before.replicas.iter().find(|id| {
+        let live_member = before.replicas.iter().find(|id| {
             self.kv
                 .lease(&id.node)
                 .is_some_and(|lease| lease.state == LeaseState::Live && lease.incarnation == id.incarnation)
         });
         let given_up = after.state == ClaimState::Released && after.replicas.is_empty();
-        if let Some(id) = lives.filter(|_| !given_up) {
+        if let Some(id) = live_member.filter(|_| !given_up) {
             return Err(format!(
                 "partition {partition}: {after:?} records nobody of {:?}, and {id} lives",
                 before.replicas
@@ -83,8 +83,8 @@ impl World {
 
     pub(super) fn request_drop(&mut self, at: StepContext) -> Checked {
         let held = self.held(at.process, at.partition);
-        let (fed, asks) = (held.fed, held.unwanted == Some(at.epoch) && held.log.is_some());
-        if !asks {
+        let (fed, must_ask) = (held.fed, held.unwanted == Some(at.epoch) && held.log.is_some());
+        if !must_ask {
             held.drop_requested = false;
             return Ok(());
         }

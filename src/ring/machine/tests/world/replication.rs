@@ -49,7 +49,7 @@ pub(super) struct SimLeader {
     written: u64,
     ticking: bool,
     transfer: bool,
-    pub(super) gathering: Option<SimRecovery>,
+    pub(super) recovery: Option<SimRecovery>,
 }
 
 /// The owner's view of one follower since it was last added.
@@ -94,14 +94,14 @@ pub(super) enum SimReplicationStep {
     /// The survivor's response.
     Promised { at: StepContext, from: NodeId, log: Option<Vec<SimVersion>> },
     /// A recovery phase times out; survivors that have not responded are left out.
-    Gather { at: StepContext, last: bool },
+    MergeLogs { at: StepContext, last: bool },
 }
 
 impl SimLeader {
     pub(super) fn new(epoch: Epoch, set: CopySet) -> Self {
         let followers = BTreeMap::new();
-        let (ticking, transfer, gathering) = (false, false, None);
-        Self { epoch, op: OpId(0), set, followers, written: 0, ticking, transfer, gathering }
+        let (ticking, transfer, recovery) = (false, false, None);
+        Self { epoch, op: OpId(0), set, followers, written: 0, ticking, transfer, recovery }
     }
 
     /// Sets the followers, keeping the progress of existing ones.
@@ -159,7 +159,7 @@ impl World {
             | SimReplicationStep::AskDrop { at }
             | SimReplicationStep::MayDrop { at, .. }
             | SimReplicationStep::Promised { at, .. }
-            | SimReplicationStep::Gather { at, .. } => {
+            | SimReplicationStep::MergeLogs { at, .. } => {
                 Some(at.process).filter(|process| self.processes[*process].session == at.session)
             }
         };
@@ -170,24 +170,19 @@ impl World {
         }
         match step {
             SimReplicationStep::Tick(at) => self.tick(at),
-            SimReplicationStep::Feed { at, to, term, log } => self.receive_log(process, at, (to, term), log),
+            SimReplicationStep::Feed { at, to, term, log } => self.receive_log(process, at, to, term, log),
             SimReplicationStep::Ack { at, from, term, length } => self.acked(at, &from, term, length),
             SimReplicationStep::Write { at, parking } => self.written(at, parking),
             SimReplicationStep::AskDrop { at } => self.request_drop(at),
             SimReplicationStep::MayDrop { at, fed } => self.may_drop(at, fed),
             SimReplicationStep::Promise { at, to } => self.promise(process, at, to),
             SimReplicationStep::Promised { at, from, log } => self.promised(at, from, log),
-            SimReplicationStep::Gather { at, last } => self.gather(at, last),
+            SimReplicationStep::MergeLogs { at, last } => self.merge_logs(at, last),
         }
     }
 
     /// Handles `Action::Replicate`.
-    pub(super) fn replicate(
-        &mut self,
-        process: usize,
-        (op, partition, epoch): (OpId, PartitionId, Epoch),
-        set: CopySet,
-    ) {
+    pub(super) fn replicate(&mut self, process: usize, op: OpId, partition: PartitionId, epoch: Epoch, set: CopySet) {
         let Some(me) = self.own_id(process) else { return };
         let held = self.held(process, partition);
         if held.promised > epoch {
@@ -209,7 +204,7 @@ impl World {
             follower.goal = added(id, &set).then_some(length);
         }
         let ids: Vec<NodeId> = lead.followers.keys().cloned().collect();
-        (lead.op, lead.set, lead.gathering) = (op, set, None);
+        (lead.op, lead.set, lead.recovery) = (op, set, None);
         held.lead = Some(lead);
         let at = self.at(process, partition, epoch);
         ids.iter().for_each(|id| self.report_progress(at, id));
@@ -268,9 +263,9 @@ impl World {
             behind = true;
             let since = *follower.behind_since.get_or_insert(now);
             let member = set.in_sync.contains(id) || set.pending.iter().flatten().any(|other| other == id);
-            let patience = if member { SILENT_AFTER } else { LEARNER_SILENT_AFTER };
-            if now - since > patience
-                && lead.gathering.is_none()
+            let silence_limit = if member { SILENT_AFTER } else { LEARNER_SILENT_AFTER };
+            if now - since > silence_limit
+                && lead.recovery.is_none()
                 && !std::mem::replace(&mut follower.reported_silent, true)
             {
                 silent.push(id.clone());
@@ -280,7 +275,7 @@ impl World {
         lead.ticking = behind || lead.transfer;
         let again = lead.ticking;
         for (to, term, copy) in sends {
-            let lost = self.faulty && self.roll_percent(self.odds.lost);
+            let lost = self.faulty && self.roll_percent(self.fault_rates.lost);
             if !lost {
                 let longest = if copy { 400 * MS } else { 15 * MS };
                 self.later(MS / 10, longest, SimReplicationStep::Feed { at, to, term, log: log.clone() });
@@ -305,13 +300,7 @@ impl World {
     }
 
     /// Handles the arrival of the owner's log at a follower.
-    fn receive_log(
-        &mut self,
-        process: usize,
-        at: StepContext,
-        (to, term): (NodeId, u64),
-        log: Vec<SimVersion>,
-    ) -> Checked {
+    fn receive_log(&mut self, process: usize, at: StepContext, to: NodeId, term: u64, log: Vec<SimVersion>) -> Checked {
         if process == at.process {
             return Ok(());
         }
@@ -332,7 +321,7 @@ impl World {
         if unwanted {
             self.start_drop_requests(process, at.partition, at.epoch);
         }
-        let lost = self.faulty && self.roll_percent(self.odds.lost);
+        let lost = self.faulty && self.roll_percent(self.fault_rates.lost);
         if !lost {
             let longest = if self.faulty && self.roll_percent(5) { LEASE } else { 15 * MS };
             self.later(MS / 10, longest, SimReplicationStep::Ack { at, from: to, term, length });
@@ -359,7 +348,7 @@ impl World {
     fn report_progress(&mut self, at: StepContext, from: &NodeId) {
         let held = self.held(at.process, at.partition);
         let Some(log) = held.log.as_ref().map(Vec::len) else { return };
-        let Some(lead) = held.lead.as_mut().filter(|lead| lead.gathering.is_none()) else { return };
+        let Some(lead) = held.lead.as_mut().filter(|lead| lead.recovery.is_none()) else { return };
         let (op, learns) = (lead.op, lead.set.learners.contains(from));
         let Some(follower) = lead.followers.get_mut(from) else { return };
         let Some(length) = follower.acked else { return };
@@ -386,7 +375,7 @@ impl World {
         let (Some(lead), Some(log)) = (&held.lead, &held.log) else { return Ok(()) };
         let committed = lead.committed(&me, log.len());
         let before = &self.committed[partition.index()];
-        if lead.gathering.is_some() || committed <= before.len() {
+        if lead.recovery.is_some() || committed <= before.len() {
             return Ok(());
         }
         if !log.starts_with(before) {

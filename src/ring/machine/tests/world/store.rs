@@ -116,21 +116,21 @@ impl World {
         let linked = !self.nats_down && (heartbeat || self.processes[writing.process].data_up);
         if !linked {
             if self.roll_percent(50) {
-                let soon = self.now + self.rng.random_range(MS..=5 * MS);
-                return self.respond(&writing, soon, Err(CasError::NotSent("not connected".to_owned())));
+                let fails_at = self.now + self.rng.random_range(MS..=5 * MS);
+                return self.respond(&writing, fails_at, Err(CasError::NotSent("not connected".to_owned())));
             }
             return self.send_late(writing, deadline, 30);
         }
         let fate = if self.faulty { self.rng.random_range(0..100) } else { 100 };
-        if fate < self.odds.unsure {
+        if fate < self.fault_rates.unknown_outcome {
             return self.send_late(writing, deadline, 60);
         }
-        let response_lost = fate < 2 * self.odds.unsure;
+        let response_lost = fate < 2 * self.fault_rates.unknown_outcome;
         if response_lost {
             self.respond(&writing, deadline, unknown());
         }
         writing.respond_by = (!response_lost).then_some(deadline);
-        let delay = self.rng.random_range(MS / 10..=self.odds.trip);
+        let delay = self.rng.random_range(MS / 10..=self.fault_rates.max_latency);
         self.schedule_in(delay, WorldEvent::Arrive(Box::new(writing)));
     }
 
@@ -167,7 +167,7 @@ impl World {
             format!("store: p{by} {key}@{} {} -> {result:?}", writing.expected.0, brief(&writing.record))
         });
         if let Some(deadline) = writing.respond_by {
-            let back = self.now + self.rng.random_range(MS / 10..=self.odds.trip);
+            let back = self.now + self.rng.random_range(MS / 10..=self.fault_rates.max_latency);
             let result = if back < deadline { result } else { unknown() };
             self.respond(&writing, back.min(deadline), result);
         }

@@ -4,109 +4,64 @@
 //! number, which totally orders the partition's writes across owners. Entries expire by the owner's monotonic clock, or
 //! are evicted when the node reaches its memory limit.
 //!
-//! To follow a request, read `client`, `command`, `service`, `execute` and `store`, in that order.
-//!
 //! # Layout
-//! - Entry points: `service` (the ring's [`Service`](crate::service::Service)), `client` and `replies` (the typed API).
-//! - Commands: `table` (names and arguments), `command` (requests and responses), `execute` (dispatch), `batch`.
-//! - Encodings: `json`, `keyed` (key in the subject), `native` (between nodes), [`plain`] (the first release's API).
-//! - Validation: `limits`, `content_type`, `condition` (preconditions), `meant` (misnamed options).
-//! - Commands on many keys: `selection`, `listing`, `bans` (invalidation), `tags`.
-//! - Storage: `item` (record format), `log` (memory segments), `deadlines` (expiry index), `map` (bounded map),
-//!   `sweeper` (background expiry).
-//! - Partitions and memory: `partition`, `partitions`, `store`, `budget`, `sharing` (memory reserved for other uses).
-//! - Read-modify-write: `get_or_set`, `modify`, `merge`, `lifetime` (TTL changes).
-//! - Write path: `once` (request deduplication), `write` (steps common to all writes).
-//! - Loading: `load` and `permits` (single-flight loads), `backing` (backing stores), `outbox` (writes pending for a
-//!   database).
-//! - Near cache: `near`, `recent` (the owner's list of recently written keys).
-//! - Replication: `snapshot` (full transfer), `change` (one write), `copies` (applying both), `levels` (consistency
-//!   levels).
-//! - Anti-entropy: `repair`, `compare`.
-//! - Observation: `hot` (hot keys), `vitals` (input for alerts and the journal), `feed` and `watch` (change feed).
+//! The source has seven sub-layers, each of which uses only earlier ones:
+//!
+//! 1. `model`: entries, limits and preconditions.
+//! 2. `protocol`: commands, responses and their encodings, including [`plain`].
+//! 3. `storage`: the data of one partition, and its replication formats.
+//! 4. `engine`: executes commands on the local partitions.
+//! 5. `client`: [`CacheClient`], the near cache and watches.
+//! 6. `backing`: loads from and writes to the databases behind the cache.
+//! 7. `service`: [`CacheService`], which connects all of these to the ring.
+//!
+//! To follow a request, read `client::operations`, `protocol::command`, `service::request` and `engine::execute`, in
+//! that order.
 
 mod backing;
-pub(crate) mod bans;
-pub(crate) mod batch;
-mod budget;
-mod change;
 mod client;
-pub(crate) mod command;
-mod compare;
-mod condition;
-pub(crate) mod content_type;
-mod copies;
-mod deadlines;
-mod execute;
-mod feed;
-mod get_or_set;
-mod hot;
-mod item;
-pub(crate) mod json;
-mod keyed;
-mod levels;
-mod lifetime;
-mod limits;
-mod listing;
-mod load;
-mod log;
-mod map;
-pub(crate) mod meant;
-pub(crate) mod merge;
-mod modify;
-mod native;
-mod near;
-pub(crate) mod number;
-mod once;
-mod outbox;
-mod partition;
-mod partitions;
-mod permits;
-pub mod plain;
-mod prehashed;
-mod recent;
-mod refused;
-mod repair;
-mod replicated_map;
-mod replies;
-pub(crate) mod selection;
+mod engine;
+mod model;
+mod protocol;
 mod service;
-mod sharing;
-mod snapshot;
-mod stats;
-mod store;
-mod sweeper;
-pub(crate) mod table;
-pub(crate) mod tags;
+mod storage;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests;
-mod vitals;
-mod watch;
-mod write;
 
-pub use backing::{BackingStore, LoadStats, Loader, MAX_LOADED_AT_ONCE, Turn, WriteError, Writer, Written};
-pub use batch::MAX_BATCH;
-pub use client::CacheClient;
-pub(crate) use client::{decode_inspect_reply, decode_response};
-pub use condition::{Condition, MAX_VERSIONS, Matching, PRECONDITION_FAILED};
-pub use content_type::{ContentType, MAX_CONTENT_TYPE_BYTES};
-pub(crate) use limits::MAX_PERMIT;
-pub use limits::{Limits, MAX_KEY_BYTES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, check_key, check_ttl, ttl_from_seconds};
-pub use load::LoadError;
-pub(crate) use near::{NearListener, NearStats};
-pub use repair::RepairStats;
-pub use replicated_map::ReplicatedMap;
-pub use replies::{
+pub use backing::backing_store::{BackingStore, Loader, MAX_LOADED_AT_ONCE};
+pub use backing::source::LoadStats;
+pub use backing::writer::{Turn, WriteError, Writer, Written};
+pub use client::batch::MAX_BATCH;
+pub use client::cache_client::CacheClient;
+pub use client::load::LoadError;
+pub use client::replicated_map::ReplicatedMap;
+pub use client::selection::{HotKey, KeysPage, Selection};
+pub use client::watch::{EntryChange, EntryEvent, EntryWatch, Watched};
+pub use model::condition::{Condition, MAX_VERSIONS, Matching, PRECONDITION_FAILED};
+pub use model::content_type::{ContentType, MAX_CONTENT_TYPE_BYTES};
+pub use model::limits::{
+    Limits, MAX_KEY_BYTES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, check_key, check_ttl, ttl_from_seconds,
+};
+pub use model::replies::{
     AddReply, CacheEntry, ChangeReply, DeleteReply, EntryInfo, GetOrSetReply, GetReply, IncrementReply, InspectReply,
     NewEntry, SetReply,
 };
-pub use selection::{HotKey, KeysPage, Selection};
-pub use service::{CacheConfig, CacheService, OPERATIONS};
-pub use snapshot::SnapshotError;
-pub use stats::{CacheStats, Held};
-pub use tags::{MAX_TAG_BYTES, MAX_TAGS};
-pub use watch::{EntryChange, EntryEvent, EntryWatch, Watched};
+pub use model::tags::{MAX_TAG_BYTES, MAX_TAGS};
+pub use protocol::plain;
+pub use service::cache_service::{CacheConfig, CacheService, OPERATIONS};
+pub use service::repair::RepairStats;
+pub use storage::snapshot::SnapshotError;
+pub use storage::stats::{CacheStats, Held};
 
 pub use crate::service::NOT_ENOUGH_REPLICAS;
 pub use crate::types::{Version, VersionError};
+
+// For the HTTP front end and the command line.
+pub(crate) use client::decode::{decode_inspect_reply, decode_response};
+pub(crate) use client::near::NearListener;
+pub(crate) use client::near::entries::NearStats;
+pub(crate) use client::{batch, selection};
+pub(crate) use model::limits::MAX_PERMIT;
+pub(crate) use model::{content_type, merge, number, tags};
+pub(crate) use protocol::{command, json, misnamed_fields as meant, table};

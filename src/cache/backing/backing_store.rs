@@ -1,36 +1,18 @@
-//! Backing stores: databases or services behind the cache, each responsible for a key prefix. Start at `BackingStore`.
-//!
-//! - `source`: calls the loader in batches, with a timeout and a concurrency limit.
-//! - `loads`: decides at the owner what to load before a request executes.
-//! - `writes`: flushes the owner's pending writes to the database.
-//! - `writer`: the trait that applications implement to receive those writes.
-
-mod loads;
-mod source;
-mod writer;
-mod writes;
+//! [`BackingStore`]: the settings of one database or service behind the cache, and the [`Loader`] that reads from it.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::writer::Writer;
 use async_trait::async_trait;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::client::{CacheClient, decode_response, unexpected};
-use super::command::{CacheResponse, Command};
-use super::condition::Condition;
-use super::content_type::ContentType;
-use super::replies::{DeleteReply, NewEntry};
-use crate::rpc::CallError;
+use crate::cache::model::content_type::ContentType;
+use crate::cache::model::replies::NewEntry;
 use crate::service::BoxError;
-use crate::types::{PartitionCount, PartitionId};
-
-pub(super) use loads::Loads;
-pub use source::LoadStats;
-pub use writer::{Turn, WriteError, Writer, Written};
-use writes::WriteMode;
+use crate::types::Chance;
 
 /// Maximum number of keys in one call to a loader.
 pub const MAX_LOADED_AT_ONCE: usize = 100;
@@ -44,6 +26,15 @@ pub trait Loader: Send + Sync + 'static {
     /// # Errors
     /// An error fails every key in the call, and is reported to the waiting requests.
     async fn load(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError>;
+}
+
+/// When a write is acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WriteMode {
+    /// After the database has committed it.
+    Through,
+    /// According to the consistency level. The database receives it after at least this delay.
+    Behind(Duration),
 }
 
 /// A loader and optional writer, with their key prefix and freshness settings.
@@ -154,29 +145,16 @@ impl BackingStore {
     fn grace(&self) -> Duration {
         self.while_revalidate.max(self.if_error)
     }
-}
 
-impl CacheClient {
-    /// Removes an entry from the cache but not from the backing store. The next read reloads it.
-    ///
-    /// # Errors
-    /// As [`CacheClient::delete`].
-    pub async fn evict(&self, key: Bytes) -> Result<DeleteReply, CallError> {
-        self.evict_if(key, Condition::NONE).await
+    fn is_written_through(&self) -> bool {
+        matches!(self.writer, Some((_, WriteMode::Through)))
     }
 
-    async fn evict_if(&self, key: Bytes, condition: Condition) -> Result<DeleteReply, CallError> {
-        let reply = self.run(key, &Command::Evict { condition }).await?;
-        let CacheResponse::Deleted { existed, version } = decode_response(&reply)? else {
-            return Err(unexpected(&reply));
-        };
-        Ok(DeleteReply { node: reply.node, existed, version })
-    }
-
-    /// The partitions owned by the calling node.
-    pub(crate) fn owned(&self) -> Vec<PartitionId> {
-        let all = self.caller_partitions().map_or(0, PartitionCount::get);
-        (0..all).map(PartitionId::new).filter(|partition| self.caller.owns(*partition)).collect()
+    /// Sets the entry's TTL: the time it stays fresh plus the grace period.
+    fn with_entry_ttl(&self, entry: NewEntry, rng: &Chance) -> NewEntry {
+        // `jittered` returns half to all of its argument, so this is 90% to 100% of the TTL.
+        let fresh = entry.ttl.unwrap_or_else(|| self.ttl - self.ttl / 5 + rng.jittered(self.ttl / 5));
+        NewEntry { ttl: Some(fresh + self.grace()), ..entry }
     }
 }
 

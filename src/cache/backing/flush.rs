@@ -15,20 +15,22 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
+use super::backing_store::WriteMode;
 use super::source::BackingSource;
+use super::state::Loads;
 use super::writer::{Turn, WriteError, Writer, Written};
-use crate::cache::client::CacheClient;
-use crate::cache::command::Command;
-use crate::cache::condition::Condition;
-use crate::cache::content_type::ContentType;
-use crate::cache::levels;
-use crate::cache::outbox::{DueWrite, Rejection, WriteStatus};
-use crate::cache::partition::Partition;
-use crate::cache::repair::query_owner;
-use crate::cache::service::CacheService;
-use crate::cache::stats::{add, read};
-use crate::cache::tags::type_of;
-use crate::cache::write::Write;
+use crate::cache::client::cache_client::CacheClient;
+use crate::cache::engine::context::Write;
+use crate::cache::engine::store::CacheStore;
+use crate::cache::engine::writes;
+use crate::cache::model::condition::Condition;
+use crate::cache::model::consistency;
+use crate::cache::model::content_type::ContentType;
+use crate::cache::model::tags::type_of;
+use crate::cache::protocol::command::Command;
+use crate::cache::storage::outbox::{DueWrite, Rejection, WriteStatus};
+use crate::cache::storage::partition::Partition;
+use crate::cache::storage::stats::add;
 use crate::rpc::trace::{Span, SpanRole};
 use crate::service::{Grant, ServiceError, UNKNOWN};
 use crate::types::{Consistency, Epoch, ErrorCode, PartitionId, Version};
@@ -50,15 +52,6 @@ const PENDING_MEMORY_DIVISOR: u64 = 8;
 const RELEASE_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKPRESSURE_RECHECK: Duration = Duration::from_millis(500);
 
-/// When a write is acknowledged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WriteMode {
-    /// After the database has committed it.
-    Through,
-    /// According to the consistency level. The database receives it after at least this delay.
-    Behind(Duration),
-}
-
 type BackingWait = BoxFuture<'static, Result<(), ServiceError>>;
 type Destination = (PartitionId, Box<[u8]>);
 
@@ -74,31 +67,22 @@ enum FlushOutcome {
     Failed(String),
 }
 
-impl CacheService {
-    /// Bytes of writes that have not reached the backing databases, in both owned and replicated partitions.
-    pub fn on_its_way(&self) -> u64 {
-        self.store().pending_writes.bytes()
-    }
+/// Flushes pending writes to the backing databases, and makes requests wait for them.
+pub(in crate::cache) struct FlushHandler<'a> {
+    pub(super) store: &'a Arc<CacheStore>,
+    pub(super) backing: &'a Loads,
+}
 
-    /// Writes rejected by a database since the process started.
-    pub(crate) fn rejected_writes(&self) -> u64 {
-        read(&self.loads.rejected_writes)
-    }
-
-    /// Failed write attempts and stale responses since the process started.
-    pub(crate) fn database_failures(&self) -> (u64, u64) {
-        (read(&self.loads.write_failures), read(&self.loads.stale_responses))
-    }
-
+impl FlushHandler<'_> {
     /// The limit on pending bytes for each database.
     fn unwritten_max_bytes(&self) -> u64 {
-        self.store().bound_bytes / PENDING_MEMORY_DIVISOR / self.loads.writer_count() as u64
+        self.store.bound_bytes / PENDING_MEMORY_DIVISOR / self.backing.writer_count() as u64
     }
 
     /// Describes the first database that is failing or falling behind.
     pub(in crate::cache) fn database_problem(&self) -> Option<String> {
-        self.loads.sources.iter().find_map(|source| {
-            let unwritten = self.store().pending_writes.bytes_of(&source.store.prefix);
+        self.backing.sources.iter().find_map(|source| {
+            let unwritten = self.store.pending_writes.bytes_of(&source.store.prefix);
             let waits = || {
                 format!(
                     "{unwritten} bytes of writes to '{}…' are pending",
@@ -110,8 +94,9 @@ impl CacheService {
             } else if unwritten > self.unwritten_max_bytes() / 2 {
                 Some(format!("{}, more than half of the limit", waits()))
             } else {
-                (source.fails_loads.load(Ordering::Relaxed) && source.is_failing(self.now() - LOAD_FAILURE_WINDOW))
-                    .then(|| source.last_error())
+                (source.fails_loads.load(Ordering::Relaxed)
+                    && source.is_failing(self.store.now() - LOAD_FAILURE_WINDOW))
+                .then(|| source.last_error())
             }
         })
     }
@@ -123,7 +108,7 @@ impl CacheService {
         let (mut pauses, mut begun) = (BTreeMap::<Destination, Duration>::new(), BTreeMap::<Destination, Epoch>::new());
         loop {
             tokio::select! {
-                busy = self.store().pending_writes.busy() => {
+                busy = self.store.pending_writes.busy() => {
                     for partition in busy {
                         for prefix in self.pending_prefixes(partition) {
                             let destination = (partition, prefix);
@@ -150,7 +135,7 @@ impl CacheService {
                     }
                     // Pick up writes that arrived during the flush.
                     if !self.pending_prefixes(destination.0).is_empty() {
-                        self.store().pending_writes.schedule_flush(destination.0);
+                        self.store.pending_writes.schedule_flush(destination.0);
                     }
                 }
             }
@@ -158,8 +143,8 @@ impl CacheService {
     }
 
     fn warn_delayed(&self, (partition, prefix): &Destination, reason: &str) {
-        let Some((source, ..)) = self.loads.writer_of(prefix) else { return };
-        if let Some(held_back) = source.warn_throttles[0].pass(self.now()) {
+        let Some((source, ..)) = self.backing.writer_of(prefix) else { return };
+        if let Some(held_back) = source.warn_throttles[0].pass(self.store.now()) {
             let prefix = String::from_utf8_lossy(prefix);
             tracing::warn!(%partition, %prefix, reason, held_back, "writes to the backing database are delayed");
         }
@@ -167,7 +152,7 @@ impl CacheService {
 
     /// The prefixes with pending writes, if this node owns the partition.
     fn pending_prefixes(&self, partition: PartitionId) -> Vec<Box<[u8]>> {
-        let Some(partition) = self.store().partition(partition) else { return Vec::new() };
+        let Some(partition) = self.store.partition(partition) else { return Vec::new() };
         let held = partition.read();
         if held.owner().is_some() { held.outbox.prefixes() } else { Vec::new() }
     }
@@ -178,7 +163,7 @@ impl CacheService {
         destination: Destination,
         (pause, begun): (Option<Duration>, Option<Epoch>),
     ) -> (Destination, FlushOutcome, Option<Epoch>) {
-        let Some((source, writer, mode)) = self.loads.writer_of(&destination.1) else {
+        let Some((source, writer, mode)) = self.backing.writer_of(&destination.1) else {
             // This lasts until the node is restarted with the same stores as the others.
             tokio::time::sleep(MAX_BACKOFF).await;
             return (
@@ -194,7 +179,7 @@ impl CacheService {
         let flush_timer = tokio::time::sleep(pause.unwrap_or(wait));
         tokio::select! {
             () = flush_timer => {}
-            () = self.loads.flush_now.cancelled(), if pause.is_none() => {}
+            () = self.backing.flush_now.cancelled(), if pause.is_none() => {}
         }
         let slot = source.write_slots.acquire().await;
         // The timeout covers a whole batch. At the maximum back-off, a write that awaits a dependency counts as
@@ -211,10 +196,10 @@ impl CacheService {
         drop(slot);
         let has_failed = matches!(tried, FlushOutcome::Failed(_));
         source.fails_writes.store(has_failed, Ordering::Relaxed);
-        add(&self.loads.write_failures, has_failed.into());
+        add(&self.backing.write_failures, has_failed.into());
         match &tried {
             // The store counts as failing until the next attempt.
-            FlushOutcome::Failed(reason) => source.record_failure(self.now() + next_pause(pause), reason),
+            FlushOutcome::Failed(reason) => source.record_failure(self.store.now() + next_pause(pause), reason),
             FlushOutcome::Done | FlushOutcome::More | FlushOutcome::Blocked(_) => source.record_success(),
         }
         (destination, tried, epoch)
@@ -226,7 +211,7 @@ impl CacheService {
         (id, prefix): &Destination,
         (writer, begun, is_last_try): (&dyn Writer, Option<Epoch>, bool),
     ) -> (FlushOutcome, Option<Epoch>) {
-        let Some(partition) = self.store().partition(*id) else { return (FlushOutcome::Done, None) };
+        let Some(partition) = self.store.partition(*id) else { return (FlushOutcome::Done, None) };
         let turn = partition.read().owner().map(|token| Turn { ring: token.ring, partition: *id, epoch: token.epoch });
         let Some(turn) = turn else { return (FlushOutcome::Done, None) };
         if begun != Some(turn.epoch) {
@@ -276,7 +261,7 @@ impl CacheService {
         }
         // Best effort: if this is lost, the next owner reads the progress from the database.
         let client = client.clone().with_timeouts(NOTIFY_REPLICAS_TIMEOUT, NOTIFY_REPLICAS_TIMEOUT);
-        let _ = query_owner(&client, *id, &Command::Arrived { prefix, upto }).await;
+        let _ = client.call_partition(*id, &Command::Arrived { prefix, upto }).await;
         (FlushOutcome::More, Some(turn.epoch))
     }
 
@@ -289,9 +274,9 @@ impl CacheService {
         refused: &Written,
         reason: &str,
     ) -> FlushOutcome {
-        add(&self.loads.rejected_writes, 1);
+        add(&self.backing.rejected_writes, 1);
         if let Some(held_back) =
-            self.loads.writer_of(prefix).and_then(|(source, ..)| source.warn_throttles[1].pass(self.now()))
+            self.backing.writer_of(prefix).and_then(|(source, ..)| source.warn_throttles[1].pass(self.store.now()))
         {
             let (key, version) = (String::from_utf8_lossy(&refused.key), refused.version);
             tracing::warn!(%key, %version, reason, held_back, "the backing database rejected a write");
@@ -322,12 +307,12 @@ impl CacheService {
             return None;
         }
         // A retry of an executed write still gets its original response.
-        if *mode == WriteMode::Through && source.is_failing(self.now()) && !was_executed() {
+        if *mode == WriteMode::Through && source.is_failing(self.store.now()) && !was_executed() {
             let trouble = source.last_error();
             let message = format!("not executed: the backing database is not accepting writes: {trouble}");
             return Some(Box::pin(std::future::ready(Err(ServiceError::new(ErrorCode::Unavailable, message)))));
         }
-        let store = Arc::clone(self.shared_store());
+        let store = Arc::clone(self.store);
         if store.pending_writes.bytes_of(&source.store.prefix) <= self.unwritten_max_bytes() {
             return None;
         }
@@ -337,23 +322,12 @@ impl CacheService {
         }))
     }
 
-    /// Registers a callback that reports whether any other node remains when this one stops.
-    pub(crate) fn set_others_remain(&self, others_stay: impl Fn() -> bool + Send + Sync + 'static) {
-        // A service belongs to one node, so the first callback wins.
-        let _ = self.loads.others_remain.set(Box::new(others_stay));
-    }
-
-    /// Number of pending writes abandoned when partitions without another replica were released.
-    pub(crate) fn abandoned_writes(&self) -> u64 {
-        read(&self.loads.abandoned_writes)
-    }
-
     /// Flushes a partition's pending writes, within a deadline, if no other replica will survive its release.
     pub(in crate::cache) async fn write_before_release(&self, grant: &Grant) {
         // If all nodes stop together, the replicas are lost too.
-        let alone =
-            levels::replica_status(grant).in_sync <= 1 || self.loads.others_remain.get().is_some_and(|stay| !stay());
-        let Some(partition) = self.store().partition(grant.partition).filter(|_| alone) else { return };
+        let alone = consistency::replica_status(grant).in_sync <= 1
+            || self.backing.others_remain.get().is_some_and(|stay| !stay());
+        let Some(partition) = self.store.partition(grant.partition).filter(|_| alone) else { return };
         if partition.read().outbox.is_empty() {
             return;
         }
@@ -366,20 +340,21 @@ impl CacheService {
                 let rejections: Vec<_> = partition.read().outbox.rejections().collect();
                 for Rejection { key, version, .. } in rejections {
                     let write = Write { grant, key: &key, dedup_key: None, behind: None, is_backed: false };
-                    let _ = self.store().delete(&write, &Condition::if_version(version));
+                    let _ = writes::delete(self.store, &write, &Condition::if_version(version));
                 }
                 if partition.read().outbox.is_empty() {
                     return;
                 }
-                self.loads.flush_now.cancel();
+                self.backing.flush_now.cancel();
                 settled.await;
             }
         };
         // Partitions are released one after another, so they share one deadline.
-        let left = self.loads.shared_release_deadline(self.now() + RELEASE_FLUSH_TIMEOUT).since(self.now());
+        let left =
+            self.backing.shared_release_deadline(self.store.now() + RELEASE_FLUSH_TIMEOUT).since(self.store.now());
         if tokio::time::timeout(left, written).await.is_err() {
             let writes = partition.read().outbox.len();
-            add(&self.loads.abandoned_writes, writes as u64);
+            add(&self.backing.abandoned_writes, writes as u64);
             tracing::error!(
                 partition = %grant.partition,
                 writes,
@@ -396,8 +371,8 @@ impl CacheService {
         key: &Bytes,
         version: Version,
     ) -> Option<BackingWait> {
-        let prefix_len = self.loads.write_through_prefix_len(key)?;
-        let (store, key) = (Arc::clone(self.shared_store()), key.clone());
+        let prefix_len = self.backing.write_through_prefix_len(key)?;
+        let (store, key) = (Arc::clone(self.store), key.clone());
         Some(Span::here(SpanRole::Client, "database write").around(async move {
             loop {
                 let lost = || {

@@ -12,9 +12,9 @@ use futures::FutureExt;
 use serde::Serialize;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
-use super::{BackingStore, MAX_LOADED_AT_ONCE};
-use crate::cache::replies::NewEntry;
-use crate::cache::stats::{add, read};
+use super::backing_store::{BackingStore, MAX_LOADED_AT_ONCE};
+use crate::cache::model::replies::NewEntry;
+use crate::cache::storage::stats::{add, read};
 use crate::service::{BoxError, ServiceError};
 use crate::types::{ErrorCode, Throttle, Time};
 
@@ -91,6 +91,10 @@ impl BackingSource {
             warn_throttles: [(); 2].map(|()| Throttle::new(WARN_INTERVAL)),
             counts: Counts::default(),
         }
+    }
+
+    pub(super) fn has_writer(&self) -> bool {
+        self.store.writer.is_some()
     }
 
     /// Loads one key. The task that acquires a slot loads a batch from the queue, which may include other tasks' keys.

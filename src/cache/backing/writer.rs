@@ -5,7 +5,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use crate::cache::content_type::ContentType;
+use crate::cache::model::content_type::ContentType;
 use crate::service::BoxError;
 use crate::types::{Epoch, PartitionId, Version};
 
@@ -72,7 +72,7 @@ pub enum WriteError {
     Failed(BoxError),
 }
 
-/// Writes entries to where a [`Loader`](super::Loader) finds them. A call that panics counts as [`WriteError::Failed`].
+/// Writes entries to where a [`Loader`](crate::cache::Loader) finds them. A call that panics counts as [`WriteError::Failed`].
 #[async_trait]
 pub trait Writer: Send + Sync + 'static {
     /// Begins an owner's turn, fencing all earlier owners. Returns the version up to which this partition has been

@@ -1,4 +1,4 @@
-//! Batches: several commands sent with one message per owner.
+//! JSON batches: several commands sent with one message per owner.
 //!
 //! A batch is not atomic. Each command has its own result, and results are returned in request order.
 
@@ -11,17 +11,17 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::client::{CacheClient, decode_get_reply, decode_response, is_unknown_command, unexpected};
-use super::command::{CacheResponse, Command};
-use super::condition::Condition;
-use super::json::{self, RequestFields, ResponseOrigin, json_string};
-use super::keyed::CONSISTENCY_HEADER;
-use super::levels;
-use super::limits::{bad_request, check_key, too_large};
-use super::meant::reject_options_outside_body;
-use super::replies::{DeleteReply, GetReply, NewEntry, SetReply};
-use super::table::find;
-use crate::rpc::{CallError, OneCall, REQUEST_ID_HEADER, Reply};
+use super::cache_client::CacheClient;
+use super::decode::{decode_response, is_unknown_command};
+use crate::cache::model::consistency;
+use crate::cache::model::encoding::{json_string, strip_bom, wrong_encoding_hint};
+use crate::cache::model::limits::{bad_request, too_large};
+use crate::cache::protocol::command::Command;
+use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
+use crate::cache::protocol::keyed::CONSISTENCY_HEADER;
+use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
+use crate::cache::protocol::table::find;
+use crate::rpc::{CallError, REQUEST_ID_HEADER, Reply};
 use crate::service::{Copies, ServiceError};
 use crate::types::{ErrorCode, RequestId};
 
@@ -33,97 +33,6 @@ static COMMAND_SLOTS: Semaphore = Semaphore::const_new(MAX_BATCH + 2000);
 const SMALL_BATCH: usize = 100;
 const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl CacheClient {
-    /// Reads several entries. Results are in the order of the keys.
-    pub async fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<GetReply, CallError>> {
-        let near: Vec<_> = keys.iter().map(|key| self.read_near(key)).collect();
-        let remote_keys = || keys.iter().zip(&near).filter(|(_, near)| near.is_none()).map(|(key, _)| key);
-        let readings: Vec<_> = remote_keys().map(|key| self.begin_one(key)).collect();
-        let calls = remote_keys().map(|key| self.one_call(key.clone(), &Command::Get)).collect();
-        let mut replies = self.send_all(calls).await.into_iter().zip(readings).map(|(reply, reading)| {
-            let answer = reply.and_then(decode_get_reply).map(|reply| (reply, None));
-            if let Some(reading) = reading {
-                reading.end(&answer);
-            }
-            answer.map(|(reply, _)| reply)
-        });
-        let answers = near.into_iter().map(|near| match near {
-            Some((reply, _)) => Ok(reply),
-            None => replies.next().unwrap_or_else(|| Err(missing_result())),
-        });
-        answers.collect()
-    }
-
-    /// Stores several values unconditionally. Results are in the order of the entries. Not atomic: some may succeed
-    /// while others fail.
-    pub async fn set_many(&self, entries: Vec<(Bytes, NewEntry)>) -> Vec<Result<SetReply, CallError>> {
-        let call = |(key, new): (Bytes, NewEntry)| {
-            let (ttl_ms, condition) = (new.ttl_ms()?, Condition::NONE);
-            self.limits().check_value(&new.value)?;
-            let (value, content_type) = (&new.value[..], &self.stored_type(&new.content_type)[..]);
-            self.one_call(key, &Command::Set { value, content_type, ttl_ms, condition })
-        };
-        let calls = entries.into_iter().map(call).collect();
-        let read = |reply: Reply| {
-            let CacheResponse::Stored { version, created } = decode_response(&reply)? else {
-                return Err(unexpected(&reply));
-            };
-            Ok(SetReply { node: reply.node, version, created })
-        };
-        self.call_all(calls).await.into_iter().map(|reply| reply.and_then(read)).collect()
-    }
-
-    /// Deletes several entries. Results are in the order of the keys.
-    pub async fn delete_many(&self, keys: Vec<Bytes>) -> Vec<Result<DeleteReply, CallError>> {
-        let command = Command::Delete { condition: Condition::NONE };
-        let calls = keys.into_iter().map(|key| self.one_call(key, &command)).collect();
-        let read = |reply: Reply| {
-            let CacheResponse::Deleted { existed, version } = decode_response(&reply)? else {
-                return Err(unexpected(&reply));
-            };
-            Ok(DeleteReply { node: reply.node, existed, version })
-        };
-        self.call_all(calls).await.into_iter().map(|reply| reply.and_then(read)).collect()
-    }
-
-    /// The client for the command at this index. If the batch has a request ID, each command derives its own from it.
-    fn for_index(&self, index: usize) -> Result<Cow<'_, Self>, ServiceError> {
-        let Some(name) = self.request_id() else { return Ok(Cow::Borrowed(self)) };
-        let id = RequestId::named(name, "batch", &index.to_le_bytes());
-        let id = id.map_err(|error| bad_request(error.to_string()))?;
-        Ok(Cow::Owned(self.clone().with_request_id(id.to_string())))
-    }
-
-    fn one_call(&self, key: Bytes, command: &Command<'_>) -> Result<OneCall, CallError> {
-        check_key(&key)?;
-        let (payload, resend) = self.prepare_payload(&key, command)?;
-        Ok(OneCall { key, partition: None, operation: command.name().to_owned(), payload, resend })
-    }
-
-    /// Like `send_all`, but tells the near cache that the keys are being written.
-    async fn call_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
-        let keys = calls.iter().flatten().map(|call| &call.key);
-        let _write_guards: Vec<_> = keys.filter_map(|key| self.begin_writing(key)).collect();
-        self.send_all(calls).await
-    }
-
-    /// Sends the valid calls. Invalid calls keep their error at their index.
-    async fn send_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
-        let (count, mut rejected) = (calls.len(), BTreeMap::new());
-        // Collecting reuses the allocation of `calls`, which is megabytes for a large batch.
-        let valid = calls.into_iter().enumerate();
-        let valid =
-            valid.filter_map(|(index, call)| call.map_err(|error| rejected.insert(index, error)).ok()).collect();
-        let mut replies = self.call_many(valid).await.into_iter();
-        let outcome = |index| rejected.remove(&index).map(Err).or_else(|| replies.next());
-        (0..count).map(outcome).map(|outcome| outcome.unwrap_or_else(|| Err(missing_result()))).collect()
-    }
-}
-
-fn missing_result() -> CallError {
-    CallError::Service(ServiceError::new(ErrorCode::Internal, "internal error: a batched call returned no result"))
-}
-
 /// A command of a batch, and its key. Few commands have a consistency level or request ID of their own, and with it
 /// their own client, so that is boxed.
 type BatchItem<'a> = Result<(Command<'a>, Option<Box<CacheClient>>, Bytes), ServiceError>;
@@ -134,7 +43,9 @@ pub(crate) fn for_headers(client: CacheClient, headers: &[(String, String)]) -> 
     let others = headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case(CONSISTENCY_HEADER));
     reject_options_outside_body(find("set")?, b"", others.map(|(name, _)| ("header", name.as_str())))?;
     let client = match header(CONSISTENCY_HEADER) {
-        Some(text) => client.with_consistency(levels::parse(&format!("header \"{CONSISTENCY_HEADER}\""), text.trim())?),
+        Some(text) => {
+            client.with_consistency(consistency::parse(&format!("header \"{CONSISTENCY_HEADER}\""), text.trim())?)
+        }
         None => client,
     };
     Ok(match header(REQUEST_ID_HEADER) {
@@ -153,7 +64,7 @@ pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usi
     let commands = commands(body)?;
     let _slots = acquire_slots(commands.len()).await?;
     let fields: Vec<_> = commands.into_iter().map(|item| RequestFields::read("batch", item.get().as_bytes())).collect();
-    let items = fields.iter().enumerate().map(|(index, fields)| read(client.for_index(index)?, fields));
+    let items = fields.iter().enumerate().map(|(index, fields)| read(for_index(client, index)?, fields));
     let items: Vec<BatchItem<'_>> = items.collect();
     let mut calls = Vec::with_capacity(items.len());
     calls.extend(
@@ -186,6 +97,14 @@ pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usi
     Ok(answers.into())
 }
 
+/// The client for the command at this index. If the batch has a request ID, each command derives its own from it.
+fn for_index(client: &CacheClient, index: usize) -> Result<Cow<'_, CacheClient>, ServiceError> {
+    let Some(name) = client.request_id() else { return Ok(Cow::Borrowed(client)) };
+    let id = RequestId::named(name, "batch", &index.to_le_bytes());
+    let id = id.map_err(|error| bad_request(error.to_string()))?;
+    Ok(Cow::Owned(client.clone().with_request_id(id.to_string())))
+}
+
 async fn acquire_slots(commands: usize) -> Result<Option<SemaphorePermit<'static>>, ServiceError> {
     if commands <= SMALL_BATCH {
         return Ok(None);
@@ -201,7 +120,7 @@ fn commands(body: &[u8]) -> Result<Vec<&RawValue>, ServiceError> {
         #[serde(borrow)]
         commands: Vec<&'a RawValue>,
     }
-    let body = json::strip_bom(body);
+    let body = strip_bom(body);
     let is_list = body.trim_ascii_start().starts_with(b"[");
     let parsed = if is_list {
         serde_json::from_slice(body)
@@ -209,7 +128,7 @@ fn commands(body: &[u8]) -> Result<Vec<&RawValue>, ServiceError> {
         serde_json::from_slice(body).map(|batch: Batch<'_>| batch.commands)
     };
     let commands: Vec<&RawValue> = parsed.map_err(|error| {
-        let why = json::wrong_encoding_hint(body).map_or_else(|| error.to_string(), str::to_owned);
+        let why = wrong_encoding_hint(body).map_or_else(|| error.to_string(), str::to_owned);
         bad_request(format!("batch: expected {{\"commands\":[{{\"command\":\"get\",\"key\":…}},…]}}: {why}"))
     })?;
     let around: BTreeMap<String, IgnoredAny> = serde_json::from_slice(body).unwrap_or_default();
@@ -220,7 +139,10 @@ fn commands(body: &[u8]) -> Result<Vec<&RawValue>, ServiceError> {
     }
 }
 
-fn read<'a>(mut client: Cow<'a, CacheClient>, fields: &'a Result<RequestFields<'a>, ServiceError>) -> BatchItem<'a> {
+pub(super) fn read<'a>(
+    mut client: Cow<'a, CacheClient>,
+    fields: &'a Result<RequestFields<'a>, ServiceError>,
+) -> BatchItem<'a> {
     let fields = fields.as_ref().map_err(Clone::clone)?;
     let spec = find(&fields.command()?)?;
     if !spec.batched {

@@ -8,12 +8,12 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::client::CacheClient;
-use super::condition::{Condition, PRECONDITION_FAILED};
-use super::content_type::ContentType;
-use super::limits::bad_request;
-use super::replies::{CacheEntry, NewEntry};
+use super::cache_client::CacheClient;
 use super::selection::Selection;
+use crate::cache::model::condition::{Condition, PRECONDITION_FAILED};
+use crate::cache::model::content_type::ContentType;
+use crate::cache::model::limits::bad_request;
+use crate::cache::model::replies::{CacheEntry, NewEntry, SetReply};
 use crate::rpc::CallError;
 use crate::service::{ServiceError, json};
 use crate::types::{ErrorCode, Version};
@@ -45,17 +45,14 @@ impl<V> fmt::Debug for ReplicatedMap<V> {
     }
 }
 
-impl CacheClient {
-    /// The whole cache as a map from `&str` to values of this type: `cache.typed::<User>().get("user:1")`.
-    pub fn typed<V: Serialize + DeserializeOwned>(&self) -> ReplicatedMap<V> {
-        ReplicatedMap { cache: self.clone(), prefix: String::new(), ttl: None, values: PhantomData }
-    }
-}
-
 impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     /// Opens the named map in the client's ring. A map need not be created: it exists once it has an entry.
     pub fn new(cache: CacheClient, name: &str) -> Self {
-        Self { cache, prefix: format!("{name}:"), ttl: None, values: PhantomData }
+        Self::with_prefix(cache, format!("{name}:"))
+    }
+
+    pub(super) fn with_prefix(cache: CacheClient, prefix: String) -> Self {
+        Self { cache, prefix, ttl: None, values: PhantomData }
     }
 
     /// Makes values expire `ttl` after they were stored, or last read by [`ReplicatedMap::get_and_touch`].
@@ -188,7 +185,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
         [&*self.prefix, key].concat().into()
     }
 
-    async fn store(&self, key: &str, value: &V, condition: Condition) -> Result<super::SetReply, CallError> {
+    async fn store(&self, key: &str, value: &V, condition: Condition) -> Result<SetReply, CallError> {
         let new = NewEntry { value: json(value)?, content_type: ContentType::JSON, ttl: self.ttl };
         self.cache.put(self.key(key), new, condition).await
     }

@@ -11,11 +11,13 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use super::bans::Selector;
-use super::client::{CacheClient, decode_response, unexpected};
-use super::command::{CacheResponse, Command, ListCursor};
-use super::limits::{BAD_REQUEST, UNAVAILABLE, bad_request, check_key};
-use super::tags;
+use super::cache_client::CacheClient;
+use super::decode::{decode_response, unexpected};
+use crate::cache::model::encoding::strip_bom;
+use crate::cache::model::limits::{BAD_REQUEST, UNAVAILABLE, bad_request, check_key};
+use crate::cache::model::selector::Selector;
+use crate::cache::model::tags;
+use crate::cache::protocol::command::{CacheResponse, Command, ListCursor};
 use crate::rpc::{CallError, OneCall, Reply, cause};
 use crate::service::ServiceError;
 use crate::types::{Consistency, ErrorCode, Executed, NodeName, PartitionId, Version};
@@ -301,7 +303,7 @@ impl SelectionParams {
         if body.trim_ascii().is_empty() {
             return Ok(Self::default());
         }
-        let body = super::json::strip_bom(body);
+        let body = strip_bom(body);
         let is_object = body.trim_ascii_start().starts_with(b"{");
         let read = if is_object {
             serde_json::from_slice(body)

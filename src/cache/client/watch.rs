@@ -13,7 +13,7 @@ use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Interval, MissedTickBehavior, Sleep};
 
-use super::feed::{changes_subject, interest_subject};
+use crate::cache::protocol::subjects::{changes_subject, interest_subject};
 use crate::rpc::{Bus, BusError, Message, Subscription};
 use crate::types::{RingName, Version};
 

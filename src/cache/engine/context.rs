@@ -7,22 +7,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::change::Effect;
-use super::condition::Condition;
-use super::once::{DedupKey, DedupOutcome, DedupRecord, ExecutedWrite};
-use super::outbox::Rejection;
-use super::partition::PartitionData;
-use super::store::ensure_serving;
+use crate::cache::model::condition::Condition;
+use crate::cache::storage::change::Effect;
+use crate::cache::storage::dedup::{DedupKey, DedupOutcome, DedupRecord, ExecutedWrite};
+use crate::cache::storage::outbox::Rejection;
+use crate::cache::storage::partition::{PartitionData, ensure_serving};
 use crate::replica::Change;
 use crate::service::{Grant, ServiceError};
 use crate::types::{Time, Version};
 
 /// Internal error code for a request whose entry must be loaded again.
-pub(super) const NOT_LOADED: &str = "not_loaded";
+pub(in crate::cache) const NOT_LOADED: &str = "not_loaded";
 
 /// The grant, key and options of a request being executed.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Write<'a> {
+pub(in crate::cache) struct Write<'a> {
     pub(super) grant: &'a Grant,
     pub(super) key: &'a [u8],
     /// Set if the request has an ID and may be retried.

@@ -7,11 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use heavykeeper::CuckooTopK;
 
-use super::command::{CacheResponse, HotKeyRate, WireKey};
-use super::execute::Encode;
-use super::store::{CacheStore, ensure_serving, not_held};
-use crate::service::{Grant, ServiceError};
-use crate::types::{PartitionId, Striped, Time, Version};
+use crate::types::{PartitionId, Striped, Time};
 
 /// One in this many requests is sampled, pseudo-randomly, so that periodic access patterns are not biased.
 const SAMPLE_INTERVAL: u64 = 16;
@@ -98,20 +94,6 @@ impl Windows {
         let rates = counted.map(|node| (node.item.0, node.item.1, per_second(node.count)));
         self.rates = rates.filter(|(.., per_second)| *per_second >= PER_SECOND_MIN).collect();
         self.began = now;
-    }
-}
-
-impl CacheStore {
-    pub(super) fn hot_keys(&self, grant: &Grant, encode: &Encode<'_>) -> Result<(Bytes, Version), ServiceError> {
-        let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
-        let held = partition.read();
-        ensure_serving(&held, grant)?;
-        let version = held.last_version();
-        drop(held);
-        let hot = self.hot.for_partition(grant.partition, self.clock().now());
-        let hot =
-            hot.iter().map(|(key, per_second)| HotKeyRate { key: WireKey(key), per_second: *per_second }).collect();
-        Ok((encode(&CacheResponse::Hot(hot))?, version))
     }
 }
 

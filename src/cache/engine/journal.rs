@@ -1,4 +1,4 @@
-//! The cache's self-reporting: statistics for alerts, and journal events for invalidations and a sample of reads.
+//! Journal events for invalidations and for a sample of reads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -6,10 +6,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::bans::Selector;
-use super::service::CacheService;
-use super::stats::CacheStats;
-use crate::health::Vitals;
+use crate::cache::model::selector::Selector;
 use crate::service::Notes;
 use crate::types::{PartitionId, Time};
 
@@ -44,11 +41,4 @@ impl CacheNotes {
         };
         notes.count("cache.invalidated", &fields.to_string(), || fields);
     }
-}
-
-pub(super) fn of(cache: &CacheService) -> Vitals {
-    let CacheStats { entries, bytes, hits, misses, evicted, .. } = cache.stats();
-    let hottest = cache.store().hot.hottest_key(cache.now());
-    let hottest = hottest.map(|(key, per_second)| (String::from_utf8_lossy(&key).into_owned(), per_second));
-    Vitals { entries, bytes, hits, misses, evicted, hottest, database_trouble: cache.database_problem() }
 }

@@ -1,34 +1,112 @@
-//! Reserves memory for data that shares the entries' limit: deduplication records, and the data that the ring retains
-//! beside the cache.
+//! Keeps the store within its memory limit, by moving capacity between partitions and evicting entries.
+//!
+//! The limit also covers deduplication records, and the data that the ring retains beside the cache.
 //!
 //! Entries are evicted to fit the deduplication records, and ring data up to an eighth of the limit. Beyond that, the
 //! ring may use only memory that no entry needs, and must release it first.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::store::CacheStore;
-use crate::types::Time;
+use crate::cache::model::item::{Item, max_weight};
+use crate::cache::model::limits::too_large;
+use crate::cache::storage::bounded_map::BoundedMap;
+use crate::cache::storage::budget::Budget;
+use crate::cache::storage::partition::{Partition, PartitionData};
+use crate::cache::storage::stats::add;
+use crate::service::ServiceError;
+use crate::types::{ErrorCode, PartitionId, Time};
+
+/// Maximum expired entries to sweep before evicting live ones.
+const SWEPT_BEFORE_EVICTION: usize = 32;
 
 /// The ring is guaranteed the limit divided by this.
 const RING_SHARE_DIVISOR: u64 = 8;
 /// Deduplication records aim to stay within the limit divided by this.
 const DEDUP_SHARE_DIVISOR: u64 = 12;
 
-/// The ring's memory use, and the spare memory available to it.
-#[derive(Debug, Default)]
-pub(super) struct RingReservation {
-    retained_bytes: AtomicU64,
-    /// The unused part of the limit.
-    unused_bytes: AtomicU64,
-}
-
-impl RingReservation {
-    pub(super) fn set_unused(&self, bytes: u64) {
-        self.unused_bytes.store(bytes, Ordering::Relaxed);
-    }
-}
-
 impl CacheStore {
+    pub(super) fn insert(&self, held: &mut PartitionData, item: &Item<'_>, now: Time) -> Result<(), ServiceError> {
+        let (gone, admitted) = held.map.insert(item, now);
+        self.counters.gone(gone);
+        if admitted {
+            return Ok(());
+        }
+        // Another partition took the memory between `prepare_room` and the insertion.
+        Err(ServiceError::new(
+            ErrorCode::Overloaded,
+            "not executed: cache memory is being redistributed between partitions; retry",
+        ))
+    }
+
+    pub(super) fn ensure_can_ever_fit(&self, content_len: usize, value_len: usize) -> Result<(), ServiceError> {
+        let needed = BoundedMap::capacity_to_hold(max_weight(content_len));
+        if needed <= self.bound_bytes {
+            return Ok(());
+        }
+        let bound = self.bound_bytes;
+        Err(too_large(format!(
+            "field \"value\": a value of {value_len} bytes needs {needed} bytes of memory, over the limit of {bound} \
+             bytes for this node's cache (--memory)"
+        )))
+    }
+
+    /// Prepares a partition for an entry of this weight by sweeping it and then growing it. The insertion covers any
+    /// shortfall by eviction.
+    pub(super) fn prepare_room(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
+        let must = BoundedMap::capacity_to_hold(weight);
+        let fits = |held: &PartitionData| {
+            let capacity = held.map.capacity();
+            held.map.weight() + weight <= capacity && must <= capacity
+        };
+        if fits(&partition.read()) {
+            return;
+        }
+        let mut held = partition.write();
+        let swept = held.map.sweep(now, SWEPT_BEFORE_EVICTION);
+        add(&self.counters.expired, swept as u64);
+        let (fits, wanted, large) = (fits(&held), held.map.weight() + weight, must > held.map.capacity());
+        drop(held);
+        let already_denied = !large && *partition.denied_at() == Some(self.freed.load(Ordering::SeqCst));
+        if !fits && !already_denied {
+            self.grow(partition, wanted, must, now);
+        }
+    }
+
+    fn grow(&self, partition: &Arc<Partition>, wanted: u64, must: u64, now: Time) {
+        let mut budget = self.budget();
+        let freed = self.freed.load(Ordering::SeqCst);
+        let shrunk = budget.grow(partition.id, wanted.max(must), must);
+        let capacity = budget.capacity(partition.id);
+        self.shrink(&budget, shrunk, now);
+        self.reservation.set_unused(budget.free());
+        let mut held = partition.write();
+        if capacity != held.map.capacity() {
+            self.counters.gone(held.map.resize(capacity, now));
+        }
+        drop(held);
+        *partition.denied_at() = (capacity < wanted).then_some(freed);
+    }
+
+    /// Shrinks these partitions to their current budgets.
+    pub(super) fn shrink(&self, budget: &Budget, partitions: Vec<PartitionId>, now: Time) {
+        for victim in partitions.into_iter().filter_map(|id| self.partition(id)) {
+            let gone = victim.write().map.resize(budget.capacity(victim.id), now);
+            self.counters.gone(gone);
+        }
+    }
+
+    fn release_unused(&self, partition: &Arc<Partition>, now: Time) {
+        let mut budget = self.budget();
+        let mut held = partition.write();
+        self.counters.gone(held.map.shrink_tables(now));
+        if budget.release_unused(partition.id, held.map.weight()) {
+            self.counters.gone(held.map.resize(budget.capacity(partition.id), now));
+            self.freed.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
     /// Records the ring's memory use and returns its allowance.
     pub(super) fn share(&self, kept_bytes: u64) -> u64 {
         self.reservation.retained_bytes.store(kept_bytes, Ordering::Relaxed);

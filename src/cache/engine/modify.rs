@@ -8,24 +8,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::change::Effect;
-use super::command::CacheResponse;
-use super::condition::Condition;
-use super::content_type;
-use super::execute::{Encode, found_entry};
-use super::item::{Item, max_weight};
-use super::lifetime::SLIDING;
-use super::limits::{Limits, bad_request};
-use super::merge::{joined, merged};
-use super::number::expected_number;
-use super::once::DedupOutcome;
-use super::partition::PartitionData;
-use super::permits::LoadedValue;
-use super::refused::RejectedRequest;
-use super::stats::add;
-use super::store::{CacheStore, NewValue, check_condition, check_condition_or_permit, not_held};
-use super::tags::{type_of, without_tag};
-use super::write::Write;
+use super::context::Write;
+use super::store::CacheStore;
+use super::writes::{self, NewValue, check_condition, check_condition_or_permit, rejection_based_on};
+use crate::cache::model::condition::Condition;
+use crate::cache::model::content_type;
+use crate::cache::model::item::{Item, max_weight};
+use crate::cache::model::limits::{Limits, bad_request};
+use crate::cache::model::merge::{joined, merged};
+use crate::cache::model::number::expected_number;
+use crate::cache::model::rejection::RejectedRequest;
+use crate::cache::model::tags::{SLIDING, type_of, without_tag};
+use crate::cache::protocol::command::{CacheResponse, Encode, found_entry};
+use crate::cache::storage::change::Effect;
+use crate::cache::storage::dedup::DedupOutcome;
+use crate::cache::storage::partition::PartitionData;
+use crate::cache::storage::permits::LoadedValue;
+use crate::cache::storage::stats::add;
 use crate::service::ServiceError;
 use crate::types::{Decimal, ErrorCode, Time, Version};
 
@@ -182,94 +181,84 @@ fn response_gone() -> ServiceError {
     )
 }
 
-impl CacheStore {
-    /// Applies a modification to an entry if the condition holds.
-    pub(super) fn modify(
-        &self,
-        write: &Write<'_>,
-        (what, condition): (&Modification<'_>, &Condition),
-        (limits, encode): (&Limits, &Encode<'_>),
-    ) -> Result<(Bytes, Version), RejectedRequest> {
-        let Write { grant, key, .. } = *write;
-        let now = self.clock().now();
-        let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
-        let loaded = LoadedValue { key, content_type: what.content_type(), now };
-        let evaluate = |held: &PartitionData| {
-            write.ensure_serving(held, now)?;
-            if let Some((answer, version)) = what.replay_response(held, write, now)? {
-                return Ok::<_, RejectedRequest>(Err((encode(&answer)?, version)));
-            }
-            let item = held.map.look(key, now);
-            check_condition_or_permit(held, loaded, condition, item.map(|item| item.version))?;
-            let next = what.next(write, item.as_ref(), now).map_err(rejection_based_on(held, item))?;
-            limits.check_value(&next.value).map_err(rejection_based_on(held, item))?;
-            let version = held.next_version(grant.epoch());
-            // Encode before changing anything, so that an encoding failure leaves the entry untouched.
-            let answer =
-                encode(&what.response(item.as_ref(), &next, version, now)).map_err(rejection_based_on(held, item))?;
-            let outcome = what.outcome(item.is_none(), &next);
-            Ok(Ok((next, answer, outcome)))
-        };
-        let next = match evaluate(&partition.read())? {
-            Ok((next, ..)) => next,
-            Err(repeated) => return Ok(repeated),
-        };
-        let content_len = key.len() + next.content_type.len() + next.value.len() + DIGITS_BYTES;
-        self.ensure_can_ever_fit(content_len, next.value.len())?;
-        self.prepare_room(&partition, max_weight(content_len), now);
-        let mut held = partition.write();
-        let (next, answer, outcome) = match evaluate(&held)? {
-            Ok(evaluated) => evaluated,
-            Err(repeated) => return Ok(repeated),
-        };
-        let value = NewValue { bytes: &next.value, content_type: &next.content_type, ttl: next.ttl };
-        let version = self.replace(&mut held, write, value, now, outcome)?;
-        Ok((answer, version))
-    }
-
-    /// Removes and returns an entry if the condition holds.
-    pub(super) fn take_entry(
-        &self,
-        write: &Write<'_>,
-        condition: &Condition,
-        encode: &Encode<'_>,
-    ) -> Result<(Bytes, Version), RejectedRequest> {
-        let (Write { grant, key, .. }, now) = (*write, self.clock().now());
-        let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
-        let mut held = partition.write();
-        write.ensure_serving(&held, now)?;
-        match write.executed_before(&held)? {
-            Some((version, DedupOutcome::Deleted { existed: false } | DedupOutcome::Nothing { .. })) => {
-                return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
-            }
-            Some(_) => return Err(response_gone().into()),
-            None => {}
+/// Applies a modification to an entry if the condition holds.
+pub(super) fn modify(
+    store: &CacheStore,
+    write: &Write<'_>,
+    (what, condition): (&Modification<'_>, &Condition),
+    (limits, encode): (&Limits, &Encode<'_>),
+) -> Result<(Bytes, Version), RejectedRequest> {
+    let Write { grant, key, .. } = *write;
+    let now = store.now();
+    let partition = store.partition_for(grant)?;
+    let loaded = LoadedValue { key, content_type: what.content_type(), now };
+    let evaluate = |held: &PartitionData| {
+        write.ensure_serving(held, now)?;
+        if let Some((answer, version)) = what.replay_response(held, write, now)? {
+            return Ok::<_, RejectedRequest>(Err((encode(&answer)?, version)));
         }
-        let Some(item) = held.map.look(key, now) else {
-            add(self.counters.misses.local(), 1);
-            held.permits.end(key);
-            let version = write.changed_nothing(&mut held, now, None).unwrap_or(held.last_version());
-            return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
-        };
-        check_condition(&held, condition, Some(item.version))?;
+        let item = held.map.look(key, now);
+        check_condition_or_permit(held, loaded, condition, item.map(|item| item.version))?;
+        let next = what.next(write, item.as_ref(), now).map_err(rejection_based_on(held, item))?;
+        limits.check_value(&next.value).map_err(rejection_based_on(held, item))?;
         let version = held.next_version(grant.epoch());
-        let answer = encode(&CacheResponse::Replaced { old: Some(found_entry(&item, now)), version })
-            .map_err(rejection_based_on(&held, Some(item)))?;
-        held.map.remove(key, now);
-        write.done(&mut held, version, now, DedupOutcome::Deleted { existed: true }, &Effect::Delete { key });
-        held.permits.end(key);
-        self.feed.record_change("delete", write, version, b"");
-        add(self.counters.hits.local(), 1);
-        Ok((answer, version))
-    }
+        // Encode before changing anything, so that an encoding failure leaves the entry untouched.
+        let answer =
+            encode(&what.response(item.as_ref(), &next, version, now)).map_err(rejection_based_on(held, item))?;
+        let outcome = what.outcome(item.is_none(), &next);
+        Ok(Ok((next, answer, outcome)))
+    };
+    let next = match evaluate(&partition.read())? {
+        Ok((next, ..)) => next,
+        Err(repeated) => return Ok(repeated),
+    };
+    let content_len = key.len() + next.content_type.len() + next.value.len() + DIGITS_BYTES;
+    store.ensure_can_ever_fit(content_len, next.value.len())?;
+    store.prepare_room(&partition, max_weight(content_len), now);
+    let mut held = partition.write();
+    let (next, answer, outcome) = match evaluate(&held)? {
+        Ok(evaluated) => evaluated,
+        Err(repeated) => return Ok(repeated),
+    };
+    let value = NewValue { bytes: &next.value, content_type: &next.content_type, ttl: next.ttl };
+    let version = writes::replace(store, &mut held, write, value, now, outcome)?;
+    Ok((answer, version))
 }
 
-/// Marks an error as based on the entry's version, or on the partition's last version if there is no entry.
-pub(super) fn rejection_based_on(
-    held: &PartitionData,
-    item: Option<Item<'_>>,
-) -> impl FnOnce(ServiceError) -> RejectedRequest + use<> {
-    RejectedRequest::by(item.map_or(held.last_version(), |item| item.version))
+/// Removes and returns an entry if the condition holds.
+pub(super) fn take_entry(
+    store: &CacheStore,
+    write: &Write<'_>,
+    condition: &Condition,
+    encode: &Encode<'_>,
+) -> Result<(Bytes, Version), RejectedRequest> {
+    let (Write { grant, key, .. }, now) = (*write, store.now());
+    let partition = store.partition_for(grant)?;
+    let mut held = partition.write();
+    write.ensure_serving(&held, now)?;
+    match write.executed_before(&held)? {
+        Some((version, DedupOutcome::Deleted { existed: false } | DedupOutcome::Nothing { .. })) => {
+            return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
+        }
+        Some(_) => return Err(response_gone().into()),
+        None => {}
+    }
+    let Some(item) = held.map.look(key, now) else {
+        add(store.counters.misses.local(), 1);
+        held.permits.end(key);
+        let version = write.changed_nothing(&mut held, now, None).unwrap_or(held.last_version());
+        return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
+    };
+    check_condition(&held, condition, Some(item.version))?;
+    let version = held.next_version(grant.epoch());
+    let answer = encode(&CacheResponse::Replaced { old: Some(found_entry(&item, now)), version })
+        .map_err(rejection_based_on(&held, Some(item)))?;
+    held.map.remove(key, now);
+    write.done(&mut held, version, now, DedupOutcome::Deleted { existed: true }, &Effect::Delete { key });
+    held.permits.end(key);
+    store.feed.record_change("delete", write, version, b"");
+    add(store.counters.hits.local(), 1);
+    Ok((answer, version))
 }
 
 fn digits(sum: Decimal) -> Cow<'static, [u8]> {

@@ -1,64 +1,35 @@
 //! The partitions held by this node, their entries, and the memory budget that they share.
 //!
-//! Lock order: budget, table, partition. Never lock two partitions at once, or hold a lock across an await. Start at
-//! `CacheStore::get` and `CacheStore::set`.
+//! Lock order: budget, table, partition. Never lock two partitions at once, or hold a lock across an await.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
-use super::budget::Budget;
-use super::change::Effect;
-use super::condition::Condition;
+use bytes::Bytes;
+
+use super::context::Write;
 use super::feed::ChangeFeed;
-use super::hot::HotKeys;
-use super::item::{Item, NEVER, WrittenAt, max_weight};
-use super::limits::{UNAVAILABLE, too_large};
-use super::listing::Listings;
-use super::map::{BoundedMap, Liveness};
-use super::once::DedupOutcome;
-use super::outbox::PendingWrites;
-use super::partition::{Partition, PartitionData, Tenure};
-use super::partitions::PartitionTable;
-use super::permits::LoadedValue;
-use super::refused::RejectedRequest;
-use super::repair::RepairCounters;
-use super::sharing::RingReservation;
-use super::stats::{self, CacheStats, Counters, add, read};
-use super::write::Write;
+use super::hot_keys::HotKeys;
+use super::journal::CacheNotes;
+use crate::cache::model::item::Item;
+use crate::cache::storage::budget::{Budget, RingReservation};
+use crate::cache::storage::listing_cache::Listings;
+use crate::cache::storage::outbox::PendingWrites;
+use crate::cache::storage::partition::{Partition, Tenure, ensure_serving, live_version, not_held};
+use crate::cache::storage::partition_table::PartitionTable;
+use crate::cache::storage::stats::{self, CacheStats, Counters, RepairCounters, add, read};
 use crate::service::{Grant, Memory, ServiceError};
-use crate::types::{Chance, Clock, ErrorCode, PartitionId, Time, Version};
+use crate::types::{Chance, Clock, PartitionId, Time, Version};
 
-/// Maximum expired entries to sweep before evicting live ones.
-const SWEPT_BEFORE_EVICTION: usize = 32;
 /// Maximum entries swept per lock acquisition, which bounds how long sweeping blocks requests.
 const SWEPT_AT_ONCE: usize = 256;
 
-/// A value to be stored.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct NewValue<'a> {
-    pub(super) bytes: &'a [u8],
-    /// Empty for JSON.
-    pub(super) content_type: &'a [u8],
-    pub(super) ttl: Option<Duration>,
-}
+/// Maximum entries of a partition that one sweeper tick checks against invalidations.
+const SWEEP_ENTRIES_PER_TICK: usize = 1024;
 
-/// The result of storing a value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stored {
-    pub(super) version: Version,
-    /// The key had no entry before.
-    pub(super) created: bool,
-}
+const SWEEP_BATCH_ENTRIES: usize = 256;
 
-impl Stored {
-    /// Rebuilds the result for a retry from its deduplication record.
-    pub(super) fn replayed((version, outcome): (Version, DedupOutcome)) -> Self {
-        Self { version, created: outcome == DedupOutcome::Stored { created: true } }
-    }
-}
-
-pub(super) struct CacheStore {
+pub(in crate::cache) struct CacheStore {
     pub(super) bound_bytes: u64,
     clock: Arc<dyn Clock>,
     /// Seeds the maps.
@@ -73,7 +44,7 @@ pub(super) struct CacheStore {
     pub(super) reservation: RingReservation,
     pub(super) listings: Listings,
     pub(super) feed: ChangeFeed,
-    pub(super) notes: super::vitals::CacheNotes,
+    pub(super) notes: CacheNotes,
     pub(super) hot: HotKeys,
     pub(super) repairs: RepairCounters,
     /// Number of requests waiting for a load.
@@ -116,129 +87,14 @@ impl CacheStore {
         &self.clock
     }
 
-    /// Reads the key's live entry, if any, and calls `answer` on it under the lock. Also returns the version that the
-    /// response depends on: the entry's, or the partition's last write if there is no entry.
-    pub(super) fn get<T>(
-        &self,
-        write: &Write<'_>,
-        answer: impl FnOnce(Option<Item<'_>>, Time) -> T,
-    ) -> Result<(T, Version), ServiceError> {
-        let (Write { grant, key, .. }, now) = (*write, self.clock.now());
-        let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
-        let held = partition.read();
-        write.ensure_serving(&held, now)?;
-        let found = held.map.get(key, now);
-        add(if found.is_some() { self.counters.hits.local() } else { self.counters.misses.local() }, 1);
-        self.notes.read((grant.partition, key), found.is_some(), now);
-        let version = found.map_or(held.last_version(), |item| item.version);
-        Ok((answer(found, now), version))
-    }
-
-    /// Like [`CacheStore::get`], but affects neither the statistics nor the eviction order.
-    pub(super) fn inspect<T>(
-        &self,
-        write: &Write<'_>,
-        answer: impl FnOnce(Option<Item<'_>>, Time) -> T,
-    ) -> Result<(T, Version), ServiceError> {
-        let (Write { grant, key, .. }, now) = (*write, self.clock.now());
-        let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
-        let held = partition.read();
-        write.ensure_serving(&held, now)?;
-        let found = held.map.look(key, now);
-        let version = found.map_or(held.last_version(), |item| item.version);
-        Ok((answer(found, now), version))
+    pub(super) fn now(&self) -> Time {
+        self.clock.now()
     }
 
     /// Whether the request is a retry of an executed write.
     pub(super) fn was_executed(&self, write: &Write<'_>) -> bool {
         let partition = self.partition(write.grant.partition);
         partition.is_some_and(|partition| matches!(write.executed_before(&partition.read()), Ok(Some(_))))
-    }
-
-    /// Stores a value if the condition holds, replacing any existing entry.
-    pub(super) fn set(
-        &self,
-        write: &Write<'_>,
-        value: NewValue<'_>,
-        condition: &Condition,
-    ) -> Result<Stored, RejectedRequest> {
-        let Write { grant, key, .. } = *write;
-        let content_len = key.len() + value.content_type.len() + value.bytes.len();
-        self.ensure_can_ever_fit(content_len, value.bytes.len())?;
-        let now = self.clock.now();
-        let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
-        let loaded = LoadedValue { key, content_type: value.content_type, now };
-        if !condition.is_none() || write.records_no_op() {
-            // Check early to avoid evicting entries for a write that will be rejected. The check below is
-            // authoritative.
-            let held = partition.read();
-            write.ensure_serving(&held, now)?;
-            if let Some(executed) = write.executed_before(&held)? {
-                return Ok(Stored::replayed(executed));
-            }
-            check_condition_or_permit(&held, loaded, condition, live_version(&held, key, now))?;
-        }
-        self.prepare_room(&partition, max_weight(content_len), now);
-        let mut held = partition.write();
-        write.ensure_serving(&held, now)?;
-        if let Some(executed) = write.executed_before(&held)? {
-            return Ok(Stored::replayed(executed));
-        }
-        let before = live_version(&held, key, now);
-        check_condition_or_permit(&held, loaded, condition, before)?;
-        let created = before.is_none();
-        let version = self.replace(&mut held, write, value, now, DedupOutcome::Stored { created })?;
-        Ok(Stored { version, created })
-    }
-
-    /// Writes a value under the partition's lock, and returns the write's version.
-    pub(super) fn replace(
-        &self,
-        held: &mut PartitionData,
-        write: &Write<'_>,
-        value: NewValue<'_>,
-        now: Time,
-        outcome: DedupOutcome,
-    ) -> Result<Version, ServiceError> {
-        let Write { grant, key, .. } = *write;
-        let version = held.next_version(grant.epoch());
-        let NewValue { bytes: value, content_type, ttl } = value;
-        let (deadline, written) = (deadline(ttl, now), WrittenAt::before(now, Duration::ZERO));
-        self.insert(held, &Item { key, value, content_type, version, deadline, written }, now)?;
-        let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: 0 };
-        write.done(held, version, now, outcome, &effect);
-        held.permits.end(key);
-        self.feed.record_change("set", write, version, content_type);
-        Ok(version)
-    }
-
-    /// Deletes an entry if the condition holds for it. Returns whether a live entry existed, and the deletion's
-    /// version.
-    pub(super) fn delete(&self, write: &Write<'_>, condition: &Condition) -> Result<(bool, Version), RejectedRequest> {
-        let (Write { grant, key, .. }, now) = (*write, self.clock.now());
-        let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
-        let mut held = partition.write();
-        write.ensure_serving(&held, now)?;
-        if let Some((version, outcome)) = write.executed_before(&held)? {
-            return Ok((outcome == DedupOutcome::Deleted { existed: true }, version));
-        }
-        let rejection = write.rejection(&held, condition);
-        if let Some(version) = live_version(&held, key, now).filter(|_| rejection.is_none()) {
-            check_condition(&held, condition, Some(version))?;
-        }
-        let version = held.next_version(grant.epoch());
-        let removed = held.map.remove(key, now);
-        let existed = removed == Some(Liveness::Live);
-        write.done(&mut held, version, now, DedupOutcome::Deleted { existed }, &Effect::Delete { key });
-        if let Some(rejection) = rejection {
-            write.log_rejection(&mut held, now, &rejection);
-        }
-        held.permits.end(key);
-        if existed {
-            self.feed.record_change("delete", write, version, b"");
-        }
-        add(&self.counters.expired, u64::from(removed == Some(Liveness::Expired)));
-        Ok((existed, version))
     }
 
     /// Starts a grant with the data restored or retained for it, or else with an empty partition.
@@ -263,9 +119,14 @@ impl CacheStore {
         self.insert(&mut partition.write(), item, now)
     }
 
+    /// Returns the grant's partition. The caller must check under its lock that this node still serves it.
+    pub(super) fn partition_for(&self, grant: &Grant) -> Result<Arc<Partition>, ServiceError> {
+        self.partition(grant.partition).ok_or_else(|| not_held(grant))
+    }
+
     /// Returns the partition, provided that this node serves it under `grant`.
     pub(super) fn owned(&self, grant: &Grant) -> Result<Arc<Partition>, ServiceError> {
-        let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
+        let partition = self.partition_for(grant)?;
         ensure_serving(&partition.read(), grant)?;
         Ok(partition)
     }
@@ -349,86 +210,6 @@ impl CacheStore {
         CacheStats { entries: all.entries, with_ttl: all.with_ttl, bytes: all.bytes, ..stats }
     }
 
-    pub(super) fn insert(&self, held: &mut PartitionData, item: &Item<'_>, now: Time) -> Result<(), ServiceError> {
-        let (gone, admitted) = held.map.insert(item, now);
-        self.counters.gone(gone);
-        if admitted {
-            return Ok(());
-        }
-        // Another partition took the memory between `prepare_room` and the insertion.
-        Err(ServiceError::new(
-            ErrorCode::Overloaded,
-            "not executed: cache memory is being redistributed between partitions; retry",
-        ))
-    }
-
-    pub(super) fn ensure_can_ever_fit(&self, content_len: usize, value_len: usize) -> Result<(), ServiceError> {
-        let needed = BoundedMap::capacity_to_hold(max_weight(content_len));
-        if needed <= self.bound_bytes {
-            return Ok(());
-        }
-        let bound = self.bound_bytes;
-        Err(too_large(format!(
-            "field \"value\": a value of {value_len} bytes needs {needed} bytes of memory, over the limit of {bound} \
-             bytes for this node's cache (--memory)"
-        )))
-    }
-
-    /// Prepares a partition for an entry of this weight by sweeping it and then growing it. The insertion covers any
-    /// shortfall by eviction.
-    pub(super) fn prepare_room(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
-        let must = BoundedMap::capacity_to_hold(weight);
-        let fits = |held: &PartitionData| {
-            let capacity = held.map.capacity();
-            held.map.weight() + weight <= capacity && must <= capacity
-        };
-        if fits(&partition.read()) {
-            return;
-        }
-        let mut held = partition.write();
-        let swept = held.map.sweep(now, SWEPT_BEFORE_EVICTION);
-        add(&self.counters.expired, swept as u64);
-        let (fits, wanted, large) = (fits(&held), held.map.weight() + weight, must > held.map.capacity());
-        drop(held);
-        let already_denied = !large && *partition.denied_at() == Some(self.freed.load(Ordering::SeqCst));
-        if !fits && !already_denied {
-            self.grow(partition, wanted, must, now);
-        }
-    }
-
-    fn grow(&self, partition: &Arc<Partition>, wanted: u64, must: u64, now: Time) {
-        let mut budget = self.budget();
-        let freed = self.freed.load(Ordering::SeqCst);
-        let shrunk = budget.grow(partition.id, wanted.max(must), must);
-        let capacity = budget.capacity(partition.id);
-        self.shrink(&budget, shrunk, now);
-        self.reservation.set_unused(budget.free());
-        let mut held = partition.write();
-        if capacity != held.map.capacity() {
-            self.counters.gone(held.map.resize(capacity, now));
-        }
-        drop(held);
-        *partition.denied_at() = (capacity < wanted).then_some(freed);
-    }
-
-    /// Shrinks these partitions to their current budgets.
-    pub(super) fn shrink(&self, budget: &Budget, partitions: Vec<PartitionId>, now: Time) {
-        for victim in partitions.into_iter().filter_map(|id| self.partition(id)) {
-            let gone = victim.write().map.resize(budget.capacity(victim.id), now);
-            self.counters.gone(gone);
-        }
-    }
-
-    fn release_unused(&self, partition: &Arc<Partition>, now: Time) {
-        let mut budget = self.budget();
-        let mut held = partition.write();
-        self.counters.gone(held.map.shrink_tables(now));
-        if budget.release_unused(partition.id, held.map.weight()) {
-            self.counters.gone(held.map.resize(budget.capacity(partition.id), now));
-            self.freed.fetch_add(1, Ordering::SeqCst);
-        }
-    }
-
     /// Installs an empty partition, replacing any existing one.
     pub(super) fn install(&self, id: PartitionId, tenure: Tenure) -> Arc<Partition> {
         self.discard(id);
@@ -461,43 +242,56 @@ impl CacheStore {
     pub(super) fn budget(&self) -> MutexGuard<'_, Budget> {
         self.budget.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-pub(super) fn nanos(span: Duration) -> u64 {
-    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
-}
+    /// Removes a bounded number of invalidated entries.
+    pub(super) fn sweep_invalidated(&self, partition: &Partition, now: Time) {
+        for _ in 0..SWEEP_ENTRIES_PER_TICK / SWEEP_BATCH_ENTRIES {
+            let map = &mut partition.write().map;
+            let before = map.len();
+            // A pass that frees nothing is not urgent, so leave the CPU to requests.
+            if map.sweep_invalidated(now, SWEEP_BATCH_ENTRIES) == 0
+                || map.len() == before && !map.has_many_invalidations()
+            {
+                return;
+            }
+        }
+    }
 
-pub(super) fn live_version(held: &PartitionData, key: &[u8], now: Time) -> Option<Version> {
-    held.map.look(key, now).map(|item| item.version)
-}
+    /// Turns the local partition into a replica of another node's.
+    pub(super) fn follow(&self, id: PartitionId) {
+        if let Some(partition) = self.partition(id) {
+            partition.write().follow();
+        }
+    }
 
-pub(super) fn check_condition(
-    held: &PartitionData,
-    condition: &Condition,
-    current: Option<Version>,
-) -> Result<(), RejectedRequest> {
-    condition.check(current).map_err(RejectedRequest::by(current.unwrap_or(held.last_version())))
-}
+    /// The version of a live entry, in an owned or replicated partition.
+    pub(super) fn held_version(&self, id: PartitionId, key: &[u8]) -> Option<Version> {
+        let (partition, now) = (self.partition(id)?, self.clock().now());
+        live_version(&partition.read(), key, now)
+    }
 
-/// Like `check_condition`, for a write that stores a value: the key's load permit also satisfies the condition.
-pub(super) fn check_condition_or_permit(
-    held: &PartitionData,
-    loaded: LoadedValue<'_>,
-    condition: &Condition,
-    current: Option<Version>,
-) -> Result<(), RejectedRequest> {
-    if held.permits.satisfy(condition, loaded) { Ok(()) } else { check_condition(held, condition, current) }
-}
+    /// An entry's version and value, in an owned or replicated partition.
+    #[cfg(feature = "testing")]
+    pub(super) fn held(&self, id: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
+        let (partition, now) = (self.partition(id)?, self.clock().now());
+        let held = partition.read();
+        held.map.look(key, now).map(|item| (item.version, Bytes::copy_from_slice(item.value)))
+    }
 
-pub(super) fn deadline(ttl: Option<Duration>, now: Time) -> Time {
-    ttl.map_or(NEVER, |ttl| now + ttl)
-}
+    /// See [`CacheService::damage`](crate::cache::CacheService::damage).
+    #[cfg(feature = "testing")]
+    pub(super) fn damage(&self, id: PartitionId, key: &[u8], value: Option<&[u8]>) -> bool {
+        let (Some(partition), now) = (self.partition(id), self.clock().now()) else { return false };
+        let mut held = partition.write();
+        let Some(value) = value else {
+            return held.map.remove(key, now) == Some(crate::cache::storage::bounded_map::Liveness::Live);
+        };
+        let Some(Item { version, deadline, written, .. }) = held.map.look(key, now) else { return false };
+        held.map.insert(&Item { key, value, content_type: b"", version, deadline, written }, now).1
+    }
 
-pub(super) fn ensure_serving(held: &PartitionData, grant: &Grant) -> Result<(), ServiceError> {
-    if held.serves(grant.epoch()) { Ok(()) } else { Err(not_held(grant)) }
-}
-
-pub(super) fn not_held(grant: &Grant) -> ServiceError {
-    let (partition, epoch) = (grant.partition, grant.epoch());
-    ServiceError::new(UNAVAILABLE, format!("this node does not hold partition {partition} at epoch {epoch}"))
+    /// The memory weight of the partition's entries.
+    pub(super) fn held_bytes(&self, id: PartitionId) -> Option<u64> {
+        self.partition(id).map(|partition| partition.read().map.weight())
+    }
 }

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use super::limits::bad_request;
-use super::permits::is_permit;
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, Version};
 
@@ -11,6 +10,9 @@ use crate::types::{ErrorCode, Version};
 pub const PRECONDITION_FAILED: &str = ErrorCode::PreconditionFailed.as_str();
 /// Maximum number of versions that a precondition may list.
 pub const MAX_VERSIONS: usize = 64;
+
+/// Marks a permit's number as a version that no entry can have, so that a permit can be used in any condition.
+pub(in crate::cache) const PERMIT_BIT: u64 = 1 << 63;
 
 /// Which entries count as a match.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,6 +99,11 @@ impl Condition {
 fn failed(current: Option<Version>, reason: &str) -> ServiceError {
     let is = current.map_or("the key does not exist".to_owned(), |version| format!("the entry has version {version}"));
     ServiceError::new(PRECONDITION_FAILED, format!("not executed: {reason} ({is})"))
+}
+
+/// Whether this is the number of a permit, not the version of an entry.
+pub(in crate::cache) fn is_permit(version: &Version) -> bool {
+    version.sequence & PERMIT_BIT != 0
 }
 
 #[cfg(test)]

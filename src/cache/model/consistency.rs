@@ -9,12 +9,12 @@ use crate::service::{Copies, Grant, NOT_ENOUGH_REPLICAS, ServiceError, UNKNOWN};
 use crate::types::{Consistency, Version, within};
 
 /// The partition's replica counts and the ring's default consistency level.
-pub(super) fn replica_status(grant: &Grant) -> Copies {
+pub(in crate::cache) fn replica_status(grant: &Grant) -> Copies {
     grant.log().map_or(Copies::ONE, |log| log.copies())
 }
 
 /// Returns the effective level, or rejects the request if too few replicas are in sync. Call it before executing.
-pub(super) fn check(grant: &Grant, requested: Option<Consistency>) -> Result<Consistency, ServiceError> {
+pub(in crate::cache) fn check(grant: &Grant, requested: Option<Consistency>) -> Result<Consistency, ServiceError> {
     let copies = replica_status(grant);
     let level = requested.unwrap_or(copies.consistency);
     if copies.suffice_for(level) {
@@ -36,7 +36,7 @@ const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(1);
 
 /// Delays a write while the unreplicated backlog uses too much memory. Otherwise the replicas would fall behind and
 /// need a full sync.
-pub(super) async fn throttle_for_replicas(grant: &Grant, version: Version) {
+pub(in crate::cache) async fn throttle_for_replicas(grant: &Grant, version: Version) {
     if let Some(log) = grant.log().filter(|log| log.is_far_ahead()) {
         // Respond even after a timeout, because this level promises no replication.
         let _ = within(MAX_BACKPRESSURE_WAIT, log.committed(version)).await;
@@ -44,7 +44,11 @@ pub(super) async fn throttle_for_replicas(grant: &Grant, version: Version) {
 }
 
 /// Waits until all writes up to `version` are replicated as `level` requires. Any failure is an unknown outcome.
-pub(super) async fn await_replication(grant: &Grant, level: Consistency, version: Version) -> Result<(), ServiceError> {
+pub(in crate::cache) async fn await_replication(
+    grant: &Grant,
+    level: Consistency,
+    version: Version,
+) -> Result<(), ServiceError> {
     if level == Consistency::Eventual {
         return Ok(());
     }
@@ -68,7 +72,7 @@ pub(super) async fn await_replication(grant: &Grant, level: Consistency, version
 
 /// Returns a rejection once the write that it was based on is replicated as `level` requires. A rejection reveals that
 /// write, like a read, and until then the write could still be lost.
-pub(super) async fn confirm_rejection(
+pub(in crate::cache) async fn confirm_rejection(
     grant: &Grant,
     level: Consistency,
     based_on: Version,
@@ -86,6 +90,6 @@ pub(super) async fn confirm_rejection(
 }
 
 /// Parses a consistency level. `what` names the field or header in the error.
-pub(super) fn parse(what: &str, text: &str) -> Result<Consistency, ServiceError> {
+pub(in crate::cache) fn parse(what: &str, text: &str) -> Result<Consistency, ServiceError> {
     text.parse().map_err(|error| bad_request(format!("{what}: {error}")))
 }

@@ -6,7 +6,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::json::check_json;
+use super::encoding::check_json;
 use super::limits::{bad_request, too_large};
 use super::tags::{self, is_tagged, type_of};
 use crate::service::ServiceError;
@@ -93,14 +93,14 @@ impl fmt::Display for ContentType {
 }
 
 /// The text of a stored content type, without tags.
-pub(super) fn as_str(stored: &[u8]) -> &str {
+pub(in crate::cache) fn as_str(stored: &[u8]) -> &str {
     let stored = type_of(stored);
     // Only ASCII is ever stored.
     if stored.is_empty() { JSON } else { std::str::from_utf8(stored).unwrap_or(BINARY) }
 }
 
 /// Whether values of a stored content type are JSON text.
-pub(super) fn is_json(stored: &[u8]) -> bool {
+pub(in crate::cache) fn is_json(stored: &[u8]) -> bool {
     type_of(stored).is_empty() || {
         let essence = essence(as_str(stored));
         essence.eq_ignore_ascii_case(JSON) || has_suffix(essence, "+json")
@@ -115,12 +115,12 @@ pub(crate) fn is_json_text(stored: &[u8], value: &[u8]) -> bool {
 }
 
 /// Whether two stored types are equal apart from their parameters.
-pub(super) fn same_media_type(one: &[u8], other: &[u8]) -> bool {
+pub(in crate::cache) fn same_media_type(one: &[u8], other: &[u8]) -> bool {
     essence(as_str(one)).eq_ignore_ascii_case(essence(as_str(other)))
 }
 
 /// Whether values of a stored content type are human-readable and may be UTF-8: `text/*`, forms and XML.
-pub(super) fn is_text(stored: &[u8]) -> bool {
+pub(in crate::cache) fn is_text(stored: &[u8]) -> bool {
     let mut parameters = as_str(stored).split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
     let charset = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("charset"));
     let begins_with =
@@ -147,7 +147,7 @@ fn has_suffix(essence: &str, suffix: &str) -> bool {
 }
 
 /// Validates a stored content type and its tags, if any. Empty means JSON.
-pub(super) fn check_stored(stored: &[u8]) -> Result<(), ServiceError> {
+pub(in crate::cache) fn check_stored(stored: &[u8]) -> Result<(), ServiceError> {
     if is_tagged(stored) {
         tags::check_stored(stored)?;
     }

@@ -1,9 +1,38 @@
-//! A pass-through hasher for tables whose keys are already hashes, secretly seeded to resist chosen-key attacks.
+//! Key hashes: one that is the same on every node, and a digest that each map seeds secretly to resist chosen-key
+//! attacks.
 
-use std::hash::Hasher;
+use std::hash::{Hash, Hasher};
 
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
+
+/// Identifies a key between nodes, in near cache polls and replica comparisons. A near cache invalidates colliding keys
+/// together.
+pub(in crate::cache) fn key_hash(key: &[u8]) -> u64 {
+    xxh3_64(key)
+}
+
+/// A table key: 96 bits of the key's hash, seeded per map. Lookups also compare the full key in the record. On a
+/// collision, the later write replaces the other entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(in crate::cache) struct KeyDigest([u32; 3]);
+
+impl KeyDigest {
+    #[inline]
+    pub(super) fn of(key: &[u8], seed: u64) -> Self {
+        let hash = xxh3_128_with_seed(key, seed);
+        Self([hash as u32, (hash >> 32) as u32, (hash >> 64) as u32])
+    }
+}
+
+impl Hash for KeyDigest {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        hasher.write_u64(u64::from(self.0[1]) << 32 | u64::from(self.0[0]));
+    }
+}
+
+/// A pass-through hasher for tables whose keys are already hashes.
 #[derive(Default)]
-pub(super) struct Prehashed(u64);
+pub(in crate::cache) struct Prehashed(u64);
 
 impl Hasher for Prehashed {
     fn finish(&self) -> u64 {

@@ -10,11 +10,11 @@ const SLOT_BYTES: u64 = 96;
 /// Extra overhead of an entry with a TTL: its slot in the deadline index.
 const DEADLINE_BYTES: u64 = 64;
 /// The most weight that an entry can gain from a new version and deadline.
-pub(super) const LIFETIME_MAX_BYTES: u64 = DEADLINE_BYTES + (HEAD_MAX_BYTES - head_len(0)) as u64;
+pub(in crate::cache) const LIFETIME_MAX_BYTES: u64 = DEADLINE_BYTES + (HEAD_MAX_BYTES - head_len(0)) as u64;
 
 /// A write time on the local clock. It is signed, because an entry can be older than this machine's uptime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct WrittenAt(i64);
+pub(in crate::cache) struct WrittenAt(i64);
 
 impl WrittenAt {
     /// The time `age` before `now`.
@@ -67,7 +67,7 @@ fn take_numbers(bytes: &mut &[u8], widths: Widths) -> [u64; 5] {
 
 /// An entry that borrows its bytes from a request, a snapshot or the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Item<'a> {
+pub(in crate::cache) struct Item<'a> {
     pub(super) key: &'a [u8],
     pub(super) value: &'a [u8],
     /// The stored form of the content type (empty for JSON), followed by any tags.
@@ -143,7 +143,7 @@ impl<'a> Item<'a> {
 
 /// Rewrites a record's version and deadline in place. Returns `false`, changing nothing, if the header's length would
 /// change.
-pub(super) fn rewrite_lifetime(record: &mut [u8], version: Version, deadline: Time) -> bool {
+pub(in crate::cache) fn rewrite_lifetime(record: &mut [u8], version: Version, deadline: Time) -> bool {
     let head = Item { version, deadline, ..Item::read(record) }.head();
     let (fits, len) = (head[0] == record[0], head_len(head[0]));
     if fits {
@@ -153,17 +153,21 @@ pub(super) fn rewrite_lifetime(record: &mut [u8], version: Version, deadline: Ti
 }
 
 /// The weight of an entry with this record length.
-pub(super) fn weight_of_record(record_len: u64, has_deadline: bool) -> u64 {
+pub(in crate::cache) fn weight_of_record(record_len: u64, has_deadline: bool) -> u64 {
     record_len + SLOT_BYTES + if has_deadline { DEADLINE_BYTES } else { 0 }
 }
 
 /// The maximum weight of an entry whose key, content type and value total `content_len` bytes.
-pub(super) fn max_weight(content_len: usize) -> u64 {
+pub(in crate::cache) fn max_weight(content_len: usize) -> u64 {
     weight_of_record((HEAD_MAX_BYTES + content_len) as u64, true)
 }
 
 /// The deadline of an entry without a TTL: over 580 years of uptime.
-pub(super) const NEVER: Time = Time::from_nanos(u64::MAX);
+pub(in crate::cache) const NEVER: Time = Time::from_nanos(u64::MAX);
+
+pub(in crate::cache) fn deadline(ttl: Option<Duration>, now: Time) -> Time {
+    ttl.map_or(NEVER, |ttl| now + ttl)
+}
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

@@ -12,6 +12,9 @@ pub const MAX_VALUE_BYTES: usize = 768 * 1024;
 /// Longest accepted time to live, in seconds: ten years.
 pub const MAX_TTL_SECONDS: u64 = 10 * 365 * 24 * 3600;
 
+/// Default duration of a load permit.
+pub(crate) const DEFAULT_PERMIT_TTL: Duration = Duration::from_secs(10);
+
 /// Maximum duration of a load permit.
 pub(crate) const MAX_PERMIT: Duration = Duration::from_secs(300);
 
@@ -19,19 +22,19 @@ pub(crate) const MAX_PERMIT: Duration = Duration::from_secs(300);
 const MESSAGE_OVERHEAD_BYTES: usize = MAX_KEY_BYTES + 4096;
 
 /// Error code for an invalid request.
-pub(super) const BAD_REQUEST: &str = ErrorCode::BadRequest.as_str();
+pub(in crate::cache) const BAD_REQUEST: &str = ErrorCode::BadRequest.as_str();
 /// Error code for a request over a size limit.
-pub(super) const TOO_LARGE: &str = ErrorCode::TooLarge.as_str();
+const TOO_LARGE: &str = ErrorCode::TooLarge.as_str();
 /// Error code for a request that reached a node without the partition.
-pub(super) const UNAVAILABLE: &str = ErrorCode::Unavailable.as_str();
+pub(in crate::cache) const UNAVAILABLE: &str = ErrorCode::Unavailable.as_str();
 /// Another caller is loading the entry.
-pub(super) const LOADING: &str = ErrorCode::Loading.as_str();
+pub(in crate::cache) const LOADING: &str = ErrorCode::Loading.as_str();
 
-pub(super) fn bad_request(message: impl Into<String>) -> ServiceError {
+pub(in crate::cache) fn bad_request(message: impl Into<String>) -> ServiceError {
     ServiceError::new(BAD_REQUEST, message)
 }
 
-pub(super) fn too_large(message: impl Into<String>) -> ServiceError {
+pub(in crate::cache) fn too_large(message: impl Into<String>) -> ServiceError {
     ServiceError::new(TOO_LARGE, message)
 }
 
@@ -122,6 +125,12 @@ pub fn check_ttl(ttl: Duration) -> Result<(), ServiceError> {
 
 fn ttl_out_of_range(given: f64) -> ServiceError {
     bad_request(format!("field \"ttl\": {given:?} s is outside 0 to {MAX_TTL_SECONDS} s (10 years)"))
+}
+
+/// Validates a TTL and converts it to milliseconds, rounding up.
+pub(in crate::cache) fn milliseconds(ttl: Duration) -> Result<u64, ServiceError> {
+    check_ttl(ttl)?;
+    Ok(ttl.as_nanos().div_ceil(1_000_000) as u64)
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ pub(crate) fn ensure_object(patch: &[u8]) -> Result<(), ServiceError> {
 }
 
 /// Applies `patch` to `target`. Both must be JSON.
-pub(super) fn merged(target: Option<&[u8]>, patch: &[u8]) -> Result<Vec<u8>, ServiceError> {
+pub(in crate::cache) fn merged(target: Option<&[u8]>, patch: &[u8]) -> Result<Vec<u8>, ServiceError> {
     let raw = |text| serde_json::from_slice::<&RawValue>(text).map_err(|error| bad_request(format!("merge: {error}")));
     let mut out = String::new();
     merge(target.map(raw).transpose()?, raw(patch)?, DEPTH_MAX, &mut out)?;
@@ -65,7 +65,7 @@ fn merge(target: Option<&RawValue>, patch: &RawValue, depth: usize, out: &mut St
 }
 
 /// Concatenates two JSON strings or two JSON arrays. Returns `None` for any other pair.
-pub(super) fn joined(first: &[u8], second: &[u8]) -> Option<Vec<u8>> {
+pub(in crate::cache) fn joined(first: &[u8], second: &[u8]) -> Option<Vec<u8>> {
     let within = |text: &'_ [u8], ends: [u8; 2]| {
         let text = text.trim_ascii();
         (text.len() >= 2 && text.first() == Some(&ends[0]) && text.last() == Some(&ends[1]))

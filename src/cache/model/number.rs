@@ -1,8 +1,16 @@
-//! Explains why `incr` rejects a number.
+//! Parses the amount of an `incr`, and explains why a number is rejected.
+
+use crate::types::Decimal;
 
 /// The limits of [`Decimal`](crate::types::Decimal).
 const DECIMAL_PLACES_MAX: usize = 18;
+
 const DIGITS_MAX: usize = 28;
+
+/// Parses an addend: a 64-bit integer or a decimal fraction.
+pub(crate) fn number(text: &str) -> Option<Decimal> {
+    text.parse().ok().filter(|number: &Decimal| !number.is_integer() || number.to_i64().is_some())
+}
 
 /// The rule that a rejected number breaks, worded to follow "expected".
 pub(crate) fn expected_number(rejected: &str) -> String {
@@ -25,7 +33,6 @@ pub(crate) fn expected_number(rejected: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cache::json::number;
 
     #[test]
     fn names_the_rule_that_the_number_breaks() {

@@ -5,7 +5,7 @@ use crate::types::Version;
 
 /// A rejected request. Nothing was executed.
 #[derive(Debug)]
-pub(super) struct RejectedRequest {
+pub(in crate::cache) struct RejectedRequest {
     pub(super) error: ServiceError,
     /// The write that the request was checked against, if any. The rejection counts as a read of that write.
     pub(super) by: Option<Version>,

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::client::milliseconds;
-use super::command::EntryMetadata;
 use super::content_type::ContentType;
+use super::limits::milliseconds;
 use crate::service::ServiceError;
 use crate::types::{Decimal, NodeName, PartitionId, Version};
 
@@ -40,18 +39,6 @@ pub struct EntryInfo {
     pub remaining_ttl: Option<Duration>,
 }
 
-impl EntryInfo {
-    pub(super) fn of(seen: &EntryMetadata<'_>) -> Result<Self, ServiceError> {
-        Ok(Self {
-            bytes: seen.bytes,
-            content_type: ContentType::from_stored(Bytes::copy_from_slice(seen.content_type))?,
-            version: seen.version,
-            age: Duration::from_millis(seen.age_ms),
-            remaining_ttl: seen.remaining_ttl_ms.map(Duration::from_millis),
-        })
-    }
-}
-
 /// A value to be stored, of any content type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewEntry {
@@ -69,9 +56,9 @@ impl NewEntry {
     }
 }
 
-/// Reply to [`CacheClient::get`](super::CacheClient::get),
-/// [`CacheClient::get_and_touch`](super::CacheClient::get_and_touch),
-/// [`CacheClient::get_and_set`](super::CacheClient::get_and_set) and [`CacheClient::take`](super::CacheClient::take).
+/// Reply to [`CacheClient::get`](crate::cache::CacheClient::get),
+/// [`CacheClient::get_and_touch`](crate::cache::CacheClient::get_and_touch),
+/// [`CacheClient::get_and_set`](crate::cache::CacheClient::get_and_set) and [`CacheClient::take`](crate::cache::CacheClient::take).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetReply {
     /// The node that responded.
@@ -80,7 +67,7 @@ pub struct GetReply {
     pub found: Option<CacheEntry>,
 }
 
-/// Reply to [`CacheClient::set`](super::CacheClient::set).
+/// Reply to [`CacheClient::set`](crate::cache::CacheClient::set).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetReply {
     /// The node that stored the value.
@@ -91,7 +78,7 @@ pub struct SetReply {
     pub created: bool,
 }
 
-/// Reply to [`CacheClient::delete`](super::CacheClient::delete).
+/// Reply to [`CacheClient::delete`](crate::cache::CacheClient::delete).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeleteReply {
     /// The node that executed the deletion.
@@ -102,8 +89,8 @@ pub struct DeleteReply {
     pub version: Version,
 }
 
-/// Reply to [`CacheClient::touch`](super::CacheClient::touch) and
-/// [`CacheClient::persist`](super::CacheClient::persist).
+/// Reply to [`CacheClient::touch`](crate::cache::CacheClient::touch) and
+/// [`CacheClient::persist`](crate::cache::CacheClient::persist).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeReply {
     /// The node that responded.
@@ -112,7 +99,7 @@ pub struct ChangeReply {
     pub version: Option<Version>,
 }
 
-/// Reply to [`CacheClient::inspect`](super::CacheClient::inspect).
+/// Reply to [`CacheClient::inspect`](crate::cache::CacheClient::inspect).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InspectReply {
     /// The node that responded, which is the owner.
@@ -123,7 +110,7 @@ pub struct InspectReply {
     pub found: Option<EntryInfo>,
 }
 
-/// Reply to [`CacheClient::increment`](super::CacheClient::increment).
+/// Reply to [`CacheClient::increment`](crate::cache::CacheClient::increment).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IncrementReply {
     /// The node that executed the write.
@@ -134,7 +121,7 @@ pub struct IncrementReply {
     pub version: Version,
 }
 
-/// Reply to [`CacheClient::add`](super::CacheClient::add).
+/// Reply to [`CacheClient::add`](crate::cache::CacheClient::add).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddReply {
     /// The node that executed the write.
@@ -145,7 +132,7 @@ pub struct AddReply {
     pub version: Version,
 }
 
-/// Reply to [`CacheClient::get_or_set`](super::CacheClient::get_or_set).
+/// Reply to [`CacheClient::get_or_set`](crate::cache::CacheClient::get_or_set).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetOrSetReply {
     /// The node that responded.

@@ -13,13 +13,16 @@ pub const MAX_TAGS: usize = 16;
 /// Longest tag, in bytes.
 pub const MAX_TAG_BYTES: usize = 128;
 
+/// Marks entries whose TTL is renewed by reads. As a tag, it needs no field in records, messages or files.
+pub(in crate::cache) const SLIDING: &[u8] = b"ring:sliding";
+
 /// The content type alone.
 pub(crate) fn type_of(stored: &[u8]) -> &[u8] {
     stored.split(|byte| *byte == SEPARATOR).next().unwrap_or_default()
 }
 
 /// The tags, if there are any.
-pub(super) fn tags_of(stored: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(in crate::cache) fn tags_of(stored: &[u8]) -> impl Iterator<Item = &[u8]> {
     stored.split(|byte| *byte == SEPARATOR).skip(1)
 }
 
@@ -29,7 +32,7 @@ pub(crate) fn split_tags(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Adds a tag to a stored content type, unless it is present.
-pub(super) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, ServiceError> {
+pub(in crate::cache) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, ServiceError> {
     let tagged =
         if tags_of(stored).any(|has| has == tag) { stored.to_vec() } else { [stored, &[SEPARATOR], tag].concat() };
     let one_more = || {
@@ -43,7 +46,7 @@ pub(super) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, ServiceErro
 }
 
 /// Removes a tag from a stored content type; `None` if it is absent.
-pub(super) fn without_tag(stored: &[u8], tag: &[u8]) -> Option<Vec<u8>> {
+pub(in crate::cache) fn without_tag(stored: &[u8], tag: &[u8]) -> Option<Vec<u8>> {
     tags_of(stored).any(|has| has == tag).then(|| {
         let parts: Vec<&[u8]> =
             [type_of(stored)].into_iter().chain(tags_of(stored).filter(|has| *has != tag)).collect();
@@ -51,7 +54,7 @@ pub(super) fn without_tag(stored: &[u8], tag: &[u8]) -> Option<Vec<u8>> {
     })
 }
 
-pub(super) fn is_tagged(stored: &[u8]) -> bool {
+pub(in crate::cache) fn is_tagged(stored: &[u8]) -> bool {
     stored.contains(&SEPARATOR)
 }
 
@@ -85,7 +88,7 @@ fn check_number(stored: &[u8]) -> Result<(), ServiceError> {
 }
 
 /// Checks a tag: 1 to [`MAX_TAG_BYTES`] bytes of text.
-pub(super) fn check(tag: &[u8]) -> Result<(), ServiceError> {
+pub(in crate::cache) fn check(tag: &[u8]) -> Result<(), ServiceError> {
     let text = std::str::from_utf8(tag).ok().filter(|text| !text.is_empty() && !text.contains(char::is_control));
     let Some(text) = text else {
         let given = String::from_utf8_lossy(tag);

@@ -5,17 +5,19 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize, Serializer};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
-use super::bans::Selector;
-use super::compare::{EntrySummary, Group};
-use super::condition::Condition;
-use super::content_type::{self, is_json};
-use super::json::check_json;
-use super::limits::{Limits, MAX_PERMIT, bad_request, check_ttl};
-use super::tags::{is_tagged, type_of};
+use super::summary::{EntrySummary, Group};
+use crate::cache::model::condition::Condition;
+use crate::cache::model::content_type::{self, is_json};
+use crate::cache::model::encoding::{as_bytes, check_json};
+use crate::cache::model::item::Item;
+use crate::cache::model::limits::{Limits, MAX_PERMIT, bad_request, check_ttl};
+use crate::cache::model::selector::Selector;
+use crate::cache::model::tags::{is_tagged, type_of};
 use crate::service::ServiceError;
-use crate::types::{Consistency, Decimal, Version};
+use crate::types::{Consistency, Decimal, Time, Version};
 
 /// A request to the owner. An empty `content_type` means JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -282,11 +284,6 @@ pub(crate) struct EntryMetadata<'a> {
     pub(crate) remaining_ttl_ms: Option<u64>,
 }
 
-/// Serialises a byte slice as one block instead of as a sequence of `u8`.
-pub(super) fn as_bytes<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_bytes(bytes)
-}
-
 impl<'a> Command<'a> {
     /// The operation name used in the subject.
     pub(crate) fn name(&self) -> &'static str {
@@ -432,4 +429,36 @@ impl<'a> Command<'a> {
         limits.check_value(value)?;
         if !is_json_checked && is_json(content_type) { check_json(value) } else { Ok(()) }
     }
+
+    /// Whether the command's result depends on the current entry.
+    pub(in crate::cache) fn needs_entry(&self) -> bool {
+        match self {
+            Self::Set { condition, .. } | Self::Delete { condition } => {
+                !condition.is_none() && !condition.names_a_permit()
+            }
+            Self::Inspect
+            | Self::Evict { .. }
+            | Self::GetOrLoad { .. }
+            | Self::GiveUp { .. }
+            | Self::Missing { .. } => false,
+            _ => !self.targets_partition(),
+        }
+    }
+}
+
+/// Encodes a response.
+pub(in crate::cache) type Encode<'e> = dyn Fn(&CacheResponse<'_>) -> Result<Bytes, ServiceError> + 'e;
+
+/// Converts an entry for a response.
+pub(in crate::cache) fn found_entry<'a>(item: &Item<'a>, now: Time) -> FoundEntry<'a> {
+    let EntryMetadata { content_type, version, age_ms, remaining_ttl_ms, .. } = entry_metadata(item, now);
+    FoundEntry { value: item.value, content_type: type_of(content_type), version, age_ms, remaining_ttl_ms }
+}
+
+pub(in crate::cache) fn entry_metadata<'a>(item: &Item<'a>, now: Time) -> EntryMetadata<'a> {
+    // Round up, so that a live entry never reports a TTL of zero.
+    let remaining_ttl_ms = item.remaining(now).map(|left| left.as_nanos().div_ceil(1_000_000) as u64);
+    let Item { value, content_type, version, written, .. } = *item;
+    let age_ms = written.age(now).as_millis() as u64;
+    EntryMetadata { bytes: value.len() as u64, content_type, version, age_ms, remaining_ttl_ms }
 }

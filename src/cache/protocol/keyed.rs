@@ -7,13 +7,13 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-use super::json::{check_json, number, strip_bom};
-use super::levels;
-use super::limits::{Limits, bad_request, ttl_from_seconds};
-use super::meant::IntendedOption;
-use super::number::expected_number;
+use super::misnamed_fields::IntendedOption;
 use super::table::{Spec, Takes, TakesTtl, find};
-use super::tags::split_tags;
+use crate::cache::model::consistency;
+use crate::cache::model::encoding::{check_json, json_string, strip_bom};
+use crate::cache::model::limits::{Limits, bad_request, ttl_from_seconds};
+use crate::cache::model::number::{expected_number, number};
+use crate::cache::model::tags::split_tags;
 use crate::service::ServiceError;
 use crate::types::Decimal;
 
@@ -24,7 +24,7 @@ const NEW_TTL_HEADER: &str = "Nats-Ring-New-Ttl";
 /// Comma-separated tags for a stored value.
 const TAGS_HEADER: &str = "Nats-Ring-Tags";
 /// The request's consistency level.
-pub(super) const CONSISTENCY_HEADER: &str = "Nats-Ring-Consistency";
+pub(in crate::cache) const CONSISTENCY_HEADER: &str = "Nats-Ring-Consistency";
 /// `nearest` lets the nearest replica serve a read.
 const READ_FROM_HEADER: &str = "Nats-Ring-Read-From";
 /// The payload's type. If absent, the type is detected from the payload.
@@ -34,7 +34,7 @@ const CONTENT_TYPE: &str = "Content-Type";
 ///
 /// # Errors
 /// `bad_request` or `too_large`, naming payload or header.
-pub(super) fn body(
+pub(in crate::cache) fn body(
     operation: &str,
     key: &str,
     payload: Bytes,
@@ -49,9 +49,10 @@ pub(super) fn body(
     let seconds = |name, field| header(headers, name).map(|text| ttl(field, text)).transpose();
     let ttl = if takes_ttl { seconds(TTL_HEADER, "ttl")?.unwrap_or_default() } else { String::new() };
     let ttl = ttl + &seconds(NEW_TTL_HEADER, "new_ttl")?.unwrap_or_default();
-    let read_from = header(headers, READ_FROM_HEADER).map(|text| format!(r#","read_from":{}"#, json_text(text.trim())));
+    let read_from =
+        header(headers, READ_FROM_HEADER).map(|text| format!(r#","read_from":{}"#, json_string(text.trim())));
     let read_from = read_from.unwrap_or_default();
-    let begin = format!(r#"{{"key":{}{consistency}{ttl}{read_from}"#, json_text(key));
+    let begin = format!(r#"{{"key":{}{consistency}{ttl}{read_from}"#, json_string(key));
     if *takes == Takes::Value {
         let lines = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(TAGS_HEADER));
         let tags: Vec<_> = lines.flat_map(|(_, line)| split_tags(line)).collect();
@@ -85,7 +86,7 @@ fn value<'a>(payload: &'a [u8], content_type: Option<&str>) -> Result<Cow<'a, [u
         Some("application/json") => check_json(payload).map(|()| Cow::Borrowed(payload)),
         None if check_json(payload).is_ok() => Ok(Cow::Borrowed(payload)),
         None | Some("text/plain") => match std::str::from_utf8(payload) {
-            Ok(text) => Ok(Cow::Owned(json_text(text).into_bytes())),
+            Ok(text) => Ok(Cow::Owned(json_string(text).into_bytes())),
             Err(error) => Err(bad_request(format!("the payload is neither JSON nor UTF-8 text: {error}"))),
         },
         Some(other) => Err(bad_request(format!(
@@ -145,12 +146,8 @@ fn ttl(field: &str, text: &str) -> Result<String, ServiceError> {
 
 /// `,"consistency":"<level>"`.
 fn consistency(text: &str) -> Result<String, ServiceError> {
-    let level = levels::parse(&format!("header \"{CONSISTENCY_HEADER}\""), text.trim())?;
+    let level = consistency::parse(&format!("header \"{CONSISTENCY_HEADER}\""), text.trim())?;
     Ok(format!(r#","consistency":"{level}""#))
-}
-
-fn json_text(text: &str) -> String {
-    serde_json::Value::from(text).to_string()
 }
 
 fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
@@ -160,8 +157,8 @@ fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use super::super::plain::parse_set;
     use super::*;
+    use crate::cache::protocol::plain::parse_set;
     use std::time::Duration;
 
     const LIMITS: Limits = Limits { max_value_bytes: 40 };

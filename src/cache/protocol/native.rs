@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::command::Command;
-use super::limits::bad_request;
+use crate::cache::model::limits::bad_request;
 use crate::service::ServiceError;
 use crate::types::{Consistency, ErrorCode};
 
@@ -16,10 +16,10 @@ const FORMAT: u8 = 1;
 const FORMAT_WITH_CONSISTENCY: u8 = 2;
 
 /// Clients match on this text to detect an unsupported command. It must not change, because older versions send it too.
-pub(super) const UNKNOWN_COMMAND: &str = "unknown operation";
+pub(in crate::cache) const UNKNOWN_COMMAND: &str = "unknown operation";
 
 /// Encodes a [`Command`] and its optional consistency level.
-pub(super) fn encode_command(
+pub(in crate::cache) fn encode_command(
     operation: &Command<'_>,
     consistency: Option<Consistency>,
     size_hint: usize,
@@ -31,7 +31,7 @@ pub(super) fn encode_command(
 }
 
 /// Decodes a [`Command`] and its optional consistency level. The command borrows from `payload`.
-pub(super) fn decode_command(payload: &[u8]) -> Result<(Option<Consistency>, Command<'_>), ServiceError> {
+pub(in crate::cache) fn decode_command(payload: &[u8]) -> Result<(Option<Consistency>, Command<'_>), ServiceError> {
     let [FORMAT_WITH_CONSISTENCY, level, body @ ..] = payload else { return Ok((None, decode(payload)?)) };
     let level = Consistency::ALL.get(usize::from(*level));
     let level = level.ok_or_else(|| bad_request("cache message: unknown consistency level"))?;
@@ -39,7 +39,7 @@ pub(super) fn decode_command(payload: &[u8]) -> Result<(Option<Consistency>, Com
 }
 
 /// The encoded command, without the format and consistency bytes.
-pub(super) fn body(payload: &[u8]) -> &[u8] {
+pub(in crate::cache) fn body(payload: &[u8]) -> &[u8] {
     match payload {
         [FORMAT_WITH_CONSISTENCY, _, body @ ..] | [_, body @ ..] => body,
         [] => payload,
@@ -47,7 +47,7 @@ pub(super) fn body(payload: &[u8]) -> &[u8] {
 }
 
 /// Encodes a [`Command`] or a response.
-pub(super) fn encode<T: Serialize>(what: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
+pub(in crate::cache) fn encode<T: Serialize>(what: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
     encode_after(&[FORMAT], what, size_hint)
 }
 
@@ -60,7 +60,7 @@ fn encode_after<T: Serialize>(format: &[u8], what: &T, size_hint: usize) -> Resu
 }
 
 /// Decodes a [`Command`] or a response, borrowing from `payload`.
-pub(super) fn decode<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Result<T, ServiceError> {
+pub(in crate::cache) fn decode<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Result<T, ServiceError> {
     let (format, rest) = payload.split_first().ok_or_else(|| bad_request("cache message is empty"))?;
     if *format != FORMAT {
         let known = format!("{FORMAT} and, for requests, {FORMAT_WITH_CONSISTENCY}");
@@ -82,8 +82,8 @@ fn decode_body<'a, T: Deserialize<'a>>(rest: &'a [u8]) -> Result<T, ServiceError
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::cache::command::{CacheResponse, FoundEntry};
-    use crate::cache::condition::{Condition, Matching};
+    use crate::cache::model::condition::{Condition, Matching};
+    use crate::cache::protocol::command::{CacheResponse, FoundEntry};
     use crate::types::{Epoch, Version};
 
     #[test]

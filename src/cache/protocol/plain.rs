@@ -8,15 +8,16 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::command::{CacheResponse, Command, EntryMetadata, FoundEntry};
-use super::condition::Condition;
 use super::json::{self, RequestFields, ResponseOrigin};
-use super::limits::{Limits, bad_request};
-use super::replies::{CacheEntry, EntryInfo};
 use super::table::find;
+use crate::cache::model::condition::Condition;
+use crate::cache::model::limits::{Limits, bad_request};
+use crate::cache::model::replies::{CacheEntry, EntryInfo};
 use crate::service::{Copies, ServiceError};
 use crate::types::{Consistency, Decimal, NodeName, PartitionId, RequestId, Version};
 
-pub use super::json::{check_json, parse_version};
+pub use super::json::parse_version;
+pub use crate::cache::model::encoding::check_json;
 
 /// The body of a `set`.
 #[derive(Debug, Clone, PartialEq, Eq)]

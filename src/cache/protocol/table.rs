@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use super::command::Command;
-use super::condition::Condition;
-use super::limits::bad_request;
-use super::load::DEFAULT_PERMIT_TTL;
+use crate::cache::model::condition::Condition;
+use crate::cache::model::limits::{DEFAULT_PERMIT_TTL, bad_request};
 use crate::service::ServiceError;
 use crate::types::Decimal;
 
@@ -341,7 +340,7 @@ pub(crate) fn names() -> Vec<&'static str> {
 }
 
 /// Whether the named key or partition command is read-only.
-pub(super) fn only_reads(name: &str) -> bool {
+pub(in crate::cache) fn only_reads(name: &str) -> bool {
     let of_partitions = ["list", "count", "changes", "hot", "digests", "summaries", "entries"];
     find(name).map_or(of_partitions.contains(&name), |spec| spec.reads)
 }

@@ -5,25 +5,24 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
 use serde::Serialize;
 
-use super::client::{CacheClient, decode_response, unexpected};
-use super::command::{CacheResponse, Command};
-use super::compare::{EntrySummary, Group, bits_for};
-use super::partition::Partition;
-use super::recent::key_hash;
-use super::service::CacheService;
-use super::snapshot;
-use super::stats::{add, read};
-use super::store::live_version;
-use crate::rpc::{CallError, OneCall, Reply};
+use crate::cache::client::cache_client::CacheClient;
+use crate::cache::client::decode::{decode_response, unexpected};
+use crate::cache::engine::store::CacheStore;
+use crate::cache::model::hashing::key_hash;
+use crate::cache::protocol::command::{CacheResponse, Command};
+use crate::cache::protocol::summary::{EntrySummary, Group, bits_for};
+use crate::cache::storage::partition::{Partition, live_version};
+use crate::cache::storage::snapshot;
+use crate::cache::storage::stats::add;
+use crate::rpc::CallError;
 use crate::service::ServiceError;
-use crate::types::{Consistency, ErrorCode, PartitionId, Version, panics};
+use crate::types::{Consistency, ErrorCode, PartitionId, Process, Time, Version, panics};
 
 /// Period in which all replicas are compared, one after another.
 const ROUND: Duration = Duration::from_secs(40);
@@ -36,14 +35,6 @@ const SETTLED_AFTER: Duration = Duration::from_secs(5);
 const FETCH_RETRIES: usize = 10;
 /// Maximum entries per fetch.
 const ENTRIES_MAX: usize = 256;
-
-/// Repair counters since the process started.
-#[derive(Debug, Default)]
-pub(super) struct RepairCounters {
-    compared: AtomicU64,
-    repaired: AtomicU64,
-    fetched_bytes: AtomicU64,
-}
 
 /// Replica repair statistics since the process started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -60,14 +51,15 @@ pub struct RepairStats {
 /// The local and the owner's summary of each differing entry, by key hash.
 type Differences = BTreeMap<u64, (Option<EntrySummary>, Option<EntrySummary>)>;
 
-impl CacheService {
-    /// Compares the local replicas with their owners until the future is dropped. `copies` returns the partitions whose
-    /// replicas are in sync. Run it alongside the node.
-    pub async fn keep_comparing(
-        self: Arc<Self>,
-        cache: CacheClient,
-        copies: impl Fn() -> Vec<PartitionId> + Send + 'static,
-    ) {
+/// Compares this node's replicas with their owners, and repairs them.
+pub(super) struct RepairHandler<'a> {
+    pub(super) store: &'a CacheStore,
+    pub(super) process: &'a Process,
+}
+
+impl RepairHandler<'_> {
+    /// Compares the in-sync replicas with their owners, round after round. Never returns.
+    pub(super) async fn run(&self, cache: CacheClient, copies: impl Fn() -> Vec<PartitionId>) {
         let cache = cache.with_consistency(Consistency::Eventual);
         loop {
             let held = copies();
@@ -78,20 +70,14 @@ impl CacheService {
             let between = ROUND / u32::try_from(held.len()).unwrap_or(u32::MAX);
             // Run concurrently, so that waiting to recheck a difference does not delay other partitions.
             let each = held.into_iter().zip(1_u32..).map(|(partition, number)| {
-                let (service, cache) = (&self, &cache);
+                let cache = &cache;
                 async move {
                     tokio::time::sleep(between * number).await;
-                    panics("replica repair", service.compare_replica(cache, partition)).await;
+                    panics("replica repair", self.compare_replica(cache, partition)).await;
                 }
             });
             join_all(each).await;
         }
-    }
-
-    /// Replica repair statistics.
-    pub fn repairs(&self) -> RepairStats {
-        let RepairCounters { compared, repaired, fetched_bytes } = &self.store().repairs;
-        RepairStats { compared: read(compared), repaired: read(repaired), fetched_bytes: read(fetched_bytes) }
     }
 
     async fn compare_replica(&self, cache: &CacheClient, id: PartitionId) {
@@ -107,15 +93,15 @@ impl CacheService {
 
     /// Returns the number of entries repaired.
     async fn repair_replica(&self, cache: &CacheClient, id: PartitionId) -> Result<usize, CallError> {
-        let Some(partition) = self.store().partition(id).filter(|partition| partition.read().is_replica()) else {
+        let Some(partition) = self.store.partition(id).filter(|partition| partition.read().is_replica()) else {
             return Ok(0);
         };
         let entries = partition.read().map.len();
         let bits = bits_for(entries);
-        let reply = query_owner(cache, id, &Command::Digests { bits }).await?;
+        let reply = cache.call_partition(id, &Command::Digests { bits }).await?;
         let CacheResponse::Digests(theirs) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
         let mine = self.scan(&partition, move |partition, now| partition.digests(bits, now)).await?;
-        add(&self.store().repairs.compared, entries as u64);
+        add(&self.store.repairs.compared, entries as u64);
         let groups = (0..).zip(mine.iter().zip(&theirs)).filter(|(_, (mine, theirs))| mine != theirs);
         let groups: Vec<Group> = groups.map(|(number, _)| Group { bits, number }).collect();
         let before = self.differences(cache, &partition, &groups).await?;
@@ -132,10 +118,10 @@ impl CacheService {
     async fn scan<T: Send + 'static>(
         &self,
         partition: &Arc<Partition>,
-        look: impl FnOnce(&Partition, crate::types::Time) -> T + Send + 'static,
+        look: impl FnOnce(&Partition, Time) -> T + Send + 'static,
     ) -> Result<T, CallError> {
-        let (partition, now) = (Arc::clone(partition), self.now());
-        let looked = self.process().run_blocking(move || look(&partition, now)).await;
+        let (partition, now) = (Arc::clone(partition), self.store.now());
+        let looked = self.process.run_blocking(move || look(&partition, now)).await;
         looked.map_err(|error| CallError::Service(ServiceError::internal(error)))
     }
 
@@ -147,7 +133,7 @@ impl CacheService {
     ) -> Result<Differences, CallError> {
         let mut all = Differences::new();
         for group in groups.iter().copied() {
-            let reply = query_owner(cache, partition.id, &Command::Summaries(group)).await?;
+            let reply = cache.call_partition(partition.id, &Command::Summaries(group)).await?;
             let CacheResponse::Summaries { entries, is_complete } = decode_response(&reply)? else {
                 return Err(unexpected(&reply));
             };
@@ -172,16 +158,16 @@ impl CacheService {
             }
             let position = partition.read().last_version();
             let keys = wanted[..wanted.len().min(ENTRIES_MAX)].to_vec();
-            let reply = query_owner(cache, partition.id, &Command::Entries { keys }).await?;
+            let reply = cache.call_partition(partition.id, &Command::Entries { keys }).await?;
             let CacheResponse::Entries { chunk } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
             let chunk = reply.payload.slice_ref(chunk);
-            add(&self.store().repairs.fetched_bytes, chunk.len() as u64);
+            add(&self.store.repairs.fetched_bytes, chunk.len() as u64);
             repaired += self.install_entries((partition, position), &chunk, &differences, &mut wanted)?;
         }
         for (_, (mine, _)) in extra {
             repaired += usize::from(mine.is_some_and(|mine| self.remove_extra(partition, mine)));
         }
-        add(&self.store().repairs.repaired, repaired as u64);
+        add(&self.store.repairs.repaired, repaired as u64);
         Ok(repaired)
     }
 
@@ -194,16 +180,16 @@ impl CacheService {
         differences: &Differences,
         wanted: &mut Vec<u64>,
     ) -> Result<usize, CallError> {
-        let (now, mut taken) = (self.now(), 0);
+        let (now, mut taken) = (self.store.now(), 0);
         let read = snapshot::each_entry(chunk, now, Duration::ZERO, |item| {
             let key = key_hash(item.key);
             let seen = differences.get(&key).and_then(|(mine, _)| *mine).map(|mine| mine.version);
-            self.store().prepare_room(partition, item.weight(), now);
+            self.store.prepare_room(partition, item.weight(), now);
             let mut held = partition.write();
             if held.is_replica() && held.last_version() == position {
                 wanted.retain(|wanted| *wanted != key);
                 let is_same = live_version(&held, item.key, now) == seen;
-                taken += usize::from(is_same && self.store().insert(&mut held, &item, now).is_ok());
+                taken += usize::from(is_same && self.store.insert(&mut held, &item, now).is_ok());
             }
             Ok(())
         });
@@ -213,7 +199,7 @@ impl CacheService {
 
     /// Removes an entry that the owner lacks although it has evicted nothing.
     fn remove_extra(&self, partition: &Arc<Partition>, mine: EntrySummary) -> bool {
-        let now = self.now();
+        let now = self.store.now();
         let mut held = partition.write();
         held.is_replica() && held.map.remove_hashed(mine.key, mine.version, now)
     }
@@ -237,18 +223,4 @@ fn unexplained_differences(
         (Some(_), None) => are_complete,
     });
     all
-}
-
-/// Sends a command to the owner of a partition.
-pub(super) async fn query_owner(
-    cache: &CacheClient,
-    partition: PartitionId,
-    command: &Command<'_>,
-) -> Result<Reply, CallError> {
-    let (payload, resend) = cache.prepare_payload(&[], command)?;
-    let (key, operation) = (Bytes::new(), command.name().to_owned());
-    let call = OneCall { key, partition: Some(partition), operation, payload, resend };
-    let missing =
-        || CallError::Service(ServiceError::new(ErrorCode::Internal, "internal error: a call returned no result"));
-    cache.call_many(vec![call]).await.pop().unwrap_or_else(|| Err(missing()))
 }

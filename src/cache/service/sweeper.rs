@@ -1,12 +1,10 @@
 //! Removes expired entries in the background. Otherwise they would hold memory until they are read.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
 
-use super::CacheService;
-use crate::types::panics;
+use crate::cache::engine::store::CacheStore;
 
 /// Interval between sweeps.
 const SWEEP_EVERY: Duration = Duration::from_millis(100);
@@ -14,23 +12,17 @@ const SWEEP_EVERY: Duration = Duration::from_millis(100);
 const SWEEP_SLICE: usize = 1024;
 const SWEEP_SLICES_MAX: usize = 64;
 
-impl CacheService {
-    /// Sweeps until the future is dropped, restarting after a panic.
-    pub async fn keep_sweeping(self: Arc<Self>) {
-        while panics("sweeper", self.sweep_for_ever()).await {}
-    }
-
-    async fn sweep_for_ever(&self) {
-        let mut ticks = tokio::time::interval(SWEEP_EVERY);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            for _ in 0..SWEEP_SLICES_MAX {
-                if self.sweep(self.now(), SWEEP_SLICE) < SWEEP_SLICE {
-                    break;
-                }
-                tokio::task::yield_now().await;
+/// Sweeps the store at every tick. Never returns.
+pub(super) async fn run(store: &CacheStore) {
+    let mut ticks = tokio::time::interval(SWEEP_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        for _ in 0..SWEEP_SLICES_MAX {
+            if store.sweep(store.now(), SWEEP_SLICE) < SWEEP_SLICE {
+                break;
             }
+            tokio::task::yield_now().await;
         }
     }
 }

@@ -7,19 +7,18 @@
 //! must also be released from the log and the expiry index.
 
 use std::fmt;
-use std::hash::{BuildHasherDefault, Hash, Hasher};
+use std::hash::BuildHasherDefault;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quick_cache::unsync::Cache;
 use quick_cache::{Lifecycle, OptionsBuilder, Weighter};
-use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use super::bans::{Invalidations, Selector};
 use super::deadlines::Deadlines;
-use super::item::{Item, NEVER, weight_of_record};
-use super::log::{RecordLocation, SegmentLog};
-use super::prehashed::Prehashed;
-use super::recent::key_hash;
+use super::invalidations::Invalidations;
+use super::segment_log::{RecordLocation, SegmentLog};
+use crate::cache::model::hashing::{KeyDigest, Prehashed, key_hash};
+use crate::cache::model::item::{Item, NEVER, weight_of_record};
+use crate::cache::model::selector::Selector;
 use crate::types::{Time, Version};
 
 /// The share of the capacity for entries accessed more than once. New entries start in the remainder.
@@ -32,11 +31,6 @@ const TABLE_BYTES_PER_ENTRY: usize = 88;
 const TABLE_BYTES_IGNORED: usize = 32 * 1024;
 /// Each resize rounds down the size of the evicted-key history, so the tables are rebuilt after this many.
 const RESIZES_UNTIL_REBUILD: u32 = 256;
-
-/// A table key: 96 bits of the key's hash, seeded per map. Lookups also compare the full key in the record. On a
-/// collision, the later write replaces the other entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(super) struct KeyDigest([u32; 3]);
 
 struct ByWeight;
 
@@ -65,17 +59,11 @@ impl Lifecycle<KeyDigest, RecordLocation> for EvictionCollector {
     }
 }
 
-impl Hash for KeyDigest {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        hasher.write_u64(u64::from(self.0[1]) << 32 | u64::from(self.0[0]));
-    }
-}
-
 type EntryTable = Cache<KeyDigest, RecordLocation, ByWeight, BuildHasherDefault<Prehashed>, EvictionCollector>;
 
 /// Counts of removed entries, by cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct RemovalCounts {
+pub(in crate::cache) struct RemovalCounts {
     /// Live entries removed to free memory.
     pub(super) evicted: u64,
     /// Entries whose TTL had passed.
@@ -84,7 +72,7 @@ pub(super) struct RemovalCounts {
 
 /// An entry's state when it was removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Liveness {
+pub(in crate::cache) enum Liveness {
     Live,
     Expired,
     Invalidated,
@@ -97,7 +85,7 @@ impl RemovalCounts {
     }
 }
 
-pub(super) struct BoundedMap {
+pub(in crate::cache) struct BoundedMap {
     entries: EntryTable,
     log: SegmentLog,
     evicted: EvictionCollector,
@@ -416,8 +404,7 @@ impl BoundedMap {
     }
 
     fn digest(&self, key: &[u8]) -> KeyDigest {
-        let hash = xxh3_128_with_seed(key, self.seed);
-        KeyDigest([hash as u32, (hash >> 32) as u32, (hash >> 64) as u32])
+        KeyDigest::of(key, self.seed)
     }
 
     fn tables_too_large(&self) -> bool {

@@ -9,6 +9,7 @@
 //! This module only does the accounting; the store performs the evictions.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::types::PartitionId;
 
@@ -16,7 +17,7 @@ use crate::types::PartitionId;
 const STEPS_PER_SHARE: u64 = 8;
 
 #[derive(Debug)]
-pub(super) struct Budget {
+pub(in crate::cache) struct Budget {
     bound: u64,
     free: u64,
     /// Memory used by anything other than entries.
@@ -126,6 +127,20 @@ impl Budget {
             .filter(|(other, capacity)| **other != partition && **capacity > 0)
             .max_by_key(|(_, capacity)| **capacity)
             .map(|(other, capacity)| (*other, *capacity))
+    }
+}
+
+/// The ring's memory use, and the spare memory available to it.
+#[derive(Debug, Default)]
+pub(in crate::cache) struct RingReservation {
+    retained_bytes: AtomicU64,
+    /// The unused part of the limit.
+    unused_bytes: AtomicU64,
+}
+
+impl RingReservation {
+    pub(super) fn set_unused(&self, bytes: u64) {
+        self.unused_bytes.store(bytes, Ordering::Relaxed);
     }
 }
 

@@ -19,17 +19,17 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::bans::Selector;
-use super::command::as_bytes;
-use super::content_type;
-use super::once::{DedupOutcome, ExecutedWrite};
+use super::dedup::{DedupOutcome, ExecutedWrite};
+use crate::cache::model::content_type;
+use crate::cache::model::encoding::as_bytes;
+use crate::cache::model::selector::Selector;
 use crate::types::Version;
 
 const FORMAT: u8 = 1;
 
 /// What a write did to an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Effect<'a> {
+pub(in crate::cache) enum Effect<'a> {
     Set {
         #[serde(serialize_with = "as_bytes")]
         key: &'a [u8],
@@ -71,12 +71,12 @@ pub(super) type ChangeDedup = Result<Option<ExecutedWrite>, DedupUnsupported>;
 
 /// Marks a change from a version that does not support request IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct DedupUnsupported;
+pub(in crate::cache) struct DedupUnsupported;
 
 /// A change that cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot decode a replicated cache change: {0}")]
-pub(super) struct ChangeDecodeError(String);
+pub(in crate::cache) struct ChangeDecodeError(String);
 
 impl<'a> Effect<'a> {
     /// A no-op, because no entry has an empty key.

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use super::map::KeyDigest;
+use crate::cache::model::hashing::KeyDigest;
 use crate::types::Time;
 
 /// Up to this many stale deadlines never trigger a compaction.

@@ -16,7 +16,7 @@ use crate::service::{Form, REQUEST_ID_REUSED, Request, ServiceError, UNKNOWN};
 use crate::types::{Once, RequestId, Time, Version};
 
 /// Maximum number of records per partition, memory permitting.
-pub(super) const DEDUP_RECORDS_MAX: usize = 8192;
+pub(in crate::cache) const DEDUP_RECORDS_MAX: usize = 8192;
 /// Record limit under memory pressure. Must exceed the number of requests that can be parked for a partition, or the
 /// longest-waiting ones would be rejected as too old.
 const DEDUP_RECORDS_MIN: usize = 3072;
@@ -25,14 +25,14 @@ const SHRINK_THRESHOLD: usize = 64;
 /// Estimated size of a record, including its index entry and the index's spare capacity.
 const DEDUP_RECORD_BYTES: usize = size_of::<DedupRecord>() + 64;
 /// Maximum time a record is retained.
-pub(super) const DEDUP_RETENTION: Duration = Duration::from_secs(60);
+pub(in crate::cache) const DEDUP_RETENTION: Duration = Duration::from_secs(60);
 /// A request's reported age excludes its time in transit. That time is bounded by the caller's timeout, provided that
 /// no caller raises it.
 const TRANSIT_TIME_MAX: Duration = WRITE_TIMEOUT;
 
 /// Identifies a write that must be executed at most once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct DedupKey {
+pub(in crate::cache) struct DedupKey {
     pub(super) once: Once,
     /// XXH3-64 of the request's content.
     pub(super) fingerprint: u64,
@@ -54,7 +54,7 @@ impl DedupKey {
 
 /// The outcome of a write, without the values in the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum DedupOutcome {
+pub(in crate::cache) enum DedupOutcome {
     Stored {
         created: bool,
     },
@@ -72,7 +72,7 @@ pub(super) enum DedupOutcome {
 
 /// An executed write, as replicated with its change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ExecutedWrite {
+pub(in crate::cache) struct ExecutedWrite {
     pub(super) id: RequestId,
     /// See [`DedupKey::fingerprint`].
     pub(super) fingerprint: u64,
@@ -81,7 +81,7 @@ pub(super) struct ExecutedWrite {
 
 /// An executed write with its version and time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct DedupRecord {
+pub(in crate::cache) struct DedupRecord {
     pub(super) version: Version,
     /// Time of execution, on the local clock.
     pub(super) at: Time,
@@ -90,7 +90,7 @@ pub(super) struct DedupRecord {
 
 /// The deduplication records of one partition, in version order.
 #[derive(Debug)]
-pub(super) struct DedupTable {
+pub(in crate::cache) struct DedupTable {
     max_records: usize,
     records: VecDeque<DedupRecord>,
     by_id: BTreeMap<RequestId, Version>,

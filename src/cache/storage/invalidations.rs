@@ -6,35 +6,14 @@
 use std::collections::{BTreeSet, HashMap};
 
 use foldhash::fast::RandomState;
-use serde::{Deserialize, Serialize};
 
-use super::command::as_bytes;
-use super::item::Item;
-use super::tags::tags_of;
+use crate::cache::model::item::Item;
+use crate::cache::model::selector::Selector;
+use crate::cache::model::tags::tags_of;
 use crate::types::Version;
 
 /// Maximum number of active invalidations per partition.
 const MAX_INVALIDATIONS: usize = 4096;
-
-/// Selects entries for listing, counting or invalidation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Selector<'a> {
-    All,
-    /// Entries whose key has this prefix.
-    Prefix(#[serde(serialize_with = "as_bytes")] &'a [u8]),
-    /// Entries with this tag.
-    Tag(#[serde(serialize_with = "as_bytes")] &'a [u8]),
-}
-
-impl Selector<'_> {
-    pub(super) fn matches(&self, item: &Item<'_>) -> bool {
-        match self {
-            Self::All => true,
-            Self::Prefix(prefix) => item.key.starts_with(prefix),
-            Self::Tag(tag) => tags_of(item.content_type).any(|known| known == *tag),
-        }
-    }
-}
 
 /// A partition's active invalidations. Each covers the matching entries written before its version.
 #[derive(Debug, Default)]
@@ -114,7 +93,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cache::item::{NEVER, WrittenAt};
+    use crate::cache::model::item::{NEVER, WrittenAt};
     use crate::types::{Epoch, Time};
 
     fn version(sequence: u64) -> Version {

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::command::as_bytes;
+use crate::cache::model::encoding::as_bytes;
 use crate::types::{PartitionId, Version};
 
 /// Memory overhead of a write, beyond its key and value.
@@ -21,7 +21,7 @@ const REJECTIONS_MAX: usize = 1024;
 
 /// Node-wide accounting of pending writes, for both owned and replicated partitions.
 #[derive(Debug, Default)]
-pub(super) struct PendingWrites {
+pub(in crate::cache) struct PendingWrites {
     bytes: AtomicU64,
     /// Pending bytes per prefix, so that a slow database does not block writes to another.
     by_prefix: Mutex<BTreeMap<Box<[u8]>, Arc<AtomicU64>>>,
@@ -108,7 +108,7 @@ pub(super) struct PendingWrite<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum WriteStatus {
+pub(in crate::cache) enum WriteStatus {
     Pending,
     Flushed,
     Rejected(String),
@@ -116,7 +116,7 @@ pub(super) enum WriteStatus {
 
 /// A write to send to the database.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct DueWrite {
+pub(in crate::cache) struct DueWrite {
     pub(super) version: Version,
     pub(super) key: Box<[u8]>,
     /// Value and content type, or `None` for a deletion.
@@ -125,7 +125,7 @@ pub(super) struct DueWrite {
 
 /// A pending write that the database has rejected.
 #[derive(Debug)]
-pub(super) struct Rejection {
+pub(in crate::cache) struct Rejection {
     pub(super) prefix: Box<[u8]>,
     pub(super) key: Box<[u8]>,
     pub(super) version: Version,
@@ -149,7 +149,7 @@ struct Queue {
 
 /// The pending writes of one partition.
 #[derive(Debug)]
-pub(super) struct Outbox {
+pub(in crate::cache) struct Outbox {
     queues: BTreeMap<Box<[u8]>, Queue>,
     partition: PartitionId,
     /// Notified whenever a write is flushed or rejected.

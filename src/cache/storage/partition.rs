@@ -5,17 +5,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::map::BoundedMap;
-use super::once::DedupTable;
+use super::bounded_map::BoundedMap;
+use super::dedup::DedupTable;
 use super::outbox::{Outbox, PendingWrites};
 use super::permits::Permits;
-use super::recent::RecentWrites;
-use crate::service::{ChangeLog, Copies, Grant, NotCommitted};
+use super::recent_writes::RecentWrites;
+use crate::cache::model::limits::UNAVAILABLE;
+use crate::service::{ChangeLog, Copies, Grant, NotCommitted, ServiceError};
 use crate::types::{Epoch, FencingToken, PartitionId, Time, Version};
 
 /// This node's role for a partition's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Tenure {
+pub(in crate::cache) enum Tenure {
     /// Received for a grant that has not begun.
     Restored(FencingToken),
     /// Owned at this epoch, or handed off since and not yet discarded.
@@ -47,7 +48,7 @@ impl Tenure {
 
 /// The state protected by a partition's lock.
 #[derive(Debug)]
-pub(super) struct PartitionData {
+pub(in crate::cache) struct PartitionData {
     pub(super) map: BoundedMap,
     tenure: Tenure,
     /// Version of the last write applied to the map.
@@ -136,10 +137,15 @@ impl PartitionData {
     pub(super) fn last_version(&self) -> Version {
         self.last
     }
+
+    fn changes_since(&mut self, position: Option<Version>, now: Time) -> (Option<Vec<u64>>, Version) {
+        let last = self.last_version();
+        (self.recent.since(position, last, now), last)
+    }
 }
 
 #[derive(Debug)]
-pub(super) struct Partition {
+pub(in crate::cache) struct Partition {
     pub(super) id: PartitionId,
     data: RwLock<PartitionData>,
     /// The store's count of memory releases when this partition was last denied memory. While the count is unchanged,
@@ -173,4 +179,17 @@ impl Partition {
     pub(super) fn denied_at(&self) -> MutexGuard<'_, Option<u64>> {
         self.denied_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+pub(in crate::cache) fn live_version(held: &PartitionData, key: &[u8], now: Time) -> Option<Version> {
+    held.map.look(key, now).map(|item| item.version)
+}
+
+pub(in crate::cache) fn ensure_serving(held: &PartitionData, grant: &Grant) -> Result<(), ServiceError> {
+    if held.serves(grant.epoch()) { Ok(()) } else { Err(not_held(grant)) }
+}
+
+pub(in crate::cache) fn not_held(grant: &Grant) -> ServiceError {
+    let (partition, epoch) = (grant.partition, grant.epoch());
+    ServiceError::new(UNAVAILABLE, format!("this node does not hold partition {partition} at epoch {epoch}"))
 }

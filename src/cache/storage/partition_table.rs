@@ -7,7 +7,7 @@ use super::partition::Partition;
 use crate::types::{PartitionId, Striped};
 
 #[derive(Default)]
-pub(super) struct PartitionTable(Striped<RwLock<BTreeMap<PartitionId, Arc<Partition>>>>);
+pub(in crate::cache) struct PartitionTable(Striped<RwLock<BTreeMap<PartitionId, Arc<Partition>>>>);
 
 impl PartitionTable {
     pub(super) fn get(&self, id: PartitionId) -> Option<Arc<Partition>> {

@@ -10,14 +10,12 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::bans::Selector;
-use super::condition::{Condition, Matching};
-use super::tags::tags_of;
+use crate::cache::model::condition::{Condition, Matching, PERMIT_BIT};
+use crate::cache::model::selector::Selector;
+use crate::cache::model::tags::tags_of;
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, RequestId, Time, Version};
 
-/// Marks a permit's number as a version that no entry can have, so that a permit can be used in any condition.
-const PERMIT_BIT: u64 = 1 << 63;
 /// Maximum outstanding permits per partition.
 const PERMITS_MAX: usize = 4096;
 /// Maximum negatively cached keys per partition. Beyond this, other keys are dropped.
@@ -58,7 +56,7 @@ pub(super) struct Permits {
 
 /// A value about to be stored.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct LoadedValue<'a> {
+pub(in crate::cache) struct LoadedValue<'a> {
     pub(super) key: &'a [u8],
     /// Includes the entry's tags.
     pub(super) content_type: &'a [u8],
@@ -66,7 +64,7 @@ pub(super) struct LoadedValue<'a> {
 }
 
 /// A request for a permit.
-pub(super) struct PermitRequest<'a> {
+pub(in crate::cache) struct PermitRequest<'a> {
     pub(super) key: &'a [u8],
     pub(super) request_id: Option<RequestId>,
     /// Start time and duration of the permit.
@@ -197,15 +195,11 @@ impl Permits {
     }
 }
 
-/// Whether this is the number of a permit, not the version of an entry.
-pub(super) fn is_permit(version: &Version) -> bool {
-    version.sequence & PERMIT_BIT != 0
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::cache::model::condition::is_permit;
     use crate::types::Chance;
 
     const LASTS: Duration = Duration::from_secs(10);
@@ -264,8 +258,8 @@ mod tests {
         let asked: Vec<_> = ["shop:1", "shop:2", "page:1"].map(|key| ask(&mut permits, key, 1, None).unwrap()).into();
         permits.invalidate(Selector::Prefix(b"shop:2"));
         permits.invalidate(Selector::Tag(b"red"));
-        let tagged = crate::cache::tags::suffix(["red"]).unwrap();
-        let other = crate::cache::tags::suffix(["blue"]).unwrap();
+        let tagged = crate::cache::model::tags::suffix(["red"]).unwrap();
+        let other = crate::cache::model::tags::suffix(["blue"]).unwrap();
         let may = |permits: &Permits, number: usize, key: &str, content_type: &[u8]| {
             let loaded = LoadedValue { key: key.as_bytes(), content_type, now: at(2) };
             permits.satisfy(&Condition::if_version(asked[number]), loaded)

@@ -5,22 +5,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use xxhash_rust::xxh3::xxh3_64;
-
-use super::partition::PartitionData;
-use super::store::{CacheStore, ensure_serving, not_held};
-use crate::service::{Grant, ServiceError};
+use crate::cache::model::hashing::key_hash;
 use crate::types::{Time, Version};
 
 /// Maximum writes tracked per partition. A near cache that has missed more starts over.
 const WRITES_MAX: usize = 1024;
 /// How long tracking continues after a poll.
 const TRACK_AFTER_POLL: Duration = Duration::from_secs(15);
-
-/// Identifies a key in poll responses. Keys that collide are invalidated together.
-pub(super) fn key_hash(key: &[u8]) -> u64 {
-    xxh3_64(key)
-}
 
 /// The latest writes of one period of ownership; `None` while nothing polls.
 #[derive(Debug, Default)]
@@ -83,27 +74,6 @@ impl RecentWrites {
         keys.sort_unstable();
         keys.dedup();
         Some(keys)
-    }
-}
-
-impl PartitionData {
-    fn changes_since(&mut self, position: Option<Version>, now: Time) -> (Option<Vec<u64>>, Version) {
-        let last = self.last_version();
-        (self.recent.since(position, last, now), last)
-    }
-}
-
-impl CacheStore {
-    /// Returns the keys written to a partition since `position`, and the current position.
-    pub(super) fn changes_since(
-        &self,
-        grant: &Grant,
-        position: Option<Version>,
-    ) -> Result<(Option<Vec<u64>>, Version), ServiceError> {
-        let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
-        let mut held = partition.write();
-        ensure_serving(&held, grant)?;
-        Ok(held.changes_since(position, self.clock().now()))
     }
 }
 

@@ -4,7 +4,7 @@
 //! otherwise empty. After a change in value sizes, resident memory doubled (measured with three allocators). The log
 //! instead packs live records together and frees whole segments.
 
-use super::item::{Item, NEVER, rewrite_lifetime};
+use crate::cache::model::item::{Item, NEVER, rewrite_lifetime};
 use crate::types::{Time, Version};
 
 /// Approximate number of segments in a full log: few enough for large allocations, and enough that the segments being
@@ -205,7 +205,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cache::item::WrittenAt;
+    use crate::cache::model::item::WrittenAt;
 
     fn item<'a>(key: &'a [u8], value: &'a [u8]) -> Item<'a> {
         let written = WrittenAt::before(Time::ZERO, Duration::ZERO);

@@ -23,13 +23,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::command::as_bytes;
-use super::content_type;
-use super::item::{Item, NEVER, WrittenAt};
-use super::map::KeyDigest;
-use super::once::{DedupOutcome, DedupRecord, DedupTable, ExecutedWrite};
+use super::dedup::{DedupOutcome, DedupRecord, DedupTable, ExecutedWrite};
 use super::outbox::PendingWrite;
 use super::partition::Partition;
+use crate::cache::model::content_type;
+use crate::cache::model::encoding::{as_bytes, nanos};
+use crate::cache::model::hashing::KeyDigest;
+use crate::cache::model::item::{Item, NEVER, WrittenAt};
 use crate::types::{Clock, Time, Version};
 
 const FORMAT: u8 = 1;
@@ -128,7 +128,7 @@ struct SnapshotEntry<'a> {
 }
 
 /// Produces a snapshot's chunks lazily.
-pub(super) struct SnapshotWriter {
+pub(in crate::cache) struct SnapshotWriter {
     partition: Arc<Partition>,
     /// Entries still to be written.
     left: Vec<KeyDigest>,
@@ -315,10 +315,6 @@ fn append(out: Vec<u8>, what: &impl Serialize) -> Vec<u8> {
     postcard::to_io(what, out).unwrap_or_default()
 }
 
-fn nanos(span: Duration) -> u64 {
-    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
-}
-
 /// A snapshot verified to be complete and intact.
 pub(super) struct VerifiedSnapshot<'a> {
     chunks: &'a [Bytes],
@@ -327,7 +323,7 @@ pub(super) struct VerifiedSnapshot<'a> {
 }
 
 /// Verifies all chunks first, so that no part of an incomplete snapshot is installed.
-pub(super) fn check(chunks: &[Bytes]) -> Result<VerifiedSnapshot<'_>, SnapshotError> {
+pub(in crate::cache) fn check(chunks: &[Bytes]) -> Result<VerifiedSnapshot<'_>, SnapshotError> {
     let Some((last, before)) = chunks.split_last() else { return Err(SnapshotError::Missing { expected: 0 }) };
     let (trailer, records) = check_trailer(last, before)?;
     let checked = VerifiedSnapshot { chunks: before, age_ns: trailer.age_ns, records };
@@ -380,7 +376,7 @@ fn read_trailer(chunk: &Bytes, position: usize) -> Result<(Trailer, Option<WireD
 }
 
 /// Returns the deduplication records of a chunk created `age` ago. Only trailers have them.
-pub(super) fn dedup_records(
+pub(in crate::cache) fn dedup_records(
     chunk: &Bytes,
     now: Time,
     age: Duration,
@@ -391,7 +387,10 @@ pub(super) fn dedup_records(
 }
 
 /// Passes each pending database write in the chunk to `take`. Returns whether it is a pending chunk.
-pub(super) fn each_pending(chunk: &Bytes, mut take: impl FnMut(PendingWrite<'_>)) -> Result<bool, SnapshotError> {
+pub(in crate::cache) fn each_pending(
+    chunk: &Bytes,
+    mut take: impl FnMut(PendingWrite<'_>),
+) -> Result<bool, SnapshotError> {
     let [FORMAT, PENDING, rest @ ..] = chunk.as_ref() else { return Ok(false) };
     let mut rest = rest;
     while !rest.is_empty() {
@@ -471,7 +470,7 @@ fn entries(
 
 /// Passes each entry of a chunk created `age` ago to `take`. A trailer has none. For receivers that apply chunks as
 /// they arrive, and verify completeness and integrity by other means.
-pub(super) fn each_entry(
+pub(in crate::cache) fn each_entry(
     chunk: &Bytes,
     now: Time,
     age: Duration,

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 
-use super::map::RemovalCounts;
+use super::bounded_map::RemovalCounts;
 use crate::types::Striped;
 
 /// Statistics of one node's cache. Counters run from the start of the process.
@@ -56,7 +56,7 @@ impl Held {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Counters {
+pub(in crate::cache) struct Counters {
     pub(super) hits: Striped<AtomicU64>,
     pub(super) misses: Striped<AtomicU64>,
     pub(super) expired: AtomicU64,
@@ -71,13 +71,21 @@ impl Counters {
     }
 }
 
+/// Repair counters since the process started.
+#[derive(Debug, Default)]
+pub(in crate::cache) struct RepairCounters {
+    compared: AtomicU64,
+    repaired: AtomicU64,
+    fetched_bytes: AtomicU64,
+}
+
 /// Adds to a statistics counter, with relaxed ordering.
-pub(super) fn add(counter: &AtomicU64, amount: u64) {
+pub(in crate::cache) fn add(counter: &AtomicU64, amount: u64) {
     if amount > 0 {
         counter.fetch_add(amount, Ordering::Relaxed);
     }
 }
 
-pub(super) fn read(counter: &AtomicU64) -> u64 {
+pub(in crate::cache) fn read(counter: &AtomicU64) -> u64 {
     counter.load(Ordering::Relaxed)
 }

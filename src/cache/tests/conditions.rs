@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::executor::block_on;
 use serde_json::{Value, json};
 
-use super::copies::FakeChangeLog;
+use super::replication::FakeChangeLog;
 use super::*;
-use crate::cache::native::encode_command;
+use crate::cache::protocol::native::encode_command;
 use crate::cache::{MAX_VERSIONS, Matching};
 use crate::types::Consistency;
 

@@ -3,11 +3,11 @@
 
 use futures::TryStreamExt;
 
-use super::copies::FakeChangeLog;
+use super::replication::FakeChangeLog;
 use super::*;
-use crate::cache::change::Effect;
-use crate::cache::native::encode_command;
-use crate::cache::once::{
+use crate::cache::protocol::native::encode_command;
+use crate::cache::storage::change::Effect;
+use crate::cache::storage::dedup::{
     DEDUP_RECORDS_MAX, DEDUP_RETENTION, DedupKey, DedupOutcome, DedupRecord, DedupTable, ExecutedWrite,
 };
 use crate::replica::Change;

@@ -1,8 +1,8 @@
 //! Tests that the memory limit holds, is shared between partitions, and never drops a write silently.
 
 use super::*;
-use crate::cache::item::{Item, NEVER, WrittenAt};
-use crate::cache::map::{BoundedMap, RemovalCounts};
+use crate::cache::model::item::{Item, NEVER, WrittenAt};
+use crate::cache::storage::bounded_map::{BoundedMap, RemovalCounts};
 use crate::types::Time;
 
 const BOUND_BYTES: u64 = 1 << 20;

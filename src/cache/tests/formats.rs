@@ -5,8 +5,8 @@
 use futures::TryStreamExt;
 
 use super::*;
-use crate::cache::command::{EntryMetadata, FoundEntry};
-use crate::cache::condition::Matching;
+use crate::cache::model::condition::Matching;
+use crate::cache::protocol::command::{EntryMetadata, FoundEntry};
 use crate::types::Consistency;
 
 const GOLDEN: &str = include_str!("../../../tests/vectors/formats/cache.txt");
@@ -67,13 +67,16 @@ fn answers() -> Vec<(&'static str, CacheResponse<'static>)> {
         ("answer.exists", CacheResponse::Exists(true)),
         ("answer.replaced", CacheResponse::Replaced { old: None, version }),
         ("answer.counted", CacheResponse::Counted(300)),
-        ("answer.listed", CacheResponse::Listed { keys: vec![crate::cache::command::WireKey(b"k")], next: None }),
+        (
+            "answer.listed",
+            CacheResponse::Listed { keys: vec![crate::cache::protocol::command::WireKey(b"k")], next: None },
+        ),
         ("answer.sum", CacheResponse::Sum { value: "-2.5".parse().unwrap(), version }),
         ("answer.permitted", CacheResponse::Permitted { permit: version, lasts_ms: 1500, old: None }),
         (
             "answer.hot",
-            CacheResponse::Hot(vec![crate::cache::command::HotKeyRate {
-                key: crate::cache::command::WireKey(b"k"),
+            CacheResponse::Hot(vec![crate::cache::protocol::command::HotKeyRate {
+                key: crate::cache::protocol::command::WireKey(b"k"),
                 per_second: 300,
             }]),
         ),
@@ -97,11 +100,11 @@ async fn messages_and_snapshots_encode_to_the_golden_lines() {
     for operation in operations() {
         written.push(format!("{} {}", operation.name(), hex(&encode(&operation, 0).unwrap())));
     }
-    let selector = crate::cache::bans::Selector::Tag(b"t");
+    let selector = crate::cache::model::selector::Selector::Tag(b"t");
     for command in [
         Command::List { selector, after: None, limit: 9 },
-        Command::Count(crate::cache::bans::Selector::All),
-        Command::Invalidate(crate::cache::bans::Selector::Prefix(b"p")),
+        Command::Count(crate::cache::model::selector::Selector::All),
+        Command::Invalidate(crate::cache::model::selector::Selector::Prefix(b"p")),
         Command::GetOrLoad { lasts_ms: 1500, refresh_ms: None },
         Command::GiveUp { condition: Condition::if_version(version(4, 17)) },
         Command::Changes { since: Some(version(4, 17)) },

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::future::BoxFuture;
 use futures::{FutureExt, pin_mut};
 
-use super::copies::FakeChangeLog;
+use super::replication::FakeChangeLog;
 use super::*;
 use crate::replica::Change;
 use crate::service::{ChangeLog, Copies, NotCommitted};

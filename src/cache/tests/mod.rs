@@ -2,17 +2,17 @@
 
 mod client;
 mod conditions;
-mod copies;
+mod dedup;
 mod eviction;
 mod formats;
 mod handoff;
+mod memory_reservation;
 mod model;
-mod near;
-mod once;
+mod near_cache;
 mod operations;
+mod read_modify_write;
+mod replication;
 mod selection;
-mod sharing;
-mod update;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +20,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::command::{CacheResponse, Command};
-use super::native::{decode, encode};
 use super::{CacheConfig, CacheService, Condition, Version};
+use crate::cache::protocol::command::{CacheResponse, Command};
+use crate::cache::protocol::native::{decode, encode};
 use crate::service::{Form, Gate, Grant, Request, Service, ServiceError, Validity};
 use crate::types::{Clock, Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeName, PartitionId};
 

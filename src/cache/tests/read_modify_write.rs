@@ -6,9 +6,9 @@ use std::thread;
 
 use proptest::prelude::*;
 
-use super::copies::FakeChangeLog;
+use super::replication::FakeChangeLog;
 use super::*;
-use crate::cache::change::Effect;
+use crate::cache::storage::change::Effect;
 use crate::cache::{ContentType, NewEntry};
 
 fn increment(by: i64) -> Command<'static> {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::cache::NOT_ENOUGH_REPLICAS;
-use crate::cache::native::encode_command;
+use crate::cache::protocol::native::encode_command;
 use crate::replica::Change;
 use crate::service::{ChangeLog, Copies, NotCommitted, Release};
 use crate::types::{Consistency, Time};
@@ -281,7 +281,9 @@ async fn a_level_not_reached_after_execution_is_an_unknown_outcome() {
     // A replica left the in-sync set meanwhile. The remaining ones have the write.
     let fewer = FakeChangeLog::new(2, 3);
     fewer.commit(version(1, 1));
-    let left = crate::cache::levels::await_replication(&one.with_log(fewer), Consistency::Strong, version(1, 1)).await;
+    let left =
+        crate::cache::model::consistency::await_replication(&one.with_log(fewer), Consistency::Strong, version(1, 1))
+            .await;
     let error = left.unwrap_err();
     assert_eq!(error.code, "unknown");
     assert!(error.message.contains("only 2"), "{error}");

@@ -1,9 +1,9 @@
 //! Tests of tags, listings and invalidations at an owner, its replicas and the next owner.
 
-use super::copies::FakeChangeLog;
+use super::replication::FakeChangeLog;
 use super::*;
-use crate::cache::bans::Selector;
-use crate::cache::command::ListCursor;
+use crate::cache::model::selector::Selector;
+use crate::cache::protocol::command::ListCursor;
 
 fn tagged<'a>(value: &'a [u8], stored_type: &'a [u8]) -> Command<'a> {
     Command::Set { value, content_type: stored_type, ttl_ms: None, condition: Condition::NONE }

@@ -14,12 +14,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
+use serde::Serialize;
 use tokio::sync::{Notify, Semaphore};
 
-use super::NearStats;
-use crate::cache::prehashed::Prehashed;
-use crate::cache::recent::key_hash;
-use crate::cache::replies::{CacheEntry, GetReply};
+use crate::cache::model::hashing::{Prehashed, key_hash};
+use crate::cache::model::replies::{CacheEntry, GetReply};
 use crate::types::guard::{Guard, holds};
 use crate::types::{Clock, Consistency, Epoch, NodeName, PartitionCount, PartitionId, Time, Version};
 
@@ -36,6 +35,17 @@ const REFETCH_AFTER: Duration = Duration::from_secs(8);
 const MAX_ENTRY_LIFETIME: Duration = Duration::from_secs(20);
 /// A partition that has not been read for this long is no longer polled.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Near cache statistics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub(crate) struct NearStats {
+    pub(crate) hits: u64,
+    pub(crate) misses: u64,
+    /// Number of cached responses.
+    pub(crate) entries: u64,
+    /// Total size of the cached responses.
+    pub(crate) bytes: u64,
+}
 
 /// A cached response from an owner.
 struct NearEntry {
@@ -139,7 +149,7 @@ impl Weighter<u64, Arc<NearEntry>> for ByBytes {
 type NearTable = Cache<u64, Arc<NearEntry>, ByBytes, BuildHasherDefault<Prehashed>>;
 
 /// A near cache's entries and per-partition validity state.
-pub(super) struct NearEntries {
+pub(in crate::cache) struct NearEntries {
     table: NearTable,
     partitions: Box<[PartitionValidity]>,
     clock: Arc<dyn Clock>,

@@ -1,37 +1,26 @@
 //! The near cache: serves repeated reads from this process's memory, within a configured maximum staleness.
 //!
-//! - `kept`: the cached responses, bounded in bytes, and the check that they are still fresh.
-//! - `asking`: polls the owners for changed keys, several times per staleness bound.
+//! - `entries`: the cached responses, bounded in bytes, and the check that they are still fresh.
+//! - `poll`: polls the owners for changed keys, several times per staleness bound.
 
-mod asking;
-mod kept;
+pub(in crate::cache) mod entries;
+mod poll;
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
-use serde::Serialize;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::kept::{Hit, InFlightRead, NearEntries};
-use super::client::CacheClient;
-use super::json::RequestFields;
-use super::plain;
-use super::replies::GetReply;
-use super::service::CacheService;
+use self::entries::{Hit, InFlightRead, NearEntries, NearStats};
+use super::cache_client::CacheClient;
 use super::watch::EntryChange;
+use crate::cache::model::replies::GetReply;
 use crate::rpc::CallError;
-use crate::service::{Form, ReadThrough, Request};
-use crate::types::{BootClock, Clock, Consistency, Process, ReadFrom};
-
-/// Name of the read preference field in a plain request.
-const READ_FROM: &[u8] = b"read_from";
-/// Maximum time a read waits for an in-flight read of the same key.
-const WAIT_FOR_OTHERS: Duration = Duration::from_millis(500);
+use crate::types::{Consistency, Process, ReadFrom};
 
 /// The near cache shared by a client and its clones.
-pub(super) struct NearCache {
+pub(in crate::cache) struct NearCache {
     entries: Arc<NearEntries>,
     /// A client without a near cache, used to reach the owners.
     client: CacheClient,
@@ -39,101 +28,8 @@ pub(super) struct NearCache {
     poller: Mutex<Option<AbortOnDropHandle<Option<()>>>>,
 }
 
-/// Near cache statistics.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub(crate) struct NearStats {
-    pub(crate) hits: u64,
-    pub(crate) misses: u64,
-    /// Number of cached responses.
-    pub(crate) entries: u64,
-    /// Total size of the cached responses.
-    pub(crate) bytes: u64,
-}
-
-impl CacheClient {
-    /// Adds a near cache, shared with this client's clones, that serves reads from local memory where possible. It
-    /// suits keys that are read much more often than they are written. A response is never staler than `max_staleness`,
-    /// even if messages are delayed or lost, and the client sees its own writes immediately. Up to `max_bytes` of
-    /// responses are cached.
-    ///
-    /// While reads continue, each owner is polled for changes four times per `max_staleness`, with one message per
-    /// poll. Reads at *quorum* and *strong*, and reads directed to the owner by [`CacheClient::with_reads_from`],
-    /// bypass the near cache.
-    #[must_use]
-    pub fn with_near_cache(self, max_bytes: u64, max_staleness: Duration) -> Self {
-        self.with_near_cache_in((max_bytes, max_staleness), Arc::new(BootClock), Process::real())
-    }
-
-    /// Like `with_near_cache`, with an explicit clock and a process to spawn tasks on. For simulation.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_near_cache_in(
-        mut self,
-        (max_bytes, max_staleness): (u64, Duration),
-        clock: Arc<dyn Clock>,
-        process: Process,
-    ) -> Self {
-        self.near = None;
-        // Only a caller attached to a ring knows the partition count. Without a ring there are no owners to poll.
-        let Some(partitions) = self.caller_partitions() else { return self };
-        let kept = Arc::new(NearEntries::new((max_bytes, max_staleness), partitions, clock));
-        self.near =
-            Some(Arc::new(NearCache { entries: kept, client: self.clone(), process, poller: Mutex::default() }));
-        self
-    }
-
-    /// Returns the near cache if it may serve this client's reads.
-    #[inline]
-    fn near(&self) -> Option<&Arc<NearCache>> {
-        let near = self.near.as_ref().filter(|_| self.read_from != Some(ReadFrom::Owner))?;
-        let level = self.consistency.unwrap_or(near.entries.default_consistency());
-        (level == Consistency::Eventual).then_some(near)
-    }
-
-    /// Starts a read that missed in [`CacheClient::read_near`]. Concurrent misses on a key wait for the first one.
-    pub(super) async fn begin_reading(&self, key: &Bytes) -> NearLookup<'_> {
-        let Some(near) = self.near() else {
-            // A client that reads a newer value by bypassing the near cache must not then read an older cached one.
-            return NearLookup::Miss(self.near.as_deref().map(|near| NearRequestGuard::bypass(near, key)));
-        };
-        if let Some(first) = near.entries.in_flight(key) {
-            // The semaphore is closed when the first read finishes.
-            let _ = Box::pin(tokio::time::timeout(WAIT_FOR_OTHERS, first.acquire())).await;
-            if let Some((reply, age)) = near.answer(key) {
-                return NearLookup::Hit(reply, age);
-            }
-        }
-        NearLookup::Miss(Some(near.begin(key)))
-    }
-
-    /// Returns the cached response and an upper bound on its staleness.
-    #[inline]
-    pub(super) fn read_near(&self, key: &Bytes) -> Option<(GetReply, Duration)> {
-        self.near()?.answer(key)
-    }
-
-    /// Starts one read of a batch, without waiting for concurrent reads.
-    pub(super) fn begin_one(&self, key: &Bytes) -> Option<NearRequestGuard<'_>> {
-        match self.near() {
-            Some(near) => Some(near.begin(key)),
-            None => self.near.as_deref().map(|near| NearRequestGuard::bypass(near, key)),
-        }
-    }
-
-    /// Starts a write, or any other request that bypasses the near cache. Dropping the guard invalidates the key,
-    /// whatever the outcome. An empty key invalidates everything.
-    pub(super) fn begin_writing(&self, key: &Bytes) -> Option<NearRequestGuard<'_>> {
-        self.near.as_deref().map(|near| NearRequestGuard::bypass(near, key))
-    }
-
-    /// Returns the listener that must see each watched change before the change is delivered locally.
-    pub(crate) fn near_listener(&self) -> Option<NearListener> {
-        self.near.as_ref().map(|near| NearListener(Arc::downgrade(near)))
-    }
-}
-
 /// Invalidates keys that other clients have written. Does not keep the near cache alive.
-pub(crate) struct NearListener(Weak<NearCache>);
+pub(crate) struct NearListener(pub(super) Weak<NearCache>);
 
 impl NearListener {
     pub(crate) fn on_change(&self, change: &EntryChange) {
@@ -143,56 +39,24 @@ impl NearListener {
     }
 }
 
-impl CacheService {
-    /// Registers the client's near cache as the node's, so that plain clients can read through it and its statistics
-    /// are reported. The first registration wins.
-    pub(crate) fn register_near_cache(&self, client: &CacheClient) {
-        if let Some(near) = &client.near {
-            let _ = self.near.set(Arc::downgrade(near));
-        }
-    }
-
-    /// Statistics of the node's near cache, if it has one.
-    pub(crate) fn near_stats(&self) -> Option<NearStats> {
-        Some(self.near.get()?.upgrade()?.entries.stats())
-    }
-
-    /// Whether a plain client's read asks for the nearest source.
-    pub(crate) fn is_for_nearest(request: &Request) -> bool {
-        let payload = &request.payload;
-        // Few requests have the field, so a byte search avoids parsing most of them twice.
-        payload.windows(READ_FROM.len()).any(|part| part == READ_FROM)
-            && RequestFields::read_without_key("get", payload)
-                .is_ok_and(|fields| fields.reads_from_nearest().unwrap_or(false))
-    }
-
-    /// Serves a plain client's `get` through the node's near cache, if the request opts in. Opting in is required
-    /// because a plain client's requests go to different nodes, so it could read a value older than its own write.
-    pub(crate) fn read_through(&self, request: &Request) -> Option<ReadThrough> {
-        let near = self.near.get()?.upgrade().filter(|_| request.operation == "get" && request.form == Form::Plain)?;
-        if !Self::is_for_nearest(request) {
-            return None;
-        }
-        // Malformed requests are left for the owner to reject.
-        let level = RequestFields::read_without_key("get", &request.payload).ok()?.consistency().ok()?;
-        let mut client = near.client.clone().with_timeouts(request.remaining, request.remaining);
-        (client.consistency, client.read_from, client.near) = (level, Some(ReadFrom::Available), Some(near));
-        client.near()?;
-        let (key, limits) = (request.key.clone(), self.limits());
-        let read = async move {
-            let (reply, age) = client.read(key).await?;
-            let text = match &reply.found {
-                Some(entry) => plain::found(entry, &reply.node),
-                None => plain::not_found(&reply.node),
-            };
-            limits.check_response(&text)?;
-            Ok((text, age))
-        };
-        Some(read.boxed())
-    }
-}
-
 impl NearCache {
+    /// `client` must not have a near cache itself.
+    pub(super) fn new(entries: NearEntries, client: CacheClient, process: Process) -> Self {
+        Self { entries: Arc::new(entries), client, process, poller: Mutex::default() }
+    }
+
+    pub(super) fn stats(&self) -> NearStats {
+        self.entries.stats()
+    }
+
+    /// A client that reads through this near cache, or `None` if a read at this level must bypass it.
+    pub(super) fn reader(self: Arc<Self>, level: Option<Consistency>, timeout: Duration) -> Option<CacheClient> {
+        let mut client = self.client.clone().with_timeouts(timeout, timeout);
+        (client.consistency, client.read_from, client.near) = (level, Some(ReadFrom::Available), Some(self));
+        client.near()?;
+        Some(client)
+    }
+
     #[inline]
     fn answer(self: &Arc<Self>, key: &Bytes) -> Option<(GetReply, Duration)> {
         let Hit { reply, age, needs_refetch: is_due } = self.entries.get(key)?;

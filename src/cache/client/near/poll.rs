@@ -9,9 +9,10 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::MissedTickBehavior;
 
-use super::kept::{NearEntries, PolledChanges};
-use crate::cache::client::{CacheClient, decode_response};
-use crate::cache::command::{CacheResponse, Command};
+use super::entries::{NearEntries, PolledChanges};
+use crate::cache::client::cache_client::CacheClient;
+use crate::cache::client::decode::decode_response;
+use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::rpc::{OneCall, Reply};
 use crate::types::{Consistency, PartitionId, Time, Version};
 

@@ -18,17 +18,21 @@ use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use super::command::{CacheResponse, Command, EntryMetadata, FoundEntry};
-use super::condition::{Condition, Matching};
-use super::content_type::{self, is_json, is_text};
-use super::levels;
-use super::limits::{Limits, bad_request, check_key, ttl_from_seconds};
-use super::meant::IntendedOption;
-use super::merge::ensure_object;
-use super::number::expected_number;
+use super::misnamed_fields::IntendedOption;
 use super::table::{CommandInput, Spec, Takes, TakesTtl};
-use super::tags;
+use crate::cache::model::condition::{Condition, Matching};
+use crate::cache::model::consistency;
+use crate::cache::model::content_type::{self, is_json, is_text};
+use crate::cache::model::encoding::json_string;
+use crate::cache::model::limits::{Limits, bad_request, check_key, ttl_from_seconds};
+use crate::cache::model::merge::ensure_object;
+use crate::cache::model::number::expected_number;
+use crate::cache::model::tags;
 use crate::service::{Copies, ServiceError};
 use crate::types::{Consistency, Decimal, NodeName, PartitionId, Version};
+
+pub(crate) use crate::cache::model::encoding::{strip_bom, wrong_encoding_hint};
+pub(crate) use crate::cache::model::number::number;
 
 /// Maximum number of misnamed fields recorded. One is enough to reject the request.
 const MISNAMED_MAX: usize = 8;
@@ -170,7 +174,7 @@ impl<'a> RequestFields<'a> {
             let got = describe(raw);
             bad_request(format!("field \"consistency\": expected \"eventual\", \"quorum\" or \"strong\", got {got}"))
         })?;
-        levels::parse("field \"consistency\"", &text).map(Some)
+        consistency::parse("field \"consistency\"", &text).map(Some)
     }
 
     /// Whether the request allows the nearest replica to serve the read.
@@ -242,35 +246,6 @@ impl<'de> Visitor<'de> for FieldsVisitor {
     }
 }
 
-/// Strips a leading UTF-8 byte order mark.
-pub(crate) fn strip_bom(text: &[u8]) -> &[u8] {
-    text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text)
-}
-
-/// Returns an error hint if the bytes look like UTF-16, gzip or zstd instead of UTF-8.
-pub(crate) fn wrong_encoding_hint(bytes: &[u8]) -> Option<&'static str> {
-    match bytes {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, 0, ..] | [_, 0, _, 0, ..] => {
-            Some("the data is UTF-16; send UTF-8")
-        }
-        [0x1f, 0x8b, ..] => Some("the data is compressed with gzip; send it uncompressed"),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => Some("the data is compressed with zstd; send it uncompressed"),
-        _ => None,
-    }
-}
-
-/// Checks that the bytes are exactly one JSON value.
-///
-/// # Errors
-/// `bad_request`, with the position of the syntax error.
-pub fn check_json(value: &[u8]) -> Result<(), ServiceError> {
-    let parsed: Result<&RawValue, _> = serde_json::from_slice(value);
-    parsed.map(|_| ()).map_err(|error| {
-        let why = wrong_encoding_hint(value).map_or_else(|| error.to_string(), str::to_owned);
-        bad_request(format!("field \"value\" is not JSON: {why}"))
-    })
-}
-
 /// Parses a version such as `4.17`.
 ///
 /// # Errors
@@ -289,7 +264,7 @@ fn text_of(field: &str, raw: &RawValue) -> Result<String, ServiceError> {
     })
 }
 
-pub(super) fn ttl_of(field: &str, raw: &RawValue) -> Result<Option<Duration>, ServiceError> {
+fn ttl_of(field: &str, raw: &RawValue) -> Result<Option<Duration>, ServiceError> {
     let text = raw.get();
     if text == "null" {
         return Ok(None);
@@ -309,11 +284,6 @@ fn by_of(raw: &RawValue) -> Result<Option<Decimal>, ServiceError> {
         let (expected, got) = (expected_number(raw.get()), describe(raw));
         bad_request(format!("field \"by\": expected {expected}, got {got}"))
     })
-}
-
-/// Parses an addend: a 64-bit integer or a decimal fraction.
-pub(crate) fn number(text: &str) -> Option<Decimal> {
-    text.parse().ok().filter(|number: &Decimal| !number.is_integer() || number.to_i64().is_some())
 }
 
 /// One version or a list of them.
@@ -452,11 +422,6 @@ fn with_value(begin: &[u8], found: &FoundEntry<'_>, node: &NodeName, version: Ve
     body.into()
 }
 
-/// Quotes text as a JSON string. Serialising to memory cannot fail.
-pub(super) fn json_string(text: &str) -> String {
-    serde_json::to_string(text).unwrap_or_default()
-}
-
 fn sum(value: &impl fmt::Display, node: &NodeName, version: Version) -> String {
     format!(r#"{{"value":{value},"node":"{node}","version":"{version}"}}"#)
 }
@@ -494,5 +459,4 @@ fn seconds(span_ms: u64) -> String {
 }
 
 #[cfg(test)]
-#[path = "tests/json.rs"]
 mod tests;

@@ -1,7 +1,8 @@
 //! Tests of the JSON that all front ends share: parsing, rejections and responses.
 
-use super::super::table::find;
 use super::*;
+use crate::cache::model::encoding::check_json;
+use crate::cache::protocol::table::find;
 use crate::types::Epoch;
 
 const LIMITS: Limits = Limits { max_value_bytes: 40 };

@@ -1,0 +1,149 @@
+//! The state that a node's loads and flushes share: its backing stores, the loads in flight, and counters.
+
+use std::collections::HashMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use super::backing_store::{BackingStore, WriteMode};
+use super::source::{BackingSource, LoadStats};
+use super::writer::Writer;
+use crate::service::ServiceError;
+use crate::types::{ErrorCode, Time};
+
+/// Maximum number of keys loading at once on a node. Requests that need further loads are rejected.
+const MAX_LOADS_IN_FLIGHT: usize = 8192;
+
+/// A release that comes this long after the shared deadline starts a new deadline.
+const RELEASE_DEADLINE_RESET: Duration = Duration::from_secs(60);
+
+/// Resolves once a key is loaded or known to be missing.
+type LoadFuture = Shared<BoxFuture<'static, Result<(), ServiceError>>>;
+
+pub(super) struct LoadRequest {
+    source: Arc<BackingSource>,
+    key: Bytes,
+    done: oneshot::Sender<Result<(), ServiceError>>,
+}
+
+/// A node's backing stores, with their loads in flight and their counters.
+pub(in crate::cache) struct Loads {
+    /// Sorted by descending prefix length.
+    pub(super) sources: Vec<Arc<BackingSource>>,
+    in_flight: Mutex<HashMap<Bytes, LoadFuture>>,
+    requests: mpsc::Sender<LoadRequest>,
+    inbox: tokio::sync::Mutex<mpsc::Receiver<LoadRequest>>,
+    /// Cancelled on shutdown, to flush pending writes without the write-behind delay.
+    pub(super) flush_now: CancellationToken,
+    pub(super) rejected_writes: AtomicU64,
+    /// Failed write attempts. The writes are retried.
+    pub(super) write_failures: AtomicU64,
+    /// Requests served from a stale value because the database is failing.
+    pub(super) stale_responses: AtomicU64,
+    /// Reports whether another node remains to take over this node's pending writes.
+    pub(super) others_remain: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// Pending writes abandoned when a partition with no other replica was released.
+    pub(super) abandoned_writes: AtomicU64,
+    /// Shared deadline until which partitions being released may wait for a database.
+    release_deadline: Mutex<Time>,
+}
+
+impl Loads {
+    pub(in crate::cache) fn new(stores: Vec<BackingStore>) -> Self {
+        let mut sources: Vec<_> = stores.into_iter().map(|store| Arc::new(BackingSource::new(store))).collect();
+        sources.sort_by_key(|source| std::cmp::Reverse(source.store.prefix.len()));
+        let (orders, inbox) = mpsc::channel(MAX_LOADS_IN_FLIGHT);
+        let (under_way, inbox, hurry) = (Mutex::default(), tokio::sync::Mutex::new(inbox), CancellationToken::new());
+        Self {
+            sources,
+            in_flight: under_way,
+            requests: orders,
+            inbox,
+            flush_now: hurry,
+            abandoned_writes: AtomicU64::new(0),
+            others_remain: OnceLock::new(),
+            write_failures: AtomicU64::new(0),
+            stale_responses: AtomicU64::new(0),
+            rejected_writes: AtomicU64::new(0),
+            release_deadline: Mutex::new(Time::ZERO),
+        }
+    }
+
+    fn source_of(&self, key: &[u8]) -> Option<&Arc<BackingSource>> {
+        self.sources.iter().find(|source| key.starts_with(&source.store.prefix))
+    }
+
+    /// Whether the key has a backing store.
+    pub(in crate::cache) fn backs(&self, key: &[u8]) -> bool {
+        self.source_of(key).is_some()
+    }
+
+    /// The writer configured for exactly this prefix.
+    pub(super) fn writer_of(&self, prefix: &[u8]) -> Option<(&Arc<BackingSource>, Arc<dyn Writer>, WriteMode)> {
+        let source = self.sources.iter().find(|source| source.store.prefix == prefix)?;
+        let (writer, mode) = source.store.writer.as_ref()?;
+        Some((source, Arc::clone(writer), *mode))
+    }
+
+    /// The length of the key's store prefix, if that store has a writer.
+    pub(in crate::cache) fn writer_prefix_len(&self, key: &[u8]) -> Option<u16> {
+        let store = &self.source_of(key)?.store;
+        store.writer.as_ref().and_then(|_| u16::try_from(store.prefix.len()).ok())
+    }
+
+    /// The length of the key's store prefix, if that store is write-through.
+    pub(super) fn write_through_prefix_len(&self, key: &[u8]) -> Option<usize> {
+        let store = &self.source_of(key)?.store;
+        store.is_written_through().then_some(store.prefix.len())
+    }
+
+    /// Number of stores with a writer, but at least 1.
+    pub(super) fn writer_count(&self) -> usize {
+        self.sources.iter().filter(|source| source.store.writer.is_some()).count().max(1)
+    }
+
+    /// Returns the deadline shared by all releasing partitions. It is set to `end` unless a recent release already set
+    /// it.
+    pub(super) fn shared_release_deadline(&self, end: Time) -> Time {
+        let mut until = self.release_deadline.lock().unwrap_or_else(PoisonError::into_inner);
+        if *until + RELEASE_DEADLINE_RESET < end {
+            *until = end;
+        }
+        *until
+    }
+
+    /// Starts loading a key, or joins the load in flight.
+    fn start_load(&self, source: &Arc<BackingSource>, key: &Bytes) -> LoadFuture {
+        let mut in_flight = self.in_flight();
+        if let Some(ended) = in_flight.get(key).filter(|ended| ended.peek().is_none()) {
+            return ended.clone();
+        }
+        let (done, ended) = oneshot::channel();
+        let order = LoadRequest { source: Arc::clone(source), key: key.clone(), done };
+        if in_flight.len() >= MAX_LOADS_IN_FLIGHT || self.requests.try_send(order).is_err() {
+            let message = format!("not executed: this node is already loading {MAX_LOADS_IN_FLIGHT} keys; retry later");
+            return std::future::ready(Err(ServiceError::new(ErrorCode::Overloaded, message))).boxed().shared();
+        }
+        let stopped =
+            || ServiceError::new(ErrorCode::Unavailable, "not executed: the node stopped while loading the key; retry");
+        let ended = ended.map(move |ended| ended.unwrap_or_else(|_| Err(stopped()))).boxed().shared();
+        in_flight.insert(key.clone(), ended.clone());
+        ended
+    }
+
+    fn in_flight(&self) -> MutexGuard<'_, HashMap<Bytes, LoadFuture>> {
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Load statistics for each store, by key prefix.
+    pub(super) fn load_stats(&self) -> Vec<(String, LoadStats)> {
+        let prefix = |source: &BackingSource| String::from_utf8_lossy(&source.store.prefix).into_owned();
+        self.sources.iter().map(|source| (prefix(source), source.stats())).collect()
+    }
+}

@@ -1,0 +1,67 @@
+//! Decodes an owner's replies into the types of the client API.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::cache::model::content_type::ContentType;
+use crate::cache::model::limits::BAD_REQUEST;
+use crate::cache::model::replies::{CacheEntry, EntryInfo, GetReply, InspectReply};
+use crate::cache::protocol::command::{CacheResponse, EntryMetadata, FoundEntry};
+use crate::cache::protocol::native::{UNKNOWN_COMMAND, decode};
+use crate::rpc::{CallError, Reply};
+use crate::service::ServiceError;
+
+/// Decodes a reply. A decoding failure is an unknown outcome, because the write may have been executed.
+pub(crate) fn decode_response(reply: &Reply) -> Result<CacheResponse<'_>, CallError> {
+    decode(&reply.payload).map_err(|ServiceError { message, .. }| unreadable(reply, &message))
+}
+
+pub(crate) fn decode_get_reply(reply: Reply) -> Result<GetReply, CallError> {
+    let CacheResponse::Got(found) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+    let found = found.as_ref().map(|found| entry(&reply, found)).transpose()?;
+    Ok(GetReply { node: reply.node, found })
+}
+
+pub(crate) fn decode_inspect_reply(reply: Reply) -> Result<InspectReply, CallError> {
+    let CacheResponse::Inspected(found) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+    let found = found.as_ref().map(entry_info).transpose();
+    let found = found.map_err(|error| unreadable(&reply, &error.message))?;
+    Ok(InspectReply { partition: reply.partition, node: reply.node, found })
+}
+
+/// Converts a found entry without copying: the result shares the reply's buffer.
+pub(super) fn entry(reply: &Reply, found: &FoundEntry<'_>) -> Result<CacheEntry, CallError> {
+    let content_type = ContentType::from_stored(reply.payload.slice_ref(found.content_type));
+    Ok(CacheEntry {
+        value: reply.payload.slice_ref(found.value),
+        content_type: content_type.map_err(|error| unreadable(reply, &error.message))?,
+        version: found.version,
+        age: Duration::from_millis(found.age_ms),
+        remaining_ttl: found.remaining_ttl_ms.map(Duration::from_millis),
+    })
+}
+
+fn entry_info(metadata: &EntryMetadata<'_>) -> Result<EntryInfo, ServiceError> {
+    Ok(EntryInfo {
+        bytes: metadata.bytes,
+        content_type: ContentType::from_stored(Bytes::copy_from_slice(metadata.content_type))?,
+        version: metadata.version,
+        age: Duration::from_millis(metadata.age_ms),
+        remaining_ttl: metadata.remaining_ttl_ms.map(Duration::from_millis),
+    })
+}
+
+/// Whether an older node rejected the command as unknown. Such a command was certainly not executed.
+pub(super) fn is_unknown_command(error: &ServiceError) -> bool {
+    error.code == BAD_REQUEST && error.message.contains(UNKNOWN_COMMAND)
+}
+
+pub(in crate::cache) fn unexpected(reply: &Reply) -> CallError {
+    unreadable(reply, "the response is for a different operation")
+}
+
+fn unreadable(reply: &Reply, why: &str) -> CallError {
+    let reason = format!("cannot decode the response from {}: {why}", reply.node);
+    CallError::Unknown { partition: reply.partition, reason }
+}

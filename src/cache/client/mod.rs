@@ -1,0 +1,19 @@
+//! The caller's side of the cache.
+//!
+//! A client reaches the partitions only by sending commands, even on their own node, so it uses neither `storage` nor
+//! `engine`. Every write passes a guard that invalidates the near cache. Start at `cache_client`.
+//!
+//! - `CacheClient`: `cache_client` (settings and sending), `operations`, `selection` (whole-cache operations),
+//!   `decode`, `load` (single-flight loading), `near` (the near cache).
+//! - Built on it: `batch` (JSON batches), `replicated_map`.
+//! - `watch` receives the change feed.
+
+pub(crate) mod batch;
+pub(super) mod cache_client;
+pub(super) mod decode;
+pub(super) mod load;
+pub(super) mod near;
+pub(super) mod operations;
+pub(super) mod replicated_map;
+pub(crate) mod selection;
+pub(super) mod watch;

@@ -1,0 +1,165 @@
+//! The owner's side of single-flight loading: issues and releases load permits, and makes other callers wait.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::context::Write;
+use super::store::CacheStore;
+use crate::cache::model::condition::Condition;
+use crate::cache::model::item::Item;
+use crate::cache::model::limits::LOADING;
+use crate::cache::model::rejection::RejectedRequest;
+use crate::cache::protocol::command::{CacheResponse, Encode, found_entry};
+use crate::cache::storage::partition::ensure_serving;
+use crate::cache::storage::permits::PermitRequest;
+use crate::cache::storage::stats::add;
+use crate::service::ServiceError;
+use crate::types::{ErrorCode, Time, Version};
+
+/// Maximum wait at the owner. Kept short, because a handoff waits for requests in flight.
+const MAX_WAIT_AT_OWNER: Duration = Duration::from_millis(200);
+
+/// Maximum number of waiting requests per node. Further requests return at once and must retry.
+const MAX_WAITERS: usize = 4096;
+
+/// Returns the entry or a permit to load it. Fails with [`LOADING`] if another caller holds the permit.
+pub(super) fn get_or_permit(
+    store: &CacheStore,
+    write: &Write<'_>,
+    (lasts, refresh): (Duration, Option<Duration>),
+    encode: &Encode<'_>,
+) -> Result<(Bytes, Version), RejectedRequest> {
+    let (Write { grant, key, dedup_key: named, .. }, now) = (*write, store.now());
+    let partition = store.partition_for(grant)?;
+    let is_due = |item: &Item<'_>| refresh.is_some_and(|before| needs_refresh(item, before, now));
+    let held = partition.read();
+    ensure_serving(&held, grant)?;
+    if let Some(item) = held.map.get(key, now).filter(|item| !is_due(item)) {
+        add(store.counters.hits.local(), 1);
+        let answer =
+            encode(&CacheResponse::Got(Some(found_entry(&item, now)))).map_err(RejectedRequest::by(item.version))?;
+        return Ok((answer, item.version));
+    }
+    drop(held);
+    let mut guard = partition.write();
+    ensure_serving(&guard, grant)?;
+    let held = &mut *guard;
+    let last = held.last_version();
+    let item = held.map.get(key, now);
+    let version = item.map_or(last, |item| item.version);
+    if item.is_none() && held.permits.is_missing(key, now) {
+        add(store.counters.misses.local(), 1);
+        return Ok((encode(&CacheResponse::Got(None))?, version));
+    }
+    let is_due = item.as_ref().is_none_or(is_due);
+    let applicant = PermitRequest {
+        key,
+        request_id: named.map(|named| named.once.id),
+        lasts: (now, lasts),
+        epoch: grant.epoch(),
+        number: store.random_u64(),
+    };
+    let permit = match is_due.then(|| held.permits.acquire(&applicant)).transpose() {
+        // No permit is available for a refresh, but the current entry can still be served.
+        Err(_) if item.is_some() => None,
+        result => result?.flatten(),
+    };
+    add(if item.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
+    let old = item.map(|item| found_entry(&item, now));
+    let answer = match (permit, old) {
+        (Some(permit), old) => CacheResponse::Permitted { permit, lasts_ms: lasts.as_millis() as u64, old },
+        (None, Some(found)) => CacheResponse::Got(Some(found)),
+        (None, None) => return Err(loading().into()),
+    };
+    Ok((encode(&answer).map_err(RejectedRequest::by(version))?, version))
+}
+
+/// Releases an unused permit and reports whether it was still valid. With `report_missing`, remembers the key as
+/// absent for that long.
+pub(super) fn release_permit(
+    store: &CacheStore,
+    write: &Write<'_>,
+    (condition, missing): (&Condition, Option<Duration>),
+    encode: &Encode<'_>,
+) -> Result<(Bytes, Version), RejectedRequest> {
+    let (Write { grant, key, .. }, now) = (*write, store.now());
+    let partition = store.partition_for(grant)?;
+    let mut held = partition.write();
+    ensure_serving(&held, grant)?;
+    let existed = held.permits.hold(condition, key, now);
+    if existed {
+        held.permits.end(key);
+        if let Some(missing) = missing {
+            held.permits.mark_missing(key, (now, now + missing));
+        }
+    }
+    let version = held.last_version();
+    Ok((encode(&CacheResponse::Deleted { existed, version })?, version))
+}
+
+/// Releases a permit whose value was rejected because one of its tags was invalidated, so that the next caller
+/// reloads.
+pub(in crate::cache) fn release_rejected_permit(store: &CacheStore, write: &Write<'_>, condition: &Condition) {
+    let (Some(partition), now) = (store.partition(write.grant.partition), store.now()) else { return };
+    let mut held = partition.write();
+    if held.permits.hold(condition, write.key, now) {
+        held.permits.end(write.key);
+    }
+}
+
+/// Waits briefly for the key's load in flight, if there is one.
+pub(in crate::cache) async fn wait_for_load(store: &CacheStore, write: &Write<'_>) {
+    let (Write { grant, key, .. }, now) = (*write, store.now());
+    let Some(partition) = store.partition(grant.partition) else { return };
+    let in_flight = || partition.read().permits.in_flight(key, now);
+    let Some((ended, until)) = in_flight() else { return };
+    // Waiters are limited, because each occupies a slot that another request could use.
+    let waiting = LoadWaiterGuard::of(&store.waiting);
+    if waiting.number > MAX_WAITERS {
+        return;
+    }
+    let ended = ended.notified();
+    // Check again, because the load may have finished before the waiter was registered.
+    if in_flight().is_some() {
+        let _ = tokio::time::timeout(until.since(now).min(MAX_WAIT_AT_OWNER), ended).await;
+    }
+}
+
+/// Whether the entry is due for a refresh. Jitter of up to 10% of its fresh time, derived from key and version, keeps
+/// entries that were loaded together from being refreshed together.
+fn needs_refresh(item: &Item<'_>, before: Duration, now: Time) -> bool {
+    let Some(left) = item.remaining(now) else { return false };
+    let fresh = (item.written.age(now) + left).saturating_sub(before);
+    let jitter = fresh / 10_000 * (xxh3_64_with_seed(item.key, item.version.sequence) % 1000) as u32;
+    left < before.saturating_add(jitter)
+}
+
+/// Counts a waiting request until it is dropped.
+struct LoadWaiterGuard<'a> {
+    all: &'a AtomicUsize,
+    number: usize,
+}
+
+impl<'a> LoadWaiterGuard<'a> {
+    fn of(all: &'a AtomicUsize) -> Self {
+        Self { all, number: all.fetch_add(1, Ordering::Relaxed) + 1 }
+    }
+}
+
+impl Drop for LoadWaiterGuard<'_> {
+    fn drop(&mut self) {
+        self.all.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+fn loading() -> ServiceError {
+    ServiceError::new(ErrorCode::Loading, "another caller is loading this key; retry")
+}
+
+/// Whether the request must wait for another caller's load.
+pub(in crate::cache) fn is_loading<T>(executed: &Result<T, RejectedRequest>) -> bool {
+    matches!(executed, Err(refused) if refused.error.code == LOADING)
+}

@@ -1,0 +1,24 @@
+//! Executes commands on the partitions that this node holds.
+//!
+//! `CacheStore` owns the partitions and their memory. The commands are functions that take the store and a
+//! `CommandContext`. A write is checked, applied and appended to the replication log under one hold of its partition's
+//! lock, so replicas receive writes in version order. Nothing here sends a message. Start at `execute`.
+//!
+//! - State: `store`, `memory` (growth and eviction), `context` (the steps that all writes share).
+//! - Commands: `reads`, `writes`, `modify`, `ttl`, `load` (permits), `listing` (whole partitions), `replica`.
+//! - Observation: `feed` (change feed), `hot_keys`, `journal`.
+
+pub(super) mod context;
+pub(super) mod execute;
+pub(super) mod feed;
+mod hot_keys;
+mod journal;
+mod listing;
+pub(super) mod load;
+mod memory;
+mod modify;
+mod reads;
+pub(super) mod replica;
+pub(super) mod store;
+mod ttl;
+pub(super) mod writes;

@@ -1,0 +1,52 @@
+//! Small encoding helpers that several formats share: byte slices, durations and JSON text.
+
+use std::time::Duration;
+
+use serde::Serializer;
+use serde_json::value::RawValue;
+
+use super::limits::bad_request;
+use crate::service::ServiceError;
+
+/// Serialises a byte slice as one block instead of as a sequence of `u8`.
+pub(in crate::cache) fn as_bytes<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_bytes(bytes)
+}
+
+pub(in crate::cache) fn nanos(span: Duration) -> u64 {
+    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// Quotes text as a JSON string. Serialising to memory cannot fail.
+pub(in crate::cache) fn json_string(text: &str) -> String {
+    serde_json::to_string(text).unwrap_or_default()
+}
+
+/// Strips a leading UTF-8 byte order mark.
+pub(crate) fn strip_bom(text: &[u8]) -> &[u8] {
+    text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text)
+}
+
+/// Returns an error hint if the bytes look like UTF-16, gzip or zstd instead of UTF-8.
+pub(crate) fn wrong_encoding_hint(bytes: &[u8]) -> Option<&'static str> {
+    match bytes {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, 0, ..] | [_, 0, _, 0, ..] => {
+            Some("the data is UTF-16; send UTF-8")
+        }
+        [0x1f, 0x8b, ..] => Some("the data is compressed with gzip; send it uncompressed"),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => Some("the data is compressed with zstd; send it uncompressed"),
+        _ => None,
+    }
+}
+
+/// Checks that the bytes are exactly one JSON value.
+///
+/// # Errors
+/// `bad_request`, with the position of the syntax error.
+pub fn check_json(value: &[u8]) -> Result<(), ServiceError> {
+    let parsed: Result<&RawValue, _> = serde_json::from_slice(value);
+    parsed.map(|_| ()).map_err(|error| {
+        let why = wrong_encoding_hint(value).map_or_else(|| error.to_string(), str::to_owned);
+        bad_request(format!("field \"value\" is not JSON: {why}"))
+    })
+}

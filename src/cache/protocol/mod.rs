@@ -1,0 +1,18 @@
+//! The cache's commands and responses, and their encodings.
+//!
+//! Every front end decodes into the same `Command`. Nodes of different releases exchange these formats, so they may be
+//! extended but not changed; golden tests check that. Start at `command`.
+//!
+//! - Commands: `command`, `table` (names and arguments), `misnamed_fields`, `summary` (replica comparison).
+//! - Encodings: `native` (between nodes), `json`, `keyed` (key in the subject), `plain` (the first release's API).
+//! - The change feed: `subjects`.
+
+pub(crate) mod command;
+pub(crate) mod json;
+pub(super) mod keyed;
+pub(crate) mod misnamed_fields;
+pub(super) mod native;
+pub mod plain;
+pub(super) mod subjects;
+pub(super) mod summary;
+pub(crate) mod table;

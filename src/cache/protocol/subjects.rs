@@ -1,0 +1,13 @@
+//! The NATS subjects of the change feed, which the publishing nodes and the watchers share.
+
+use crate::types::RingName;
+
+/// The subject on which watchers announce themselves.
+pub(in crate::cache) fn interest_subject(ring: &RingName) -> String {
+    format!("{ring}.watch")
+}
+
+/// The wildcard subject for the changes of all nodes.
+pub(in crate::cache) fn changes_subject(ring: &RingName) -> String {
+    format!("{ring}.changes.*")
+}

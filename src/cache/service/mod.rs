@@ -1,0 +1,16 @@
+//! The cache as a service of the ring: `CacheService` joins the engine, the backing stores and the near cache.
+//!
+//! A response is sent only once the write that it depends on is replicated as its consistency level requires. Start at
+//! `request`.
+//!
+//! - `CacheService`: `cache_service` (public API), `request` (the request path), `ring_service` (the ring's callbacks).
+//! - Background tasks: `sweeper` (expiry), `publisher` (change feed), `repair` (anti-entropy), with `comparison` as the
+//!   owner's side.
+
+pub(super) mod cache_service;
+mod comparison;
+pub(super) mod publisher;
+pub(super) mod repair;
+pub(super) mod request;
+mod ring_service;
+mod sweeper;

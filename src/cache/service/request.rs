@@ -1,0 +1,252 @@
+//! The path of a request through the service: decodes a native or plain request, executes it on the store and encodes
+//! the response. Start at `CacheService::execute`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use super::cache_service::CacheService;
+use super::comparison::serve_comparison;
+use crate::cache::backing::read_through::KeyNeed;
+use crate::cache::engine::context::{NOT_LOADED, Write};
+use crate::cache::engine::execute;
+use crate::cache::engine::load;
+use crate::cache::model::condition::PRECONDITION_FAILED;
+use crate::cache::model::consistency;
+use crate::cache::model::limits::{UNAVAILABLE, bad_request, check_key};
+use crate::cache::model::rejection::RejectedRequest;
+use crate::cache::protocol::command::{CacheResponse, Command};
+use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
+use crate::cache::protocol::native;
+use crate::cache::protocol::plain;
+use crate::cache::protocol::table;
+use crate::cache::storage::dedup::DedupKey;
+use crate::service::{Form, Grant, ReadThrough, Request, ServiceError};
+use crate::types::{Consistency, ErrorCode, Once, RequestId, Version};
+
+/// Time limit for reloading an entry while its request is in flight.
+const RELOAD_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Name of the read preference field in a plain request.
+const READ_FROM: &[u8] = b"read_from";
+
+/// A decoded request. `body` is the input to its deduplication fingerprint.
+pub(super) struct DecodedRequest<'r> {
+    pub(super) command: Command<'r>,
+    consistency: Option<Consistency>,
+    pub(super) once: Option<Once>,
+    pub(super) body: &'r [u8],
+}
+
+impl CacheService {
+    /// Returns the future that a request must await before it executes, for [`crate::service::Service::prepare`].
+    pub(in crate::cache) fn prepare_backing(
+        &self,
+        grant: &Grant,
+        request: &Request,
+    ) -> Option<BoxFuture<'static, Result<(), ServiceError>>> {
+        let (source, now) = (self.loads.source_of(&request.key)?, self.now());
+        let need = self.loader().key_need(grant.partition, &request.key, source, now);
+        if matches!(need, KeyNeed::Nothing) && !source.has_writer() {
+            return None;
+        }
+        // A malformed request is rejected when it executes.
+        let fields = self.fields(request).ok()?;
+        let DecodedRequest { command, once, body, .. } = self.decode(request, &fields).ok()?;
+        let was_executed = || {
+            let named = once.map(|once| DedupKey::of(request, once, body));
+            let write = Write { grant, key: &request.key, dedup_key: named.as_ref(), behind: None, is_backed: false };
+            named.is_some() && self.store.was_executed(&write)
+        };
+        if let Some(waits) = self.flusher().backpressure(source, &command, was_executed) {
+            return Some(waits);
+        }
+        if !command.needs_entry() {
+            return None;
+        }
+        self.loader().satisfy(need, source, &request.key, now)
+    }
+
+    /// Executes a request, reloading its entry if that was evicted after the load. Reloading is limited to
+    /// `RELOAD_TIMEOUT`, because a request in flight delays a handoff.
+    pub(in crate::cache) async fn execute_loaded(
+        &self,
+        grant: &Grant,
+        request: &Request,
+    ) -> Result<(Bytes, Option<Version>), ServiceError> {
+        let mut until = None;
+        loop {
+            let executed = self.execute(grant, request).await;
+            let Err(error) = &executed else { return executed };
+            if error.code != NOT_LOADED {
+                return executed;
+            }
+            let until = *until.get_or_insert_with(|| self.now() + RELOAD_TIMEOUT);
+            if let Some(loaded) = self.prepare_backing(grant, request)
+                && !matches!(tokio::time::timeout(until.since(self.now()), loaded).await, Ok(Ok(())))
+            {
+                let message = "not executed: the entry was evicted each time it was loaded; retry";
+                return Err(ServiceError::new(ErrorCode::Unavailable, message));
+            }
+        }
+    }
+
+    /// Executes a request if enough replicas are in sync, and responds once they have the write that the response
+    /// depends on. Also returns the write's version if the write is queued for a backing database.
+    pub(super) async fn execute(
+        &self,
+        grant: &Grant,
+        request: &Request,
+    ) -> Result<(Bytes, Option<Version>), ServiceError> {
+        let fields = self.fields(request)?;
+        let DecodedRequest { command, consistency, once, body } = self.decode(request, &fields)?;
+        // Rare paths are boxed, because this future is created and moved for every request.
+        if command.is_anti_entropy()
+            && let Some(compared) =
+                Box::pin(serve_comparison(&self.store, &self.process, self.limits, grant, &command)).await
+        {
+            return compared.map(|answer| (answer, None));
+        }
+        if !command.targets_partition() {
+            check_key(&request.key)?;
+            self.store.hot.record_request(grant.partition, &request.key, || self.now());
+        }
+        let behind = self.loads.writer_prefix_len(&request.key).filter(|_| command.needs_backing_write());
+        if (command.needs_all_members() || behind.is_some())
+            && let Some(node) = grant.log().and_then(|log| log.outdated())
+        {
+            let message = format!(
+                "not executed: tags, invalidation and database writes need every node on this release; upgrade \
+                 '{node}'"
+            );
+            return Err(ServiceError::new(UNAVAILABLE, message));
+        }
+        let named = once.map(|once| DedupKey::of(request, once, body));
+        let is_backed = command.needs_entry() && self.loads.backs(&request.key);
+        let write = Write { grant, key: &request.key, dedup_key: named.as_ref(), behind, is_backed };
+        let level = self.level(&write, consistency)?;
+        let encode = |answer: &CacheResponse<'_>| match request.form {
+            Form::Native => native::encode(&answer.without_tags(), answer.value_len()),
+            Form::Plain => {
+                let place = ResponseOrigin {
+                    node: &self.node,
+                    partition: grant.partition,
+                    copies: consistency::replica_status(grant),
+                };
+                let text = json::render_response(&command, answer, &place);
+                self.limits.check_response(&text).map(|()| text)
+            }
+        };
+        let mut executed = execute::execute(&self.store, &write, &command, (&self.limits, &encode));
+        if let Err(RejectedRequest { error, .. }) = &executed
+            && error.code == PRECONDITION_FAILED
+            && command.value().is_some()
+            && command.condition().names_a_permit()
+        {
+            load::release_rejected_permit(&self.store, &write, command.condition());
+        }
+        if load::is_loading(&executed) {
+            Box::pin(load::wait_for_load(&self.store, &write)).await;
+            executed = execute::execute(&self.store, &write, &command, (&self.limits, &encode));
+        }
+        if let Ok((_, version)) = &executed
+            && !command.is_read_only()
+        {
+            consistency::throttle_for_replicas(grant, *version).await;
+        }
+        match executed {
+            Ok((answer, version)) => {
+                consistency::await_replication(grant, level, version).await.map(|()| (answer, behind.map(|_| version)))
+            }
+            Err(RejectedRequest { error, by: Some(version) }) => {
+                Err(Box::pin(consistency::confirm_rejection(grant, level, version, error)).await)
+            }
+            Err(RejectedRequest { error, by: None }) => Err(error),
+        }
+    }
+
+    /// Parses the JSON fields of a plain request. A native request has none.
+    pub(super) fn fields<'r>(&self, request: &'r Request) -> Result<RequestFields<'r>, ServiceError> {
+        match request.form {
+            Form::Native => Ok(RequestFields::default()),
+            Form::Plain => RequestFields::read_without_key(&request.operation, &request.payload),
+        }
+    }
+
+    /// Decodes a native or plain request.
+    pub(super) fn decode<'r>(
+        &self,
+        request: &'r Request,
+        fields: &'r RequestFields<'r>,
+    ) -> Result<DecodedRequest<'r>, ServiceError> {
+        let Request { operation, key, payload, once, .. } = request;
+        match request.form {
+            Form::Native => {
+                let (consistency, command) = native::decode_command(payload)?;
+                if command.name() != operation {
+                    let holds = command.name();
+                    return Err(bad_request(format!(
+                        "operation '{operation}' does not match its message, which is for '{holds}'"
+                    )));
+                }
+                command.check(&self.limits, false)?;
+                Ok(DecodedRequest { command, consistency, once: *once, body: native::body(payload) })
+            }
+            Form::Plain => {
+                let asked = fields.parse_command(table::find(operation)?, &self.limits)?;
+                let named = |name: Bytes| {
+                    let id = RequestId::named(&name, operation, key);
+                    let id = id.map_err(|error| bad_request(format!("field \"request_id\": {error}")))?;
+                    Ok::<_, ServiceError>(Once { id, first_sent: self.now(), again: false })
+                };
+                let once = once.map_or_else(|| asked.request_id.map(named).transpose(), |once| Ok(Some(once)))?;
+                Ok(DecodedRequest { command: asked.command, consistency: asked.consistency, once, body: payload })
+            }
+        }
+    }
+
+    /// Returns the effective consistency level. A retry of an executed write is accepted even if too few replicas are
+    /// now in sync.
+    fn level(&self, write: &Write<'_>, requested: Option<Consistency>) -> Result<Consistency, ServiceError> {
+        match consistency::check(write.grant, requested) {
+            Err(_) if self.store.was_executed(write) => {
+                Ok(requested.unwrap_or(consistency::replica_status(write.grant).consistency))
+            }
+            checked => checked,
+        }
+    }
+
+    /// Whether a plain client's read asks for the nearest source.
+    pub(crate) fn is_for_nearest(request: &Request) -> bool {
+        let payload = &request.payload;
+        // Few requests have the field, so a byte search avoids parsing most of them twice.
+        payload.windows(READ_FROM.len()).any(|part| part == READ_FROM)
+            && RequestFields::read_without_key("get", payload)
+                .is_ok_and(|fields| fields.reads_from_nearest().unwrap_or(false))
+    }
+
+    /// Serves a plain client's `get` through the node's near cache, if the request opts in. Opting in is required
+    /// because a plain client's requests go to different nodes, so it could read a value older than its own write.
+    pub(crate) fn read_through(&self, request: &Request) -> Option<ReadThrough> {
+        let near = self.near.get()?.upgrade().filter(|_| request.operation == "get" && request.form == Form::Plain)?;
+        if !Self::is_for_nearest(request) {
+            return None;
+        }
+        // Malformed requests are left for the owner to reject.
+        let level = RequestFields::read_without_key("get", &request.payload).ok()?.consistency().ok()?;
+        let client = near.reader(level, request.remaining)?;
+        let (key, limits) = (request.key.clone(), self.limits());
+        let read = async move {
+            let (reply, age) = client.read(key).await?;
+            let text = match &reply.found {
+                Some(entry) => plain::found(entry, &reply.node),
+                None => plain::not_found(&reply.node),
+            };
+            limits.check_response(&text)?;
+            Ok((text, age))
+        };
+        Some(read.boxed())
+    }
+}

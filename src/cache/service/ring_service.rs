@@ -1,0 +1,247 @@
+//! The cache's implementation of [`Service`], which connects the store to the ring's requests, handoff and replication.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::join_all;
+
+use super::cache_service::CacheService;
+use super::request::DecodedRequest;
+use crate::cache::engine::replica;
+use crate::cache::engine::store::CacheStore;
+use crate::cache::model::limits::{UNAVAILABLE, check_key};
+use crate::cache::protocol::command::Command;
+use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
+use crate::cache::protocol::keyed;
+use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
+use crate::cache::protocol::native;
+use crate::cache::protocol::table;
+use crate::cache::storage::snapshot::{self, SnapshotError};
+use crate::cache::storage::stats::{CacheStats, add};
+use crate::health::Vitals;
+use crate::replica::Change;
+use crate::service::{
+    BoxError, Chunks, Copies, CopyChunks, Form, Grant, Memory, Notes, Preparation, Release, Request, Service,
+    ServiceError,
+};
+use crate::types::{Consistency, PartitionId, Time};
+
+#[async_trait]
+impl Service for CacheService {
+    async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
+        for grant in grants {
+            self.store.own(grant);
+        }
+        Ok(())
+    }
+
+    /// After a handoff the entries stay until they are discarded, because the handoff may be cancelled. A lost
+    /// partition is dropped at once, unless it is replicated: then its data remains as a replica until it is cleared or
+    /// discarded.
+    async fn on_release(&self, grants: &[Grant], why: Release) -> Result<(), BoxError> {
+        if why == Release::Handoff {
+            join_all(grants.iter().map(|grant| self.flusher().write_before_release(grant))).await;
+        }
+        if why == Release::Lost {
+            let alone = grants.iter().filter(|grant| grant.log().is_none());
+            self.drop_partitions(alone.map(|grant| grant.partition).collect()).await;
+        }
+        Ok(())
+    }
+
+    fn prepare(&self, grant: &Grant, request: &Request) -> Option<Preparation> {
+        self.prepare_backing(grant, request)
+    }
+
+    async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
+        self.perform(grant, request).await.0
+    }
+
+    async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {
+        let executed = self.execute_loaded(grant, &request).await;
+        add(&self.store.counters.failures, u64::from(executed.is_err()));
+        match executed {
+            Ok((answer, version)) => {
+                let written = version
+                    .and_then(|version| self.flusher().await_write_through(grant.partition, &request.key, version));
+                (Ok(answer), written)
+            }
+            Err(error) => (Err(error), None),
+        }
+    }
+
+    fn operations(&self) -> Vec<&'static str> {
+        Self::commands()
+    }
+
+    fn only_reads(&self, operation: &str) -> bool {
+        table::only_reads(operation)
+    }
+
+    fn plain_key(&self, operation: &str, payload: &[u8]) -> Result<Bytes, ServiceError> {
+        RequestFields::read(operation, payload)?.key(operation)
+    }
+
+    fn check_headers(&self, operation: &str, payload: &[u8], headers: &[(String, String)]) -> Result<(), ServiceError> {
+        reject_options_outside_body(
+            table::find(operation)?,
+            payload,
+            headers.iter().map(|(name, _)| ("header", name.as_str())),
+        )
+    }
+
+    fn keyed_payload(
+        &self,
+        operation: &str,
+        key: &str,
+        payload: Bytes,
+        headers: &[(String, String)],
+    ) -> Result<Bytes, ServiceError> {
+        check_key(key.as_bytes())?;
+        keyed::body(operation, key, payload, headers, &self.limits)
+    }
+
+    async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
+        Ok(chunks(self.writer(grant, max_bytes)?))
+    }
+
+    async fn copy_snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
+        Ok(chunks(self.writer(grant, max_bytes)?.for_replica()))
+    }
+
+    async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
+        let (store, grant) = (self.store.clone(), grant.clone());
+        // Read the clock here: on a busy machine the blocking thread starts late, and that must not extend any TTL.
+        let received_at = store.now();
+        Ok(self.process.run_blocking(move || restore(&store, &grant, &chunks, (received_at, waited))).await??)
+    }
+
+    async fn discard(&self, partition: PartitionId) {
+        self.drop_partitions(vec![partition]).await;
+    }
+
+    fn replicates(&self) -> bool {
+        true
+    }
+
+    fn clear(&self, partition: PartitionId) {
+        if let Some(former) = self.store.take(partition) {
+            let (process, store) = (self.process.clone(), Arc::clone(&self.store));
+            // Freeing millions of entries is slow.
+            self.process.spawn(async move { process.run_blocking(move || store.free(partition, Some(former))).await });
+        }
+    }
+
+    fn follow(&self, partition: PartitionId) {
+        self.store.follow(partition);
+    }
+
+    fn copy_changes(&self, partition: PartitionId, changes: &[Change]) -> Result<(), BoxError> {
+        Ok(replica::apply_changes(&self.store, partition, changes)?)
+    }
+
+    fn copy_chunk(&self, partition: PartitionId, chunk: Bytes, age: Duration) -> Result<(), BoxError> {
+        Ok(replica::apply_chunk(&self.store, partition, &chunk, age)?)
+    }
+
+    fn read_copy(&self, partition: PartitionId, request: &Request, usual: Consistency) -> Result<Bytes, ServiceError> {
+        check_key(&request.key)?;
+        let fields = self.fields(request)?;
+        let DecodedRequest { command, consistency, .. } = self.decode(request, &fields)?;
+        if consistency.unwrap_or(usual) > Consistency::Eventual {
+            return Err(ServiceError::new(UNAVAILABLE, "only the owner can serve reads at this consistency level"));
+        }
+        let place = ResponseOrigin { node: &self.node, partition, copies: Copies::ONE };
+        if self.loads.backs(&request.key) && self.store.held_version(partition, &request.key).is_none() {
+            return Err(ServiceError::new(
+                UNAVAILABLE,
+                "the key is not in this replica, and only the owner can load it",
+            ));
+        }
+        replica::read_replica(&self.store, (partition, &request.key), &command, &|answer| match request.form {
+            Form::Native => native::encode(&answer.without_tags(), answer.value_len()),
+            // Only the owner knows the number of replicas.
+            Form::Plain if matches!(command, Command::Inspect) => {
+                Err(ServiceError::new(UNAVAILABLE, "only the owner can serve this request"))
+            }
+            Form::Plain => Ok(json::render_response(&command, answer, &place)),
+        })
+    }
+
+    fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
+        let partition = self.store.partition(partition)?;
+        // The largest entry fits, because it arrived in one message.
+        let max_bytes = chunk_bytes.max(2 * self.limits.max_value_bytes);
+        let writer = snapshot::SnapshotWriter::new(partition, max_bytes, self.store.clock().clone());
+        Some(Box::new(writer.map(|chunk| chunk.map_err(BoxError::from))))
+    }
+
+    fn held_bytes(&self, partition: PartitionId) -> Option<u64> {
+        self.store.held_bytes(partition)
+    }
+
+    fn memory(&self) -> Option<Memory> {
+        Some(self.store.memory())
+    }
+
+    fn vitals(&self) -> Vitals {
+        let CacheStats { entries, bytes, hits, misses, evicted, .. } = self.stats();
+        let hottest = self.store.hot.hottest_key(self.now());
+        let hottest = hottest.map(|(key, per_second)| (String::from_utf8_lossy(&key).into_owned(), per_second));
+        Vitals { entries, bytes, hits, misses, evicted, hottest, database_trouble: self.flusher().database_problem() }
+    }
+
+    fn note_in(&self, notes: Arc<Notes>) {
+        // The first call wins, because a service belongs to one node.
+        let _ = self.store.notes.notes.set(notes);
+    }
+
+    fn share_memory(&self, kept_bytes: u64) -> Option<u64> {
+        Some(self.store.share(kept_bytes))
+    }
+}
+
+impl CacheService {
+    /// Freeing millions of entries is slow, so it runs on a blocking thread.
+    async fn drop_partitions(&self, partitions: Vec<PartitionId>) {
+        let store = self.store.clone();
+        let discard = move || partitions.into_iter().for_each(|id| store.discard(id));
+        let done = self.process.run_blocking(discard).await;
+        if let Err(error) = done {
+            tracing::error!(%error, "the task that discards cache partitions failed");
+        }
+    }
+
+    /// Starts a snapshot of a partition that this node owns.
+    fn writer(&self, grant: &Grant, max_bytes: usize) -> Result<snapshot::SnapshotWriter, ServiceError> {
+        Ok(snapshot::SnapshotWriter::new(self.store.owned(grant)?, max_bytes, self.store.clock().clone()))
+    }
+}
+
+fn chunks(writer: snapshot::SnapshotWriter) -> Chunks {
+    futures::stream::iter(writer).map(|chunk| chunk.map_err(BoxError::from)).boxed()
+}
+
+/// `waited` is the age of the chunks at the time `received_at`.
+fn restore(
+    store: &CacheStore,
+    grant: &Grant,
+    chunks: &[Bytes],
+    (received_at, waited): (Time, Duration),
+) -> Result<(), SnapshotError> {
+    let mut checked = snapshot::check(chunks)?;
+    let partition = store.begin_restore(grant);
+    if let Some(recalled) = checked.dedup_records(received_at, waited) {
+        recalled.merge_into(&mut partition.write().dedup);
+    }
+    checked.for_each(received_at, waited, |item| {
+        // An entry that does not fit in memory counts as evicted.
+        if !item.is_expired(received_at) && store.put(&partition, &item).is_err() {
+            add(&store.counters.evicted, 1);
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,51 @@
+//! Caches the sorted entries of a paginated listing between its pages.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::cache::model::hashing::KeyDigest;
+use crate::types::{PartitionId, Time};
+
+/// Maximum number of listings cached for their next page.
+const MAX_CACHED_LISTINGS: usize = 8;
+
+const LISTING_TTL: Duration = Duration::from_secs(30);
+
+/// A partition's matching entries, sorted by key hash.
+pub(in crate::cache) type Selected = Arc<Vec<(u64, KeyDigest)>>;
+
+/// The entries that matched when the first page was requested, in hash order.
+pub(in crate::cache) struct CachedListing {
+    id: u64,
+    partition: PartitionId,
+    last_used: Time,
+    entries: Arc<Vec<(u64, KeyDigest)>>,
+}
+
+#[derive(Default)]
+pub(in crate::cache) struct Listings(Mutex<VecDeque<CachedListing>>);
+
+impl Listings {
+    fn find(&self, id: u64, partition: PartitionId, now: Time) -> Option<Selected> {
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.retain(|listing| now.since(listing.last_used) < LISTING_TTL);
+        let listing = kept.iter_mut().find(|listing| (listing.id, listing.partition) == (id, partition))?;
+        listing.last_used = now;
+        Some(Arc::clone(&listing.entries))
+    }
+
+    fn insert(&self, listing: CachedListing) {
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.push_back(listing);
+        if kept.len() > MAX_CACHED_LISTINGS {
+            kept.pop_front();
+        }
+    }
+
+    /// Drops idle listings.
+    pub(super) fn expire(&self, now: Time) {
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.retain(|listing| now.since(listing.last_used) < LISTING_TTL);
+    }
+}

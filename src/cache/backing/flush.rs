@@ -36,7 +36,8 @@ use crate::service::{Grant, ServiceError, UNKNOWN};
 use crate::types::{Consistency, Epoch, ErrorCode, PartitionId, Version};
 
 /// Maximum writes, and approximate maximum bytes, per transaction.
-const BATCH: (usize, u64) = (500, 4 << 20);
+const BATCH_MAX_WRITES: usize = 500;
+const BATCH_MAX_BYTES: u64 = 4 << 20;
 /// The timeout of a batch, as a multiple of the load timeout.
 const WRITE_TIMEOUT_FACTOR: u32 = 10;
 /// Timeout for reporting the database's progress to the replicas.
@@ -53,7 +54,13 @@ const RELEASE_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKPRESSURE_RECHECK: Duration = Duration::from_millis(500);
 
 type BackingWait = BoxFuture<'static, Result<(), ServiceError>>;
-type Destination = (PartitionId, Box<[u8]>);
+
+/// The unit of flushing: one partition's writes to the database for one key prefix.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Destination {
+    partition: PartitionId,
+    prefix: Box<[u8]>,
+}
 
 /// The outcome of an attempt to flush a batch.
 enum FlushOutcome {
@@ -111,10 +118,10 @@ impl FlushHandler<'_> {
                 busy = self.store.pending_writes.busy() => {
                     for partition in busy {
                         for prefix in self.pending_prefixes(partition) {
-                            let destination = (partition, prefix);
+                            let destination = Destination { partition, prefix };
                             if in_flight.insert(destination.clone()) {
                                 let (pause, epoch) = (pauses.get(&destination).copied(), begun.get(&destination).copied());
-                                writing.push(self.flush_prefix(client, destination, (pause, epoch)));
+                                writing.push(self.flush_prefix(client, destination,pause, epoch));
                             }
                         }
                     }
@@ -134,15 +141,15 @@ impl FlushHandler<'_> {
                         None => drop(begun.remove(&destination)),
                     }
                     // Pick up writes that arrived during the flush.
-                    if !self.pending_prefixes(destination.0).is_empty() {
-                        self.store.pending_writes.schedule_flush(destination.0);
+                    if !self.pending_prefixes(destination.partition).is_empty() {
+                        self.store.pending_writes.schedule_flush(destination.partition);
                     }
                 }
             }
         }
     }
 
-    fn warn_delayed(&self, (partition, prefix): &Destination, reason: &str) {
+    fn warn_delayed(&self, Destination { partition, prefix }: &Destination, reason: &str) {
         let Some((source, ..)) = self.backing.writer_of(prefix) else { return };
         if let Some(held_back) = source.warn_throttles[0].pass(self.store.now()) {
             let prefix = String::from_utf8_lossy(prefix);
@@ -161,9 +168,10 @@ impl FlushHandler<'_> {
         &self,
         client: &CacheClient,
         destination: Destination,
-        (pause, begun): (Option<Duration>, Option<Epoch>),
+        pause: Option<Duration>,
+        begun: Option<Epoch>,
     ) -> (Destination, FlushOutcome, Option<Epoch>) {
-        let Some((source, writer, mode)) = self.backing.writer_of(&destination.1) else {
+        let Some((source, writer, mode)) = self.backing.writer_of(&destination.prefix) else {
             // This lasts until the node is restarted with the same stores as the others.
             tokio::time::sleep(MAX_BACKOFF).await;
             return (
@@ -185,7 +193,7 @@ impl FlushHandler<'_> {
         // The timeout covers a whole batch. At the maximum back-off, a write that awaits a dependency counts as
         // rejected.
         let (limit, is_last_try) = (source.store.timeout * WRITE_TIMEOUT_FACTOR, pause == Some(MAX_BACKOFF));
-        let writing = self.write_batch(client, &destination, (&*writer, begun, is_last_try));
+        let writing = self.write_batch(client, &destination, &*writer, begun, is_last_try);
         // The writer is user code and may hang or panic. In both cases the next attempt reads the progress from the
         // database.
         let (tried, epoch) = match tokio::time::timeout(limit, AssertUnwindSafe(writing).catch_unwind()).await {
@@ -208,8 +216,10 @@ impl FlushHandler<'_> {
     async fn write_batch(
         &self,
         client: &CacheClient,
-        (id, prefix): &Destination,
-        (writer, begun, is_last_try): (&dyn Writer, Option<Epoch>, bool),
+        Destination { partition: id, prefix }: &Destination,
+        writer: &dyn Writer,
+        begun: Option<Epoch>,
+        is_last_try: bool,
     ) -> (FlushOutcome, Option<Epoch>) {
         let Some(partition) = self.store.partition(*id) else { return (FlushOutcome::Done, None) };
         let turn = partition.read().owner().map(|token| Turn { ring: token.ring, partition: *id, epoch: token.epoch });
@@ -224,7 +234,13 @@ impl FlushHandler<'_> {
         if let Some(tried) = evict_rejected(client, &partition, prefix).await {
             return (tried, Some(turn.epoch));
         }
-        let due: Vec<Written> = partition.read().outbox.due(prefix, BATCH).into_iter().map(Written::from).collect();
+        let due: Vec<Written> = partition
+            .read()
+            .outbox
+            .due(prefix, BATCH_MAX_WRITES, BATCH_MAX_BYTES)
+            .into_iter()
+            .map(Written::from)
+            .collect();
         let Some(upto) = due.last().map(|last| last.version) else { return (FlushOutcome::Done, Some(turn.epoch)) };
         // Wait for the replicas, so that the database is never ahead of the next owner's entries.
         let copied = partition.read().replicated(upto);
@@ -255,7 +271,7 @@ impl FlushHandler<'_> {
         }
         if let Some((refused, reason)) = rejected {
             return (
-                self.handle_rejection(client, (&partition, turn, prefix), writer, refused, &reason).await,
+                self.handle_rejection(client, &partition, turn, prefix, writer, refused, &reason).await,
                 Some(turn.epoch),
             );
         }
@@ -269,7 +285,9 @@ impl FlushHandler<'_> {
     async fn handle_rejection(
         &self,
         client: &CacheClient,
-        (partition, turn, prefix): (&Partition, Turn, &[u8]),
+        partition: &Partition,
+        turn: Turn,
+        prefix: &[u8],
         writer: &dyn Writer,
         refused: &Written,
         reason: &str,

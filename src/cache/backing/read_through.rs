@@ -73,7 +73,7 @@ impl LoadHandler<'_> {
             if !client.owns(key) {
                 return Ok(());
             }
-            let turn = get_or_acquire_permit(client, key, (source.store.timeout * 2, Some(source.store.grace()))).await;
+            let turn = get_or_acquire_permit(client, key, source.store.timeout * 2, Some(source.store.grace())).await;
             let (permit, old) = match turn.map_err(service_error)? {
                 LoadDecision::Found(_) | LoadDecision::Missing => return Ok(()),
                 LoadDecision::Load(permit, old) => (LoadPermitGuard::new(client, permit, key), old),

@@ -168,7 +168,7 @@ impl CacheClient {
         let timeout = if command.is_read_only() { self.read_timeout } else { self.write_timeout };
         match self.call(key.clone(), command, timeout).await {
             Err(CallError::Service(error)) if error.code == LOADING => {
-                Box::pin(self.retry_while_loading((key, command), timeout, error)).await
+                Box::pin(self.retry_while_loading(key, command, timeout, error)).await
             }
             reply => reply,
         }
@@ -248,7 +248,8 @@ impl CacheClient {
     /// handoff.
     pub(super) async fn retry_while_loading(
         &self,
-        (key, command): (Bytes, &Command<'_>),
+        key: Bytes,
+        command: &Command<'_>,
         timeout: Duration,
         loading: ServiceError,
     ) -> Result<Reply, CallError> {

@@ -95,7 +95,8 @@ impl Drop for LoadPermitGuard<'_> {
 pub(in crate::cache) async fn get_or_acquire_permit(
     client: &CacheClient,
     key: &Bytes,
-    (lasts, refresh): (Duration, Option<Duration>),
+    lasts: Duration,
+    refresh: Option<Duration>,
 ) -> Result<LoadDecision, CallError> {
     let refresh_ms = refresh.map(|before| u64::try_from(before.as_millis()).unwrap_or(u64::MAX));
     let command = Command::GetOrLoad { lasts_ms: lasts.as_millis() as u64, refresh_ms };
@@ -103,7 +104,7 @@ pub(in crate::cache) async fn get_or_acquire_permit(
     let max_wait = WRITE_TIMEOUT + lasts;
     let reply = match client.call(key.clone(), &command, WRITE_TIMEOUT).await {
         Err(CallError::Service(error)) if error.code == LOADING => {
-            client.retry_while_loading((key.clone(), &command), max_wait, error).await?
+            client.retry_while_loading(key.clone(), &command, max_wait, error).await?
         }
         reply => reply?,
     };

@@ -299,7 +299,7 @@ impl CacheClient {
     where
         F: Future<Output = Result<NewEntry, E>>,
     {
-        match get_or_acquire_permit(self, &key, (DEFAULT_PERMIT_TTL, None)).await? {
+        match get_or_acquire_permit(self, &key, DEFAULT_PERMIT_TTL, None).await? {
             LoadDecision::Found(entry) => Ok(entry),
             LoadDecision::Missing => Err(known_missing().into()),
             LoadDecision::Load(permit, _) => load_with_permit(self, permit, key, load).await,
@@ -320,7 +320,7 @@ impl CacheClient {
     where
         F: Future<Output = Result<Option<NewEntry>, E>>,
     {
-        let held = match get_or_acquire_permit(self, &key, (DEFAULT_PERMIT_TTL, None)).await? {
+        let held = match get_or_acquire_permit(self, &key, DEFAULT_PERMIT_TTL, None).await? {
             LoadDecision::Found(entry) => return Ok(Some(entry)),
             LoadDecision::Missing => return Ok(None),
             LoadDecision::Load(permit, _) => LoadPermitGuard::new(self, permit, &key),
@@ -352,7 +352,7 @@ impl CacheClient {
         E: std::fmt::Display + Send + 'static,
         F: Future<Output = Result<NewEntry, E>> + Send + 'static,
     {
-        match get_or_acquire_permit(self, &key, (DEFAULT_PERMIT_TTL, Some(before))).await? {
+        match get_or_acquire_permit(self, &key, DEFAULT_PERMIT_TTL, Some(before)).await? {
             LoadDecision::Found(entry) => Ok(entry),
             LoadDecision::Missing => Err(known_missing().into()),
             LoadDecision::Load(permit, None) => load_with_permit(self, permit, key, load).await,

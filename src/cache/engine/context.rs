@@ -159,7 +159,7 @@ impl Write<'_> {
         held.recent.wrote(version, self.key);
         if let (Some(prefix_len), Some(due)) = (self.behind, due) {
             let entry = due.as_ref().map(|(value, content_type)| (&value[..], &content_type[..]));
-            held.outbox.add(&self.key[..usize::from(prefix_len)], (version, self.key), entry);
+            held.outbox.add(&self.key[..usize::from(prefix_len)], version, self.key, entry);
         }
         if let Some(executed) = executed {
             held.dedup.expire(at);

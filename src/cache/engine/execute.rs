@@ -31,11 +31,12 @@ pub(in crate::cache) fn execute(
     store: &CacheStore,
     write: &Write<'_>,
     command: &Command<'_>,
-    (limits, encode): (&Limits, &Encode<'_>),
+    limits: &Limits,
+    encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
     let Write { grant, .. } = *write;
     let stored = |Stored { version, created }| Ok((encode(&CacheResponse::Stored { version, created })?, version));
-    let modify = |what: Modification<'_>| modify::modify(store, write, (&what, command.condition()), (limits, encode));
+    let modify = |what: Modification<'_>| modify::modify(store, write, &what, command.condition(), limits, encode);
     match *command {
         Command::Get => {
             ttl::slide(store, write);
@@ -95,7 +96,7 @@ pub(in crate::cache) fn execute(
             let usual = consistency::replica_status(grant).consistency;
             Ok((encode(&CacheResponse::Changes { upto, keys, usual })?, upto))
         }
-        Command::Arrived { prefix, upto } => writes::record_flushed(store, write, (prefix, upto), encode),
+        Command::Arrived { prefix, upto } => writes::record_flushed(store, write, prefix, upto, encode),
         Command::Invalidate(selector) => {
             listing::invalidate(store, write, selector, encode).inspect(|_| store.notes.invalidated(selector))
         }
@@ -104,11 +105,11 @@ pub(in crate::cache) fn execute(
             if refresh_ms.is_none() {
                 ttl::slide(store, write);
             }
-            load::get_or_permit(store, write, (Duration::from_millis(lasts_ms), ttl_duration(refresh_ms)), encode)
+            load::get_or_permit(store, write, Duration::from_millis(lasts_ms), ttl_duration(refresh_ms), encode)
         }
-        Command::GiveUp { ref condition } => load::release_permit(store, write, (condition, None), encode),
+        Command::GiveUp { ref condition } => load::release_permit(store, write, condition, None, encode),
         Command::Missing { ref condition, ttl_ms } => {
-            load::release_permit(store, write, (condition, ttl_duration(Some(ttl_ms))), encode)
+            load::release_permit(store, write, condition, ttl_duration(Some(ttl_ms)), encode)
         }
         Command::Take { ref condition } => modify::take_entry(store, write, condition, encode),
         Command::Increment { by, ttl_ms } => modify(Modification::Increment { by, ttl: ttl_duration(ttl_ms) }),

@@ -22,7 +22,7 @@ pub(super) struct CacheNotes {
 }
 
 impl CacheNotes {
-    pub(super) fn read(&self, (partition, key): (PartitionId, &[u8]), is_hit: bool, now: Time) {
+    pub(super) fn read(&self, partition: PartitionId, key: &[u8], is_hit: bool, now: Time) {
         let Some(notes) = self.notes.get() else { return };
         let next = |due| (now.as_nanos() >= due).then(|| (now + SAMPLE_EVERY).as_nanos());
         if self.due[usize::from(is_hit)].fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {

@@ -29,7 +29,8 @@ const MAX_WAITERS: usize = 4096;
 pub(super) fn get_or_permit(
     store: &CacheStore,
     write: &Write<'_>,
-    (lasts, refresh): (Duration, Option<Duration>),
+    lasts: Duration,
+    refresh: Option<Duration>,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
     let (Write { grant, key, dedup_key: named, .. }, now) = (*write, store.now());
@@ -58,7 +59,8 @@ pub(super) fn get_or_permit(
     let applicant = PermitRequest {
         key,
         request_id: named.map(|named| named.once.id),
-        lasts: (now, lasts),
+        now,
+        lasts,
         epoch: grant.epoch(),
         number: store.random_u64(),
     };
@@ -77,12 +79,13 @@ pub(super) fn get_or_permit(
     Ok((encode(&answer).map_err(RejectedRequest::by(version))?, version))
 }
 
-/// Releases an unused permit and reports whether it was still valid. With `report_missing`, remembers the key as
+/// Releases an unused permit and reports whether it was still valid. With `missing`, remembers the key as
 /// absent for that long.
 pub(super) fn release_permit(
     store: &CacheStore,
     write: &Write<'_>,
-    (condition, missing): (&Condition, Option<Duration>),
+    condition: &Condition,
+    missing: Option<Duration>,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
     let (Write { grant, key, .. }, now) = (*write, store.now());
@@ -93,7 +96,7 @@ pub(super) fn release_permit(
     if existed {
         held.permits.end(key);
         if let Some(missing) = missing {
-            held.permits.mark_missing(key, (now, now + missing));
+            held.permits.mark_missing(key, now, now + missing);
         }
     }
     let version = held.last_version();

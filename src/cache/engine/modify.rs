@@ -185,8 +185,10 @@ fn response_gone() -> ServiceError {
 pub(super) fn modify(
     store: &CacheStore,
     write: &Write<'_>,
-    (what, condition): (&Modification<'_>, &Condition),
-    (limits, encode): (&Limits, &Encode<'_>),
+    what: &Modification<'_>,
+    condition: &Condition,
+    limits: &Limits,
+    encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
     let Write { grant, key, .. } = *write;
     let now = store.now();

@@ -24,7 +24,7 @@ pub(super) fn get<T>(
     write.ensure_serving(&held, now)?;
     let found = held.map.get(key, now);
     add(if found.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
-    store.notes.read((grant.partition, key), found.is_some(), now);
+    store.notes.read(grant.partition, key, found.is_some(), now);
     let version = found.map_or(held.last_version(), |item| item.version);
     Ok((answer(found, now), version))
 }

@@ -40,7 +40,7 @@ pub(in crate::cache) fn apply_changes(
         if let Some(prefix_len) = behind {
             record_pending(&mut partition.write().outbox, &effect, usize::from(prefix_len), *version);
         }
-        apply_change(store, &partition, effect, (*version, now.since(*made)), now);
+        apply_change(store, &partition, effect, *version, now.since(*made), now);
         let memory = &mut partition.write().dedup;
         match dedup {
             Ok(executed) => {
@@ -60,7 +60,8 @@ fn apply_change(
     store: &CacheStore,
     partition: &Arc<Partition>,
     effect: Effect<'_>,
-    (version, age): (Version, Duration),
+    version: Version,
+    age: Duration,
     now: Time,
 ) {
     // Advance the position first, so that an unchanged position proves that no write was applied, even partly.
@@ -139,7 +140,8 @@ pub(in crate::cache) fn apply_chunk(
 /// Serves a read-only command from a replica.
 pub(in crate::cache) fn read_replica(
     store: &CacheStore,
-    (id, key): (PartitionId, &[u8]),
+    id: PartitionId,
+    key: &[u8],
     command: &Command<'_>,
     encode: &Encode<'_>,
 ) -> Result<Bytes, ServiceError> {
@@ -175,6 +177,6 @@ fn record_pending(outbox: &mut Outbox, effect: &Effect<'_>, prefix_len: usize, v
         _ => return,
     };
     if let Some(prefix) = key.get(..prefix_len) {
-        outbox.follow(prefix, (version, key), entry);
+        outbox.follow(prefix, version, key, entry);
     }
 }

@@ -213,8 +213,7 @@ impl CacheStore {
     /// Installs an empty partition, replacing any existing one.
     pub(super) fn install(&self, id: PartitionId, tenure: Tenure) -> Arc<Partition> {
         self.discard(id);
-        let partition =
-            Arc::new(Partition::new(id, tenure, (self.rng.number(), self.clock.now()), &self.pending_writes));
+        let partition = Arc::new(Partition::new(id, tenure, self.rng.number(), self.clock.now(), &self.pending_writes));
         let mut budget = self.budget();
         budget.add(id);
         self.freed.fetch_add(1, Ordering::SeqCst);

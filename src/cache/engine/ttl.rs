@@ -51,7 +51,7 @@ pub(super) fn slide(store: &CacheStore, read: &Write<'_>) {
     }
     let mut held = partition.write();
     if is_due(&held) && read.ensure_serving(&held, now).is_ok() {
-        write_lifetime(store, &mut held, &Write { dedup_key: None, ..*read }, (Some(ttl), None), now);
+        write_lifetime(store, &mut held, &Write { dedup_key: None, ..*read }, Some(ttl), None, now);
     }
 }
 
@@ -99,7 +99,7 @@ fn change_lifetime(
 ) -> Option<Version> {
     // An explicit TTL stops the entry from sliding.
     let fixed = without_tag(held.map.look(write.key, now)?.content_type, SLIDING);
-    write_lifetime(store, held, write, (ttl, fixed.as_deref()), now)
+    write_lifetime(store, held, write, ttl, fixed.as_deref(), now)
 }
 
 /// Writes the new expiry, and replaces the stored content type if `retyped` is given.
@@ -107,7 +107,8 @@ fn write_lifetime(
     store: &CacheStore,
     held: &mut PartitionData,
     write: &Write<'_>,
-    (ttl, retyped): (Option<Duration>, Option<&[u8]>),
+    ttl: Option<Duration>,
+    retyped: Option<&[u8]>,
     now: Time,
 ) -> Option<Version> {
     let Item { key, value, content_type, written, .. } = held.map.look(write.key, now)?;

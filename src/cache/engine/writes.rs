@@ -43,7 +43,7 @@ pub(super) struct Stored {
 
 impl Stored {
     /// Rebuilds the result for a retry from its deduplication record.
-    pub(super) fn replayed((version, outcome): (Version, DedupOutcome)) -> Self {
+    pub(super) fn replayed(version: Version, outcome: DedupOutcome) -> Self {
         Self { version, created: outcome == DedupOutcome::Stored { created: true } }
     }
 }
@@ -66,16 +66,16 @@ pub(super) fn set(
         // authoritative.
         let held = partition.read();
         write.ensure_serving(&held, now)?;
-        if let Some(executed) = write.executed_before(&held)? {
-            return Ok(Stored::replayed(executed));
+        if let Some((version, outcome)) = write.executed_before(&held)? {
+            return Ok(Stored::replayed(version, outcome));
         }
         check_condition_or_permit(&held, loaded, condition, live_version(&held, key, now))?;
     }
     store.prepare_room(&partition, max_weight(content_len), now);
     let mut held = partition.write();
     write.ensure_serving(&held, now)?;
-    if let Some(executed) = write.executed_before(&held)? {
-        return Ok(Stored::replayed(executed));
+    if let Some((version, outcome)) = write.executed_before(&held)? {
+        return Ok(Stored::replayed(version, outcome));
     }
     let before = live_version(&held, key, now);
     check_condition_or_permit(&held, loaded, condition, before)?;
@@ -153,23 +153,23 @@ pub(super) fn get_or_set<T>(
     let partition = store.partition_for(grant)?;
     let first_look = existing_result(&partition.read(), write, now, &respond)?;
     match first_look {
-        Some(got) if !write.records_no_op() => return Ok(count_hit(store, got)),
+        Some((found, version)) if !write.records_no_op() => return Ok(count_hit(store, found, version)),
         Some(_) => {}
         None => store.prepare_room(&partition, max_weight(content_len), now),
     }
     let mut held = partition.write();
     if let Some((found, version)) = existing_result(&held, write, now, &respond)? {
         let remembered = found.as_ref().and_then(|_| write.changed_nothing(&mut held, now, Some(version)));
-        return Ok(count_hit(store, (found, remembered.unwrap_or(version))));
+        return Ok(count_hit(store, found, remembered.unwrap_or(version)));
     }
     add(store.counters.misses.local(), 1);
     Ok((None, replace(store, &mut held, write, value, now, DedupOutcome::Stored { created: true })?))
 }
 
 /// Counts a hit if an entry was found.
-fn count_hit<T>(store: &CacheStore, got: (Option<T>, Version)) -> (Option<T>, Version) {
-    add(store.counters.hits.local(), u64::from(got.0.is_some()));
-    got
+fn count_hit<T>(store: &CacheStore, found: Option<T>, version: Version) -> (Option<T>, Version) {
+    add(store.counters.hits.local(), u64::from(found.is_some()));
+    (found, version)
 }
 
 /// Returns the result of `get_or_set` if nothing needs storing, because the request was already executed or the entry
@@ -206,7 +206,8 @@ fn existing_result<T>(
 pub(super) fn record_flushed(
     store: &CacheStore,
     write: &Write<'_>,
-    (prefix, upto): (&[u8], Version),
+    prefix: &[u8],
+    upto: Version,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
     let grant = write.grant;

@@ -162,7 +162,7 @@ impl RepairHandler<'_> {
             let CacheResponse::Entries { chunk } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
             let chunk = reply.payload.slice_ref(chunk);
             add(&self.store.repairs.fetched_bytes, chunk.len() as u64);
-            repaired += self.install_entries((partition, position), &chunk, &differences, &mut wanted)?;
+            repaired += self.install_entries(partition, position, &chunk, &differences, &mut wanted)?;
         }
         for (_, (mine, _)) in extra {
             repaired += usize::from(mine.is_some_and(|mine| self.remove_extra(partition, mine)));
@@ -175,7 +175,8 @@ impl RepairHandler<'_> {
     /// replaced or deleted one of them.
     fn install_entries(
         &self,
-        (partition, position): (&Arc<Partition>, Version),
+        partition: &Arc<Partition>,
+        position: Version,
         chunk: &Bytes,
         differences: &Differences,
         wanted: &mut Vec<u64>,

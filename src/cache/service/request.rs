@@ -139,7 +139,7 @@ impl CacheService {
                 self.limits.check_response(&text).map(|()| text)
             }
         };
-        let mut executed = execute::execute(&self.store, &write, &command, (&self.limits, &encode));
+        let mut executed = execute::execute(&self.store, &write, &command, &self.limits, &encode);
         if let Err(RejectedRequest { error, .. }) = &executed
             && error.code == PRECONDITION_FAILED
             && command.value().is_some()
@@ -149,7 +149,7 @@ impl CacheService {
         }
         if load::is_loading(&executed) {
             Box::pin(load::wait_for_load(&self.store, &write)).await;
-            executed = execute::execute(&self.store, &write, &command, (&self.limits, &encode));
+            executed = execute::execute(&self.store, &write, &command, &self.limits, &encode);
         }
         if let Ok((_, version)) = &executed
             && !command.is_read_only()

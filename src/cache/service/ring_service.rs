@@ -116,7 +116,7 @@ impl Service for CacheService {
         let (store, grant) = (self.store.clone(), grant.clone());
         // Read the clock here: on a busy machine the blocking thread starts late, and that must not extend any TTL.
         let received_at = store.now();
-        Ok(self.process.run_blocking(move || restore(&store, &grant, &chunks, (received_at, waited))).await??)
+        Ok(self.process.run_blocking(move || restore(&store, &grant, &chunks, received_at, waited)).await??)
     }
 
     async fn discard(&self, partition: PartitionId) {
@@ -161,7 +161,7 @@ impl Service for CacheService {
                 "the key is not in this replica, and only the owner can load it",
             ));
         }
-        replica::read_replica(&self.store, (partition, &request.key), &command, &|answer| match request.form {
+        replica::read_replica(&self.store, partition, &request.key, &command, &|answer| match request.form {
             Form::Native => native::encode(&answer.without_tags(), answer.value_len()),
             // Only the owner knows the number of replicas.
             Form::Plain if matches!(command, Command::Inspect) => {
@@ -230,7 +230,8 @@ fn restore(
     store: &CacheStore,
     grant: &Grant,
     chunks: &[Bytes],
-    (received_at, waited): (Time, Duration),
+    received_at: Time,
+    waited: Duration,
 ) -> Result<(), SnapshotError> {
     let mut checked = snapshot::check(chunks)?;
     let partition = store.begin_restore(grant);

@@ -181,13 +181,13 @@ impl Outbox {
     }
 
     /// Queues a write at the owner and schedules a flush.
-    pub(super) fn add(&mut self, prefix: &[u8], (version, key): (Version, &[u8]), entry: Written<'_>) {
+    pub(super) fn add(&mut self, prefix: &[u8], version: Version, key: &[u8], entry: Written<'_>) {
         self.enqueue(prefix, version, version, key, entry);
         self.all.schedule_flush(self.partition);
     }
 
     /// Queues a write at a replica, without scheduling a flush.
-    pub(super) fn follow(&mut self, prefix: &[u8], (version, key): (Version, &[u8]), entry: Written<'_>) {
+    pub(super) fn follow(&mut self, prefix: &[u8], version: Version, key: &[u8], entry: Written<'_>) {
         self.enqueue(prefix, version, version, key, entry);
     }
 
@@ -226,7 +226,7 @@ impl Outbox {
     }
 
     /// The oldest pending writes, in order. Once they are flushed, the watermark can advance to the last of them.
-    pub(super) fn due(&self, prefix: &[u8], (most, most_bytes): (usize, u64)) -> Vec<DueWrite> {
+    pub(super) fn due(&self, prefix: &[u8], most: usize, most_bytes: u64) -> Vec<DueWrite> {
         let Some(queue) = self.queues.get(prefix) else { return Vec::new() };
         let mut bytes = 0;
         let fits = |(_, pending): &(&Version, &QueuedWrite)| {
@@ -372,11 +372,11 @@ mod tests {
         let all = Arc::new(PendingWrites::default());
         let mut outbox = Outbox::new(PartitionId::new(0), Arc::clone(&all));
         for (sequence, key) in [(1, "p:a"), (2, "p:b"), (3, "p:a"), (4, "p:c")] {
-            outbox.add(b"p:", (at(sequence), key.as_bytes()), value(key));
+            outbox.add(b"p:", at(sequence), key.as_bytes(), value(key));
         }
         let fate = |outbox: &Outbox, key: &str, sequence| outbox.status(b"p:", key.as_bytes(), at(sequence));
-        assert_eq!(keys(&outbox.due(b"p:", (9, 9999))), [(2, "p:b"), (3, "p:a"), (4, "p:c")]);
-        assert_eq!(keys(&outbox.due(b"p:", (9, 1))), [(2, "p:b")], "one at least");
+        assert_eq!(keys(&outbox.due(b"p:", 9, 9999)), [(2, "p:b"), (3, "p:a"), (4, "p:c")]);
+        assert_eq!(keys(&outbox.due(b"p:", 9, 1)), [(2, "p:b")], "one at least");
         outbox.mark_flushed(b"p:", at(2));
         assert_eq!((fate(&outbox, "p:b", 2), fate(&outbox, "p:a", 1)), (WriteStatus::Flushed, WriteStatus::Pending));
         outbox.mark_rejected(b"p:", at(3), "no");
@@ -385,11 +385,11 @@ mod tests {
             (WriteStatus::Rejected("no".into()), WriteStatus::Rejected("no".into()))
         );
         assert_eq!((outbox.pending(b"p:a"), outbox.pending(b"p:c")), (None, Some(value("p:c"))));
-        outbox.add(b"p:", (at(4), b"p:c"), None);
+        outbox.add(b"p:", at(4), b"p:c", None);
         assert_eq!(outbox.pending(b"p:c"), Some(value("p:c")), "told twice");
         outbox.mark_flushed(b"p:", at(9));
         assert!(outbox.is_empty() && all.bytes() == 0);
-        outbox.add(b"p:", (at(8), b"p:d"), None);
+        outbox.add(b"p:", at(8), b"p:d", None);
         assert!(outbox.is_empty(), "it was told late");
     }
 
@@ -397,9 +397,9 @@ mod tests {
     fn a_full_sync_carries_all_pending_writes_and_dropping_releases_their_bytes() {
         let all = Arc::new(PendingWrites::default());
         let mut outbox = Outbox::new(PartitionId::new(0), Arc::clone(&all));
-        outbox.add(b"", (at(1), b"a"), value("1"));
-        outbox.add(b"", (at(2), b"a"), value("2"));
-        outbox.add(b"b:", (at(3), b"b:1"), None);
+        outbox.add(b"", at(1), b"a", value("1"));
+        outbox.add(b"", at(2), b"a", value("2"));
+        outbox.add(b"b:", at(3), b"b:1", None);
         let mut copy = Outbox::new(PartitionId::new(0), Arc::clone(&all));
         for write in outbox.for_full_sync() {
             copy.add_synced(&postcard::from_bytes(&write).unwrap());

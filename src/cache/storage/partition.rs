@@ -155,7 +155,7 @@ pub(in crate::cache) struct Partition {
 
 impl Partition {
     /// Creates an empty partition. Unless it is owned, its write history is unknown until its data arrives.
-    pub(super) fn new(id: PartitionId, tenure: Tenure, (seed, now): (u64, Time), all: &Arc<PendingWrites>) -> Self {
+    pub(super) fn new(id: PartitionId, tenure: Tenure, seed: u64, now: Time, all: &Arc<PendingWrites>) -> Self {
         let memory = if matches!(tenure, Tenure::Owned(_)) {
             DedupTable::default()
         } else {

@@ -67,8 +67,9 @@ pub(in crate::cache) struct LoadedValue<'a> {
 pub(in crate::cache) struct PermitRequest<'a> {
     pub(super) key: &'a [u8],
     pub(super) request_id: Option<RequestId>,
-    /// Start time and duration of the permit.
-    pub(super) lasts: (Time, Duration),
+    pub(in crate::cache) now: Time,
+    /// How long the permit lasts.
+    pub(in crate::cache) lasts: Duration,
     pub(super) epoch: Epoch,
     /// A random number.
     pub(super) number: u64,
@@ -77,7 +78,7 @@ pub(in crate::cache) struct PermitRequest<'a> {
 impl Permits {
     /// Issues a permit, or returns `None` if another caller holds it.
     pub(super) fn acquire(&mut self, by: &PermitRequest<'_>) -> Result<Option<Version>, ServiceError> {
-        let (now, lasts) = by.lasts;
+        let PermitRequest { now, lasts, .. } = *by;
         if let Some(permit) = self.outstanding.get(by.key).filter(|permit| permit.until > now) {
             let again = permit.holder.is_some() && permit.holder == by.request_id;
             return Ok(again.then_some(permit.number));
@@ -109,7 +110,7 @@ impl Permits {
     }
 
     /// Negatively caches the key. A write or invalidation clears this, just as it revokes a permit.
-    pub(super) fn mark_missing(&mut self, key: &[u8], (now, until): (Time, Time)) {
+    pub(super) fn mark_missing(&mut self, key: &[u8], now: Time, until: Time) {
         if self.missing.len() >= MISSING_MAX {
             self.missing.retain(|_, until| *until > now);
         }
@@ -209,9 +210,9 @@ mod tests {
     }
 
     fn ask(permits: &mut Permits, key: &str, now: u64, name: Option<RequestId>) -> Option<Version> {
-        let lasts = (at(now), LASTS);
+        let (key, epoch) = (key.as_bytes(), Epoch::new(3));
         permits
-            .acquire(&PermitRequest { key: key.as_bytes(), request_id: name, lasts, epoch: Epoch::new(3), number: now })
+            .acquire(&PermitRequest { key, request_id: name, now: at(now), lasts: LASTS, epoch, number: now })
             .unwrap()
     }
 
@@ -237,8 +238,8 @@ mod tests {
     #[test]
     fn a_negative_entry_lasts_until_it_expires_or_the_key_is_written() {
         let mut permits = Permits::default();
-        permits.mark_missing(b"a", (at(1), at(5)));
-        permits.mark_missing(b"b", (at(1), at(5)));
+        permits.mark_missing(b"a", at(1), at(5));
+        permits.mark_missing(b"b", at(1), at(5));
         assert!(
             permits.is_missing(b"a", at(4)) && !permits.is_missing(b"a", at(5)) && !permits.is_missing(b"c", at(1))
         );
@@ -247,7 +248,7 @@ mod tests {
         permits.invalidate(Selector::Prefix(b"b"));
         assert!(!permits.is_missing(b"b", at(2)));
         for number in 0..MISSING_MAX as u64 + 5 {
-            permits.mark_missing(&number.to_be_bytes(), (at(1), at(5)));
+            permits.mark_missing(&number.to_be_bytes(), at(1), at(5));
         }
         assert_eq!(permits.missing.len(), MISSING_MAX);
     }

@@ -165,7 +165,8 @@ pub(in crate::cache) struct NearEntries {
 
 impl NearEntries {
     pub(super) fn new(
-        (max_bytes, max_staleness): (u64, Duration),
+        max_bytes: u64,
+        max_staleness: Duration,
         partitions: PartitionCount,
         clock: Arc<dyn Clock>,
     ) -> Self {
@@ -417,7 +418,7 @@ mod tests {
     /// Whether an entry read from one owner is still served after the next owner reports no writes.
     fn outlives_its_owner() -> bool {
         let (count, second) = (PartitionCount::new(1).unwrap(), Duration::from_secs(1));
-        let entries = Arc::new(NearEntries::new((1 << 20, second), count, Arc::new(ManualClock::default())));
+        let entries = Arc::new(NearEntries::new(1 << 20, second, count, Arc::new(ManualClock::default())));
         let (partition, owner, key) = (PartitionId::new(0), NodeName::new("node-1").unwrap(), Bytes::from_static(b"k"));
         let upto = Version { epoch: Epoch::new(4), sequence: 9 };
         let poll = |epoch| {

@@ -40,15 +40,15 @@ pub(super) enum WriteMode {
 /// A loader and optional writer, with their key prefix and freshness settings.
 #[derive(Clone)]
 pub struct BackingStore {
-    loader: Arc<dyn Loader>,
-    prefix: Bytes,
+    pub(super) loader: Arc<dyn Loader>,
+    pub(super) prefix: Bytes,
     ttl: Duration,
-    while_revalidate: Duration,
+    pub(super) while_revalidate: Duration,
     if_error: Duration,
-    missing_for: Duration,
-    timeout: Duration,
-    concurrency: usize,
-    writer: Option<(Arc<dyn Writer>, WriteMode)>,
+    pub(super) missing_for: Duration,
+    pub(super) timeout: Duration,
+    pub(super) concurrency: usize,
+    pub(super) writer: Option<(Arc<dyn Writer>, WriteMode)>,
 }
 
 impl fmt::Debug for BackingStore {
@@ -142,16 +142,16 @@ impl BackingStore {
     }
 
     /// How long a stale entry is retained.
-    fn grace(&self) -> Duration {
+    pub(super) fn grace(&self) -> Duration {
         self.while_revalidate.max(self.if_error)
     }
 
-    fn is_written_through(&self) -> bool {
+    pub(super) fn is_written_through(&self) -> bool {
         matches!(self.writer, Some((_, WriteMode::Through)))
     }
 
     /// Sets the entry's TTL: the time it stays fresh plus the grace period.
-    fn with_entry_ttl(&self, entry: NewEntry, rng: &Chance) -> NewEntry {
+    pub(super) fn with_entry_ttl(&self, entry: NewEntry, rng: &Chance) -> NewEntry {
         // `jittered` returns half to all of its argument, so this is 90% to 100% of the TTL.
         let fresh = entry.ttl.unwrap_or_else(|| self.ttl - self.ttl / 5 + rng.jittered(self.ttl / 5));
         NewEntry { ttl: Some(fresh + self.grace()), ..entry }

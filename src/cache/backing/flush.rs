@@ -110,7 +110,7 @@ impl FlushHandler<'_> {
 
     /// Runs at most one flush at a time per partition and prefix, with exponential back-off after failures. Never
     /// returns.
-    pub(super) async fn write_loop(&self, client: &CacheClient) {
+    pub(in crate::cache) async fn write_loop(&self, client: &CacheClient) {
         let (mut in_flight, mut writing) = (BTreeSet::<Destination>::new(), FuturesUnordered::new());
         let (mut pauses, mut begun) = (BTreeMap::<Destination, Duration>::new(), BTreeMap::<Destination, Epoch>::new());
         loop {
@@ -313,7 +313,7 @@ impl FlushHandler<'_> {
 
     /// Applies backpressure: rejects a write-through while the database is failing, and delays a write while too many
     /// bytes are pending.
-    pub(super) fn backpressure(
+    pub(in crate::cache) fn backpressure(
         &self,
         source: &BackingSource,
         command: &Command<'_>,

@@ -47,7 +47,7 @@ pub(in crate::cache) struct LoadHandler<'a> {
 }
 
 impl LoadHandler<'_> {
-    async fn load_loop(&self, client: CacheClient) {
+    pub(in crate::cache) async fn load_loop(&self, client: CacheClient) {
         // A loaded value can be reloaded, so it need not wait for replicas.
         let client = client.with_consistency(Consistency::Eventual);
         let mut orders = self.backing.inbox.lock().await;
@@ -137,7 +137,7 @@ impl LoadHandler<'_> {
     }
 
     /// Starts or joins the load that a key needs. Returns a future if the request must wait.
-    pub(super) fn satisfy(
+    pub(in crate::cache) fn satisfy(
         &self,
         need: KeyNeed,
         source: &Arc<BackingSource>,
@@ -162,7 +162,7 @@ impl LoadHandler<'_> {
     }
 
     /// What must happen before a request for this key can execute.
-    fn key_need(&self, id: PartitionId, key: &[u8], source: &BackingSource, now: Time) -> KeyNeed {
+    pub(in crate::cache) fn key_need(&self, id: PartitionId, key: &[u8], source: &BackingSource, now: Time) -> KeyNeed {
         let Some(partition) = self.store.partition(id) else { return KeyNeed::Nothing };
         let held = partition.read();
         let pending = held.outbox.pending(key);

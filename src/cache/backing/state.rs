@@ -38,18 +38,18 @@ pub(in crate::cache) struct Loads {
     pub(super) sources: Vec<Arc<BackingSource>>,
     in_flight: Mutex<HashMap<Bytes, LoadFuture>>,
     requests: mpsc::Sender<LoadRequest>,
-    inbox: tokio::sync::Mutex<mpsc::Receiver<LoadRequest>>,
+    pub(super) inbox: tokio::sync::Mutex<mpsc::Receiver<LoadRequest>>,
     /// Cancelled on shutdown, to flush pending writes without the write-behind delay.
     pub(super) flush_now: CancellationToken,
-    pub(super) rejected_writes: AtomicU64,
+    pub(in crate::cache) rejected_writes: AtomicU64,
     /// Failed write attempts. The writes are retried.
-    pub(super) write_failures: AtomicU64,
+    pub(in crate::cache) write_failures: AtomicU64,
     /// Requests served from a stale value because the database is failing.
-    pub(super) stale_responses: AtomicU64,
+    pub(in crate::cache) stale_responses: AtomicU64,
     /// Reports whether another node remains to take over this node's pending writes.
-    pub(super) others_remain: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    pub(in crate::cache) others_remain: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// Pending writes abandoned when a partition with no other replica was released.
-    pub(super) abandoned_writes: AtomicU64,
+    pub(in crate::cache) abandoned_writes: AtomicU64,
     /// Shared deadline until which partitions being released may wait for a database.
     release_deadline: Mutex<Time>,
 }
@@ -75,7 +75,7 @@ impl Loads {
         }
     }
 
-    fn source_of(&self, key: &[u8]) -> Option<&Arc<BackingSource>> {
+    pub(in crate::cache) fn source_of(&self, key: &[u8]) -> Option<&Arc<BackingSource>> {
         self.sources.iter().find(|source| key.starts_with(&source.store.prefix))
     }
 
@@ -119,7 +119,7 @@ impl Loads {
     }
 
     /// Starts loading a key, or joins the load in flight.
-    fn start_load(&self, source: &Arc<BackingSource>, key: &Bytes) -> LoadFuture {
+    pub(super) fn start_load(&self, source: &Arc<BackingSource>, key: &Bytes) -> LoadFuture {
         let mut in_flight = self.in_flight();
         if let Some(ended) = in_flight.get(key).filter(|ended| ended.peek().is_none()) {
             return ended.clone();
@@ -137,12 +137,12 @@ impl Loads {
         ended
     }
 
-    fn in_flight(&self) -> MutexGuard<'_, HashMap<Bytes, LoadFuture>> {
+    pub(super) fn in_flight(&self) -> MutexGuard<'_, HashMap<Bytes, LoadFuture>> {
         self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Load statistics for each store, by key prefix.
-    pub(super) fn load_stats(&self) -> Vec<(String, LoadStats)> {
+    pub(in crate::cache) fn load_stats(&self) -> Vec<(String, LoadStats)> {
         let prefix = |source: &BackingSource| String::from_utf8_lossy(&source.store.prefix).into_owned();
         self.sources.iter().map(|source| (prefix(source), source.stats())).collect()
     }

@@ -33,17 +33,17 @@ const WAIT_FOR_OTHERS: Duration = Duration::from_millis(500);
 /// A client of the cache that can reach any key in the ring.
 #[derive(Clone)]
 pub struct CacheClient {
-    pub(super) caller: Arc<dyn Caller>,
-    limits: Limits,
-    read_timeout: Duration,
-    write_timeout: Duration,
+    pub(in crate::cache) caller: Arc<dyn Caller>,
+    pub(super) limits: Limits,
+    pub(super) read_timeout: Duration,
+    pub(super) write_timeout: Duration,
     pub(super) consistency: Option<Consistency>,
     /// The read preference, if one was set explicitly.
     pub(super) read_from: Option<ReadFrom>,
     request_id: Option<Bytes>,
     /// Encoded tags, appended to the content type of stored values.
     tags: Bytes,
-    pub(super) near: Option<Arc<NearCache>>,
+    pub(in crate::cache) near: Option<Arc<NearCache>>,
 }
 
 impl fmt::Debug for CacheClient {
@@ -190,7 +190,7 @@ impl CacheClient {
         self.request_owner(key, command, timeout).await
     }
 
-    async fn request_anywhere(
+    pub(super) async fn request_anywhere(
         &self,
         key: Bytes,
         command: &Command<'_>,
@@ -204,7 +204,12 @@ impl CacheClient {
         self.caller.read_from(key, command.name(), payload, (read_from, self.read_timeout)).await
     }
 
-    async fn request_owner(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
+    pub(super) async fn request_owner(
+        &self,
+        key: Bytes,
+        command: &Command<'_>,
+        timeout: Duration,
+    ) -> Result<Reply, CallError> {
         check_key(&key)?;
         command.condition().check_size()?;
         let reply = self.send(key.clone(), command, timeout).await;
@@ -265,21 +270,21 @@ impl CacheClient {
         tokio::time::timeout(timeout, retries).await.unwrap_or(Err(loading.into()))
     }
 
-    fn one_call(&self, key: Bytes, command: &Command<'_>) -> Result<OneCall, CallError> {
+    pub(super) fn one_call(&self, key: Bytes, command: &Command<'_>) -> Result<OneCall, CallError> {
         check_key(&key)?;
         let (payload, resend) = self.prepare_payload(&key, command)?;
         Ok(OneCall { key, partition: None, operation: command.name().to_owned(), payload, resend })
     }
 
     /// Like `send_all`, but tells the near cache that the keys are being written.
-    async fn call_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
+    pub(super) async fn call_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
         let keys = calls.iter().flatten().map(|call| &call.key);
         let _write_guards: Vec<_> = keys.filter_map(|key| self.begin_writing(key)).collect();
         self.send_all(calls).await
     }
 
     /// Sends the valid calls. Invalid calls keep their error at their index.
-    async fn send_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
+    pub(super) async fn send_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
         let (count, mut rejected) = (calls.len(), BTreeMap::new());
         // Collecting reuses the allocation of `calls`, which is megabytes for a large batch.
         let valid = calls.into_iter().enumerate();
@@ -291,7 +296,7 @@ impl CacheClient {
     }
 
     /// Sends a command to the owner of a partition.
-    pub(super) async fn call_partition(
+    pub(in crate::cache) async fn call_partition(
         &self,
         partition: PartitionId,
         command: &Command<'_>,
@@ -309,7 +314,7 @@ impl CacheClient {
 impl CacheClient {
     /// Returns the near cache if it may serve this client's reads.
     #[inline]
-    fn near(&self) -> Option<&Arc<NearCache>> {
+    pub(super) fn near(&self) -> Option<&Arc<NearCache>> {
         let near = self.near.as_ref().filter(|_| self.read_from != Some(ReadFrom::Owner))?;
         let level = self.consistency.unwrap_or(near.entries.default_consistency());
         (level == Consistency::Eventual).then_some(near)

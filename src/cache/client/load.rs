@@ -54,16 +54,16 @@ pub(in crate::cache) struct LoadPermitGuard<'a> {
 
 impl<'a> LoadPermitGuard<'a> {
     /// Wraps a granted permit.
-    pub(super) fn new(client: &'a CacheClient, permit: Version, key: &'a Bytes) -> Self {
+    pub(in crate::cache) fn new(client: &'a CacheClient, permit: Version, key: &'a Bytes) -> Self {
         Self { client, permit, key, is_used: false }
     }
 
     /// The condition for a write under this permit.
-    pub(super) fn condition(&self) -> Condition {
+    pub(in crate::cache) fn condition(&self) -> Condition {
         Condition::if_version(self.permit)
     }
 
-    pub(super) fn mark_used(mut self) {
+    pub(in crate::cache) fn mark_used(mut self) {
         self.is_used = true;
     }
 
@@ -71,7 +71,7 @@ impl<'a> LoadPermitGuard<'a> {
     ///
     /// # Errors
     /// Any write error, or [`PRECONDITION_FAILED`] if the permit is no longer valid.
-    pub(super) async fn report_missing(&self, ttl: Duration) -> Result<(), CallError> {
+    pub(in crate::cache) async fn report_missing(&self, ttl: Duration) -> Result<(), CallError> {
         let command = Command::Missing { condition: self.condition(), ttl_ms: ttl.as_millis().max(1) as u64 };
         let reply = self.client.run(self.key.clone(), &command).await?;
         match decode_response(&reply)? {

@@ -140,7 +140,7 @@ impl CacheClient {
         self.evict_if(key, Condition::NONE).await
     }
 
-    async fn evict_if(&self, key: Bytes, condition: Condition) -> Result<DeleteReply, CallError> {
+    pub(in crate::cache) async fn evict_if(&self, key: Bytes, condition: Condition) -> Result<DeleteReply, CallError> {
         let reply = self.run(key, &Command::Evict { condition }).await?;
         let CacheResponse::Deleted { existed, version } = decode_response(&reply)? else {
             return Err(unexpected(&reply));

@@ -22,7 +22,7 @@ pub(in crate::cache) const NOT_LOADED: &str = "not_loaded";
 /// The grant, key and options of a request being executed.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::cache) struct Write<'a> {
-    pub(super) grant: &'a Grant,
+    pub(in crate::cache) grant: &'a Grant,
     pub(super) key: &'a [u8],
     /// Set if the request has an ID and may be retried.
     pub(super) dedup_key: Option<&'a DedupKey>,

@@ -57,7 +57,7 @@ impl HotKeys {
     }
 
     /// A partition's most requested keys, with their requests per second.
-    fn for_partition(&self, partition: PartitionId, now: Time) -> Vec<(Bytes, u64)> {
+    pub(super) fn for_partition(&self, partition: PartitionId, now: Time) -> Vec<(Bytes, u64)> {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
         windows.rotate(now);
         let hot = windows.rates.iter().filter(|(of, ..)| *of == partition);

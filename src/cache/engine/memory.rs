@@ -27,7 +27,12 @@ const RING_SHARE_DIVISOR: u64 = 8;
 const DEDUP_SHARE_DIVISOR: u64 = 12;
 
 impl CacheStore {
-    pub(super) fn insert(&self, held: &mut PartitionData, item: &Item<'_>, now: Time) -> Result<(), ServiceError> {
+    pub(in crate::cache) fn insert(
+        &self,
+        held: &mut PartitionData,
+        item: &Item<'_>,
+        now: Time,
+    ) -> Result<(), ServiceError> {
         let (gone, admitted) = held.map.insert(item, now);
         self.counters.gone(gone);
         if admitted {
@@ -54,7 +59,7 @@ impl CacheStore {
 
     /// Prepares a partition for an entry of this weight by sweeping it and then growing it. The insertion covers any
     /// shortfall by eviction.
-    pub(super) fn prepare_room(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
+    pub(in crate::cache) fn prepare_room(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
         let must = BoundedMap::capacity_to_hold(weight);
         let fits = |held: &PartitionData| {
             let capacity = held.map.capacity();
@@ -97,7 +102,7 @@ impl CacheStore {
         }
     }
 
-    fn release_unused(&self, partition: &Arc<Partition>, now: Time) {
+    pub(super) fn release_unused(&self, partition: &Arc<Partition>, now: Time) {
         let mut budget = self.budget();
         let mut held = partition.write();
         self.counters.gone(held.map.shrink_tables(now));

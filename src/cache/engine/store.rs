@@ -30,7 +30,7 @@ const SWEEP_ENTRIES_PER_TICK: usize = 1024;
 const SWEEP_BATCH_ENTRIES: usize = 256;
 
 pub(in crate::cache) struct CacheStore {
-    pub(super) bound_bytes: u64,
+    pub(in crate::cache) bound_bytes: u64,
     clock: Arc<dyn Clock>,
     /// Seeds the maps.
     rng: Chance,
@@ -40,20 +40,20 @@ pub(in crate::cache) struct CacheStore {
     pub(super) freed: AtomicU64,
     /// The partition swept last.
     swept_last: Mutex<Option<PartitionId>>,
-    pub(super) counters: Counters,
+    pub(in crate::cache) counters: Counters,
     pub(super) reservation: RingReservation,
     pub(super) listings: Listings,
-    pub(super) feed: ChangeFeed,
+    pub(in crate::cache) feed: ChangeFeed,
     pub(super) notes: CacheNotes,
-    pub(super) hot: HotKeys,
-    pub(super) repairs: RepairCounters,
+    pub(in crate::cache) hot: HotKeys,
+    pub(in crate::cache) repairs: RepairCounters,
     /// Number of requests waiting for a load.
     pub(super) waiting: AtomicUsize,
-    pub(super) pending_writes: Arc<PendingWrites>,
+    pub(in crate::cache) pending_writes: Arc<PendingWrites>,
 }
 
 impl CacheStore {
-    pub(super) fn new(bound_bytes: u64, clock: Arc<dyn Clock>, chance: Chance) -> Self {
+    pub(in crate::cache) fn new(bound_bytes: u64, clock: Arc<dyn Clock>, chance: Chance) -> Self {
         Self {
             bound_bytes,
             clock,
@@ -75,19 +75,19 @@ impl CacheStore {
     }
 
     /// A random number.
-    pub(super) fn random_u64(&self) -> u64 {
+    pub(in crate::cache) fn random_u64(&self) -> u64 {
         self.rng.number()
     }
 
-    pub(super) fn rng(&self) -> &Chance {
+    pub(in crate::cache) fn rng(&self) -> &Chance {
         &self.rng
     }
 
-    pub(super) fn clock(&self) -> &Arc<dyn Clock> {
+    pub(in crate::cache) fn clock(&self) -> &Arc<dyn Clock> {
         &self.clock
     }
 
-    pub(super) fn now(&self) -> Time {
+    pub(in crate::cache) fn now(&self) -> Time {
         self.clock.now()
     }
 
@@ -106,12 +106,12 @@ impl CacheStore {
     }
 
     /// Installs an empty partition, to be filled with [`CacheStore::put`] before its grant starts.
-    pub(super) fn begin_restore(&self, grant: &Grant) -> Arc<Partition> {
+    pub(in crate::cache) fn begin_restore(&self, grant: &Grant) -> Arc<Partition> {
         self.install(grant.partition, Tenure::Restored(grant.token.clone()))
     }
 
     /// Inserts an entry with its existing version.
-    pub(super) fn put(&self, partition: &Arc<Partition>, item: &Item<'_>) -> Result<(), ServiceError> {
+    pub(in crate::cache) fn put(&self, partition: &Arc<Partition>, item: &Item<'_>) -> Result<(), ServiceError> {
         let content_len = item.key.len() + item.content_type.len() + item.value.len();
         self.ensure_can_ever_fit(content_len, item.value.len())?;
         let now = self.clock.now();
@@ -125,7 +125,7 @@ impl CacheStore {
     }
 
     /// Returns the partition, provided that this node serves it under `grant`.
-    pub(super) fn owned(&self, grant: &Grant) -> Result<Arc<Partition>, ServiceError> {
+    pub(in crate::cache) fn owned(&self, grant: &Grant) -> Result<Arc<Partition>, ServiceError> {
         let partition = self.partition_for(grant)?;
         ensure_serving(&partition.read(), grant)?;
         Ok(partition)
@@ -154,7 +154,7 @@ impl CacheStore {
 
     /// Removes up to `max_entries` expired entries, resuming after the partition where the last call stopped, and
     /// returns their number. Also releases memory that partitions no longer need.
-    pub(super) fn sweep(&self, now: Time, max_entries: usize) -> usize {
+    pub(in crate::cache) fn sweep(&self, now: Time, max_entries: usize) -> usize {
         let mut swept = 0;
         for partition in self.partitions_to_sweep() {
             while swept < max_entries {
@@ -187,7 +187,7 @@ impl CacheStore {
         Memory { bound_bytes: self.bound_bytes, evicted: read(&self.counters.evicted) }
     }
 
-    pub(super) fn stats(&self) -> CacheStats {
+    pub(in crate::cache) fn stats(&self) -> CacheStats {
         let (hits, misses) = (self.counters.hits.sum(), self.counters.misses.sum());
         let mut stats = CacheStats {
             hits,
@@ -234,7 +234,7 @@ impl CacheStore {
         self.table.all()
     }
 
-    pub(super) fn partition(&self, id: PartitionId) -> Option<Arc<Partition>> {
+    pub(in crate::cache) fn partition(&self, id: PartitionId) -> Option<Arc<Partition>> {
         self.table.get(id)
     }
 
@@ -271,7 +271,7 @@ impl CacheStore {
 
     /// An entry's version and value, in an owned or replicated partition.
     #[cfg(feature = "testing")]
-    pub(super) fn held(&self, id: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
+    pub(in crate::cache) fn held(&self, id: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
         let (partition, now) = (self.partition(id)?, self.clock().now());
         let held = partition.read();
         held.map.look(key, now).map(|item| (item.version, Bytes::copy_from_slice(item.value)))
@@ -279,7 +279,7 @@ impl CacheStore {
 
     /// See [`CacheService::damage`](crate::cache::CacheService::damage).
     #[cfg(feature = "testing")]
-    pub(super) fn damage(&self, id: PartitionId, key: &[u8], value: Option<&[u8]>) -> bool {
+    pub(in crate::cache) fn damage(&self, id: PartitionId, key: &[u8], value: Option<&[u8]>) -> bool {
         let (Some(partition), now) = (self.partition(id), self.clock().now()) else { return false };
         let mut held = partition.write();
         let Some(value) = value else {

@@ -81,7 +81,7 @@ impl Condition {
     }
 
     /// Rejects version lists longer than `MAX_VERSIONS`.
-    pub(super) fn check_size(&self) -> Result<(), ServiceError> {
+    pub(in crate::cache) fn check_size(&self) -> Result<(), ServiceError> {
         for matching in [&self.if_match, &self.if_none_match].into_iter().flatten() {
             if let Matching::OneOf(versions) = matching
                 && versions.len() > MAX_VERSIONS

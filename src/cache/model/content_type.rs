@@ -56,12 +56,12 @@ impl ContentType {
     }
 
     /// Copies the bytes, so that they no longer keep a message's buffer alive.
-    pub(super) fn detached(&self) -> Self {
+    pub(in crate::cache) fn detached(&self) -> Self {
         Self { stored: Bytes::copy_from_slice(&self.stored) }
     }
 
     /// The stored form as shared bytes.
-    pub(super) fn stored_bytes(&self) -> Bytes {
+    pub(in crate::cache) fn stored_bytes(&self) -> Bytes {
         self.stored.clone()
     }
 

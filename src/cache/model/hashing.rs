@@ -18,7 +18,7 @@ pub(in crate::cache) struct KeyDigest([u32; 3]);
 
 impl KeyDigest {
     #[inline]
-    pub(super) fn of(key: &[u8], seed: u64) -> Self {
+    pub(in crate::cache) fn of(key: &[u8], seed: u64) -> Self {
         let hash = xxh3_128_with_seed(key, seed);
         Self([hash as u32, (hash >> 32) as u32, (hash >> 64) as u32])
     }

@@ -18,13 +18,13 @@ pub(in crate::cache) struct WrittenAt(i64);
 
 impl WrittenAt {
     /// The time `age` before `now`.
-    pub(super) fn before(now: Time, age: Duration) -> Self {
+    pub(in crate::cache) fn before(now: Time, age: Duration) -> Self {
         let age = i64::try_from(age.as_nanos()).unwrap_or(i64::MAX);
         Self((now.as_nanos() as i64).saturating_sub(age))
     }
 
     /// The time elapsed until `now`; zero if the write happened just after `now` was read.
-    pub(super) fn age(self, now: Time) -> Duration {
+    pub(in crate::cache) fn age(self, now: Time) -> Duration {
         Duration::from_nanos((now.as_nanos() as i64).saturating_sub(self.0).max(0).unsigned_abs())
     }
 }
@@ -68,23 +68,23 @@ fn take_numbers(bytes: &mut &[u8], widths: Widths) -> [u64; 5] {
 /// An entry that borrows its bytes from a request, a snapshot or the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cache) struct Item<'a> {
-    pub(super) key: &'a [u8],
-    pub(super) value: &'a [u8],
+    pub(in crate::cache) key: &'a [u8],
+    pub(in crate::cache) value: &'a [u8],
     /// The stored form of the content type (empty for JSON), followed by any tags.
-    pub(super) content_type: &'a [u8],
-    pub(super) version: Version,
+    pub(in crate::cache) content_type: &'a [u8],
+    pub(in crate::cache) version: Version,
     /// Expiry time; [`NEVER`] if it has no TTL.
-    pub(super) deadline: Time,
-    pub(super) written: WrittenAt,
+    pub(in crate::cache) deadline: Time,
+    pub(in crate::cache) written: WrittenAt,
 }
 
 impl<'a> Item<'a> {
-    pub(super) fn is_expired(&self, now: Time) -> bool {
+    pub(in crate::cache) fn is_expired(&self, now: Time) -> bool {
         self.deadline <= now
     }
 
     /// The remaining TTL, if it has one.
-    pub(super) fn remaining(&self, now: Time) -> Option<Duration> {
+    pub(in crate::cache) fn remaining(&self, now: Time) -> Option<Duration> {
         (self.deadline != NEVER).then(|| self.deadline.since(now))
     }
 
@@ -98,7 +98,7 @@ impl<'a> Item<'a> {
         u8::from(is_wide) * IS_WIDE + u8::from(self.deadline != NEVER) * HAS_DEADLINE
     }
 
-    pub(super) fn record_len(&self) -> usize {
+    pub(in crate::cache) fn record_len(&self) -> usize {
         head_len(self.flags()) + self.key.len() + self.content_type.len() + self.value.len()
     }
 
@@ -115,7 +115,7 @@ impl<'a> Item<'a> {
     }
 
     /// Appends it as a record.
-    pub(super) fn write(&self, out: &mut Vec<u8>) {
+    pub(in crate::cache) fn write(&self, out: &mut Vec<u8>) {
         let head = self.head();
         for part in [&head[..head_len(head[0])], self.key, self.content_type, self.value] {
             out.extend_from_slice(part);
@@ -123,7 +123,7 @@ impl<'a> Item<'a> {
     }
 
     /// Decodes the record at the start of `record`, as written by [`Item::write`].
-    pub(super) fn read(record: &'a [u8]) -> Self {
+    pub(in crate::cache) fn read(record: &'a [u8]) -> Self {
         let (flags, mut rest) = (record[0], &record[1..]);
         let [epoch, sequence, key_len, type_len, value_len] =
             if flags & IS_WIDE == 0 { take_numbers(&mut rest, NARROW) } else { take_numbers(&mut rest, WIDE) };
@@ -136,7 +136,7 @@ impl<'a> Item<'a> {
     }
 
     /// Memory weight in bytes.
-    pub(super) fn weight(&self) -> u64 {
+    pub(in crate::cache) fn weight(&self) -> u64 {
         weight_of_record(self.record_len() as u64, self.deadline != NEVER)
     }
 }

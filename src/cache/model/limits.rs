@@ -71,7 +71,7 @@ impl Limits {
     }
 
     /// Checks the size of a JSON response, in which escaping or base64 can inflate a non-JSON value.
-    pub(super) fn check_response(&self, response: &[u8]) -> Result<(), ServiceError> {
+    pub(in crate::cache) fn check_response(&self, response: &[u8]) -> Result<(), ServiceError> {
         let (size, limit) = (response.len(), self.max_value_bytes + MESSAGE_OVERHEAD_BYTES);
         if size <= limit {
             return Ok(());

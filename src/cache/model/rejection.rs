@@ -6,7 +6,7 @@ use crate::types::Version;
 /// A rejected request. Nothing was executed.
 #[derive(Debug)]
 pub(in crate::cache) struct RejectedRequest {
-    pub(super) error: ServiceError,
+    pub(in crate::cache) error: ServiceError,
     /// The write that the request was checked against, if any. The rejection counts as a read of that write.
     pub(super) by: Option<Version>,
 }
@@ -14,7 +14,7 @@ pub(in crate::cache) struct RejectedRequest {
 impl RejectedRequest {
     /// Wraps an error caused by the state at `version`: the entry's version, or the partition's last write if there is
     /// no entry.
-    pub(super) fn by(version: Version) -> impl FnOnce(ServiceError) -> Self {
+    pub(in crate::cache) fn by(version: Version) -> impl FnOnce(ServiceError) -> Self {
         move |error| Self { error, by: Some(version) }
     }
 }

@@ -51,7 +51,7 @@ pub struct NewEntry {
 }
 
 impl NewEntry {
-    pub(super) fn ttl_ms(&self) -> Result<Option<u64>, ServiceError> {
+    pub(in crate::cache) fn ttl_ms(&self) -> Result<Option<u64>, ServiceError> {
         self.ttl.map(milliseconds).transpose()
     }
 }

@@ -17,7 +17,7 @@ pub(crate) enum Selector<'a> {
 }
 
 impl Selector<'_> {
-    pub(super) fn matches(&self, item: &Item<'_>) -> bool {
+    pub(in crate::cache) fn matches(&self, item: &Item<'_>) -> bool {
         match self {
             Self::All => true,
             Self::Prefix(prefix) => item.key.starts_with(prefix),

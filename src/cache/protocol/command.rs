@@ -240,7 +240,7 @@ pub(crate) struct HotKeyRate<'a> {
 
 impl<'a> CacheResponse<'a> {
     /// Strips the tags from the content type, for previous versions and typed callers.
-    pub(super) fn without_tags(&self) -> std::borrow::Cow<'_, CacheResponse<'a>> {
+    pub(in crate::cache) fn without_tags(&self) -> std::borrow::Cow<'_, CacheResponse<'a>> {
         match self {
             Self::Inspected(Some(seen)) if is_tagged(seen.content_type) => {
                 let seen = EntryMetadata { content_type: type_of(seen.content_type), ..seen.clone() };
@@ -251,7 +251,7 @@ impl<'a> CacheResponse<'a> {
     }
 
     /// The length of the value in the response, if any.
-    pub(super) fn value_len(&self) -> usize {
+    pub(in crate::cache) fn value_len(&self) -> usize {
         match self {
             Self::Got(Some(found))
             | Self::Replaced { old: Some(found), .. }
@@ -318,42 +318,42 @@ impl<'a> Command<'a> {
     }
 
     /// Whether the command is read-only.
-    pub(super) fn is_read_only(&self) -> bool {
+    pub(in crate::cache) fn is_read_only(&self) -> bool {
         matches!(self, Self::Get | Self::Inspect | Self::Exists)
             || self.targets_partition() && !matches!(self, Self::Invalidate(_) | Self::Arrived { .. })
     }
 
     /// Whether the effect must reach the backing database. A value stored under a load permit came from that database.
-    pub(super) fn needs_backing_write(&self) -> bool {
+    pub(in crate::cache) fn needs_backing_write(&self) -> bool {
         let cache_only =
             matches!(self, Self::Evict { .. } | Self::GetOrLoad { .. } | Self::GiveUp { .. } | Self::Missing { .. });
         !cache_only && !self.is_read_only() && !self.targets_partition() && !self.condition().names_a_permit()
     }
 
     /// Whether the command addresses a partition instead of a key.
-    pub(super) fn targets_partition(&self) -> bool {
+    pub(in crate::cache) fn targets_partition(&self) -> bool {
         matches!(self, Self::List { .. } | Self::Count(_) | Self::Invalidate(_) | Self::Changes { .. } | Self::Hot)
             || matches!(self, Self::Arrived { .. })
             || self.is_anti_entropy()
     }
 
     /// Whether a replica sends this command to compare itself with the owner.
-    pub(super) fn is_anti_entropy(&self) -> bool {
+    pub(in crate::cache) fn is_anti_entropy(&self) -> bool {
         matches!(self, Self::Digests { .. } | Self::Summaries(_) | Self::Entries { .. })
     }
 
     /// Whether a member running version 0.1 or older would lose the command's effect.
-    pub(super) fn needs_all_members(&self) -> bool {
+    pub(in crate::cache) fn needs_all_members(&self) -> bool {
         matches!(self, Self::Invalidate(_)) || self.value().is_some_and(|(_, stored)| is_tagged(stored))
     }
 
     /// Whether the command is idempotent.
-    pub(super) fn is_idempotent(&self) -> bool {
+    pub(in crate::cache) fn is_idempotent(&self) -> bool {
         self.is_read_only() || matches!(self, Self::GetAndTouch { .. } | Self::Arrived { .. })
     }
 
     /// An equivalent command for an owner that does not support this one, if there is one.
-    pub(super) fn legacy_equivalent(&self) -> Option<Self> {
+    pub(in crate::cache) fn legacy_equivalent(&self) -> Option<Self> {
         match self {
             Self::Add { by, ttl_ms, new_ttl_ms: None } => by.to_i64().map(|by| Self::Increment { by, ttl_ms: *ttl_ms }),
             Self::Missing { condition, .. } => Some(Self::GiveUp { condition: condition.clone() }),
@@ -362,7 +362,7 @@ impl<'a> Command<'a> {
     }
 
     /// The command's precondition.
-    pub(super) fn condition(&self) -> &Condition {
+    pub(in crate::cache) fn condition(&self) -> &Condition {
         match self {
             Self::Set { condition, .. }
             | Self::Delete { condition }
@@ -380,7 +380,7 @@ impl<'a> Command<'a> {
     }
 
     /// The value and content type, if the command carries them.
-    pub(super) fn value(&self) -> Option<(&'a [u8], &'a [u8])> {
+    pub(in crate::cache) fn value(&self) -> Option<(&'a [u8], &'a [u8])> {
         match self {
             Self::Set { value, content_type, .. }
             | Self::GetOrSet { value, content_type, .. }
@@ -408,7 +408,7 @@ impl<'a> Command<'a> {
     }
 
     /// Validates the arguments. `is_json_checked` skips the JSON validation of a value that was already checked.
-    pub(super) fn check(&self, limits: &Limits, is_json_checked: bool) -> Result<(), ServiceError> {
+    pub(in crate::cache) fn check(&self, limits: &Limits, is_json_checked: bool) -> Result<(), ServiceError> {
         self.condition().check_size()?;
         for ttl_ms in self.ttls_ms().into_iter().flatten() {
             check_ttl(Duration::from_millis(ttl_ms))?;

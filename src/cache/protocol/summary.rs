@@ -16,14 +16,14 @@ pub(in crate::cache) const BITS_MAX: u8 = 12;
 /// The fingerprint of an entry that is used for comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EntrySummary {
-    pub(super) key: u64,
-    pub(super) version: Version,
+    pub(in crate::cache) key: u64,
+    pub(in crate::cache) version: Version,
     /// Covers the value and content type.
     pub(super) checksum: u32,
 }
 
 impl EntrySummary {
-    fn of(item: &Item<'_>) -> Self {
+    pub(in crate::cache) fn of(item: &Item<'_>) -> Self {
         let mut hash = Xxh3::new();
         hash.update(item.content_type);
         hash.update(&[0]);
@@ -31,7 +31,7 @@ impl EntrySummary {
         Self { key: key_hash(item.key), version: item.version, checksum: hash.digest() as u32 }
     }
 
-    fn digest(&self) -> u64 {
+    pub(in crate::cache) fn digest(&self) -> u64 {
         let numbers = [self.key, self.version.epoch.get(), self.version.sequence, u64::from(self.checksum)];
         let mut bytes = [0; 32];
         bytes.chunks_exact_mut(8).zip(numbers).for_each(|(to, number)| to.copy_from_slice(&number.to_le_bytes()));
@@ -47,12 +47,12 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    fn of(bits: u8, key: u64) -> u32 {
+    pub(in crate::cache) fn of(bits: u8, key: u64) -> u32 {
         // Two shifts, because a single shift by 64 would overflow when `bits` is 0.
         (key >> 32 >> (32 - bits.min(BITS_MAX))) as u32
     }
 
-    fn has(self, key: u64) -> bool {
+    pub(in crate::cache) fn has(self, key: u64) -> bool {
         Self::of(self.bits, key) == self.number
     }
 }

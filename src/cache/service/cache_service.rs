@@ -39,10 +39,10 @@ pub struct CacheConfig {
 
 /// The distributed cache: one bounded map per partition owned.
 pub struct CacheService {
-    store: Arc<CacheStore>,
-    process: Process,
-    limits: Limits,
-    node: NodeName,
+    pub(super) store: Arc<CacheStore>,
+    pub(super) process: Process,
+    pub(super) limits: Limits,
+    pub(super) node: NodeName,
     /// The near cache that the node's front ends read through.
     pub(super) near: OnceLock<Weak<NearCache>>,
     pub(super) loads: Loads,

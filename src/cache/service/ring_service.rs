@@ -43,7 +43,8 @@ impl Service for CacheService {
     /// discarded.
     async fn on_release(&self, grants: &[Grant], why: Release) -> Result<(), BoxError> {
         if why == Release::Handoff {
-            join_all(grants.iter().map(|grant| self.flusher().write_before_release(grant))).await;
+            let flusher = self.flusher();
+            join_all(grants.iter().map(|grant| flusher.write_before_release(grant))).await;
         }
         if why == Release::Lost {
             let alone = grants.iter().filter(|grant| grant.log().is_none());

@@ -112,7 +112,7 @@ struct InvalidationPass {
 
 impl BoundedMap {
     /// Creates a map with zero capacity; resize it before use. `seed` seeds the key hashes.
-    pub(super) fn new(seed: u64) -> Self {
+    pub(in crate::cache) fn new(seed: u64) -> Self {
         let out = EvictionCollector::default();
         Self {
             entries: build(1, ASSUMED_WEIGHT, out.clone()),
@@ -131,7 +131,7 @@ impl BoundedMap {
     }
 
     /// The least capacity at which an entry of this weight is admitted.
-    pub(super) fn capacity_to_hold(weight: u64) -> u64 {
+    pub(in crate::cache) fn capacity_to_hold(weight: u64) -> u64 {
         weight + weight / 8 + 1
     }
 
@@ -158,7 +158,7 @@ impl BoundedMap {
     }
 
     /// The live entry with this key; does not count as a use of it.
-    pub(super) fn look(&self, key: &[u8], now: Time) -> Option<Item<'_>> {
+    pub(in crate::cache) fn look(&self, key: &[u8], now: Time) -> Option<Item<'_>> {
         self.peek(self.digest(key), now).filter(|item| item.key == key)
     }
 
@@ -226,7 +226,7 @@ impl BoundedMap {
     }
 
     /// Inserts or replaces an entry. Returns the counts of entries removed for it, and whether it was admitted.
-    pub(super) fn insert(&mut self, item: &Item<'_>, now: Time) -> (RemovalCounts, bool) {
+    pub(in crate::cache) fn insert(&mut self, item: &Item<'_>, now: Time) -> (RemovalCounts, bool) {
         let mut gone = RemovalCounts::default();
         let digest = self.digest(item.key);
         // An entry that grows in place can evict itself. A second, fresh insert frees the space first.
@@ -337,7 +337,7 @@ impl BoundedMap {
     }
 
     /// Changes the capacity, evicting what no longer fits.
-    pub(super) fn resize(&mut self, capacity: u64, now: Time) -> RemovalCounts {
+    pub(in crate::cache) fn resize(&mut self, capacity: u64, now: Time) -> RemovalCounts {
         self.capacity = capacity;
         self.resizes += 1;
         self.log.size_for(capacity);

@@ -26,22 +26,22 @@ pub(in crate::cache) struct Budget {
 }
 
 impl Budget {
-    pub(super) fn new(bound: u64) -> Self {
+    pub(in crate::cache) fn new(bound: u64) -> Self {
         Self { bound, free: bound, reserved: 0, capacities: BTreeMap::new() }
     }
 
     /// Registers a partition with zero capacity.
-    pub(super) fn add(&mut self, partition: PartitionId) {
+    pub(in crate::cache) fn add(&mut self, partition: PartitionId) {
         self.capacities.entry(partition).or_insert(0);
     }
 
     /// Removes a partition and frees its capacity.
-    pub(super) fn remove(&mut self, partition: PartitionId) {
+    pub(in crate::cache) fn remove(&mut self, partition: PartitionId) {
         self.free += self.capacities.remove(&partition).unwrap_or(0);
     }
 
     /// The partition's capacity in bytes.
-    pub(super) fn capacity(&self, partition: PartitionId) -> u64 {
+    pub(in crate::cache) fn capacity(&self, partition: PartitionId) -> u64 {
         self.capacities.get(&partition).copied().unwrap_or(0)
     }
 
@@ -52,7 +52,7 @@ impl Budget {
 
     /// Grows a partition towards `wanted` as far as is fair, and to `required` even at the expense of smaller
     /// partitions. Returns the partitions that must first shrink to their new [`Budget::capacity`].
-    pub(super) fn grow(&mut self, partition: PartitionId, wanted: u64, required: u64) -> Vec<PartitionId> {
+    pub(in crate::cache) fn grow(&mut self, partition: PartitionId, wanted: u64, required: u64) -> Vec<PartitionId> {
         let Some(&before) = self.capacities.get(&partition) else { return Vec::new() };
         let step = self.step();
         let from_free = self.free.min(wanted.saturating_sub(before).max(step));
@@ -79,18 +79,18 @@ impl Budget {
     }
 
     /// Unassigned memory.
-    pub(super) fn free(&self) -> u64 {
+    pub(in crate::cache) fn free(&self) -> u64 {
         self.free
     }
 
     /// Memory available to all partitions together.
-    pub(super) fn for_entries(&self) -> u64 {
+    pub(in crate::cache) fn for_entries(&self) -> u64 {
         self.bound - self.reserved
     }
 
     /// Sets the reservation, capped at half the limit. It comes from free memory first, then from the largest
     /// partitions. Returns the partitions that must shrink to their new [`Budget::capacity`].
-    pub(super) fn reserve(&mut self, bytes: u64) -> Vec<PartitionId> {
+    pub(in crate::cache) fn reserve(&mut self, bytes: u64) -> Vec<PartitionId> {
         let (bytes, step) = (bytes.min(self.bound / 2), self.step());
         let mut shrunk = Vec::new();
         while self.free + self.reserved < bytes {
@@ -109,7 +109,7 @@ impl Budget {
     }
 
     /// Frees capacity that exceeds `weight` by more than two steps. Returns whether the capacity was reduced.
-    pub(super) fn release_unused(&mut self, partition: PartitionId, weight: u64) -> bool {
+    pub(in crate::cache) fn release_unused(&mut self, partition: PartitionId, weight: u64) -> bool {
         let step = self.step();
         let Some(capacity) = self.capacities.get_mut(&partition) else { return false };
         let enough = weight.saturating_add(step);
@@ -133,13 +133,13 @@ impl Budget {
 /// The ring's memory use, and the spare memory available to it.
 #[derive(Debug, Default)]
 pub(in crate::cache) struct RingReservation {
-    retained_bytes: AtomicU64,
+    pub(in crate::cache) retained_bytes: AtomicU64,
     /// The unused part of the limit.
-    unused_bytes: AtomicU64,
+    pub(in crate::cache) unused_bytes: AtomicU64,
 }
 
 impl RingReservation {
-    pub(super) fn set_unused(&self, bytes: u64) {
+    pub(in crate::cache) fn set_unused(&self, bytes: u64) {
         self.unused_bytes.store(bytes, Ordering::Relaxed);
     }
 }

@@ -80,10 +80,10 @@ pub(in crate::cache) struct ChangeDecodeError(String);
 
 impl<'a> Effect<'a> {
     /// A no-op, because no entry has an empty key.
-    pub(super) const NOTHING: Self = Self::Delete { key: b"" };
+    pub(in crate::cache) const NOTHING: Self = Self::Delete { key: b"" };
 
     /// `behind` is the prefix length of the backing store that must receive the write.
-    pub(super) fn encode(&self, executed: Option<ExecutedWrite>, behind: Option<u16>) -> Bytes {
+    pub(in crate::cache) fn encode(&self, executed: Option<ExecutedWrite>, behind: Option<u16>) -> Bytes {
         let hint = match self {
             Self::Set { key, value, content_type, .. } => key.len() + value.len() + content_type.len(),
             Self::Delete { key } | Self::Lifetime { key, .. } => key.len(),
@@ -113,7 +113,7 @@ impl<'a> Effect<'a> {
     }
 
     /// Returns the effect, the dedup record, and the prefix length of the backing store that must receive the write.
-    pub(super) fn decode(body: &'a [u8]) -> Result<(Self, ChangeDedup, Option<u16>), ChangeDecodeError> {
+    pub(in crate::cache) fn decode(body: &'a [u8]) -> Result<(Self, ChangeDedup, Option<u16>), ChangeDecodeError> {
         let Some((format, rest)) = body.split_first() else {
             return Err(ChangeDecodeError("the change is empty".to_owned()));
         };

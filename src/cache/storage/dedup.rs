@@ -33,15 +33,15 @@ const TRANSIT_TIME_MAX: Duration = WRITE_TIMEOUT;
 /// Identifies a write that must be executed at most once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cache) struct DedupKey {
-    pub(super) once: Once,
+    pub(in crate::cache) once: Once,
     /// XXH3-64 of the request's content.
-    pub(super) fingerprint: u64,
+    pub(in crate::cache) fingerprint: u64,
 }
 
 impl DedupKey {
     /// `body` is the request's content other than operation and key. It must exclude the consistency level, which may
     /// differ in a retry.
-    pub(super) fn of(request: &Request, once: Once, body: &[u8]) -> Self {
+    pub(in crate::cache) fn of(request: &Request, once: Once, body: &[u8]) -> Self {
         let mut hash = Xxh3::new();
         for part in [request.operation.as_bytes(), &request.key, body] {
             hash.update(&(part.len() as u64).to_le_bytes());
@@ -118,7 +118,7 @@ impl Default for DedupTable {
 
 impl DedupTable {
     /// Creates a table for a partition whose history before `now` is unknown.
-    pub(super) fn with_unknown_history(now: Time) -> Self {
+    pub(in crate::cache) fn with_unknown_history(now: Time) -> Self {
         Self { unrecorded_until: Some(now), owner_lacks_ids: true, ..Self::default() }
     }
 
@@ -126,7 +126,7 @@ impl DedupTable {
     ///
     /// # Errors
     /// The request ID was used for a different request, or the request is too old for its outcome to be known.
-    pub(super) fn look_up(&self, named: &DedupKey) -> Result<Option<(Version, DedupOutcome)>, ServiceError> {
+    pub(in crate::cache) fn look_up(&self, named: &DedupKey) -> Result<Option<(Version, DedupOutcome)>, ServiceError> {
         let DedupKey { once: Once { id, first_sent, again }, fingerprint: asks } = *named;
         if let Some(known) = self.by_id.get(&id).and_then(|version| self.find(*version)) {
             if known.executed.fingerprint == asks {
@@ -151,7 +151,7 @@ impl DedupTable {
     }
 
     /// Records a write that was executed here or replicated from the owner.
-    pub(super) fn record(&mut self, one: DedupRecord) {
+    pub(in crate::cache) fn record(&mut self, one: DedupRecord) {
         if let Some(known) = self.by_id.get(&one.executed.id).copied() {
             if known >= one.version {
                 return;
@@ -214,7 +214,7 @@ impl DedupTable {
     }
 
     /// Drops expired records.
-    pub(super) fn expire(&mut self, now: Time) {
+    pub(in crate::cache) fn expire(&mut self, now: Time) {
         while self.records.front().is_some_and(|oldest| now.since(oldest.at) > DEDUP_RETENTION) {
             self.drop_oldest();
         }
@@ -225,7 +225,7 @@ impl DedupTable {
 
     /// Returns up to `max_records` of the newest records, oldest first, and the time up to which executed writes may be
     /// missing from them.
-    pub(super) fn newest(&self, most: usize) -> (impl Iterator<Item = &DedupRecord>, Option<Time>) {
+    pub(in crate::cache) fn newest(&self, most: usize) -> (impl Iterator<Item = &DedupRecord>, Option<Time>) {
         let skipped = self.records.len().saturating_sub(most);
         let last_skipped = skipped.checked_sub(1).and_then(|at| self.records.get(at)).map(|kept| kept.at);
         (self.records.range(skipped..), self.dropped_until.max(self.unrecorded_until).max(last_skipped))

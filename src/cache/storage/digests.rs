@@ -34,7 +34,7 @@ impl Partition {
     }
 
     /// One digest for each group of keys.
-    pub(super) fn digests(&self, bits: u8, now: Time) -> Vec<u64> {
+    pub(in crate::cache) fn digests(&self, bits: u8, now: Time) -> Vec<u64> {
         let mut digests = vec![0_u64; 1 << bits.min(BITS_MAX)];
         self.for_each_live(now, |_, item| {
             let summary = EntrySummary::of(item);
@@ -47,7 +47,7 @@ impl Partition {
 
     /// Returns the summaries of a group's entries, and whether the partition is complete, meaning that nothing was
     /// evicted.
-    pub(super) fn summaries(&self, group: Group, now: Time) -> (Vec<EntrySummary>, bool) {
+    pub(in crate::cache) fn summaries(&self, group: Group, now: Time) -> (Vec<EntrySummary>, bool) {
         let mut summaries = Vec::new();
         self.for_each_live(now, |_, item| {
             if group.has(key_hash(item.key)) {

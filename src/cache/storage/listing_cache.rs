@@ -27,7 +27,7 @@ pub(in crate::cache) struct CachedListing {
 pub(in crate::cache) struct Listings(Mutex<VecDeque<CachedListing>>);
 
 impl Listings {
-    fn find(&self, id: u64, partition: PartitionId, now: Time) -> Option<Selected> {
+    pub(in crate::cache) fn find(&self, id: u64, partition: PartitionId, now: Time) -> Option<Selected> {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         kept.retain(|listing| now.since(listing.last_used) < LISTING_TTL);
         let listing = kept.iter_mut().find(|listing| (listing.id, listing.partition) == (id, partition))?;
@@ -35,7 +35,7 @@ impl Listings {
         Some(Arc::clone(&listing.entries))
     }
 
-    fn insert(&self, listing: CachedListing) {
+    pub(in crate::cache) fn insert(&self, listing: CachedListing) {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         kept.push_back(listing);
         if kept.len() > MAX_CACHED_LISTINGS {
@@ -44,7 +44,7 @@ impl Listings {
     }
 
     /// Drops idle listings.
-    pub(super) fn expire(&self, now: Time) {
+    pub(in crate::cache) fn expire(&self, now: Time) {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         kept.retain(|listing| now.since(listing.last_used) < LISTING_TTL);
     }

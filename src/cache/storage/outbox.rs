@@ -126,10 +126,10 @@ pub(in crate::cache) struct DueWrite {
 /// A pending write that the database has rejected.
 #[derive(Debug)]
 pub(in crate::cache) struct Rejection {
-    pub(super) prefix: Box<[u8]>,
-    pub(super) key: Box<[u8]>,
-    pub(super) version: Version,
-    pub(super) reason: String,
+    pub(in crate::cache) prefix: Box<[u8]>,
+    pub(in crate::cache) key: Box<[u8]>,
+    pub(in crate::cache) version: Version,
+    pub(in crate::cache) reason: String,
 }
 
 /// One partition's pending writes to one database, that is, for one key prefix.
@@ -187,7 +187,7 @@ impl Outbox {
     }
 
     /// Queues a write at a replica, without scheduling a flush.
-    pub(super) fn follow(&mut self, prefix: &[u8], version: Version, key: &[u8], entry: Written<'_>) {
+    pub(in crate::cache) fn follow(&mut self, prefix: &[u8], version: Version, key: &[u8], entry: Written<'_>) {
         self.enqueue(prefix, version, version, key, entry);
     }
 
@@ -284,7 +284,7 @@ impl Outbox {
     }
 
     /// Removes a write that the database has rejected, and records the reason.
-    pub(super) fn mark_rejected(&mut self, prefix: &[u8], version: Version, reason: &str) {
+    pub(in crate::cache) fn mark_rejected(&mut self, prefix: &[u8], version: Version, reason: &str) {
         let Some(queue) = self.queues.get_mut(prefix) else { return };
         if let Some(pending) = queue.pending.remove(&version) {
             queue.by_key.remove(&pending.key);

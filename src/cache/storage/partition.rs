@@ -49,17 +49,17 @@ impl Tenure {
 /// The state protected by a partition's lock.
 #[derive(Debug)]
 pub(in crate::cache) struct PartitionData {
-    pub(super) map: BoundedMap,
+    pub(in crate::cache) map: BoundedMap,
     tenure: Tenure,
     /// Version of the last write applied to the map.
     last: Version,
     /// Deduplication records of writes with a request ID.
-    pub(super) dedup: DedupTable,
-    pub(super) permits: Permits,
+    pub(in crate::cache) dedup: DedupTable,
+    pub(in crate::cache) permits: Permits,
     /// Recently written keys, for near caches.
-    pub(super) recent: RecentWrites,
+    pub(in crate::cache) recent: RecentWrites,
     /// Writes that the backing database does not have yet.
-    pub(super) outbox: Outbox,
+    pub(in crate::cache) outbox: Outbox,
     /// The replication log, while this node is the owner.
     log: Option<Weak<dyn ChangeLog>>,
 }
@@ -124,17 +124,17 @@ impl PartitionData {
     }
 
     /// The version of the next write by the owner of this epoch.
-    pub(super) fn next_version(&self, epoch: Epoch) -> Version {
+    pub(in crate::cache) fn next_version(&self, epoch: Epoch) -> Version {
         let sequence = if self.last.epoch == epoch { self.last.sequence } else { 0 };
         Version { epoch, sequence: sequence + 1 }
     }
 
     /// Records `version` as the last write.
-    pub(super) fn wrote(&mut self, version: Version) {
+    pub(in crate::cache) fn wrote(&mut self, version: Version) {
         self.last = version;
     }
 
-    pub(super) fn last_version(&self) -> Version {
+    pub(in crate::cache) fn last_version(&self) -> Version {
         self.last
     }
 
@@ -146,7 +146,7 @@ impl PartitionData {
 
 #[derive(Debug)]
 pub(in crate::cache) struct Partition {
-    pub(super) id: PartitionId,
+    pub(in crate::cache) id: PartitionId,
     data: RwLock<PartitionData>,
     /// The store's count of memory releases when this partition was last denied memory. While the count is unchanged,
     /// asking again is pointless.
@@ -155,7 +155,13 @@ pub(in crate::cache) struct Partition {
 
 impl Partition {
     /// Creates an empty partition. Unless it is owned, its write history is unknown until its data arrives.
-    pub(super) fn new(id: PartitionId, tenure: Tenure, seed: u64, now: Time, all: &Arc<PendingWrites>) -> Self {
+    pub(in crate::cache) fn new(
+        id: PartitionId,
+        tenure: Tenure,
+        seed: u64,
+        now: Time,
+        all: &Arc<PendingWrites>,
+    ) -> Self {
         let memory = if matches!(tenure, Tenure::Owned(_)) {
             DedupTable::default()
         } else {
@@ -168,15 +174,15 @@ impl Partition {
         Self { id, data: RwLock::new(held), denied_at: Mutex::new(None) }
     }
 
-    pub(super) fn read(&self) -> RwLockReadGuard<'_, PartitionData> {
+    pub(in crate::cache) fn read(&self) -> RwLockReadGuard<'_, PartitionData> {
         self.data.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn write(&self) -> RwLockWriteGuard<'_, PartitionData> {
+    pub(in crate::cache) fn write(&self) -> RwLockWriteGuard<'_, PartitionData> {
         self.data.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn denied_at(&self) -> MutexGuard<'_, Option<u64>> {
+    pub(in crate::cache) fn denied_at(&self) -> MutexGuard<'_, Option<u64>> {
         self.denied_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -10,21 +10,21 @@ use crate::types::{PartitionId, Striped};
 pub(in crate::cache) struct PartitionTable(Striped<RwLock<BTreeMap<PartitionId, Arc<Partition>>>>);
 
 impl PartitionTable {
-    pub(super) fn get(&self, id: PartitionId) -> Option<Arc<Partition>> {
+    pub(in crate::cache) fn get(&self, id: PartitionId) -> Option<Arc<Partition>> {
         self.0.at(id.index()).read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
     }
 
-    pub(super) fn insert(&self, partition: Arc<Partition>) {
+    pub(in crate::cache) fn insert(&self, partition: Arc<Partition>) {
         let id = partition.id;
         self.0.at(id.index()).write().unwrap_or_else(PoisonError::into_inner).insert(id, partition);
     }
 
-    pub(super) fn remove(&self, id: PartitionId) -> Option<Arc<Partition>> {
+    pub(in crate::cache) fn remove(&self, id: PartitionId) -> Option<Arc<Partition>> {
         self.0.at(id.index()).write().unwrap_or_else(PoisonError::into_inner).remove(&id)
     }
 
     /// All partitions, sorted by ID.
-    pub(super) fn all(&self) -> Vec<Arc<Partition>> {
+    pub(in crate::cache) fn all(&self) -> Vec<Arc<Partition>> {
         let mut all = Vec::new();
         for stripe in self.0.iter() {
             all.extend(stripe.read().unwrap_or_else(PoisonError::into_inner).values().cloned());

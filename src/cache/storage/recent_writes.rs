@@ -56,7 +56,7 @@ impl RecentWrites {
 
     /// Returns the hashes of the keys written since `position`, or `None` if they are unknown or `position` is not in
     /// this history. Starts or extends tracking.
-    fn since(&mut self, position: Option<Version>, last: Version, now: Time) -> Option<Vec<u64>> {
+    pub(super) fn since(&mut self, position: Option<Version>, last: Version, now: Time) -> Option<Vec<u64>> {
         let until = now + TRACK_AFTER_POLL;
         let Some(recent) = self.0.as_mut().filter(|recent| now <= recent.until) else {
             self.0 = Some(Writes { after: last, writes: VecDeque::new(), until });

@@ -150,7 +150,7 @@ pub(in crate::cache) struct SnapshotWriter {
 
 impl SnapshotWriter {
     /// Starts a snapshot of the entries that the partition has now.
-    pub(super) fn new(partition: Arc<Partition>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
+    pub(in crate::cache) fn new(partition: Arc<Partition>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
         let began = clock.now();
         let left = partition.read().map.digests();
         let (hash, chunks, entries, done) = (Xxh3::new(), 0, 0, false);
@@ -172,12 +172,17 @@ impl SnapshotWriter {
     }
 
     /// Starts a snapshot of the given entries only.
-    pub(super) fn of(partition: Arc<Partition>, left: Vec<KeyDigest>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
+    pub(in crate::cache) fn of(
+        partition: Arc<Partition>,
+        left: Vec<KeyDigest>,
+        max_bytes: usize,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
         Self { left, pending: Some(VecDeque::new()), ..Self::new(partition, max_bytes, clock) }
     }
 
     /// Makes this a snapshot for a replica's full sync.
-    pub(super) fn for_replica(self) -> Self {
+    pub(in crate::cache) fn for_replica(self) -> Self {
         Self { for_replica: true, ..self }
     }
 
@@ -275,7 +280,7 @@ impl WireDedupRecords {
 }
 
 impl ReceivedDedupRecords {
-    pub(super) fn merge_into(self, memory: &mut DedupTable) {
+    pub(in crate::cache) fn merge_into(self, memory: &mut DedupTable) {
         memory.merge(self.all, self.dropped_until);
     }
 }
@@ -414,13 +419,13 @@ fn open(chunk: &Bytes, tag: u8, position: usize) -> Result<&[u8], SnapshotError>
 
 impl VerifiedSnapshot<'_> {
     /// Takes the deduplication records, given that the last chunk was created `waited` before `now`.
-    pub(super) fn dedup_records(&mut self, now: Time, waited: Duration) -> Option<ReceivedDedupRecords> {
+    pub(in crate::cache) fn dedup_records(&mut self, now: Time, waited: Duration) -> Option<ReceivedDedupRecords> {
         self.records.take().map(|told| told.at(now, waited))
     }
 
     /// Passes each entry to `take`, with its times adjusted for a last chunk created `waited` before `now`. Entries
     /// whose TTL has elapsed are passed as expired.
-    pub(super) fn for_each(
+    pub(in crate::cache) fn for_each(
         &self,
         now: Time,
         waited: Duration,

@@ -48,7 +48,7 @@ pub struct Held {
 }
 
 impl Held {
-    pub(super) fn add(&mut self, other: Self) {
+    pub(in crate::cache) fn add(&mut self, other: Self) {
         self.entries += other.entries;
         self.with_ttl += other.with_ttl;
         self.bytes += other.bytes;
@@ -57,15 +57,15 @@ impl Held {
 
 #[derive(Debug, Default)]
 pub(in crate::cache) struct Counters {
-    pub(super) hits: Striped<AtomicU64>,
-    pub(super) misses: Striped<AtomicU64>,
-    pub(super) expired: AtomicU64,
-    pub(super) evicted: AtomicU64,
-    pub(super) failures: AtomicU64,
+    pub(in crate::cache) hits: Striped<AtomicU64>,
+    pub(in crate::cache) misses: Striped<AtomicU64>,
+    pub(in crate::cache) expired: AtomicU64,
+    pub(in crate::cache) evicted: AtomicU64,
+    pub(in crate::cache) failures: AtomicU64,
 }
 
 impl Counters {
-    pub(super) fn gone(&self, gone: RemovalCounts) {
+    pub(in crate::cache) fn gone(&self, gone: RemovalCounts) {
         add(&self.evicted, gone.evicted);
         add(&self.expired, gone.expired);
     }
@@ -74,9 +74,9 @@ impl Counters {
 /// Repair counters since the process started.
 #[derive(Debug, Default)]
 pub(in crate::cache) struct RepairCounters {
-    compared: AtomicU64,
-    repaired: AtomicU64,
-    fetched_bytes: AtomicU64,
+    pub(in crate::cache) compared: AtomicU64,
+    pub(in crate::cache) repaired: AtomicU64,
+    pub(in crate::cache) fetched_bytes: AtomicU64,
 }
 
 /// Adds to a statistics counter, with relaxed ordering.

@@ -164,7 +164,7 @@ pub(in crate::cache) struct NearEntries {
 }
 
 impl NearEntries {
-    pub(super) fn new(
+    pub(in crate::cache) fn new(
         max_bytes: u64,
         max_staleness: Duration,
         partitions: PartitionCount,

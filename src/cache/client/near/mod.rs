@@ -21,7 +21,7 @@ use crate::types::{Consistency, Process, ReadFrom};
 
 /// The near cache shared by a client and its clones.
 pub(in crate::cache) struct NearCache {
-    entries: Arc<NearEntries>,
+    pub(super) entries: Arc<NearEntries>,
     /// A client without a near cache, used to reach the owners.
     client: CacheClient,
     process: Process,
@@ -45,12 +45,16 @@ impl NearCache {
         Self { entries: Arc::new(entries), client, process, poller: Mutex::default() }
     }
 
-    pub(super) fn stats(&self) -> NearStats {
+    pub(in crate::cache) fn stats(&self) -> NearStats {
         self.entries.stats()
     }
 
     /// A client that reads through this near cache, or `None` if a read at this level must bypass it.
-    pub(super) fn reader(self: Arc<Self>, level: Option<Consistency>, timeout: Duration) -> Option<CacheClient> {
+    pub(in crate::cache) fn reader(
+        self: Arc<Self>,
+        level: Option<Consistency>,
+        timeout: Duration,
+    ) -> Option<CacheClient> {
         let mut client = self.client.clone().with_timeouts(timeout, timeout);
         (client.consistency, client.read_from, client.near) = (level, Some(ReadFrom::Available), Some(self));
         client.near()?;
@@ -58,7 +62,7 @@ impl NearCache {
     }
 
     #[inline]
-    fn answer(self: &Arc<Self>, key: &Bytes) -> Option<(GetReply, Duration)> {
+    pub(super) fn answer(self: &Arc<Self>, key: &Bytes) -> Option<(GetReply, Duration)> {
         let Hit { reply, age, needs_refetch: is_due } = self.entries.get(key)?;
         if is_due {
             let (near, key) = (Arc::clone(self), key.clone());
@@ -74,7 +78,7 @@ impl NearCache {
         reading.end(&answer);
     }
 
-    fn begin(&self, key: &Bytes) -> NearRequestGuard<'_> {
+    pub(super) fn begin(&self, key: &Bytes) -> NearRequestGuard<'_> {
         let caller = &self.client.caller;
         let Some(partition) = caller.partition_of(key).filter(|partition| !caller.owns(*partition)) else {
             return NearRequestGuard::bypass(self, key);
@@ -122,7 +126,7 @@ pub(super) struct NearRequestGuard<'n> {
 }
 
 impl<'n> NearRequestGuard<'n> {
-    fn bypass(near: &'n NearCache, key: &Bytes) -> Self {
+    pub(super) fn bypass(near: &'n NearCache, key: &Bytes) -> Self {
         Self { near, key: key.clone(), reading: None, is_cached: false }
     }
 

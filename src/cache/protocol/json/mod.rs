@@ -90,7 +90,7 @@ impl<'a> RequestFields<'a> {
     }
 
     /// The command name of a batch item.
-    pub(super) fn command(&self) -> Result<String, ServiceError> {
+    pub(in crate::cache) fn command(&self) -> Result<String, ServiceError> {
         let missing = || bad_request("batch: field \"command\" is missing; expected a command name such as \"get\"");
         text_of("command", self.command.ok_or_else(missing)?)
     }
@@ -168,7 +168,7 @@ impl<'a> RequestFields<'a> {
         Ok(condition)
     }
 
-    pub(super) fn consistency(&self) -> Result<Option<Consistency>, ServiceError> {
+    pub(in crate::cache) fn consistency(&self) -> Result<Option<Consistency>, ServiceError> {
         let Some(raw) = self.consistency.filter(|raw| raw.get() != "null") else { return Ok(None) };
         let text: String = serde_json::from_str(raw.get()).map_err(|_| {
             let got = describe(raw);
@@ -178,7 +178,7 @@ impl<'a> RequestFields<'a> {
     }
 
     /// Whether the request allows the nearest replica to serve the read.
-    pub(super) fn reads_from_nearest(&self) -> Result<bool, ServiceError> {
+    pub(in crate::cache) fn reads_from_nearest(&self) -> Result<bool, ServiceError> {
         match self.read_from.map(RawValue::get) {
             None | Some("null") => Ok(false),
             Some("\"nearest\"") => Ok(true),

@@ -31,13 +31,13 @@ mod tests;
 
 pub use backing::backing_store::{BackingStore, Loader, MAX_LOADED_AT_ONCE};
 pub use backing::source::LoadStats;
-pub use backing::writer::{Turn, WriteError, Writer, Written};
+pub use backing::writer::{WriteError, WriteFence, Writer, Written};
 pub use client::batch::MAX_BATCH;
 pub use client::cache_client::CacheClient;
 pub use client::load::LoadError;
 pub use client::replicated_map::ReplicatedMap;
 pub use client::selection::{HotKey, KeysPage, Selection};
-pub use client::watch::{EntryChange, EntryEvent, EntryWatch, Watched};
+pub use client::watch::{EntryChange, EntryEvent, EntryWatch, WatchFilter};
 pub use model::condition::{Condition, MAX_VERSIONS, Matching, PRECONDITION_FAILED};
 pub use model::content_type::{ContentType, MAX_CONTENT_TYPE_BYTES};
 pub use model::limits::{
@@ -52,7 +52,7 @@ pub use protocol::plain;
 pub use service::cache_service::{CacheConfig, CacheService, OPERATIONS};
 pub use service::repair::RepairStats;
 pub use storage::snapshot::SnapshotError;
-pub use storage::stats::{CacheStats, Held};
+pub use storage::stats::{CacheStats, EntryTotals};
 
 pub use crate::service::NOT_ENOUGH_REPLICAS;
 pub use crate::types::{Version, VersionError};
@@ -65,3 +65,18 @@ pub(crate) use client::{batch, selection};
 pub(crate) use model::limits::MAX_PERMIT;
 pub(crate) use model::{content_type, merge, number, tags};
 pub(crate) use protocol::{command, json, misnamed_fields as meant, table};
+
+/// Former name of [`EntryTotals`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `EntryTotals`")]
+pub type Held = EntryTotals;
+
+/// Former name of [`WriteFence`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `WriteFence`")]
+pub type Turn = WriteFence;
+
+/// Former name of [`WatchFilter`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `WatchFilter`")]
+pub type Watched = WatchFilter;

@@ -17,10 +17,10 @@ use futures::{FutureExt, StreamExt};
 
 use super::backing_store::WriteMode;
 use super::source::BackingSource;
-use super::state::Loads;
-use super::writer::{Turn, WriteError, Writer, Written};
+use super::state::BackingState;
+use super::writer::{WriteError, WriteFence, Writer, Written};
 use crate::cache::client::cache_client::CacheClient;
-use crate::cache::engine::context::Write;
+use crate::cache::engine::context::CommandContext;
 use crate::cache::engine::store::CacheStore;
 use crate::cache::engine::writes;
 use crate::cache::model::condition::Condition;
@@ -28,7 +28,7 @@ use crate::cache::model::consistency;
 use crate::cache::model::content_type::ContentType;
 use crate::cache::model::tags::type_of;
 use crate::cache::protocol::command::Command;
-use crate::cache::storage::outbox::{DueWrite, Rejection, WriteStatus};
+use crate::cache::storage::outbox::{DatabaseRejection, DueWrite, WriteStatus};
 use crate::cache::storage::partition::Partition;
 use crate::cache::storage::stats::add;
 use crate::rpc::trace::{Span, SpanRole};
@@ -76,29 +76,26 @@ enum FlushOutcome {
 
 /// Flushes pending writes to the backing databases, and makes requests wait for them.
 pub(in crate::cache) struct FlushHandler<'a> {
-    pub(super) store: &'a Arc<CacheStore>,
-    pub(super) backing: &'a Loads,
+    pub(in crate::cache) store: &'a Arc<CacheStore>,
+    pub(in crate::cache) backing: &'a BackingState,
 }
 
 impl FlushHandler<'_> {
     /// The limit on pending bytes for each database.
-    fn unwritten_max_bytes(&self) -> u64 {
+    fn pending_max_bytes(&self) -> u64 {
         self.store.bound_bytes / PENDING_MEMORY_DIVISOR / self.backing.writer_count() as u64
     }
 
     /// Describes the first database that is failing or falling behind.
     pub(in crate::cache) fn database_problem(&self) -> Option<String> {
         self.backing.sources.iter().find_map(|source| {
-            let unwritten = self.store.pending_writes.bytes_of(&source.store.prefix);
+            let pending = self.store.pending_writes.bytes_of(&source.store.prefix);
             let waits = || {
-                format!(
-                    "{unwritten} bytes of writes to '{}…' are pending",
-                    String::from_utf8_lossy(&source.store.prefix)
-                )
+                format!("{pending} bytes of writes to '{}…' are pending", String::from_utf8_lossy(&source.store.prefix))
             };
-            if unwritten > 0 && source.fails_writes.load(Ordering::Relaxed) {
+            if pending > 0 && source.fails_writes.load(Ordering::Relaxed) {
                 Some(format!("{}: {}", waits(), source.last_error()))
-            } else if unwritten > self.unwritten_max_bytes() / 2 {
+            } else if pending > self.pending_max_bytes() / 2 {
                 Some(format!("{}, more than half of the limit", waits()))
             } else {
                 (source.fails_loads.load(Ordering::Relaxed)
@@ -115,7 +112,7 @@ impl FlushHandler<'_> {
         let (mut pauses, mut begun) = (BTreeMap::<Destination, Duration>::new(), BTreeMap::<Destination, Epoch>::new());
         loop {
             tokio::select! {
-                busy = self.store.pending_writes.busy() => {
+                busy = self.store.pending_writes.take_scheduled() => {
                     for partition in busy {
                         for prefix in self.pending_prefixes(partition) {
                             let destination = Destination { partition, prefix };
@@ -126,9 +123,9 @@ impl FlushHandler<'_> {
                         }
                     }
                 }
-                Some((destination, tried, epoch)) = writing.next() => {
+                Some((destination, outcome, epoch)) = writing.next() => {
                     in_flight.remove(&destination);
-                    match tried {
+                    match outcome {
                         FlushOutcome::Done | FlushOutcome::More => drop(pauses.remove(&destination)),
                         FlushOutcome::Blocked(reason) | FlushOutcome::Failed(reason) => {
                             let pause = next_pause(pauses.get(&destination).copied());
@@ -160,8 +157,8 @@ impl FlushHandler<'_> {
     /// The prefixes with pending writes, if this node owns the partition.
     fn pending_prefixes(&self, partition: PartitionId) -> Vec<Box<[u8]>> {
         let Some(partition) = self.store.partition(partition) else { return Vec::new() };
-        let held = partition.read();
-        if held.owner().is_some() { held.outbox.prefixes() } else { Vec::new() }
+        let data = partition.read();
+        if data.owner().is_some() { data.outbox.prefixes() } else { Vec::new() }
     }
 
     async fn flush_prefix(
@@ -196,21 +193,21 @@ impl FlushHandler<'_> {
         let writing = self.write_batch(client, &destination, &*writer, begun, is_last_try);
         // The writer is user code and may hang or panic. In both cases the next attempt reads the progress from the
         // database.
-        let (tried, epoch) = match tokio::time::timeout(limit, AssertUnwindSafe(writing).catch_unwind()).await {
+        let (outcome, epoch) = match tokio::time::timeout(limit, AssertUnwindSafe(writing).catch_unwind()).await {
             Ok(Ok(written)) => written,
             Ok(Err(_)) => (FlushOutcome::Failed("the writer panicked".to_owned()), None),
             Err(_) => (FlushOutcome::Failed(format!("the database did not respond within {limit:?}")), None),
         };
         drop(slot);
-        let has_failed = matches!(tried, FlushOutcome::Failed(_));
+        let has_failed = matches!(outcome, FlushOutcome::Failed(_));
         source.fails_writes.store(has_failed, Ordering::Relaxed);
         add(&self.backing.write_failures, has_failed.into());
-        match &tried {
+        match &outcome {
             // The store counts as failing until the next attempt.
             FlushOutcome::Failed(reason) => source.record_failure(self.store.now() + next_pause(pause), reason),
             FlushOutcome::Done | FlushOutcome::More | FlushOutcome::Blocked(_) => source.record_success(),
         }
-        (destination, tried, epoch)
+        (destination, outcome, epoch)
     }
 
     async fn write_batch(
@@ -222,17 +219,18 @@ impl FlushHandler<'_> {
         is_last_try: bool,
     ) -> (FlushOutcome, Option<Epoch>) {
         let Some(partition) = self.store.partition(*id) else { return (FlushOutcome::Done, None) };
-        let turn = partition.read().owner().map(|token| Turn { ring: token.ring, partition: *id, epoch: token.epoch });
-        let Some(turn) = turn else { return (FlushOutcome::Done, None) };
-        if begun != Some(turn.epoch) {
-            match writer.begin(turn).await {
+        let fence =
+            partition.read().owner().map(|token| WriteFence { ring: token.ring, partition: *id, epoch: token.epoch });
+        let Some(fence) = fence else { return (FlushOutcome::Done, None) };
+        if begun != Some(fence.epoch) {
+            match writer.begin(fence).await {
                 Ok(upto) => partition.write().outbox.mark_flushed(prefix, upto),
                 Err(error) => return (FlushOutcome::Failed(error.to_string()), None),
             }
         }
         // A rejected write is never sent again: its eviction may be executed at any moment.
-        if let Some(tried) = evict_rejected(client, &partition, prefix).await {
-            return (tried, Some(turn.epoch));
+        if let Some(outcome) = evict_rejected(client, &partition, prefix).await {
+            return (outcome, Some(fence.epoch));
         }
         let due: Vec<Written> = partition
             .read()
@@ -241,44 +239,44 @@ impl FlushHandler<'_> {
             .into_iter()
             .map(Written::from)
             .collect();
-        let Some(upto) = due.last().map(|last| last.version) else { return (FlushOutcome::Done, Some(turn.epoch)) };
+        let Some(upto) = due.last().map(|last| last.version) else { return (FlushOutcome::Done, Some(fence.epoch)) };
         // Wait for the replicas, so that the database is never ahead of the next owner's entries.
-        let copied = partition.read().replicated(upto);
-        if let Some(copied) = copied
-            && copied.await.is_err()
+        let replicated = partition.read().replicated(upto);
+        if let Some(replicated) = replicated
+            && replicated.await.is_err()
         {
             return (FlushOutcome::Done, None);
         }
         let (mut batch, mut rejected) = (&due[..], None);
         while let Some(upto) = batch.last().map(|last| last.version) {
-            match write_traced(writer, turn, batch).await {
+            match write_traced(writer, fence, batch).await {
                 Ok(()) => {
                     partition.write().outbox.mark_flushed(prefix, upto);
                     break;
                 }
                 Err(WriteError::NotYet { reason, .. }) if !is_last_try => {
-                    return (FlushOutcome::Blocked(reason), Some(turn.epoch));
+                    return (FlushOutcome::Blocked(reason), Some(fence.epoch));
                 }
                 Err(WriteError::Refused { number, reason } | WriteError::NotYet { number, reason }) => {
-                    let Some(refused) = batch.get(number) else {
-                        return (FlushOutcome::Failed(reason), Some(turn.epoch));
+                    let Some(write) = batch.get(number) else {
+                        return (FlushOutcome::Failed(reason), Some(fence.epoch));
                     };
                     // The writes before it go first: the replicas drop everything up to the rejected version.
-                    (batch, rejected) = (&batch[..number], Some((refused, reason)));
+                    (batch, rejected) = (&batch[..number], Some((write, reason)));
                 }
                 Err(error) => return (FlushOutcome::Failed(error.to_string()), None),
             }
         }
-        if let Some((refused, reason)) = rejected {
+        if let Some((write, reason)) = rejected {
             return (
-                self.handle_rejection(client, &partition, turn, prefix, writer, refused, &reason).await,
-                Some(turn.epoch),
+                self.handle_rejection(client, &partition, fence, prefix, writer, write, &reason).await,
+                Some(fence.epoch),
             );
         }
         // Best effort: if this is lost, the next owner reads the progress from the database.
         let client = client.clone().with_timeouts(NOTIFY_REPLICAS_TIMEOUT, NOTIFY_REPLICAS_TIMEOUT);
         let _ = client.call_partition(*id, &Command::Arrived { prefix, upto }).await;
-        (FlushOutcome::More, Some(turn.epoch))
+        (FlushOutcome::More, Some(fence.epoch))
     }
 
     /// Records a write that the database rejected, and evicts it from the cache.
@@ -286,26 +284,26 @@ impl FlushHandler<'_> {
         &self,
         client: &CacheClient,
         partition: &Partition,
-        turn: Turn,
+        fence: WriteFence,
         prefix: &[u8],
         writer: &dyn Writer,
-        refused: &Written,
+        write: &Written,
         reason: &str,
     ) -> FlushOutcome {
         add(&self.backing.rejected_writes, 1);
         if let Some(held_back) =
             self.backing.writer_of(prefix).and_then(|(source, ..)| source.warn_throttles[1].pass(self.store.now()))
         {
-            let (key, version) = (String::from_utf8_lossy(&refused.key), refused.version);
+            let (key, version) = (String::from_utf8_lossy(&write.key), write.version);
             tracing::warn!(%key, %version, reason, held_back, "the backing database rejected a write");
         }
-        if let Err(error) = writer.keep_refused(turn, refused, reason).await {
+        if let Err(error) = writer.keep_refused(fence, write, reason).await {
             return FlushOutcome::Failed(error.to_string());
         }
         {
-            let mut held = partition.write();
-            if held.serves(turn.epoch) {
-                held.outbox.note_rejection(prefix, refused.version, reason);
+            let mut data = partition.write();
+            if data.serves(fence.epoch) {
+                data.outbox.note_rejection(prefix, write.version, reason);
             }
         }
         evict_rejected(client, partition, prefix).await.unwrap_or(FlushOutcome::More)
@@ -326,12 +324,12 @@ impl FlushHandler<'_> {
         }
         // A retry of an executed write still gets its original response.
         if *mode == WriteMode::Through && source.is_failing(self.store.now()) && !was_executed() {
-            let trouble = source.last_error();
-            let message = format!("not executed: the backing database is not accepting writes: {trouble}");
+            let reason = source.last_error();
+            let message = format!("not executed: the backing database is not accepting writes: {reason}");
             return Some(Box::pin(std::future::ready(Err(ServiceError::new(ErrorCode::Unavailable, message)))));
         }
         let store = Arc::clone(self.store);
-        if store.pending_writes.bytes_of(&source.store.prefix) <= self.unwritten_max_bytes() {
+        if store.pending_writes.bytes_of(&source.store.prefix) <= self.pending_max_bytes() {
             return None;
         }
         Some(Box::pin(async move {
@@ -356,9 +354,15 @@ impl FlushHandler<'_> {
                 settled.as_mut().enable();
                 // Requests are no longer executed, so the writer cannot evict a rejected write itself.
                 let rejections: Vec<_> = partition.read().outbox.rejections().collect();
-                for Rejection { key, version, .. } in rejections {
-                    let write = Write { grant, key: &key, dedup_key: None, behind: None, is_backed: false };
-                    let _ = writes::delete(self.store, &write, &Condition::if_version(version));
+                for DatabaseRejection { key, version, .. } in rejections {
+                    let context = CommandContext {
+                        grant,
+                        key: &key,
+                        dedup_key: None,
+                        backing_prefix_len: None,
+                        is_backed: false,
+                    };
+                    let _ = writes::delete(self.store, &context, &Condition::if_version(version));
                 }
                 if partition.read().outbox.is_empty() {
                     return;
@@ -405,15 +409,15 @@ impl FlushHandler<'_> {
                 let mut settled = std::pin::pin!(settled.notified());
                 // Register before checking, so that no notification is missed.
                 settled.as_mut().enable();
-                let fate = partition.read().outbox.status(&key[..prefix_len], &key, version);
-                match fate {
+                let status = partition.read().outbox.status(&key[..prefix_len], &key, version);
+                match status {
                     WriteStatus::Flushed => return Ok(()),
                     WriteStatus::Rejected(reason) => {
                         // A replica that lacks the rejection would send the write again as the next owner.
                         let last = partition.read().last_version();
-                        let copied = partition.read().replicated(last);
-                        if let Some(copied) = copied {
-                            copied.await.map_err(|_| lost())?;
+                        let replicated = partition.read().replicated(last);
+                        if let Some(replicated) = replicated {
+                            replicated.await.map_err(|_| lost())?;
                         }
                         let message = format!("not executed: the backing database rejected the write: {reason}");
                         return Err(ServiceError::new(ErrorCode::WriteRefused, message));
@@ -431,7 +435,7 @@ impl FlushHandler<'_> {
 /// request, so that it cannot overlap a handoff.
 async fn evict_rejected(client: &CacheClient, partition: &Partition, prefix: &[u8]) -> Option<FlushOutcome> {
     let rejection = || partition.read().outbox.rejections().find(|one| *one.prefix == *prefix);
-    let Rejection { key, version, .. } = rejection()?;
+    let DatabaseRejection { key, version, .. } = rejection()?;
     let client = client.clone().with_consistency(Consistency::Eventual);
     let evict = Command::Evict { condition: Condition::if_version(version) };
     // A partition that is being released does it without the request.
@@ -459,11 +463,11 @@ async fn evict_rejected(client: &CacheClient, partition: &Partition, prefix: &[u
 }
 
 /// Writes a batch in its own trace, because a transaction serves many requests that may have completed long ago.
-async fn write_traced(writer: &dyn Writer, turn: Turn, writes: &[Written]) -> Result<(), WriteError> {
+async fn write_traced(writer: &dyn Writer, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
     let span = Span::below(Some(""), SpanRole::Client, || "database transaction".to_owned());
-    span.set_number("nats_ring.partition", turn.partition.get().into());
+    span.set_number("nats_ring.partition", fence.partition.get().into());
     span.set_number("nats_ring.writes", writes.len() as i64);
-    writer.write(turn, writes).await.inspect_err(|_| span.fail("not_written"))
+    writer.write(fence, writes).await.inspect_err(|_| span.fail("not_written"))
 }
 
 fn next_pause(last: Option<Duration>) -> Duration {

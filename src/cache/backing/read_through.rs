@@ -13,7 +13,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
 use super::source::BackingSource;
-use super::state::{LoadRequest, Loads};
+use super::state::{BackingState, LoadRequest};
 use crate::cache::client::cache_client::CacheClient;
 use crate::cache::client::load::{LoadDecision, LoadPermitGuard, get_or_acquire_permit};
 use crate::cache::engine::store::CacheStore;
@@ -42,19 +42,19 @@ pub(in crate::cache) enum KeyNeed {
 
 /// Loads entries from the backing stores into the cache.
 pub(in crate::cache) struct LoadHandler<'a> {
-    pub(super) store: &'a CacheStore,
-    pub(super) backing: &'a Loads,
+    pub(in crate::cache) store: &'a CacheStore,
+    pub(in crate::cache) backing: &'a BackingState,
 }
 
 impl LoadHandler<'_> {
     pub(in crate::cache) async fn load_loop(&self, client: CacheClient) {
         // A loaded value can be reloaded, so it need not wait for replicas.
         let client = client.with_consistency(Consistency::Eventual);
-        let mut orders = self.backing.inbox.lock().await;
+        let mut requests = self.backing.inbox.lock().await;
         let mut in_flight = FuturesUnordered::new();
         loop {
             tokio::select! {
-                Some(order) = orders.recv() => in_flight.push(self.run_load(&client, order)),
+                Some(request) = requests.recv() => in_flight.push(self.run_load(&client, request)),
                 Some(()) = in_flight.next() => {}
             }
         }
@@ -73,14 +73,15 @@ impl LoadHandler<'_> {
             if !client.owns(key) {
                 return Ok(());
             }
-            let turn = get_or_acquire_permit(client, key, source.store.timeout * 2, Some(source.store.grace())).await;
-            let (permit, old) = match turn.map_err(service_error)? {
+            let decision =
+                get_or_acquire_permit(client, key, source.store.timeout * 2, Some(source.store.grace())).await;
+            let (permit, old) = match decision.map_err(service_error)? {
                 LoadDecision::Found(_) | LoadDecision::Missing => return Ok(()),
                 LoadDecision::Load(permit, old) => (LoadPermitGuard::new(client, permit, key), old),
             };
             // If a stale value exists, do not wait for a database that is known to be failing.
             let found = tokio::select! {
-                found = self.find(client, source, key) => found,
+                found = self.fetch(client, source, key) => found,
                 () = source.on_failure.notified(), if old.is_some() => return Ok(()),
             };
             let stored = match found {
@@ -115,7 +116,7 @@ impl LoadHandler<'_> {
     }
 
     /// Fetches a key's value. A pending write takes precedence, because it is newer than the database's value.
-    async fn find(
+    async fn fetch(
         &self,
         client: &CacheClient,
         source: &BackingSource,
@@ -123,8 +124,8 @@ impl LoadHandler<'_> {
     ) -> Result<Option<NewEntry>, ServiceError> {
         let partition = client.caller.partition_of(key).and_then(|id| self.store.partition(id));
         let pending = partition.and_then(|partition| {
-            let held = partition.read();
-            let pending = held.owner().and_then(|_| held.outbox.pending(key))?;
+            let data = partition.read();
+            let pending = data.owner().and_then(|_| data.outbox.pending(key))?;
             Some(pending.map(|(value, kind)| (Bytes::copy_from_slice(value), Bytes::copy_from_slice(type_of(kind)))))
         });
         match pending {
@@ -164,18 +165,18 @@ impl LoadHandler<'_> {
     /// What must happen before a request for this key can execute.
     pub(in crate::cache) fn key_need(&self, id: PartitionId, key: &[u8], source: &BackingSource, now: Time) -> KeyNeed {
         let Some(partition) = self.store.partition(id) else { return KeyNeed::Nothing };
-        let held = partition.read();
-        let pending = held.outbox.pending(key);
+        let data = partition.read();
+        let pending = data.outbox.pending(key);
         if pending.is_some() && source.store.is_written_through() {
-            let mut settled = Box::pin(Arc::clone(&held.outbox.settled).notified_owned());
+            let mut settled = Box::pin(Arc::clone(&data.outbox.settled).notified_owned());
             // Register while the lock is held, so that no notification is missed.
             settled.as_mut().enable();
             return KeyNeed::WriteOutcome(settled);
         }
-        match (held.map.look(key, now), pending) {
+        match (data.map.peek_key(key, now), pending) {
             // A pending write or delete is newer than the database's value.
             (None, Some(None)) | (Some(_), Some(_)) => KeyNeed::Nothing,
-            (None, _) if held.permits.is_missing(key, now) => KeyNeed::Nothing,
+            (None, _) if data.permits.is_missing(key, now) => KeyNeed::Nothing,
             (None, _) => KeyNeed::Entry,
             (Some(item), None) => {
                 let late = item.remaining(now).and_then(|left| source.store.grace().checked_sub(left));

@@ -43,7 +43,7 @@ struct QueuedLoad {
 }
 
 /// A backing store with its load queue and health.
-pub(super) struct BackingSource {
+pub(in crate::cache) struct BackingSource {
     pub(super) store: BackingStore,
     queue: Mutex<VecDeque<QueuedLoad>>,
     slots: Semaphore,
@@ -62,11 +62,11 @@ pub(super) struct BackingSource {
     pub(super) on_failure: Notify,
     /// The last error message.
     last_error: Mutex<String>,
-    counts: Counts,
+    counters: LoadCounters,
 }
 
 #[derive(Default)]
-struct Counts {
+struct LoadCounters {
     loaded: AtomicU64,
     missing: AtomicU64,
     failed: AtomicU64,
@@ -75,13 +75,13 @@ struct Counts {
 
 impl BackingSource {
     pub(super) fn new(store: BackingStore) -> Self {
-        let (slots, writing) = (Semaphore::new(store.concurrency), Semaphore::new(store.concurrency));
+        let (slots, write_slots) = (Semaphore::new(store.concurrency), Semaphore::new(store.concurrency));
         let batch_max = AtomicUsize::new(MAX_LOADED_AT_ONCE);
         Self {
             store,
             queue: Mutex::default(),
             slots,
-            write_slots: writing,
+            write_slots,
             batch_max,
             failing_until: AtomicU64::new(0),
             fails_writes: AtomicBool::new(false),
@@ -89,11 +89,11 @@ impl BackingSource {
             last_error: Mutex::default(),
             on_failure: Notify::new(),
             warn_throttles: [(); 2].map(|()| Throttle::new(WARN_INTERVAL)),
-            counts: Counts::default(),
+            counters: LoadCounters::default(),
         }
     }
 
-    pub(super) fn has_writer(&self) -> bool {
+    pub(in crate::cache) fn has_writer(&self) -> bool {
         self.store.writer.is_some()
     }
 
@@ -146,14 +146,14 @@ impl BackingSource {
     }
 
     pub(super) fn stats(&self) -> LoadStats {
-        let Counts { loaded, missing, failed, calls } = &self.counts;
+        let LoadCounters { loaded, missing, failed, calls } = &self.counters;
         LoadStats { loaded: read(loaded), missing: read(missing), failed: read(failed), calls: read(calls) }
     }
 
     async fn load_batch(&self, wanted: Vec<QueuedLoad>) {
         let keys: Vec<Bytes> = wanted.iter().map(|wanted| wanted.key.clone()).collect();
         let count = keys.len();
-        add(&self.counts.calls, 1);
+        add(&self.counters.calls, 1);
         let found = match self.call(keys).await {
             Ok(found) if found.len() == count => found.into_iter().map(Ok).collect(),
             Ok(found) => {
@@ -161,16 +161,16 @@ impl BackingSource {
             }
             Err(error) => vec![Err(self.failure(error.to_string())); count],
         };
-        for (QueuedLoad { reply: told, .. }, found) in wanted.into_iter().zip(found) {
+        for (QueuedLoad { reply, .. }, found) in wanted.into_iter().zip(found) {
             let counted = match &found {
-                Ok(Some(_)) => &self.counts.loaded,
-                Ok(None) => &self.counts.missing,
-                Err(_) => &self.counts.failed,
+                Ok(Some(_)) => &self.counters.loaded,
+                Ok(None) => &self.counters.missing,
+                Err(_) => &self.counters.failed,
             };
             add(counted, 1);
             self.fails_loads.store(found.is_err(), Ordering::Relaxed);
             // The requester may have given up.
-            let _ = told.send(found);
+            let _ = reply.send(found);
         }
     }
 

@@ -27,13 +27,13 @@ const RELEASE_DEADLINE_RESET: Duration = Duration::from_secs(60);
 type LoadFuture = Shared<BoxFuture<'static, Result<(), ServiceError>>>;
 
 pub(super) struct LoadRequest {
-    source: Arc<BackingSource>,
-    key: Bytes,
-    done: oneshot::Sender<Result<(), ServiceError>>,
+    pub(super) source: Arc<BackingSource>,
+    pub(super) key: Bytes,
+    pub(super) done: oneshot::Sender<Result<(), ServiceError>>,
 }
 
 /// A node's backing stores, with their loads in flight and their counters.
-pub(in crate::cache) struct Loads {
+pub(in crate::cache) struct BackingState {
     /// Sorted by descending prefix length.
     pub(super) sources: Vec<Arc<BackingSource>>,
     in_flight: Mutex<HashMap<Bytes, LoadFuture>>,
@@ -54,18 +54,19 @@ pub(in crate::cache) struct Loads {
     release_deadline: Mutex<Time>,
 }
 
-impl Loads {
+impl BackingState {
     pub(in crate::cache) fn new(stores: Vec<BackingStore>) -> Self {
         let mut sources: Vec<_> = stores.into_iter().map(|store| Arc::new(BackingSource::new(store))).collect();
         sources.sort_by_key(|source| std::cmp::Reverse(source.store.prefix.len()));
-        let (orders, inbox) = mpsc::channel(MAX_LOADS_IN_FLIGHT);
-        let (under_way, inbox, hurry) = (Mutex::default(), tokio::sync::Mutex::new(inbox), CancellationToken::new());
+        let (requests, inbox) = mpsc::channel(MAX_LOADS_IN_FLIGHT);
+        let (in_flight, inbox, flush_now) =
+            (Mutex::default(), tokio::sync::Mutex::new(inbox), CancellationToken::new());
         Self {
             sources,
-            in_flight: under_way,
-            requests: orders,
+            in_flight,
+            requests,
             inbox,
-            flush_now: hurry,
+            flush_now,
             abandoned_writes: AtomicU64::new(0),
             others_remain: OnceLock::new(),
             write_failures: AtomicU64::new(0),
@@ -125,8 +126,8 @@ impl Loads {
             return ended.clone();
         }
         let (done, ended) = oneshot::channel();
-        let order = LoadRequest { source: Arc::clone(source), key: key.clone(), done };
-        if in_flight.len() >= MAX_LOADS_IN_FLIGHT || self.requests.try_send(order).is_err() {
+        let request = LoadRequest { source: Arc::clone(source), key: key.clone(), done };
+        if in_flight.len() >= MAX_LOADS_IN_FLIGHT || self.requests.try_send(request).is_err() {
             let message = format!("not executed: this node is already loading {MAX_LOADS_IN_FLIGHT} keys; retry later");
             return std::future::ready(Err(ServiceError::new(ErrorCode::Overloaded, message))).boxed().shared();
         }

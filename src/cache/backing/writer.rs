@@ -11,7 +11,7 @@ use crate::types::{Epoch, PartitionId, Version};
 
 /// A fencing token for a partition's writes. A higher epoch belongs to a later owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Turn {
+pub struct WriteFence {
     /// The ring's unique ID, which distinguishes it from other rings with the same name.
     pub ring: Uuid,
     /// The partition being written.
@@ -45,7 +45,7 @@ impl Written {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
-    /// A later owner has begun its turn, so this one is fenced.
+    /// A later owner has begun writing, so this one is fenced.
     #[error("another node has taken over this partition")]
     Over,
     /// The database holds another ring's data.
@@ -75,17 +75,17 @@ pub enum WriteError {
 /// Writes entries to where a [`Loader`](crate::cache::Loader) finds them. A call that panics counts as [`WriteError::Failed`].
 #[async_trait]
 pub trait Writer: Send + Sync + 'static {
-    /// Begins an owner's turn, fencing all earlier owners. Returns the version up to which this partition has been
+    /// Begins an owner's writes, fencing all earlier owners. Returns the version up to which this partition has been
     /// written, by any owner.
-    async fn begin(&self, turn: Turn) -> Result<Version, WriteError>;
+    async fn begin(&self, fence: WriteFence) -> Result<Version, WriteError>;
 
     /// Atomically applies `writes` and records the last one's version as the partition's progress. Must fail if a later
-    /// turn has begun.
-    async fn write(&self, turn: Turn, writes: &[Written]) -> Result<(), WriteError>;
+    /// owner has begun.
+    async fn write(&self, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError>;
 
     /// Records a write that the database rejected and that the cache therefore drops. Does nothing by default.
-    async fn keep_refused(&self, turn: Turn, refused: &Written, reason: &str) -> Result<(), WriteError> {
-        let _ = (turn, refused, reason);
+    async fn keep_refused(&self, fence: WriteFence, rejected: &Written, reason: &str) -> Result<(), WriteError> {
+        let _ = (fence, rejected, reason);
         Ok(())
     }
 }

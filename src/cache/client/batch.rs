@@ -60,7 +60,7 @@ pub(crate) fn for_headers(client: CacheClient, headers: &[(String, String)]) -> 
 /// # Errors
 /// `bad_request` if the body is malformed, `too_large` if it has too many commands, `overloaded` if the node is busy
 /// with other large batches. Nothing is executed in these cases.
-pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usize) -> Result<Bytes, ServiceError> {
+pub(crate) async fn run(client: &CacheClient, body: &[u8], response_max_bytes: usize) -> Result<Bytes, ServiceError> {
     let commands = commands(body)?;
     let _slots = acquire_slots(commands.len()).await?;
     let fields: Vec<_> = commands.into_iter().map(|item| RequestFields::read("batch", item.get().as_bytes())).collect();
@@ -71,30 +71,30 @@ pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usi
         items
             .iter()
             .flatten()
-            .map(|(command, own, key)| own.as_deref().unwrap_or(client).one_call(key.clone(), command)),
+            .map(|(command, own_client, key)| own_client.as_deref().unwrap_or(client).batch_call(key.clone(), command)),
     );
     let mut replies = client.call_all(calls).await.into_iter();
-    let mut answers = Vec::from(&br#"{"answers":["#[..]);
+    let mut responses = Vec::from(&br#"{"answers":["#[..]);
     for (number, item) in items.into_iter().enumerate() {
-        let answer = match item {
-            Ok((command, own, key)) => match replies.next() {
+        let response = match item {
+            Ok((command, own_client, key)) => match replies.next() {
                 // The owner runs an older version. Sent singly, the command falls back to a form that it knows.
                 Some(Err(CallError::Service(error))) if is_unknown_command(&error) => {
-                    render_result(&command, own.as_deref().unwrap_or(client).run(key, &command).await)
+                    render_result(&command, own_client.as_deref().unwrap_or(client).run(key, &command).await)
                 }
                 Some(reply) => render_result(&command, reply),
                 None => Bytes::new(),
             },
             Err(error) => render_error(&error.code, &error.message),
         };
-        let fits = answers.len() + answer.len() + 200 <= answer_max_bytes;
+        let fits = responses.len() + response.len() + 200 <= response_max_bytes;
         let too_much = || too_large("the result does not fit in the batch response; send this command separately");
-        let answer = if fits { answer } else { render_error(&too_much().code, &too_much().message) };
-        answers.extend_from_slice(if number > 0 { b"," } else { b"" });
-        answers.extend_from_slice(&answer);
+        let response = if fits { response } else { render_error(&too_much().code, &too_much().message) };
+        responses.extend_from_slice(if number > 0 { b"," } else { b"" });
+        responses.extend_from_slice(&response);
     }
-    answers.extend_from_slice(b"]}");
-    Ok(answers.into())
+    responses.extend_from_slice(b"]}");
+    Ok(responses.into())
 }
 
 /// The client for the command at this index. If the batch has a request ID, each command derives its own from it.
@@ -109,9 +109,9 @@ async fn acquire_slots(commands: usize) -> Result<Option<SemaphorePermit<'static
     if commands <= SMALL_BATCH {
         return Ok(None);
     }
-    let turn = tokio::time::timeout(SLOT_TIMEOUT, COMMAND_SLOTS.acquire_many(commands as u32)).await;
+    let slots = tokio::time::timeout(SLOT_TIMEOUT, COMMAND_SLOTS.acquire_many(commands as u32)).await;
     let message = "not executed: this node is busy with other large batches; retry, or send smaller batches";
-    turn.map(Result::ok).map_err(|_| ServiceError::new(ErrorCode::Overloaded, message))
+    slots.map(Result::ok).map_err(|_| ServiceError::new(ErrorCode::Overloaded, message))
 }
 
 fn commands(body: &[u8]) -> Result<Vec<&RawValue>, ServiceError> {
@@ -155,14 +155,14 @@ pub(super) fn read<'a>(
     if let Some(name) = parsed.request_id {
         client = Cow::Owned(client.into_owned().with_request_id(name));
     }
-    let own = if let Cow::Owned(client) = client { Some(Box::new(client)) } else { None };
-    Ok((parsed.command, own, key))
+    let own_client = if let Cow::Owned(client) = client { Some(Box::new(client)) } else { None };
+    Ok((parsed.command, own_client, key))
 }
 
 fn render_result(command: &Command<'_>, reply: Result<Reply, CallError>) -> Bytes {
     let rendered = reply.and_then(|reply| {
-        let place = ResponseOrigin { node: &reply.node, partition: reply.partition, copies: Copies::ONE };
-        Ok(json::render_response(command, &decode_response(&reply)?, &place))
+        let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, copies: Copies::ONE };
+        Ok(json::render_response(command, &decode_response(&reply)?, &origin))
     });
     rendered.unwrap_or_else(|error| render_error(error.code(), &error.to_string()))
 }

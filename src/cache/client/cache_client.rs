@@ -57,8 +57,8 @@ impl CacheClient {
     pub fn new(caller: Arc<dyn Caller>, limits: Limits) -> Self {
         let (read_timeout, write_timeout) = (READ_TIMEOUT, WRITE_TIMEOUT);
         let (consistency, read_from) = (None, None);
-        let (named, tags, near) = (None, Bytes::new(), None);
-        Self { caller, limits, read_timeout, write_timeout, consistency, read_from, request_id: named, tags, near }
+        let (request_id, tags, near) = (None, Bytes::new(), None);
+        Self { caller, limits, read_timeout, write_timeout, consistency, read_from, request_id, tags, near }
     }
 
     /// Overrides the ring's consistency level for this client's reads and writes.
@@ -180,13 +180,13 @@ impl CacheClient {
         key: Bytes,
         command: &Command<'_>,
     ) -> Result<(Reply, Option<Duration>), CallError> {
-        let _write_guard = self.begin_writing(&key);
+        let _write_guard = self.begin_write(&key);
         self.request_anywhere(key, command).await
     }
 
     /// Sends a command to the owner, and tells the near cache that the key may be changing.
     pub(super) async fn call(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
-        let _write_guard = self.begin_writing(&key);
+        let _write_guard = self.begin_write(&key);
         self.request_owner(key, command, timeout).await
     }
 
@@ -270,7 +270,7 @@ impl CacheClient {
         tokio::time::timeout(timeout, retries).await.unwrap_or(Err(loading.into()))
     }
 
-    pub(super) fn one_call(&self, key: Bytes, command: &Command<'_>) -> Result<OneCall, CallError> {
+    pub(super) fn batch_call(&self, key: Bytes, command: &Command<'_>) -> Result<OneCall, CallError> {
         check_key(&key)?;
         let (payload, resend) = self.prepare_payload(&key, command)?;
         Ok(OneCall { key, partition: None, operation: command.name().to_owned(), payload, resend })
@@ -279,7 +279,7 @@ impl CacheClient {
     /// Like `send_all`, but tells the near cache that the keys are being written.
     pub(super) async fn call_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
         let keys = calls.iter().flatten().map(|call| &call.key);
-        let _write_guards: Vec<_> = keys.filter_map(|key| self.begin_writing(key)).collect();
+        let _write_guards: Vec<_> = keys.filter_map(|key| self.begin_write(key)).collect();
         self.send_all(calls).await
     }
 
@@ -321,7 +321,7 @@ impl CacheClient {
     }
 
     /// Starts a read that missed in [`CacheClient::read_near`]. Concurrent misses on a key wait for the first one.
-    pub(super) async fn begin_reading(&self, key: &Bytes) -> NearLookup<'_> {
+    pub(super) async fn begin_read(&self, key: &Bytes) -> NearLookup<'_> {
         let Some(near) = self.near() else {
             // A client that reads a newer value by bypassing the near cache must not then read an older cached one.
             return NearLookup::Miss(self.near.as_deref().map(|near| NearRequestGuard::bypass(near, key)));
@@ -329,7 +329,7 @@ impl CacheClient {
         if let Some(first) = near.entries.in_flight(key) {
             // The semaphore is closed when the first read finishes.
             let _ = Box::pin(tokio::time::timeout(WAIT_FOR_OTHERS, first.acquire())).await;
-            if let Some((reply, age)) = near.answer(key) {
+            if let Some((reply, age)) = near.lookup(key) {
                 return NearLookup::Hit(reply, age);
             }
         }
@@ -339,11 +339,11 @@ impl CacheClient {
     /// Returns the cached response and an upper bound on its staleness.
     #[inline]
     pub(super) fn read_near(&self, key: &Bytes) -> Option<(GetReply, Duration)> {
-        self.near()?.answer(key)
+        self.near()?.lookup(key)
     }
 
     /// Starts one read of a batch, without waiting for concurrent reads.
-    pub(super) fn begin_one(&self, key: &Bytes) -> Option<NearRequestGuard<'_>> {
+    pub(super) fn begin_batch_read(&self, key: &Bytes) -> Option<NearRequestGuard<'_>> {
         match self.near() {
             Some(near) => Some(near.begin(key)),
             None => self.near.as_deref().map(|near| NearRequestGuard::bypass(near, key)),
@@ -352,7 +352,7 @@ impl CacheClient {
 
     /// Starts a write, or any other request that bypasses the near cache. Dropping the guard invalidates the key,
     /// whatever the outcome. An empty key invalidates everything.
-    pub(super) fn begin_writing(&self, key: &Bytes) -> Option<NearRequestGuard<'_>> {
+    pub(super) fn begin_write(&self, key: &Bytes) -> Option<NearRequestGuard<'_>> {
         self.near.as_deref().map(|near| NearRequestGuard::bypass(near, key))
     }
 

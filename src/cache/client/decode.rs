@@ -19,7 +19,7 @@ pub(crate) fn decode_response(reply: &Reply) -> Result<CacheResponse<'_>, CallEr
 
 pub(crate) fn decode_get_reply(reply: Reply) -> Result<GetReply, CallError> {
     let CacheResponse::Got(found) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
-    let found = found.as_ref().map(|found| entry(&reply, found)).transpose()?;
+    let found = found.as_ref().map(|found| cache_entry(&reply, found)).transpose()?;
     Ok(GetReply { node: reply.node, found })
 }
 
@@ -31,7 +31,7 @@ pub(crate) fn decode_inspect_reply(reply: Reply) -> Result<InspectReply, CallErr
 }
 
 /// Converts a found entry without copying: the result shares the reply's buffer.
-pub(super) fn entry(reply: &Reply, found: &FoundEntry<'_>) -> Result<CacheEntry, CallError> {
+pub(super) fn cache_entry(reply: &Reply, found: &FoundEntry<'_>) -> Result<CacheEntry, CallError> {
     let content_type = ContentType::from_stored(reply.payload.slice_ref(found.content_type));
     Ok(CacheEntry {
         value: reply.payload.slice_ref(found.value),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::cache_client::CacheClient;
-use super::decode::{decode_response, entry, unexpected};
+use super::decode::{cache_entry, decode_response, unexpected};
 use crate::cache::model::condition::{Condition, PRECONDITION_FAILED};
 use crate::cache::model::limits::LOADING;
 use crate::cache::model::replies::{CacheEntry, NewEntry};
@@ -109,10 +109,10 @@ pub(in crate::cache) async fn get_or_acquire_permit(
         reply => reply?,
     };
     match decode_response(&reply)? {
-        CacheResponse::Got(Some(found)) => Ok(LoadDecision::Found(entry(&reply, &found)?)),
+        CacheResponse::Got(Some(found)) => Ok(LoadDecision::Found(cache_entry(&reply, &found)?)),
         CacheResponse::Got(None) => Ok(LoadDecision::Missing),
         CacheResponse::Permitted { permit, old, .. } => {
-            Ok(LoadDecision::Load(permit, old.map(|found| entry(&reply, &found)).transpose()?))
+            Ok(LoadDecision::Load(permit, old.map(|found| cache_entry(&reply, &found)).transpose()?))
         }
         _ => Err(unexpected(&reply)),
     }
@@ -127,21 +127,21 @@ pub(super) async fn load_with_permit<E, F>(
 where
     F: Future<Output = Result<NewEntry, E>>,
 {
-    let held = LoadPermitGuard::new(client, permit, &key);
+    let guard = LoadPermitGuard::new(client, permit, &key);
     let new = load().await.map_err(LoadError::Load)?;
-    Ok(store_loaded(client, held, new).await?)
+    Ok(store_loaded(client, guard, new).await?)
 }
 
 pub(super) async fn store_loaded(
     client: &CacheClient,
-    held: LoadPermitGuard<'_>,
+    guard: LoadPermitGuard<'_>,
     new: NewEntry,
 ) -> Result<CacheEntry, CallError> {
-    let (key, permit) = (held.key, held.permit);
+    let (key, permit) = (guard.key, guard.permit);
     let NewEntry { value, content_type, ttl } = new.clone();
-    let version = match client.put(key.clone(), new, held.condition()).await {
+    let version = match client.put(key.clone(), new, guard.condition()).await {
         Ok(reply) => {
-            held.mark_used();
+            guard.mark_used();
             reply.version
         }
         Err(error) if error.code() == PRECONDITION_FAILED => match client.get(key.clone()).await?.found {

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::cache_client::{CacheClient, missing_result};
-use super::decode::{decode_get_reply, decode_inspect_reply, decode_response, entry, unexpected};
+use super::decode::{cache_entry, decode_get_reply, decode_inspect_reply, decode_response, unexpected};
 use super::load::{
     LoadDecision, LoadError, LoadPermitGuard, get_or_acquire_permit, known_missing, load_with_permit, store_loaded,
 };
@@ -15,7 +15,7 @@ use super::near::NearLookup;
 use super::replicated_map::ReplicatedMap;
 use crate::cache::model::condition::{Condition, PRECONDITION_FAILED};
 use crate::cache::model::content_type::ContentType;
-use crate::cache::model::limits::{DEFAULT_PERMIT_TTL, milliseconds};
+use crate::cache::model::limits::{DEFAULT_PERMIT_TTL, checked_ttl_ms};
 use crate::cache::model::replies::{
     AddReply, CacheEntry, ChangeReply, DeleteReply, GetOrSetReply, GetReply, IncrementReply, InspectReply, NewEntry,
     SetReply,
@@ -35,16 +35,16 @@ impl CacheClient {
         if let Some((reply, _)) = self.read_near(&key) {
             return Ok(reply);
         }
-        let reading = match self.begin_reading(&key).await {
+        let read_guard = match self.begin_read(&key).await {
             NearLookup::Hit(reply, _) => return Ok(reply),
-            NearLookup::Miss(reading) => reading,
+            NearLookup::Miss(read_guard) => read_guard,
         };
-        let answer = self.request_owner(key, &Command::Get, self.read_timeout).await;
-        let answer = answer.and_then(decode_get_reply).map(|reply| (reply, None));
-        if let Some(reading) = reading {
-            reading.end(&answer);
+        let response = self.request_owner(key, &Command::Get, self.read_timeout).await;
+        let response = response.and_then(decode_get_reply).map(|reply| (reply, None));
+        if let Some(read_guard) = read_guard {
+            read_guard.end(&response);
         }
-        answer.map(|(reply, _)| reply)
+        response.map(|(reply, _)| reply)
     }
 
     /// Reads an entry using the read preference set by [`CacheClient::with_reads_from`]. By default, and always at
@@ -58,16 +58,16 @@ impl CacheClient {
         if let Some((reply, age)) = self.read_near(&key) {
             return Ok((reply, Some(age)));
         }
-        let reading = match self.begin_reading(&key).await {
+        let read_guard = match self.begin_read(&key).await {
             NearLookup::Hit(reply, age) => return Ok((reply, Some(age))),
-            NearLookup::Miss(reading) => reading,
+            NearLookup::Miss(read_guard) => read_guard,
         };
-        let answer = self.request_anywhere(key, &Command::Get).await;
-        let answer = answer.and_then(|(reply, age)| Ok((decode_get_reply(reply)?, age)));
-        if let Some(reading) = reading {
-            reading.end(&answer);
+        let response = self.request_anywhere(key, &Command::Get).await;
+        let response = response.and_then(|(reply, age)| Ok((decode_get_reply(reply)?, age)));
+        if let Some(read_guard) = read_guard {
+            read_guard.end(&response);
         }
-        answer
+        response
     }
 
     /// Returns an entry's metadata. Does not count as a read or as a use of the entry.
@@ -104,7 +104,7 @@ impl CacheClient {
     pub async fn put(&self, key: Bytes, entry: NewEntry, condition: Condition) -> Result<SetReply, CallError> {
         self.check_entry(&entry)?;
         let NewEntry { value, content_type, ttl } = entry;
-        let ttl_ms = ttl.map(milliseconds).transpose()?;
+        let ttl_ms = ttl.map(checked_ttl_ms).transpose()?;
         self.store(
             key,
             &Command::Set { value: &value, content_type: &self.stored_type(&content_type), ttl_ms, condition },
@@ -154,7 +154,7 @@ impl CacheClient {
     /// # Errors
     /// As [`CacheClient::put`].
     pub async fn touch(&self, key: Bytes, ttl: Duration, condition: Condition) -> Result<ChangeReply, CallError> {
-        let ttl_ms = milliseconds(ttl)?;
+        let ttl_ms = checked_ttl_ms(ttl)?;
         self.change(key, &Command::Touch { ttl_ms, condition }).await
     }
 
@@ -173,7 +173,7 @@ impl CacheClient {
     /// Any routing error, or [`CallError::Service`] if the key or TTL is invalid, the entry is not an integer, or the
     /// sum overflows an `i64`.
     pub async fn increment(&self, key: Bytes, by: i64, ttl: Option<Duration>) -> Result<IncrementReply, CallError> {
-        let ttl_ms = ttl.map(milliseconds).transpose()?;
+        let ttl_ms = ttl.map(checked_ttl_ms).transpose()?;
         let reply = self.call(key, &Command::Increment { by, ttl_ms }, self.write_timeout).await?;
         let CacheResponse::Incremented { value, version } = decode_response(&reply)? else {
             return Err(unexpected(&reply));
@@ -187,7 +187,7 @@ impl CacheClient {
     /// # Errors
     /// As [`CacheClient::increment`], or if the entry is not a number.
     pub async fn add(&self, key: Bytes, by: Decimal, new_ttl: Option<Duration>) -> Result<AddReply, CallError> {
-        let new_ttl_ms = new_ttl.map(milliseconds).transpose()?;
+        let new_ttl_ms = new_ttl.map(checked_ttl_ms).transpose()?;
         let reply = self.run(key, &Command::Add { by, ttl_ms: None, new_ttl_ms }).await?;
         let (value, version) = match decode_response(&reply)? {
             CacheResponse::Sum { value, version } => (value, version),
@@ -202,9 +202,9 @@ impl CacheClient {
     /// # Errors
     /// As [`CacheClient::touch`].
     pub async fn get_and_touch(&self, key: Bytes, ttl: Duration) -> Result<GetReply, CallError> {
-        let reply = self.run(key, &Command::GetAndTouch { ttl_ms: milliseconds(ttl)? }).await?;
+        let reply = self.run(key, &Command::GetAndTouch { ttl_ms: checked_ttl_ms(ttl)? }).await?;
         let CacheResponse::Got(found) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
-        let found = found.as_ref().map(|found| entry(&reply, found)).transpose()?;
+        let found = found.as_ref().map(|found| cache_entry(&reply, found)).transpose()?;
         Ok(GetReply { node: reply.node, found })
     }
 
@@ -259,11 +259,11 @@ impl CacheClient {
     pub async fn get_or_set(&self, key: Bytes, new: NewEntry) -> Result<GetOrSetReply, CallError> {
         self.check_entry(&new)?;
         let NewEntry { value, content_type, ttl } = new;
-        let ttl_ms = ttl.map(milliseconds).transpose()?;
-        let operation = Command::GetOrSet { value: &value, content_type: &self.stored_type(&content_type), ttl_ms };
-        let reply = self.call(key, &operation, self.write_timeout).await?;
+        let ttl_ms = ttl.map(checked_ttl_ms).transpose()?;
+        let command = Command::GetOrSet { value: &value, content_type: &self.stored_type(&content_type), ttl_ms };
+        let reply = self.call(key, &command, self.write_timeout).await?;
         let (entry, stored) = match decode_response(&reply)? {
-            CacheResponse::Got(Some(found)) => (entry(&reply, &found)?, false),
+            CacheResponse::Got(Some(found)) => (cache_entry(&reply, &found)?, false),
             CacheResponse::Stored { version, .. } => {
                 (CacheEntry { value, content_type, version, age: Duration::ZERO, remaining_ttl: ttl }, true)
             }
@@ -320,16 +320,16 @@ impl CacheClient {
     where
         F: Future<Output = Result<Option<NewEntry>, E>>,
     {
-        let held = match get_or_acquire_permit(self, &key, DEFAULT_PERMIT_TTL, None).await? {
+        let guard = match get_or_acquire_permit(self, &key, DEFAULT_PERMIT_TTL, None).await? {
             LoadDecision::Found(entry) => return Ok(Some(entry)),
             LoadDecision::Missing => return Ok(None),
             LoadDecision::Load(permit, _) => LoadPermitGuard::new(self, permit, &key),
         };
         if let Some(new) = load().await.map_err(LoadError::Load)? {
-            return Ok(Some(store_loaded(self, held, new).await?));
+            return Ok(Some(store_loaded(self, guard, new).await?));
         }
-        match held.report_missing(missing_for).await {
-            Ok(()) => held.mark_used(),
+        match guard.report_missing(missing_for).await {
+            Ok(()) => guard.mark_used(),
             Err(error) if error.code() == PRECONDITION_FAILED => return Ok(self.get(key.clone()).await?.found),
             Err(error) => return Err(error.into()),
         }
@@ -372,14 +372,14 @@ impl CacheClient {
     pub async fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<GetReply, CallError>> {
         let near: Vec<_> = keys.iter().map(|key| self.read_near(key)).collect();
         let remote_keys = || keys.iter().zip(&near).filter(|(_, near)| near.is_none()).map(|(key, _)| key);
-        let readings: Vec<_> = remote_keys().map(|key| self.begin_one(key)).collect();
-        let calls = remote_keys().map(|key| self.one_call(key.clone(), &Command::Get)).collect();
-        let mut replies = self.send_all(calls).await.into_iter().zip(readings).map(|(reply, reading)| {
-            let answer = reply.and_then(decode_get_reply).map(|reply| (reply, None));
-            if let Some(reading) = reading {
-                reading.end(&answer);
+        let readings: Vec<_> = remote_keys().map(|key| self.begin_batch_read(key)).collect();
+        let calls = remote_keys().map(|key| self.batch_call(key.clone(), &Command::Get)).collect();
+        let mut replies = self.send_all(calls).await.into_iter().zip(readings).map(|(reply, read_guard)| {
+            let response = reply.and_then(decode_get_reply).map(|reply| (reply, None));
+            if let Some(read_guard) = read_guard {
+                read_guard.end(&response);
             }
-            answer.map(|(reply, _)| reply)
+            response.map(|(reply, _)| reply)
         });
         let answers = near.into_iter().map(|near| match near {
             Some((reply, _)) => Ok(reply),
@@ -395,7 +395,7 @@ impl CacheClient {
             let (ttl_ms, condition) = (new.ttl_ms()?, Condition::NONE);
             self.limits().check_value(&new.value)?;
             let (value, content_type) = (&new.value[..], &self.stored_type(&new.content_type)[..]);
-            self.one_call(key, &Command::Set { value, content_type, ttl_ms, condition })
+            self.batch_call(key, &Command::Set { value, content_type, ttl_ms, condition })
         };
         let calls = entries.into_iter().map(call).collect();
         let read = |reply: Reply| {
@@ -410,7 +410,7 @@ impl CacheClient {
     /// Deletes several entries. Results are in the order of the keys.
     pub async fn delete_many(&self, keys: Vec<Bytes>) -> Vec<Result<DeleteReply, CallError>> {
         let command = Command::Delete { condition: Condition::NONE };
-        let calls = keys.into_iter().map(|key| self.one_call(key, &command)).collect();
+        let calls = keys.into_iter().map(|key| self.batch_call(key, &command)).collect();
         let read = |reply: Reply| {
             let CacheResponse::Deleted { existed, version } = decode_response(&reply)? else {
                 return Err(unexpected(&reply));
@@ -441,12 +441,12 @@ impl CacheClient {
     async fn replace(&self, key: Bytes, command: &Command<'_>) -> Result<GetReply, CallError> {
         let reply = self.run(key, command).await?;
         let CacheResponse::Replaced { old, .. } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
-        let found = old.as_ref().map(|found| entry(&reply, found)).transpose()?;
+        let found = old.as_ref().map(|found| cache_entry(&reply, found)).transpose()?;
         Ok(GetReply { node: reply.node, found })
     }
 
-    async fn change(&self, key: Bytes, operation: &Command<'_>) -> Result<ChangeReply, CallError> {
-        let reply = self.call(key, operation, self.write_timeout).await?;
+    async fn change(&self, key: Bytes, command: &Command<'_>) -> Result<ChangeReply, CallError> {
+        let reply = self.call(key, command, self.write_timeout).await?;
         let CacheResponse::Changed(version) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
         Ok(ChangeReply { node: reply.node, version })
     }

@@ -108,8 +108,8 @@ impl CacheClient {
     ///
     /// # Errors
     /// The errors of any routed call, or `bad_request` if the selection or cursor is invalid.
-    pub async fn keys(&self, of: &Selection, cursor: Option<&str>, limit: usize) -> Result<KeysPage, CallError> {
-        of.check()?;
+    pub async fn keys(&self, selection: &Selection, cursor: Option<&str>, limit: usize) -> Result<KeysPage, CallError> {
+        selection.check()?;
         let begin = cursor.map_or(Ok(Cursor { partition: 0, after: None }), Cursor::read)?;
         let (limit, partitions) = (limit.clamp(1, PAGE_MAX), self.partitions()?);
         let (mut keys, mut at, mut ahead) = (Vec::new(), begin, 1);
@@ -118,7 +118,7 @@ impl CacheClient {
             let until = partitions.min(at.partition.saturating_add(ahead));
             let list = |partition: u16| {
                 let after = at.after.filter(|_| partition == at.partition);
-                (partition, Command::List { selector: of.selector(), after, limit: left })
+                (partition, Command::List { selector: selection.selector(), after, limit: left })
             };
             for (partition, reply) in self.query_partitions((at.partition..until).map(list)).await? {
                 let CacheResponse::Listed { keys: found, next } = decode_response(&reply)? else {
@@ -142,10 +142,10 @@ impl CacheClient {
     ///
     /// # Errors
     /// As [`CacheClient::keys`].
-    pub async fn count(&self, of: &Selection) -> Result<u64, CallError> {
-        of.check()?;
+    pub async fn count(&self, selection: &Selection) -> Result<u64, CallError> {
+        selection.check()?;
         let partitions = self.partitions()?;
-        let count = |partition| (partition, Command::Count(of.selector()));
+        let count = |partition| (partition, Command::Count(selection.selector()));
         let mut all = 0;
         for (_, reply) in self.query_partitions((0..partitions).map(count)).await? {
             let CacheResponse::Counted(count) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
@@ -161,15 +161,15 @@ impl CacheClient {
     /// As [`CacheClient::keys`], or `unavailable` while a node runs a release without invalidation. If other partitions
     /// may have applied the invalidation, the error has the code of the first failure and is [`CallError::Service`] or
     /// [`CallError::Unknown`].
-    pub async fn invalidate(&self, of: &Selection) -> Result<(), CallError> {
-        of.check()?;
-        if matches!(of, Selection::Prefix(prefix) if prefix.is_empty()) {
+    pub async fn invalidate(&self, selection: &Selection) -> Result<(), CallError> {
+        selection.check()?;
+        if matches!(selection, Selection::Prefix(prefix) if prefix.is_empty()) {
             // Usually caused by an unset variable.
             return Err(bad_request("invalidate: the prefix is empty; use \"all\" to invalidate every entry").into());
         }
         let partitions = self.partitions()?;
-        let _writing = self.begin_writing(&Bytes::new());
-        let invalidate = |partition| (partition, Command::Invalidate(of.selector()));
+        let _writing = self.begin_write(&Bytes::new());
+        let invalidate = |partition| (partition, Command::Invalidate(selection.selector()));
         invalidation_result(
             self.query_each((0..partitions).map(invalidate)).await?.into_values().map(|reply| reply.map(drop)),
         )
@@ -200,9 +200,9 @@ impl CacheClient {
     /// Invalidates entries in one partition and returns the invalidation's version. For simulation, and for nodes that
     /// invalidate their own partitions.
     #[doc(hidden)]
-    pub async fn invalidate_in(&self, partition: PartitionId, of: &Selection) -> Result<Version, CallError> {
-        let asked = std::iter::once((partition.get(), Command::Invalidate(of.selector())));
-        let replies = self.query_partitions(asked).await?;
+    pub async fn invalidate_in(&self, partition: PartitionId, selection: &Selection) -> Result<Version, CallError> {
+        let commands = std::iter::once((partition.get(), Command::Invalidate(selection.selector())));
+        let replies = self.query_partitions(commands).await?;
         let reply = replies.values().next().ok_or_else(|| bad_request("no partition was queried"))?;
         let CacheResponse::Stored { version, .. } = decode_response(reply)? else { return Err(unexpected(reply)) };
         Ok(version)
@@ -299,7 +299,7 @@ pub(crate) const SELECTION_OPERATIONS: [&str; 4] = ["keys", "count", "invalidate
 
 impl SelectionParams {
     /// Parses a JSON request body. An empty body sets no fields.
-    pub(crate) fn read(what: &str, body: &[u8]) -> Result<Self, ServiceError> {
+    pub(crate) fn read(operation: &str, body: &[u8]) -> Result<Self, ServiceError> {
         if body.trim_ascii().is_empty() {
             return Ok(Self::default());
         }
@@ -311,8 +311,8 @@ impl SelectionParams {
             Err(serde_json::Error::custom("the body is not an object"))
         };
         read.map_err(|error| {
-            let fields = if what == "hot" { "\"limit\"" } else { "\"prefix\", \"tag\" or \"all\"" };
-            bad_request(format!("{what}: expected a JSON object with {fields}: {error}"))
+            let fields = if operation == "hot" { "\"limit\"" } else { "\"prefix\", \"tag\" or \"all\"" };
+            bad_request(format!("{operation}: expected a JSON object with {fields}: {error}"))
         })
     }
 
@@ -327,32 +327,32 @@ impl SelectionParams {
     }
 
     /// Executes the operation and returns its JSON response. Invalidation requires an explicit selection.
-    pub(crate) async fn execute(self, client: &CacheClient, what: &str) -> Result<serde_json::Value, CallError> {
+    pub(crate) async fn execute(self, client: &CacheClient, operation: &str) -> Result<serde_json::Value, CallError> {
         let selection = self.selection()?;
         let is_for = [
-            ("limit", self.limit.is_some(), matches!(what, "keys" | "hot")),
-            ("cursor", self.cursor.is_some(), what == "keys"),
-            ("prefix, tag or all", selection.is_some(), what != "hot"),
+            ("limit", self.limit.is_some(), matches!(operation, "keys" | "hot")),
+            ("cursor", self.cursor.is_some(), operation == "keys"),
+            ("prefix, tag or all", selection.is_some(), operation != "hot"),
         ];
         if let Some((name, ..)) = is_for.into_iter().find(|(_, is_given, is_taken)| *is_given && !is_taken) {
-            return Err(bad_request(format!("not executed: {what} does not accept \"{name}\"")).into());
+            return Err(bad_request(format!("not executed: {operation} does not accept \"{name}\"")).into());
         }
         let client = &self.consistency.map_or_else(|| client.clone(), |level| client.clone().with_consistency(level));
-        if what == "invalidate" {
+        if operation == "invalidate" {
             let missing = || bad_request("invalidate: specify \"prefix\", \"tag\" or \"all\": true");
             client.invalidate(&selection.ok_or_else(missing)?).await?;
             return Ok(json!({ "invalidated": true }));
         }
         let selection = selection.unwrap_or(Selection::All);
-        if what == "count" {
+        if operation == "count" {
             return Ok(json!({ "count": client.count(&selection).await? }));
         }
-        let (usual, most) = if what == "hot" { (HOT_DEFAULT, HOT_MAX) } else { (PAGE_DEFAULT, PAGE_MAX) };
-        let limit = self.limit.unwrap_or(usual);
-        if !(1..=most).contains(&limit) {
-            return Err(bad_request(format!("\"limit\": {limit} is outside 1 to {most}")).into());
+        let (default, max) = if operation == "hot" { (HOT_DEFAULT, HOT_MAX) } else { (PAGE_DEFAULT, PAGE_MAX) };
+        let limit = self.limit.unwrap_or(default);
+        if !(1..=max).contains(&limit) {
+            return Err(bad_request(format!("\"limit\": {limit} is outside 1 to {max}")).into());
         }
-        if what == "hot" {
+        if operation == "hot" {
             let hot = client.hot_keys(limit).await?;
             let shown = |hot: &HotKey| {
                 let key = String::from_utf8_lossy(&hot.key);

@@ -70,7 +70,7 @@ pub enum EntryEvent {
 /// A filter on changes. An unset field matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Watched {
+pub struct WatchFilter {
     /// Only this key.
     pub key: Option<String>,
     /// Only keys with this prefix.
@@ -79,7 +79,7 @@ pub struct Watched {
     pub tag: Option<String>,
 }
 
-impl Watched {
+impl WatchFilter {
     /// Whether the change may affect an entry that the filter selects.
     pub fn covers(&self, change: &EntryChange) -> bool {
         let begins = |key: &str| self.prefix.as_ref().is_none_or(|prefix| key.starts_with(prefix));
@@ -89,9 +89,12 @@ impl Watched {
                 && begins(key)
                 && self.tag.as_ref().is_none_or(tagged);
         }
-        let Some(gone) = &change.prefix else { return true };
-        let key = self.key.as_ref().is_none_or(|key| key.starts_with(gone));
-        key && self.prefix.as_ref().is_none_or(|prefix| prefix.starts_with(gone) || gone.starts_with(prefix))
+        let Some(invalidated) = &change.prefix else { return true };
+        let key = self.key.as_ref().is_none_or(|key| key.starts_with(invalidated));
+        key && self
+            .prefix
+            .as_ref()
+            .is_none_or(|prefix| prefix.starts_with(invalidated) || invalidated.starts_with(prefix))
     }
 }
 
@@ -124,7 +127,7 @@ pub struct EntryWatch {
     announce_timer: Interval,
     round: u64,
     connects: u64,
-    soon: Option<DelayedEvent>,
+    delayed: Option<DelayedEvent>,
     is_ready: bool,
     nodes: HashMap<String, FeedPosition>,
     /// The newest version of each partition.
@@ -139,7 +142,7 @@ impl fmt::Debug for EntryWatch {
 }
 
 /// Delays an event until every node has received the announcement.
-fn soon(event: EntryEvent) -> Option<DelayedEvent> {
+fn delayed(event: EntryEvent) -> Option<DelayedEvent> {
     Some((Box::pin(tokio::time::sleep(ANNOUNCE_DELAY)), event))
 }
 
@@ -155,10 +158,10 @@ impl EntryWatch {
         bus.publish(Message { subject: interest.clone(), ..Message::default() }).await?;
         let mut announce_timer = tokio::time::interval(ANNOUNCE_INTERVAL);
         announce_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (connects, soon) = (bus.connects(), soon(EntryEvent::Watching));
+        let (connects, delayed) = (bus.connects(), delayed(EntryEvent::Watching));
         let (nodes, newest, due) = Default::default();
         let is_ready = false;
-        Ok(Self { bus, interest, messages, announce_timer, round: 0, connects, soon, is_ready, nodes, newest, due })
+        Ok(Self { bus, interest, messages, announce_timer, round: 0, connects, delayed, is_ready, nodes, newest, due })
     }
 
     /// Returns the next event, or `None` once the connection is permanently closed. Call it again promptly, because a
@@ -168,17 +171,17 @@ impl EntryWatch {
             if let Some(event) = self.due.pop_front() {
                 return Some(event);
             }
-            let is_soon = async {
-                match &mut self.soon {
+            let delay_elapsed = async {
+                match &mut self.delayed {
                     Some((sleep, _)) => sleep.await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 biased;
-                () = is_soon => {
+                () = delay_elapsed => {
                     self.is_ready = true;
-                    self.due.extend(self.soon.take().map(|(_, event)| event));
+                    self.due.extend(self.delayed.take().map(|(_, event)| event));
                 }
                 _ = self.announce_timer.tick() => self.announce().await,
                 message = self.messages.next() => self.on_message(&message?),
@@ -198,11 +201,11 @@ impl EntryWatch {
         }
         self.round += 1;
         let (before, round) = (self.nodes.len(), self.round);
-        self.nodes.retain(|_, heard| heard.round + SILENT_ROUNDS > round);
+        self.nodes.retain(|_, position| position.round + SILENT_ROUNDS > round);
         let connects = self.bus.connects();
         let reconnected = std::mem::replace(&mut self.connects, connects) != connects;
         if self.is_ready && (reconnected || self.nodes.len() < before) {
-            self.soon = soon(EntryEvent::Missed);
+            self.delayed = delayed(EntryEvent::Missed);
         }
     }
 

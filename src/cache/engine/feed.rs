@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-use super::context::Write;
+use super::context::CommandContext;
 use crate::cache::model::encoding::json_string;
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags::tags_of;
@@ -16,34 +16,40 @@ use crate::types::Version;
 const BUFFER_MAX_BYTES: usize = 4 * 1024 * 1024;
 
 #[derive(Debug, Default)]
-pub(super) struct ChangeFeed {
-    is_watched: AtomicBool,
+pub(in crate::cache) struct ChangeFeed {
+    pub(in crate::cache) is_watched: AtomicBool,
     buffer: Mutex<BufferedChanges>,
-    wake: Notify,
+    pub(in crate::cache) wake: Notify,
 }
 
 #[derive(Debug, Default)]
 pub(in crate::cache) struct BufferedChanges {
-    changes: Vec<String>,
+    pub(in crate::cache) changes: Vec<String>,
     bytes: usize,
-    missed: bool,
+    pub(in crate::cache) missed: bool,
 }
 
 impl ChangeFeed {
     /// Records a write or delete. Call it under the partition's lock, so that changes are in version order.
-    pub(super) fn record_change(&self, event: &str, write: &Write<'_>, version: Version, content_type: &[u8]) {
+    pub(super) fn record_change(
+        &self,
+        event: &str,
+        context: &CommandContext<'_>,
+        version: Version,
+        content_type: &[u8],
+    ) {
         if !self.is_watched() {
             return;
         }
         let text = |bytes: &[u8]| json_string(&String::from_utf8_lossy(bytes));
         let tags: Vec<String> = tags_of(content_type).map(text).collect();
-        let (key, partition, tags) = (text(write.key), write.grant.partition, tags.join(","));
+        let (key, partition, tags) = (text(context.key), context.grant.partition, tags.join(","));
         self.add(format!(
             r#"{{"event":"{event}","key":{key},"partition":{partition},"version":"{version}","tags":[{tags}]}}"#
         ));
     }
 
-    pub(super) fn record_invalidation(&self, selector: Selector<'_>, write: &Write<'_>, version: Version) {
+    pub(super) fn record_invalidation(&self, selector: Selector<'_>, context: &CommandContext<'_>, version: Version) {
         if !self.is_watched() {
             return;
         }
@@ -53,7 +59,7 @@ impl ChangeFeed {
             Selector::Prefix(prefix) => format!(r#""prefix":{}"#, text(prefix)),
             Selector::Tag(tag) => format!(r#""tag":{}"#, text(tag)),
         };
-        let partition = write.grant.partition;
+        let partition = context.grant.partition;
         self.add(format!(r#"{{"event":"invalidate",{what},"partition":{partition},"version":"{version}"}}"#));
     }
 
@@ -62,18 +68,18 @@ impl ChangeFeed {
     }
 
     fn add(&self, change: String) {
-        let mut waiting = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
-        if waiting.bytes > BUFFER_MAX_BYTES {
-            waiting.missed = true;
+        let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        if buffer.bytes > BUFFER_MAX_BYTES {
+            buffer.missed = true;
             return;
         }
-        waiting.bytes += change.len() + 1;
-        waiting.changes.push(change);
-        drop(waiting);
+        buffer.bytes += change.len() + 1;
+        buffer.changes.push(change);
+        drop(buffer);
         self.wake.notify_one();
     }
 
-    fn take(&self) -> BufferedChanges {
+    pub(in crate::cache) fn take(&self) -> BufferedChanges {
         std::mem::take(&mut *self.buffer.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

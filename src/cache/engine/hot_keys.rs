@@ -24,7 +24,7 @@ const PER_SECOND_MIN: u64 = 10;
 type Sketch = CuckooTopK<(PartitionId, Bytes)>;
 
 #[derive(Default)]
-pub(super) struct HotKeys {
+pub(in crate::cache) struct HotKeys {
     requests: Striped<AtomicU64>,
     windows: Mutex<Windows>,
 }
@@ -46,7 +46,7 @@ fn is_sampled(number: u64) -> bool {
 
 impl HotKeys {
     /// Counts a request for a key.
-    pub(super) fn record_request(&self, partition: PartitionId, key: &[u8], now: impl FnOnce() -> Time) {
+    pub(in crate::cache) fn record_request(&self, partition: PartitionId, key: &[u8], now: impl FnOnce() -> Time) {
         if is_sampled(self.requests.local().fetch_add(1, Ordering::Relaxed)) {
             let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
             windows.rotate(now());
@@ -65,11 +65,11 @@ impl HotKeys {
     }
 
     /// Requests per second of the most requested key.
-    pub(super) fn hottest(&self, now: Time) -> u64 {
+    pub(in crate::cache) fn hottest_rate(&self, now: Time) -> u64 {
         self.hottest_key(now).map_or(0, |(_, per_second)| per_second)
     }
 
-    pub(super) fn hottest_key(&self, now: Time) -> Option<(Bytes, u64)> {
+    pub(in crate::cache) fn hottest_key(&self, now: Time) -> Option<(Bytes, u64)> {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
         windows.rotate(now);
         windows
@@ -116,7 +116,7 @@ mod tests {
         assert_eq!(reported.first().map(|(key, _)| &key[..]), Some(&b"hot"[..]), "{reported:?}");
         let rate = reported[0].1;
         assert!((9_000..=11_000).contains(&rate), "50,000 in 5 s: {rate}");
-        assert_eq!((hot.hottest(at(11)), hot.for_partition(PartitionId::new(4), at(11))), (rate, vec![]));
-        assert_eq!(hot.hottest(at(17)), 0);
+        assert_eq!((hot.hottest_rate(at(11)), hot.for_partition(PartitionId::new(4), at(11))), (rate, vec![]));
+        assert_eq!(hot.hottest_rate(at(17)), 0);
     }
 }

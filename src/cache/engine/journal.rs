@@ -14,15 +14,15 @@ use crate::types::{PartitionId, Time};
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct CacheNotes {
+pub(in crate::cache) struct CacheJournal {
     /// Set only if the node has a journal.
-    pub(super) notes: OnceLock<Arc<Notes>>,
+    pub(in crate::cache) notes: OnceLock<Arc<Notes>>,
     /// When the next miss and the next hit are due, in nanoseconds.
     due: [AtomicU64; 2],
 }
 
-impl CacheNotes {
-    pub(super) fn read(&self, partition: PartitionId, key: &[u8], is_hit: bool, now: Time) {
+impl CacheJournal {
+    pub(super) fn sample_read(&self, partition: PartitionId, key: &[u8], is_hit: bool, now: Time) {
         let Some(notes) = self.notes.get() else { return };
         let next = |due| (now.as_nanos() >= due).then(|| (now + SAMPLE_EVERY).as_nanos());
         if self.due[usize::from(is_hit)].fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::context::Write;
+use super::context::CommandContext;
 use super::store::CacheStore;
 use crate::cache::model::hashing::KeyDigest;
 use crate::cache::model::item::Item;
@@ -17,7 +17,7 @@ use crate::cache::model::selector::Selector;
 use crate::cache::protocol::command::{CacheResponse, Encode, ListCursor, WireKey};
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::DedupOutcome;
-use crate::cache::storage::listing_cache::{CachedListing, Selected};
+use crate::cache::storage::listing_cache::{CachedListing, ListingEntries};
 use crate::cache::storage::partition::{Partition, ensure_serving};
 use crate::service::{Grant, ServiceError};
 use crate::types::{ErrorCode, Time, Version};
@@ -41,8 +41,8 @@ pub(super) fn list(
     let begin = after.map_or(0, |at| entries.partition_point(|(hash, _)| *hash <= at.hash));
     let (mut keys, mut bytes, mut last) = (Vec::new(), 0, None);
     let left = entries[begin..].chunks(SCAN_BATCH_ENTRIES).flat_map(|chunk| {
-        let held = partition.read();
-        let live = |(hash, digest): &(u64, KeyDigest)| Some((*hash, held.map.peek(*digest, now)?.key.to_vec()));
+        let data = partition.read();
+        let live = |(hash, digest): &(u64, KeyDigest)| Some((*hash, data.map.peek(*digest, now)?.key.to_vec()));
         chunk.iter().filter_map(live).collect::<Vec<_>>()
     });
     // Keys with equal hashes must share a page, because the next page starts after that hash.
@@ -75,7 +75,7 @@ fn start_listing(
     partition: &Partition,
     selector: Selector<'_>,
     now: Time,
-) -> Result<(u64, Selected), ServiceError> {
+) -> Result<(u64, ListingEntries), ServiceError> {
     let mut entries = Vec::new();
     for_each_live(partition, now, |digest, item| {
         if selector.matches(item) {
@@ -106,27 +106,27 @@ pub(super) fn count(
 /// sweeper removes them later.
 pub(super) fn invalidate(
     store: &CacheStore,
-    write: &Write<'_>,
+    context: &CommandContext<'_>,
     selector: Selector<'_>,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    let (grant, now) = (write.grant, store.now());
+    let (grant, now) = (context.grant, store.now());
     let partition = store.partition_for(grant)?;
-    let mut held = partition.write();
-    ensure_serving(&held, grant)?;
-    let version = match write.executed_before(&held)? {
+    let mut data = partition.write();
+    ensure_serving(&data, grant)?;
+    let version = match context.executed_before(&data)? {
         Some((version, _)) => version,
-        None if held.map.has_too_many_invalidations() => {
+        None if data.map.has_too_many_invalidations() => {
             let message = "not executed: too many invalidations are in progress; retry in a few seconds";
             return Err(ServiceError::new(ErrorCode::Overloaded, message).into());
         }
         None => {
-            let version = held.next_version(grant.epoch());
-            held.map.invalidate(selector, version);
-            write.done(&mut held, version, now, DedupOutcome::Lifetime, &Effect::Invalidate(selector));
+            let version = data.next_version(grant.epoch());
+            data.map.invalidate(selector, version);
+            context.finish(&mut data, version, now, DedupOutcome::Lifetime, &Effect::Invalidate(selector));
             // A load in flight may have read its value before the invalidation.
-            held.permits.invalidate(selector);
-            store.feed.record_invalidation(selector, write, version);
+            data.permits.invalidate(selector);
+            store.feed.record_invalidation(selector, context, version);
             version
         }
     };
@@ -137,9 +137,9 @@ pub(super) fn invalidate(
 fn for_each_live(partition: &Partition, now: Time, mut visit: impl FnMut(KeyDigest, &Item<'_>)) {
     let digests = partition.read().map.digests();
     for some in digests.chunks(SCAN_BATCH_ENTRIES) {
-        let held = partition.read();
+        let data = partition.read();
         for digest in some {
-            if let Some(item) = held.map.peek(*digest, now) {
+            if let Some(item) = data.map.peek(*digest, now) {
                 visit(*digest, &item);
             }
         }

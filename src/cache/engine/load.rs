@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::context::Write;
+use super::context::CommandContext;
 use super::store::CacheStore;
 use crate::cache::model::condition::Condition;
 use crate::cache::model::item::Item;
@@ -28,94 +28,98 @@ const MAX_WAITERS: usize = 4096;
 /// Returns the entry or a permit to load it. Fails with [`LOADING`] if another caller holds the permit.
 pub(super) fn get_or_permit(
     store: &CacheStore,
-    write: &Write<'_>,
+    context: &CommandContext<'_>,
     lasts: Duration,
     refresh: Option<Duration>,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    let (Write { grant, key, dedup_key: named, .. }, now) = (*write, store.now());
+    let (CommandContext { grant, key, dedup_key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
     let is_due = |item: &Item<'_>| refresh.is_some_and(|before| needs_refresh(item, before, now));
-    let held = partition.read();
-    ensure_serving(&held, grant)?;
-    if let Some(item) = held.map.get(key, now).filter(|item| !is_due(item)) {
+    let data = partition.read();
+    ensure_serving(&data, grant)?;
+    if let Some(item) = data.map.get(key, now).filter(|item| !is_due(item)) {
         add(store.counters.hits.local(), 1);
-        let answer =
-            encode(&CacheResponse::Got(Some(found_entry(&item, now)))).map_err(RejectedRequest::by(item.version))?;
-        return Ok((answer, item.version));
+        let response = encode(&CacheResponse::Got(Some(found_entry(&item, now))))
+            .map_err(RejectedRequest::based_on(item.version))?;
+        return Ok((response, item.version));
     }
-    drop(held);
+    drop(data);
     let mut guard = partition.write();
     ensure_serving(&guard, grant)?;
-    let held = &mut *guard;
-    let last = held.last_version();
-    let item = held.map.get(key, now);
+    let data = &mut *guard;
+    let last = data.last_version();
+    let item = data.map.get(key, now);
     let version = item.map_or(last, |item| item.version);
-    if item.is_none() && held.permits.is_missing(key, now) {
+    if item.is_none() && data.permits.is_missing(key, now) {
         add(store.counters.misses.local(), 1);
         return Ok((encode(&CacheResponse::Got(None))?, version));
     }
     let is_due = item.as_ref().is_none_or(is_due);
-    let applicant = PermitRequest {
+    let permit_request = PermitRequest {
         key,
-        request_id: named.map(|named| named.once.id),
+        request_id: dedup_key.map(|dedup_key| dedup_key.once.id),
         now,
         lasts,
         epoch: grant.epoch(),
         number: store.random_u64(),
     };
-    let permit = match is_due.then(|| held.permits.acquire(&applicant)).transpose() {
+    let permit = match is_due.then(|| data.permits.acquire(&permit_request)).transpose() {
         // No permit is available for a refresh, but the current entry can still be served.
         Err(_) if item.is_some() => None,
         result => result?.flatten(),
     };
     add(if item.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
     let old = item.map(|item| found_entry(&item, now));
-    let answer = match (permit, old) {
+    let response = match (permit, old) {
         (Some(permit), old) => CacheResponse::Permitted { permit, lasts_ms: lasts.as_millis() as u64, old },
         (None, Some(found)) => CacheResponse::Got(Some(found)),
         (None, None) => return Err(loading().into()),
     };
-    Ok((encode(&answer).map_err(RejectedRequest::by(version))?, version))
+    Ok((encode(&response).map_err(RejectedRequest::based_on(version))?, version))
 }
 
 /// Releases an unused permit and reports whether it was still valid. With `missing`, remembers the key as
 /// absent for that long.
 pub(super) fn release_permit(
     store: &CacheStore,
-    write: &Write<'_>,
+    context: &CommandContext<'_>,
     condition: &Condition,
     missing: Option<Duration>,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    let (Write { grant, key, .. }, now) = (*write, store.now());
+    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
-    let mut held = partition.write();
-    ensure_serving(&held, grant)?;
-    let existed = held.permits.hold(condition, key, now);
+    let mut data = partition.write();
+    ensure_serving(&data, grant)?;
+    let existed = data.permits.is_held(condition, key, now);
     if existed {
-        held.permits.end(key);
+        data.permits.revoke(key);
         if let Some(missing) = missing {
-            held.permits.mark_missing(key, now, now + missing);
+            data.permits.mark_missing(key, now, now + missing);
         }
     }
-    let version = held.last_version();
+    let version = data.last_version();
     Ok((encode(&CacheResponse::Deleted { existed, version })?, version))
 }
 
 /// Releases a permit whose value was rejected because one of its tags was invalidated, so that the next caller
 /// reloads.
-pub(in crate::cache) fn release_rejected_permit(store: &CacheStore, write: &Write<'_>, condition: &Condition) {
-    let (Some(partition), now) = (store.partition(write.grant.partition), store.now()) else { return };
-    let mut held = partition.write();
-    if held.permits.hold(condition, write.key, now) {
-        held.permits.end(write.key);
+pub(in crate::cache) fn release_rejected_permit(
+    store: &CacheStore,
+    context: &CommandContext<'_>,
+    condition: &Condition,
+) {
+    let (Some(partition), now) = (store.partition(context.grant.partition), store.now()) else { return };
+    let mut data = partition.write();
+    if data.permits.is_held(condition, context.key, now) {
+        data.permits.revoke(context.key);
     }
 }
 
 /// Waits briefly for the key's load in flight, if there is one.
-pub(in crate::cache) async fn wait_for_load(store: &CacheStore, write: &Write<'_>) {
-    let (Write { grant, key, .. }, now) = (*write, store.now());
+pub(in crate::cache) async fn wait_for_load(store: &CacheStore, context: &CommandContext<'_>) {
+    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let Some(partition) = store.partition(grant.partition) else { return };
     let in_flight = || partition.read().permits.in_flight(key, now);
     let Some((ended, until)) = in_flight() else { return };
@@ -164,5 +168,5 @@ fn loading() -> ServiceError {
 
 /// Whether the request must wait for another caller's load.
 pub(in crate::cache) fn is_loading<T>(executed: &Result<T, RejectedRequest>) -> bool {
-    matches!(executed, Err(refused) if refused.error.code == LOADING)
+    matches!(executed, Err(rejected) if rejected.error.code == LOADING)
 }

@@ -12,7 +12,7 @@ use super::store::CacheStore;
 use crate::cache::model::item::{Item, max_weight};
 use crate::cache::model::limits::too_large;
 use crate::cache::storage::bounded_map::BoundedMap;
-use crate::cache::storage::budget::Budget;
+use crate::cache::storage::budget::MemoryBudget;
 use crate::cache::storage::partition::{Partition, PartitionData};
 use crate::cache::storage::stats::add;
 use crate::service::ServiceError;
@@ -29,12 +29,12 @@ const DEDUP_SHARE_DIVISOR: u64 = 12;
 impl CacheStore {
     pub(in crate::cache) fn insert(
         &self,
-        held: &mut PartitionData,
+        data: &mut PartitionData,
         item: &Item<'_>,
         now: Time,
     ) -> Result<(), ServiceError> {
-        let (gone, admitted) = held.map.insert(item, now);
-        self.counters.gone(gone);
+        let (removals, admitted) = data.map.insert(item, now);
+        self.counters.record_removals(removals);
         if admitted {
             return Ok(());
         }
@@ -60,61 +60,61 @@ impl CacheStore {
     /// Prepares a partition for an entry of this weight by sweeping it and then growing it. The insertion covers any
     /// shortfall by eviction.
     pub(in crate::cache) fn prepare_room(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
-        let must = BoundedMap::capacity_to_hold(weight);
-        let fits = |held: &PartitionData| {
-            let capacity = held.map.capacity();
-            held.map.weight() + weight <= capacity && must <= capacity
+        let required = BoundedMap::capacity_to_hold(weight);
+        let fits = |data: &PartitionData| {
+            let capacity = data.map.capacity();
+            data.map.weight() + weight <= capacity && required <= capacity
         };
         if fits(&partition.read()) {
             return;
         }
-        let mut held = partition.write();
-        let swept = held.map.sweep(now, SWEPT_BEFORE_EVICTION);
+        let mut data = partition.write();
+        let swept = data.map.sweep(now, SWEPT_BEFORE_EVICTION);
         add(&self.counters.expired, swept as u64);
-        let (fits, wanted, large) = (fits(&held), held.map.weight() + weight, must > held.map.capacity());
-        drop(held);
+        let (fits, wanted, large) = (fits(&data), data.map.weight() + weight, required > data.map.capacity());
+        drop(data);
         let already_denied = !large && *partition.denied_at() == Some(self.freed.load(Ordering::SeqCst));
         if !fits && !already_denied {
-            self.grow(partition, wanted, must, now);
+            self.grow(partition, wanted, required, now);
         }
     }
 
-    fn grow(&self, partition: &Arc<Partition>, wanted: u64, must: u64, now: Time) {
+    fn grow(&self, partition: &Arc<Partition>, wanted: u64, required: u64, now: Time) {
         let mut budget = self.budget();
         let freed = self.freed.load(Ordering::SeqCst);
-        let shrunk = budget.grow(partition.id, wanted.max(must), must);
+        let shrunk = budget.grow(partition.id, wanted.max(required), required);
         let capacity = budget.capacity(partition.id);
         self.shrink(&budget, shrunk, now);
         self.reservation.set_unused(budget.free());
-        let mut held = partition.write();
-        if capacity != held.map.capacity() {
-            self.counters.gone(held.map.resize(capacity, now));
+        let mut data = partition.write();
+        if capacity != data.map.capacity() {
+            self.counters.record_removals(data.map.resize(capacity, now));
         }
-        drop(held);
+        drop(data);
         *partition.denied_at() = (capacity < wanted).then_some(freed);
     }
 
     /// Shrinks these partitions to their current budgets.
-    pub(super) fn shrink(&self, budget: &Budget, partitions: Vec<PartitionId>, now: Time) {
+    pub(super) fn shrink(&self, budget: &MemoryBudget, partitions: Vec<PartitionId>, now: Time) {
         for victim in partitions.into_iter().filter_map(|id| self.partition(id)) {
-            let gone = victim.write().map.resize(budget.capacity(victim.id), now);
-            self.counters.gone(gone);
+            let removals = victim.write().map.resize(budget.capacity(victim.id), now);
+            self.counters.record_removals(removals);
         }
     }
 
     pub(super) fn release_unused(&self, partition: &Arc<Partition>, now: Time) {
         let mut budget = self.budget();
-        let mut held = partition.write();
-        self.counters.gone(held.map.shrink_tables(now));
-        if budget.release_unused(partition.id, held.map.weight()) {
-            self.counters.gone(held.map.resize(budget.capacity(partition.id), now));
+        let mut data = partition.write();
+        self.counters.record_removals(data.map.shrink_tables(now));
+        if budget.release_unused(partition.id, data.map.weight()) {
+            self.counters.record_removals(data.map.resize(budget.capacity(partition.id), now));
             self.freed.fetch_add(1, Ordering::SeqCst);
         }
     }
 
     /// Records the ring's memory use and returns its allowance.
-    pub(super) fn share(&self, kept_bytes: u64) -> u64 {
-        self.reservation.retained_bytes.store(kept_bytes, Ordering::Relaxed);
+    pub(in crate::cache) fn share_with_ring(&self, retained_bytes: u64) -> u64 {
+        self.reservation.retained_bytes.store(retained_bytes, Ordering::Relaxed);
         self.bound_bytes / RING_SHARE_DIVISOR + self.reservation.unused_bytes.load(Ordering::Relaxed)
     }
 
@@ -124,15 +124,15 @@ impl CacheStore {
         let each = self.bound_bytes / DEDUP_SHARE_DIVISOR / (partitions.len().max(1) as u64);
         let mut dedup_bytes = 0;
         for partition in partitions {
-            let memory = &mut partition.write().dedup;
-            memory.set_budget(each);
-            dedup_bytes += memory.bytes();
+            let dedup = &mut partition.write().dedup;
+            dedup.set_budget(each);
+            dedup_bytes += dedup.bytes();
         }
-        let kept_bytes =
+        let retained_bytes =
             self.reservation.retained_bytes.load(Ordering::Relaxed).min(self.bound_bytes / RING_SHARE_DIVISOR);
         let mut budget = self.budget();
         let free_before = budget.free();
-        let shrunk = budget.reserve(dedup_bytes + kept_bytes);
+        let shrunk = budget.reserve(dedup_bytes + retained_bytes);
         self.shrink(&budget, shrunk, now);
         if budget.free() > free_before {
             self.freed.fetch_add(1, Ordering::SeqCst);

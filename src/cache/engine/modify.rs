@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::context::Write;
+use super::context::CommandContext;
 use super::store::CacheStore;
 use super::writes::{self, NewValue, check_condition, check_condition_or_permit, rejection_based_on};
 use crate::cache::model::condition::Condition;
 use crate::cache::model::content_type;
 use crate::cache::model::item::{Item, max_weight};
 use crate::cache::model::limits::{Limits, bad_request};
-use crate::cache::model::merge::{joined, merged};
+use crate::cache::model::merge::{concat_json, merge_patch};
 use crate::cache::model::number::expected_number;
 use crate::cache::model::rejection::RejectedRequest;
 use crate::cache::model::tags::{SLIDING, type_of, without_tag};
@@ -53,10 +53,15 @@ struct ModifiedEntry<'a> {
 }
 
 impl<'a> Modification<'a> {
-    fn next(&self, write: &Write<'_>, item: Option<&Item<'_>>, now: Time) -> Result<ModifiedEntry<'a>, ServiceError> {
+    fn next(
+        &self,
+        context: &CommandContext<'_>,
+        item: Option<&Item<'_>>,
+        now: Time,
+    ) -> Result<ModifiedEntry<'a>, ServiceError> {
         let remaining = |ttl: Option<Duration>| match item {
             Some(item) => ttl.or_else(|| item.remaining(now)),
-            None => write.ttl_or_default(ttl),
+            None => context.ttl_or_default(ttl),
         };
         let current_type = || Cow::Owned(item.map_or(Vec::new(), |item| item.content_type.to_vec()));
         let mut next = match *self {
@@ -83,11 +88,11 @@ impl<'a> Modification<'a> {
                 let content_type = item
                     .filter(|item| content_type::is_json(item.content_type))
                     .map_or_else(|| tagged[type_of(tagged).len()..].to_vec(), |item| item.content_type.to_vec());
-                let value = merged(target, patch.bytes)?.into();
+                let value = merge_patch(target, patch.bytes)?.into();
                 ModifiedEntry { value, content_type: content_type.into(), ttl: remaining(patch.ttl) }
             }
             Self::Replace(new) => {
-                let ttl = write.ttl_or_default(new.ttl);
+                let ttl = context.ttl_or_default(new.ttl);
                 ModifiedEntry { value: Cow::Borrowed(new.bytes), content_type: Cow::Borrowed(new.content_type), ttl }
             }
         };
@@ -146,12 +151,12 @@ impl<'a> Modification<'a> {
     /// be derived.
     fn replay_response(
         &self,
-        held: &PartitionData,
-        write: &Write<'_>,
+        data: &PartitionData,
+        context: &CommandContext<'_>,
         now: Time,
     ) -> Result<Option<(CacheResponse<'static>, Version)>, ServiceError> {
-        let Some((version, outcome)) = write.executed_before(held)? else { return Ok(None) };
-        let answer = match (self, outcome) {
+        let Some((version, outcome)) = context.executed_before(data)? else { return Ok(None) };
+        let response = match (self, outcome) {
             (Self::Increment { .. }, DedupOutcome::Incremented(value)) => CacheResponse::Incremented { value, version },
             (Self::Add { .. }, DedupOutcome::Incremented(value)) => {
                 CacheResponse::Sum { value: Decimal::from(value), version }
@@ -163,13 +168,13 @@ impl<'a> Modification<'a> {
                 CacheResponse::Replaced { old: None, version }
             }
             (Self::Add { .. }, _) => {
-                let item = held.map.look(write.key, now).filter(|item| item.version == version);
+                let item = data.map.peek_key(context.key, now).filter(|item| item.version == version);
                 let value = item.and_then(|item| number(item.value)).ok_or_else(response_gone)?;
                 CacheResponse::Sum { value, version }
             }
             _ => return Err(response_gone()),
         };
-        Ok(Some((answer, version)))
+        Ok(Some((response, version)))
     }
 }
 
@@ -184,31 +189,31 @@ fn response_gone() -> ServiceError {
 /// Applies a modification to an entry if the condition holds.
 pub(super) fn modify(
     store: &CacheStore,
-    write: &Write<'_>,
-    what: &Modification<'_>,
+    context: &CommandContext<'_>,
+    modification: &Modification<'_>,
     condition: &Condition,
     limits: &Limits,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    let Write { grant, key, .. } = *write;
+    let CommandContext { grant, key, .. } = *context;
     let now = store.now();
     let partition = store.partition_for(grant)?;
-    let loaded = LoadedValue { key, content_type: what.content_type(), now };
-    let evaluate = |held: &PartitionData| {
-        write.ensure_serving(held, now)?;
-        if let Some((answer, version)) = what.replay_response(held, write, now)? {
-            return Ok::<_, RejectedRequest>(Err((encode(&answer)?, version)));
+    let loaded = LoadedValue { key, content_type: modification.content_type(), now };
+    let evaluate = |data: &PartitionData| {
+        context.ensure_serving(data, now)?;
+        if let Some((response, version)) = modification.replay_response(data, context, now)? {
+            return Ok::<_, RejectedRequest>(Err((encode(&response)?, version)));
         }
-        let item = held.map.look(key, now);
-        check_condition_or_permit(held, loaded, condition, item.map(|item| item.version))?;
-        let next = what.next(write, item.as_ref(), now).map_err(rejection_based_on(held, item))?;
-        limits.check_value(&next.value).map_err(rejection_based_on(held, item))?;
-        let version = held.next_version(grant.epoch());
+        let item = data.map.peek_key(key, now);
+        check_condition_or_permit(data, loaded, condition, item.map(|item| item.version))?;
+        let next = modification.next(context, item.as_ref(), now).map_err(rejection_based_on(data, item))?;
+        limits.check_value(&next.value).map_err(rejection_based_on(data, item))?;
+        let version = data.next_version(grant.epoch());
         // Encode before changing anything, so that an encoding failure leaves the entry untouched.
-        let answer =
-            encode(&what.response(item.as_ref(), &next, version, now)).map_err(rejection_based_on(held, item))?;
-        let outcome = what.outcome(item.is_none(), &next);
-        Ok(Ok((next, answer, outcome)))
+        let response = encode(&modification.response(item.as_ref(), &next, version, now))
+            .map_err(rejection_based_on(data, item))?;
+        let outcome = modification.outcome(item.is_none(), &next);
+        Ok(Ok((next, response, outcome)))
     };
     let next = match evaluate(&partition.read())? {
         Ok((next, ..)) => next,
@@ -217,50 +222,50 @@ pub(super) fn modify(
     let content_len = key.len() + next.content_type.len() + next.value.len() + DIGITS_BYTES;
     store.ensure_can_ever_fit(content_len, next.value.len())?;
     store.prepare_room(&partition, max_weight(content_len), now);
-    let mut held = partition.write();
-    let (next, answer, outcome) = match evaluate(&held)? {
+    let mut data = partition.write();
+    let (next, response, outcome) = match evaluate(&data)? {
         Ok(evaluated) => evaluated,
         Err(repeated) => return Ok(repeated),
     };
     let value = NewValue { bytes: &next.value, content_type: &next.content_type, ttl: next.ttl };
-    let version = writes::replace(store, &mut held, write, value, now, outcome)?;
-    Ok((answer, version))
+    let version = writes::replace(store, &mut data, context, value, now, outcome)?;
+    Ok((response, version))
 }
 
 /// Removes and returns an entry if the condition holds.
 pub(super) fn take_entry(
     store: &CacheStore,
-    write: &Write<'_>,
+    context: &CommandContext<'_>,
     condition: &Condition,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    let (Write { grant, key, .. }, now) = (*write, store.now());
+    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
-    let mut held = partition.write();
-    write.ensure_serving(&held, now)?;
-    match write.executed_before(&held)? {
+    let mut data = partition.write();
+    context.ensure_serving(&data, now)?;
+    match context.executed_before(&data)? {
         Some((version, DedupOutcome::Deleted { existed: false } | DedupOutcome::Nothing { .. })) => {
             return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
         }
         Some(_) => return Err(response_gone().into()),
         None => {}
     }
-    let Some(item) = held.map.look(key, now) else {
+    let Some(item) = data.map.peek_key(key, now) else {
         add(store.counters.misses.local(), 1);
-        held.permits.end(key);
-        let version = write.changed_nothing(&mut held, now, None).unwrap_or(held.last_version());
+        data.permits.revoke(key);
+        let version = context.finish_no_op(&mut data, now, None).unwrap_or(data.last_version());
         return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
     };
-    check_condition(&held, condition, Some(item.version))?;
-    let version = held.next_version(grant.epoch());
-    let answer = encode(&CacheResponse::Replaced { old: Some(found_entry(&item, now)), version })
-        .map_err(rejection_based_on(&held, Some(item)))?;
-    held.map.remove(key, now);
-    write.done(&mut held, version, now, DedupOutcome::Deleted { existed: true }, &Effect::Delete { key });
-    held.permits.end(key);
-    store.feed.record_change("delete", write, version, b"");
+    check_condition(&data, condition, Some(item.version))?;
+    let version = data.next_version(grant.epoch());
+    let response = encode(&CacheResponse::Replaced { old: Some(found_entry(&item, now)), version })
+        .map_err(rejection_based_on(&data, Some(item)))?;
+    data.map.remove(key, now);
+    context.finish(&mut data, version, now, DedupOutcome::Deleted { existed: true }, &Effect::Delete { key });
+    data.permits.revoke(key);
+    store.feed.record_change("delete", context, version, b"");
     add(store.counters.hits.local(), 1);
-    Ok((answer, version))
+    Ok((response, version))
 }
 
 fn digits(sum: Decimal) -> Cow<'static, [u8]> {
@@ -326,13 +331,13 @@ fn appended(item: &Item<'_>, new: &NewValue<'_>) -> Result<Vec<u8>, ServiceError
         if let Some(text) = append_mixed_text(item, new) {
             return Ok(text);
         }
-        let (before, brought) = (content_type::as_str(item.content_type), content_type::as_str(new.content_type));
-        return Err(bad_request(format!("not executed: cannot append {brought} to an entry of type {before}")));
+        let (before, added) = (content_type::as_str(item.content_type), content_type::as_str(new.content_type));
+        return Err(bad_request(format!("not executed: cannot append {added} to an entry of type {before}")));
     }
     if is_json != [true; 2] {
         return Ok([item.value, new.bytes].concat());
     }
-    joined(item.value, new.bytes)
+    concat_json(item.value, new.bytes)
         .ok_or_else(|| bad_request("not executed: a JSON append needs two strings or two arrays"))
 }
 

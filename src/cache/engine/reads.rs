@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::context::Write;
+use super::context::CommandContext;
 use super::store::CacheStore;
 use crate::cache::model::item::Item;
 use crate::cache::protocol::command::{CacheResponse, Encode, HotKeyRate, WireKey};
@@ -11,37 +11,37 @@ use crate::cache::storage::stats::add;
 use crate::service::{Grant, ServiceError};
 use crate::types::{Time, Version};
 
-/// Reads the key's live entry, if any, and calls `answer` on it under the lock. Also returns the version that the
+/// Reads the key's live entry, if any, and calls `response` on it under the lock. Also returns the version that the
 /// response depends on: the entry's, or the partition's last write if there is no entry.
 pub(super) fn get<T>(
     store: &CacheStore,
-    write: &Write<'_>,
-    answer: impl FnOnce(Option<Item<'_>>, Time) -> T,
+    context: &CommandContext<'_>,
+    response: impl FnOnce(Option<Item<'_>>, Time) -> T,
 ) -> Result<(T, Version), ServiceError> {
-    let (Write { grant, key, .. }, now) = (*write, store.now());
+    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
-    let held = partition.read();
-    write.ensure_serving(&held, now)?;
-    let found = held.map.get(key, now);
+    let data = partition.read();
+    context.ensure_serving(&data, now)?;
+    let found = data.map.get(key, now);
     add(if found.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
-    store.notes.read(grant.partition, key, found.is_some(), now);
-    let version = found.map_or(held.last_version(), |item| item.version);
-    Ok((answer(found, now), version))
+    store.journal.sample_read(grant.partition, key, found.is_some(), now);
+    let version = found.map_or(data.last_version(), |item| item.version);
+    Ok((response(found, now), version))
 }
 
 /// Like [`get`], but affects neither the statistics nor the eviction order.
 pub(super) fn inspect<T>(
     store: &CacheStore,
-    write: &Write<'_>,
-    answer: impl FnOnce(Option<Item<'_>>, Time) -> T,
+    context: &CommandContext<'_>,
+    response: impl FnOnce(Option<Item<'_>>, Time) -> T,
 ) -> Result<(T, Version), ServiceError> {
-    let (Write { grant, key, .. }, now) = (*write, store.now());
+    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
-    let held = partition.read();
-    write.ensure_serving(&held, now)?;
-    let found = held.map.look(key, now);
-    let version = found.map_or(held.last_version(), |item| item.version);
-    Ok((answer(found, now), version))
+    let data = partition.read();
+    context.ensure_serving(&data, now)?;
+    let found = data.map.peek_key(key, now);
+    let version = found.map_or(data.last_version(), |item| item.version);
+    Ok((response(found, now), version))
 }
 
 pub(super) fn hot_keys(
@@ -50,10 +50,10 @@ pub(super) fn hot_keys(
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), ServiceError> {
     let partition = store.partition_for(grant)?;
-    let held = partition.read();
-    ensure_serving(&held, grant)?;
-    let version = held.last_version();
-    drop(held);
+    let data = partition.read();
+    ensure_serving(&data, grant)?;
+    let version = data.last_version();
+    drop(data);
     let hot = store.hot.for_partition(grant.partition, store.now());
     let hot = hot.iter().map(|(key, per_second)| HotKeyRate { key: WireKey(key), per_second: *per_second }).collect();
     Ok((encode(&CacheResponse::Hot(hot))?, version))
@@ -66,7 +66,7 @@ pub(super) fn changes_since(
     position: Option<Version>,
 ) -> Result<(Option<Vec<u64>>, Version), ServiceError> {
     let partition = store.partition_for(grant)?;
-    let mut held = partition.write();
-    ensure_serving(&held, grant)?;
-    Ok(held.changes_since(position, store.now()))
+    let mut data = partition.write();
+    ensure_serving(&data, grant)?;
+    Ok(data.changes_since(position, store.now()))
 }

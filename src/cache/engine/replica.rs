@@ -16,7 +16,7 @@ use crate::cache::protocol::command::{CacheResponse, Command, Encode, entry_meta
 use crate::cache::storage::change::{ChangeDecodeError, DedupUnsupported, Effect};
 use crate::cache::storage::dedup::{DEDUP_RETENTION, DedupRecord};
 use crate::cache::storage::outbox::Outbox;
-use crate::cache::storage::partition::{Partition, Tenure, live_version};
+use crate::cache::storage::partition::{Partition, PartitionRole, live_version};
 use crate::cache::storage::snapshot::{self, SnapshotError};
 use crate::cache::storage::stats::add;
 use crate::replica::Change;
@@ -36,20 +36,20 @@ pub(in crate::cache) fn apply_changes(
     let now = store.now();
     let partition = replica_partition(store, id);
     for Change { version, made, body } in changes {
-        let (effect, dedup, behind) = Effect::decode(body)?;
-        if let Some(prefix_len) = behind {
+        let (effect, dedup, backing_prefix_len) = Effect::decode(body)?;
+        if let Some(prefix_len) = backing_prefix_len {
             record_pending(&mut partition.write().outbox, &effect, usize::from(prefix_len), *version);
         }
         apply_change(store, &partition, effect, *version, now.since(*made), now);
-        let memory = &mut partition.write().dedup;
+        let records = &mut partition.write().dedup;
         match dedup {
             Ok(executed) => {
-                memory.mark_ids_from(*made);
+                records.mark_ids_from(*made);
                 if let Some(executed) = executed {
-                    memory.record(DedupRecord { version: *version, at: *made, executed });
+                    records.record(DedupRecord { version: *version, at: *made, executed });
                 }
             }
-            Err(DedupUnsupported) => memory.mark_no_ids_until(*made),
+            Err(DedupUnsupported) => records.mark_no_ids_until(*made),
         }
     }
     partition.write().dedup.expire(now);
@@ -65,7 +65,7 @@ fn apply_change(
     now: Time,
 ) {
     // Advance the position first, so that an unchanged position proves that no write was applied, even partly.
-    partition.write().wrote(version);
+    partition.write().record_write(version);
     let expiry = |ttl_ns: Option<u64>| deadline(ttl_ns.map(|ns| Duration::from_nanos(ns).saturating_sub(age)), now);
     match effect {
         Effect::Set { key, value, content_type, ttl_ns, age_ns } => {
@@ -74,9 +74,9 @@ fn apply_change(
             apply_item(store, partition, &Item { key, value, content_type, version, deadline, written }, now);
         }
         Effect::Delete { key } => {
-            let mut held = partition.write();
-            if live_version(&held, key, now).is_some_and(|known| known < version) {
-                held.map.remove(key, now);
+            let mut data = partition.write();
+            if live_version(&data, key, now).is_some_and(|known| known < version) {
+                data.map.remove(key, now);
             }
         }
         Effect::Invalidate(selector) if guard::holds(Guard::InvalidateCopies) => {
@@ -85,10 +85,10 @@ fn apply_change(
         Effect::Invalidate(_) => {}
         Effect::Flushed { prefix, upto } => partition.write().outbox.mark_flushed(prefix, upto),
         Effect::Lifetime { key, ttl_ns } => {
-            let mut held = partition.write();
-            if live_version(&held, key, now).is_some_and(|known| known < version) {
-                let gone = held.map.change_lifetime(key, version, expiry(ttl_ns), now);
-                store.counters.gone(gone);
+            let mut data = partition.write();
+            if live_version(&data, key, now).is_some_and(|known| known < version) {
+                let removals = data.map.change_lifetime(key, version, expiry(ttl_ns), now);
+                store.counters.record_removals(removals);
             }
         }
     }
@@ -118,16 +118,16 @@ pub(in crate::cache) fn apply_chunk(
 ) -> Result<(), SnapshotError> {
     let now = store.now();
     let partition = replica_partition(store, id);
-    if snapshot::each_pending(chunk, |write| partition.write().outbox.add_synced(&write))? {
+    if snapshot::each_pending(chunk, |context| partition.write().outbox.add_synced(&context))? {
         return Ok(());
     }
-    if let Some(recalled) = snapshot::dedup_records(chunk, now, age)? {
-        let memory = &mut partition.write().dedup;
-        recalled.merge_into(memory);
+    if let Some(received) = snapshot::dedup_records(chunk, now, age)? {
+        let records = &mut partition.write().dedup;
+        received.merge_into(records);
         // A chunk this old comes from a file, whose age depends on a wall clock that may have been changed. Records
         // that look expired may be recent.
         if age > DEDUP_RETENTION {
-            memory.mark_unrecorded_until(now);
+            records.mark_unrecorded_until(now);
         }
     }
     partition.write().map.expect_older_until(now + CHUNK_IN_FLIGHT_TIMEOUT);
@@ -148,22 +148,22 @@ pub(in crate::cache) fn read_replica(
     let rejected =
         || ServiceError::new(UNAVAILABLE, format!("only the owner of partition {id} can serve this request"));
     let (partition, now) = (store.partition(id).ok_or_else(rejected)?, store.now());
-    let held = partition.read();
-    if !held.is_readable() {
+    let data = partition.read();
+    if !data.is_readable() {
         return Err(rejected());
     }
-    let item = held.map.look(key, now);
-    let answer = match command {
+    let item = data.map.peek_key(key, now);
+    let response = match command {
         Command::Get => CacheResponse::Got(item.map(|item| found_entry(&item, now))),
         Command::Inspect => CacheResponse::Inspected(item.map(|item| entry_metadata(&item, now))),
         Command::Exists => CacheResponse::Exists(item.is_some()),
         _ => return Err(rejected()),
     };
-    encode(&answer)
+    encode(&response)
 }
 
 fn replica_partition(store: &CacheStore, id: PartitionId) -> Arc<Partition> {
-    store.partition(id).unwrap_or_else(|| store.install(id, Tenure::Replica))
+    store.partition(id).unwrap_or_else(|| store.install(id, PartitionRole::Replica))
 }
 
 /// Records a replicated write, or its rejection, in the outbox, so that a later owner can flush it to the database.
@@ -177,6 +177,6 @@ fn record_pending(outbox: &mut Outbox, effect: &Effect<'_>, prefix_len: usize, v
         _ => return,
     };
     if let Some(prefix) = key.get(..prefix_len) {
-        outbox.follow(prefix, version, key, entry);
+        outbox.add_replicated(prefix, version, key, entry);
     }
 }

@@ -7,15 +7,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use super::context::Write;
+use super::context::CommandContext;
 use super::feed::ChangeFeed;
 use super::hot_keys::HotKeys;
-use super::journal::CacheNotes;
+use super::journal::CacheJournal;
 use crate::cache::model::item::Item;
-use crate::cache::storage::budget::{Budget, RingReservation};
-use crate::cache::storage::listing_cache::Listings;
+use crate::cache::storage::budget::{MemoryBudget, RingReservation};
+use crate::cache::storage::listing_cache::ListingCache;
 use crate::cache::storage::outbox::PendingWrites;
-use crate::cache::storage::partition::{Partition, Tenure, ensure_serving, live_version, not_held};
+use crate::cache::storage::partition::{Partition, PartitionRole, ensure_serving, live_version, not_held};
 use crate::cache::storage::partition_table::PartitionTable;
 use crate::cache::storage::stats::{self, CacheStats, Counters, RepairCounters, add, read};
 use crate::service::{Grant, Memory, ServiceError};
@@ -35,16 +35,16 @@ pub(in crate::cache) struct CacheStore {
     /// Seeds the maps.
     rng: Chance,
     table: PartitionTable,
-    budget: Mutex<Budget>,
+    budget: Mutex<MemoryBudget>,
     /// Counts the times that memory became available to other partitions.
     pub(super) freed: AtomicU64,
     /// The partition swept last.
     swept_last: Mutex<Option<PartitionId>>,
     pub(in crate::cache) counters: Counters,
     pub(super) reservation: RingReservation,
-    pub(super) listings: Listings,
+    pub(super) listings: ListingCache,
     pub(in crate::cache) feed: ChangeFeed,
-    pub(super) notes: CacheNotes,
+    pub(in crate::cache) journal: CacheJournal,
     pub(in crate::cache) hot: HotKeys,
     pub(in crate::cache) repairs: RepairCounters,
     /// Number of requests waiting for a load.
@@ -53,20 +53,20 @@ pub(in crate::cache) struct CacheStore {
 }
 
 impl CacheStore {
-    pub(in crate::cache) fn new(bound_bytes: u64, clock: Arc<dyn Clock>, chance: Chance) -> Self {
+    pub(in crate::cache) fn new(bound_bytes: u64, clock: Arc<dyn Clock>, rng: Chance) -> Self {
         Self {
             bound_bytes,
             clock,
-            rng: chance,
+            rng,
             table: PartitionTable::default(),
-            budget: Mutex::new(Budget::new(bound_bytes)),
+            budget: Mutex::new(MemoryBudget::new(bound_bytes)),
             freed: AtomicU64::new(0),
             swept_last: Mutex::new(None),
             counters: Counters::default(),
             reservation: RingReservation::default(),
-            listings: Listings::default(),
+            listings: ListingCache::default(),
             feed: ChangeFeed::default(),
-            notes: Default::default(),
+            journal: Default::default(),
             hot: HotKeys::default(),
             repairs: RepairCounters::default(),
             waiting: AtomicUsize::new(0),
@@ -92,22 +92,23 @@ impl CacheStore {
     }
 
     /// Whether the request is a retry of an executed write.
-    pub(super) fn was_executed(&self, write: &Write<'_>) -> bool {
-        let partition = self.partition(write.grant.partition);
-        partition.is_some_and(|partition| matches!(write.executed_before(&partition.read()), Ok(Some(_))))
+    pub(in crate::cache) fn was_executed(&self, context: &CommandContext<'_>) -> bool {
+        let partition = self.partition(context.grant.partition);
+        partition.is_some_and(|partition| matches!(context.executed_before(&partition.read()), Ok(Some(_))))
     }
 
     /// Starts a grant with the data restored or retained for it, or else with an empty partition.
-    pub(super) fn own(&self, grant: &Grant) {
+    pub(in crate::cache) fn own(&self, grant: &Grant) {
         let now = self.clock.now();
-        let there = self.partition(grant.partition).filter(|partition| partition.write().begin(grant, now));
-        let partition = there.unwrap_or_else(|| self.install(grant.partition, Tenure::Owned(grant.token.clone())));
+        let existing = self.partition(grant.partition).filter(|partition| partition.write().begin(grant, now));
+        let partition =
+            existing.unwrap_or_else(|| self.install(grant.partition, PartitionRole::Owned(grant.token.clone())));
         partition.write().attach_log(grant);
     }
 
     /// Installs an empty partition, to be filled with [`CacheStore::put`] before its grant starts.
     pub(in crate::cache) fn begin_restore(&self, grant: &Grant) -> Arc<Partition> {
-        self.install(grant.partition, Tenure::Restored(grant.token.clone()))
+        self.install(grant.partition, PartitionRole::Restored(grant.token.clone()))
     }
 
     /// Inserts an entry with its existing version.
@@ -132,18 +133,18 @@ impl CacheStore {
     }
 
     /// Drops a partition and all its entries.
-    pub(super) fn discard(&self, id: PartitionId) {
+    pub(in crate::cache) fn discard(&self, id: PartitionId) {
         let removed = self.take(id);
         self.free(id, removed);
     }
 
     /// Removes a partition from the table. Pass it to [`CacheStore::free`], which can be slow, to release its memory.
-    pub(super) fn take(&self, id: PartitionId) -> Option<Arc<Partition>> {
+    pub(in crate::cache) fn take(&self, id: PartitionId) -> Option<Arc<Partition>> {
         self.table.remove(id)
     }
 
     /// Frees a removed partition. Its budget is released only after the memory is.
-    pub(super) fn free(&self, id: PartitionId, taken: Option<Arc<Partition>>) {
+    pub(in crate::cache) fn free(&self, id: PartitionId, taken: Option<Arc<Partition>>) {
         drop(taken);
         let mut budget = self.budget();
         if self.table.get(id).is_none() {
@@ -166,11 +167,11 @@ impl CacheStore {
                 }
             }
             self.sweep_invalidated(&partition, now);
-            let mut held = partition.write();
-            held.dedup.expire(now);
-            held.permits.expire(now);
-            held.recent.expire(now);
-            drop(held);
+            let mut data = partition.write();
+            data.dedup.expire(now);
+            data.permits.expire(now);
+            data.recent.expire(now);
+            drop(data);
             self.release_unused(&partition, now);
             *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner) = Some(partition.id);
             if swept >= max_entries {
@@ -183,7 +184,7 @@ impl CacheStore {
         swept
     }
 
-    pub(super) fn memory(&self) -> Memory {
+    pub(in crate::cache) fn memory(&self) -> Memory {
         Memory { bound_bytes: self.bound_bytes, evicted: read(&self.counters.evicted) }
     }
 
@@ -200,10 +201,10 @@ impl CacheStore {
             ..CacheStats::default()
         };
         for partition in self.table.all() {
-            let held = partition.read();
-            let (entries, with_ttl) = (held.map.len() as u64, held.map.with_deadline() as u64);
-            let whose = if held.is_replica() { &mut stats.copied } else { &mut stats.owned };
-            whose.add(stats::Held { entries, with_ttl, bytes: held.map.weight() });
+            let data = partition.read();
+            let (entries, with_ttl) = (data.map.len() as u64, data.map.deadline_count() as u64);
+            let totals = if data.is_replica() { &mut stats.copied } else { &mut stats.owned };
+            totals.add(stats::EntryTotals { entries, with_ttl, bytes: data.map.weight() });
         }
         let mut all = stats.owned;
         all.add(stats.copied);
@@ -211,9 +212,9 @@ impl CacheStore {
     }
 
     /// Installs an empty partition, replacing any existing one.
-    pub(super) fn install(&self, id: PartitionId, tenure: Tenure) -> Arc<Partition> {
+    pub(super) fn install(&self, id: PartitionId, role: PartitionRole) -> Arc<Partition> {
         self.discard(id);
-        let partition = Arc::new(Partition::new(id, tenure, self.rng.number(), self.clock.now(), &self.pending_writes));
+        let partition = Arc::new(Partition::new(id, role, self.rng.number(), self.clock.now(), &self.pending_writes));
         let mut budget = self.budget();
         budget.add(id);
         self.freed.fetch_add(1, Ordering::SeqCst);
@@ -238,7 +239,7 @@ impl CacheStore {
         self.table.get(id)
     }
 
-    pub(super) fn budget(&self) -> MutexGuard<'_, Budget> {
+    pub(super) fn budget(&self) -> MutexGuard<'_, MemoryBudget> {
         self.budget.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -257,40 +258,40 @@ impl CacheStore {
     }
 
     /// Turns the local partition into a replica of another node's.
-    pub(super) fn follow(&self, id: PartitionId) {
+    pub(in crate::cache) fn follow(&self, id: PartitionId) {
         if let Some(partition) = self.partition(id) {
             partition.write().follow();
         }
     }
 
     /// The version of a live entry, in an owned or replicated partition.
-    pub(super) fn held_version(&self, id: PartitionId, key: &[u8]) -> Option<Version> {
+    pub(in crate::cache) fn local_version(&self, id: PartitionId, key: &[u8]) -> Option<Version> {
         let (partition, now) = (self.partition(id)?, self.clock().now());
         live_version(&partition.read(), key, now)
     }
 
     /// An entry's version and value, in an owned or replicated partition.
     #[cfg(feature = "testing")]
-    pub(in crate::cache) fn held(&self, id: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
+    pub(in crate::cache) fn local_entry(&self, id: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
         let (partition, now) = (self.partition(id)?, self.clock().now());
-        let held = partition.read();
-        held.map.look(key, now).map(|item| (item.version, Bytes::copy_from_slice(item.value)))
+        let data = partition.read();
+        data.map.peek_key(key, now).map(|item| (item.version, Bytes::copy_from_slice(item.value)))
     }
 
     /// See [`CacheService::damage`](crate::cache::CacheService::damage).
     #[cfg(feature = "testing")]
     pub(in crate::cache) fn damage(&self, id: PartitionId, key: &[u8], value: Option<&[u8]>) -> bool {
         let (Some(partition), now) = (self.partition(id), self.clock().now()) else { return false };
-        let mut held = partition.write();
+        let mut data = partition.write();
         let Some(value) = value else {
-            return held.map.remove(key, now) == Some(crate::cache::storage::bounded_map::Liveness::Live);
+            return data.map.remove(key, now) == Some(crate::cache::storage::bounded_map::Liveness::Live);
         };
-        let Some(Item { version, deadline, written, .. }) = held.map.look(key, now) else { return false };
-        held.map.insert(&Item { key, value, content_type: b"", version, deadline, written }, now).1
+        let Some(Item { version, deadline, written, .. }) = data.map.peek_key(key, now) else { return false };
+        data.map.insert(&Item { key, value, content_type: b"", version, deadline, written }, now).1
     }
 
     /// The memory weight of the partition's entries.
-    pub(super) fn held_bytes(&self, id: PartitionId) -> Option<u64> {
+    pub(in crate::cache) fn held_bytes(&self, id: PartitionId) -> Option<u64> {
         self.partition(id).map(|partition| partition.read().map.weight())
     }
 }

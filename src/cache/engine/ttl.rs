@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::context::Write;
+use super::context::CommandContext;
 use super::store::CacheStore;
 use super::writes::{check_condition, rejection_based_on};
 use crate::cache::model::condition::Condition;
@@ -24,7 +24,7 @@ use crate::types::{Time, Version};
 /// A renewal is a write, so it happens only after this fraction (1/n) of the TTL has passed, not on every read.
 const RENEWAL_DIVISOR: u32 = 10;
 
-impl Write<'_> {
+impl CommandContext<'_> {
     fn sliding_ttl(&self) -> Option<Duration> {
         self.grant.log()?.sliding_ttl()
     }
@@ -39,19 +39,20 @@ impl Write<'_> {
 }
 
 /// Renews a sliding entry before a read. Skipped without a valid lease, when a node must make no writes of its own.
-pub(super) fn slide(store: &CacheStore, read: &Write<'_>) {
-    let Some(ttl) = read.sliding_ttl().filter(|_| read.grant.is_current()) else { return };
-    let (Some(partition), now) = (store.partition(read.grant.partition), store.now()) else { return };
-    let is_due = |held: &PartitionData| {
-        let sliding = held.map.look(read.key, now).filter(|item| tags_of(item.content_type).any(|tag| tag == SLIDING));
+pub(super) fn slide(store: &CacheStore, context: &CommandContext<'_>) {
+    let Some(ttl) = context.sliding_ttl().filter(|_| context.grant.is_current()) else { return };
+    let (Some(partition), now) = (store.partition(context.grant.partition), store.now()) else { return };
+    let is_due = |data: &PartitionData| {
+        let sliding =
+            data.map.peek_key(context.key, now).filter(|item| tags_of(item.content_type).any(|tag| tag == SLIDING));
         sliding.and_then(|item| item.remaining(now)).is_some_and(|left| left < ttl - ttl / RENEWAL_DIVISOR)
     };
     if !is_due(&partition.read()) {
         return;
     }
-    let mut held = partition.write();
-    if is_due(&held) && read.ensure_serving(&held, now).is_ok() {
-        write_lifetime(store, &mut held, &Write { dedup_key: None, ..*read }, Some(ttl), None, now);
+    let mut data = partition.write();
+    if is_due(&data) && context.ensure_serving(&data, now).is_ok() {
+        write_lifetime(store, &mut data, &CommandContext { dedup_key: None, ..*context }, Some(ttl), None, now);
     }
 }
 
@@ -59,98 +60,98 @@ pub(super) fn slide(store: &CacheStore, read: &Write<'_>) {
 /// the entry's resulting version (`None` if there is no entry) and the version that the response depends on.
 pub(super) fn set_ttl(
     store: &CacheStore,
-    write: &Write<'_>,
+    context: &CommandContext<'_>,
     ttl: Option<Duration>,
     condition: &Condition,
 ) -> Result<(Option<Version>, Version), RejectedRequest> {
-    let (Write { grant, key, .. }, now) = (*write, store.now());
+    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
     if ttl.is_some() {
         store.prepare_room(&partition, LIFETIME_MAX_BYTES, now);
     }
-    let mut held = partition.write();
-    write.ensure_serving(&held, now)?;
-    match write.executed_before(&held)? {
+    let mut data = partition.write();
+    context.ensure_serving(&data, now)?;
+    match context.executed_before(&data)? {
         Some((version, DedupOutcome::Nothing { entry })) => return Ok((entry, version)),
         Some((version, _)) => return Ok((Some(version), version)),
         None => {}
     }
-    let Some(item) = held.map.look(key, now) else {
-        let upto = write.changed_nothing(&mut held, now, None);
-        return Ok((None, upto.unwrap_or(held.last_version())));
+    let Some(item) = data.map.peek_key(key, now) else {
+        let upto = context.finish_no_op(&mut data, now, None);
+        return Ok((None, upto.unwrap_or(data.last_version())));
     };
     let (found, has_none) = (item.version, item.deadline == NEVER);
-    check_condition(&held, condition, Some(found))?;
+    check_condition(&data, condition, Some(found))?;
     if ttl.is_none() && has_none {
-        let upto = write.changed_nothing(&mut held, now, Some(found));
+        let upto = context.finish_no_op(&mut data, now, Some(found));
         return Ok((Some(found), upto.unwrap_or(found)));
     }
-    let version = change_lifetime(store, &mut held, write, ttl, now);
+    let version = change_lifetime(store, &mut data, context, ttl, now);
     Ok((version, version.unwrap_or(found)))
 }
 
 /// Changes a live entry's expiry and returns the version of that write.
 fn change_lifetime(
     store: &CacheStore,
-    held: &mut PartitionData,
-    write: &Write<'_>,
+    data: &mut PartitionData,
+    context: &CommandContext<'_>,
     ttl: Option<Duration>,
     now: Time,
 ) -> Option<Version> {
     // An explicit TTL stops the entry from sliding.
-    let fixed = without_tag(held.map.look(write.key, now)?.content_type, SLIDING);
-    write_lifetime(store, held, write, ttl, fixed.as_deref(), now)
+    let fixed = without_tag(data.map.peek_key(context.key, now)?.content_type, SLIDING);
+    write_lifetime(store, data, context, ttl, fixed.as_deref(), now)
 }
 
-/// Writes the new expiry, and replaces the stored content type if `retyped` is given.
+/// Writes the new expiry, and replaces the stored content type if `new_content_type` is given.
 fn write_lifetime(
     store: &CacheStore,
-    held: &mut PartitionData,
-    write: &Write<'_>,
+    data: &mut PartitionData,
+    context: &CommandContext<'_>,
     ttl: Option<Duration>,
-    retyped: Option<&[u8]>,
+    new_content_type: Option<&[u8]>,
     now: Time,
 ) -> Option<Version> {
-    let Item { key, value, content_type, written, .. } = held.map.look(write.key, now)?;
-    let content_type = retyped.unwrap_or(content_type);
+    let Item { key, value, content_type, written, .. } = data.map.peek_key(context.key, now)?;
+    let content_type = new_content_type.unwrap_or(content_type);
     // Replicate the whole entry, so that it is restored on a replica where it has already expired.
     let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: nanos(written.age(now)) };
-    let change = write.prepare(DedupOutcome::Lifetime, &effect);
+    let change = context.prepare(DedupOutcome::Lifetime, &effect);
     let tags = if store.feed.is_watched() { content_type.to_vec() } else { Vec::new() };
-    let version = held.next_version(write.grant.epoch());
-    let (key, deadline) = (write.key, deadline(ttl, now));
-    let gone = match retyped {
+    let version = data.next_version(context.grant.epoch());
+    let (key, deadline) = (context.key, deadline(ttl, now));
+    let removals = match new_content_type {
         Some(content_type) => {
             let value = &value.to_vec();
-            held.map.insert(&Item { key, value, content_type, version, deadline, written }, now).0
+            data.map.insert(&Item { key, value, content_type, version, deadline, written }, now).0
         }
-        None => held.map.change_lifetime(key, version, deadline, now),
+        None => data.map.change_lifetime(key, version, deadline, now),
     };
-    write.commit(held, version, now, change);
-    store.feed.record_change("touch", write, version, &tags);
-    store.counters.gone(gone);
+    context.commit(data, version, now, change);
+    store.feed.record_change("touch", context, version, &tags);
+    store.counters.record_removals(removals);
     Some(version)
 }
 
 /// Reads an entry and restarts its TTL. Idempotent, so it needs no request ID.
 pub(super) fn get_and_touch(
     store: &CacheStore,
-    write: &Write<'_>,
+    context: &CommandContext<'_>,
     ttl: Duration,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    let (Write { grant, key, .. }, now) = (*write, store.now());
+    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
     store.prepare_room(&partition, LIFETIME_MAX_BYTES, now);
-    let mut held = partition.write();
-    write.ensure_serving(&held, now)?;
-    let found = held.map.get(key, now);
+    let mut data = partition.write();
+    context.ensure_serving(&data, now)?;
+    let found = data.map.get(key, now);
     add(if found.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
-    let Some(item) = found else { return Ok((encode(&CacheResponse::Got(None))?, held.last_version())) };
-    let version = held.next_version(grant.epoch());
+    let Some(item) = found else { return Ok((encode(&CacheResponse::Got(None))?, data.last_version())) };
+    let version = data.next_version(grant.epoch());
     let renewed = Item { version, deadline: now + ttl, ..item };
-    let answer = encode(&CacheResponse::Got(Some(found_entry(&renewed, now))));
-    let answer = answer.map_err(rejection_based_on(&held, Some(item)))?;
-    change_lifetime(store, &mut held, write, Some(ttl), now);
-    Ok((answer, version))
+    let response = encode(&CacheResponse::Got(Some(found_entry(&renewed, now))));
+    let response = response.map_err(rejection_based_on(&data, Some(item)))?;
+    change_lifetime(store, &mut data, context, Some(ttl), now);
+    Ok((response, version))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::context::Write;
+use super::context::CommandContext;
 use super::store::CacheStore;
 use crate::cache::model::condition::Condition;
 use crate::cache::model::encoding::nanos;
@@ -51,57 +51,57 @@ impl Stored {
 /// Stores a value if the condition holds, replacing any existing entry.
 pub(super) fn set(
     store: &CacheStore,
-    write: &Write<'_>,
+    context: &CommandContext<'_>,
     value: NewValue<'_>,
     condition: &Condition,
 ) -> Result<Stored, RejectedRequest> {
-    let Write { grant, key, .. } = *write;
+    let CommandContext { grant, key, .. } = *context;
     let content_len = key.len() + value.content_type.len() + value.bytes.len();
     store.ensure_can_ever_fit(content_len, value.bytes.len())?;
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let loaded = LoadedValue { key, content_type: value.content_type, now };
-    if !condition.is_none() || write.records_no_op() {
+    if !condition.is_none() || context.records_no_op() {
         // Check early to avoid evicting entries for a write that will be rejected. The check below is
         // authoritative.
-        let held = partition.read();
-        write.ensure_serving(&held, now)?;
-        if let Some((version, outcome)) = write.executed_before(&held)? {
+        let data = partition.read();
+        context.ensure_serving(&data, now)?;
+        if let Some((version, outcome)) = context.executed_before(&data)? {
             return Ok(Stored::replayed(version, outcome));
         }
-        check_condition_or_permit(&held, loaded, condition, live_version(&held, key, now))?;
+        check_condition_or_permit(&data, loaded, condition, live_version(&data, key, now))?;
     }
     store.prepare_room(&partition, max_weight(content_len), now);
-    let mut held = partition.write();
-    write.ensure_serving(&held, now)?;
-    if let Some((version, outcome)) = write.executed_before(&held)? {
+    let mut data = partition.write();
+    context.ensure_serving(&data, now)?;
+    if let Some((version, outcome)) = context.executed_before(&data)? {
         return Ok(Stored::replayed(version, outcome));
     }
-    let before = live_version(&held, key, now);
-    check_condition_or_permit(&held, loaded, condition, before)?;
+    let before = live_version(&data, key, now);
+    check_condition_or_permit(&data, loaded, condition, before)?;
     let created = before.is_none();
-    let version = replace(store, &mut held, write, value, now, DedupOutcome::Stored { created })?;
+    let version = replace(store, &mut data, context, value, now, DedupOutcome::Stored { created })?;
     Ok(Stored { version, created })
 }
 
 /// Writes a value under the partition's lock, and returns the write's version.
 pub(super) fn replace(
     store: &CacheStore,
-    held: &mut PartitionData,
-    write: &Write<'_>,
+    data: &mut PartitionData,
+    context: &CommandContext<'_>,
     value: NewValue<'_>,
     now: Time,
     outcome: DedupOutcome,
 ) -> Result<Version, ServiceError> {
-    let Write { grant, key, .. } = *write;
-    let version = held.next_version(grant.epoch());
+    let CommandContext { grant, key, .. } = *context;
+    let version = data.next_version(grant.epoch());
     let NewValue { bytes: value, content_type, ttl } = value;
     let (deadline, written) = (deadline(ttl, now), WrittenAt::before(now, Duration::ZERO));
-    store.insert(held, &Item { key, value, content_type, version, deadline, written }, now)?;
+    store.insert(data, &Item { key, value, content_type, version, deadline, written }, now)?;
     let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: 0 };
-    write.done(held, version, now, outcome, &effect);
-    held.permits.end(key);
-    store.feed.record_change("set", write, version, content_type);
+    context.finish(data, version, now, outcome, &effect);
+    data.permits.revoke(key);
+    store.feed.record_change("set", context, version, content_type);
     Ok(version)
 }
 
@@ -109,30 +109,30 @@ pub(super) fn replace(
 /// version.
 pub(in crate::cache) fn delete(
     store: &CacheStore,
-    write: &Write<'_>,
+    context: &CommandContext<'_>,
     condition: &Condition,
 ) -> Result<(bool, Version), RejectedRequest> {
-    let (Write { grant, key, .. }, now) = (*write, store.now());
+    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
-    let mut held = partition.write();
-    write.ensure_serving(&held, now)?;
-    if let Some((version, outcome)) = write.executed_before(&held)? {
+    let mut data = partition.write();
+    context.ensure_serving(&data, now)?;
+    if let Some((version, outcome)) = context.executed_before(&data)? {
         return Ok((outcome == DedupOutcome::Deleted { existed: true }, version));
     }
-    let rejection = write.rejection(&held, condition);
-    if let Some(version) = live_version(&held, key, now).filter(|_| rejection.is_none()) {
-        check_condition(&held, condition, Some(version))?;
+    let rejection = context.rejection(&data, condition);
+    if let Some(version) = live_version(&data, key, now).filter(|_| rejection.is_none()) {
+        check_condition(&data, condition, Some(version))?;
     }
-    let version = held.next_version(grant.epoch());
-    let removed = held.map.remove(key, now);
+    let version = data.next_version(grant.epoch());
+    let removed = data.map.remove(key, now);
     let existed = removed == Some(Liveness::Live);
-    write.done(&mut held, version, now, DedupOutcome::Deleted { existed }, &Effect::Delete { key });
+    context.finish(&mut data, version, now, DedupOutcome::Deleted { existed }, &Effect::Delete { key });
     if let Some(rejection) = rejection {
-        write.log_rejection(&mut held, now, &rejection);
+        context.log_rejection(&mut data, now, &rejection);
     }
-    held.permits.end(key);
+    data.permits.revoke(key);
     if existed {
-        store.feed.record_change("delete", write, version, b"");
+        store.feed.record_change("delete", context, version, b"");
     }
     add(&store.counters.expired, u64::from(removed == Some(Liveness::Expired)));
     Ok((existed, version))
@@ -142,28 +142,28 @@ pub(in crate::cache) fn delete(
 /// `None` if the value was stored, and the version that the result depends on.
 pub(super) fn get_or_set<T>(
     store: &CacheStore,
-    write: &Write<'_>,
+    context: &CommandContext<'_>,
     value: NewValue<'_>,
     respond: impl Fn(&Item<'_>, Time) -> Result<T, ServiceError>,
 ) -> Result<(Option<T>, Version), RejectedRequest> {
-    let Write { grant, key, .. } = *write;
+    let CommandContext { grant, key, .. } = *context;
     let content_len = key.len() + value.content_type.len() + value.bytes.len();
     store.ensure_can_ever_fit(content_len, value.bytes.len())?;
     let now = store.now();
     let partition = store.partition_for(grant)?;
-    let first_look = existing_result(&partition.read(), write, now, &respond)?;
-    match first_look {
-        Some((found, version)) if !write.records_no_op() => return Ok(count_hit(store, found, version)),
+    let first_lookup = existing_result(&partition.read(), context, now, &respond)?;
+    match first_lookup {
+        Some((found, version)) if !context.records_no_op() => return Ok(count_hit(store, found, version)),
         Some(_) => {}
         None => store.prepare_room(&partition, max_weight(content_len), now),
     }
-    let mut held = partition.write();
-    if let Some((found, version)) = existing_result(&held, write, now, &respond)? {
-        let remembered = found.as_ref().and_then(|_| write.changed_nothing(&mut held, now, Some(version)));
-        return Ok(count_hit(store, found, remembered.unwrap_or(version)));
+    let mut data = partition.write();
+    if let Some((found, version)) = existing_result(&data, context, now, &respond)? {
+        let recorded = found.as_ref().and_then(|_| context.finish_no_op(&mut data, now, Some(version)));
+        return Ok(count_hit(store, found, recorded.unwrap_or(version)));
     }
     add(store.counters.misses.local(), 1);
-    Ok((None, replace(store, &mut held, write, value, now, DedupOutcome::Stored { created: true })?))
+    Ok((None, replace(store, &mut data, context, value, now, DedupOutcome::Stored { created: true })?))
 }
 
 /// Counts a hit if an entry was found.
@@ -175,20 +175,20 @@ fn count_hit<T>(store: &CacheStore, found: Option<T>, version: Version) -> (Opti
 /// Returns the result of `get_or_set` if nothing needs storing, because the request was already executed or the entry
 /// exists.
 fn existing_result<T>(
-    held: &PartitionData,
-    write: &Write<'_>,
+    data: &PartitionData,
+    context: &CommandContext<'_>,
     now: Time,
     respond: impl Fn(&Item<'_>, Time) -> Result<T, ServiceError>,
 ) -> Result<Option<(Option<T>, Version)>, RejectedRequest> {
-    write.ensure_serving(held, now)?;
-    let before = write.executed_before(held)?;
+    context.ensure_serving(data, now)?;
+    let before = context.executed_before(data)?;
     if let Some((version, DedupOutcome::Stored { .. })) = before {
         return Ok(Some((None, version)));
     }
-    match (held.map.get(write.key, now), before) {
+    match (data.map.get(context.key, now), before) {
         (Some(item), before) => {
             let version = before.map_or(item.version, |(version, _)| version.max(item.version));
-            let respond = respond(&item, now).map_err(RejectedRequest::by(version))?;
+            let respond = respond(&item, now).map_err(RejectedRequest::based_on(version))?;
             Ok(Some((Some(respond), version)))
         }
         (None, None) => Ok(None),
@@ -205,19 +205,19 @@ fn existing_result<T>(
 /// their outboxes.
 pub(super) fn record_flushed(
     store: &CacheStore,
-    write: &Write<'_>,
+    context: &CommandContext<'_>,
     prefix: &[u8],
     upto: Version,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    let grant = write.grant;
+    let grant = context.grant;
     let partition = store.partition_for(grant)?;
-    let mut held = partition.write();
-    ensure_serving(&held, grant)?;
-    held.outbox.mark_flushed(prefix, upto);
-    let version = held.next_version(grant.epoch());
+    let mut data = partition.write();
+    ensure_serving(&data, grant)?;
+    data.outbox.mark_flushed(prefix, upto);
+    let version = data.next_version(grant.epoch());
     if let Some(log) = grant.log() {
-        held.wrote(version);
+        data.record_write(version);
         let body = Effect::Flushed { prefix, upto }.encode(None, None);
         log.append(Change { version, made: store.now(), body });
     }
@@ -225,27 +225,27 @@ pub(super) fn record_flushed(
 }
 
 pub(super) fn check_condition(
-    held: &PartitionData,
+    data: &PartitionData,
     condition: &Condition,
     current: Option<Version>,
 ) -> Result<(), RejectedRequest> {
-    condition.check(current).map_err(RejectedRequest::by(current.unwrap_or(held.last_version())))
+    condition.check(current).map_err(RejectedRequest::based_on(current.unwrap_or(data.last_version())))
 }
 
 /// Like `check_condition`, for a write that stores a value: the key's load permit also satisfies the condition.
 pub(super) fn check_condition_or_permit(
-    held: &PartitionData,
+    data: &PartitionData,
     loaded: LoadedValue<'_>,
     condition: &Condition,
     current: Option<Version>,
 ) -> Result<(), RejectedRequest> {
-    if held.permits.satisfy(condition, loaded) { Ok(()) } else { check_condition(held, condition, current) }
+    if data.permits.allows(condition, loaded) { Ok(()) } else { check_condition(data, condition, current) }
 }
 
 /// Marks an error as based on the entry's version, or on the partition's last version if there is no entry.
 pub(super) fn rejection_based_on(
-    held: &PartitionData,
+    data: &PartitionData,
     item: Option<Item<'_>>,
 ) -> impl FnOnce(ServiceError) -> RejectedRequest + use<> {
-    RejectedRequest::by(item.map_or(held.last_version(), |item| item.version))
+    RejectedRequest::based_on(item.map_or(data.last_version(), |item| item.version))
 }

@@ -128,7 +128,7 @@ fn ttl_out_of_range(given: f64) -> ServiceError {
 }
 
 /// Validates a TTL and converts it to milliseconds, rounding up.
-pub(in crate::cache) fn milliseconds(ttl: Duration) -> Result<u64, ServiceError> {
+pub(in crate::cache) fn checked_ttl_ms(ttl: Duration) -> Result<u64, ServiceError> {
     check_ttl(ttl)?;
     Ok(ttl.as_nanos().div_ceil(1_000_000) as u64)
 }
@@ -160,9 +160,9 @@ mod tests {
         assert_eq!(ttl_from_seconds(0.000_01).unwrap(), Some(Duration::from_millis(1)));
         assert!(ttl_from_seconds(MAX_TTL_SECONDS as f64).is_ok());
         for bad in [-0.001, -1.0, f64::NAN, f64::INFINITY, MAX_TTL_SECONDS as f64 + 1.0] {
-            let refused = ttl_from_seconds(bad).unwrap_err();
-            assert_eq!(refused.code, BAD_REQUEST);
-            assert!(refused.message.contains("\"ttl\"") && refused.message.contains("315360000"), "{refused}");
+            let rejected = ttl_from_seconds(bad).unwrap_err();
+            assert_eq!(rejected.code, BAD_REQUEST);
+            assert!(rejected.message.contains("\"ttl\"") && rejected.message.contains("315360000"), "{rejected}");
         }
         assert!(check_ttl(Duration::ZERO).is_err() && check_ttl(Duration::from_secs(MAX_TTL_SECONDS + 1)).is_err());
     }

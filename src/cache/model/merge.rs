@@ -23,7 +23,7 @@ pub(crate) fn ensure_object(patch: &[u8]) -> Result<(), ServiceError> {
 }
 
 /// Applies `patch` to `target`. Both must be JSON.
-pub(in crate::cache) fn merged(target: Option<&[u8]>, patch: &[u8]) -> Result<Vec<u8>, ServiceError> {
+pub(in crate::cache) fn merge_patch(target: Option<&[u8]>, patch: &[u8]) -> Result<Vec<u8>, ServiceError> {
     let raw = |text| serde_json::from_slice::<&RawValue>(text).map_err(|error| bad_request(format!("merge: {error}")));
     let mut out = String::new();
     merge(target.map(raw).transpose()?, raw(patch)?, DEPTH_MAX, &mut out)?;
@@ -38,13 +38,13 @@ fn merge(target: Option<&RawValue>, patch: &RawValue, depth: usize, out: &mut St
     let depth = depth
         .checked_sub(1)
         .ok_or_else(|| bad_request(format!("merge: the patch is nested more than {DEPTH_MAX} levels deep")))?;
-    let kept = target.map(object).transpose()?.flatten().unwrap_or_default();
+    let existing = target.map(object).transpose()?.flatten().unwrap_or_default();
     let changed: HashMap<&str, &RawValue> = changes.0.iter().map(|(name, value)| (name.as_str(), *value)).collect();
-    let before: HashMap<&str, &RawValue> = kept.0.iter().map(|(name, value)| (name.as_str(), *value)).collect();
+    let before: HashMap<&str, &RawValue> = existing.0.iter().map(|(name, value)| (name.as_str(), *value)).collect();
     let added = changes.0.iter().filter(|(name, _)| !before.contains_key(name.as_str()));
     out.push('{');
     let begin = out.len();
-    for (name, value) in kept.0.iter().chain(added) {
+    for (name, value) in existing.0.iter().chain(added) {
         let change = changed.get(name.as_str());
         if change.is_some_and(|change| change.get() == "null") {
             continue;
@@ -65,7 +65,7 @@ fn merge(target: Option<&RawValue>, patch: &RawValue, depth: usize, out: &mut St
 }
 
 /// Concatenates two JSON strings or two JSON arrays. Returns `None` for any other pair.
-pub(in crate::cache) fn joined(first: &[u8], second: &[u8]) -> Option<Vec<u8>> {
+pub(in crate::cache) fn concat_json(first: &[u8], second: &[u8]) -> Option<Vec<u8>> {
     let within = |text: &'_ [u8], ends: [u8; 2]| {
         let text = text.trim_ascii();
         (text.len() >= 2 && text.first() == Some(&ends[0]) && text.last() == Some(&ends[1]))
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     fn patched(target: &str, patch: &str) -> String {
-        String::from_utf8(merged(Some(target.as_bytes()), patch.as_bytes()).unwrap()).unwrap()
+        String::from_utf8(merge_patch(Some(target.as_bytes()), patch.as_bytes()).unwrap()).unwrap()
     }
 
     /// The cases of RFC 7396, appendix A, plus an absent target.
@@ -151,7 +151,7 @@ mod tests {
         ] {
             assert_eq!(patched(target, patch), result, "{target} {patch}");
         }
-        assert_eq!(merged(None, br#"{"a":{"b":null}}"#).unwrap(), br#"{"a":{}}"#);
+        assert_eq!(merge_patch(None, br#"{"a":{"b":null}}"#).unwrap(), br#"{"a":{}}"#);
     }
 
     #[test]
@@ -163,13 +163,13 @@ mod tests {
         );
         assert_eq!(patched(r#"{"a":1,"a":2}"#, "{}"), r#"{"a":2}"#, "as every reader takes it");
         let deep = "{\"a\":".repeat(65) + "1" + &"}".repeat(65);
-        assert!(merged(None, deep.as_bytes()).unwrap_err().message.contains("64 levels deep"));
+        assert!(merge_patch(None, deep.as_bytes()).unwrap_err().message.contains("64 levels deep"));
     }
 
     #[test]
     fn texts_and_lists_are_joined_and_nothing_else() {
         let join = |first: &str, second: &str| {
-            joined(first.as_bytes(), second.as_bytes()).map(|joined| String::from_utf8(joined).unwrap())
+            concat_json(first.as_bytes(), second.as_bytes()).map(|concat_json| String::from_utf8(concat_json).unwrap())
         };
         for (first, second, both) in [
             (r#""a\"""#, r#" "b" "#, r#""a\"b""#),

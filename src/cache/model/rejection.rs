@@ -8,19 +8,19 @@ use crate::types::Version;
 pub(in crate::cache) struct RejectedRequest {
     pub(in crate::cache) error: ServiceError,
     /// The write that the request was checked against, if any. The rejection counts as a read of that write.
-    pub(super) by: Option<Version>,
+    pub(in crate::cache) based_on: Option<Version>,
 }
 
 impl RejectedRequest {
     /// Wraps an error caused by the state at `version`: the entry's version, or the partition's last write if there is
     /// no entry.
-    pub(in crate::cache) fn by(version: Version) -> impl FnOnce(ServiceError) -> Self {
-        move |error| Self { error, by: Some(version) }
+    pub(in crate::cache) fn based_on(version: Version) -> impl FnOnce(ServiceError) -> Self {
+        move |error| Self { error, based_on: Some(version) }
     }
 }
 
 impl From<ServiceError> for RejectedRequest {
     fn from(error: ServiceError) -> Self {
-        Self { error, by: None }
+        Self { error, based_on: None }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::content_type::ContentType;
-use super::limits::milliseconds;
+use super::limits::checked_ttl_ms;
 use crate::service::ServiceError;
 use crate::types::{Decimal, NodeName, PartitionId, Version};
 
@@ -52,7 +52,7 @@ pub struct NewEntry {
 
 impl NewEntry {
     pub(in crate::cache) fn ttl_ms(&self) -> Result<Option<u64>, ServiceError> {
-        self.ttl.map(milliseconds).transpose()
+        self.ttl.map(checked_ttl_ms).transpose()
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::summary::{EntrySummary, Group};
+use super::summary::{EntrySummary, KeyGroup};
 use crate::cache::model::condition::Condition;
 use crate::cache::model::content_type::{self, is_json};
 use crate::cache::model::encoding::{as_bytes, check_json};
@@ -125,7 +125,7 @@ pub(crate) enum Command<'a> {
         bits: u8,
     },
     /// The entries of a group, without their values.
-    Summaries(Group),
+    Summaries(KeyGroup),
     /// Returns the entries with these key hashes, as many as fit in a message.
     Entries {
         keys: Vec<u64>,
@@ -242,9 +242,9 @@ impl<'a> CacheResponse<'a> {
     /// Strips the tags from the content type, for previous versions and typed callers.
     pub(in crate::cache) fn without_tags(&self) -> std::borrow::Cow<'_, CacheResponse<'a>> {
         match self {
-            Self::Inspected(Some(seen)) if is_tagged(seen.content_type) => {
-                let seen = EntryMetadata { content_type: type_of(seen.content_type), ..seen.clone() };
-                std::borrow::Cow::Owned(Self::Inspected(Some(seen)))
+            Self::Inspected(Some(metadata)) if is_tagged(metadata.content_type) => {
+                let metadata = EntryMetadata { content_type: type_of(metadata.content_type), ..metadata.clone() };
+                std::borrow::Cow::Owned(Self::Inspected(Some(metadata)))
             }
             _ => std::borrow::Cow::Borrowed(self),
         }

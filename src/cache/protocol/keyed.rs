@@ -117,10 +117,10 @@ fn reject_misnamed(spec: &Spec, headers: &[(String, String)]) -> Result<(), Serv
     };
     let names = headers.iter().map(|(name, _)| &**name).filter(|name| !known(name));
     let misnamed = names
-        .filter_map(|name| Some((name, IntendedOption::from_name(name).filter(|meant| meant.affects(spec))?)))
+        .filter_map(|name| Some((name, IntendedOption::from_name(name).filter(|intended| intended.affects(spec))?)))
         .next();
-    let Some((name, meant)) = misnamed else { return Ok(()) };
-    let right = match meant {
+    let Some((name, intended)) = misnamed else { return Ok(()) };
+    let advice = match intended {
         IntendedOption::Ttl => format!("set the TTL with \"{TTL_HEADER}\", in seconds"),
         IntendedOption::Tags => format!("set tags with \"{TAGS_HEADER}\", separated by commas"),
         IntendedOption::Condition => {
@@ -130,7 +130,7 @@ fn reject_misnamed(spec: &Spec, headers: &[(String, String)]) -> Result<(), Serv
             format!("set the consistency level with \"{CONSISTENCY_HEADER}\": eventual, quorum or strong")
         }
     };
-    Err(bad_request(format!("unsupported header \"{}\"; {right}", name.escape_debug())))
+    Err(bad_request(format!("unsupported header \"{}\"; {advice}", name.escape_debug())))
 }
 
 /// `,"<field>":<seconds>`.
@@ -204,10 +204,10 @@ mod tests {
         assert_eq!(with("1e2").unwrap(), Some(Duration::from_secs(100)));
         assert_eq!(with("0").unwrap(), None);
         for bad in ["soon", "-1", "nan", "inf", "1e300", ""] {
-            let refused = with(bad).unwrap_err();
+            let rejected = with(bad).unwrap_err();
             assert!(
-                refused.code == "bad_request" && refused.message.to_lowercase().contains("ttl"),
-                "{bad}: {refused}"
+                rejected.code == "bad_request" && rejected.message.to_lowercase().contains("ttl"),
+                "{bad}: {rejected}"
             );
         }
     }
@@ -233,8 +233,8 @@ mod tests {
         let ttl = [(TTL_HEADER.to_owned(), "1.5".to_owned())];
         assert_eq!(of("7", &ttl).unwrap(), r#"{"key":"k","ttl":1.5,"by":7}"#);
         for bad in ["1e3", "one", "9223372036854775808", "\"1\""] {
-            let refused = of(bad, &[]).unwrap_err();
-            assert!(refused.code == "bad_request" && refused.message.contains("number"), "{bad}: {refused}");
+            let rejected = of(bad, &[]).unwrap_err();
+            assert!(rejected.code == "bad_request" && rejected.message.contains("number"), "{bad}: {rejected}");
         }
     }
 

@@ -67,7 +67,7 @@ impl IntendedOption {
         let letters = letters.strip_prefix("natsring").or_else(|| letters.strip_prefix("nats")).unwrap_or(letters);
         let names =
             [(Self::Ttl, TTL), (Self::Condition, CONDITION), (Self::Tags, TAGS), (Self::Consistency, CONSISTENCY)];
-        names.into_iter().find(|(_, names)| names.contains(&letters)).map(|(meant, _)| meant)
+        names.into_iter().find(|(_, names)| names.contains(&letters)).map(|(intended, _)| intended)
     }
 
     /// Whether the option would affect this command.
@@ -89,7 +89,7 @@ pub(crate) fn reject_options_outside_body<'n>(
     given: impl IntoIterator<Item = (&'n str, &'n str)>,
 ) -> Result<(), ServiceError> {
     for (kind, name) in given {
-        let fields: &[&str] = match IntendedOption::from_name(name).filter(|meant| meant.affects(spec)) {
+        let fields: &[&str] = match IntendedOption::from_name(name).filter(|intended| intended.affects(spec)) {
             Some(IntendedOption::Ttl) => &["ttl"],
             Some(IntendedOption::Condition) => &["if_absent", "if_version"],
             Some(IntendedOption::Tags) => &["tags"],
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn option_names_of_other_systems_are_recognised_in_any_spelling() {
-        for (name, meant) in [
+        for (name, intended) in [
             ("expiresAt", Some(IntendedOption::Ttl)),
             ("new-ttl", Some(IntendedOption::Ttl)),
             ("Nats-Ring-New-Ttl", Some(IntendedOption::Ttl)),
@@ -126,7 +126,7 @@ mod tests {
             ("comment", None),
             ("version", None),
         ] {
-            assert_eq!(IntendedOption::from_name(name), meant, "{name}");
+            assert_eq!(IntendedOption::from_name(name), intended, "{name}");
         }
     }
 }

@@ -20,13 +20,13 @@ pub(in crate::cache) const UNKNOWN_COMMAND: &str = "unknown operation";
 
 /// Encodes a [`Command`] and its optional consistency level.
 pub(in crate::cache) fn encode_command(
-    operation: &Command<'_>,
+    command: &Command<'_>,
     consistency: Option<Consistency>,
     size_hint: usize,
 ) -> Result<Bytes, ServiceError> {
     match consistency {
-        None => encode(operation, size_hint),
-        Some(level) => encode_after(&[FORMAT_WITH_CONSISTENCY, level as u8], operation, size_hint),
+        None => encode(command, size_hint),
+        Some(level) => encode_after(&[FORMAT_WITH_CONSISTENCY, level as u8], command, size_hint),
     }
 }
 
@@ -47,14 +47,14 @@ pub(in crate::cache) fn body(payload: &[u8]) -> &[u8] {
 }
 
 /// Encodes a [`Command`] or a response.
-pub(in crate::cache) fn encode<T: Serialize>(what: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
-    encode_after(&[FORMAT], what, size_hint)
+pub(in crate::cache) fn encode<T: Serialize>(message: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
+    encode_after(&[FORMAT], message, size_hint)
 }
 
-fn encode_after<T: Serialize>(format: &[u8], what: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
+fn encode_after<T: Serialize>(format: &[u8], message: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
     let mut out = Vec::with_capacity(size_hint + 64);
     out.extend_from_slice(format);
-    let out = postcard::to_io(what, out)
+    let out = postcard::to_io(message, out)
         .map_err(|e| ServiceError::new(ErrorCode::Internal, format!("cannot encode a cache message: {e}")))?;
     Ok(out.into())
 }
@@ -70,12 +70,12 @@ pub(in crate::cache) fn decode<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Res
 }
 
 fn decode_body<'a, T: Deserialize<'a>>(rest: &'a [u8]) -> Result<T, ServiceError> {
-    let (what, left) = postcard::take_from_bytes(rest)
+    let (message, left) = postcard::take_from_bytes(rest)
         .map_err(|e| bad_request(format!("cache message of format {FORMAT}: {UNKNOWN_COMMAND} or malformed: {e}")))?;
     if !left.is_empty() {
         return Err(bad_request(format!("cache message of format {FORMAT}: {} unexpected trailing bytes", left.len())));
     }
-    Ok(what)
+    Ok(message)
 }
 
 #[cfg(test)]

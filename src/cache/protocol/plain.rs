@@ -149,10 +149,10 @@ pub fn parse_request_name(operation: &str, body: &[u8]) -> Result<Option<Bytes>,
     RequestFields::read_without_key(operation, body)?.request_id()
 }
 
-fn encode_response(command: &Command<'_>, answer: &CacheResponse<'_>, node: &NodeName) -> Bytes {
+fn encode_response(command: &Command<'_>, response: &CacheResponse<'_>, node: &NodeName) -> Bytes {
     json::render_response(
         command,
-        answer,
+        response,
         &ResponseOrigin { node, partition: PartitionId::new(0), copies: Copies::ONE },
     )
 }
@@ -198,7 +198,7 @@ pub fn incremented(value: i64, node: &NodeName, version: Version) -> Bytes {
 /// The response to `inspect`: an entry's metadata without its value.
 pub fn inspected(entry: Option<&EntryInfo>, partition: PartitionId, node: &NodeName, copies: &Copies) -> Bytes {
     let milliseconds = |span: Duration| span.as_millis() as u64;
-    let seen = entry.map(|entry| EntryMetadata {
+    let metadata = entry.map(|entry| EntryMetadata {
         bytes: entry.bytes,
         content_type: entry.content_type.stored(),
         version: entry.version,
@@ -207,7 +207,7 @@ pub fn inspected(entry: Option<&EntryInfo>, partition: PartitionId, node: &NodeN
     });
     json::render_response(
         &Command::Inspect,
-        &CacheResponse::Inspected(seen),
+        &CacheResponse::Inspected(metadata),
         &ResponseOrigin { node, partition, copies: *copies },
     )
 }

@@ -41,12 +41,12 @@ impl EntrySummary {
 
 /// The keys of a partition whose hashes have `number` in their top `bits` bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Group {
-    pub(super) bits: u8,
-    pub(super) number: u32,
+pub(crate) struct KeyGroup {
+    pub(in crate::cache) bits: u8,
+    pub(in crate::cache) number: u32,
 }
 
-impl Group {
+impl KeyGroup {
     pub(in crate::cache) fn of(bits: u8, key: u64) -> u32 {
         // Two shifts, because a single shift by 64 would overflow when `bits` is 0.
         (key >> 32 >> (32 - bits.min(BITS_MAX))) as u32
@@ -71,7 +71,7 @@ mod tests {
     fn every_key_is_in_one_group_of_any_number() {
         for bits in 0..=BITS_MAX {
             for key in [0, 1, u64::MAX, 1 << 63, 0x1234_5678_9abc_def0] {
-                let groups = (0..1_u32 << bits).filter(|number| Group { bits, number: *number }.has(key));
+                let groups = (0..1_u32 << bits).filter(|number| KeyGroup { bits, number: *number }.has(key));
                 assert_eq!(groups.count(), 1, "{bits} {key:x}");
             }
         }

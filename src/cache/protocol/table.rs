@@ -81,7 +81,7 @@ pub(crate) struct Spec {
     pub(crate) details: &'static str,
     /// Command-line examples: the arguments, then `#` and a comment.
     pub(crate) examples: &'static [&'static str],
-    make: for<'a> fn(CommandInput<'a>) -> Command<'a>,
+    build: for<'a> fn(CommandInput<'a>) -> Command<'a>,
 }
 
 const READ: Spec = Spec {
@@ -96,7 +96,7 @@ const READ: Spec = Spec {
     batched: true,
     details: "",
     examples: &[],
-    make: |_| Command::Get,
+    build: |_| Command::Get,
 };
 const WRITE: Spec = Spec { condition: true, reads: false, ..READ };
 const STORE: Spec = Spec { takes: Takes::Value, ttl: TakesTtl::Yes, ..WRITE };
@@ -114,7 +114,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "user:1 --consistency quorum       # never returns a write that a crash could undo",
             "user:1 || echo 'not found, or failed: see exit codes 10 to 14'",
         ],
-        make: |_| Command::Get,
+        build: |_| Command::Get,
         ..READ
     },
     Spec {
@@ -130,7 +130,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "job:7 done --if-version 4.17      # only if the version is still 4.17",
             "below -- -5                       # a value that starts with a dash",
         ],
-        make: |given| Command::Set {
+        build: |given| Command::Set {
             value: given.value(),
             content_type: given.content_type,
             ttl_ms: given.ttl_ms(),
@@ -146,7 +146,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "user:1 --json | jq .deleted    # false if the key did not exist",
             "user:1 --consistency quorum",
         ],
-        make: |given| Command::Delete { condition: given.condition },
+        build: |given| Command::Delete { condition: given.condition },
         ..WRITE
     },
     Spec {
@@ -155,7 +155,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         details: "The next read loads the key from the backing database again. Without a database, this is the same \
                   as `delete`.",
         examples: &["product:7                         # after the row changed in the database"],
-        make: |given| Command::Evict { condition: given.condition },
+        build: |given| Command::Evict { condition: given.condition },
         ..WRITE
     },
     Spec {
@@ -163,14 +163,14 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         about: "Set a key's TTL, counted from now",
         ttl: TakesTtl::Required,
         examples: &["session:7 --ttl 30m"],
-        make: |given| Command::Touch { ttl_ms: given.ttl_ms().unwrap_or(0), condition: given.condition },
+        build: |given| Command::Touch { ttl_ms: given.ttl_ms().unwrap_or(0), condition: given.condition },
         ..WRITE
     },
     Spec {
         name: "persist",
         about: "Remove a key's TTL",
         examples: &["session:7"],
-        make: |given| Command::Persist { condition: given.condition },
+        build: |given| Command::Persist { condition: given.condition },
         ..WRITE
     },
     Spec {
@@ -178,7 +178,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         about: "Show a key's owner, version, age, TTL and size",
         batched: false,
         examples: &["user:1", "user:1 --json | jq .ttl"],
-        make: |_| Command::Inspect,
+        build: |_| Command::Inspect,
         ..READ
     },
     Spec {
@@ -196,7 +196,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "calls:7 --new-ttl 60s            # rate limit: a new counter expires after 60 s",
             "visits 10 --json | jq .version",
         ],
-        make: |given| Command::Add {
+        build: |given| Command::Add {
             by: given.by.unwrap_or(Decimal::from(1)),
             ttl_ms: given.ttl_ms(),
             new_ttl_ms: given.new_ttl.map(milliseconds),
@@ -213,7 +213,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "lock:42 \"$HOSTNAME\" --ttl 30s",
             "user:1 Alice --json | jq .stored",
         ],
-        make: |given| Command::GetOrSet {
+        build: |given| Command::GetOrSet {
             value: given.value(),
             content_type: given.content_type,
             ttl_ms: given.ttl_ms(),
@@ -224,7 +224,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         name: "exists",
         about: "Check whether a key exists",
         examples: &["user:1", "user:1 > /dev/null && echo found"],
-        make: |_| Command::Exists,
+        build: |_| Command::Exists,
         ..READ
     },
     Spec {
@@ -233,7 +233,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         ttl: TakesTtl::Required,
         condition: false,
         examples: &["session:7 --ttl 30m       # expires 30 minutes after the last read"],
-        make: |given| Command::GetAndTouch { ttl_ms: given.ttl_ms().unwrap_or(0) },
+        build: |given| Command::GetAndTouch { ttl_ms: given.ttl_ms().unwrap_or(0) },
         ..WRITE
     },
     Spec {
@@ -241,7 +241,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         about: "Store a value and return the previous one",
         batched: false,
         examples: &["leader node-2", "token \"$NEW\" --ttl 1h --json | jq .value"],
-        make: |given| Command::GetAndSet {
+        build: |given| Command::GetAndSet {
             value: given.value(),
             content_type: given.content_type,
             ttl_ms: given.ttl_ms(),
@@ -256,7 +256,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
                   have been deleted.",
         batched: false,
         examples: &["code:7"],
-        make: |given| Command::Take { condition: given.condition },
+        build: |given| Command::Take { condition: given.condition },
         ..WRITE
     },
     Spec {
@@ -264,7 +264,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         about: "Append text to a string, or elements to an array",
         details: "Creates the key if it does not exist.",
         examples: &["log:7 ' and then'", "cart:7 '[\"apples\"]'  # append these elements to the array"],
-        make: |given| Command::Append {
+        build: |given| Command::Append {
             value: given.value(),
             content_type: given.content_type,
             ttl_ms: given.ttl_ms(),
@@ -276,7 +276,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         name: "merge",
         about: "Update fields of a JSON object (RFC 7396 merge patch)",
         examples: &["user:2 '{\"age\":43,\"nickname\":null}'  # null removes a field"],
-        make: |given| Command::Merge {
+        build: |given| Command::Merge {
             value: given.value(),
             content_type: given.content_type,
             ttl_ms: given.ttl_ms(),
@@ -298,7 +298,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "report:7    # on exit code 10, run `set report:7 VALUE --if-version PERMIT`",
             "report:7 --ttl 1m --json | jq -r .permit",
         ],
-        make: |given| Command::GetOrLoad {
+        build: |given| Command::GetOrLoad {
             lasts_ms: given.ttl_ms().unwrap_or(DEFAULT_PERMIT_TTL.as_millis() as u64),
             refresh_ms: given.refresh.map(milliseconds),
         },
@@ -315,7 +315,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "report:7 --if-version 4.9223372036854775811",
             "report:8 --if-version 4.9223372036854775812 --ttl 30s # cache \"not found\"",
         ],
-        make: |given| match given.ttl_ms() {
+        build: |given| match given.ttl_ms() {
             Some(ttl_ms) => Command::Missing { condition: given.condition, ttl_ms },
             None => Command::GiveUp { condition: given.condition },
         },
@@ -350,28 +350,28 @@ impl Spec {
     ///
     /// # Errors
     /// `bad_request` if a required argument is missing, or the command cannot honour an argument that was given.
-    pub(crate) fn command<'a>(&self, given: CommandInput<'a>) -> Result<Command<'a>, ServiceError> {
+    pub(crate) fn command<'a>(&self, input: CommandInput<'a>) -> Result<Command<'a>, ServiceError> {
         let name = self.name;
-        if self.takes == Takes::Value && given.value.is_none() {
+        if self.takes == Takes::Value && input.value.is_none() {
             return Err(bad_request(format!("{name}: field \"value\" is missing; it can be any JSON value")));
         }
-        if self.ttl == TakesTtl::Required && given.ttl.is_none() {
+        if self.ttl == TakesTtl::Required && input.ttl.is_none() {
             return Err(bad_request(format!(
                 "{name}: field \"ttl\" is missing or 0; specify a positive number of seconds, or use persist to \
                  remove the TTL"
             )));
         }
-        if given.ttl.is_some() && given.new_ttl.is_some() {
+        if input.ttl.is_some() && input.new_ttl.is_some() {
             return Err(bad_request(format!(
                 "{name}: specify either \"ttl\" (always applied) or \"new_ttl\" (new entries only), not both"
             )));
         }
-        if !self.condition && !self.reads && !given.condition.is_none() {
+        if !self.condition && !self.reads && !input.condition.is_none() {
             return Err(bad_request(format!(
                 "{name}: conditions are not supported; remove \"if_version\" and \"if_absent\""
             )));
         }
-        Ok((self.make)(given))
+        Ok((self.build)(input))
     }
 }
 
@@ -385,9 +385,9 @@ mod tests {
         let (ttl, condition) = (Some(Duration::from_millis(5)), Condition::if_absent());
         for spec in &COMMANDS {
             let condition = if spec.condition { condition.clone() } else { Condition::NONE };
-            let given =
+            let input =
                 CommandInput { value: Some(b"1"), ttl, condition: condition.clone(), ..CommandInput::default() };
-            let command = spec.command(given).unwrap();
+            let command = spec.command(input).unwrap();
             assert_eq!((command.name(), command.is_read_only()), (spec.name, spec.reads));
             assert_eq!(command.condition(), &condition, "{}", spec.name);
             assert_eq!(command.value().is_some(), spec.takes == Takes::Value, "{}", spec.name);
@@ -399,12 +399,12 @@ mod tests {
 
     #[test]
     fn missing_or_unsupported_arguments_are_rejected() {
-        let refused = |name: &str, given: CommandInput<'_>| find(name).unwrap().command(given).unwrap_err().message;
-        assert!(refused("append", CommandInput::default()).contains("\"value\" is missing"));
-        assert!(refused("get-and-touch", CommandInput::default()).contains("\"ttl\" is missing"));
+        let rejected = |name: &str, input: CommandInput<'_>| find(name).unwrap().command(input).unwrap_err().message;
+        assert!(rejected("append", CommandInput::default()).contains("\"value\" is missing"));
+        assert!(rejected("get-and-touch", CommandInput::default()).contains("\"ttl\" is missing"));
         let condition = Condition::if_absent();
         assert!(
-            refused("incr", CommandInput { condition, ..CommandInput::default() })
+            rejected("incr", CommandInput { condition, ..CommandInput::default() })
                 .contains("conditions are not supported")
         );
     }

@@ -12,7 +12,7 @@ use crate::cache::backing::backing_store::BackingStore;
 use crate::cache::backing::flush::FlushHandler;
 use crate::cache::backing::read_through::LoadHandler;
 use crate::cache::backing::source::LoadStats;
-use crate::cache::backing::state::Loads;
+use crate::cache::backing::state::BackingState;
 use crate::cache::client::cache_client::CacheClient;
 use crate::cache::client::near::NearCache;
 use crate::cache::client::near::entries::NearStats;
@@ -45,7 +45,7 @@ pub struct CacheService {
     pub(super) node: NodeName,
     /// The near cache that the node's front ends read through.
     pub(super) near: OnceLock<Weak<NearCache>>,
-    pub(super) loads: Loads,
+    pub(super) backing: BackingState,
 }
 
 impl fmt::Debug for CacheService {
@@ -57,21 +57,28 @@ impl fmt::Debug for CacheService {
 impl CacheService {
     /// An empty cache that owns nothing.
     pub fn new(config: CacheConfig, clock: Arc<dyn Clock>) -> Self {
-        Self::within(config, clock, Process::real(), Chance::real())
+        Self::new_in(config, clock, Process::real(), Chance::real())
     }
 
     /// Like `new`, with an explicit process for blocking work and an explicit RNG. For simulation: see
     /// `nats_ring::testing`.
-    pub fn within(config: CacheConfig, clock: Arc<dyn Clock>, process: Process, chance: Chance) -> Self {
+    pub fn new_in(config: CacheConfig, clock: Arc<dyn Clock>, process: Process, rng: Chance) -> Self {
         let limits = Limits { max_value_bytes: config.max_value_bytes };
-        let store = Arc::new(CacheStore::new(config.memory_bytes, clock, chance));
-        Self { store, process, limits, node: config.node, near: OnceLock::new(), loads: Loads::new(Vec::new()) }
+        let store = Arc::new(CacheStore::new(config.memory_bytes, clock, rng));
+        Self {
+            store,
+            process,
+            limits,
+            node: config.node,
+            near: OnceLock::new(),
+            backing: BackingState::new(Vec::new()),
+        }
     }
 
-    /// Sets the backing stores from which missing entries are loaded. See [`CacheService::keep_loading`].
+    /// Sets the backing stores from which missing entries are loaded. See [`CacheService::run_backing_stores`].
     #[must_use]
     pub fn backed_by(mut self, stores: Vec<BackingStore>) -> Self {
-        self.loads = Loads::new(stores);
+        self.backing = BackingState::new(stores);
         self
     }
 
@@ -97,45 +104,45 @@ impl CacheService {
     }
 
     /// Approximate requests per second for the hottest key that this node owns.
-    pub fn hottest(&self) -> u64 {
-        self.store.hot.hottest(self.now())
+    pub fn hottest_key_rate(&self) -> u64 {
+        self.store.hot.hottest_rate(self.now())
     }
 
     /// Load statistics for each backing store, by key prefix.
-    pub fn loads(&self) -> Vec<(String, LoadStats)> {
-        self.loads.load_stats()
+    pub fn load_stats(&self) -> Vec<(String, LoadStats)> {
+        self.backing.load_stats()
     }
 
     /// Replica repair statistics.
-    pub fn repairs(&self) -> RepairStats {
+    pub fn repair_stats(&self) -> RepairStats {
         let RepairCounters { compared, repaired, fetched_bytes } = &self.store.repairs;
         RepairStats { compared: read(compared), repaired: read(repaired), fetched_bytes: read(fetched_bytes) }
     }
 
     /// Bytes of writes that have not reached the backing databases, in both owned and replicated partitions.
-    pub fn on_its_way(&self) -> u64 {
+    pub fn pending_write_bytes(&self) -> u64 {
         self.store.pending_writes.bytes()
     }
 
     /// Writes rejected by a database since the process started.
     pub(crate) fn rejected_writes(&self) -> u64 {
-        read(&self.loads.rejected_writes)
+        read(&self.backing.rejected_writes)
     }
 
     /// Failed write attempts and stale responses since the process started.
     pub(crate) fn database_failures(&self) -> (u64, u64) {
-        (read(&self.loads.write_failures), read(&self.loads.stale_responses))
+        (read(&self.backing.write_failures), read(&self.backing.stale_responses))
     }
 
     /// Number of pending writes abandoned when partitions without another replica were released.
     pub(crate) fn abandoned_writes(&self) -> u64 {
-        read(&self.loads.abandoned_writes)
+        read(&self.backing.abandoned_writes)
     }
 
     /// Registers a callback that reports whether any other node remains when this one stops.
-    pub(crate) fn set_others_remain(&self, others_stay: impl Fn() -> bool + Send + Sync + 'static) {
+    pub(crate) fn set_others_remain(&self, others_remain: impl Fn() -> bool + Send + Sync + 'static) {
         // A service belongs to one node, so the first callback wins.
-        let _ = self.loads.others_remain.set(Box::new(others_stay));
+        let _ = self.backing.others_remain.set(Box::new(others_remain));
     }
 
     /// Registers the client's near cache as the node's, so that plain clients can read through it and its statistics
@@ -154,8 +161,8 @@ impl CacheService {
     /// Returns the version and value of a local entry, owned or replicated, without counting as a read. For tests that
     /// compare replicas.
     #[cfg(feature = "testing")]
-    pub fn held(&self, partition: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
-        self.store.held(partition, key)
+    pub fn local_entry(&self, partition: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
+        self.store.local_entry(partition, key)
     }
 
     /// Corrupts a local entry by replacing its value, or drops it if `value` is `None`. For tests of replica repair.
@@ -169,41 +176,118 @@ impl CacheService {
     }
 
     pub(super) fn loader(&self) -> LoadHandler<'_> {
-        LoadHandler { store: &self.store, backing: &self.loads }
+        LoadHandler { store: &self.store, backing: &self.backing }
     }
 
     pub(super) fn flusher(&self) -> FlushHandler<'_> {
-        FlushHandler { store: &self.store, backing: &self.loads }
+        FlushHandler { store: &self.store, backing: &self.backing }
     }
 }
 
 /// Background tasks.
 impl CacheService {
     /// Sweeps until the future is dropped, restarting after a panic.
-    pub async fn keep_sweeping(self: Arc<Self>) {
+    pub async fn run_sweeper(self: Arc<Self>) {
         while panics("sweeper", sweeper::run(&self.store)).await {}
     }
 
     /// Runs the loads and writes of the backing stores until the future is dropped. `client` must be a client of this
     /// service's ring. Requests that need a backing store wait until this runs.
-    pub async fn keep_loading(self: Arc<Self>, client: CacheClient) {
+    pub async fn run_backing_stores(self: Arc<Self>, client: CacheClient) {
         let (loader, flusher) = (self.loader(), self.flusher());
         let loading = async { while panics("loader", loader.load_loop(client.clone())).await {} };
         tokio::join!(loading, flusher.write_loop(&client));
     }
 
-    /// Compares the local replicas with their owners until the future is dropped. `copies` returns the partitions whose
+    /// Compares the local replicas with their owners until the future is dropped. `replicas` returns the partitions whose
     /// replicas are in sync. Run it alongside the node.
-    pub async fn keep_comparing(
+    pub async fn run_repair(
         self: Arc<Self>,
-        cache: CacheClient,
-        copies: impl Fn() -> Vec<PartitionId> + Send + 'static,
+        client: CacheClient,
+        replicas: impl Fn() -> Vec<PartitionId> + Send + 'static,
     ) {
-        RepairHandler { store: &self.store, process: &self.process }.run(cache, copies).await;
+        RepairHandler { store: &self.store, process: &self.process }.run(client, replicas).await;
     }
 
     /// Publishes this node's changes to the ring's watchers until the future is dropped. Run it alongside the node.
-    pub async fn keep_telling(self: Arc<Self>, bus: Arc<dyn Bus>, ring: RingName) {
+    pub async fn run_change_feed(self: Arc<Self>, bus: Arc<dyn Bus>, ring: RingName) {
         publisher::run(&self.store, &self.node, bus, ring).await;
+    }
+}
+
+impl CacheService {
+    /// Former name of [`CacheService::new_in`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `new_in`")]
+    pub fn within(config: CacheConfig, clock: Arc<dyn Clock>, process: Process, rng: Chance) -> Self {
+        Self::new_in(config, clock, process, rng)
+    }
+
+    /// Former name of [`CacheService::hottest_key_rate`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `hottest_key_rate`")]
+    pub fn hottest(&self) -> u64 {
+        self.hottest_key_rate()
+    }
+
+    /// Former name of [`CacheService::load_stats`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `load_stats`")]
+    pub fn loads(&self) -> Vec<(String, LoadStats)> {
+        self.load_stats()
+    }
+
+    /// Former name of [`CacheService::repair_stats`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `repair_stats`")]
+    pub fn repairs(&self) -> RepairStats {
+        self.repair_stats()
+    }
+
+    /// Former name of [`CacheService::pending_write_bytes`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `pending_write_bytes`")]
+    pub fn on_its_way(&self) -> u64 {
+        self.pending_write_bytes()
+    }
+
+    /// Former name of [`CacheService::local_entry`].
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `local_entry`")]
+    pub fn held(&self, partition: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
+        self.local_entry(partition, key)
+    }
+
+    /// Former name of [`CacheService::run_sweeper`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `run_sweeper`")]
+    pub async fn keep_sweeping(self: Arc<Self>) {
+        self.run_sweeper().await;
+    }
+
+    /// Former name of [`CacheService::run_backing_stores`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `run_backing_stores`")]
+    pub async fn keep_loading(self: Arc<Self>, client: CacheClient) {
+        self.run_backing_stores(client).await;
+    }
+
+    /// Former name of [`CacheService::run_repair`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `run_repair`")]
+    pub async fn keep_comparing(
+        self: Arc<Self>,
+        client: CacheClient,
+        replicas: impl Fn() -> Vec<PartitionId> + Send + 'static,
+    ) {
+        self.run_repair(client, replicas).await;
+    }
+
+    /// Former name of [`CacheService::run_change_feed`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `run_change_feed`")]
+    pub async fn keep_telling(self: Arc<Self>, bus: Arc<dyn Bus>, ring: RingName) {
+        self.run_change_feed(bus, ring).await;
     }
 }

@@ -6,14 +6,14 @@ use crate::cache::engine::store::CacheStore;
 use crate::cache::model::limits::Limits;
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::native;
-use crate::cache::protocol::summary::Group;
+use crate::cache::protocol::summary::KeyGroup;
 use crate::cache::storage::snapshot;
 use crate::service::{Grant, ServiceError};
 use crate::types::Process;
 
 enum Comparison {
     Digests(u8),
-    Summaries(Group),
+    Summaries(KeyGroup),
     Entries(Vec<u64>),
 }
 

@@ -16,7 +16,7 @@ use crate::cache::client::decode::{decode_response, unexpected};
 use crate::cache::engine::store::CacheStore;
 use crate::cache::model::hashing::key_hash;
 use crate::cache::protocol::command::{CacheResponse, Command};
-use crate::cache::protocol::summary::{EntrySummary, Group, bits_for};
+use crate::cache::protocol::summary::{EntrySummary, KeyGroup, bits_for};
 use crate::cache::storage::partition::{Partition, live_version};
 use crate::cache::storage::snapshot;
 use crate::cache::storage::stats::add;
@@ -59,29 +59,29 @@ pub(super) struct RepairHandler<'a> {
 
 impl RepairHandler<'_> {
     /// Compares the in-sync replicas with their owners, round after round. Never returns.
-    pub(super) async fn run(&self, cache: CacheClient, copies: impl Fn() -> Vec<PartitionId>) {
-        let cache = cache.with_consistency(Consistency::Eventual);
+    pub(super) async fn run(&self, client: CacheClient, replicas: impl Fn() -> Vec<PartitionId>) {
+        let client = client.with_consistency(Consistency::Eventual);
         loop {
-            let held = copies();
-            if held.is_empty() {
+            let data = replicas();
+            if data.is_empty() {
                 tokio::time::sleep(IDLE).await;
                 continue;
             }
-            let between = ROUND / u32::try_from(held.len()).unwrap_or(u32::MAX);
+            let between = ROUND / u32::try_from(data.len()).unwrap_or(u32::MAX);
             // Run concurrently, so that waiting to recheck a difference does not delay other partitions.
-            let each = held.into_iter().zip(1_u32..).map(|(partition, number)| {
-                let cache = &cache;
+            let each = data.into_iter().zip(1_u32..).map(|(partition, number)| {
+                let client = &client;
                 async move {
                     tokio::time::sleep(between * number).await;
-                    panics("replica repair", self.compare_replica(cache, partition)).await;
+                    panics("replica repair", self.compare_replica(client, partition)).await;
                 }
             });
             join_all(each).await;
         }
     }
 
-    async fn compare_replica(&self, cache: &CacheClient, id: PartitionId) {
-        match self.repair_replica(cache, id).await {
+    async fn compare_replica(&self, client: &CacheClient, id: PartitionId) {
+        match self.repair_replica(client, id).await {
             Ok(0) => {}
             Ok(repaired) => {
                 tracing::warn!(partition = %id, repaired, "repaired replica entries that differed from the owner's");
@@ -92,26 +92,26 @@ impl RepairHandler<'_> {
     }
 
     /// Returns the number of entries repaired.
-    async fn repair_replica(&self, cache: &CacheClient, id: PartitionId) -> Result<usize, CallError> {
+    async fn repair_replica(&self, client: &CacheClient, id: PartitionId) -> Result<usize, CallError> {
         let Some(partition) = self.store.partition(id).filter(|partition| partition.read().is_replica()) else {
             return Ok(0);
         };
         let entries = partition.read().map.len();
         let bits = bits_for(entries);
-        let reply = cache.call_partition(id, &Command::Digests { bits }).await?;
+        let reply = client.call_partition(id, &Command::Digests { bits }).await?;
         let CacheResponse::Digests(theirs) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
         let mine = self.scan(&partition, move |partition, now| partition.digests(bits, now)).await?;
         add(&self.store.repairs.compared, entries as u64);
         let groups = (0..).zip(mine.iter().zip(&theirs)).filter(|(_, (mine, theirs))| mine != theirs);
-        let groups: Vec<Group> = groups.map(|(number, _)| Group { bits, number }).collect();
-        let before = self.differences(cache, &partition, &groups).await?;
+        let groups: Vec<KeyGroup> = groups.map(|(number, _)| KeyGroup { bits, number }).collect();
+        let before = self.differences(client, &partition, &groups).await?;
         if before.is_empty() {
             return Ok(0);
         }
         tokio::time::sleep(SETTLED_AFTER).await;
-        let mut lasting = self.differences(cache, &partition, &groups).await?;
+        let mut lasting = self.differences(client, &partition, &groups).await?;
         lasting.retain(|key, seen| before.get(key) == Some(seen));
-        self.repair_entries(cache, &partition, lasting).await
+        self.repair_entries(client, &partition, lasting).await
     }
 
     /// Scans a partition on a blocking thread, because the time grows with its size.
@@ -127,17 +127,17 @@ impl RepairHandler<'_> {
 
     async fn differences(
         &self,
-        cache: &CacheClient,
+        client: &CacheClient,
         partition: &Arc<Partition>,
-        groups: &[Group],
+        groups: &[KeyGroup],
     ) -> Result<Differences, CallError> {
         let mut all = Differences::new();
         for group in groups.iter().copied() {
-            let reply = cache.call_partition(partition.id, &Command::Summaries(group)).await?;
+            let reply = client.call_partition(partition.id, &Command::Summaries(group)).await?;
             let CacheResponse::Summaries { entries, is_complete } = decode_response(&reply)? else {
                 return Err(unexpected(&reply));
             };
-            let (mine, am_complete) = self.scan(partition, move |held, now| held.summaries(group, now)).await?;
+            let (mine, am_complete) = self.scan(partition, move |data, now| data.summaries(group, now)).await?;
             all.extend(unexplained_differences(mine, am_complete, entries, is_complete));
         }
         Ok(all)
@@ -145,7 +145,7 @@ impl RepairHandler<'_> {
 
     async fn repair_entries(
         &self,
-        cache: &CacheClient,
+        client: &CacheClient,
         partition: &Arc<Partition>,
         differences: Differences,
     ) -> Result<usize, CallError> {
@@ -158,7 +158,7 @@ impl RepairHandler<'_> {
             }
             let position = partition.read().last_version();
             let keys = wanted[..wanted.len().min(ENTRIES_MAX)].to_vec();
-            let reply = cache.call_partition(partition.id, &Command::Entries { keys }).await?;
+            let reply = client.call_partition(partition.id, &Command::Entries { keys }).await?;
             let CacheResponse::Entries { chunk } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
             let chunk = reply.payload.slice_ref(chunk);
             add(&self.store.repairs.fetched_bytes, chunk.len() as u64);
@@ -186,11 +186,11 @@ impl RepairHandler<'_> {
             let key = key_hash(item.key);
             let seen = differences.get(&key).and_then(|(mine, _)| *mine).map(|mine| mine.version);
             self.store.prepare_room(partition, item.weight(), now);
-            let mut held = partition.write();
-            if held.is_replica() && held.last_version() == position {
+            let mut data = partition.write();
+            if data.is_replica() && data.last_version() == position {
                 wanted.retain(|wanted| *wanted != key);
-                let is_same = live_version(&held, item.key, now) == seen;
-                taken += usize::from(is_same && self.store.insert(&mut held, &item, now).is_ok());
+                let is_same = live_version(&data, item.key, now) == seen;
+                taken += usize::from(is_same && self.store.insert(&mut data, &item, now).is_ok());
             }
             Ok(())
         });
@@ -201,8 +201,8 @@ impl RepairHandler<'_> {
     /// Removes an entry that the owner lacks although it has evicted nothing.
     fn remove_extra(&self, partition: &Arc<Partition>, mine: EntrySummary) -> bool {
         let now = self.store.now();
-        let mut held = partition.write();
-        held.is_replica() && held.map.remove_hashed(mine.key, mine.version, now)
+        let mut data = partition.write();
+        data.is_replica() && data.map.remove_hashed(mine.key, mine.version, now)
     }
 }
 

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use super::cache_service::CacheService;
 use super::comparison::serve_comparison;
 use crate::cache::backing::read_through::KeyNeed;
-use crate::cache::engine::context::{NOT_LOADED, Write};
+use crate::cache::engine::context::{CommandContext, NOT_LOADED};
 use crate::cache::engine::execute;
 use crate::cache::engine::load;
 use crate::cache::model::condition::PRECONDITION_FAILED;
@@ -35,7 +35,7 @@ const READ_FROM: &[u8] = b"read_from";
 /// A decoded request. `body` is the input to its deduplication fingerprint.
 pub(super) struct DecodedRequest<'r> {
     pub(super) command: Command<'r>,
-    consistency: Option<Consistency>,
+    pub(super) consistency: Option<Consistency>,
     pub(super) once: Option<Once>,
     pub(super) body: &'r [u8],
 }
@@ -47,7 +47,7 @@ impl CacheService {
         grant: &Grant,
         request: &Request,
     ) -> Option<BoxFuture<'static, Result<(), ServiceError>>> {
-        let (source, now) = (self.loads.source_of(&request.key)?, self.now());
+        let (source, now) = (self.backing.source_of(&request.key)?, self.now());
         let need = self.loader().key_need(grant.partition, &request.key, source, now);
         if matches!(need, KeyNeed::Nothing) && !source.has_writer() {
             return None;
@@ -56,9 +56,15 @@ impl CacheService {
         let fields = self.fields(request).ok()?;
         let DecodedRequest { command, once, body, .. } = self.decode(request, &fields).ok()?;
         let was_executed = || {
-            let named = once.map(|once| DedupKey::of(request, once, body));
-            let write = Write { grant, key: &request.key, dedup_key: named.as_ref(), behind: None, is_backed: false };
-            named.is_some() && self.store.was_executed(&write)
+            let dedup_key = once.map(|once| DedupKey::of(request, once, body));
+            let context = CommandContext {
+                grant,
+                key: &request.key,
+                dedup_key: dedup_key.as_ref(),
+                backing_prefix_len: None,
+                is_backed: false,
+            };
+            dedup_key.is_some() && self.store.was_executed(&context)
         };
         if let Some(waits) = self.flusher().backpressure(source, &command, was_executed) {
             return Some(waits);
@@ -107,14 +113,14 @@ impl CacheService {
             && let Some(compared) =
                 Box::pin(serve_comparison(&self.store, &self.process, self.limits, grant, &command)).await
         {
-            return compared.map(|answer| (answer, None));
+            return compared.map(|response| (response, None));
         }
         if !command.targets_partition() {
             check_key(&request.key)?;
             self.store.hot.record_request(grant.partition, &request.key, || self.now());
         }
-        let behind = self.loads.writer_prefix_len(&request.key).filter(|_| command.needs_backing_write());
-        if (command.needs_all_members() || behind.is_some())
+        let backing_prefix_len = self.backing.writer_prefix_len(&request.key).filter(|_| command.needs_backing_write());
+        if (command.needs_all_members() || backing_prefix_len.is_some())
             && let Some(node) = grant.log().and_then(|log| log.outdated())
         {
             let message = format!(
@@ -123,33 +129,34 @@ impl CacheService {
             );
             return Err(ServiceError::new(UNAVAILABLE, message));
         }
-        let named = once.map(|once| DedupKey::of(request, once, body));
-        let is_backed = command.needs_entry() && self.loads.backs(&request.key);
-        let write = Write { grant, key: &request.key, dedup_key: named.as_ref(), behind, is_backed };
-        let level = self.level(&write, consistency)?;
-        let encode = |answer: &CacheResponse<'_>| match request.form {
-            Form::Native => native::encode(&answer.without_tags(), answer.value_len()),
+        let dedup_key = once.map(|once| DedupKey::of(request, once, body));
+        let is_backed = command.needs_entry() && self.backing.backs(&request.key);
+        let context =
+            CommandContext { grant, key: &request.key, dedup_key: dedup_key.as_ref(), backing_prefix_len, is_backed };
+        let level = self.level(&context, consistency)?;
+        let encode = |response: &CacheResponse<'_>| match request.form {
+            Form::Native => native::encode(&response.without_tags(), response.value_len()),
             Form::Plain => {
-                let place = ResponseOrigin {
+                let origin = ResponseOrigin {
                     node: &self.node,
                     partition: grant.partition,
                     copies: consistency::replica_status(grant),
                 };
-                let text = json::render_response(&command, answer, &place);
+                let text = json::render_response(&command, response, &origin);
                 self.limits.check_response(&text).map(|()| text)
             }
         };
-        let mut executed = execute::execute(&self.store, &write, &command, &self.limits, &encode);
+        let mut executed = execute::execute(&self.store, &context, &command, &self.limits, &encode);
         if let Err(RejectedRequest { error, .. }) = &executed
             && error.code == PRECONDITION_FAILED
             && command.value().is_some()
             && command.condition().names_a_permit()
         {
-            load::release_rejected_permit(&self.store, &write, command.condition());
+            load::release_rejected_permit(&self.store, &context, command.condition());
         }
         if load::is_loading(&executed) {
-            Box::pin(load::wait_for_load(&self.store, &write)).await;
-            executed = execute::execute(&self.store, &write, &command, &self.limits, &encode);
+            Box::pin(load::wait_for_load(&self.store, &context)).await;
+            executed = execute::execute(&self.store, &context, &command, &self.limits, &encode);
         }
         if let Ok((_, version)) = &executed
             && !command.is_read_only()
@@ -157,13 +164,13 @@ impl CacheService {
             consistency::throttle_for_replicas(grant, *version).await;
         }
         match executed {
-            Ok((answer, version)) => {
-                consistency::await_replication(grant, level, version).await.map(|()| (answer, behind.map(|_| version)))
-            }
-            Err(RejectedRequest { error, by: Some(version) }) => {
+            Ok((response, version)) => consistency::await_replication(grant, level, version)
+                .await
+                .map(|()| (response, backing_prefix_len.map(|_| version))),
+            Err(RejectedRequest { error, based_on: Some(version) }) => {
                 Err(Box::pin(consistency::confirm_rejection(grant, level, version, error)).await)
             }
-            Err(RejectedRequest { error, by: None }) => Err(error),
+            Err(RejectedRequest { error, based_on: None }) => Err(error),
         }
     }
 
@@ -195,24 +202,24 @@ impl CacheService {
                 Ok(DecodedRequest { command, consistency, once: *once, body: native::body(payload) })
             }
             Form::Plain => {
-                let asked = fields.parse_command(table::find(operation)?, &self.limits)?;
-                let named = |name: Bytes| {
+                let parsed = fields.parse_command(table::find(operation)?, &self.limits)?;
+                let to_once = |name: Bytes| {
                     let id = RequestId::named(&name, operation, key);
                     let id = id.map_err(|error| bad_request(format!("field \"request_id\": {error}")))?;
                     Ok::<_, ServiceError>(Once { id, first_sent: self.now(), again: false })
                 };
-                let once = once.map_or_else(|| asked.request_id.map(named).transpose(), |once| Ok(Some(once)))?;
-                Ok(DecodedRequest { command: asked.command, consistency: asked.consistency, once, body: payload })
+                let once = once.map_or_else(|| parsed.request_id.map(to_once).transpose(), |once| Ok(Some(once)))?;
+                Ok(DecodedRequest { command: parsed.command, consistency: parsed.consistency, once, body: payload })
             }
         }
     }
 
     /// Returns the effective consistency level. A retry of an executed write is accepted even if too few replicas are
     /// now in sync.
-    fn level(&self, write: &Write<'_>, requested: Option<Consistency>) -> Result<Consistency, ServiceError> {
-        match consistency::check(write.grant, requested) {
-            Err(_) if self.store.was_executed(write) => {
-                Ok(requested.unwrap_or(consistency::replica_status(write.grant).consistency))
+    fn level(&self, context: &CommandContext<'_>, requested: Option<Consistency>) -> Result<Consistency, ServiceError> {
+        match consistency::check(context.grant, requested) {
+            Err(_) if self.store.was_executed(context) => {
+                Ok(requested.unwrap_or(consistency::replica_status(context.grant).consistency))
             }
             checked => checked,
         }

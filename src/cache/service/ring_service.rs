@@ -65,10 +65,10 @@ impl Service for CacheService {
         let executed = self.execute_loaded(grant, &request).await;
         add(&self.store.counters.failures, u64::from(executed.is_err()));
         match executed {
-            Ok((answer, version)) => {
+            Ok((response, version)) => {
                 let written = version
                     .and_then(|version| self.flusher().await_write_through(grant.partition, &request.key, version));
-                (Ok(answer), written)
+                (Ok(response), written)
             }
             Err(error) => (Err(error), None),
         }
@@ -148,27 +148,32 @@ impl Service for CacheService {
         Ok(replica::apply_chunk(&self.store, partition, &chunk, age)?)
     }
 
-    fn read_copy(&self, partition: PartitionId, request: &Request, usual: Consistency) -> Result<Bytes, ServiceError> {
+    fn read_copy(
+        &self,
+        partition: PartitionId,
+        request: &Request,
+        default_level: Consistency,
+    ) -> Result<Bytes, ServiceError> {
         check_key(&request.key)?;
         let fields = self.fields(request)?;
         let DecodedRequest { command, consistency, .. } = self.decode(request, &fields)?;
-        if consistency.unwrap_or(usual) > Consistency::Eventual {
+        if consistency.unwrap_or(default_level) > Consistency::Eventual {
             return Err(ServiceError::new(UNAVAILABLE, "only the owner can serve reads at this consistency level"));
         }
-        let place = ResponseOrigin { node: &self.node, partition, copies: Copies::ONE };
-        if self.loads.backs(&request.key) && self.store.held_version(partition, &request.key).is_none() {
+        let origin = ResponseOrigin { node: &self.node, partition, copies: Copies::ONE };
+        if self.backing.backs(&request.key) && self.store.local_version(partition, &request.key).is_none() {
             return Err(ServiceError::new(
                 UNAVAILABLE,
                 "the key is not in this replica, and only the owner can load it",
             ));
         }
-        replica::read_replica(&self.store, partition, &request.key, &command, &|answer| match request.form {
-            Form::Native => native::encode(&answer.without_tags(), answer.value_len()),
+        replica::read_replica(&self.store, partition, &request.key, &command, &|response| match request.form {
+            Form::Native => native::encode(&response.without_tags(), response.value_len()),
             // Only the owner knows the number of replicas.
             Form::Plain if matches!(command, Command::Inspect) => {
                 Err(ServiceError::new(UNAVAILABLE, "only the owner can serve this request"))
             }
-            Form::Plain => Ok(json::render_response(&command, answer, &place)),
+            Form::Plain => Ok(json::render_response(&command, response, &origin)),
         })
     }
 
@@ -197,11 +202,11 @@ impl Service for CacheService {
 
     fn note_in(&self, notes: Arc<Notes>) {
         // The first call wins, because a service belongs to one node.
-        let _ = self.store.notes.notes.set(notes);
+        let _ = self.store.journal.notes.set(notes);
     }
 
-    fn share_memory(&self, kept_bytes: u64) -> Option<u64> {
-        Some(self.store.share(kept_bytes))
+    fn share_memory(&self, retained_bytes: u64) -> Option<u64> {
+        Some(self.store.share_with_ring(retained_bytes))
     }
 }
 
@@ -236,8 +241,8 @@ fn restore(
 ) -> Result<(), SnapshotError> {
     let mut checked = snapshot::check(chunks)?;
     let partition = store.begin_restore(grant);
-    if let Some(recalled) = checked.dedup_records(received_at, waited) {
-        recalled.merge_into(&mut partition.write().dedup);
+    if let Some(records) = checked.dedup_records(received_at, waited) {
+        records.merge_into(&mut partition.write().dedup);
     }
     checked.for_each(received_at, waited, |item| {
         // An entry that does not fit in memory counts as evicted.

@@ -35,8 +35,8 @@ const RESIZES_UNTIL_REBUILD: u32 = 256;
 struct ByWeight;
 
 impl Weighter<KeyDigest, RecordLocation> for ByWeight {
-    fn weight(&self, _digest: &KeyDigest, place: &RecordLocation) -> u64 {
-        weight_of_record(place.len(), place.has_deadline())
+    fn weight(&self, _digest: &KeyDigest, location: &RecordLocation) -> u64 {
+        weight_of_record(location.len(), location.has_deadline())
     }
 }
 
@@ -54,8 +54,8 @@ impl EvictionCollector {
 impl Lifecycle<KeyDigest, RecordLocation> for EvictionCollector {
     type RequestState = ();
 
-    fn on_evict(&self, (): &mut (), digest: KeyDigest, place: RecordLocation) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((digest, place));
+    fn on_evict(&self, (): &mut (), digest: KeyDigest, location: RecordLocation) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((digest, location));
     }
 }
 
@@ -65,9 +65,9 @@ type EntryTable = Cache<KeyDigest, RecordLocation, ByWeight, BuildHasherDefault<
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(in crate::cache) struct RemovalCounts {
     /// Live entries removed to free memory.
-    pub(super) evicted: u64,
+    pub(in crate::cache) evicted: u64,
     /// Entries whose TTL had passed.
-    pub(super) expired: u64,
+    pub(in crate::cache) expired: u64,
 }
 
 /// An entry's state when it was removed.
@@ -79,9 +79,9 @@ pub(in crate::cache) enum Liveness {
 }
 
 impl RemovalCounts {
-    fn count(&mut self, was: Liveness) {
-        self.evicted += u64::from(was == Liveness::Live);
-        self.expired += u64::from(was == Liveness::Expired);
+    fn count(&mut self, liveness: Liveness) {
+        self.evicted += u64::from(liveness == Liveness::Live);
+        self.expired += u64::from(liveness == Liveness::Expired);
     }
 }
 
@@ -113,11 +113,11 @@ struct InvalidationPass {
 impl BoundedMap {
     /// Creates a map with zero capacity; resize it before use. `seed` seeds the key hashes.
     pub(in crate::cache) fn new(seed: u64) -> Self {
-        let out = EvictionCollector::default();
+        let collector = EvictionCollector::default();
         Self {
-            entries: build(1, ASSUMED_WEIGHT, out.clone()),
+            entries: build(1, ASSUMED_WEIGHT, collector.clone()),
             log: SegmentLog::default(),
-            evicted: out,
+            evicted: collector,
             deadlines: Deadlines::default(),
             seed,
             capacity: 0,
@@ -135,42 +135,42 @@ impl BoundedMap {
         weight + weight / 8 + 1
     }
 
-    pub(super) fn capacity(&self) -> u64 {
+    pub(in crate::cache) fn capacity(&self) -> u64 {
         self.capacity
     }
 
-    pub(super) fn weight(&self) -> u64 {
+    pub(in crate::cache) fn weight(&self) -> u64 {
         self.entries.weight()
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::cache) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    pub(super) fn with_deadline(&self) -> usize {
+    pub(in crate::cache) fn deadline_count(&self) -> usize {
         self.deadlines.len()
     }
 
     /// The live entry with this key.
-    pub(super) fn get(&self, key: &[u8], now: Time) -> Option<Item<'_>> {
-        let place = *self.entries.get(&self.digest(key))?;
-        Some(self.log.read(place)).filter(|item| item.key == key && !self.is_dead(item, now))
+    pub(in crate::cache) fn get(&self, key: &[u8], now: Time) -> Option<Item<'_>> {
+        let location = *self.entries.get(&self.digest(key))?;
+        Some(self.log.read(location)).filter(|item| item.key == key && !self.is_dead(item, now))
     }
 
     /// The live entry with this key; does not count as a use of it.
-    pub(in crate::cache) fn look(&self, key: &[u8], now: Time) -> Option<Item<'_>> {
+    pub(in crate::cache) fn peek_key(&self, key: &[u8], now: Time) -> Option<Item<'_>> {
         self.peek(self.digest(key), now).filter(|item| item.key == key)
     }
 
     /// The digests of all entries, for [`BoundedMap::peek`], in no particular order.
-    pub(super) fn digests(&self) -> Vec<KeyDigest> {
+    pub(in crate::cache) fn digests(&self) -> Vec<KeyDigest> {
         self.entries.iter().map(|(digest, _)| *digest).collect()
     }
 
     /// The live entry with this digest; does not count as a use of it.
-    pub(super) fn peek(&self, digest: KeyDigest, now: Time) -> Option<Item<'_>> {
-        let place = *self.entries.peek(&digest)?;
-        Some(self.log.read(place)).filter(|item| !self.is_dead(item, now))
+    pub(in crate::cache) fn peek(&self, digest: KeyDigest, now: Time) -> Option<Item<'_>> {
+        let location = *self.entries.peek(&digest)?;
+        Some(self.log.read(location)).filter(|item| !self.is_dead(item, now))
     }
 
     /// Whether a stored entry is expired or invalidated.
@@ -179,47 +179,47 @@ impl BoundedMap {
     }
 
     /// Invalidates the matching entries written before `version`.
-    pub(super) fn invalidate(&mut self, selector: Selector<'_>, version: Version) {
+    pub(in crate::cache) fn invalidate(&mut self, selector: Selector<'_>, version: Version) {
         self.invalidations.add(selector, version);
     }
 
     /// Keeps invalidations active until `moment`, so that they also cover snapshot entries that are still in flight.
-    pub(super) fn expect_older_until(&mut self, moment: Time) {
+    pub(in crate::cache) fn expect_older_until(&mut self, moment: Time) {
         self.sweep_not_before = moment;
     }
 
-    pub(super) fn has_many_invalidations(&self) -> bool {
+    pub(in crate::cache) fn has_many_invalidations(&self) -> bool {
         self.invalidations.needs_sweep()
     }
 
     /// Whether the sweeper must run before another invalidation is accepted.
-    pub(super) fn has_too_many_invalidations(&self) -> bool {
+    pub(in crate::cache) fn has_too_many_invalidations(&self) -> bool {
         self.invalidations.is_full()
     }
 
     /// Scans up to `max_scanned` entries, removes the invalidated ones, and returns the number scanned. A complete
     /// pass retires all invalidations that existed when it began.
-    pub(super) fn sweep_invalidated(&mut self, now: Time, max_scanned: usize) -> usize {
+    pub(in crate::cache) fn sweep_invalidated(&mut self, now: Time, max_scanned: usize) -> usize {
         if self.invalidations.is_empty() || now < self.sweep_not_before {
             return 0;
         }
-        let mut walk = self
+        let mut pass = self
             .sweep_pass
             .take()
             .unwrap_or_else(|| InvalidationPass { left: self.digests(), upto: self.invalidations.newest() });
-        let scanned = max_scanned.min(walk.left.len());
-        for digest in walk.left.split_off(walk.left.len() - scanned) {
-            if let Some(place) = self.entries.peek(&digest).copied()
-                && self.invalidations.covers(&self.log.read(place))
+        let scanned = max_scanned.min(pass.left.len());
+        for digest in pass.left.split_off(pass.left.len() - scanned) {
+            if let Some(location) = self.entries.peek(&digest).copied()
+                && self.invalidations.covers(&self.log.read(location))
             {
                 self.entries.remove(&digest);
-                self.release_entry(place, now);
+                self.release_entry(location, now);
             }
         }
-        if walk.left.is_empty() {
-            self.invalidations.retire(walk.upto);
+        if pass.left.is_empty() {
+            self.invalidations.retire(pass.upto);
         } else {
-            self.sweep_pass = Some(walk);
+            self.sweep_pass = Some(pass);
         }
         self.compact();
         scanned
@@ -227,21 +227,21 @@ impl BoundedMap {
 
     /// Inserts or replaces an entry. Returns the counts of entries removed for it, and whether it was admitted.
     pub(in crate::cache) fn insert(&mut self, item: &Item<'_>, now: Time) -> (RemovalCounts, bool) {
-        let mut gone = RemovalCounts::default();
+        let mut removals = RemovalCounts::default();
         let digest = self.digest(item.key);
         // An entry that grows in place can evict itself. A second, fresh insert frees the space first.
-        let (mut admitted, replaced) = self.insert_once(digest, item, now, &mut gone);
+        let (mut admitted, replaced) = self.insert_once(digest, item, now, &mut removals);
         if !admitted {
-            (admitted, _) = self.insert_once(digest, item, now, &mut gone);
+            (admitted, _) = self.insert_once(digest, item, now, &mut removals);
             // If the new entry was not admitted, the one it replaced counts as evicted.
-            gone.evicted += u64::from(replaced && !admitted);
+            removals.evicted += u64::from(replaced && !admitted);
         }
         if admitted && item.deadline != NEVER {
             self.deadlines.add(item.deadline, digest);
         }
         self.compact();
-        self.has_evicted |= gone.evicted > 0 || !admitted;
-        (gone, admitted)
+        self.has_evicted |= removals.evicted > 0 || !admitted;
+        (removals, admitted)
     }
 
     /// Whether a live entry was ever evicted, in which case a missing key may once have been stored.
@@ -250,20 +250,26 @@ impl BoundedMap {
     }
 
     /// Returns whether the entry was admitted, and whether it replaced a live one.
-    fn insert_once(&mut self, digest: KeyDigest, item: &Item<'_>, now: Time, gone: &mut RemovalCounts) -> (bool, bool) {
-        let place = self.log.append(item);
-        self.entries.insert(digest, place);
+    fn insert_once(
+        &mut self,
+        digest: KeyDigest,
+        item: &Item<'_>,
+        now: Time,
+        removals: &mut RemovalCounts,
+    ) -> (bool, bool) {
+        let location = self.log.append(item);
+        self.entries.insert(digest, location);
         let (mut admitted, mut replaced) = (true, false);
         for (old_digest, old) in self.evicted.take() {
-            if old == place {
+            if old == location {
                 admitted = false;
-                self.log.release(place);
+                self.log.release(location);
                 continue;
             }
-            let was = self.release_entry(old, now);
+            let liveness = self.release_entry(old, now);
             // The entry it replaces was not evicted.
-            if old_digest != digest || was != Liveness::Live {
-                gone.count(was);
+            if old_digest != digest || liveness != Liveness::Live {
+                removals.count(liveness);
             } else {
                 replaced = true;
             }
@@ -272,42 +278,48 @@ impl BoundedMap {
     }
 
     /// Removes an entry, if stored, and returns the state it was in.
-    pub(super) fn remove(&mut self, key: &[u8], now: Time) -> Option<Liveness> {
+    pub(in crate::cache) fn remove(&mut self, key: &[u8], now: Time) -> Option<Liveness> {
         let digest = self.digest(key);
-        let place = *self.entries.peek(&digest)?;
-        if self.log.read(place).key != key {
+        let location = *self.entries.peek(&digest)?;
+        if self.log.read(location).key != key {
             return None;
         }
         self.entries.remove(&digest);
-        let was = self.release_entry(place, now);
+        let liveness = self.release_entry(location, now);
         self.compact();
-        Some(was)
+        Some(liveness)
     }
 
     /// Removes the entry with this key hash and version, for callers that lack the key itself. Scans all entries.
-    pub(super) fn remove_hashed(&mut self, hash: u64, version: Version, now: Time) -> bool {
+    pub(in crate::cache) fn remove_hashed(&mut self, hash: u64, version: Version, now: Time) -> bool {
         let is_it = |item: &Item<'_>| item.version == version && key_hash(item.key) == hash;
         let found = self.digests().into_iter().find(|digest| self.peek(*digest, now).is_some_and(|item| is_it(&item)));
-        let Some(place) = found.and_then(|digest| self.entries.remove(&digest)).map(|(_, place)| place) else {
+        let Some(location) = found.and_then(|digest| self.entries.remove(&digest)).map(|(_, location)| location) else {
             return false;
         };
-        self.release_entry(place, now);
+        self.release_entry(location, now);
         self.compact();
         true
     }
 
     /// Sets a live entry's version and deadline; counts as a use of it. Returns the counts of entries removed if the
     /// added weight exceeds the capacity.
-    pub(super) fn change_lifetime(&mut self, key: &[u8], version: Version, deadline: Time, now: Time) -> RemovalCounts {
-        if self.look(key, now).is_none() {
+    pub(in crate::cache) fn change_lifetime(
+        &mut self,
+        key: &[u8],
+        version: Version,
+        deadline: Time,
+        now: Time,
+    ) -> RemovalCounts {
+        if self.peek_key(key, now).is_none() {
             return RemovalCounts::default();
         }
         let digest = self.digest(key);
-        if let Some(mut place) = self.entries.get_mut(&digest) {
-            if place.has_deadline() {
+        if let Some(mut location) = self.entries.get_mut(&digest) {
+            if location.has_deadline() {
                 self.deadlines.mark_one_stale();
             }
-            *place = self.log.rewrite_lifetime(*place, version, deadline);
+            *location = self.log.rewrite_lifetime(*location, version, deadline);
         }
         if deadline != NEVER {
             self.deadlines.add(deadline, digest);
@@ -320,15 +332,15 @@ impl BoundedMap {
     }
 
     /// Removes up to `max_entries` expired entries, earliest deadline first, and returns their number.
-    pub(super) fn sweep(&mut self, now: Time, max_entries: usize) -> usize {
+    pub(in crate::cache) fn sweep(&mut self, now: Time, max_entries: usize) -> usize {
         let mut swept = 0;
         while swept < max_entries {
             let Some((deadline, digest)) = self.deadlines.pop_due(now) else { break };
-            if let Some(place) = self.entries.peek(&digest).copied()
-                && self.log.read(place).deadline == deadline
+            if let Some(location) = self.entries.peek(&digest).copied()
+                && self.log.read(location).deadline == deadline
             {
                 self.entries.remove(&digest);
-                self.release_entry(place, now);
+                self.release_entry(location, now);
                 swept += 1;
             }
         }
@@ -353,7 +365,7 @@ impl BoundedMap {
     }
 
     /// Rebuilds the tables if they are far too large for their contents.
-    pub(super) fn shrink_tables(&mut self, now: Time) -> RemovalCounts {
+    pub(in crate::cache) fn shrink_tables(&mut self, now: Time) -> RemovalCounts {
         if self.tables_too_large() {
             self.rebuild();
         }
@@ -361,27 +373,27 @@ impl BoundedMap {
     }
 
     fn collect_evicted(&mut self, now: Time) -> RemovalCounts {
-        let mut gone = RemovalCounts::default();
-        for (_, place) in self.evicted.take() {
-            gone.count(self.release_entry(place, now));
+        let mut removals = RemovalCounts::default();
+        for (_, location) in self.evicted.take() {
+            removals.count(self.release_entry(location, now));
         }
         self.compact();
-        self.has_evicted |= gone.evicted > 0;
-        gone
+        self.has_evicted |= removals.evicted > 0;
+        removals
     }
 
     /// Releases an entry that has left the tables from the expiry index and the log.
-    fn release_entry(&mut self, place: RecordLocation, now: Time) -> Liveness {
-        let was = match self.log.read(place) {
+    fn release_entry(&mut self, location: RecordLocation, now: Time) -> Liveness {
+        let liveness = match self.log.read(location) {
             item if item.is_expired(now) => Liveness::Expired,
             item if self.invalidations.covers(&item) => Liveness::Invalidated,
             _ => Liveness::Live,
         };
-        if place.has_deadline() {
+        if location.has_deadline() {
             self.deadlines.mark_one_stale();
         }
-        self.log.release(place);
-        was
+        self.log.release(location);
+        liveness
     }
 
     /// Drops stale deadlines, and moves live records out of sparse segments so that those can be freed.
@@ -389,15 +401,15 @@ impl BoundedMap {
         if self.deadlines.is_mostly_stale() {
             let (entries, log) = (&self.entries, &self.log);
             self.deadlines.retain(|deadline, digest| {
-                entries.peek(&digest).is_some_and(|place| log.read(*place).deadline == deadline)
+                entries.peek(&digest).is_some_and(|location| log.read(*location).deadline == deadline)
             });
         }
         while let Some(taken) = self.log.take_sparse() {
-            for (place, item) in taken.records() {
+            for (location, item) in taken.records() {
                 let digest = self.digest(item.key);
-                let is_live = self.entries.peek(&digest).is_some_and(|now_at| *now_at == place);
-                if is_live && let Some(mut place) = self.entries.peek_mut(&digest) {
-                    *place = self.log.append(&item);
+                let is_live = self.entries.peek(&digest).is_some_and(|current| *current == location);
+                if is_live && let Some(mut location) = self.entries.peek_mut(&digest) {
+                    *location = self.log.append(&item);
                 }
             }
         }
@@ -421,8 +433,8 @@ impl BoundedMap {
     fn rebuild(&mut self) {
         let entries = build(self.capacity, self.average_weight(), self.evicted.clone());
         let mut old = std::mem::replace(&mut self.entries, entries);
-        for (digest, place) in old.drain() {
-            self.entries.insert(digest, place);
+        for (digest, location) in old.drain() {
+            self.entries.insert(digest, location);
         }
         (self.built_for, self.resizes) = (self.capacity, 0);
     }
@@ -433,7 +445,7 @@ fn ghost_capacity(capacity: u64, average_weight: u64) -> usize {
     (usize::try_from(capacity / average_weight.max(1)).unwrap_or(usize::MAX) / 2).max(32)
 }
 
-fn build(capacity: u64, average_weight: u64, out: EvictionCollector) -> EntryTable {
+fn build(capacity: u64, average_weight: u64, collector: EvictionCollector) -> EntryTable {
     let remembered = ghost_capacity(capacity, average_weight);
     let options = OptionsBuilder::new()
         .estimated_items_capacity(remembered)
@@ -442,9 +454,9 @@ fn build(capacity: u64, average_weight: u64, out: EvictionCollector) -> EntryTab
         .ghost_allocation(1.0)
         .build();
     match options {
-        Ok(options) => Cache::with_options(options, ByWeight, BuildHasherDefault::default(), out),
+        Ok(options) => Cache::with_options(options, ByWeight, BuildHasherDefault::default(), collector),
         // Building fails only if a capacity is missing, and both are set above.
-        Err(_) => Cache::with(remembered, capacity.max(1), ByWeight, BuildHasherDefault::default(), out),
+        Err(_) => Cache::with(remembered, capacity.max(1), ByWeight, BuildHasherDefault::default(), collector),
     }
 }
 

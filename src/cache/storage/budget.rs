@@ -17,7 +17,7 @@ use crate::types::PartitionId;
 const STEPS_PER_SHARE: u64 = 8;
 
 #[derive(Debug)]
-pub(in crate::cache) struct Budget {
+pub(in crate::cache) struct MemoryBudget {
     bound: u64,
     free: u64,
     /// Memory used by anything other than entries.
@@ -25,7 +25,7 @@ pub(in crate::cache) struct Budget {
     capacities: BTreeMap<PartitionId, u64>,
 }
 
-impl Budget {
+impl MemoryBudget {
     pub(in crate::cache) fn new(bound: u64) -> Self {
         Self { bound, free: bound, reserved: 0, capacities: BTreeMap::new() }
     }
@@ -51,7 +51,7 @@ impl Budget {
     }
 
     /// Grows a partition towards `wanted` as far as is fair, and to `required` even at the expense of smaller
-    /// partitions. Returns the partitions that must first shrink to their new [`Budget::capacity`].
+    /// partitions. Returns the partitions that must first shrink to their new [`MemoryBudget::capacity`].
     pub(in crate::cache) fn grow(&mut self, partition: PartitionId, wanted: u64, required: u64) -> Vec<PartitionId> {
         let Some(&before) = self.capacities.get(&partition) else { return Vec::new() };
         let step = self.step();
@@ -89,7 +89,7 @@ impl Budget {
     }
 
     /// Sets the reservation, capped at half the limit. It comes from free memory first, then from the largest
-    /// partitions. Returns the partitions that must shrink to their new [`Budget::capacity`].
+    /// partitions. Returns the partitions that must shrink to their new [`MemoryBudget::capacity`].
     pub(in crate::cache) fn reserve(&mut self, bytes: u64) -> Vec<PartitionId> {
         let (bytes, step) = (bytes.min(self.bound / 2), self.step());
         let mut shrunk = Vec::new();
@@ -157,13 +157,13 @@ mod tests {
         PartitionId::new(number)
     }
 
-    fn budget(partitions: u16) -> Budget {
-        let mut budget = Budget::new(BOUND);
+    fn budget(partitions: u16) -> MemoryBudget {
+        let mut budget = MemoryBudget::new(BOUND);
         (0..partitions).for_each(|n| budget.add(p(n)));
         budget
     }
 
-    fn grow_to_limit(budget: &mut Budget, partition: PartitionId) {
+    fn grow_to_limit(budget: &mut MemoryBudget, partition: PartitionId) {
         loop {
             let before = budget.capacity(partition);
             budget.grow(partition, before + 1, 0);

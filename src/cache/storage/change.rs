@@ -82,8 +82,8 @@ impl<'a> Effect<'a> {
     /// A no-op, because no entry has an empty key.
     pub(in crate::cache) const NOTHING: Self = Self::Delete { key: b"" };
 
-    /// `behind` is the prefix length of the backing store that must receive the write.
-    pub(in crate::cache) fn encode(&self, executed: Option<ExecutedWrite>, behind: Option<u16>) -> Bytes {
+    /// `backing_prefix_len` is the prefix length of the backing store that must receive the write.
+    pub(in crate::cache) fn encode(&self, executed: Option<ExecutedWrite>, backing_prefix_len: Option<u16>) -> Bytes {
         let hint = match self {
             Self::Set { key, value, content_type, .. } => key.len() + value.len() + content_type.len(),
             Self::Delete { key } | Self::Lifetime { key, .. } => key.len(),
@@ -96,16 +96,16 @@ impl<'a> Effect<'a> {
         // Serialising bytes and numbers to memory cannot fail. If it did, the reader would reject the empty change.
         let encoded = postcard::to_io(&(self, legacy_record), out);
         let encoded = match self {
-            Self::Set { age_ns, .. } if *age_ns > 0 || behind.is_some() => {
+            Self::Set { age_ns, .. } if *age_ns > 0 || backing_prefix_len.is_some() => {
                 encoded.and_then(|out| postcard::to_extend(age_ns, out))
             }
             Self::Set { .. } => encoded,
-            _ if changed_nothing.is_some() || behind.is_some() => {
+            _ if changed_nothing.is_some() || backing_prefix_len.is_some() => {
                 encoded.and_then(|out| postcard::to_extend(&changed_nothing, out))
             }
             _ => encoded,
         };
-        let encoded = match behind {
+        let encoded = match backing_prefix_len {
             Some(prefix_len) => encoded.and_then(|out| postcard::to_extend(&prefix_len, out)),
             None => encoded,
         };
@@ -122,9 +122,9 @@ impl<'a> Effect<'a> {
         }
         let unreadable = |error: postcard::Error| ChangeDecodeError(error.to_string());
         let (mut effect, rest) = postcard::take_from_bytes(rest).map_err(unreadable)?;
-        let (mut name, rest) = match rest {
+        let (mut dedup, rest) = match rest {
             [] => (Err(DedupUnsupported), rest),
-            _ => postcard::take_from_bytes(rest).map(|(name, rest)| (Ok(name), rest)).map_err(unreadable)?,
+            _ => postcard::take_from_bytes(rest).map(|(dedup, rest)| (Ok(dedup), rest)).map_err(unreadable)?,
         };
         let mut left = rest;
         if !rest.is_empty() {
@@ -133,15 +133,16 @@ impl<'a> Effect<'a> {
             } else {
                 let (changed_nothing, more) =
                     postcard::take_from_bytes::<Option<ExecutedWrite>>(rest).map_err(unreadable)?;
-                name = changed_nothing.map_or(name, |named| Ok(Some(named)));
+                dedup = changed_nothing.map_or(dedup, |executed| Ok(Some(executed)));
                 left = more;
             }
         }
-        let behind = if left.is_empty() { None } else { Some(postcard::from_bytes(left).map_err(unreadable)?) };
+        let backing_prefix_len =
+            if left.is_empty() { None } else { Some(postcard::from_bytes(left).map_err(unreadable)?) };
         if let Self::Set { content_type, .. } = &effect {
             content_type::check_stored(content_type).map_err(|error| ChangeDecodeError(error.message))?;
         }
-        Ok((effect, name, behind))
+        Ok((effect, dedup, backing_prefix_len))
     }
 }
 
@@ -165,9 +166,9 @@ mod tests {
             let executed =
                 ExecutedWrite { id: RequestId::named(b"n", "set", b"k").unwrap(), fingerprint: u64::MAX, outcome };
             for executed in [None, Some(executed)] {
-                for behind in [Some(0), Some(300), None] {
-                    let body = effect.encode(executed, behind);
-                    assert_eq!(Effect::decode(&body).unwrap(), (effect.clone(), Ok(executed), behind));
+                for backing_prefix_len in [Some(0), Some(300), None] {
+                    let body = effect.encode(executed, backing_prefix_len);
+                    assert_eq!(Effect::decode(&body).unwrap(), (effect.clone(), Ok(executed), backing_prefix_len));
                 }
                 let body = effect.encode(executed, None);
                 // The previous version ignores everything after the effect, and writes only the effect.
@@ -177,9 +178,9 @@ mod tests {
             }
         }
         let outcome = DedupOutcome::Nothing { entry: Some(Version { epoch: Epoch::new(7), sequence: u64::MAX }) };
-        let named = ExecutedWrite { id: RequestId::named(b"n", "touch", b"k").unwrap(), fingerprint: 7, outcome };
-        let body = Effect::NOTHING.encode(Some(named), None);
-        assert_eq!(Effect::decode(&body).unwrap(), (Effect::NOTHING, Ok(Some(named)), None));
+        let no_op = ExecutedWrite { id: RequestId::named(b"n", "touch", b"k").unwrap(), fingerprint: 7, outcome };
+        let body = Effect::NOTHING.encode(Some(no_op), None);
+        assert_eq!(Effect::decode(&body).unwrap(), (Effect::NOTHING, Ok(Some(no_op)), None));
         // Decode as the previous version does.
         let before: (Effect<'_>, Option<ExecutedWrite>) = postcard::from_bytes(&body[1..]).unwrap();
         assert_eq!(before, (Effect::NOTHING, None));

@@ -73,19 +73,19 @@ pub(in crate::cache) enum DedupOutcome {
 /// An executed write, as replicated with its change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::cache) struct ExecutedWrite {
-    pub(super) id: RequestId,
+    pub(in crate::cache) id: RequestId,
     /// See [`DedupKey::fingerprint`].
-    pub(super) fingerprint: u64,
-    pub(super) outcome: DedupOutcome,
+    pub(in crate::cache) fingerprint: u64,
+    pub(in crate::cache) outcome: DedupOutcome,
 }
 
 /// An executed write with its version and time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cache) struct DedupRecord {
-    pub(super) version: Version,
+    pub(in crate::cache) version: Version,
     /// Time of execution, on the local clock.
-    pub(super) at: Time,
-    pub(super) executed: ExecutedWrite,
+    pub(in crate::cache) at: Time,
+    pub(in crate::cache) executed: ExecutedWrite,
 }
 
 /// The deduplication records of one partition, in version order.
@@ -104,10 +104,10 @@ pub(in crate::cache) struct DedupTable {
 
 impl Default for DedupTable {
     fn default() -> Self {
-        let (kept, by_id) = (VecDeque::new(), BTreeMap::new());
+        let (records, by_id) = (VecDeque::new(), BTreeMap::new());
         Self {
             max_records: DEDUP_RECORDS_MAX,
-            records: kept,
+            records,
             by_id,
             dropped_until: None,
             unrecorded_until: None,
@@ -126,10 +126,13 @@ impl DedupTable {
     ///
     /// # Errors
     /// The request ID was used for a different request, or the request is too old for its outcome to be known.
-    pub(in crate::cache) fn look_up(&self, named: &DedupKey) -> Result<Option<(Version, DedupOutcome)>, ServiceError> {
-        let DedupKey { once: Once { id, first_sent, again }, fingerprint: asks } = *named;
+    pub(in crate::cache) fn look_up(
+        &self,
+        dedup_key: &DedupKey,
+    ) -> Result<Option<(Version, DedupOutcome)>, ServiceError> {
+        let DedupKey { once: Once { id, first_sent, again }, fingerprint } = *dedup_key;
         if let Some(known) = self.by_id.get(&id).and_then(|version| self.find(*version)) {
-            if known.executed.fingerprint == asks {
+            if known.executed.fingerprint == fingerprint {
                 return Ok(Some((known.version, known.executed.outcome)));
             }
             let message =
@@ -151,14 +154,14 @@ impl DedupTable {
     }
 
     /// Records a write that was executed here or replicated from the owner.
-    pub(in crate::cache) fn record(&mut self, one: DedupRecord) {
-        if let Some(known) = self.by_id.get(&one.executed.id).copied() {
-            if known >= one.version {
+    pub(in crate::cache) fn record(&mut self, record: DedupRecord) {
+        if let Some(known) = self.by_id.get(&record.executed.id).copied() {
+            if known >= record.version {
                 return;
             }
             // The owner had dropped its record and executed the request again.
-            if let Ok(place) = self.records.binary_search_by(|kept| kept.version.cmp(&known)) {
-                self.records.remove(place);
+            if let Ok(index) = self.records.binary_search_by(|records| records.version.cmp(&known)) {
+                self.records.remove(index);
             }
         }
         // Evict before inserting, because one extra element would double the queue's capacity.
@@ -166,51 +169,51 @@ impl DedupTable {
             self.drop_oldest();
         }
         match self.records.back() {
-            Some(newest) if newest.version >= one.version => {
-                let place = self.records.partition_point(|kept| kept.version < one.version);
-                self.records.insert(place, one);
+            Some(newest) if newest.version >= record.version => {
+                let index = self.records.partition_point(|records| records.version < record.version);
+                self.records.insert(index, record);
             }
-            _ => self.records.push_back(one),
+            _ => self.records.push_back(record),
         }
-        self.by_id.insert(one.executed.id, one.version);
+        self.by_id.insert(record.executed.id, record.version);
     }
 
     /// Sets the record limit from a memory budget.
-    pub(super) fn set_budget(&mut self, bytes: u64) {
+    pub(in crate::cache) fn set_budget(&mut self, bytes: u64) {
         let fit = usize::try_from(bytes).unwrap_or(usize::MAX) / DEDUP_RECORD_BYTES;
         self.max_records = fit.clamp(DEDUP_RECORDS_MIN, DEDUP_RECORDS_MAX);
     }
 
     /// Estimated memory use.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(in crate::cache) fn bytes(&self) -> u64 {
         (self.records.len() * DEDUP_RECORD_BYTES) as u64
     }
 
     /// Marks writes executed up to `moment` as unknown.
-    pub(super) fn mark_unrecorded_until(&mut self, moment: Time) {
+    pub(in crate::cache) fn mark_unrecorded_until(&mut self, moment: Time) {
         self.unrecorded_until = self.unrecorded_until.max(Some(moment));
     }
 
     /// Notes that the owner does not support request IDs. Writes that it executed up to `moment`, or has forwarded
     /// since, are unknown.
-    pub(super) fn mark_no_ids_until(&mut self, moment: Time) {
+    pub(in crate::cache) fn mark_no_ids_until(&mut self, moment: Time) {
         self.owner_lacks_ids = true;
         self.mark_unrecorded_until(moment);
     }
 
     /// Notes that the owner supports request IDs from `moment` on. If the previous owner did not, the writes that it
     /// executed or forwarded are unknown.
-    pub(super) fn mark_ids_from(&mut self, moment: Time) {
+    pub(in crate::cache) fn mark_ids_from(&mut self, moment: Time) {
         if std::mem::take(&mut self.owner_lacks_ids) {
             self.mark_unrecorded_until(moment);
         }
     }
 
     /// Merges a batch of the owner's records. After the last batch the table is complete.
-    pub(super) fn merge(&mut self, all: Vec<DedupRecord>, forgotten_until: Option<Time>) {
-        self.dropped_until = self.dropped_until.max(forgotten_until);
+    pub(super) fn merge(&mut self, all: Vec<DedupRecord>, dropped_until: Option<Time>) {
+        self.dropped_until = self.dropped_until.max(dropped_until);
         (self.unrecorded_until, self.owner_lacks_ids) = (None, false);
-        all.into_iter().for_each(|one| self.record(one));
+        all.into_iter().for_each(|record| self.record(record));
     }
 
     /// Drops expired records.
@@ -225,9 +228,9 @@ impl DedupTable {
 
     /// Returns up to `max_records` of the newest records, oldest first, and the time up to which executed writes may be
     /// missing from them.
-    pub(in crate::cache) fn newest(&self, most: usize) -> (impl Iterator<Item = &DedupRecord>, Option<Time>) {
-        let skipped = self.records.len().saturating_sub(most);
-        let last_skipped = skipped.checked_sub(1).and_then(|at| self.records.get(at)).map(|kept| kept.at);
+    pub(in crate::cache) fn newest(&self, max_records: usize) -> (impl Iterator<Item = &DedupRecord>, Option<Time>) {
+        let skipped = self.records.len().saturating_sub(max_records);
+        let last_skipped = skipped.checked_sub(1).and_then(|at| self.records.get(at)).map(|records| records.at);
         (self.records.range(skipped..), self.dropped_until.max(self.unrecorded_until).max(last_skipped))
     }
 
@@ -239,7 +242,7 @@ impl DedupTable {
     }
 
     fn find(&self, version: Version) -> Option<&DedupRecord> {
-        let at = self.records.binary_search_by(|kept| kept.version.cmp(&version)).ok()?;
+        let at = self.records.binary_search_by(|records| records.version.cmp(&version)).ok()?;
         self.records.get(at)
     }
 }

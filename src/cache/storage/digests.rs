@@ -6,7 +6,7 @@
 use super::partition::Partition;
 use crate::cache::model::hashing::{KeyDigest, key_hash};
 use crate::cache::model::item::Item;
-use crate::cache::protocol::summary::{BITS_MAX, EntrySummary, Group};
+use crate::cache::protocol::summary::{BITS_MAX, EntrySummary, KeyGroup};
 use crate::types::Time;
 
 /// Maximum entries scanned per lock acquisition.
@@ -20,9 +20,9 @@ impl Partition {
         let digests = self.read().map.digests();
         let mut left = digests.iter().peekable();
         while left.peek().is_some() {
-            let (held, mut bytes) = (self.read(), 0);
+            let (data, mut bytes) = (self.read(), 0);
             for digest in left.by_ref().take(SCAN_BATCH_ENTRIES) {
-                if let Some(item) = held.map.peek(*digest, now) {
+                if let Some(item) = data.map.peek(*digest, now) {
                     bytes += item.value.len();
                     visit(*digest, &item);
                 }
@@ -38,7 +38,7 @@ impl Partition {
         let mut digests = vec![0_u64; 1 << bits.min(BITS_MAX)];
         self.for_each_live(now, |_, item| {
             let summary = EntrySummary::of(item);
-            let group = &mut digests[Group::of(bits, summary.key) as usize];
+            let group = &mut digests[KeyGroup::of(bits, summary.key) as usize];
             // Addition makes the digest independent of order.
             *group = group.wrapping_add(summary.digest());
         });
@@ -47,7 +47,7 @@ impl Partition {
 
     /// Returns the summaries of a group's entries, and whether the partition is complete, meaning that nothing was
     /// evicted.
-    pub(in crate::cache) fn summaries(&self, group: Group, now: Time) -> (Vec<EntrySummary>, bool) {
+    pub(in crate::cache) fn summaries(&self, group: KeyGroup, now: Time) -> (Vec<EntrySummary>, bool) {
         let mut summaries = Vec::new();
         self.for_each_live(now, |_, item| {
             if group.has(key_hash(item.key)) {
@@ -58,7 +58,7 @@ impl Partition {
     }
 
     /// Finds the entries with these key hashes.
-    fn with_hashes(&self, keys: &[u64], now: Time) -> Vec<KeyDigest> {
+    pub(in crate::cache) fn with_hashes(&self, keys: &[u64], now: Time) -> Vec<KeyDigest> {
         let mut found = Vec::new();
         self.for_each_live(now, |digest, item| {
             if keys.contains(&key_hash(item.key)) {

@@ -42,12 +42,12 @@ impl Invalidations {
     /// Adds an invalidation. `Selector::All` is stored as the empty prefix.
     pub(super) fn add(&mut self, selector: Selector<'_>, version: Version) {
         self.newest = self.newest.max(version);
-        let (bans, what) = match selector {
+        let (invalidations, what) = match selector {
             Selector::All => (&mut self.prefixes, &b""[..]),
             Selector::Prefix(prefix) => (&mut self.prefixes, prefix),
             Selector::Tag(tag) => (&mut self.tags, tag),
         };
-        let known = bans.entry(what.into()).or_default();
+        let known = invalidations.entry(what.into()).or_default();
         *known = version.max(*known);
         if let Selector::All | Selector::Prefix(_) = selector {
             self.prefix_lengths.insert(what.len());
@@ -62,8 +62,8 @@ impl Invalidations {
     }
 
     fn covers_key(&self, item: &Item<'_>) -> bool {
-        let mut beginnings = self.prefix_lengths.iter().map_while(|length| item.key.get(..*length));
-        beginnings.any(|prefix| self.prefixes.get(prefix).is_some_and(|version| item.version < *version))
+        let mut prefixes = self.prefix_lengths.iter().map_while(|length| item.key.get(..*length));
+        prefixes.any(|prefix| self.prefixes.get(prefix).is_some_and(|version| item.version < *version))
     }
 
     fn covers_tag(&self, item: &Item<'_>) -> bool {
@@ -109,12 +109,12 @@ mod tests {
         /// Compares with a linear scan of all invalidations.
         #[test]
         fn entry_is_covered_iff_a_later_invalidation_matches(
-            bans in prop::collection::vec((prop::collection::vec(0_u8..3, 0..4), any::<bool>()), 0..20),
+            invalidations in prop::collection::vec((prop::collection::vec(0_u8..3, 0..4), any::<bool>()), 0..20),
             entries in prop::collection::vec((prop::collection::vec(0_u8..3, 0..6), 0_u64..22, 0_u8..3), 0..40),
         ) {
             let mut known = Invalidations::default();
             let selectors: Vec<Selector<'_>> =
-                bans.iter().map(|(what, tag)| if *tag { Selector::Tag(what) } else { Selector::Prefix(what) }).collect();
+                invalidations.iter().map(|(what, tag)| if *tag { Selector::Tag(what) } else { Selector::Prefix(what) }).collect();
             for (number, selector) in selectors.iter().enumerate() {
                 known.add(*selector, version(number as u64 + 1));
             }
@@ -130,13 +130,13 @@ mod tests {
 
     #[test]
     fn retire_drops_only_invalidations_up_to_the_version() {
-        let mut bans = Invalidations::default();
-        bans.add(Selector::Prefix(b"a"), version(3));
-        bans.add(Selector::All, version(5));
-        assert!(bans.covers(&item(b"b", b"", 4)) && !bans.covers(&item(b"b", b"", 5)));
-        bans.retire(version(4));
-        assert!(bans.covers(&item(b"a", b"", 1)));
-        bans.retire(version(5));
-        assert!(bans.is_empty() && !bans.covers(&item(b"a", b"", 1)));
+        let mut invalidations = Invalidations::default();
+        invalidations.add(Selector::Prefix(b"a"), version(3));
+        invalidations.add(Selector::All, version(5));
+        assert!(invalidations.covers(&item(b"b", b"", 4)) && !invalidations.covers(&item(b"b", b"", 5)));
+        invalidations.retire(version(4));
+        assert!(invalidations.covers(&item(b"a", b"", 1)));
+        invalidations.retire(version(5));
+        assert!(invalidations.is_empty() && !invalidations.covers(&item(b"a", b"", 1)));
     }
 }

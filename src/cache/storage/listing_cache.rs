@@ -13,39 +13,39 @@ const MAX_CACHED_LISTINGS: usize = 8;
 const LISTING_TTL: Duration = Duration::from_secs(30);
 
 /// A partition's matching entries, sorted by key hash.
-pub(in crate::cache) type Selected = Arc<Vec<(u64, KeyDigest)>>;
+pub(in crate::cache) type ListingEntries = Arc<Vec<(u64, KeyDigest)>>;
 
 /// The entries that matched when the first page was requested, in hash order.
 pub(in crate::cache) struct CachedListing {
-    id: u64,
-    partition: PartitionId,
-    last_used: Time,
-    entries: Arc<Vec<(u64, KeyDigest)>>,
+    pub(in crate::cache) id: u64,
+    pub(in crate::cache) partition: PartitionId,
+    pub(in crate::cache) last_used: Time,
+    pub(in crate::cache) entries: Arc<Vec<(u64, KeyDigest)>>,
 }
 
 #[derive(Default)]
-pub(in crate::cache) struct Listings(Mutex<VecDeque<CachedListing>>);
+pub(in crate::cache) struct ListingCache(Mutex<VecDeque<CachedListing>>);
 
-impl Listings {
-    pub(in crate::cache) fn find(&self, id: u64, partition: PartitionId, now: Time) -> Option<Selected> {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.retain(|listing| now.since(listing.last_used) < LISTING_TTL);
-        let listing = kept.iter_mut().find(|listing| (listing.id, listing.partition) == (id, partition))?;
+impl ListingCache {
+    pub(in crate::cache) fn find(&self, id: u64, partition: PartitionId, now: Time) -> Option<ListingEntries> {
+        let mut listings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        listings.retain(|listing| now.since(listing.last_used) < LISTING_TTL);
+        let listing = listings.iter_mut().find(|listing| (listing.id, listing.partition) == (id, partition))?;
         listing.last_used = now;
         Some(Arc::clone(&listing.entries))
     }
 
     pub(in crate::cache) fn insert(&self, listing: CachedListing) {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.push_back(listing);
-        if kept.len() > MAX_CACHED_LISTINGS {
-            kept.pop_front();
+        let mut listings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        listings.push_back(listing);
+        if listings.len() > MAX_CACHED_LISTINGS {
+            listings.pop_front();
         }
     }
 
     /// Drops idle listings.
     pub(in crate::cache) fn expire(&self, now: Time) {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.retain(|listing| now.since(listing.last_used) < LISTING_TTL);
+        let mut listings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        listings.retain(|listing| now.since(listing.last_used) < LISTING_TTL);
     }
 }

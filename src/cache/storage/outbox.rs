@@ -26,19 +26,19 @@ pub(in crate::cache) struct PendingWrites {
     /// Pending bytes per prefix, so that a slow database does not block writes to another.
     by_prefix: Mutex<BTreeMap<Box<[u8]>, Arc<AtomicU64>>>,
     /// Notified whenever the pending bytes decrease.
-    pub(super) shrunk: Notify,
+    pub(in crate::cache) shrunk: Notify,
     /// Partitions with writes to flush.
-    busy: Mutex<BTreeSet<PartitionId>>,
-    wanted: Notify,
+    scheduled: Mutex<BTreeSet<PartitionId>>,
+    flush_wanted: Notify,
 }
 
 impl PendingWrites {
-    pub(super) fn bytes(&self) -> u64 {
+    pub(in crate::cache) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
     /// Pending bytes of the keys with this prefix.
-    pub(super) fn bytes_of(&self, prefix: &[u8]) -> u64 {
+    pub(in crate::cache) fn bytes_of(&self, prefix: &[u8]) -> u64 {
         self.share(prefix).load(Ordering::Relaxed)
     }
 
@@ -47,19 +47,19 @@ impl PendingWrites {
         Arc::clone(shares.entry(prefix.into()).or_default())
     }
 
-    pub(super) fn schedule_flush(&self, partition: PartitionId) {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner).insert(partition);
-        self.wanted.notify_one();
+    pub(in crate::cache) fn schedule_flush(&self, partition: PartitionId) {
+        self.scheduled.lock().unwrap_or_else(PoisonError::into_inner).insert(partition);
+        self.flush_wanted.notify_one();
     }
 
     /// Waits until some partitions have writes to flush, and takes them.
-    pub(super) async fn busy(&self) -> BTreeSet<PartitionId> {
+    pub(in crate::cache) async fn take_scheduled(&self) -> BTreeSet<PartitionId> {
         loop {
-            let busy = std::mem::take(&mut *self.busy.lock().unwrap_or_else(PoisonError::into_inner));
-            if !busy.is_empty() {
-                return busy;
+            let scheduled = std::mem::take(&mut *self.scheduled.lock().unwrap_or_else(PoisonError::into_inner));
+            if !scheduled.is_empty() {
+                return scheduled;
             }
-            self.wanted.notified().await;
+            self.flush_wanted.notified().await;
         }
     }
 
@@ -74,7 +74,7 @@ impl PendingWrites {
 type OutboxValue = (Box<[u8]>, Box<[u8]>);
 
 /// A borrowed value and content type, or `None` for a deletion.
-pub(super) type Written<'a> = Option<(&'a [u8], &'a [u8])>;
+pub(super) type OutboxEntry<'a> = Option<(&'a [u8], &'a [u8])>;
 
 #[derive(Debug)]
 struct QueuedWrite {
@@ -93,7 +93,7 @@ impl QueuedWrite {
 
 /// Wire form of a pending write, for a full sync.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct PendingWrite<'a> {
+pub(in crate::cache) struct PendingWrite<'a> {
     #[serde(serialize_with = "as_bytes")]
     pub(super) prefix: &'a [u8],
     version: Version,
@@ -117,15 +117,15 @@ pub(in crate::cache) enum WriteStatus {
 /// A write to send to the database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::cache) struct DueWrite {
-    pub(super) version: Version,
-    pub(super) key: Box<[u8]>,
+    pub(in crate::cache) version: Version,
+    pub(in crate::cache) key: Box<[u8]>,
     /// Value and content type, or `None` for a deletion.
-    pub(super) entry: Option<OutboxValue>,
+    pub(in crate::cache) entry: Option<OutboxValue>,
 }
 
 /// A pending write that the database has rejected.
 #[derive(Debug)]
-pub(in crate::cache) struct Rejection {
+pub(in crate::cache) struct DatabaseRejection {
     pub(in crate::cache) prefix: Box<[u8]>,
     pub(in crate::cache) key: Box<[u8]>,
     pub(in crate::cache) version: Version,
@@ -134,7 +134,7 @@ pub(in crate::cache) struct Rejection {
 
 /// One partition's pending writes to one database, that is, for one key prefix.
 #[derive(Debug, Default)]
-struct Queue {
+struct PrefixQueue {
     pending: BTreeMap<Version, QueuedWrite>,
     by_key: BTreeMap<Box<[u8]>, Version>,
     /// Every write up to this version is in the database or was rejected by it.
@@ -150,16 +150,16 @@ struct Queue {
 /// The pending writes of one partition.
 #[derive(Debug)]
 pub(in crate::cache) struct Outbox {
-    queues: BTreeMap<Box<[u8]>, Queue>,
+    queues: BTreeMap<Box<[u8]>, PrefixQueue>,
     partition: PartitionId,
     /// Notified whenever a write is flushed or rejected.
-    pub(super) settled: Arc<Notify>,
-    all: Arc<PendingWrites>,
+    pub(in crate::cache) settled: Arc<Notify>,
+    node_totals: Arc<PendingWrites>,
 }
 
 impl Outbox {
-    pub(super) fn new(partition: PartitionId, all: Arc<PendingWrites>) -> Self {
-        Self { queues: BTreeMap::new(), partition, settled: Arc::default(), all }
+    pub(super) fn new(partition: PartitionId, node_totals: Arc<PendingWrites>) -> Self {
+        Self { queues: BTreeMap::new(), partition, settled: Arc::default(), node_totals }
     }
 
     /// Makes this node responsible for flushing the pending writes.
@@ -167,33 +167,40 @@ impl Outbox {
         // Another owner may have flushed the rejected write in the meantime.
         self.queues.values_mut().for_each(|queue| queue.rejected = None);
         if !self.is_empty() {
-            self.all.schedule_flush(self.partition);
+            self.node_totals.schedule_flush(self.partition);
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::cache) fn is_empty(&self) -> bool {
         self.queues.values().all(|queue| queue.pending.is_empty())
     }
 
     /// Number of pending writes.
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::cache) fn len(&self) -> usize {
         self.queues.values().map(|queue| queue.pending.len()).sum()
     }
 
     /// Queues a write at the owner and schedules a flush.
-    pub(super) fn add(&mut self, prefix: &[u8], version: Version, key: &[u8], entry: Written<'_>) {
+    pub(in crate::cache) fn add(&mut self, prefix: &[u8], version: Version, key: &[u8], entry: OutboxEntry<'_>) {
         self.enqueue(prefix, version, version, key, entry);
-        self.all.schedule_flush(self.partition);
+        self.node_totals.schedule_flush(self.partition);
     }
 
     /// Queues a write at a replica, without scheduling a flush.
-    pub(in crate::cache) fn follow(&mut self, prefix: &[u8], version: Version, key: &[u8], entry: Written<'_>) {
+    pub(in crate::cache) fn add_replicated(
+        &mut self,
+        prefix: &[u8],
+        version: Version,
+        key: &[u8],
+        entry: OutboxEntry<'_>,
+    ) {
         self.enqueue(prefix, version, version, key, entry);
     }
 
-    fn enqueue(&mut self, prefix: &[u8], version: Version, since: Version, key: &[u8], entry: Written<'_>) {
+    fn enqueue(&mut self, prefix: &[u8], version: Version, since: Version, key: &[u8], entry: OutboxEntry<'_>) {
         if !self.queues.contains_key(prefix) {
-            self.queues.insert(prefix.into(), Queue { share: self.all.share(prefix), ..Queue::default() });
+            self.queues
+                .insert(prefix.into(), PrefixQueue { share: self.node_totals.share(prefix), ..PrefixQueue::default() });
         }
         let Some(queue) = self.queues.get_mut(prefix) else { return };
         if version <= queue.flushed || queue.by_key.get(key).is_some_and(|known| *known >= version) {
@@ -203,7 +210,7 @@ impl Outbox {
         let since = before.as_ref().map_or(since, |before| before.since.min(since));
         let entry = entry.map(|(value, content_type)| (value.into(), content_type.into()));
         let pending = QueuedWrite { key: key.into(), since, entry };
-        for total in [&queue.share, &self.all.bytes as &AtomicU64] {
+        for total in [&queue.share, &self.node_totals.bytes as &AtomicU64] {
             total.fetch_add(pending.bytes(), Ordering::Relaxed);
             total.fetch_sub(before.as_ref().map_or(0, QueuedWrite::bytes), Ordering::Relaxed);
         }
@@ -211,8 +218,8 @@ impl Outbox {
     }
 
     /// The key's latest write, if the database does not have it yet.
-    pub(super) fn pending(&self, key: &[u8]) -> Option<Written<'_>> {
-        let find = |queue: &'_ Queue| queue.by_key.get(key).copied();
+    pub(in crate::cache) fn pending(&self, key: &[u8]) -> Option<OutboxEntry<'_>> {
+        let find = |queue: &'_ PrefixQueue| queue.by_key.get(key).copied();
         self.queues.values().filter(|queue| !queue.pending.is_empty()).find_map(|queue| {
             let pending = queue.pending.get(&find(queue)?)?;
             Some(pending.entry.as_ref().map(|(value, content_type)| (&**value, &**content_type)))
@@ -220,21 +227,21 @@ impl Outbox {
     }
 
     /// The prefixes that have pending writes.
-    pub(super) fn prefixes(&self) -> Vec<Box<[u8]>> {
-        let busy = self.queues.iter().filter(|(_, queue)| !queue.pending.is_empty());
-        busy.map(|(prefix, _)| prefix.clone()).collect()
+    pub(in crate::cache) fn prefixes(&self) -> Vec<Box<[u8]>> {
+        let scheduled = self.queues.iter().filter(|(_, queue)| !queue.pending.is_empty());
+        scheduled.map(|(prefix, _)| prefix.clone()).collect()
     }
 
     /// The oldest pending writes, in order. Once they are flushed, the watermark can advance to the last of them.
-    pub(super) fn due(&self, prefix: &[u8], most: usize, most_bytes: u64) -> Vec<DueWrite> {
+    pub(in crate::cache) fn due(&self, prefix: &[u8], max_writes: usize, max_bytes: u64) -> Vec<DueWrite> {
         let Some(queue) = self.queues.get(prefix) else { return Vec::new() };
         let mut bytes = 0;
         let fits = |(_, pending): &(&Version, &QueuedWrite)| {
             let first = bytes == 0;
             bytes += pending.bytes();
-            first || bytes <= most_bytes
+            first || bytes <= max_bytes
         };
-        let due = queue.pending.iter().take(most).take_while(fits);
+        let due = queue.pending.iter().take(max_writes).take_while(fits);
         due.map(|(version, pending)| DueWrite {
             version: *version,
             key: pending.key.clone(),
@@ -244,9 +251,9 @@ impl Outbox {
     }
 
     /// Advances the watermark: every write up to `upto` is in the database.
-    pub(super) fn mark_flushed(&mut self, prefix: &[u8], upto: Version) {
-        let all = &self.all;
-        let new = || Queue { share: all.share(prefix), ..Queue::default() };
+    pub(in crate::cache) fn mark_flushed(&mut self, prefix: &[u8], upto: Version) {
+        let node_totals = &self.node_totals;
+        let new = || PrefixQueue { share: node_totals.share(prefix), ..PrefixQueue::default() };
         let queue = self.queues.entry(prefix.into()).or_insert_with(new);
         queue.flushed = queue.flushed.max(upto);
         let later = queue.pending.split_off(&Version { sequence: upto.sequence + 1, ..upto });
@@ -255,23 +262,23 @@ impl Outbox {
             queue.by_key.remove(&pending.key);
             bytes += pending.bytes();
         }
-        self.all.release(&queue.share, bytes);
+        self.node_totals.release(&queue.share, bytes);
         self.settled.notify_waiters();
     }
 
     /// Notes that the database has rejected a write and has all writes before it.
-    pub(super) fn note_rejection(&mut self, prefix: &[u8], version: Version, reason: &str) {
+    pub(in crate::cache) fn note_rejection(&mut self, prefix: &[u8], version: Version, reason: &str) {
         let Some(queue) = self.queues.get_mut(prefix) else { return };
         queue.rejected = Some((version, reason.to_owned()));
         self.settled.notify_waiters();
     }
 
     /// The rejections that the owner has yet to log, except of writes that a later write has replaced.
-    pub(super) fn rejections(&self) -> impl Iterator<Item = Rejection> {
+    pub(in crate::cache) fn rejections(&self) -> impl Iterator<Item = DatabaseRejection> {
         self.queues.iter().filter_map(|(prefix, queue)| {
             let (version, reason) = queue.rejected.as_ref()?;
             let key = queue.pending.get(version)?.key.clone();
-            Some(Rejection { prefix: prefix.clone(), key, version: *version, reason: reason.clone() })
+            Some(DatabaseRejection { prefix: prefix.clone(), key, version: *version, reason: reason.clone() })
         })
     }
 
@@ -288,7 +295,7 @@ impl Outbox {
         let Some(queue) = self.queues.get_mut(prefix) else { return };
         if let Some(pending) = queue.pending.remove(&version) {
             queue.by_key.remove(&pending.key);
-            self.all.release(&queue.share, pending.bytes());
+            self.node_totals.release(&queue.share, pending.bytes());
             queue.recent_rejections.truncate(REJECTIONS_MAX - 1);
             queue.recent_rejections.push_front((pending.key, pending.since, version, reason.to_owned()));
         }
@@ -296,13 +303,13 @@ impl Outbox {
     }
 
     /// The status of the write of `key` at `version`.
-    pub(super) fn status(&self, prefix: &[u8], key: &[u8], version: Version) -> WriteStatus {
+    pub(in crate::cache) fn status(&self, prefix: &[u8], key: &[u8], version: Version) -> WriteStatus {
         let Some(queue) = self.queues.get(prefix) else { return WriteStatus::Flushed };
-        let refused = queue
+        let rejected = queue
             .recent_rejections
             .iter()
-            .find(|(refused, since, upto, _)| **refused == *key && (*since..=*upto).contains(&version));
-        if let Some((.., reason)) = refused {
+            .find(|(rejected, since, upto, _)| **rejected == *key && (*since..=*upto).contains(&version));
+        if let Some((.., reason)) = rejected {
             return WriteStatus::Rejected(reason.clone());
         }
         let pending = queue.by_key.get(key).and_then(|version| queue.pending.get(version));
@@ -333,7 +340,7 @@ impl Outbox {
     }
 
     /// Adds a pending write received in a full sync.
-    pub(super) fn add_synced(&mut self, write: &PendingWrite<'_>) {
+    pub(in crate::cache) fn add_synced(&mut self, write: &PendingWrite<'_>) {
         let entry = write.exists.then_some((write.value, write.content_type));
         self.enqueue(write.prefix, write.version, write.since, write.key, entry);
     }
@@ -342,7 +349,7 @@ impl Outbox {
 impl Drop for Outbox {
     fn drop(&mut self) {
         for queue in self.queues.values() {
-            self.all.release(&queue.share, queue.pending.values().map(QueuedWrite::bytes).sum());
+            self.node_totals.release(&queue.share, queue.pending.values().map(QueuedWrite::bytes).sum());
         }
         // Wake the waiters, which then find that the partition is gone.
         self.settled.notify_waiters();
@@ -359,7 +366,7 @@ mod tests {
         Version { epoch: Epoch::new(2), sequence }
     }
 
-    fn value(text: &str) -> Written<'_> {
+    fn value(text: &str) -> OutboxEntry<'_> {
         Some((text.as_bytes(), b""))
     }
 
@@ -369,38 +376,41 @@ mod tests {
 
     #[test]
     fn only_the_latest_write_of_a_key_is_flushed_and_earlier_writes_share_its_status() {
-        let all = Arc::new(PendingWrites::default());
-        let mut outbox = Outbox::new(PartitionId::new(0), Arc::clone(&all));
+        let node_totals = Arc::new(PendingWrites::default());
+        let mut outbox = Outbox::new(PartitionId::new(0), Arc::clone(&node_totals));
         for (sequence, key) in [(1, "p:a"), (2, "p:b"), (3, "p:a"), (4, "p:c")] {
             outbox.add(b"p:", at(sequence), key.as_bytes(), value(key));
         }
-        let fate = |outbox: &Outbox, key: &str, sequence| outbox.status(b"p:", key.as_bytes(), at(sequence));
+        let status = |outbox: &Outbox, key: &str, sequence| outbox.status(b"p:", key.as_bytes(), at(sequence));
         assert_eq!(keys(&outbox.due(b"p:", 9, 9999)), [(2, "p:b"), (3, "p:a"), (4, "p:c")]);
         assert_eq!(keys(&outbox.due(b"p:", 9, 1)), [(2, "p:b")], "one at least");
         outbox.mark_flushed(b"p:", at(2));
-        assert_eq!((fate(&outbox, "p:b", 2), fate(&outbox, "p:a", 1)), (WriteStatus::Flushed, WriteStatus::Pending));
+        assert_eq!(
+            (status(&outbox, "p:b", 2), status(&outbox, "p:a", 1)),
+            (WriteStatus::Flushed, WriteStatus::Pending)
+        );
         outbox.mark_rejected(b"p:", at(3), "no");
         assert_eq!(
-            (fate(&outbox, "p:a", 1), fate(&outbox, "p:a", 3)),
+            (status(&outbox, "p:a", 1), status(&outbox, "p:a", 3)),
             (WriteStatus::Rejected("no".into()), WriteStatus::Rejected("no".into()))
         );
         assert_eq!((outbox.pending(b"p:a"), outbox.pending(b"p:c")), (None, Some(value("p:c"))));
         outbox.add(b"p:", at(4), b"p:c", None);
         assert_eq!(outbox.pending(b"p:c"), Some(value("p:c")), "told twice");
         outbox.mark_flushed(b"p:", at(9));
-        assert!(outbox.is_empty() && all.bytes() == 0);
+        assert!(outbox.is_empty() && node_totals.bytes() == 0);
         outbox.add(b"p:", at(8), b"p:d", None);
         assert!(outbox.is_empty(), "it was told late");
     }
 
     #[test]
     fn a_full_sync_carries_all_pending_writes_and_dropping_releases_their_bytes() {
-        let all = Arc::new(PendingWrites::default());
-        let mut outbox = Outbox::new(PartitionId::new(0), Arc::clone(&all));
+        let node_totals = Arc::new(PendingWrites::default());
+        let mut outbox = Outbox::new(PartitionId::new(0), Arc::clone(&node_totals));
         outbox.add(b"", at(1), b"a", value("1"));
         outbox.add(b"", at(2), b"a", value("2"));
         outbox.add(b"b:", at(3), b"b:1", None);
-        let mut copy = Outbox::new(PartitionId::new(0), Arc::clone(&all));
+        let mut copy = Outbox::new(PartitionId::new(0), Arc::clone(&node_totals));
         for write in outbox.for_full_sync() {
             copy.add_synced(&postcard::from_bytes(&write).unwrap());
         }
@@ -408,6 +418,6 @@ mod tests {
         assert_eq!(copy.status(b"", b"a", at(1)), WriteStatus::Pending);
         drop(copy);
         drop(outbox);
-        assert_eq!(all.bytes(), 0);
+        assert_eq!(node_totals.bytes(), 0);
     }
 }

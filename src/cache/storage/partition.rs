@@ -16,7 +16,7 @@ use crate::types::{Epoch, FencingToken, PartitionId, Time, Version};
 
 /// This node's role for a partition's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::cache) enum Tenure {
+pub(in crate::cache) enum PartitionRole {
     /// Received for a grant that has not begun.
     Restored(FencingToken),
     /// Owned at this epoch, or handed off since and not yet discarded.
@@ -25,7 +25,7 @@ pub(in crate::cache) enum Tenure {
     Replica,
 }
 
-impl Tenure {
+impl PartitionRole {
     /// Whether the data is still valid at the start of a grant.
     ///
     /// Restored data is valid only for the grant it was sent for. Owned data is valid for the same grant (`on_own` may
@@ -50,7 +50,7 @@ impl Tenure {
 #[derive(Debug)]
 pub(in crate::cache) struct PartitionData {
     pub(in crate::cache) map: BoundedMap,
-    tenure: Tenure,
+    role: PartitionRole,
     /// Version of the last write applied to the map.
     last: Version,
     /// Deduplication records of writes with a request ID.
@@ -66,38 +66,38 @@ pub(in crate::cache) struct PartitionData {
 
 impl PartitionData {
     /// Whether this node serves the partition at `epoch`.
-    pub(super) fn serves(&self, epoch: Epoch) -> bool {
-        matches!(&self.tenure, Tenure::Owned(token) if token.epoch == epoch)
+    pub(in crate::cache) fn serves(&self, epoch: Epoch) -> bool {
+        matches!(&self.role, PartitionRole::Owned(token) if token.epoch == epoch)
     }
 
     /// The fencing token for database writes, if this node is the owner.
-    pub(super) fn owner(&self) -> Option<&FencingToken> {
-        match &self.tenure {
-            Tenure::Owned(token) => Some(token),
+    pub(in crate::cache) fn owner(&self) -> Option<&FencingToken> {
+        match &self.role {
+            PartitionRole::Owned(token) => Some(token),
             _ => None,
         }
     }
 
     /// Whether another node owns the partition.
-    pub(super) fn is_replica(&self) -> bool {
-        self.tenure == Tenure::Replica
+    pub(in crate::cache) fn is_replica(&self) -> bool {
+        self.role == PartitionRole::Replica
     }
 
     /// Whether the data is a consistent state of the partition, rather than a transfer in progress.
-    pub(super) fn is_readable(&self) -> bool {
-        !matches!(self.tenure, Tenure::Restored(_))
+    pub(in crate::cache) fn is_readable(&self) -> bool {
+        !matches!(self.role, PartitionRole::Restored(_))
     }
 
     /// Starts a grant. Returns `false` if the data is not valid for it.
-    pub(super) fn begin(&mut self, grant: &Grant, now: Time) -> bool {
-        if !self.tenure.carries_over_to(&grant.token) {
+    pub(in crate::cache) fn begin(&mut self, grant: &Grant, now: Time) -> bool {
+        if !self.role.carries_over_to(&grant.token) {
             return false;
         }
-        let repeated = self.tenure == Tenure::Owned(grant.token.clone());
+        let repeated = self.role == PartitionRole::Owned(grant.token.clone());
         if !repeated {
-            self.permits.end_all();
+            self.permits.revoke_all();
             self.recent.end();
-            self.tenure = Tenure::Owned(grant.token.clone());
+            self.role = PartitionRole::Owned(grant.token.clone());
             self.outbox.begin();
         }
         self.dedup.mark_ids_from(now);
@@ -105,21 +105,24 @@ impl PartitionData {
     }
 
     /// Uses the grant's replication log from now on.
-    pub(super) fn attach_log(&mut self, grant: &Grant) {
+    pub(in crate::cache) fn attach_log(&mut self, grant: &Grant) {
         self.log = grant.weak_log();
     }
 
     /// Returns a future that resolves once all replicas have every write up to `upto`, or fails if the grant has ended.
     /// `None` if the partition is not replicated.
-    pub(super) fn replicated(&self, upto: Version) -> Option<BoxFuture<'static, Result<Copies, NotCommitted>>> {
+    pub(in crate::cache) fn replicated(
+        &self,
+        upto: Version,
+    ) -> Option<BoxFuture<'static, Result<Copies, NotCommitted>>> {
         let log = self.log.as_ref()?;
         Some(log.upgrade().map_or_else(|| std::future::ready(Err(NotCommitted)).boxed(), |log| log.committed(upto)))
     }
 
     /// Turns the partition into a replica.
-    pub(super) fn follow(&mut self) {
-        self.tenure = Tenure::Replica;
-        self.permits.end_all();
+    pub(in crate::cache) fn follow(&mut self) {
+        self.role = PartitionRole::Replica;
+        self.permits.revoke_all();
         self.recent.end();
     }
 
@@ -130,7 +133,7 @@ impl PartitionData {
     }
 
     /// Records `version` as the last write.
-    pub(in crate::cache) fn wrote(&mut self, version: Version) {
+    pub(in crate::cache) fn record_write(&mut self, version: Version) {
         self.last = version;
     }
 
@@ -138,7 +141,11 @@ impl PartitionData {
         self.last
     }
 
-    fn changes_since(&mut self, position: Option<Version>, now: Time) -> (Option<Vec<u64>>, Version) {
+    pub(in crate::cache) fn changes_since(
+        &mut self,
+        position: Option<Version>,
+        now: Time,
+    ) -> (Option<Vec<u64>>, Version) {
         let last = self.last_version();
         (self.recent.since(position, last, now), last)
     }
@@ -157,21 +164,21 @@ impl Partition {
     /// Creates an empty partition. Unless it is owned, its write history is unknown until its data arrives.
     pub(in crate::cache) fn new(
         id: PartitionId,
-        tenure: Tenure,
+        role: PartitionRole,
         seed: u64,
         now: Time,
-        all: &Arc<PendingWrites>,
+        pending_writes: &Arc<PendingWrites>,
     ) -> Self {
-        let memory = if matches!(tenure, Tenure::Owned(_)) {
+        let dedup = if matches!(role, PartitionRole::Owned(_)) {
             DedupTable::default()
         } else {
             DedupTable::with_unknown_history(now)
         };
         let (map, last) = (BoundedMap::new(seed), Version::default());
         let (permits, recent) = Default::default();
-        let outbox = Outbox::new(id, Arc::clone(all));
-        let held = PartitionData { map, tenure, last, dedup: memory, permits, recent, outbox, log: None };
-        Self { id, data: RwLock::new(held), denied_at: Mutex::new(None) }
+        let outbox = Outbox::new(id, Arc::clone(pending_writes));
+        let data = PartitionData { map, role, last, dedup, permits, recent, outbox, log: None };
+        Self { id, data: RwLock::new(data), denied_at: Mutex::new(None) }
     }
 
     pub(in crate::cache) fn read(&self) -> RwLockReadGuard<'_, PartitionData> {
@@ -187,12 +194,12 @@ impl Partition {
     }
 }
 
-pub(in crate::cache) fn live_version(held: &PartitionData, key: &[u8], now: Time) -> Option<Version> {
-    held.map.look(key, now).map(|item| item.version)
+pub(in crate::cache) fn live_version(data: &PartitionData, key: &[u8], now: Time) -> Option<Version> {
+    data.map.peek_key(key, now).map(|item| item.version)
 }
 
-pub(in crate::cache) fn ensure_serving(held: &PartitionData, grant: &Grant) -> Result<(), ServiceError> {
-    if held.serves(grant.epoch()) { Ok(()) } else { Err(not_held(grant)) }
+pub(in crate::cache) fn ensure_serving(data: &PartitionData, grant: &Grant) -> Result<(), ServiceError> {
+    if data.serves(grant.epoch()) { Ok(()) } else { Err(not_held(grant)) }
 }
 
 pub(in crate::cache) fn not_held(grant: &Grant) -> ServiceError {

@@ -25,11 +25,11 @@ impl PartitionTable {
 
     /// All partitions, sorted by ID.
     pub(in crate::cache) fn all(&self) -> Vec<Arc<Partition>> {
-        let mut all = Vec::new();
+        let mut pending_writes = Vec::new();
         for stripe in self.0.iter() {
-            all.extend(stripe.read().unwrap_or_else(PoisonError::into_inner).values().cloned());
+            pending_writes.extend(stripe.read().unwrap_or_else(PoisonError::into_inner).values().cloned());
         }
-        all.sort_unstable_by_key(|partition| partition.id);
-        all
+        pending_writes.sort_unstable_by_key(|partition| partition.id);
+        pending_writes
     }
 }

@@ -45,7 +45,7 @@ impl Permit {
 
 /// The load permits of one partition, by key.
 #[derive(Debug, Default)]
-pub(super) struct Permits {
+pub(in crate::cache) struct Permits {
     outstanding: BTreeMap<Box<[u8]>, Permit>,
     /// Tags invalidated while permits were outstanding, with sequence numbers.
     tags: VecDeque<(u64, Box<[u8]>)>,
@@ -57,33 +57,33 @@ pub(super) struct Permits {
 /// A value about to be stored.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::cache) struct LoadedValue<'a> {
-    pub(super) key: &'a [u8],
+    pub(in crate::cache) key: &'a [u8],
     /// Includes the entry's tags.
-    pub(super) content_type: &'a [u8],
-    pub(super) now: Time,
+    pub(in crate::cache) content_type: &'a [u8],
+    pub(in crate::cache) now: Time,
 }
 
 /// A request for a permit.
 pub(in crate::cache) struct PermitRequest<'a> {
-    pub(super) key: &'a [u8],
-    pub(super) request_id: Option<RequestId>,
+    pub(in crate::cache) key: &'a [u8],
+    pub(in crate::cache) request_id: Option<RequestId>,
     pub(in crate::cache) now: Time,
     /// How long the permit lasts.
     pub(in crate::cache) lasts: Duration,
-    pub(super) epoch: Epoch,
+    pub(in crate::cache) epoch: Epoch,
     /// A random number.
-    pub(super) number: u64,
+    pub(in crate::cache) number: u64,
 }
 
 impl Permits {
     /// Issues a permit, or returns `None` if another caller holds it.
-    pub(super) fn acquire(&mut self, by: &PermitRequest<'_>) -> Result<Option<Version>, ServiceError> {
-        let PermitRequest { now, lasts, .. } = *by;
-        if let Some(permit) = self.outstanding.get(by.key).filter(|permit| permit.until > now) {
-            let again = permit.holder.is_some() && permit.holder == by.request_id;
+    pub(in crate::cache) fn acquire(&mut self, request: &PermitRequest<'_>) -> Result<Option<Version>, ServiceError> {
+        let PermitRequest { now, lasts, .. } = *request;
+        if let Some(permit) = self.outstanding.get(request.key).filter(|permit| permit.until > now) {
+            let again = permit.holder.is_some() && permit.holder == request.request_id;
             return Ok(again.then_some(permit.number));
         }
-        self.end(by.key);
+        self.revoke(request.key);
         if self.outstanding.len() >= PERMITS_MAX {
             self.outstanding.retain(|_, permit| permit.until > now);
         }
@@ -92,25 +92,25 @@ impl Permits {
                 format!("not executed: {PERMITS_MAX} keys of this partition are already being loaded; retry later");
             return Err(ServiceError::new(ErrorCode::Overloaded, message));
         }
-        let number = Version { epoch: by.epoch, sequence: by.number | PERMIT_BIT };
+        let number = Version { epoch: request.epoch, sequence: request.number | PERMIT_BIT };
         let permit = Permit {
             number,
-            holder: by.request_id,
+            holder: request.request_id,
             until: now + lasts,
             since: self.tag_sequence,
             ended: Arc::default(),
         };
-        self.outstanding.insert(by.key.into(), permit);
+        self.outstanding.insert(request.key.into(), permit);
         Ok(Some(number))
     }
 
     /// Whether the key is negatively cached, and so need not be loaded.
-    pub(super) fn is_missing(&self, key: &[u8], now: Time) -> bool {
+    pub(in crate::cache) fn is_missing(&self, key: &[u8], now: Time) -> bool {
         !self.missing.is_empty() && self.missing.get(key).is_some_and(|until| *until > now)
     }
 
     /// Negatively caches the key. A write or invalidation clears this, just as it revokes a permit.
-    pub(super) fn mark_missing(&mut self, key: &[u8], now: Time, until: Time) {
+    pub(in crate::cache) fn mark_missing(&mut self, key: &[u8], now: Time, until: Time) {
         if self.missing.len() >= MISSING_MAX {
             self.missing.retain(|_, until| *until > now);
         }
@@ -121,19 +121,19 @@ impl Permits {
     }
 
     /// Whether the condition names the key's valid permit.
-    pub(super) fn hold(&self, condition: &Condition, key: &[u8], now: Time) -> bool {
+    pub(in crate::cache) fn is_held(&self, condition: &Condition, key: &[u8], now: Time) -> bool {
         let Some(Matching::OneOf(versions)) = &condition.if_match else { return false };
         let permit = if self.outstanding.is_empty() { None } else { self.outstanding.get(key) };
         permit.is_some_and(|permit| permit.is_valid(now) && versions.contains(&permit.number))
     }
 
     /// Whether the value may be stored under the permit that the condition names.
-    pub(super) fn satisfy(
+    pub(in crate::cache) fn allows(
         &self,
         condition: &Condition,
         LoadedValue { key, content_type, now }: LoadedValue<'_>,
     ) -> bool {
-        self.hold(condition, key, now) && {
+        self.is_held(condition, key, now) && {
             let since = self.outstanding.get(key).map_or(0, |permit| permit.since);
             let mut invalidated = self.tags.iter().filter(|(number, _)| *number >= since);
             !invalidated.any(|(_, tag)| tags_of(content_type).any(|known| known == &**tag))
@@ -141,7 +141,7 @@ impl Permits {
     }
 
     /// Revokes the permits and negative entries that an invalidation affects.
-    pub(super) fn invalidate(&mut self, selector: Selector<'_>) {
+    pub(in crate::cache) fn invalidate(&mut self, selector: Selector<'_>) {
         match selector {
             Selector::Prefix(prefix) => self.missing.retain(|key, _| !key.starts_with(prefix)),
             Selector::All | Selector::Tag(_) => self.missing.clear(),
@@ -154,22 +154,22 @@ impl Permits {
                 self.tags.push_back((self.tag_sequence, tag.into()));
                 self.tag_sequence += 1;
             }
-            Selector::All | Selector::Tag(_) => self.end_all(),
+            Selector::All | Selector::Tag(_) => self.revoke_all(),
             Selector::Prefix(prefix) => {
                 let keys: Vec<_> = self.outstanding.keys().filter(|key| key.starts_with(prefix)).cloned().collect();
-                keys.iter().for_each(|key| self.end(key));
+                keys.iter().for_each(|key| self.revoke(key));
             }
         }
     }
 
     /// If the key is being loaded, returns a notifier for the end of the load and the permit's expiry.
-    pub(super) fn in_flight(&self, key: &[u8], now: Time) -> Option<(Arc<Notify>, Time)> {
+    pub(in crate::cache) fn in_flight(&self, key: &[u8], now: Time) -> Option<(Arc<Notify>, Time)> {
         let permit = self.outstanding.get(key).filter(|permit| permit.until > now)?;
         Some((Arc::clone(&permit.ended), permit.until))
     }
 
     /// Drops expired state. Call periodically.
-    pub(super) fn expire(&mut self, now: Time) {
+    pub(in crate::cache) fn expire(&mut self, now: Time) {
         self.outstanding.retain(|_, permit| permit.is_valid(now));
         self.missing.retain(|_, until| *until > now);
         let oldest = self.outstanding.values().map(|permit| permit.since).min().unwrap_or(u64::MAX);
@@ -178,7 +178,7 @@ impl Permits {
         }
     }
 
-    pub(super) fn end(&mut self, key: &[u8]) {
+    pub(in crate::cache) fn revoke(&mut self, key: &[u8]) {
         if !self.missing.is_empty() {
             self.missing.remove(key);
         }
@@ -189,7 +189,7 @@ impl Permits {
         }
     }
 
-    pub(super) fn end_all(&mut self) {
+    pub(super) fn revoke_all(&mut self) {
         self.tags.clear();
         self.missing.clear();
         std::mem::take(&mut self.outstanding).into_values().for_each(|permit| permit.ended.notify_waiters());
@@ -209,30 +209,28 @@ mod tests {
         Time::ZERO + Duration::from_secs(seconds)
     }
 
-    fn ask(permits: &mut Permits, key: &str, now: u64, name: Option<RequestId>) -> Option<Version> {
+    fn ask(permits: &mut Permits, key: &str, now: u64, request_id: Option<RequestId>) -> Option<Version> {
         let (key, epoch) = (key.as_bytes(), Epoch::new(3));
-        permits
-            .acquire(&PermitRequest { key, request_id: name, now: at(now), lasts: LASTS, epoch, number: now })
-            .unwrap()
+        permits.acquire(&PermitRequest { key, request_id, now: at(now), lasts: LASTS, epoch, number: now }).unwrap()
     }
 
     #[test]
     fn a_key_has_one_permit_at_a_time_and_a_retry_gets_the_same_one() {
-        let (mut permits, name) = (Permits::default(), Some(RequestId::draw(&Chance::seeded(1))));
-        let first = ask(&mut permits, "a", 1, name).unwrap();
+        let (mut permits, request_id) = (Permits::default(), Some(RequestId::draw(&Chance::seeded(1))));
+        let first = ask(&mut permits, "a", 1, request_id).unwrap();
         assert!(is_permit(&first));
-        assert_eq!((ask(&mut permits, "a", 2, None), ask(&mut permits, "a", 2, name)), (None, Some(first)));
+        assert_eq!((ask(&mut permits, "a", 2, None), ask(&mut permits, "a", 2, request_id)), (None, Some(first)));
         assert!(ask(&mut permits, "b", 2, None).is_some());
         let with = |permit| Condition::if_version(permit);
-        assert!(permits.hold(&with(first), b"a", at(5)) && !permits.hold(&with(first), b"b", at(5)));
-        assert!(permits.hold(&with(first), b"a", at(11)), "it has run out, but nobody else has one");
-        assert!(!permits.hold(&with(first), b"a", at(71)));
+        assert!(permits.is_held(&with(first), b"a", at(5)) && !permits.is_held(&with(first), b"b", at(5)));
+        assert!(permits.is_held(&with(first), b"a", at(11)), "it has run out, but nobody else has one");
+        assert!(!permits.is_held(&with(first), b"a", at(71)));
         let second = ask(&mut permits, "a", 11, None).unwrap();
-        assert!(!permits.hold(&with(first), b"a", at(12)) && permits.hold(&with(second), b"a", at(12)));
+        assert!(!permits.is_held(&with(first), b"a", at(12)) && permits.is_held(&with(second), b"a", at(12)));
         permits.expire(at(80));
-        assert!(permits.hold(&with(second), b"a", at(80)) && permits.outstanding.len() == 1);
-        permits.end(b"a");
-        assert!(!permits.hold(&with(second), b"a", at(80)));
+        assert!(permits.is_held(&with(second), b"a", at(80)) && permits.outstanding.len() == 1);
+        permits.revoke(b"a");
+        assert!(!permits.is_held(&with(second), b"a", at(80)));
     }
 
     #[test]
@@ -243,7 +241,7 @@ mod tests {
         assert!(
             permits.is_missing(b"a", at(4)) && !permits.is_missing(b"a", at(5)) && !permits.is_missing(b"c", at(1))
         );
-        permits.end(b"a");
+        permits.revoke(b"a");
         assert!(!permits.is_missing(b"a", at(2)) && permits.is_missing(b"b", at(2)));
         permits.invalidate(Selector::Prefix(b"b"));
         assert!(!permits.is_missing(b"b", at(2)));
@@ -256,14 +254,14 @@ mod tests {
     #[test]
     fn only_values_invalidated_during_their_load_are_rejected() {
         let mut permits = Permits::default();
-        let asked: Vec<_> = ["shop:1", "shop:2", "page:1"].map(|key| ask(&mut permits, key, 1, None).unwrap()).into();
+        let issued: Vec<_> = ["shop:1", "shop:2", "page:1"].map(|key| ask(&mut permits, key, 1, None).unwrap()).into();
         permits.invalidate(Selector::Prefix(b"shop:2"));
         permits.invalidate(Selector::Tag(b"red"));
         let tagged = crate::cache::model::tags::suffix(["red"]).unwrap();
         let other = crate::cache::model::tags::suffix(["blue"]).unwrap();
         let may = |permits: &Permits, number: usize, key: &str, content_type: &[u8]| {
             let loaded = LoadedValue { key: key.as_bytes(), content_type, now: at(2) };
-            permits.satisfy(&Condition::if_version(asked[number]), loaded)
+            permits.allows(&Condition::if_version(issued[number]), loaded)
         };
         assert_eq!(
             [may(&permits, 0, "shop:1", &tagged), may(&permits, 0, "shop:1", &other), may(&permits, 0, "shop:1", b"")],
@@ -272,7 +270,7 @@ mod tests {
         assert!(!may(&permits, 1, "shop:2", b"") && may(&permits, 2, "page:1", b""));
         let later = ask(&mut permits, "shop:3", 1, None).unwrap();
         let loaded = LoadedValue { key: b"shop:3", content_type: &tagged, now: at(2) };
-        assert!(permits.satisfy(&Condition::if_version(later), loaded), "invalidated before it began to load");
+        assert!(permits.allows(&Condition::if_version(later), loaded), "invalidated before it began to load");
         permits.invalidate(Selector::All);
         assert!(!may(&permits, 2, "page:1", b"") && permits.tags.is_empty());
     }

@@ -15,10 +15,10 @@ const TRACK_AFTER_POLL: Duration = Duration::from_secs(15);
 
 /// The latest writes of one period of ownership; `None` while nothing polls.
 #[derive(Debug, Default)]
-pub(super) struct RecentWrites(Option<Writes>);
+pub(in crate::cache) struct RecentWrites(Option<TrackedWrites>);
 
 #[derive(Debug)]
-struct Writes {
+struct TrackedWrites {
     /// Every write after this version is in `writes`.
     after: Version,
     writes: VecDeque<(Version, u64)>,
@@ -27,7 +27,7 @@ struct Writes {
 
 impl RecentWrites {
     /// Records a write. An empty key affects all keys.
-    pub(super) fn wrote(&mut self, version: Version, key: &[u8]) {
+    pub(in crate::cache) fn record_write(&mut self, version: Version, key: &[u8]) {
         let Some(recent) = &mut self.0 else { return };
         if key.is_empty() {
             recent.writes.clear();
@@ -43,7 +43,7 @@ impl RecentWrites {
     }
 
     /// Stops tracking if there has been no recent poll.
-    pub(super) fn expire(&mut self, now: Time) {
+    pub(in crate::cache) fn expire(&mut self, now: Time) {
         if self.0.as_ref().is_some_and(|recent| now > recent.until) {
             self.0 = None;
         }
@@ -59,7 +59,7 @@ impl RecentWrites {
     pub(super) fn since(&mut self, position: Option<Version>, last: Version, now: Time) -> Option<Vec<u64>> {
         let until = now + TRACK_AFTER_POLL;
         let Some(recent) = self.0.as_mut().filter(|recent| now <= recent.until) else {
-            self.0 = Some(Writes { after: last, writes: VecDeque::new(), until });
+            self.0 = Some(TrackedWrites { after: last, writes: VecDeque::new(), until });
             return None;
         };
         recent.until = until;
@@ -91,10 +91,10 @@ mod tests {
     #[test]
     fn only_a_repeated_poll_gets_the_keys_written_since() {
         let mut recent = RecentWrites::default();
-        recent.wrote(version(4, 1), b"a");
+        recent.record_write(version(4, 1), b"a");
         assert_eq!(recent.since(None, version(4, 1), NOW), None);
         for (sequence, key) in [(2, b"b"), (3, b"c"), (4, b"b")] {
-            recent.wrote(version(4, sequence), key);
+            recent.record_write(version(4, sequence), key);
         }
         let mut both = vec![key_hash(b"b"), key_hash(b"c")];
         both.sort_unstable();
@@ -108,11 +108,11 @@ mod tests {
     fn a_position_outside_this_history_cannot_be_resumed() {
         let mut recent = RecentWrites::default();
         recent.since(None, version(4, 9), NOW);
-        recent.wrote(version(5, 1), b"a");
+        recent.record_write(version(5, 1), b"a");
         // 4.10 was written by the owner before, and lost with it.
         assert_eq!(recent.since(Some(version(4, 10)), version(5, 1), NOW), None);
         assert_eq!(recent.since(Some(version(4, 9)), version(5, 1), NOW), Some(vec![key_hash(b"a")]));
-        recent.wrote(version(5, 2), b"");
+        recent.record_write(version(5, 2), b"");
         assert_eq!(recent.since(Some(version(5, 1)), version(5, 2), NOW), None, "all keys were concerned");
         assert_eq!(recent.since(Some(version(5, 2)), version(5, 2), NOW), Some(vec![]));
     }
@@ -122,7 +122,7 @@ mod tests {
         let mut recent = RecentWrites::default();
         recent.since(None, version(1, 0), NOW);
         let last = 2 + WRITES_MAX as u64;
-        (1..=last).for_each(|sequence| recent.wrote(version(1, sequence), &sequence.to_le_bytes()));
+        (1..=last).for_each(|sequence| recent.record_write(version(1, sequence), &sequence.to_le_bytes()));
         assert_eq!(recent.since(Some(version(1, 1)), version(1, last), NOW), None);
         let known = recent.since(Some(version(1, 2)), version(1, last), NOW);
         assert_eq!(known.map(|keys| keys.len()), Some(WRITES_MAX));

@@ -212,11 +212,11 @@ mod tests {
         Item { key, value, content_type: b"", version: Version::default(), deadline: NEVER, written }
     }
 
-    fn compact(log: &mut SegmentLog, places: &mut HashMap<u8, (RecordLocation, usize)>) {
+    fn compact(log: &mut SegmentLog, locations: &mut HashMap<u8, (RecordLocation, usize)>) {
         while let Some(taken) = log.take_sparse() {
-            for (place, item) in taken.records() {
-                let (current, _) = places.get_mut(&item.key[0]).unwrap();
-                if *current == place {
+            for (location, item) in taken.records() {
+                let (current, _) = locations.get_mut(&item.key[0]).unwrap();
+                if *current == location {
                     *current = log.append(&item);
                 }
             }
@@ -229,22 +229,22 @@ mod tests {
         fn dead_bytes_stay_few_and_live_records_stay_whole(
             writes in prop::collection::vec((0u8..50, 0usize..3000), 1..600),
         ) {
-            let (mut log, mut places) = (SegmentLog::default(), HashMap::new());
+            let (mut log, mut locations) = (SegmentLog::default(), HashMap::new());
             log.size_for(0);
             for (key, len) in writes {
                 let value = vec![key; len];
-                let place = log.append(&item(&[key], &value));
-                if let Some((old, _)) = places.insert(key, (place, len)) {
+                let location = log.append(&item(&[key], &value));
+                if let Some((old, _)) = locations.insert(key, (location, len)) {
                     log.release(old);
                 }
-                compact(&mut log, &mut places);
+                compact(&mut log, &mut locations);
                 prop_assert!(log.dead <= log.live / DEAD_BYTES_DIVISOR + log.segment_bytes as u64);
             }
-            for (key, (place, len)) in &places {
+            for (key, (location, len)) in &locations {
                 let (key, value) = ([*key], vec![*key; *len]);
-                prop_assert_eq!(log.read(*place), item(&key, &value));
+                prop_assert_eq!(log.read(*location), item(&key, &value));
             }
-            places.values().for_each(|(place, _)| log.release(*place));
+            locations.values().for_each(|(location, _)| log.release(*location));
             prop_assert_eq!((log.live, log.dead), (0, 0));
             prop_assert!(log.segments.iter().all(|segment| segment.bytes.capacity() == 0));
         }

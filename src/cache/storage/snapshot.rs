@@ -109,7 +109,7 @@ struct WireDedupRecords {
 type WireDedupRecord = (Version, u64, ExecutedWrite);
 
 /// Received deduplication records, with times on the local clock.
-pub(super) struct ReceivedDedupRecords {
+pub(in crate::cache) struct ReceivedDedupRecords {
     all: Vec<DedupRecord>,
     dropped_until: Option<Time>,
 }
@@ -154,21 +154,8 @@ impl SnapshotWriter {
         let began = clock.now();
         let left = partition.read().map.digests();
         let (hash, chunks, entries, done) = (Xxh3::new(), 0, 0, false);
-        let (of_copy, pending, names) = (false, None, None);
-        Self {
-            partition,
-            left,
-            max_bytes,
-            clock,
-            began,
-            hash,
-            chunks,
-            entries,
-            done,
-            for_replica: of_copy,
-            pending,
-            dedup: names,
-        }
+        let (for_replica, pending, dedup) = (false, None, None);
+        Self { partition, left, max_bytes, clock, began, hash, chunks, entries, done, for_replica, pending, dedup }
     }
 
     /// Starts a snapshot of the given entries only.
@@ -195,9 +182,9 @@ impl SnapshotWriter {
         let mut out = begin(ENTRIES, &SnapshotChunkHead { number: self.chunks, age_ns: self.age_ns(now) });
         let empty_len = out.len();
         // The lock is held for one chunk at a time.
-        let held = self.partition.read();
+        let data = self.partition.read();
         while let Some(digest) = self.left.last() {
-            if let Some(item) = held.map.peek(*digest, now) {
+            if let Some(item) = data.map.peek(*digest, now) {
                 let size = item.key.len() + item.content_type.len() + item.value.len() + ENTRY_OVERHEAD_BYTES;
                 if size + CHUNK_OVERHEAD_BYTES > self.max_bytes {
                     return Err(SnapshotError::EntryTooLarge { size, limit: self.max_bytes });
@@ -211,7 +198,7 @@ impl SnapshotWriter {
             }
             self.left.pop();
         }
-        drop(held);
+        drop(data);
         if out.len() == empty_len {
             return Ok(self.pending().unwrap_or_else(|| self.close(now)));
         }
@@ -251,20 +238,20 @@ impl SnapshotWriter {
     /// Takes the records for one trailer, and ends the snapshot if none remain.
     fn next_records(&mut self, now: Time) -> WireDedupRecords {
         let fit = self.max_bytes.saturating_sub(2 * CHUNK_OVERHEAD_BYTES + CHECKSUM_BYTES) / WIRE_RECORD_BYTES;
-        let (mut left, forgotten_until) = self.dedup.take().unwrap_or_else(|| {
-            let held = self.partition.read();
-            let (newest, forgotten_until) = held.dedup.newest(if self.for_replica { usize::MAX } else { fit });
+        let (mut left, dropped_until) = self.dedup.take().unwrap_or_else(|| {
+            let data = self.partition.read();
+            let (newest, dropped_until) = data.dedup.newest(if self.for_replica { usize::MAX } else { fit });
             // The receiver does not learn of past rejections, and would acknowledge a retry without executing it.
-            let refused = held.outbox.rejected_versions();
-            (newest.filter(|one| !refused.contains(&one.version)).copied().collect(), forgotten_until)
+            let rejected = data.outbox.rejected_versions();
+            (newest.filter(|record| !rejected.contains(&record.version)).copied().collect(), dropped_until)
         });
         let batch = left.drain(..left.len().min(fit.max(1)));
-        let batch = batch.map(|one| (one.version, nanos(now.since(one.at)), one.executed));
+        let batch = batch.map(|record| (record.version, nanos(now.since(record.at)), record.executed));
         let (changed_nothing, writes) =
             batch.partition(|(_, _, executed)| matches!(executed.outcome, DedupOutcome::Nothing { .. }));
         self.done = left.is_empty();
-        self.dedup = Some((left, forgotten_until));
-        WireDedupRecords { forgotten_ns: forgotten_until.map(|until| nanos(now.since(until))), writes, changed_nothing }
+        self.dedup = Some((left, dropped_until));
+        WireDedupRecords { forgotten_ns: dropped_until.map(|until| nanos(now.since(until))), writes, changed_nothing }
     }
 }
 
@@ -272,16 +259,16 @@ impl WireDedupRecords {
     /// Converts ages to local times, given that the records were encoded `waited` before `now`.
     fn at(self, now: Time, waited: Duration) -> ReceivedDedupRecords {
         let ago = |ns: u64| now - Duration::from_nanos(ns).saturating_add(waited);
-        let held = |(version, age_ns, executed)| DedupRecord { version, at: ago(age_ns), executed };
-        let mut all: Vec<_> = self.writes.into_iter().chain(self.changed_nothing).map(held).collect();
-        all.sort_unstable_by_key(|one| one.version);
+        let data = |(version, age_ns, executed)| DedupRecord { version, at: ago(age_ns), executed };
+        let mut all: Vec<_> = self.writes.into_iter().chain(self.changed_nothing).map(data).collect();
+        all.sort_unstable_by_key(|record| record.version);
         ReceivedDedupRecords { all, dropped_until: self.forgotten_ns.map(ago) }
     }
 }
 
 impl ReceivedDedupRecords {
-    pub(in crate::cache) fn merge_into(self, memory: &mut DedupTable) {
-        memory.merge(self.all, self.dropped_until);
+    pub(in crate::cache) fn merge_into(self, dedup: &mut DedupTable) {
+        dedup.merge(self.all, self.dropped_until);
     }
 }
 
@@ -321,7 +308,7 @@ fn append(out: Vec<u8>, what: &impl Serialize) -> Vec<u8> {
 }
 
 /// A snapshot verified to be complete and intact.
-pub(super) struct VerifiedSnapshot<'a> {
+pub(in crate::cache) struct VerifiedSnapshot<'a> {
     chunks: &'a [Bytes],
     age_ns: u64,
     records: Option<WireDedupRecords>,
@@ -420,7 +407,7 @@ fn open(chunk: &Bytes, tag: u8, position: usize) -> Result<&[u8], SnapshotError>
 impl VerifiedSnapshot<'_> {
     /// Takes the deduplication records, given that the last chunk was created `waited` before `now`.
     pub(in crate::cache) fn dedup_records(&mut self, now: Time, waited: Duration) -> Option<ReceivedDedupRecords> {
-        self.records.take().map(|told| told.at(now, waited))
+        self.records.take().map(|records| records.at(now, waited))
     }
 
     /// Passes each entry to `take`, with its times adjusted for a last chunk created `waited` before `now`. Entries

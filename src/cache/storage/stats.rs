@@ -31,14 +31,14 @@ pub struct CacheStats {
     /// The bound on `bytes`.
     pub capacity_bytes: u64,
     /// The share in partitions that this node owns or is about to own.
-    pub owned: Held,
+    pub owned: EntryTotals,
     /// The share in replicas of other nodes' partitions.
-    pub copied: Held,
+    pub copied: EntryTotals,
 }
 
 /// Totals for a subset of a node's entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-pub struct Held {
+pub struct EntryTotals {
     /// Entries.
     pub entries: u64,
     /// Entries that have a time to live.
@@ -47,7 +47,7 @@ pub struct Held {
     pub bytes: u64,
 }
 
-impl Held {
+impl EntryTotals {
     pub(in crate::cache) fn add(&mut self, other: Self) {
         self.entries += other.entries;
         self.with_ttl += other.with_ttl;
@@ -65,9 +65,9 @@ pub(in crate::cache) struct Counters {
 }
 
 impl Counters {
-    pub(in crate::cache) fn gone(&self, gone: RemovalCounts) {
-        add(&self.evicted, gone.evicted);
-        add(&self.expired, gone.expired);
+    pub(in crate::cache) fn record_removals(&self, removals: RemovalCounts) {
+        add(&self.evicted, removals.evicted);
+        add(&self.expired, removals.expired);
     }
 }
 

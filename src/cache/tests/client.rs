@@ -26,8 +26,8 @@ impl Caller for DirectCaller {
     async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError> {
         self.calls.lock().unwrap().push((operation.to_owned(), timeout));
         let grant = grant(4, 9);
-        let answer = self.node.cache.handle(&grant, request(operation, &key, payload, Form::Native)).await?;
-        let payload = self.substitute.clone().unwrap_or(answer);
+        let response = self.node.cache.handle(&grant, request(operation, &key, payload, Form::Native)).await?;
+        let payload = self.substitute.clone().unwrap_or(response);
         Ok(Reply { partition: grant.partition, node: NodeName::new("node-1").unwrap(), epoch: grant.epoch(), payload })
     }
 }
@@ -69,8 +69,8 @@ async fn bytes_of_any_type_come_back_and_are_touched_persisted_inspected_and_del
     let content_type = ContentType::new("image/png").unwrap();
     let entry = NewEntry { value: Bytes::from_static(b"\xff\0"), content_type: content_type.clone(), ttl: None };
     client.put(key.clone(), entry.clone(), Condition::if_absent()).await.unwrap();
-    let refused = client.put(key.clone(), entry.clone(), Condition::if_absent()).await.unwrap_err();
-    assert_eq!(refused.code(), "precondition_failed");
+    let rejected = client.put(key.clone(), entry.clone(), Condition::if_absent()).await.unwrap_err();
+    assert_eq!(rejected.code(), "precondition_failed");
     caller.node.clock.advance(Duration::from_secs(2));
     let got = client.get(key.clone()).await.unwrap().found.unwrap();
     assert_eq!((got.value, got.content_type, got.remaining_ttl), (entry.value, content_type.clone(), None));
@@ -100,12 +100,12 @@ async fn a_request_over_a_limit_is_rejected_before_it_is_sent() {
     let (client, caller) = client(None).await;
     let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"1"));
     let absurd = Some(Duration::from_secs(u64::MAX / 4));
-    let refused = [
+    let rejected = [
         (client.get(Bytes::new()).await.unwrap_err(), "bad_request"),
         (client.set(key.clone(), text(101).into(), None).await.unwrap_err(), "too_large"),
         (client.set(key, value, absurd).await.unwrap_err(), "bad_request"),
     ];
-    for (error, code) in refused {
+    for (error, code) in rejected {
         assert_eq!(error.code(), code, "{error}");
     }
     assert!(caller.calls.lock().unwrap().is_empty());
@@ -114,8 +114,8 @@ async fn a_request_over_a_limit_is_rejected_before_it_is_sent() {
 #[tokio::test]
 async fn an_undecodable_response_leaves_the_outcome_unknown() {
     let stored = encode(&CacheResponse::Stored { version: version(1, 1), created: true }, 0).unwrap();
-    for answer in [Bytes::from_static(&[77, 0]), stored] {
-        let (client, _) = client(Some(answer)).await;
+    for response in [Bytes::from_static(&[77, 0]), stored] {
+        let (client, _) = client(Some(response)).await;
         let unknown = client.delete(Bytes::from_static(b"k")).await.unwrap_err();
         assert!(matches!(unknown, CallError::Unknown { .. }), "{unknown}");
     }

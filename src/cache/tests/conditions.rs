@@ -33,12 +33,12 @@ async fn a_failed_precondition_leaves_no_trace() {
         Command::Touch { ttl_ms: 5, condition: stale.clone() },
         Command::Persist { condition: stale.clone() },
     ] {
-        let refused = node.native(&grant, b"k", &operation).await.unwrap_err();
-        assert_eq!(refused.code, "precondition_failed", "{operation:?}");
-        assert!(refused.message.contains("version 1.1"), "{refused}");
+        let rejected = node.native(&grant, b"k", &operation).await.unwrap_err();
+        assert_eq!(rejected.code, "precondition_failed", "{operation:?}");
+        assert!(rejected.message.contains("version 1.1"), "{rejected}");
     }
-    let refused = node.native(&grant, b"new", &put(b"2", b"", stale)).await.unwrap_err();
-    assert_eq!(refused.code, "precondition_failed");
+    let rejected = node.native(&grant, b"new", &put(b"2", b"", stale)).await.unwrap_err();
+    assert_eq!(rejected.code, "precondition_failed");
     let after = node.cache.stats();
     assert_eq!((after.entries, after.bytes, after.with_ttl), (before.entries, before.bytes, before.with_ttl));
     // The rejected writes did not consume a version.
@@ -60,11 +60,11 @@ async fn a_rejection_that_reveals_an_entry_waits_for_its_commit() {
         let written = node.set(&grant, b"k", b"\"x\"", None).await;
         let payload = encode_command(&operation, Some(Consistency::Quorum), 0).unwrap();
         let asked = request(operation.name(), b"k", payload, Form::Native);
-        let refused = node.cache.handle(&grant, asked);
-        tokio::pin!(refused);
-        assert!(futures::poll!(&mut refused).is_pending(), "{operation:?} tells of what is not committed");
+        let rejected = node.cache.handle(&grant, asked);
+        tokio::pin!(rejected);
+        assert!(futures::poll!(&mut rejected).is_pending(), "{operation:?} tells of what is not committed");
         log.commit(written);
-        assert_eq!(refused.await.unwrap_err().code, code, "{operation:?}");
+        assert_eq!(rejected.await.unwrap_err().code, code, "{operation:?}");
     }
     // At the ring's default level, here eventual, the rejection does not wait.
     node.set(&grant, b"k", b"1", None).await;
@@ -82,8 +82,8 @@ async fn a_rejected_write_evicts_nothing() {
     let before = node.cache.stats();
     let large = text(100_000);
     let put_if = |condition| put(&large, b"", condition);
-    let refused = node.native(&asked, b"new", &put_if(Condition::if_version(version(1, 1)))).await;
-    assert_eq!(refused.unwrap_err().code, "precondition_failed");
+    let rejected = node.native(&asked, b"new", &put_if(Condition::if_version(version(1, 1)))).await;
+    assert_eq!(rejected.unwrap_err().code, "precondition_failed");
     assert_eq!((node.cache.stats().entries, node.cache.stats().evicted), (before.entries, before.evicted));
     node.native(&asked, b"new", &put_if(Condition::if_absent())).await.unwrap();
     assert!(node.cache.stats().evicted > before.evicted, "there was room: the test does not test");
@@ -96,8 +96,8 @@ async fn an_expired_entry_counts_as_absent() {
     let old = node.set(&grant, b"k", b"1", Some(10)).await;
     node.clock.advance(Duration::from_millis(10));
     assert_eq!(node.set_ttl(&grant, b"k", Some(1000)).await, None);
-    let refused = node.native(&grant, b"k", &put(b"2", b"", Condition::if_version(old))).await.unwrap_err();
-    assert!(refused.message.contains("does not exist"), "{refused}");
+    let rejected = node.native(&grant, b"k", &put(b"2", b"", Condition::if_version(old))).await.unwrap_err();
+    assert!(rejected.message.contains("does not exist"), "{rejected}");
     let created = node.native(&grant, b"k", &put(b"2", b"", Condition::if_absent())).await.unwrap();
     assert_eq!(
         decode::<CacheResponse<'_>>(&created).unwrap(),
@@ -164,8 +164,8 @@ async fn plain_clients_touch_persist_inspect_and_write_under_conditions() {
     assert_eq!(again.code, "precondition_failed");
     ask("set", r#"{"key":"k","value":[2, 3],"if_version":["7.9","7.1"]}"#).await.unwrap();
     node.clock.advance(Duration::from_millis(1500));
-    let answer = ask("touch", r#"{"key":"k","ttl":60,"if_version":"7.2"}"#).await.unwrap();
-    assert_eq!(json_of(&answer), touched("7.3"));
+    let response = ask("touch", r#"{"key":"k","ttl":60,"if_version":"7.2"}"#).await.unwrap();
+    assert_eq!(json_of(&response), touched("7.3"));
     let seen = json!({"found": true, "partition": 3, "node": "node-1", "version": "7.3", "age": 1.5, "ttl": 60.0,
         "replicas": 1, "in_sync": 1, "consistency": "eventual",
         "bytes": 6, "content_type": "application/json"});
@@ -186,9 +186,9 @@ async fn a_value_too_large_for_a_json_response_is_rejected_with_a_pointer_to_htt
     node.own(&grant).await;
     let bytes = vec![0xff; 100_000];
     node.native(&grant, b"k", &put(&bytes, b"image/png", Condition::NONE)).await.unwrap();
-    let refused = node.plain(&grant, "get", "k", "{}").await.unwrap_err();
-    assert_eq!(refused.code, "too_large");
-    assert!(refused.message.contains("/v1/keys/"), "{refused}");
+    let rejected = node.plain(&grant, "get", "k", "{}").await.unwrap_err();
+    assert_eq!(rejected.code, "too_large");
+    assert!(rejected.message.contains("/v1/keys/"), "{rejected}");
     assert_eq!(node.get(&grant, b"k").await.unwrap().value, bytes);
     node.native(&grant, b"k", &put(&bytes[..70_000], b"image/png", Condition::NONE)).await.unwrap();
     assert!(node.plain(&grant, "get", "k", "{}").await.unwrap().contains(r#""encoding":"base64""#));
@@ -200,8 +200,8 @@ async fn a_condition_with_too_many_versions_is_rejected() {
     node.own(&grant).await;
     let if_match = Some(Matching::OneOf(vec![version(1, 1); MAX_VERSIONS + 1]));
     let condition = Condition { if_match, if_none_match: None };
-    let refused = node.native(&grant, b"k", &Command::Delete { condition }).await.unwrap_err();
-    assert_eq!(refused.code, "bad_request");
+    let rejected = node.native(&grant, b"k", &Command::Delete { condition }).await.unwrap_err();
+    assert_eq!(rejected.code, "bad_request");
 }
 
 /// The threads spin until each round starts, so that their writes overlap. Each version must have one winner, and none
@@ -229,7 +229,7 @@ fn exactly_one_racing_conditional_write_wins_each_version() {
             }
             match block_on(node.cache.handle(&grant, request)) {
                 Ok(_) => drop(won.fetch_add(1, Ordering::SeqCst)),
-                Err(refused) => assert_eq!(refused.code, "precondition_failed"),
+                Err(rejected) => assert_eq!(rejected.code, "precondition_failed"),
             }
         }
     };

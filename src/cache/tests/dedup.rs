@@ -78,13 +78,13 @@ async fn a_retry_of_any_write_gets_the_first_response_and_executes_once() {
     let mut first = Vec::new();
     for (number, write) in (0..).zip(&writes) {
         let once = once(&node, number, false);
-        let answer = node.with_id(&grant, write, once).await.unwrap();
-        assert_eq!(node.with_id(&grant, write, Once { again: true, ..once }).await.unwrap(), answer, "{write:?}");
-        first.push((once, answer));
+        let response = node.with_id(&grant, write, once).await.unwrap();
+        assert_eq!(node.with_id(&grant, write, Once { again: true, ..once }).await.unwrap(), response, "{write:?}");
+        first.push((once, response));
     }
     // The same holds after other writes have followed.
-    for (write, (once, answer)) in writes.iter().zip(&first) {
-        assert_eq!(node.with_id(&grant, write, *once).await.unwrap(), *answer, "{write:?}");
+    for (write, (once, response)) in writes.iter().zip(&first) {
+        assert_eq!(node.with_id(&grant, write, *once).await.unwrap(), *response, "{write:?}");
     }
     assert_eq!(log.take().len(), writes.len());
     assert_eq!(node.get(&grant, b"k").await.unwrap().version, version(1, 7));
@@ -100,14 +100,14 @@ async fn a_plain_client_sets_a_request_id_field_and_gets_the_first_response() {
         ("delete", r#"{"key":"k","request_id":"a"}"#),
     ] {
         let key = if body.contains("other") { "other" } else { "k" };
-        let answer = node.plain(&grant, operation, key, body).await.unwrap();
-        assert_eq!(node.plain(&grant, operation, key, body).await.unwrap(), answer, "{operation}");
+        let response = node.plain(&grant, operation, key, body).await.unwrap();
+        assert_eq!(node.plain(&grant, operation, key, body).await.unwrap(), response, "{operation}");
     }
     let other = node.plain(&grant, "incr", "k", r#"{"key":"k","by":6,"request_id":"a"}"#).await.unwrap_err();
     assert_eq!(other.code, "request_id_reused");
     for bad in [r#"{"key":"k","request_id":""}"#, r#"{"key":"k","request_id":7}"#] {
-        let refused = node.plain(&grant, "incr", "k", bad).await.unwrap_err();
-        assert!(refused.code == "bad_request" && refused.message.contains("request_id"), "{bad}: {refused}");
+        let rejected = node.plain(&grant, "incr", "k", bad).await.unwrap_err();
+        assert!(rejected.code == "bad_request" && rejected.message.contains("request_id"), "{bad}: {rejected}");
     }
 }
 
@@ -140,8 +140,8 @@ async fn a_retry_at_another_level_is_deduplicated_and_waits_for_that_level() {
     log.commit(version(1, 1));
     assert_eq!(again.await.unwrap(), first);
     // Only two of three replicas are in sync, so a request is rejected unless it was already executed.
-    let refused = node.with_id_at(&grant, &INCR, once(&node, 2, false), Some(Consistency::Strong)).await.unwrap_err();
-    assert_eq!(refused.code, "not_enough_replicas");
+    let rejected = node.with_id_at(&grant, &INCR, once(&node, 2, false), Some(Consistency::Strong)).await.unwrap_err();
+    assert_eq!(rejected.code, "not_enough_replicas");
     let unknown = node.with_id_at(&grant, &INCR, one, Some(Consistency::Strong)).await.unwrap_err();
     assert_eq!(unknown.code, "unknown");
     assert_eq!(node.get(&grant, b"k").await.unwrap().value, b"1");
@@ -152,25 +152,25 @@ async fn a_promoted_replica_knows_the_executed_requests() {
     let (owner, one, log) = owner(1).await;
     let early = once(&owner, 1, true);
     let first = owner.with_id(&one, &INCR, early).await.unwrap();
-    let copy = node();
-    copy.clock.advance(Duration::from_secs(500));
-    copy.cache.clear(PARTITION);
+    let replica = node();
+    replica.clock.advance(Duration::from_secs(500));
+    replica.cache.clear(PARTITION);
     let chunks: Vec<Bytes> = owner.cache.snapshot(&one, 4096).await.unwrap().try_collect().await.unwrap();
     let late = once(&owner, 2, true);
     let second = owner.with_id(&one, &INCR, late).await.unwrap();
     for chunk in chunks {
-        copy.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
+        replica.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
     }
-    let now = copy.clock.now();
+    let now = replica.clock.now();
     let changes: Vec<Change> = log.take().into_iter().map(|change| Change { made: now, ..change }).collect();
-    copy.cache.copy_changes(PARTITION, &changes).unwrap();
+    replica.cache.copy_changes(PARTITION, &changes).unwrap();
     let two = grant(0, 2).with_log(FakeChangeLog::new(1, 1));
-    copy.own(&two).await;
+    replica.own(&two).await;
     let here = |once: Once| Once { first_sent: now, ..once };
-    assert_eq!(copy.with_id(&two, &INCR, here(early)).await.unwrap(), first);
-    assert_eq!(copy.with_id(&two, &INCR, here(late)).await.unwrap(), second);
-    assert_eq!(copy.get(&two, b"k").await.unwrap().value, b"2");
-    assert!(copy.with_id(&two, &INCR, here(once(&copy, 3, true))).await.is_ok(), "all there was is known");
+    assert_eq!(replica.with_id(&two, &INCR, here(early)).await.unwrap(), first);
+    assert_eq!(replica.with_id(&two, &INCR, here(late)).await.unwrap(), second);
+    assert_eq!(replica.get(&two, b"k").await.unwrap().value, b"2");
+    assert!(replica.with_id(&two, &INCR, here(once(&replica, 3, true))).await.is_ok(), "all there was is known");
 }
 
 /// If a record were omitted, a late first attempt from a paused process would be executed again.
@@ -184,19 +184,19 @@ async fn a_replica_gets_all_records_however_small_the_chunks() {
     }
     let chunks: Vec<Bytes> = owner.cache.copy_snapshot(&one, 256).await.unwrap().try_collect().await.unwrap();
     assert!(chunks.iter().all(|chunk| chunk.len() <= 256));
-    let copy = node();
-    copy.cache.clear(PARTITION);
+    let replica = node();
+    replica.cache.clear(PARTITION);
     for chunk in chunks {
-        copy.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
+        replica.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
     }
-    copy.clock.advance(Duration::from_secs(2));
+    replica.clock.advance(Duration::from_secs(2));
     let two = grant(0, 2).with_log(FakeChangeLog::new(1, 1));
-    copy.own(&two).await;
-    for (once, answer) in first {
-        let late = Once { first_sent: copy.clock.now(), ..once };
-        assert_eq!(copy.with_id(&two, &INCR, late).await.unwrap(), answer);
+    replica.own(&two).await;
+    for (once, response) in first {
+        let late = Once { first_sent: replica.clock.now(), ..once };
+        assert_eq!(replica.with_id(&two, &INCR, late).await.unwrap(), response);
     }
-    assert_eq!(copy.get(&two, b"k").await.unwrap().value, b"9");
+    assert_eq!(replica.get(&two, b"k").await.unwrap().value, b"9");
 }
 
 #[tokio::test]
@@ -259,11 +259,11 @@ fn encode_without_id(effect: &Effect<'_>) -> Bytes {
 async fn requests_sent_before_a_takeover_from_an_owner_without_ids_are_unknown() {
     let (second, third) = (node(), node());
     let body = encode_without_id(&Effect::Delete { key: b"x" });
-    for copy in [&second, &third] {
-        copy.cache.clear(PARTITION);
-        let change = Change { version: version(1, 1), made: copy.clock.now(), body: body.clone() };
-        copy.cache.copy_changes(PARTITION, &[change]).unwrap();
-        copy.clock.advance(Duration::from_secs(20));
+    for replica in [&second, &third] {
+        replica.cache.clear(PARTITION);
+        let change = Change { version: version(1, 1), made: replica.clock.now(), body: body.clone() };
+        replica.cache.copy_changes(PARTITION, &[change]).unwrap();
+        replica.clock.advance(Duration::from_secs(20));
     }
     let (log, sent) = (FakeChangeLog::new(1, 1), second.clock.now());
     let two = grant(0, 2).with_log(log.clone());
@@ -314,13 +314,13 @@ async fn a_late_first_attempt_of_a_no_op_is_also_a_no_op() {
     owner.set(&one, b"k", b"1", None).await;
     let endless = owner.with_id(&one, &persist, again(2)).await.unwrap();
     let found = owner.with_id(&one, &found_or_stored, again(3)).await.unwrap();
-    let copy = node();
-    copy.cache.clear(PARTITION);
+    let replica = node();
+    replica.cache.clear(PARTITION);
     let chunks: Vec<Bytes> = owner.cache.snapshot(&one, 4096).await.unwrap().try_collect().await.unwrap();
     let handed = node();
     handed.cache.restore(&grant(0, 2), chunks, Duration::ZERO).await.unwrap();
-    copy.cache.copy_changes(PARTITION, &log.take()).unwrap();
-    for (node, epoch) in [(&owner, 1), (&copy, 2), (&handed, 2)] {
+    replica.cache.copy_changes(PARTITION, &log.take()).unwrap();
+    for (node, epoch) in [(&owner, 1), (&replica, 2), (&handed, 2)] {
         let grant = grant(0, epoch).with_log(FakeChangeLog::new(1, 1));
         node.own(&grant).await;
         let late = |number| Once { again: false, ..once(&owner, number, false) };

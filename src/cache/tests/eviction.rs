@@ -44,7 +44,7 @@ fn an_entry_whose_successor_was_not_admitted_counts_as_evicted() {
     };
     assert_eq!(put(100), (RemovalCounts::default(), true));
     assert_eq!(put(5000), (RemovalCounts { evicted: 1, expired: 0 }, false));
-    assert!(map.look(b"k", now).is_none());
+    assert!(map.peek_key(b"k", now).is_none());
 }
 
 #[tokio::test]
@@ -100,9 +100,9 @@ async fn an_entry_that_can_never_fit_is_rejected_and_the_old_one_stays() {
     let (node, grant) = (node_with(50_000), grant(0, 1));
     node.own(&grant).await;
     node.set(&grant, b"k", b"1", None).await;
-    let refused = node.try_set(&grant, b"k", &text(60_000), None).await.unwrap_err();
-    assert_eq!(refused.code, "too_large");
-    assert!(refused.message.contains("60000 bytes") && refused.message.contains("limit of 50000"), "{refused}");
+    let rejected = node.try_set(&grant, b"k", &text(60_000), None).await.unwrap_err();
+    assert_eq!(rejected.code, "too_large");
+    assert!(rejected.message.contains("60000 bytes") && rejected.message.contains("limit of 50000"), "{rejected}");
     assert_eq!(node.get(&grant, b"k").await.unwrap().value, b"1");
     node.set(&grant, b"k", &text(35_000), None).await;
     assert_eq!(node.get(&grant, b"k").await.unwrap().value.len(), 35_000);

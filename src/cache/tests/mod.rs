@@ -88,13 +88,13 @@ impl Node {
 
     async fn plain(&self, grant: &Grant, operation: &str, key: &str, body: &str) -> Result<String, ServiceError> {
         let payload = Bytes::copy_from_slice(body.as_bytes());
-        let answer = self.cache.handle(grant, request(operation, key.as_bytes(), payload, Form::Plain)).await?;
-        Ok(String::from_utf8(answer.to_vec()).unwrap())
+        let response = self.cache.handle(grant, request(operation, key.as_bytes(), payload, Form::Plain)).await?;
+        Ok(String::from_utf8(response.to_vec()).unwrap())
     }
 
     async fn get(&self, grant: &Grant, key: &[u8]) -> Option<Got> {
-        let answer = self.native(grant, key, &Command::Get).await.unwrap();
-        let CacheResponse::Got(found) = decode(&answer).unwrap() else { panic!("not an answer to get") };
+        let response = self.native(grant, key, &Command::Get).await.unwrap();
+        let CacheResponse::Got(found) = decode(&response).unwrap() else { panic!("not an answer to get") };
         found.map(|found| Got {
             value: found.value.to_vec(),
             version: found.version,
@@ -114,8 +114,8 @@ impl Node {
         value: &[u8],
         ttl_ms: Option<u64>,
     ) -> Result<Version, ServiceError> {
-        let answer = self.native(grant, key, &set(value, ttl_ms)).await?;
-        let CacheResponse::Stored { version, .. } = decode(&answer).unwrap() else { panic!("not an answer to set") };
+        let response = self.native(grant, key, &set(value, ttl_ms)).await?;
+        let CacheResponse::Stored { version, .. } = decode(&response).unwrap() else { panic!("not an answer to set") };
         Ok(version)
     }
 
@@ -126,14 +126,14 @@ impl Node {
             Some(ttl_ms) => Command::Touch { ttl_ms, condition },
             None => Command::Persist { condition },
         };
-        let answer = self.native(grant, key, &operation).await.unwrap();
-        let CacheResponse::Changed(version) = decode(&answer).unwrap() else { panic!("not an answer to touch") };
+        let response = self.native(grant, key, &operation).await.unwrap();
+        let CacheResponse::Changed(version) = decode(&response).unwrap() else { panic!("not an answer to touch") };
         version
     }
 
     async fn delete(&self, grant: &Grant, key: &[u8]) -> (bool, Version) {
-        let answer = self.native(grant, key, &DELETE).await.unwrap();
-        let CacheResponse::Deleted { existed, version } = decode(&answer).unwrap() else {
+        let response = self.native(grant, key, &DELETE).await.unwrap();
+        let CacheResponse::Deleted { existed, version } = decode(&response).unwrap() else {
             panic!("not an answer to delete")
         };
         (existed, version)

@@ -16,8 +16,8 @@ async fn plain_requests_get_the_documented_json() {
     let found = node.plain(&grant, "get", "user:1", get).await.unwrap();
     assert_eq!(found, r#"{"found":true,"value":{"n":12345678901234567890.10},"node":"node-1","version":"7.1"}"#);
     for deleted in ["true", "false"] {
-        let answer = node.plain(&grant, "delete", "user:1", get).await.unwrap();
-        assert_eq!(answer, format!(r#"{{"deleted":{deleted},"node":"node-1"}}"#));
+        let response = node.plain(&grant, "delete", "user:1", get).await.unwrap();
+        assert_eq!(response, format!(r#"{{"deleted":{deleted},"node":"node-1"}}"#));
     }
 }
 
@@ -89,8 +89,8 @@ async fn requests_for_a_partition_or_epoch_that_is_not_held_are_unavailable_and_
     let node = node();
     node.own(&grant(0, 5)).await;
     for wrong in [grant(1, 5), grant(0, 4), grant(0, 6)] {
-        let refused = node.native(&wrong, b"k", &Command::Get).await.unwrap_err();
-        assert_eq!(refused.code, "unavailable");
+        let rejected = node.native(&wrong, b"k", &Command::Get).await.unwrap_err();
+        assert_eq!(rejected.code, "unavailable");
         assert_eq!(node.try_set(&wrong, b"k", b"1", None).await.unwrap_err().code, "unavailable");
         assert_eq!(node.native(&wrong, b"k", &DELETE).await.unwrap_err().code, "unavailable");
     }
@@ -117,14 +117,14 @@ async fn bad_requests_are_rejected_with_a_code_and_a_reason() {
         (b"k", set(&large, None), "too_large", "100001 bytes is over the limit of 100000"),
     ];
     for (key, operation, code, names) in cases {
-        let refused = node.native(&grant, key, &operation).await.unwrap_err();
-        assert_eq!(refused.code, code, "{refused}");
-        assert!(refused.message.contains(names), "{refused}");
+        let rejected = node.native(&grant, key, &operation).await.unwrap_err();
+        assert_eq!(rejected.code, code, "{rejected}");
+        assert!(rejected.message.contains(names), "{rejected}");
     }
     let get = encode(&Command::Get, 0).unwrap();
     for operation in ["set", "increment"] {
-        let refused = node.cache.handle(&grant, request(operation, b"k", get.clone(), Form::Native)).await;
-        assert_eq!(refused.unwrap_err().code, "bad_request");
+        let rejected = node.cache.handle(&grant, request(operation, b"k", get.clone(), Form::Native)).await;
+        assert_eq!(rejected.unwrap_err().code, "bad_request");
     }
     assert_eq!(node.plain(&grant, "increment", "k", "{}").await.unwrap_err().code, "bad_request");
     assert_eq!(node.cache.plain_key("get", br#"{"key":"k"}"#).unwrap(), "k");

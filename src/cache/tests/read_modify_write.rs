@@ -17,8 +17,8 @@ fn increment(by: i64) -> Command<'static> {
 
 impl Node {
     async fn increment(&self, grant: &Grant, key: &[u8], by: i64) -> Result<(i64, Version), ServiceError> {
-        let answer = self.native(grant, key, &increment(by)).await?;
-        let CacheResponse::Incremented { value, version } = decode(&answer).unwrap() else {
+        let response = self.native(grant, key, &increment(by)).await?;
+        let CacheResponse::Incremented { value, version } = decode(&response).unwrap() else {
             panic!("not an answer to incr")
         };
         Ok((value, version))
@@ -36,8 +36,8 @@ async fn an_absent_or_expired_entry_counts_as_zero_and_the_sum_is_an_entry_like_
     assert_eq!(node.increment(&grant, b"n", 2).await.unwrap().0, 42);
     node.clock.advance(Duration::from_millis(10));
     assert_eq!(node.increment(&grant, b"n", 1).await.unwrap().0, 1, "it has expired");
-    let answer = node.plain(&grant, "incr", "n", r#"{"key":"n","by":9}"#).await.unwrap();
-    assert_eq!(answer, r#"{"value":10,"node":"node-1","version":"3.6"}"#);
+    let response = node.plain(&grant, "incr", "n", r#"{"key":"n","by":9}"#).await.unwrap();
+    assert_eq!(response, r#"{"value":10,"node":"node-1","version":"3.6"}"#);
 }
 
 #[tokio::test]
@@ -52,8 +52,8 @@ async fn an_increment_keeps_the_time_to_live_unless_it_gives_another() {
     let renewed = Command::Increment { by: 1, ttl_ms: Some(5000) };
     node.native(&grant, b"n", &renewed).await.unwrap();
     assert_eq!(node.get(&grant, b"n").await.unwrap().remaining_ttl_ms, Some(5000));
-    let refused = node.native(&grant, b"n", &Command::Increment { by: 1, ttl_ms: Some(0) }).await.unwrap_err();
-    assert!(refused.message.contains("\"ttl\""), "{refused}");
+    let rejected = node.native(&grant, b"n", &Command::Increment { by: 1, ttl_ms: Some(0) }).await.unwrap_err();
+    assert!(rejected.message.contains("\"ttl\""), "{rejected}");
 }
 
 #[tokio::test]
@@ -71,8 +71,8 @@ async fn a_non_integer_or_an_overflow_is_rejected_and_the_entry_is_unchanged() {
         ("-9223372036854775808", -1, "out of range"),
     ] {
         let stored = node.set(&grant, b"n", value.as_bytes(), None).await;
-        let refused = node.increment(&grant, b"n", by).await.unwrap_err();
-        assert!(refused.code == "bad_request" && refused.message.contains(names), "{value}: {refused}");
+        let rejected = node.increment(&grant, b"n", by).await.unwrap_err();
+        assert!(rejected.code == "bad_request" && rejected.message.contains(names), "{value}: {rejected}");
         let got = node.get(&grant, b"n").await.unwrap();
         assert_eq!((got.value, got.version), (value.as_bytes().to_vec(), stored));
     }
@@ -125,8 +125,8 @@ async fn append_merge_get_and_set_and_take_return_the_documented_responses() {
         ("get-and-set", r#"{"value":2,"if_absent":true}"#, "version 1.7"),
         ("merge", "{}", "\"value\" is missing"),
     ] {
-        let refused = node.plain(&grant, operation, "k", body).await.unwrap_err();
-        assert!(refused.message.contains(names), "{operation}: {refused}");
+        let rejected = node.plain(&grant, operation, "k", body).await.unwrap_err();
+        assert!(rejected.message.contains(names), "{operation}: {rejected}");
     }
     assert_eq!(node.get(&grant, b"k").await.unwrap().version, super::version(1, 7), "nothing was done");
 }
@@ -137,8 +137,8 @@ async fn a_value_that_grows_over_the_limit_is_rejected() {
     node.own(&grant).await;
     node.set(&grant, b"k", &text(60_000), None).await;
     let more = String::from_utf8(text(60_000)).unwrap();
-    let refused = node.plain(&grant, "append", "k", &format!(r#"{{"value":{more}}}"#)).await.unwrap_err();
-    assert!(refused.code == "too_large" && refused.message.contains("100000"), "{refused}");
+    let rejected = node.plain(&grant, "append", "k", &format!(r#"{{"value":{more}}}"#)).await.unwrap_err();
+    assert!(rejected.code == "too_large" && rejected.message.contains("100000"), "{rejected}");
 }
 
 #[tokio::test]

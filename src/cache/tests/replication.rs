@@ -96,26 +96,26 @@ async fn a_full_sync_during_writes_matches_the_owner() {
             write_something(&owner, &one, &mut rng, KEYS).await;
         }
         log.take();
-        let copy = node();
-        copy.clock.advance(Duration::from_secs(seed));
-        copy.cache.clear(PARTITION);
+        let replica = node();
+        replica.clock.advance(Duration::from_secs(seed));
+        replica.cache.clear(PARTITION);
         let mut chunks = owner.cache.snapshot(&one, 400).await.unwrap();
         while let Some(chunk) = chunks.next().await {
-            copy.cache.copy_chunk(PARTITION, chunk.unwrap(), Duration::ZERO).unwrap();
+            replica.cache.copy_chunk(PARTITION, chunk.unwrap(), Duration::ZERO).unwrap();
             for _ in 0..rng.random_range(0..9) {
                 write_something(&owner, &one, &mut rng, KEYS).await;
             }
         }
-        let now = copy.clock.now();
+        let now = replica.clock.now();
         let changes: Vec<Change> = log.take().into_iter().map(|change| Change { made: now, ..change }).collect();
         for batch in changes.chunks(7) {
-            copy.cache.copy_changes(PARTITION, batch).unwrap();
+            replica.cache.copy_changes(PARTITION, batch).unwrap();
         }
         let expected = contents(&owner, &one, KEYS).await;
         let two = grant(0, 2).with_log(FakeChangeLog::new(1, 3));
-        copy.own(&two).await;
-        assert_eq!(contents(&copy, &two, KEYS).await, expected, "seed {seed}");
-        assert_eq!(copy.set(&two, b"k0", b"1", None).await, version(2, 1));
+        replica.own(&two).await;
+        assert_eq!(contents(&replica, &two, KEYS).await, expected, "seed {seed}");
+        assert_eq!(replica.set(&two, b"k0", b"1", None).await, version(2, 1));
     }
 }
 
@@ -127,19 +127,19 @@ async fn transit_time_of_changes_and_chunks_is_subtracted_from_the_ttl() {
     let chunk = owner.cache.snapshot(&one, 4096).await.unwrap().next().await.unwrap().unwrap();
     log.take();
     owner.set(&one, b"change", b"1", Some(10_000)).await;
-    let copy = node();
-    copy.clock.advance(Duration::from_secs(100));
-    copy.cache.clear(PARTITION);
-    copy.cache.copy_chunk(PARTITION, chunk, Duration::from_secs(3)).unwrap();
-    let made = copy.clock.now();
-    copy.clock.advance(Duration::from_secs(4));
+    let replica = node();
+    replica.clock.advance(Duration::from_secs(100));
+    replica.cache.clear(PARTITION);
+    replica.cache.copy_chunk(PARTITION, chunk, Duration::from_secs(3)).unwrap();
+    let made = replica.clock.now();
+    replica.clock.advance(Duration::from_secs(4));
     let changes: Vec<Change> = log.take().into_iter().map(|change| Change { made, ..change }).collect();
-    copy.cache.copy_changes(PARTITION, &changes).unwrap();
+    replica.cache.copy_changes(PARTITION, &changes).unwrap();
     let two = grant(0, 2);
-    copy.own(&two).await;
+    replica.own(&two).await;
     let left = |got: Option<Got>| got.and_then(|got| got.remaining_ttl_ms);
-    assert_eq!(left(copy.get(&two, b"chunk").await), Some(3_000), "3 s on its way, then 4 s here");
-    assert_eq!(left(copy.get(&two, b"change").await), Some(6_000));
+    assert_eq!(left(replica.get(&two, b"chunk").await), Some(3_000), "3 s on its way, then 4 s here");
+    assert_eq!(left(replica.get(&two, b"change").await), Some(6_000));
 }
 
 /// The replica applies the changes after both the original TTL and that of the first touch could have expired the
@@ -149,35 +149,35 @@ async fn a_new_ttl_reaches_a_replica_that_considers_the_entry_expired() {
     for (chunk_before, persists) in [(false, false), (true, false), (false, true), (true, true)] {
         let log = FakeChangeLog::new(2, 3);
         let (owner, one) = owner(1, &log).await;
-        let copy = node();
-        copy.clock.advance(Duration::from_secs(1_000));
-        let begun = copy.clock.now();
-        copy.cache.clear(PARTITION);
+        let replica = node();
+        replica.clock.advance(Duration::from_secs(1_000));
+        let begun = replica.clock.now();
+        replica.cache.clear(PARTITION);
         owner.set(&one, b"k", b"[1]", Some(30_000)).await;
         if chunk_before {
             owner.clock.advance(Duration::from_secs(5));
-            copy.clock.advance(Duration::from_secs(5));
+            replica.clock.advance(Duration::from_secs(5));
             let chunk = owner.cache.snapshot(&one, 4096).await.unwrap().next().await.unwrap().unwrap();
-            copy.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
+            replica.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
         }
         for at in [20, 40] {
             owner.clock.advance(Duration::from_secs(at) - owner.clock.now().since(Time::ZERO));
             let ttl_ms = (!persists || at == 20).then_some(30_000);
             assert!(owner.set_ttl(&one, b"k", ttl_ms).await.is_some());
         }
-        copy.clock.advance(Duration::from_secs(45) - copy.clock.now().since(begun));
-        copy.sweep(100);
+        replica.clock.advance(Duration::from_secs(45) - replica.clock.now().since(begun));
+        replica.sweep(100);
         owner.clock.advance(Duration::from_secs(5));
         // Both clocks are 45 s past their start, so each change has the same offset on both.
         let made = |change: &Change| begun + change.made.since(Time::ZERO);
         let changes = log.take().into_iter().map(|change| Change { made: made(&change), ..change });
-        copy.cache.copy_changes(PARTITION, &changes.collect::<Vec<_>>()).unwrap();
+        replica.cache.copy_changes(PARTITION, &changes.collect::<Vec<_>>()).unwrap();
         let two = grant(0, 2);
-        copy.own(&two).await;
+        replica.own(&two).await;
         let expected = owner.get(&one, b"k").await.unwrap();
         assert_eq!((expected.version, expected.age_ms), (version(1, 3), 45_000));
         assert_eq!(expected.remaining_ttl_ms, (!persists).then_some(25_000));
-        assert_eq!(copy.get(&two, b"k").await, Some(expected), "chunk {chunk_before}, persists {persists}");
+        assert_eq!(replica.get(&two, b"k").await, Some(expected), "chunk {chunk_before}, persists {persists}");
     }
 }
 
@@ -237,9 +237,9 @@ async fn too_few_in_sync_replicas_reject_a_request_before_execution() {
         for (level, taken) in Consistency::ALL.into_iter().zip([eventual, quorum, strong]) {
             log.take();
             for operation in [set(b"1", None), DELETE, Command::Get] {
-                let answer = execute_at(&node, &one, &operation, level).await;
-                assert_eq!(answer.is_ok(), taken, "{in_sync} of {factor}, {level}, {operation:?}");
-                if let Err(error) = answer {
+                let response = execute_at(&node, &one, &operation, level).await;
+                assert_eq!(response.is_ok(), taken, "{in_sync} of {factor}, {level}, {operation:?}");
+                if let Err(error) = response {
                     assert_eq!(error.code, NOT_ENOUGH_REPLICAS);
                     assert!(error.message.contains(&format!("it has {in_sync} of")), "{error}");
                 }

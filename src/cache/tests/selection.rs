@@ -11,22 +11,22 @@ fn tagged<'a>(value: &'a [u8], stored_type: &'a [u8]) -> Command<'a> {
 
 impl Node {
     async fn invalidate(&self, grant: &Grant, selector: Selector<'_>) -> Version {
-        let answer = self.native(grant, b"", &Command::Invalidate(selector)).await.unwrap();
-        let CacheResponse::Stored { version, .. } = decode(&answer).unwrap() else {
+        let response = self.native(grant, b"", &Command::Invalidate(selector)).await.unwrap();
+        let CacheResponse::Stored { version, .. } = decode(&response).unwrap() else {
             panic!("not an answer to invalidate")
         };
         version
     }
 
     async fn count(&self, grant: &Grant, selector: Selector<'_>) -> u64 {
-        let answer = self.native(grant, b"", &Command::Count(selector)).await.unwrap();
-        let CacheResponse::Counted(count) = decode(&answer).unwrap() else { panic!("not an answer to count") };
+        let response = self.native(grant, b"", &Command::Count(selector)).await.unwrap();
+        let CacheResponse::Counted(count) = decode(&response).unwrap() else { panic!("not an answer to count") };
         count
     }
 
     async fn list(&self, grant: &Grant, after: Option<ListCursor>, limit: u32) -> (Vec<Vec<u8>>, Option<ListCursor>) {
-        let answer = self.native(grant, b"", &Command::List { selector: Selector::All, after, limit }).await.unwrap();
-        let CacheResponse::Listed { keys, next } = decode(&answer).unwrap() else { panic!("not an answer to list") };
+        let response = self.native(grant, b"", &Command::List { selector: Selector::All, after, limit }).await.unwrap();
+        let CacheResponse::Listed { keys, next } = decode(&response).unwrap() else { panic!("not an answer to list") };
         (keys.iter().map(|key| key.0.to_vec()).collect(), next)
     }
 }
@@ -45,8 +45,8 @@ async fn an_invalidation_is_immediate_and_spares_later_writes() {
     assert_eq!((node.count(&grant, Selector::Tag(b"n:3")).await, node.count(&grant, Selector::All).await), (0, 900));
     assert_eq!((node.get(&grant, b"key:3").await, node.get(&grant, b"key:4").await.is_some()), (None, true));
     // Read-modify-write operations treat an invalidated entry as absent.
-    let answer = node.plain(&grant, "incr", "key:3", "{}").await.unwrap();
-    assert!(answer.contains(r#""value":1,"#), "{answer}");
+    let response = node.plain(&grant, "incr", "key:3", "{}").await.unwrap();
+    assert!(response.contains(r#""value":1,"#), "{response}");
     assert!(!node.delete(&grant, b"key:13").await.0);
     node.native(&grant, b"key:23", &tagged(b"8", b"\x1fn:3")).await.unwrap();
     assert!(node.get(&grant, b"key:23").await.is_some(), "it came later");
@@ -75,15 +75,15 @@ async fn invalidations_reach_replicas_and_the_next_owner() {
     node.invalidate(&one, Selector::Prefix(b"a:")).await;
     node.set(&one, b"a:2", b"2", None).await;
     let after = log.take();
-    let copy = super::node();
+    let replica = super::node();
     for changes in [&before, &after] {
-        copy.cache.copy_changes(one.partition, changes).unwrap();
+        replica.cache.copy_changes(one.partition, changes).unwrap();
     }
     let two = grant(0, 2);
-    copy.own(&two).await;
-    assert_eq!(copy.get(&two, b"a:1").await, None, "at the copy");
-    assert_eq!(copy.get(&two, b"a:2").await.unwrap().value, b"2");
-    assert!(copy.get(&two, b"b:1").await.is_some());
+    replica.own(&two).await;
+    assert_eq!(replica.get(&two, b"a:1").await, None, "at the copy");
+    assert_eq!(replica.get(&two, b"a:2").await.unwrap().value, b"2");
+    assert!(replica.get(&two, b"b:1").await.is_some());
     // A handoff snapshot omits the invalidated entry.
     let chunks = futures::TryStreamExt::try_collect(node.cache.snapshot(&one, 16_384).await.unwrap()).await.unwrap();
     let next = super::node();
@@ -103,15 +103,15 @@ async fn an_invalidated_entry_that_reaches_a_replica_late_stays_invalid() {
         futures::TryStreamExt::try_collect(node.cache.copy_snapshot(&one, 16_384).await.unwrap()).await.unwrap();
     log.take();
     node.invalidate(&one, Selector::All).await;
-    let copy = super::node();
-    copy.cache.copy_chunk(one.partition, chunks[1].clone(), Duration::ZERO).unwrap();
-    copy.cache.copy_changes(one.partition, &log.take()).unwrap();
-    copy.sweep(1000);
-    copy.clock.advance(Duration::from_secs(30));
-    copy.sweep(1000);
-    copy.cache.copy_chunk(one.partition, chunks[0].clone(), Duration::from_secs(30)).unwrap();
-    copy.own(&grant(0, 2)).await;
-    assert_eq!(copy.get(&grant(0, 2), b"a").await, None);
+    let replica = super::node();
+    replica.cache.copy_chunk(one.partition, chunks[1].clone(), Duration::ZERO).unwrap();
+    replica.cache.copy_changes(one.partition, &log.take()).unwrap();
+    replica.sweep(1000);
+    replica.clock.advance(Duration::from_secs(30));
+    replica.sweep(1000);
+    replica.cache.copy_chunk(one.partition, chunks[0].clone(), Duration::from_secs(30)).unwrap();
+    replica.own(&grant(0, 2)).await;
+    assert_eq!(replica.get(&grant(0, 2), b"a").await, None);
 }
 
 #[tokio::test]
@@ -158,8 +158,8 @@ async fn tags_and_invalidations_are_rejected_while_a_member_is_outdated() {
     let (node, grant) = (node(), grant(0, 1).with_log(Arc::new(Older)));
     node.own(&grant).await;
     for (key, command) in [(&b"k"[..], tagged(b"1", b"\x1ftag")), (b"", Command::Invalidate(Selector::All))] {
-        let refused = node.native(&grant, key, &command).await.unwrap_err();
-        assert!(refused.code == "unavailable" && refused.message.contains("upgrade 'node-2'"), "{refused}");
+        let rejected = node.native(&grant, key, &command).await.unwrap_err();
+        assert!(rejected.code == "unavailable" && rejected.message.contains("upgrade 'node-2'"), "{rejected}");
     }
     node.set(&grant, b"k", b"1", None).await;
     assert_eq!(node.count(&grant, Selector::All).await, 1);

@@ -186,9 +186,9 @@ impl NearEntries {
         self.clock.now()
     }
 
-    pub(super) fn default_consistency(&self) -> Consistency {
-        let usual = Consistency::ALL.get(usize::from(self.default_level.load(Ordering::Relaxed)));
-        usual.copied().unwrap_or(Consistency::Strong)
+    pub(in crate::cache) fn default_consistency(&self) -> Consistency {
+        let default_level = Consistency::ALL.get(usize::from(self.default_level.load(Ordering::Relaxed)));
+        default_level.copied().unwrap_or(Consistency::Strong)
     }
 
     /// Returns the cached response if it is still within the staleness bound.
@@ -219,7 +219,7 @@ impl NearEntries {
     }
 
     /// The semaphore of the key's first in-flight read, if there is one. It is closed when that read ends.
-    pub(super) fn in_flight(&self, key: &[u8]) -> Option<Arc<Semaphore>> {
+    pub(in crate::cache) fn in_flight(&self, key: &[u8]) -> Option<Arc<Semaphore>> {
         self.first_reads().get(&key_hash(key)).cloned()
     }
 
@@ -251,19 +251,19 @@ impl NearEntries {
 
     /// Caches the owner's response and returns whether it did. The response is dropped if a write to the partition was
     /// reported during the read, because it may predate that write.
-    pub(super) fn insert(&self, reading: &InFlightRead, key: &Bytes, reply: &GetReply) -> bool {
-        let Some(partition) = self.partitions.get(reading.partition.index()) else { return false };
+    pub(super) fn insert(&self, read_guard: &InFlightRead, key: &Bytes, reply: &GetReply) -> bool {
+        let Some(partition) = self.partitions.get(read_guard.partition.index()) else { return false };
         let progress = partition.progress();
-        let raced_with_write = progress.invalidations != reading.invalidations && holds(Guard::NearReading);
+        let raced_with_write = progress.invalidations != read_guard.invalidations && holds(Guard::NearReading);
         if progress.position.is_none() || raced_with_write {
             return false;
         }
         let cached = NearEntry {
             // Copy the key, so that it does not keep a larger buffer alive.
             key: Bytes::copy_from_slice(key),
-            partition: reading.partition,
-            reply: GetReply { node: reply.node.clone(), found: reply.found.as_ref().map(copied) },
-            requested_at: reading.requested_at,
+            partition: read_guard.partition,
+            reply: GetReply { node: reply.node.clone(), found: reply.found.as_ref().map(detached) },
+            requested_at: read_guard.requested_at,
             generation: partition.generation.load(Ordering::Relaxed),
             is_invalidated: AtomicBool::new(false),
             is_refetching: AtomicBool::new(false),
@@ -275,8 +275,8 @@ impl NearEntries {
 
     /// Clears the refetch mark after a refetch that cached nothing, so that the next reader tries again.
     pub(super) fn cancel_refetch(&self, key: &[u8]) {
-        if let Some(answer) = self.table.peek(&key_hash(key)) {
-            answer.is_refetching.store(false, Ordering::Relaxed);
+        if let Some(response) = self.table.peek(&key_hash(key)) {
+            response.is_refetching.store(false, Ordering::Relaxed);
         }
     }
 
@@ -298,8 +298,8 @@ impl NearEntries {
     }
 
     fn invalidate_hash(&self, hash: u64) {
-        if let Some((_, answer)) = self.table.remove(&hash) {
-            answer.is_invalidated.store(true, Ordering::Relaxed);
+        if let Some((_, response)) = self.table.remove(&hash) {
+            response.is_invalidated.store(true, Ordering::Relaxed);
         }
     }
 
@@ -307,17 +307,17 @@ impl NearEntries {
     ///
     /// All entries are invalidated if `keys` is `None` or the response comes from a new epoch. The previous owner's
     /// writes may be lost even if the new owner recognises the position.
-    pub(super) fn apply_changes(&self, id: PartitionId, sent: Time, heard: PolledChanges<'_>) {
+    pub(super) fn apply_changes(&self, id: PartitionId, sent: Time, polled: PolledChanges<'_>) {
         let Some(partition) = self.partitions.get(id.index()) else { return };
         let sent = if holds(Guard::NearSent) { sent } else { self.clock.now() };
-        self.default_level.store(heard.default_level as u8, Ordering::Relaxed);
+        self.default_level.store(polled.default_level as u8, Ordering::Relaxed);
         let mut progress = partition.progress();
-        let before = progress.position.replace((heard.epoch, heard.upto)).map(|(epoch, _)| epoch);
-        if progress.owner.as_ref() != Some(heard.owner) {
-            progress.owner = Some(heard.owner.clone());
+        let before = progress.position.replace((polled.epoch, polled.upto)).map(|(epoch, _)| epoch);
+        if progress.owner.as_ref() != Some(polled.owner) {
+            progress.owner = Some(polled.owner.clone());
         }
-        let is_same_epoch = before == Some(heard.epoch) || !holds(Guard::NearEpoch);
-        match heard.keys.filter(|_| is_same_epoch) {
+        let is_same_epoch = before == Some(polled.epoch) || !holds(Guard::NearEpoch);
+        match polled.keys.filter(|_| is_same_epoch) {
             Some(keys) if keys.is_empty() => {}
             Some(keys) => {
                 progress.invalidations += 1;
@@ -350,7 +350,7 @@ impl NearEntries {
                 return None;
             }
             progress.is_polled = true;
-            Some((progress.owner.clone(), id, progress.position.map(|(_, place)| place)))
+            Some((progress.owner.clone(), id, progress.position.map(|(_, version)| version)))
         });
         in_use.collect()
     }
@@ -403,7 +403,7 @@ fn aged(reply: &GetReply, by: Duration) -> Option<GetReply> {
     Some(GetReply { node: reply.node.clone(), found })
 }
 
-fn copied(entry: &CacheEntry) -> CacheEntry {
+fn detached(entry: &CacheEntry) -> CacheEntry {
     let (value, content_type) = (Bytes::copy_from_slice(&entry.value), entry.content_type.detached());
     CacheEntry { value, content_type, ..entry.clone() }
 }
@@ -422,16 +422,16 @@ mod tests {
         let (partition, owner, key) = (PartitionId::new(0), NodeName::new("node-1").unwrap(), Bytes::from_static(b"k"));
         let upto = Version { epoch: Epoch::new(4), sequence: 9 };
         let poll = |epoch| {
-            let (epoch, keys, usual) = (Epoch::new(epoch), Some(Vec::new()), Consistency::Eventual);
+            let (epoch, keys, default_level) = (Epoch::new(epoch), Some(Vec::new()), Consistency::Eventual);
             entries.apply_changes(
                 partition,
                 Time::ZERO,
-                PolledChanges { owner: &owner, epoch, upto, keys, default_level: usual },
+                PolledChanges { owner: &owner, epoch, upto, keys, default_level },
             );
         };
         poll(4);
-        let reading = entries.begin(partition, &key);
-        assert!(entries.insert(&reading, &key, &GetReply { node: owner.clone(), found: None }));
+        let read_guard = entries.begin(partition, &key);
+        assert!(entries.insert(&read_guard, &key, &GetReply { node: owner.clone(), found: None }));
         poll(4);
         assert!(entries.get(&key).is_some());
         poll(5);

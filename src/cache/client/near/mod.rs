@@ -34,7 +34,7 @@ pub(crate) struct NearListener(pub(super) Weak<NearCache>);
 impl NearListener {
     pub(crate) fn on_change(&self, change: &EntryChange) {
         if let Some(near) = self.0.upgrade() {
-            near.forget(change.key.as_deref().unwrap_or_default().as_bytes());
+            near.invalidate(change.key.as_deref().unwrap_or_default().as_bytes());
         }
     }
 }
@@ -62,7 +62,7 @@ impl NearCache {
     }
 
     #[inline]
-    pub(super) fn answer(self: &Arc<Self>, key: &Bytes) -> Option<(GetReply, Duration)> {
+    pub(super) fn lookup(self: &Arc<Self>, key: &Bytes) -> Option<(GetReply, Duration)> {
         let Hit { reply, age, needs_refetch: is_due } = self.entries.get(key)?;
         if is_due {
             let (near, key) = (Arc::clone(self), key.clone());
@@ -73,9 +73,9 @@ impl NearCache {
 
     /// Rereads the key so that the owner sees that it is in use.
     async fn refresh(&self, key: Bytes) {
-        let reading = self.begin(&key);
-        let answer = self.client.get(key).await.map(|reply| (reply, None));
-        reading.end(&answer);
+        let read_guard = self.begin(&key);
+        let response = self.client.get(key).await.map(|reply| (reply, None));
+        read_guard.end(&response);
     }
 
     pub(super) fn begin(&self, key: &Bytes) -> NearRequestGuard<'_> {
@@ -87,21 +87,21 @@ impl NearCache {
         NearRequestGuard {
             near: self,
             key: key.clone(),
-            reading: Some(self.entries.begin(partition, key)),
+            read: Some(self.entries.begin(partition, key)),
             is_cached: false,
         }
     }
 
     /// Starts the polling task unless it is running. Deferred to the first read, when a runtime is certain to exist.
     fn ensure_polling(&self) {
-        let mut asker = self.poller.lock().unwrap_or_else(PoisonError::into_inner);
-        if asker.as_ref().is_none_or(|asker| asker.is_finished()) {
-            let asking = Arc::clone(&self.entries).poll_loop(self.client.clone());
-            *asker = Some(AbortOnDropHandle::new(self.process.spawn(asking)));
+        let mut poller = self.poller.lock().unwrap_or_else(PoisonError::into_inner);
+        if poller.as_ref().is_none_or(|poller| poller.is_finished()) {
+            let polling = Arc::clone(&self.entries).poll_loop(self.client.clone());
+            *poller = Some(AbortOnDropHandle::new(self.process.spawn(polling)));
         }
     }
 
-    fn forget(&self, key: &[u8]) {
+    fn invalidate(&self, key: &[u8]) {
         if key.is_empty() {
             self.entries.invalidate_all();
         } else if let Some(partition) = self.client.caller.partition_of(key) {
@@ -121,27 +121,27 @@ pub(super) struct NearRequestGuard<'n> {
     near: &'n NearCache,
     key: Bytes,
     /// `None` if the request bypasses the near cache: its response is not cached, and the key is invalidated on drop.
-    reading: Option<InFlightRead>,
+    read: Option<InFlightRead>,
     is_cached: bool,
 }
 
 impl<'n> NearRequestGuard<'n> {
     pub(super) fn bypass(near: &'n NearCache, key: &Bytes) -> Self {
-        Self { near, key: key.clone(), reading: None, is_cached: false }
+        Self { near, key: key.clone(), read: None, is_cached: false }
     }
 
     /// Records the response. A response from a replica carries a staleness and is not cached.
-    pub(super) fn end(mut self, answer: &Result<(GetReply, Option<Duration>), CallError>) {
-        if let (Some(reading), Ok((reply, None))) = (&self.reading, answer) {
-            self.is_cached = self.near.entries.insert(reading, &self.key, reply);
+    pub(super) fn end(mut self, response: &Result<(GetReply, Option<Duration>), CallError>) {
+        if let (Some(read), Ok((reply, None))) = (&self.read, response) {
+            self.is_cached = self.near.entries.insert(read, &self.key, reply);
         }
     }
 }
 
 impl Drop for NearRequestGuard<'_> {
     fn drop(&mut self) {
-        match &self.reading {
-            None => self.near.forget(&self.key),
+        match &self.read {
+            None => self.near.invalidate(&self.key),
             Some(_) if self.is_cached => {}
             Some(_) => self.near.entries.cancel_refetch(&self.key),
         }

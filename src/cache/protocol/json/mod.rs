@@ -79,7 +79,7 @@ impl<'a> RequestFields<'a> {
         match body.trim_ascii_start().first() {
             Some(b'{') => {}
             // Only objects are accepted, never a positional array.
-            _ => return Err(malformed(&wrong_encoding_hint(body).map_or(String::new(), |named| format!(": {named}")))),
+            _ => return Err(malformed(&wrong_encoding_hint(body).map_or(String::new(), |hint| format!(": {hint}")))),
         }
         serde_json::from_slice(body).map_err(|error| malformed(&format!(": {error}")))
     }
@@ -140,16 +140,18 @@ impl<'a> RequestFields<'a> {
                 spec.name
             )));
         }
-        let misnamed = self.misnamed.iter().map(|(name, meant)| (&**name, *meant)).chain(new_ttl);
-        let Some((name, meant)) = misnamed.into_iter().find(|(_, meant)| meant.affects(spec)) else { return Ok(()) };
-        let right = match meant {
+        let misnamed = self.misnamed.iter().map(|(name, intended)| (&**name, *intended)).chain(new_ttl);
+        let Some((name, intended)) = misnamed.into_iter().find(|(_, intended)| intended.affects(spec)) else {
+            return Ok(());
+        };
+        let advice = match intended {
             IntendedOption::Ttl => "set the TTL with \"ttl\", in seconds",
             IntendedOption::Consistency => "set the consistency level with \"consistency\": eventual, quorum or strong",
             IntendedOption::Condition => "set a condition with \"if_version\" or \"if_absent\"",
             IntendedOption::Tags => "set tags with \"tags\", a list of strings",
         };
         let name = name.escape_debug();
-        Err(bad_request(format!("{}: unsupported field \"{name}\"; {right}", spec.name)))
+        Err(bad_request(format!("{}: unsupported field \"{name}\"; {advice}", spec.name)))
     }
 
     fn stored_type(&self) -> Result<&[u8], ServiceError> {
@@ -202,7 +204,7 @@ struct FieldsVisitor;
 
 /// A field name, copied only if it contains an escape.
 #[derive(Deserialize)]
-struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
+struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
 
 impl<'de> Visitor<'de> for FieldsVisitor {
     type Value = RequestFields<'de>;
@@ -213,7 +215,7 @@ impl<'de> Visitor<'de> for FieldsVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<RequestFields<'de>, A::Error> {
         let mut fields = RequestFields::default();
-        while let Some(Name(name)) = map.next_key()? {
+        while let Some(FieldName(name)) = map.next_key()? {
             let (slot, known) = match &*name {
                 "command" => (&mut fields.command, "command"),
                 "key" => (&mut fields.key, "key"),
@@ -229,10 +231,10 @@ impl<'de> Visitor<'de> for FieldsVisitor {
                 "read_from" => (&mut fields.read_from, "read_from"),
                 other if other.eq_ignore_ascii_case("ttl") => (&mut fields.ttl, "ttl"),
                 other => {
-                    if let Some(meant) =
+                    if let Some(intended) =
                         IntendedOption::from_name(other).filter(|_| fields.misnamed.len() < MISNAMED_MAX)
                     {
-                        fields.misnamed.push((other.to_owned(), meant));
+                        fields.misnamed.push((other.to_owned(), intended));
                     }
                     map.next_value::<IgnoredAny>()?;
                     continue;
@@ -338,9 +340,13 @@ pub(crate) struct ResponseOrigin<'a> {
 }
 
 /// Renders a response as specified in docs/reference/commands.md.
-pub(crate) fn render_response(command: &Command<'_>, answer: &CacheResponse<'_>, origin: &ResponseOrigin<'_>) -> Bytes {
+pub(crate) fn render_response(
+    command: &Command<'_>,
+    response: &CacheResponse<'_>,
+    origin: &ResponseOrigin<'_>,
+) -> Bytes {
     let node = origin.node;
-    let text = match (command, answer) {
+    let text = match (command, response) {
         (Command::GetOrSet { .. }, CacheResponse::Got(Some(found))) => {
             return with_value(br#"{"stored":false,"value":"#, found, node, found.version);
         }
@@ -375,7 +381,7 @@ pub(crate) fn render_response(command: &Command<'_>, answer: &CacheResponse<'_>,
         (_, CacheResponse::Deleted { existed, .. }) => format!(r#"{{"deleted":{existed},"node":"{node}"}}"#),
         (Command::Persist { .. }, CacheResponse::Changed(version)) => changed("persisted", *version, node),
         (_, CacheResponse::Changed(version)) => changed("touched", *version, node),
-        (_, CacheResponse::Inspected(seen)) => inspected(seen.as_ref(), origin),
+        (_, CacheResponse::Inspected(metadata)) => inspected(metadata.as_ref(), origin),
         (_, CacheResponse::Exists(exists)) => format!(r#"{{"exists":{exists},"node":"{node}"}}"#),
         (_, CacheResponse::Incremented { value, version }) => sum(value, node, *version),
         (_, CacheResponse::Sum { value, version }) => sum(value, node, *version),

@@ -42,8 +42,8 @@ fn absent_null_and_zero_ttl_mean_none_and_unknown_fields_are_ignored() {
         assert_eq!(ttl(given).unwrap().1, Some(1250));
     }
     for misnamed in ["ex", "EX", "expires", "expire_in", "max-age", "ttl_ms"] {
-        let refused = ttl(&format!(r#","{misnamed}":60"#)).unwrap_err();
-        assert!(refused.message.contains(misnamed) && refused.message.contains("\"ttl\""), "{refused}");
+        let rejected = ttl(&format!(r#","{misnamed}":60"#)).unwrap_err();
+        assert!(rejected.message.contains(misnamed) && rejected.message.contains("\"ttl\""), "{rejected}");
     }
     assert!(parse("delete", r#"{"key":"k","expires":1}"#, |_, _| ()).is_ok(), "it has none");
 }
@@ -85,11 +85,11 @@ fn the_increment_defaults_to_one_and_may_have_a_fraction() {
         assert_eq!((&by[..], ttl, new_ttl), expected, "{fields}");
     }
     for bad in ["1e3", "\"1\"", "true", "[1]", "9223372036854775808"] {
-        let refused = by(&format!(r#","by":{bad}"#)).unwrap_err();
-        assert!(refused.code == "bad_request" && refused.message.contains("field \"by\""), "{bad}: {refused}");
+        let rejected = by(&format!(r#","by":{bad}"#)).unwrap_err();
+        assert!(rejected.code == "bad_request" && rejected.message.contains("field \"by\""), "{bad}: {rejected}");
     }
-    let refused = by(r#","by":0.0033333333333333335"#).unwrap_err();
-    assert!(refused.message.contains("at most 18 decimal places (this one has 19)"), "{refused}");
+    let rejected = by(r#","by":0.0033333333333333335"#).unwrap_err();
+    assert!(rejected.message.contains("at most 18 decimal places (this one has 19)"), "{rejected}");
 }
 
 #[test]
@@ -118,9 +118,9 @@ fn bad_bodies_are_rejected_with_the_field_and_the_reason() {
         (r#"{"key":"k","value":"0123456789012345678901234567890123456789"}"#, "too_large", "42 bytes"),
     ];
     for (body, code, names) in cases {
-        let refused = parse("set", body, |_, _| ()).unwrap_err();
-        assert_eq!(refused.code, code, "{body}: {refused}");
-        assert!(refused.message.contains(names), "{body}: {refused}");
+        let rejected = parse("set", body, |_, _| ()).unwrap_err();
+        assert_eq!(rejected.code, code, "{body}: {rejected}");
+        assert!(rejected.message.contains(names), "{body}: {rejected}");
     }
     let long = format!(r#"{{"key":"{}","value":1}}"#, "k".repeat(1025));
     assert_eq!(parse("set", &long, |_, _| ()).unwrap_err().code, "too_large");
@@ -133,8 +133,8 @@ fn a_byte_order_mark_is_accepted_and_other_encodings_are_named() {
     assert!(parse("get", "\u{feff}{\"key\":\"k\"}", |_, _| ()).is_ok());
     for (bytes, names) in [(&b"\xff\xfe{\0"[..], "UTF-16"), (b"{\0\"\0k\0", "UTF-16"), (b"\x1f\x8b\x08", "gzip")] {
         let read = RequestFields::read("get", bytes).map(drop);
-        for refused in [read.unwrap_err(), check_json(bytes).unwrap_err()] {
-            assert!(refused.message.contains(names) || bytes.starts_with(b"{"), "{refused}");
+        for rejected in [read.unwrap_err(), check_json(bytes).unwrap_err()] {
+            assert!(rejected.message.contains(names) || bytes.starts_with(b"{"), "{rejected}");
         }
     }
 }
@@ -162,7 +162,7 @@ fn responses_have_the_documented_json_fields() {
         assert_eq!(got(value, content_type.as_bytes()), around(&base64));
     }
     let condition = Condition::NONE;
-    for (command, answer, expected) in [
+    for (command, response, expected) in [
         (
             Command::Touch { ttl_ms: 1, condition: condition.clone() },
             CacheResponse::Changed(Some(version)),
@@ -175,8 +175,8 @@ fn responses_have_the_documented_json_fields() {
         (Command::Increment { by: 1, ttl_ms: None }, CacheResponse::Incremented { value: 7, version }, r#""value":7"#),
     ] {
         let has_version =
-            !matches!(answer, CacheResponse::Changed(None) | CacheResponse::Got(_) | CacheResponse::Exists(_));
+            !matches!(response, CacheResponse::Changed(None) | CacheResponse::Got(_) | CacheResponse::Exists(_));
         let version = if has_version { r#","version":"3.9""# } else { "" };
-        assert_eq!(encode(&command, &answer), format!(r#"{{{expected},"node":"node-2"{version}}}"#));
+        assert_eq!(encode(&command, &response), format!(r#"{{{expected},"node":"node-2"{version}}}"#));
     }
 }

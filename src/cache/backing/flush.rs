@@ -117,8 +117,9 @@ impl FlushHandler<'_> {
                         for prefix in self.pending_prefixes(partition) {
                             let destination = Destination { partition, prefix };
                             if in_flight.insert(destination.clone()) {
-                                let (pause, epoch) = (pauses.get(&destination).copied(), begun.get(&destination).copied());
-                                writing.push(self.flush_prefix(client, destination,pause, epoch));
+                                let pause = pauses.get(&destination).copied();
+                                let epoch = begun.get(&destination).copied();
+                                writing.push(self.flush_prefix(client, destination, pause, epoch));
                             }
                         }
                     }

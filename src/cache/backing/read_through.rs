@@ -47,6 +47,7 @@ pub(in crate::cache) struct LoadHandler<'a> {
 }
 
 impl LoadHandler<'_> {
+    /// Runs the queued loads concurrently. Never returns.
     pub(in crate::cache) async fn load_loop(&self, client: CacheClient) {
         // A loaded value can be reloaded, so it need not wait for replicas.
         let client = client.with_consistency(Consistency::Eventual);

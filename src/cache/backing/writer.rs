@@ -72,7 +72,8 @@ pub enum WriteError {
     Failed(BoxError),
 }
 
-/// Writes entries to where a [`Loader`](crate::cache::Loader) finds them. A call that panics counts as [`WriteError::Failed`].
+/// Writes entries to where a [`Loader`](crate::cache::Loader) finds them. A call that panics counts as
+/// [`WriteError::Failed`].
 #[async_trait]
 pub trait Writer: Send + Sync + 'static {
     /// Begins an owner's writes, fencing all earlier owners. Returns the version up to which this partition has been

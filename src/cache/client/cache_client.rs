@@ -163,7 +163,7 @@ impl CacheClient {
 
 /// Sending commands.
 impl CacheClient {
-    /// Runs any command, for the table-driven front ends. Decode the reply with [`decode_response`].
+    /// Runs any command, for the table-driven front ends. Decode the reply with `decode_response`.
     pub(crate) async fn run(&self, key: Bytes, command: &Command<'_>) -> Result<Reply, CallError> {
         let timeout = if command.is_read_only() { self.read_timeout } else { self.write_timeout };
         match self.call(key.clone(), command, timeout).await {

@@ -381,11 +381,11 @@ impl CacheClient {
             }
             response.map(|(reply, _)| reply)
         });
-        let answers = near.into_iter().map(|near| match near {
+        let responses = near.into_iter().map(|near| match near {
             Some((reply, _)) => Ok(reply),
             None => replies.next().unwrap_or_else(|| Err(missing_result())),
         });
-        answers.collect()
+        responses.collect()
     }
 
     /// Stores several values unconditionally. Results are in the order of the entries. Not atomic: some may succeed

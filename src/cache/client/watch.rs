@@ -1,7 +1,7 @@
 //! Watches a ring's writes, deletions and invalidations as they happen, from any process.
 //!
-//! The nodes publish changes while a watcher is present (see `feed`). The events of a key are delivered in version
-//! order, and gaps are reported as `EntryEvent::Missed`.
+//! The nodes publish changes while a watcher is present (see `service::publisher`). The events of a key are delivered
+//! in version order, and gaps are reported as `EntryEvent::Missed`.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt;

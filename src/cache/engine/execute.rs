@@ -40,16 +40,16 @@ pub(in crate::cache) fn execute(
     match *command {
         Command::Get => {
             ttl::slide(store, context);
-            let response =
+            let respond =
                 |item: Option<Item<'_>>, now| encode(&CacheResponse::Got(item.map(|item| found_entry(&item, now))));
-            let (response, version) = reads::get(store, context, response)?;
+            let (response, version) = reads::get(store, context, respond)?;
             Ok((response.map_err(RejectedRequest::based_on(version))?, version))
         }
         Command::Inspect => {
-            let response = |item: Option<Item<'_>>, now| {
+            let respond = |item: Option<Item<'_>>, now| {
                 encode(&CacheResponse::Inspected(item.map(|item| entry_metadata(&item, now))))
             };
-            let (response, version) = reads::inspect(store, context, response)?;
+            let (response, version) = reads::inspect(store, context, respond)?;
             Ok((response?, version))
         }
         Command::Exists => {
@@ -64,8 +64,8 @@ pub(in crate::cache) fn execute(
         Command::GetOrSet { value, content_type, ttl_ms } => {
             let content_type = &*context.stored_type(content_type, ttl_ms)?;
             let value = NewValue { bytes: value, content_type, ttl: context.ttl_or_default(ttl_duration(ttl_ms)) };
-            let response = |item: &Item<'_>, now| encode(&CacheResponse::Got(Some(found_entry(item, now))));
-            match writes::get_or_set(store, context, value, response)? {
+            let respond = |item: &Item<'_>, now| encode(&CacheResponse::Got(Some(found_entry(item, now))));
+            match writes::get_or_set(store, context, value, respond)? {
                 (Some(got), version) => Ok((got, version)),
                 (None, version) => stored(Stored { version, created: true }),
             }

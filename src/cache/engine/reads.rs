@@ -11,12 +11,12 @@ use crate::cache::storage::stats::add;
 use crate::service::{Grant, ServiceError};
 use crate::types::{Time, Version};
 
-/// Reads the key's live entry, if any, and calls `response` on it under the lock. Also returns the version that the
+/// Reads the key's live entry, if any, and calls `respond` on it under the lock. Also returns the version that the
 /// response depends on: the entry's, or the partition's last write if there is no entry.
 pub(super) fn get<T>(
     store: &CacheStore,
     context: &CommandContext<'_>,
-    response: impl FnOnce(Option<Item<'_>>, Time) -> T,
+    respond: impl FnOnce(Option<Item<'_>>, Time) -> T,
 ) -> Result<(T, Version), ServiceError> {
     let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
@@ -26,14 +26,14 @@ pub(super) fn get<T>(
     add(if found.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
     store.journal.sample_read(grant.partition, key, found.is_some(), now);
     let version = found.map_or(data.last_version(), |item| item.version);
-    Ok((response(found, now), version))
+    Ok((respond(found, now), version))
 }
 
 /// Like [`get`], but affects neither the statistics nor the eviction order.
 pub(super) fn inspect<T>(
     store: &CacheStore,
     context: &CommandContext<'_>,
-    response: impl FnOnce(Option<Item<'_>>, Time) -> T,
+    respond: impl FnOnce(Option<Item<'_>>, Time) -> T,
 ) -> Result<(T, Version), ServiceError> {
     let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
@@ -41,7 +41,7 @@ pub(super) fn inspect<T>(
     context.ensure_serving(&data, now)?;
     let found = data.map.peek_key(key, now);
     let version = found.map_or(data.last_version(), |item| item.version);
-    Ok((response(found, now), version))
+    Ok((respond(found, now), version))
 }
 
 pub(super) fn hot_keys(

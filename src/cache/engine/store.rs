@@ -5,12 +5,14 @@
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+#[cfg(feature = "testing")]
 use bytes::Bytes;
 
 use super::context::CommandContext;
 use super::feed::ChangeFeed;
 use super::hot_keys::HotKeys;
 use super::journal::CacheJournal;
+#[cfg(feature = "testing")]
 use crate::cache::model::item::Item;
 use crate::cache::storage::budget::{MemoryBudget, RingReservation};
 use crate::cache::storage::listing_cache::ListingCache;
@@ -66,7 +68,7 @@ impl CacheStore {
             reservation: RingReservation::default(),
             listings: ListingCache::default(),
             feed: ChangeFeed::default(),
-            journal: Default::default(),
+            journal: CacheJournal::default(),
             hot: HotKeys::default(),
             repairs: RepairCounters::default(),
             waiting: AtomicUsize::new(0),

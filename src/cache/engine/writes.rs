@@ -1,7 +1,7 @@
 //! The basic writes at the owner (set, delete and get-or-set), and the precondition checks that all writes share.
 //!
-//! A first check runs before any eviction, so a rejected write or a get-or-set hit never evicts other entries. The second
-//! check, under the write lock, is authoritative.
+//! A first check runs before any eviction, so a rejected write or a get-or-set hit never evicts other entries. The
+//! second check, under the write lock, is authoritative.
 
 use std::time::Duration;
 

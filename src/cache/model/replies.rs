@@ -58,7 +58,8 @@ impl NewEntry {
 
 /// Reply to [`CacheClient::get`](crate::cache::CacheClient::get),
 /// [`CacheClient::get_and_touch`](crate::cache::CacheClient::get_and_touch),
-/// [`CacheClient::get_and_set`](crate::cache::CacheClient::get_and_set) and [`CacheClient::take`](crate::cache::CacheClient::take).
+/// [`CacheClient::get_and_set`](crate::cache::CacheClient::get_and_set)  and
+/// [`CacheClient::take`](crate::cache::CacheClient::take).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetReply {
     /// The node that responded.

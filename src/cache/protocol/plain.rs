@@ -157,8 +157,8 @@ fn encode_response(command: &Command<'_>, response: &CacheResponse<'_>, node: &N
     )
 }
 
-/// `{"found":true,"value":…,"node":…,"version":…}`. A value that is not JSON is a string, with its `content_type` beside
-/// it, and `"encoding":"base64"` where it is not text.
+/// `{"found":true,"value":…,"node":…,"version":…}`. A value that is not JSON is a string, with its `content_type`
+/// beside it, and `"encoding":"base64"` where it is not text.
 pub fn found(entry: &CacheEntry, node: &NodeName) -> Bytes {
     let (value, content_type, version) = (&entry.value[..], entry.content_type.stored(), entry.version);
     let found = FoundEntry { value, content_type, version, age_ms: 0, remaining_ttl_ms: None };

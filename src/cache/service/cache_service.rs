@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 
+#[cfg(feature = "testing")]
 use bytes::Bytes;
 
 use super::publisher;
@@ -21,7 +22,9 @@ use crate::cache::model::limits::Limits;
 use crate::cache::protocol::table;
 use crate::cache::storage::stats::{CacheStats, RepairCounters, read};
 use crate::rpc::Bus;
-use crate::types::{Chance, Clock, NodeName, PartitionId, Process, RingName, Time, Version, panics};
+#[cfg(feature = "testing")]
+use crate::types::Version;
+use crate::types::{Chance, Clock, NodeName, PartitionId, Process, RingName, Time, panics};
 
 /// The key operations of the first release. [`CacheService::commands`] has the full list.
 pub const OPERATIONS: [&str; 8] = ["get", "set", "delete", "touch", "persist", "inspect", "incr", "get-or-set"];
@@ -199,8 +202,8 @@ impl CacheService {
         tokio::join!(loading, flusher.write_loop(&client));
     }
 
-    /// Compares the local replicas with their owners until the future is dropped. `replicas` returns the partitions whose
-    /// replicas are in sync. Run it alongside the node.
+    /// Compares the local replicas with their owners until the future is dropped. `replicas` returns the partitions
+    /// whose replicas are in sync. Run it alongside the node.
     pub async fn run_repair(
         self: Arc<Self>,
         client: CacheClient,

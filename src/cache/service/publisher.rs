@@ -104,9 +104,9 @@ impl ChangePublisher<'_> {
                 body.push_str(&change);
             }
             self.number += 1;
-            let (node, incarnation, number) = (self.node, self.incarnation, self.number);
+            let (node, life, number) = (self.node, self.incarnation, self.number);
             let payload = format!(
-                r#"{{"node":"{node}","life":"{incarnation:016x}","number":{number},"missed":{missed},"changes":[{body}]}}"#
+                r#"{{"node":"{node}","life":"{life:016x}","number":{number},"missed":{missed},"changes":[{body}]}}"#
             );
             missed = false;
             let subject = self.subject.clone();

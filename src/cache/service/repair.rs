@@ -62,14 +62,14 @@ impl RepairHandler<'_> {
     pub(super) async fn run(&self, client: CacheClient, replicas: impl Fn() -> Vec<PartitionId>) {
         let client = client.with_consistency(Consistency::Eventual);
         loop {
-            let data = replicas();
-            if data.is_empty() {
+            let partitions = replicas();
+            if partitions.is_empty() {
                 tokio::time::sleep(IDLE).await;
                 continue;
             }
-            let between = ROUND / u32::try_from(data.len()).unwrap_or(u32::MAX);
+            let between = ROUND / u32::try_from(partitions.len()).unwrap_or(u32::MAX);
             // Run concurrently, so that waiting to recheck a difference does not delay other partitions.
-            let each = data.into_iter().zip(1_u32..).map(|(partition, number)| {
+            let each = partitions.into_iter().zip(1_u32..).map(|(partition, number)| {
                 let client = &client;
                 async move {
                     tokio::time::sleep(between * number).await;
@@ -137,7 +137,8 @@ impl RepairHandler<'_> {
             let CacheResponse::Summaries { entries, is_complete } = decode_response(&reply)? else {
                 return Err(unexpected(&reply));
             };
-            let (mine, am_complete) = self.scan(partition, move |data, now| data.summaries(group, now)).await?;
+            let (mine, am_complete) =
+                self.scan(partition, move |partition, now| partition.summaries(group, now)).await?;
             all.extend(unexplained_differences(mine, am_complete, entries, is_complete));
         }
         Ok(all)

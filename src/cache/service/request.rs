@@ -42,7 +42,7 @@ pub(super) struct DecodedRequest<'r> {
 
 impl CacheService {
     /// Returns the future that a request must await before it executes, for [`crate::service::Service::prepare`].
-    pub(in crate::cache) fn prepare_backing(
+    pub(super) fn prepare_backing(
         &self,
         grant: &Grant,
         request: &Request,
@@ -77,7 +77,7 @@ impl CacheService {
 
     /// Executes a request, reloading its entry if that was evicted after the load. Reloading is limited to
     /// `RELOAD_TIMEOUT`, because a request in flight delays a handoff.
-    pub(in crate::cache) async fn execute_loaded(
+    pub(super) async fn execute_loaded(
         &self,
         grant: &Grant,
         request: &Request,

@@ -109,12 +109,12 @@ mod tests {
         /// Compares with a linear scan of all invalidations.
         #[test]
         fn entry_is_covered_iff_a_later_invalidation_matches(
-            invalidations in prop::collection::vec((prop::collection::vec(0_u8..3, 0..4), any::<bool>()), 0..20),
+            added in prop::collection::vec((prop::collection::vec(0_u8..3, 0..4), any::<bool>()), 0..20),
             entries in prop::collection::vec((prop::collection::vec(0_u8..3, 0..6), 0_u64..22, 0_u8..3), 0..40),
         ) {
             let mut known = Invalidations::default();
             let selectors: Vec<Selector<'_>> =
-                invalidations.iter().map(|(what, tag)| if *tag { Selector::Tag(what) } else { Selector::Prefix(what) }).collect();
+                added.iter().map(|(what, tag)| if *tag { Selector::Tag(what) } else { Selector::Prefix(what) }).collect();
             for (number, selector) in selectors.iter().enumerate() {
                 known.add(*selector, version(number as u64 + 1));
             }

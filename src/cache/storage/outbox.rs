@@ -410,13 +410,13 @@ mod tests {
         outbox.add(b"", at(1), b"a", value("1"));
         outbox.add(b"", at(2), b"a", value("2"));
         outbox.add(b"b:", at(3), b"b:1", None);
-        let mut copy = Outbox::new(PartitionId::new(0), Arc::clone(&node_totals));
+        let mut replica = Outbox::new(PartitionId::new(0), Arc::clone(&node_totals));
         for write in outbox.for_full_sync() {
-            copy.add_synced(&postcard::from_bytes(&write).unwrap());
+            replica.add_synced(&postcard::from_bytes(&write).unwrap());
         }
-        assert_eq!((copy.pending(b"a"), copy.pending(b"b:1")), (Some(value("2")), Some(None)));
-        assert_eq!(copy.status(b"", b"a", at(1)), WriteStatus::Pending);
-        drop(copy);
+        assert_eq!((replica.pending(b"a"), replica.pending(b"b:1")), (Some(value("2")), Some(None)));
+        assert_eq!(replica.status(b"", b"a", at(1)), WriteStatus::Pending);
+        drop(replica);
         drop(outbox);
         assert_eq!(node_totals.bytes(), 0);
     }

@@ -209,7 +209,7 @@ mod tests {
         Time::ZERO + Duration::from_secs(seconds)
     }
 
-    fn ask(permits: &mut Permits, key: &str, now: u64, request_id: Option<RequestId>) -> Option<Version> {
+    fn acquire(permits: &mut Permits, key: &str, now: u64, request_id: Option<RequestId>) -> Option<Version> {
         let (key, epoch) = (key.as_bytes(), Epoch::new(3));
         permits.acquire(&PermitRequest { key, request_id, now: at(now), lasts: LASTS, epoch, number: now }).unwrap()
     }
@@ -217,15 +217,18 @@ mod tests {
     #[test]
     fn a_key_has_one_permit_at_a_time_and_a_retry_gets_the_same_one() {
         let (mut permits, request_id) = (Permits::default(), Some(RequestId::draw(&Chance::seeded(1))));
-        let first = ask(&mut permits, "a", 1, request_id).unwrap();
+        let first = acquire(&mut permits, "a", 1, request_id).unwrap();
         assert!(is_permit(&first));
-        assert_eq!((ask(&mut permits, "a", 2, None), ask(&mut permits, "a", 2, request_id)), (None, Some(first)));
-        assert!(ask(&mut permits, "b", 2, None).is_some());
+        assert_eq!(
+            (acquire(&mut permits, "a", 2, None), acquire(&mut permits, "a", 2, request_id)),
+            (None, Some(first))
+        );
+        assert!(acquire(&mut permits, "b", 2, None).is_some());
         let with = |permit| Condition::if_version(permit);
         assert!(permits.is_held(&with(first), b"a", at(5)) && !permits.is_held(&with(first), b"b", at(5)));
         assert!(permits.is_held(&with(first), b"a", at(11)), "it has run out, but nobody else has one");
         assert!(!permits.is_held(&with(first), b"a", at(71)));
-        let second = ask(&mut permits, "a", 11, None).unwrap();
+        let second = acquire(&mut permits, "a", 11, None).unwrap();
         assert!(!permits.is_held(&with(first), b"a", at(12)) && permits.is_held(&with(second), b"a", at(12)));
         permits.expire(at(80));
         assert!(permits.is_held(&with(second), b"a", at(80)) && permits.outstanding.len() == 1);
@@ -254,7 +257,8 @@ mod tests {
     #[test]
     fn only_values_invalidated_during_their_load_are_rejected() {
         let mut permits = Permits::default();
-        let issued: Vec<_> = ["shop:1", "shop:2", "page:1"].map(|key| ask(&mut permits, key, 1, None).unwrap()).into();
+        let issued: Vec<_> =
+            ["shop:1", "shop:2", "page:1"].map(|key| acquire(&mut permits, key, 1, None).unwrap()).into();
         permits.invalidate(Selector::Prefix(b"shop:2"));
         permits.invalidate(Selector::Tag(b"red"));
         let tagged = crate::cache::model::tags::suffix(["red"]).unwrap();
@@ -268,7 +272,7 @@ mod tests {
             [false, true, true]
         );
         assert!(!may(&permits, 1, "shop:2", b"") && may(&permits, 2, "page:1", b""));
-        let later = ask(&mut permits, "shop:3", 1, None).unwrap();
+        let later = acquire(&mut permits, "shop:3", 1, None).unwrap();
         let loaded = LoadedValue { key: b"shop:3", content_type: &tagged, now: at(2) };
         assert!(permits.allows(&Condition::if_version(later), loaded), "invalidated before it began to load");
         permits.invalidate(Selector::All);

@@ -153,31 +153,31 @@ async fn the_memory_limit_holds_with_content_types_and_ttls() {
 async fn plain_clients_touch_persist_inspect_and_write_under_conditions() {
     let (node, grant) = (node(), grant(3, 7));
     node.own(&grant).await;
-    let ask = async |operation: &str, body: &str| node.plain(&grant, operation, "k", body).await;
+    let send = async |operation: &str, body: &str| node.plain(&grant, operation, "k", body).await;
     let touched = |version: &str| json!({"touched": true, "node": "node-1", "version": version});
-    assert_eq!(json_of(&ask("touch", r#"{"ttl":9}"#).await.unwrap()), json!({"touched": false, "node": "node-1"}));
+    assert_eq!(json_of(&send("touch", r#"{"ttl":9}"#).await.unwrap()), json!({"touched": false, "node": "node-1"}));
     let missing = json!({"found": false, "partition": 3, "node": "node-1",
         "replicas": 1, "in_sync": 1, "consistency": "eventual"});
-    assert_eq!(json_of(&ask("inspect", r#"{"key":"k"}"#).await.unwrap()), missing);
-    ask("set", r#"{"key":"k","value":[1],"if_absent":true}"#).await.unwrap();
-    let again = ask("set", r#"{"key":"k","value":[2],"if_absent":true}"#).await.unwrap_err();
+    assert_eq!(json_of(&send("inspect", r#"{"key":"k"}"#).await.unwrap()), missing);
+    send("set", r#"{"key":"k","value":[1],"if_absent":true}"#).await.unwrap();
+    let again = send("set", r#"{"key":"k","value":[2],"if_absent":true}"#).await.unwrap_err();
     assert_eq!(again.code, "precondition_failed");
-    ask("set", r#"{"key":"k","value":[2, 3],"if_version":["7.9","7.1"]}"#).await.unwrap();
+    send("set", r#"{"key":"k","value":[2, 3],"if_version":["7.9","7.1"]}"#).await.unwrap();
     node.clock.advance(Duration::from_millis(1500));
-    let response = ask("touch", r#"{"key":"k","ttl":60,"if_version":"7.2"}"#).await.unwrap();
+    let response = send("touch", r#"{"key":"k","ttl":60,"if_version":"7.2"}"#).await.unwrap();
     assert_eq!(json_of(&response), touched("7.3"));
     let seen = json!({"found": true, "partition": 3, "node": "node-1", "version": "7.3", "age": 1.5, "ttl": 60.0,
         "replicas": 1, "in_sync": 1, "consistency": "eventual",
         "bytes": 6, "content_type": "application/json"});
-    assert_eq!(json_of(&ask("inspect", "{}").await.unwrap()), seen);
-    assert_eq!(ask("persist", r#"{"key":"k","if_version":"7.2"}"#).await.unwrap_err().code, "precondition_failed");
+    assert_eq!(json_of(&send("inspect", "{}").await.unwrap()), seen);
+    assert_eq!(send("persist", r#"{"key":"k","if_version":"7.2"}"#).await.unwrap_err().code, "precondition_failed");
     let persisted = json!({"persisted": true, "node": "node-1", "version": "7.4"});
-    assert_eq!(json_of(&ask("persist", r#"{"key":"k"}"#).await.unwrap()), persisted);
-    assert_eq!(json_of(&ask("inspect", "{}").await.unwrap())["ttl"], Value::Null);
-    assert_eq!(ask("delete", r#"{"if_version":"7.1"}"#).await.unwrap_err().code, "precondition_failed");
-    assert_eq!(json_of(&ask("delete", r#"{"if_version":"7.4"}"#).await.unwrap())["deleted"], true);
+    assert_eq!(json_of(&send("persist", r#"{"key":"k"}"#).await.unwrap()), persisted);
+    assert_eq!(json_of(&send("inspect", "{}").await.unwrap())["ttl"], Value::Null);
+    assert_eq!(send("delete", r#"{"if_version":"7.1"}"#).await.unwrap_err().code, "precondition_failed");
+    assert_eq!(json_of(&send("delete", r#"{"if_version":"7.4"}"#).await.unwrap())["deleted"], true);
     // There is no entry for the condition to protect.
-    assert_eq!(json_of(&ask("delete", r#"{"if_version":"7.4"}"#).await.unwrap())["deleted"], false);
+    assert_eq!(json_of(&send("delete", r#"{"if_version":"7.4"}"#).await.unwrap())["deleted"], false);
 }
 
 #[tokio::test]

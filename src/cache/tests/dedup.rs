@@ -357,68 +357,68 @@ async fn a_no_op_is_replicated_only_if_it_may_be_repeated() {
 
 #[test]
 fn an_attempt_delayed_for_seconds_is_not_mistaken_for_a_new_request() {
-    let mut memory = DedupTable::default();
+    let mut table = DedupTable::default();
     let micros = |micros| Time::ZERO + Duration::from_micros(micros);
     // 5000 writes per second for two seconds, so the records of the first 360 ms are dropped.
     for sequence in 0..10_000 {
-        memory.record(record(sequence, micros(sequence * 200)));
+        table.record(record(sequence, micros(sequence * 200)));
     }
     // The 51st request is retried with a reported age of 250 ms, after 1.75 s in the network.
     let again = retry_key(50, micros(1_750_000));
-    assert_eq!(memory.look_up(&again).unwrap_err().code, "unknown");
+    assert_eq!(table.look_up(&again).unwrap_err().code, "unknown");
     // A first attempt is also unknown if it was delayed until its retry's record may have been dropped.
     let late = |first_sent| DedupKey { once: Once { again: false, first_sent, ..again.once }, ..again };
-    assert_eq!(memory.look_up(&late(micros(300_000))).unwrap_err().code, "unknown");
-    assert_eq!(memory.look_up(&late(micros(400_000))).unwrap(), None);
+    assert_eq!(table.look_up(&late(micros(300_000))).unwrap_err().code, "unknown");
+    assert_eq!(table.look_up(&late(micros(400_000))).unwrap(), None);
 }
 
 #[test]
 fn a_reexecuted_request_keeps_its_latest_record() {
-    let mut memory = DedupTable::default();
+    let mut table = DedupTable::default();
     let reexecuted = DedupRecord { version: version(1, 9), ..record(1, at(70)) };
     for one in [record(1, at(1)), reexecuted, record(1, at(1))] {
-        memory.record(one);
+        table.record(one);
     }
-    assert_eq!(memory.look_up(&retry_key(1, at(1))).unwrap(), Some((version(1, 9), DedupOutcome::Lifetime)));
-    memory.expire(at(71));
-    assert_eq!(memory.look_up(&retry_key(1, at(1))).unwrap(), Some((version(1, 9), DedupOutcome::Lifetime)));
-    assert_eq!(memory.newest(9).0.count(), 1);
+    assert_eq!(table.look_up(&retry_key(1, at(1))).unwrap(), Some((version(1, 9), DedupOutcome::Lifetime)));
+    table.expire(at(71));
+    assert_eq!(table.look_up(&retry_key(1, at(1))).unwrap(), Some((version(1, 9), DedupOutcome::Lifetime)));
+    assert_eq!(table.newest(9).0.count(), 1);
 }
 
 #[test]
 fn records_are_bounded_and_requests_older_than_the_dropped_ones_are_unknown() {
-    let mut memory = DedupTable::default();
-    assert!(memory.look_up(&retry_key(1, at(0))).unwrap().is_none(), "nothing is forgotten yet");
+    let mut table = DedupTable::default();
+    assert!(table.look_up(&retry_key(1, at(0))).unwrap().is_none(), "nothing is forgotten yet");
     for sequence in 1..=DEDUP_RECORDS_MAX as u64 + 10 {
-        memory.record(record(sequence, at(sequence)));
-        memory.record(record(sequence, at(sequence)));
+        table.record(record(sequence, at(sequence)));
+        table.record(record(sequence, at(sequence)));
     }
-    assert_eq!(memory.newest(usize::MAX).0.count(), DEDUP_RECORDS_MAX);
-    assert_eq!(memory.look_up(&retry_key(11, at(11))).unwrap(), Some((version(1, 11), DedupOutcome::Lifetime)));
-    assert_eq!(memory.look_up(&retry_key(10, at(10))).unwrap_err().code, "unknown");
-    assert_eq!(memory.look_up(&retry_key(99_999, at(10))).unwrap_err().code, "unknown");
+    assert_eq!(table.newest(usize::MAX).0.count(), DEDUP_RECORDS_MAX);
+    assert_eq!(table.look_up(&retry_key(11, at(11))).unwrap(), Some((version(1, 11), DedupOutcome::Lifetime)));
+    assert_eq!(table.look_up(&retry_key(10, at(10))).unwrap_err().code, "unknown");
+    assert_eq!(table.look_up(&retry_key(99_999, at(10))).unwrap_err().code, "unknown");
     assert_eq!(
-        memory.look_up(&retry_key(99_999, at(15))).unwrap_err().code,
+        table.look_up(&retry_key(99_999, at(15))).unwrap_err().code,
         "unknown",
         "so long it may have been on its way"
     );
-    assert_eq!(memory.look_up(&retry_key(99_999, at(16))).unwrap(), None);
-    let (newest, forgotten_until) = memory.newest(2);
+    assert_eq!(table.look_up(&retry_key(99_999, at(16))).unwrap(), None);
+    let (newest, dropped_until) = table.newest(2);
     let newest: Vec<u64> = newest.map(|one| one.version.sequence).collect();
     assert_eq!(newest, [DEDUP_RECORDS_MAX as u64 + 9, DEDUP_RECORDS_MAX as u64 + 10]);
-    assert_eq!(forgotten_until, Some(at(DEDUP_RECORDS_MAX as u64 + 8)));
+    assert_eq!(dropped_until, Some(at(DEDUP_RECORDS_MAX as u64 + 8)));
 }
 
 #[test]
 fn records_last_a_minute_and_are_ordered_by_version() {
-    let mut memory = DedupTable::with_unknown_history(at(3));
-    assert_eq!(memory.look_up(&retry_key(1, at(4))).unwrap_err().code, "unknown");
+    let mut table = DedupTable::with_unknown_history(at(3));
+    assert_eq!(table.look_up(&retry_key(1, at(4))).unwrap_err().code, "unknown");
     for sequence in [30, 10, 20, 20] {
-        memory.record(record(sequence, at(sequence)));
+        table.record(record(sequence, at(sequence)));
     }
-    let order: Vec<u64> = memory.newest(9).0.map(|one| one.version.sequence).collect();
+    let order: Vec<u64> = table.newest(9).0.map(|one| one.version.sequence).collect();
     assert_eq!(order, [10, 20, 30]);
-    memory.expire(at(20) + DEDUP_RETENTION);
-    assert_eq!(memory.look_up(&retry_key(10, at(10))).unwrap_err().code, "unknown");
-    assert_eq!(memory.look_up(&retry_key(20, at(20))).unwrap(), Some((version(1, 20), DedupOutcome::Lifetime)));
+    table.expire(at(20) + DEDUP_RETENTION);
+    assert_eq!(table.look_up(&retry_key(10, at(10))).unwrap_err().code, "unknown");
+    assert_eq!(table.look_up(&retry_key(20, at(20))).unwrap(), Some((version(1, 20), DedupOutcome::Lifetime)));
 }

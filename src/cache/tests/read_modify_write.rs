@@ -145,13 +145,13 @@ async fn a_value_that_grows_over_the_limit_is_rejected() {
 async fn get_or_set_returns_an_existing_entry_and_stores_only_if_absent() {
     let (node, grant) = (node(), grant(0, 2));
     node.own(&grant).await;
-    let ask = |value: &str| format!(r#"{{"key":"k","value":{value},"ttl":1}}"#);
-    let first = node.plain(&grant, "get-or-set", "k", &ask("[1]")).await.unwrap();
+    let send = |value: &str| format!(r#"{{"key":"k","value":{value},"ttl":1}}"#);
+    let first = node.plain(&grant, "get-or-set", "k", &send("[1]")).await.unwrap();
     assert_eq!(first, r#"{"stored":true,"value":[1],"node":"node-1","version":"2.1"}"#);
-    let second = node.plain(&grant, "get-or-set", "k", &ask("2")).await.unwrap();
+    let second = node.plain(&grant, "get-or-set", "k", &send("2")).await.unwrap();
     assert_eq!(second, r#"{"stored":false,"value":[1],"node":"node-1","version":"2.1"}"#);
     node.clock.advance(Duration::from_secs(1));
-    let third = node.plain(&grant, "get-or-set", "k", &ask("3")).await.unwrap();
+    let third = node.plain(&grant, "get-or-set", "k", &send("3")).await.unwrap();
     assert_eq!(third, r#"{"stored":true,"value":3,"node":"node-1","version":"2.2"}"#);
     assert_eq!((node.cache.stats().hits, node.cache.stats().misses), (1, 2));
     let bad = Command::GetOrSet { value: b"{", content_type: b"", ttl_ms: None };
@@ -213,10 +213,10 @@ fn add_all(node: &Node, grant: &Grant, lists: &[Vec<i32>]) -> Vec<i64> {
     };
     thread::scope(|scope| {
         let threads: Vec<_> = lists.iter().map(|list| scope.spawn(move || run(list))).collect();
-        let answers: Vec<_> = threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
-        let versions: HashSet<Version> = answers.iter().map(|(_, version)| *version).collect();
-        assert_eq!(versions.len(), answers.len(), "each write has a version of its own");
-        answers.into_iter().map(|(sum, _)| sum).collect()
+        let responses: Vec<_> = threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
+        let versions: HashSet<Version> = responses.iter().map(|(_, version)| *version).collect();
+        assert_eq!(versions.len(), responses.len(), "each write has a version of its own");
+        responses.into_iter().map(|(sum, _)| sum).collect()
     })
 }
 

@@ -143,9 +143,9 @@ fn a_byte_order_mark_is_accepted_and_other_encodings_are_named() {
 fn responses_have_the_documented_json_fields() {
     let node = NodeName::new("node-2").unwrap();
     let version = Version { epoch: Epoch::new(3), sequence: 9 };
-    let place = ResponseOrigin { node: &node, partition: PartitionId::new(0), copies: Copies::ONE };
+    let origin = ResponseOrigin { node: &node, partition: PartitionId::new(0), copies: Copies::ONE };
     let encode = |command: &Command<'_>, answered: &CacheResponse<'_>| {
-        String::from_utf8(render_response(command, answered, &place).to_vec()).unwrap()
+        String::from_utf8(render_response(command, answered, &origin).to_vec()).unwrap()
     };
     let got = |value: &[u8], content_type: &[u8]| {
         let found = FoundEntry { value, content_type, version, age_ms: 0, remaining_ttl_ms: None };

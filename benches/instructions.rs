@@ -76,7 +76,7 @@ fn run(case: &Case) {
     let join = |number| {
         let node = NodeName::new(format!("node-{number}")).unwrap();
         let config = CacheConfig { memory_bytes: 1 << 28, max_value_bytes: limits.max_value_bytes, node: node.clone() };
-        let cache = CacheService::within(config, ring.clock(), ring.process(), ring.chance());
+        let cache = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
         runtime.block_on(ring.add_node(node.as_str(), Arc::new(cache)))
     };
     let nodes: Vec<_> = (0..case.nodes).map(join).collect();

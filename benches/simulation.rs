@@ -48,7 +48,7 @@ async fn add(ring: &TestRing, n: u32) {
     let name = format!("node-{n}");
     let node = NodeName::new(&name).unwrap();
     let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
-    let cache = CacheService::within(config, ring.clock(), ring.process(), ring.chance());
+    let cache = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
     ring.add_node(name.as_str(), Arc::new(cache)).await;
 }
 

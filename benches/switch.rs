@@ -147,7 +147,7 @@ impl Bed {
             let target = &names[(at + 1) % names.len()];
             let began = Instant::now();
             self.admin.pin(PARTITION, target).await.unwrap();
-            self.admin.wait_at_rest(LIMIT).await.unwrap();
+            self.admin.wait_for_convergence(LIMIT).await.unwrap();
             tokio::time::sleep(AROUND).await;
             gaps.push(load.longest_gap_since(began));
         }

@@ -19,7 +19,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits, OPERATIONS};
-use nats_ring::http::front::{Answers, Counting, Front, QUERIES, count_events};
+use nats_ring::http::front::{CacheNodeView, CacheQueries, QUERIES, RequestCounter, count_events};
 use nats_ring::http::{AppState, ConnectionLimits, RequestLimits};
 use nats_ring::metrics::Metrics;
 use nats_ring::types::BootClock;
@@ -66,16 +66,16 @@ async fn main() -> Result<(), BoxError> {
     let ring = NodeBuilder::new(nats, RingName::new("web-cache")?, node)
         .http(Some(address.to_string()))
         .queries(QUERIES.to_vec())
-        .observer(Arc::new(Counting(Arc::clone(&metrics))))
+        .observer(Arc::new(RequestCounter(Arc::clone(&metrics))))
         .start(cache.clone())
         .await?;
-    ring.answer_queries(Arc::new(Answers { cache: Arc::clone(&cache), metrics: Arc::clone(&metrics) }));
+    ring.answer_queries(Arc::new(CacheQueries { cache: Arc::clone(&cache), metrics: Arc::clone(&metrics) }));
     tokio::spawn(count_events(&ring, Arc::clone(&metrics)));
-    let sweeper = tokio::spawn(Arc::clone(&cache).keep_sweeping());
+    let sweeper = tokio::spawn(Arc::clone(&cache).run_sweeper());
 
     // Serve the cache's API under /cache, next to the application's routes.
     let client = CacheClient::new(Arc::new(ring.clone()), limits);
-    let front = Arc::new(Front { ring: ring.clone(), cache, metrics });
+    let front = Arc::new(CacheNodeView { ring: ring.clone(), cache, metrics });
     let app = axum::Router::new()
         .route("/square/{number}", get(square))
         .with_state(client.clone())

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nats_ring::cache::{BackingStore, Turn, Version, WriteError, Writer, Written};
+use nats_ring::cache::{BackingStore, Version, WriteError, WriteFence, Writer, Written};
 use nats_ring::{BoxError, CacheNode, ConnectOptions, NodeBuilder, NodeName, PartitionId, RingName, async_trait};
 use tokio::sync::Mutex;
 
@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 struct Tables {
     views: BTreeMap<String, i64>,
     /// For each partition, the owner that may write and the last version written.
-    turns: BTreeMap<PartitionId, (Turn, Version)>,
+    turns: BTreeMap<PartitionId, (WriteFence, Version)>,
     queries: usize,
     transactions: usize,
 }
@@ -37,7 +37,7 @@ impl Database {
 
 #[async_trait]
 impl Writer for Database {
-    async fn begin(&self, turn: Turn) -> Result<Version, WriteError> {
+    async fn begin(&self, turn: WriteFence) -> Result<Version, WriteError> {
         let mut tables = self.0.lock().await;
         let (current, written) = tables.turns.entry(turn.partition).or_insert((turn, Version::default()));
         if current.ring != turn.ring {
@@ -50,7 +50,7 @@ impl Writer for Database {
         Ok(*written)
     }
 
-    async fn write(&self, turn: Turn, writes: &[Written]) -> Result<(), WriteError> {
+    async fn write(&self, turn: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
         let typed = |(number, write): (usize, &Written)| {
             write.json::<i64>().map_err(|error| WriteError::Refused { number, reason: error.to_string() })
         };

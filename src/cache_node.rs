@@ -51,17 +51,17 @@ impl CacheNode {
         let limits = Limits::within_payload(max_payload);
         let config = CacheConfig { memory_bytes, max_value_bytes: limits.max_value_bytes, node: name };
         let service = Arc::new(CacheService::new(config, Arc::new(BootClock)).backed_by(stores));
-        let sweeper = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).keep_sweeping()));
+        let sweeper = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).run_sweeper()));
         let ring = node.start(Arc::clone(&service) as _).await?;
         let weak = ring.downgrade();
-        service.set_others_remain(move || weak.upgrade().is_none_or(|ring| ring.others_stay()));
-        let publishing = Arc::clone(&service).keep_telling(ring.bus(), ring.status().ring);
+        service.set_others_remain(move || weak.upgrade().is_none_or(|ring| ring.others_remain()));
+        let publishing = Arc::clone(&service).run_change_feed(ring.bus(), ring.status().ring);
         let publisher = AbortOnDropHandle::new(tokio::spawn(publishing));
         let cache = CacheClient::new(Arc::new(ring.clone()), limits);
-        let loader = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).keep_loading(cache.clone())));
+        let loader = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).run_backing_stores(cache.clone())));
         ring.ready().await?;
         let node = ring.clone();
-        let comparing = service.keep_comparing(cache.clone(), move || node.copies_held());
+        let comparing = service.run_repair(cache.clone(), move || node.copies_held());
         let comparer = AbortOnDropHandle::new(tokio::spawn(comparing));
         Ok(Self { cache, ring, _sweeper: sweeper, _publisher: publisher, _comparer: comparer, _loader: loader })
     }

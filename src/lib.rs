@@ -72,7 +72,7 @@
 //! 1. [`ring::plan`] computes which node should own the partition, and the coordinator writes that plan to the store.
 //! 2. On each node, [`ring::Machine`] moves the claims towards the plan, and [`node`] executes its actions: it parks
 //!    requests, calls the hooks, transfers the state and writes the claim by compare-and-set.
-//! 3. Every node and client sees the new claim in its watch ([`coord::Follower`]) and updates its routes.
+//! 3. Every node and client sees the new claim in its watch ([`coord::RecordWatcher`]) and updates its routes.
 
 // Code that the front ends share is compiled even if a feature leaves a front end out.
 #![cfg_attr(not(feature = "cli"), allow(dead_code, unused_imports))]

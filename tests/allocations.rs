@@ -29,7 +29,7 @@ async fn local_get_and_set_make_the_expected_allocations() {
     let ring = TestRing::builder().partitions(4).build();
     let node = NodeName::new("node-1").unwrap();
     let config = CacheConfig { memory_bytes: 1 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
-    let service = CacheService::within(config, ring.clock(), ring.process(), ring.chance());
+    let service = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
     let node = ring.add_node("node-1", Arc::new(service)).await;
     ring.settled().await;
     let cache = CacheClient::new(Arc::new(node), LIMITS);
@@ -55,7 +55,7 @@ async fn a_near_cache_hit_does_not_allocate() {
     for name in ["node-1", "node-2"] {
         let node = NodeName::new(name).unwrap();
         let config = CacheConfig { memory_bytes: 1 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
-        let service = CacheService::within(config, ring.clock(), ring.process(), ring.chance());
+        let service = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
         nodes.push(ring.add_node(name, Arc::new(service)).await);
     }
     ring.settled().await;

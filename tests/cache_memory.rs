@@ -98,7 +98,7 @@ fn fill(cache: &CacheService, grants: &[Grant], from: u64, length: fn(u64) -> us
 
 #[test]
 fn resident_memory_stays_within_1_2_times_the_bound_over_values_of_all_sizes() {
-    nats_ring::cli::give_freed_memory_back_at_once();
+    nats_ring::cli::configure_allocator();
     let node = NodeName::new("node-1").unwrap();
     let config = CacheConfig { memory_bytes: BOUND_BYTES, max_value_bytes: MAX_VALUE_BYTES, node };
     let cache = CacheService::new(config, Arc::new(BootClock));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nats_ring::connect::Connection;
 use nats_ring::coord::nats::NatsStore;
 use nats_ring::coord::{
-    Claim, ClaimState, Followed, Follower, Key, PlanRecord, Record, Store, Update, WatchScope, read_meta,
+    Claim, ClaimState, Key, PlanRecord, Record, RecordEvent, RecordWatcher, Store, Update, WatchScope, read_meta,
 };
 use nats_ring::types::{NodeName, RingName};
 
@@ -19,7 +19,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 pub struct Observed {
     _connection: Connection,
-    follower: Follower,
+    follower: RecordWatcher,
     claims: HashMap<usize, Claim>,
     plan: Option<PlanRecord>,
     pub plans: usize,
@@ -36,7 +36,7 @@ impl Observed {
                 && let Ok(Some(_)) = read_meta(&store).await
                 && let Ok(identity) = store.identity().await
             {
-                let follower = Follower::new(Arc::new(store), WatchScope::Ring, identity);
+                let follower = RecordWatcher::new(Arc::new(store), WatchScope::Ring, identity);
                 let (claims, plan) = (HashMap::new(), None);
                 return Self { _connection: connection, follower, claims, plan, plans: 0, changes: 0 };
             }
@@ -46,9 +46,9 @@ impl Observed {
 
     async fn take(&mut self) {
         match self.follower.next().await {
-            Some(Followed::Snapshot(updates)) => updates.into_iter().for_each(|update| self.note(update)),
-            Some(Followed::Change(update)) => self.note(*update),
-            Some(Followed::Reset(reason)) => panic!("the ring began anew: {reason}"),
+            Some(RecordEvent::Snapshot(updates)) => updates.into_iter().for_each(|update| self.note(update)),
+            Some(RecordEvent::Change(update)) => self.note(*update),
+            Some(RecordEvent::Reset(reason)) => panic!("the ring began anew: {reason}"),
             None => panic!("nothing more to see"),
         }
     }

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from ground import Ground, Ring, output, wrk
 
 # The tasks of which a node has one, by their functions.
-SINGLE_TASKS = {"Request reader task": r"Entrance>?::read_own::\{\{closure\}\}", "NATS connection task": r"ProcessFut as .*::poll"}
+SINGLE_TASKS = {"Request reader task": r"Ingress>?::read_own::\{\{closure\}\}", "NATS connection task": r"ProcessFut as .*::poll"}
 CORES = [8, 32]
 
 

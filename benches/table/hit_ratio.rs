@@ -13,7 +13,8 @@ use futures::executor::block_on;
 use nats_ring::cache::{CacheConfig, CacheService};
 use nats_ring::service::{Form, Gate, Grant, Request, Service, Validity};
 use nats_ring::types::{
-    Chance, Epoch, FencingToken, Generation, Incarnation, KeyHash, ManualClock, NodeName, PartitionCount, Process, Time,
+    Epoch, FencingToken, Generation, Incarnation, KeyHash, ManualClock, NodeName, PartitionCount, Process,
+    RandomSource, Time,
 };
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -52,7 +53,7 @@ fn zipf(exponent: f64) -> impl Iterator<Item = u64> {
 fn node(keys: &[u64]) -> (u64, u64) {
     let (clock, partitions) = (Arc::new(ManualClock::default()), PartitionCount::DEFAULT);
     let config = CacheConfig { memory_bytes: MEMORY_BYTES, max_value_bytes: 1024, node: NodeName::new("n").unwrap() };
-    let cache = CacheService::within(config, clock.clone(), Process::real(), Chance::seeded(1));
+    let cache = CacheService::within(config, clock.clone(), Process::real(), RandomSource::seeded(1));
     let incarnation = Incarnation { start: 1, id: Uuid::nil() };
     let token = FencingToken { ring: Uuid::nil(), generation: Generation::new(1), epoch: Epoch::new(1), incarnation };
     let validity = Validity::new(Gate::closed(clock));

@@ -160,7 +160,7 @@ fn capacity_warnings(state: &BucketView, config: &RingConfig) -> Vec<String> {
     if nodes < factor {
         notes.push(format!("too few nodes: partitions have {nodes} of {factor} replicas until more nodes join"));
     }
-    let needed = config.consistency.copies_needed(factor);
+    let needed = config.consistency.replicas_needed(factor);
     if nodes < needed {
         let level = config.consistency;
         notes.push(format!(

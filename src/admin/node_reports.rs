@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::error::AdminError;
 use super::types::{NodeOverview, Overview};
 use crate::rpc::Bus;
-use crate::rpc::status::{CopiesUnderWay, LISTED_MAX, StatusAnswer, Suspended, Waiting};
+use crate::rpc::status::{CatchUpProgress, LISTED_MAX, StatusAnswer, Suspended, WaitingPartition};
 use crate::rpc::subject::{self, Intent};
 use crate::types::{NodeName, PartitionId, RingName};
 
@@ -35,13 +35,13 @@ pub struct SuspendedNode {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct NodeReports {
     /// Replica syncs in flight.
-    pub copies_under_way: CopiesUnderWay,
+    pub copies_under_way: CatchUpProgress,
     /// Suspended nodes.
     pub suspended: Vec<SuspendedNode>,
     /// Number of partitions that are waiting after losing all replicas.
     pub waiting_partitions: usize,
     /// The lowest-numbered waiting partitions.
-    pub waiting: Vec<Waiting>,
+    pub waiting: Vec<WaitingPartition>,
     /// Live nodes that did not respond.
     pub silent: Vec<NodeName>,
 }
@@ -49,7 +49,7 @@ pub struct NodeReports {
 impl NodeReports {
     fn from_responses(responses: Vec<(NodeName, Option<StatusAnswer>)>) -> Self {
         let mut combined = Self::default();
-        let (mut syncs, mut waiting) = (Vec::new(), BTreeMap::<PartitionId, Waiting>::new());
+        let (mut syncs, mut waiting) = (Vec::new(), BTreeMap::<PartitionId, WaitingPartition>::new());
         for (node, response) in responses {
             let Some(response) = response else {
                 combined.silent.push(node);
@@ -61,7 +61,7 @@ impl NodeReports {
             waiting.extend(response.waiting.into_iter().map(|one| (one.partition, one)));
             syncs.push(response.copies_under_way);
         }
-        combined.copies_under_way = CopiesUnderWay::together(syncs, LISTED_MAX);
+        combined.copies_under_way = CatchUpProgress::merge(syncs, LISTED_MAX);
         combined.waiting = waiting.into_values().collect();
         combined.silent.sort();
         combined.suspended.sort_by(|a, b| a.node.cmp(&b.node));
@@ -82,7 +82,7 @@ async fn query_node(
     timeout: Duration,
     node: NodeOverview,
 ) -> (NodeName, Option<StatusAnswer>) {
-    let to = subject::node_start(ring, &node.node, &node.incarnation);
+    let to = subject::node_with_token(ring, &node.node, &node.incarnation);
     let subject = Intent::Status.at(&to);
     let response = bus.request(&subject, Vec::new(), Bytes::new(), STATUS_TIMEOUT.min(timeout)).await;
     let failed = |reason| AdminError::NoAnswer { node: node.node.clone(), reason };
@@ -98,14 +98,14 @@ async fn query_node(
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::rpc::status::Waits;
+    use crate::rpc::status::LossWait;
 
     #[test]
     fn combined_status_deduplicates_partitions_and_lists_silent_nodes() {
         let name = |text: &str| NodeName::new(text).unwrap();
-        let waiting = |partition| Waiting {
+        let waiting = |partition| WaitingPartition {
             partition: PartitionId::new(partition),
-            waits: Waits::until_empty_start(vec![name("x")], 7.5),
+            waits: LossWait::until_empty_start(vec![name("x")], 7.5),
         };
         let response = |node: &str, suspended, partitions: &[u16]| StatusAnswer {
             node: name(node),
@@ -113,7 +113,7 @@ mod tests {
             phase: "active".to_owned(),
             not_ready: None,
             suspended,
-            copies_under_way: CopiesUnderWay { learners: 2, ..CopiesUnderWay::default() },
+            copies_under_way: CatchUpProgress { learners: 2, ..CatchUpProgress::default() },
             waiting_partitions: partitions.len(),
             waiting: partitions.iter().copied().map(waiting).collect(),
         };

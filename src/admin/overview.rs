@@ -6,7 +6,7 @@ use super::types::{
     ConfigView, NodeOverview, NodeState, Overview, OwnershipState, PartitionMove, PartitionOverview,
     ReservationOverview,
 };
-use crate::coord::{ClaimState, KeptPlaces, Lease, LeaseState, MemberState, RingConfig};
+use crate::coord::{ClaimState, Lease, LeaseState, MemberState, PlanReservation, RingConfig};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId, RingName};
 
 pub(super) fn overview(ring: &RingName, state: &BucketView, observed: &LeaseObservation) -> Overview {
@@ -53,7 +53,7 @@ fn reservations(state: &BucketView) -> Vec<ReservationOverview> {
     let is_back =
         |id: &NodeId| plan.is_some_and(|plan| plan.members.iter().any(|m| m.id.node == id.node && m.id != *id));
     let vacant = plan.into_iter().flat_map(|plan| &plan.kept).filter(|reserved| !is_back(&reserved.id));
-    let to_view = |reserved: &KeptPlaces| ReservationOverview {
+    let to_view = |reserved: &PlanReservation| ReservationOverview {
         node: reserved.id.node.clone(),
         places: reserved.partitions.len(),
         for_ms: reserved.return_ms,

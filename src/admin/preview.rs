@@ -8,7 +8,7 @@ use super::bucket_view::BucketView;
 use super::error::AdminError;
 use super::types::{NodeShare, NodeState, PartitionMove, Preview};
 use crate::coord::{LeaseState, PlanMember, Revision};
-use crate::ring::plan::{Wishes, plan_rows};
+use crate::ring::plan::{PlanConstraints, plan_rows};
 use crate::types::{Incarnation, NodeId, NodeName, PartitionId};
 
 /// Computes the plan for `members` and compares it with the current claims.
@@ -16,7 +16,7 @@ fn preview(state: &BucketView, members: &[PlanMember]) -> Result<Preview, AdminE
     let config = state.config_in_force();
     let claim = |partition| state.claims.get(&partition);
     let kept = state.plan.as_ref().map_or(&[][..], |plan| &plan.kept);
-    let rows = plan_rows(state.partitions(), members, claim, |_| false, Wishes { config: &config, kept })
+    let rows = plan_rows(state.partitions(), members, claim, |_| false, PlanConstraints { config: &config, kept })
         .map_err(|error| AdminError::Plan(error.to_string()))?
         .rows;
     let alive = state.live_members();

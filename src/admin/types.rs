@@ -9,7 +9,8 @@ use serde::Serialize;
 use super::error::AdminError;
 use crate::coord::RingConfig;
 use crate::types::{
-    Consistency, CopyRules, Epoch, Factor, Generation, NodeName, OnLoss, PartitionCount, PartitionId, RingName,
+    Consistency, Epoch, Factor, Generation, NodeName, OnLoss, PartitionCount, PartitionId, ReplicationSettings,
+    RingName,
 };
 
 /// The ring's operator-controlled configuration.
@@ -31,7 +32,7 @@ pub struct ConfigView {
 
 impl From<&RingConfig> for ConfigView {
     fn from(config: &RingConfig) -> Self {
-        let CopyRules { replicas, consistency, on_loss } = config.copy_rules();
+        let ReplicationSettings { replicas, consistency, on_loss } = config.replication_settings();
         let (cordoned, pins) = (config.cordoned.clone(), config.pins.clone());
         Self { paused: config.paused, cordoned, pins, replicas, consistency, on_loss }
     }

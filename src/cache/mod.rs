@@ -64,7 +64,7 @@ pub(crate) use client::near::entries::NearStats;
 pub(crate) use client::{batch, selection};
 pub(crate) use model::limits::MAX_PERMIT;
 pub(crate) use model::{content_type, merge, number, tags};
-pub(crate) use protocol::{command, json, misnamed_fields as meant, table};
+pub(crate) use protocol::{command, json, misnamed_fields, table};
 
 /// Former name of [`EntryTotals`].
 #[doc(hidden)]

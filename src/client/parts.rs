@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::error::ClientError;
 use crate::coord::{Meta, Store, StoreIdentity, read_meta};
 use crate::rpc::Bus;
-use crate::types::{Chance, Clock, RingName};
+use crate::types::{Clock, RandomSource, RingName};
 
 /// A client's dependencies, injected so that tests can use in-memory fakes.
 #[derive(Clone)]
@@ -19,7 +19,7 @@ pub struct ClientParts {
     /// For deadlines.
     pub clock: Arc<dyn Clock>,
     /// Random number generator for jitter.
-    pub chance: Chance,
+    pub chance: RandomSource,
 }
 
 /// The ring's metadata and the identity of the store that holds it.

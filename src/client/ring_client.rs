@@ -15,7 +15,7 @@ use crate::connect::{Connection, Nats};
 use crate::coord::nats::NatsStore;
 use crate::rpc::nats::NatsBus;
 use crate::rpc::{CallError, CallOptions, Caller, OneCall, Reply, Resend, Route, RoutedCall};
-use crate::types::{BootClock, Chance, NodeId, PartitionCount, PartitionId, ReadFrom, RingName};
+use crate::types::{BootClock, NodeId, PartitionCount, PartitionId, RandomSource, ReadFrom, RingName};
 
 /// Timeout for the initial load of the partition owners.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,7 +63,7 @@ impl RingClient {
             store: Arc::new(store),
             bus,
             clock: Arc::new(BootClock),
-            chance: Chance::real(),
+            chance: RandomSource::real(),
         })
         .await
     }
@@ -163,7 +163,7 @@ impl Caller for RingClient {
         if self.inner.stop.is_cancelled() {
             return Err(self.closed(router.partition(&key)));
         }
-        router.call_owner((key, operation, payload), options).await
+        router.call_owner(key, operation, payload, options).await
     }
 
     async fn read_from(

@@ -13,7 +13,7 @@ use futures::FutureExt;
 use tokio::sync::watch;
 
 use super::parts::{ClientParts, FoundRing};
-use crate::coord::{Followed, Follower, Key, Meta, Record, Revision, Update, WatchScope};
+use crate::coord::{Key, Meta, Record, RecordEvent, RecordWatcher, Revision, Update, WatchScope};
 use crate::rpc::{RouteTable, Router, RouterParts};
 use crate::types::{Epoch, KeyHash, NodeId, PartitionCount, PartitionId};
 
@@ -153,8 +153,9 @@ impl Routing {
 
     /// Applies claim updates until the store is reset or the ring's metadata changes.
     async fn follow(&self, found: &FoundRing) -> FollowEnd {
-        let mut follower = Follower::new(Arc::clone(&self.parts.store), WatchScope::Routes, found.identity.clone())
-            .with_chance(self.parts.chance.clone());
+        let mut follower =
+            RecordWatcher::new(Arc::clone(&self.parts.store), WatchScope::Routes, found.identity.clone())
+                .with_rng(self.parts.chance.clone());
         let router = self.router();
         let mut claims = ClaimTracker::default();
         let replicas = Arc::clone(&claims.replicas);
@@ -163,20 +164,20 @@ impl Routing {
         }));
         while let Some(followed) = follower.next().await {
             let updates = match &followed {
-                Followed::Snapshot(updates) => updates.as_slice(),
-                Followed::Change(update) => std::slice::from_ref(update.as_ref()),
-                Followed::Reset(reason) => return FollowEnd::Reset(reason.clone()),
+                RecordEvent::Snapshot(updates) => updates.as_slice(),
+                RecordEvent::Change(update) => std::slice::from_ref(update.as_ref()),
+                RecordEvent::Reset(reason) => return FollowEnd::Reset(reason.clone()),
             };
             if let Some(meta) = changed_meta(updates, &found.meta) {
                 return FollowEnd::Meta(Box::new(meta));
             }
             match followed {
-                Followed::Snapshot(updates) => {
+                RecordEvent::Snapshot(updates) => {
                     router.table().update(claims.snapshot(found.meta.partitions, updates));
                     self.loaded.send_replace(true);
                 }
-                Followed::Change(update) => router.table().update(claims.change(*update)),
-                Followed::Reset(_) => {}
+                RecordEvent::Change(update) => router.table().update(claims.change(*update)),
+                RecordEvent::Reset(_) => {}
             }
         }
         FollowEnd::Reset("the watch ended".to_owned())

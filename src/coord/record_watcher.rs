@@ -101,7 +101,7 @@ impl RecordWatcher {
     }
 
     /// Takes up to `max` claim changes that are already queued, so that a lagging consumer can batch them.
-    pub(crate) fn waiting_claims(&mut self, max: usize) -> Vec<Update> {
+    pub(crate) fn take_queued_claims(&mut self, max: usize) -> Vec<Update> {
         let Some(items) = &mut self.items else { return Vec::new() };
         let is_claim = |item: &WatchItem| matches!(item, WatchItem::Change(entry) if entry.key.starts_with("own."));
         let waiting = || match Pin::new(&mut *items).next_if(is_claim).now_or_never()?? {

@@ -2,6 +2,8 @@
 //!
 //! A record in any other format than `FORMAT` is rejected, never interpreted.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
@@ -101,6 +103,13 @@ pub struct Lease {
     /// Set if the incarnation began in a generation after the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed: Option<RejoinInfo>,
+}
+
+impl Lease {
+    /// Estimates how long the lease was held after renewal number `beat`, at six renewals per lease duration.
+    pub(crate) fn held_since(&self, beat: u64) -> Duration {
+        Duration::from_millis(self.beat.saturating_sub(beat).saturating_mul(self.lease_ms) / 6)
+    }
 }
 
 /// Recovery information that an incarnation publishes after metadata loss.

@@ -31,16 +31,6 @@ use crate::cache::CacheStats;
 use crate::metrics::{Gauges, SampledMetric};
 use crate::node::Status;
 
-/// Forwards to `serve_with`.
-pub(crate) async fn serve_over(
-    listener: tokio::net::TcpListener,
-    app: (AppSlot, Option<std::sync::Arc<TlsFiles>>),
-    limits: ConnectionLimits,
-    ends: (tokio_util::sync::CancellationToken, impl Future<Output = ()>),
-) -> ServeEnd {
-    serve_with(listener, app.0, app.1, limits, ends.0, ends.1).await
-}
-
 /// The former name of [`cache_metrics`].
 #[doc(hidden)]
 #[deprecated(since = "0.3.0", note = "renamed to `cache_metrics`")]

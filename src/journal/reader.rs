@@ -11,7 +11,7 @@ use super::entry::{JournalEntry, timestamp};
 use super::query::JournalQuery;
 use crate::connect::Connection;
 use crate::coord::StoreError;
-use crate::coord::nats::journal::{JournalStart, JournalStream, Recorded, StreamReader};
+use crate::coord::nats::journal::{JournalStart, JournalStream, StoredJournalEntry, StreamReader};
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, RingName};
 
@@ -88,7 +88,7 @@ impl Journal {
 
     async fn fill(&self, reader: &mut StreamReader, query: &JournalQuery) -> Result<JournalPage, StoreError> {
         let (mut page, mut bytes, mut scanned) = (JournalPage::default(), 0, 0);
-        while let Some(Recorded { at, sequence, entry }) = reader.next().await? {
+        while let Some(StoredJournalEntry { at, sequence, entry }) = reader.next().await? {
             if query.until.is_some_and(|until| at > until) {
                 break;
             }

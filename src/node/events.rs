@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::broadcast;
 
-use crate::ring::{Event, MemberChange, PlacesEnd};
+use crate::ring::{Event, MemberChange, ReservationEnd};
 use crate::types::NodeName;
 
 /// Events buffered per subscriber. A subscriber that falls further behind loses the oldest, and receives their count.
@@ -81,10 +81,10 @@ fn log(node: &NodeName, event: &Event) {
                 "reserving the offline node's replica assignments until it returns"
             );
         }
-        Event::PlacesEnded { node: other, end: PlacesEnd::Returned } => {
+        Event::PlacesEnded { node: other, end: ReservationEnd::Returned } => {
             tracing::info!(%node, back = %other, "node returned to its reserved replica assignments");
         }
-        Event::PlacesEnded { node: other, end: PlacesEnd::GivenUp } => {
+        Event::PlacesEnded { node: other, end: ReservationEnd::GivenUp } => {
             tracing::info!(
                 %node, away = %other,
                 "the offline node's replica assignments are no longer reserved; reassigning them"

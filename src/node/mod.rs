@@ -25,9 +25,9 @@ mod replication;
 pub use crate::ring::Event;
 pub(crate) use crate::ring::MemberChange;
 pub use base::{
-    CopiesUnderWay, CopyStatus, FullSyncLimits, InitialRingSettings, LaterAnswer, LearnerStatus, MemberStatus,
-    MoveStatus, NodeParts, PartitionState, PartitionStatus, Phase, RejoinSettings, ReservationStatus, RingShape,
-    ShortOfMemory, Status, Suspended, Waits, WaitsFor,
+    CatchUpProgress, FullSyncLimits, InitialRingSettings, LaterAnswer, LearnerStatus, LossWait, LossWaitKind,
+    MemberStatus, MoveStatus, NodeParts, PartitionLearner, PartitionState, PartitionStatus, Phase, RejoinSettings,
+    ReservationStatus, RingShape, ShortOfMemory, Status, Suspended,
 };
 pub use driver::NodeError;
 pub use handle::{DEFAULT_LEASE, NodeBuilder, Queries, Ring, StartError, WeakRing};
@@ -52,3 +52,8 @@ pub type PlacesKept = ReservationStatus;
 #[doc(hidden)]
 #[deprecated(since = "0.3.0", note = "renamed to `RejoinSettings`")]
 pub type Returning = RejoinSettings;
+
+/// Former names of re-exported types.
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::rpc::status::{CopiesUnderWay, CopyStatus, Waits, WaitsFor};

@@ -174,10 +174,3 @@ impl LeaseObserver {
         self.received.get(node).map_or(Duration::ZERO, |(_, at)| now.since(*at))
     }
 }
-
-impl Lease {
-    /// Estimates how long the lease was held after renewal number `beat`, at six renewals per lease duration.
-    pub(crate) fn held_since(&self, beat: u64) -> Duration {
-        Duration::from_millis(self.beat.saturating_sub(beat).saturating_mul(self.lease_ms) / 6)
-    }
-}

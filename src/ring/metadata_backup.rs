@@ -15,7 +15,7 @@ use crate::types::{Epoch, Generation, Incarnation, NodeName, PartitionId};
 /// The newest records seen by any incarnation of this process, or loaded from an earlier process's files. The fields
 /// are a persisted format.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Remembered {
+pub(crate) struct MetadataBackup {
     pub(super) claims: BTreeMap<PartitionId, KnownClaim>,
     pub(super) plan: Option<PlanRecord>,
     pub(crate) config: Option<RingConfig>,
@@ -42,7 +42,7 @@ pub(super) fn plan_order(plan: &PlanRecord) -> (Generation, u64) {
     (plan.generation, plan.version)
 }
 
-impl Remembered {
+impl MetadataBackup {
     /// Merges in the records of `view`, keeping the newer of each.
     pub(super) fn merge_view(mut self, view: &View) -> Self {
         for (partition, seen) in &view.claims {

@@ -18,7 +18,7 @@ pub(crate) use event::{RESTORE_FAILED, SNAPSHOT_FAILED};
 pub use io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId};
 pub use machine::Machine;
 pub(crate) use machine::StaleRecords;
-pub(crate) use metadata_backup::Remembered;
+pub(crate) use metadata_backup::MetadataBackup;
 pub use report::{
     CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, ReservationReport, Wait, WaitReport,
 };

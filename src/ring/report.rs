@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::coord::Member;
-use crate::types::{CopyRules, Epoch, NodeName, PartitionId};
+use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings};
 
 /// A snapshot of this node's status and its view of the ring.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -31,7 +31,7 @@ pub struct MachineReport {
     /// The partitions that have lost all their replicas.
     pub waits: Vec<(PartitionId, WaitReport)>,
     /// The configured replication settings.
-    pub rules: CopyRules,
+    pub rules: ReplicationSettings,
     /// The replication factor, capped at the number of non-draining members.
     pub copies_wanted: usize,
     /// Replica assignments reserved for nodes that may return.

@@ -32,11 +32,8 @@ pub use wire::{Bus, BusError, Headers, Message, RequestError, Source, Subscripti
 pub use wire::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
 pub use wire::{drain, envelope, status, subject};
 
-/// The node's half of the reply relay.
-pub(crate) mod way_back {
-    pub(crate) use super::server::relayed_response as to_client;
-    pub(crate) use super::wire::reply_relay::parse_relay_token;
-}
+pub(crate) use server::relayed_response;
+pub(crate) use wire::reply_relay::parse_relay_token;
 
 /// Former name of [`CallOptions`].
 #[doc(hidden)]

@@ -64,7 +64,8 @@ impl JournalBuffer {
     /// Records that a request failed with this error.
     pub(crate) fn record_rejection(
         &self,
-        (operation, partition): (&str, PartitionId),
+        operation: &str,
+        partition: PartitionId,
         code: &str,
         reason: &dyn std::fmt::Display,
     ) {

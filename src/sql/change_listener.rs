@@ -10,7 +10,7 @@ use futures::StreamExt;
 
 use super::driver::Engine;
 use crate::cache::{CacheClient, Selection};
-use crate::types::panics;
+use crate::types::run_catching_panic;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
@@ -18,7 +18,12 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Listens on `channel` and evicts keys, restarting after a panic. `database` is the name for the log.
 pub(super) async fn run(engine: &Engine, database: &str, channel: &str, prefix: &str, cache: &CacheClient) {
     let mut is_first = true;
-    while panics("database change listener", eviction_loop(engine, database, channel, prefix, cache, is_first)).await {
+    while run_catching_panic(
+        "database change listener",
+        eviction_loop(engine, database, channel, prefix, cache, is_first),
+    )
+    .await
+    {
         is_first = false;
     }
 }
@@ -67,7 +72,7 @@ async fn evict(cache: &CacheClient, key: String) {
 async fn invalidate_prefix(cache: &CacheClient, prefix: &str) {
     let all =
         if prefix.is_empty() { Selection::All } else { Selection::Prefix(Bytes::copy_from_slice(prefix.as_bytes())) };
-    for partition in cache.owned() {
+    for partition in cache.owned_partitions() {
         if let Err(error) = cache.invalidate_in(partition, &all).await {
             tracing::warn!(%error, "cannot invalidate entries whose rows may have changed; cached values may be stale");
         }

@@ -8,7 +8,7 @@ use super::database::Database;
 use super::driver::Engine;
 use super::model::statements::RowStatements;
 use super::model::{CheckError, ColumnValue, DatabaseError, RefusedRow, RowChange, Rows, StoreTurn};
-use crate::cache::{ContentType, Turn, WriteError, Writer, Written};
+use crate::cache::{ContentType, WriteError, WriteFence, Writer, Written};
 use crate::types::Version;
 
 /// Writes rows for a [`BackingStore`](crate::cache::BackingStore). See [`Database::write`].
@@ -117,7 +117,7 @@ impl RowWriter {
         Ok(RowChange { key, value: value.transpose()? })
     }
 
-    fn store_turn(&self, turn: Turn) -> StoreTurn<'_> {
+    fn store_turn(&self, turn: WriteFence) -> StoreTurn<'_> {
         StoreTurn { store: &self.store, table: self.rows.table(), prefix: self.rows.prefix(), turn }
     }
 
@@ -128,7 +128,7 @@ impl RowWriter {
 
 #[async_trait]
 impl Writer for RowWriter {
-    async fn begin(&self, turn: Turn) -> Result<Version, WriteError> {
+    async fn begin(&self, turn: WriteFence) -> Result<Version, WriteError> {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
@@ -141,7 +141,7 @@ impl Writer for RowWriter {
         }
     }
 
-    async fn write(&self, turn: Turn, writes: &[Written]) -> Result<(), WriteError> {
+    async fn write(&self, turn: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
         let Some(last_version) = writes.last().map(|last| last.version) else { return Ok(()) };
         let mut rows = Vec::with_capacity(writes.len());
         for (number, write) in writes.iter().enumerate() {
@@ -172,7 +172,7 @@ impl Writer for RowWriter {
         }
     }
 
-    async fn keep_refused(&self, _: Turn, refused: &Written, reason: &str) -> Result<(), WriteError> {
+    async fn keep_refused(&self, _: WriteFence, refused: &Written, reason: &str) -> Result<(), WriteError> {
         // Database text cannot contain NUL bytes.
         let key = String::from_utf8_lossy(&refused.key).replace('\0', "\u{fffd}");
         let value = refused.entry.as_ref().map(|(value, _)| String::from_utf8_lossy(value).replace('\0', ""));

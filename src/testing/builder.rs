@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::clock::SimulatedClock;
 use super::observer::Observer;
 use super::ring::TestRing;
-use crate::node::{Copying, DEFAULT_LEASE, Returning};
+use crate::node::{DEFAULT_LEASE, FullSyncLimits, RejoinSettings};
 use crate::ring::Timing;
 use crate::rpc::server::ServerLimits;
 use crate::types::{KeyHash, NodeName, PartitionCount, RingName};
@@ -22,8 +22,8 @@ pub struct TestRingBuilder {
     pub(super) partitions: PartitionCount,
     pub(super) key_hash: KeyHash,
     pub(super) timing: Timing,
-    pub(super) copying: Copying,
-    pub(super) returning: Returning,
+    pub(super) copying: FullSyncLimits,
+    pub(super) returning: RejoinSettings,
     pub(super) keep_every: Option<Duration>,
     pub(super) seed: u64,
     pub(super) store_delay: Duration,
@@ -37,8 +37,8 @@ impl Default for TestRingBuilder {
             partitions: partition_count(DEFAULT_PARTITIONS),
             key_hash: KeyHash::default(),
             timing: Timing::for_lease(DEFAULT_LEASE),
-            copying: Copying::default(),
-            returning: Returning::default(),
+            copying: FullSyncLimits::default(),
+            returning: RejoinSettings::default(),
             keep_every: None,
             seed: 1,
             store_delay: DEFAULT_STORE_DELAY,
@@ -91,19 +91,35 @@ impl TestRingBuilder {
 
     /// Sets the limits for replication between nodes.
     #[must_use]
-    pub fn copying(mut self, copying: Copying) -> Self {
-        self.copying = copying;
+    pub fn full_sync_limits(mut self, limits: FullSyncLimits) -> Self {
+        self.copying = limits;
         self
+    }
+
+    /// The former name of [`Self::full_sync_limits`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `full_sync_limits`")]
+    #[must_use]
+    pub fn copying(self, limits: FullSyncLimits) -> Self {
+        self.full_sync_limits(limits)
     }
 
     /// Sets how the ring handles nodes that return after a short absence.
     #[must_use]
-    pub fn returning(mut self, returning: Returning) -> Self {
-        self.returning = returning;
+    pub fn rejoin_settings(mut self, settings: RejoinSettings) -> Self {
+        self.returning = settings;
         self
     }
 
-    /// Makes running nodes persist their replicas at this interval, in the real directory [`Returning::keep`].
+    /// The former name of [`Self::rejoin_settings`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `rejoin_settings`")]
+    #[must_use]
+    pub fn returning(self, settings: RejoinSettings) -> Self {
+        self.rejoin_settings(settings)
+    }
+
+    /// Makes running nodes persist their replicas at this interval, in the real directory [`RejoinSettings::keep`].
     #[must_use]
     pub fn keep_every(mut self, every: Option<Duration>) -> Self {
         self.keep_every = every;

@@ -14,7 +14,7 @@ use super::link::Link;
 use super::observer::{NodeProcess, Observed, ProcessChange};
 use super::store_connection::{DelayRange, SimulatedStore, StoreConnection};
 use crate::coord::mem::MemStore;
-use crate::node::{CreatedWith, NodeParts, Ring};
+use crate::node::{InitialRingSettings, NodeParts, Ring};
 use crate::rpc::Message;
 use crate::rpc::mem::{MemBus, MemSwitch, Tap};
 use crate::rpc::server::RequestObserver;
@@ -125,7 +125,7 @@ pub(super) fn build_fakes(
         http: None,
         partitions: settings.partitions,
         key_hash: settings.key_hash,
-        created_with: CreatedWith::default(),
+        created_with: InitialRingSettings::default(),
         timing: settings.timing.clone(),
         service,
         store: Arc::new(simulated_store(0, Some(bus.clone()))),
@@ -192,7 +192,7 @@ impl NodeControls {
         let [link, heartbeat] = links;
         let connected = link != Link::Down;
         self.bus.set_connected(connected);
-        self.bus.set_carries(link.carries_out(), link.carries_in());
+        self.bus.set_link_open(link.carries_out(), link.carries_in());
         self.connected.send_if_modified(|known| std::mem::replace(known, connected) != connected);
         self.env.observe(&Observed::Connection { of: &self.node_process, link, heartbeat });
     }

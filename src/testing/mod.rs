@@ -172,9 +172,14 @@ pub use link::Link;
 pub use observer::{NodeProcess, Observed, ObservedWrite, Observer, ProcessChange, StoreChange};
 pub use ring::{TestRing, Unsettled};
 
-pub use crate::rpc::mem::{BusFaults, BusFired};
+pub use crate::rpc::mem::{BusFaultCounts, BusFaults};
 
 /// The name of [`ObservedWrite`] in release 0.2.
 #[doc(hidden)]
 #[deprecated(since = "0.3.0", note = "renamed to `ObservedWrite`")]
 pub type Write = ObservedWrite;
+
+/// The former name of [`BusFaultCounts`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `BusFaultCounts`")]
+pub type BusFired = BusFaultCounts;

@@ -20,7 +20,7 @@ use crate::coord::mem::MemStore;
 use crate::coord::{Key, Record, end_lease};
 use crate::node::{NodeError, Ring};
 use crate::rpc::mem::{MemBus, MemSwitch};
-use crate::rpc::{Bus, CallError, Caller, How, Message, Reply, RequestError, Resend, subject};
+use crate::rpc::{Bus, CallError, CallOptions, Caller, Message, Reply, RequestError, Resend, subject};
 use crate::service::Service;
 use crate::types::{Clock, Epoch, KeyHash, NodeName, PartitionId, Process, RandomSource, ReadFrom};
 
@@ -82,7 +82,7 @@ impl TestRing {
         let rng = RandomSource::seeded(settings.seed);
         let observer = OptionalObserver(settings.observer.clone());
         let env = SimEnvironment::new(clock, MemStore::new(rng.number()), rng.fork(), observer);
-        let switch = MemSwitch::under(rng.number(), env.process.clone());
+        let switch = MemSwitch::with_process(rng.number(), env.process.clone());
         let (members, processes, outage) = (TestMembers::default(), Mutex::default(), Mutex::new(Link::Up));
         Self { settings, env, switch, members, processes, outage, rng, records: Mutex::default() }
     }
@@ -292,7 +292,7 @@ impl TestRing {
     /// Like `crash`, but a supervisor sees the exit and ends the node's lease.
     pub async fn crash_supervised(&self, name: &str) {
         let seen =
-            self.with_member(name, |member| member.ring.life().map(|node_id| (node_id, member.supervisor_store())));
+            self.with_member(name, |member| member.ring.node_id().map(|node_id| (node_id, member.supervisor_store())));
         self.crash(name).await;
         if let Some((node_id, store)) = seen {
             self.env.process.spawn(async move {
@@ -438,10 +438,16 @@ struct AnyNode {
 #[async_trait]
 impl Caller for AnyNode {
     async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError> {
-        self.call_with(key, operation, payload, How { timeout, resend: Resend::Never }).await
+        self.call_with(key, operation, payload, CallOptions { timeout, resend: Resend::Never }).await
     }
 
-    async fn call_with(&self, key: Bytes, operation: &str, payload: Bytes, how: How) -> Result<Reply, CallError> {
+    async fn call_with(
+        &self,
+        key: Bytes,
+        operation: &str,
+        payload: Bytes,
+        how: CallOptions,
+    ) -> Result<Reply, CallError> {
         self.pick().call_with(key, operation, payload, how).await
     }
 

@@ -130,7 +130,7 @@ impl SimulatedStore {
         }
         wait(fate.outbound_delay).await;
         if let Some(bus) = &self.bus {
-            bus.made_round_trip();
+            bus.simulate_round_trip();
         }
         let outcome = self.env.decide(&write, &fate).await?;
         wait(response_delay).await;

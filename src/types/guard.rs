@@ -79,19 +79,20 @@ guards! {
     ///
     /// Without it: a node is evicted while it may still act.
     FullLeaseSilence = "full-lease-silence",
-    /// An observer restarts its timers after a heartbeat gap of over 1/3 lease (`ring::machine::life`).
+    /// An observer restarts its timers after a heartbeat gap of over 1/3 lease (`ring::machine::lifecycle::own_lease`).
     ///
     /// Without it: an observer that missed renewals evicts healthy nodes.
     ObserverGap = "observer-gap",
-    /// An observer restarts its timers after reconnecting (`ring::machine::life`).
+    /// An observer restarts its timers after reconnecting (`ring::machine::lifecycle::own_lease`).
     ///
     /// Without it: renewals missed while disconnected count as silence.
     ObserverReconnect = "observer-reconnect",
-    /// An observer restarts its timers after a rejected eviction (`ring::machine::coordinate`).
+    /// An observer restarts its timers after a rejected eviction (`ring::machine::coordinator::failure_detector`).
     ///
     /// Without it: the observer retries at once with a stale view.
     ObserverConflict = "observer-conflict",
-    /// An observer evicts only within 1/6 lease of its own last acknowledgement (`ring::machine::coordinate`).
+    /// An observer evicts only within 1/6 lease of its own last acknowledgement
+    /// (`ring::machine::coordinator::failure_detector`).
     ///
     /// Without it: a NATS outage causes evictions.
     JudgeWhileHeard = "judge-while-heard",
@@ -99,11 +100,11 @@ guards! {
     ///
     /// Without it: the node drops the transferred state, and then its claim is applied.
     UnsettledClaim = "unsettled-claim",
-    /// When an aborting claim is rejected, the watch decides who won (`ring::machine::partition`).
+    /// When an aborting claim is rejected, the watch decides who won (`ring::machine::state::partition`).
     ///
     /// Without it: a spurious rejection during a leader change makes the owner drop its state.
     ConflictOfAbandoned = "conflict-of-abandoned",
-    /// A node subscribes to a partition's subject before claiming it (`node::executor`).
+    /// A node subscribes to a partition's subject before claiming it (`node::driver::executor`).
     ///
     /// Without it: plain clients find no subscriber for an owned partition.
     SubscribeFirst = "subscribe-first",
@@ -111,19 +112,19 @@ guards! {
     ///
     /// Without it: requests that arrive during a handoff fail.
     ForwardAfterSwitch = "forward-after-switch",
-    /// A closing subscription is read until no message can be in flight (`node::entrance`).
+    /// A closing subscription is read until no message can be in flight (`node::ingress::subscriptions`).
     ///
     /// Without it: requests in flight to an old owner or a leaving node are lost.
     LetGoWithoutLoss = "let-go-without-loss",
-    /// A leaving node waits until its peers know the new owners (`node::executor`).
+    /// A leaving node waits until its peers know the new owners (`node::driver::executor`).
     ///
     /// Without it: requests are forwarded to a node that has left.
     Farewell = "farewell",
-    /// Heartbeats stop once the data connection has been down for half a lease (`ring::machine::life`).
+    /// Heartbeats stop once the data connection has been down for half a lease (`ring::machine::lifecycle::own_lease`).
     ///
     /// Without it: an unreachable node keeps its partitions.
     BeatsNeedData = "beats-need-data",
-    /// A held claim is taken over only if its owner is in `plan.gone` (`ring::machine::partition`).
+    /// A held claim is taken over only if its owner is in `plan.gone` (`ring::machine::partition::takeover`).
     ///
     /// Without it: a partition is taken from a live owner.
     TakeoverByPlan = "takeover-by-plan",
@@ -135,51 +136,53 @@ guards! {
     ///
     /// Without it: a node counts as dead before the coordinator has seen its lease.
     AbsentLease = "absent-lease",
-    /// The coordinator plans only after seeing all leases (`ring::machine::coordinate`).
+    /// The coordinator plans only after seeing all leases (`ring::machine::coordinator`).
     ///
     /// Without it: members whose leases are unseen lose their partitions.
     AllLeasesSeen = "all-leases-seen",
-    /// After handing out its state, an owner resumes only by claiming a new epoch (`ring::machine::moves`).
+    /// After handing out its state, an owner resumes only by claiming a new epoch
+    /// (`ring::machine::partition::handoff`).
     ///
     /// Without it: the owner and the target both serve, and writes are lost.
     AbandonByClaim = "abandon-by-claim",
-    /// An offer revokes the grant for its epoch (`ring::machine::moves`).
+    /// An offer revokes the grant for its epoch (`ring::machine::partition::handoff`).
     ///
     /// Without it: the service's background work continues alongside the new owner.
     RevokeAtOffer = "revoke-at-offer",
-    /// Running requests finish before `on_release` and the state transfer (`ring::machine::moves`).
+    /// Running requests finish before `on_release` and the state transfer (`ring::machine::partition::handoff`).
     ///
     /// Without it: a write made after the snapshot is acknowledged and lost.
     FinishRunning = "finish-running",
-    /// A node renews only the lease of its own incarnation (`ring::machine::life`).
+    /// A node renews only the lease of its own incarnation (`ring::machine::lifecycle::own_lease`).
     ///
     /// Without it: two processes with one name renew the same lease.
     OwnIncarnation = "own-incarnation",
-    /// A name with a live lease is taken only after a full lease without renewal (`ring::machine::life`).
+    /// A name with a live lease is taken only after a full lease without renewal
+    /// (`ring::machine::lifecycle::own_lease`).
     ///
     /// Without it: a second process displaces the running node.
     NameObserved = "name-observed",
-    /// A starting process exits if it sees its name's lease being renewed (`ring::machine::life`).
+    /// A starting process exits if it sees its name's lease being renewed (`ring::machine::lifecycle::own_lease`).
     ///
     /// Without it: the process waits forever without an error.
     LiveNameRefused = "live-name-refused",
-    /// Each incarnation of a name has a higher start number (`ring::machine::life`).
+    /// Each incarnation of a name has a higher start number (`ring::machine::lifecycle::own_lease`).
     ///
     /// Without it: incarnations cannot be ordered by age.
     StartGrows = "start-grows",
-    /// After metadata loss, the ring starts a new generation (`node::meta`).
+    /// After metadata loss, the ring starts a new generation (`node::membership::meta`).
     ///
     /// Without it: epochs and fencing tokens repeat.
     NextGeneration = "next-generation",
-    /// After metadata loss, nodes wait a full lease before acquiring one (`ring::machine::life`).
+    /// After metadata loss, nodes wait a full lease before acquiring one (`ring::machine::lifecycle`).
     ///
     /// Without it: a node claims a partition that its old owner still serves.
     HoldOff = "hold-off",
-    /// Service calls for one partition run serially, in request order (`node::hooks`).
+    /// Service calls for one partition run serially, in request order (`node::handoff::hooks`).
     ///
     /// Without it: a discard runs after the restore that should follow it.
     HookOrder = "hook-order",
-    /// A node discards the state of a partition that it has lost (`node::executor`).
+    /// A node discards the state of a partition that it has lost (`node::driver::executor`).
     ///
     /// Without it: stale state reappears when the partition returns.
     DiscardAfterLoss = "discard-after-loss",
@@ -191,7 +194,7 @@ guards! {
     ///
     /// Without it: a request executes twice.
     RetryOnlyUnexecuted = "retry-only-unexecuted",
-    /// The duration of a transfer is subtracted from TTLs (`node::hooks`).
+    /// The duration of a transfer is subtracted from TTLs (`node::handoff::hooks`).
     ///
     /// Without it: each handoff extends the life of entries.
     TransferAge = "transfer-age",
@@ -199,15 +202,15 @@ guards! {
     ///
     /// Without it: a node that was replaced unawares starts its service.
     NoHookWhileSuspended = "no-hook-while-suspended",
-    /// A node closes its gate before giving up its lease (`ring::machine::leaving`).
+    /// A node closes its gate before giving up its lease (`ring::machine::lifecycle::shutdown`).
     ///
     /// Without it: others take over from a node that still executes.
     GateShutBeforeLeft = "gate-shut-before-left",
-    /// A handoff that takes too long is aborted (`ring::machine::moves`).
+    /// A handoff that takes too long is aborted (`ring::machine::partition::handoff`).
     ///
     /// Without it: a lost message leaves a partition parked forever.
     MoveDeadline = "move-deadline",
-    /// A node gives up its lease if a hook exceeds its time limit (`ring::machine::hooks`).
+    /// A node gives up its lease if a hook exceeds its time limit (`ring::machine::partition::hooks`).
     ///
     /// Without it: the partition stays parked while the hook hangs.
     HookLimit = "hook-limit",
@@ -247,31 +250,31 @@ guards! {
     ///
     /// Without it: a write already included in the snapshot is applied twice.
     NewestWins = "newest-wins",
-    /// Only a member of the recorded in-sync set takes over (`ring::machine::recovery`).
+    /// Only a member of the recorded in-sync set takes over (`ring::machine::partition::takeover`).
     ///
     /// Without it: the partition restarts without acknowledged writes.
     TakeoverByMember = "takeover-by-member",
-    /// The in-sync set lists incarnations, not node names (`ring::machine::recovery`).
+    /// The in-sync set lists incarnations, not node names (`ring::machine::partition::takeover`).
     ///
     /// Without it: a restarted, empty node takes over as if it had the data.
     MemberByIncarnation = "member-by-incarnation",
-    /// Both sets start acknowledging before a set change is sent (`ring::machine::copies`).
+    /// Both sets start acknowledging before a set change is sent (`ring::machine::partition::replica_set`).
     ///
     /// Without it: a new member lacks writes acknowledged during the change.
     PendingBeforeChange = "pending-before-change",
-    /// A set change is sent only once new members have all earlier writes (`ring::machine::copies`).
+    /// A set change is sent only once new members have all earlier writes (`ring::machine::partition::replica_set`).
     ///
     /// Without it: a new member lacks the last writes before the change.
     JoinedBeforeChange = "joined-before-change",
-    /// A set change that timed out is retried until its outcome is known (`ring::machine::copies`).
+    /// A set change that timed out is retried until its outcome is known (`ring::machine::partition::replica_set`).
     ///
     /// Without it: the recorded set includes nodes that no longer receive writes.
     UnsettledSet = "unsettled-set",
-    /// A learner joins the set only after catching up (`ring::machine::copies`).
+    /// A learner joins the set only after catching up (`ring::machine::partition::replica_set`).
     ///
     /// Without it: writes wait for a full sync, which repeatedly times out.
     CaughtUpFirst = "caught-up-first",
-    /// Only progress reported since a follower was last added counts (`ring::machine::copies`).
+    /// Only progress reported since a follower was last added counts (`ring::machine::partition::followers`).
     ///
     /// Without it: a follower is credited with data that it may have dropped.
     CaughtUpSince = "caught-up-since",
@@ -287,35 +290,36 @@ guards! {
     ///
     /// Without it: an isolated set serves alongside its empty replacement.
     SuspendLimit = "suspend-limit",
-    /// A lost replicated partition restarts empty only after 11 leases (`ring::machine::recovery`).
+    /// A lost replicated partition restarts empty only after 11 leases (`ring::machine::partition::takeover`).
     ///
     /// Without it: the empty partition starts while an isolated set still serves.
     WaitBeforeEmptyStart = "wait-before-empty-start",
-    /// After metadata loss, planning waits for all previous members or 12 leases (`ring::machine::former`).
+    /// After metadata loss, planning waits for all previous members or 12 leases
+    /// (`ring::machine::generation::fencing`).
     ///
     /// Without it: an isolated set serves alongside the new owners.
     FormerSetsEnd = "former-sets-end",
-    /// An ended lease is retained while the plan or a claim names it (`ring::machine::stale`).
+    /// An ended lease is retained while the plan or a claim names it (`ring::machine::coordinator::gc`).
     ///
     /// Without it: nothing proves that the owner is dead, so no takeover happens.
     KeepWhileNamed = "keep-while-named",
-    /// After metadata loss, nodes restore the claims they remember (`ring::machine::restore`).
+    /// After metadata loss, nodes restore the claims they remember (`ring::machine::generation::restore`).
     ///
     /// Without it: every partition restarts empty although its replicas exist.
     PutBack = "put-back",
-    /// Invalidations are replicated (`cache::copies`).
+    /// Invalidations are replicated (`cache::engine::replica`).
     ///
     /// Without it: invalidated entries reappear after a takeover.
     InvalidateCopies = "invalidate-copies",
-    /// Near-cache staleness counts from when the poll for changes was *sent* (`cache::near`).
+    /// Near-cache staleness counts from when the poll for changes was *sent* (`cache::client::near::entries`).
     ///
     /// Without it: a delayed response makes stale values look fresh.
     NearSent = "near-sent",
-    /// A value is not cached if its partition changed during the read (`cache::near`).
+    /// A value is not cached if its partition changed during the read (`cache::client::near::entries`).
     ///
     /// Without it: a stale value is cached after its invalidation.
     NearReading = "near-reading",
-    /// A near cache drops a partition's entries when the epoch changes (`cache::near`).
+    /// A near cache drops a partition's entries when the epoch changes (`cache::client::near::entries`).
     ///
     /// Without it: values lost with the old owner are served indefinitely.
     NearEpoch = "near-epoch",

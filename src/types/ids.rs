@@ -329,7 +329,7 @@ impl Incarnation {
     }
 
     /// Builds the `id` of an incarnation that inherits the replicas of `previous`, with its second half from `random`.
-    pub(crate) fn id_after(previous: Uuid, random: Uuid) -> Uuid {
+    pub(crate) fn inheriting_id(previous: Uuid, random: Uuid) -> Uuid {
         Uuid::from_u64_pair(previous.as_u64_pair().0, random.as_u64_pair().1)
     }
 
@@ -440,7 +440,7 @@ mod tests {
     fn an_incarnation_continues_those_with_the_same_memory_id() {
         let incarnation = |start, id| Incarnation { start, id };
         let (one, other) = (Uuid::from_u64_pair(7, 1), Uuid::from_u64_pair(8, 2));
-        let next = Incarnation::id_after(one, other);
+        let next = Incarnation::inheriting_id(one, other);
         assert!(incarnation(2, next).continues(&incarnation(1, one)) && next != one);
         assert!(!incarnation(2, other).continues(&incarnation(1, one)));
         assert!(

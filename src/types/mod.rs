@@ -36,11 +36,11 @@ pub use replication::{
     Consistency, Factor, InvalidFactor, OnLoss, ReplicationSettings, UnknownConsistency, UnknownOnLoss,
 };
 pub use request_id::{DedupInfo, InvalidRequestId, REQUEST_ID_MAX_BYTES, RequestId};
-pub(crate) use restart::panics;
+pub(crate) use restart::run_catching_panic;
 pub(crate) use striped::Striped;
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
-pub(crate) use timeout::within;
+pub(crate) use timeout::lazy_timeout;
 pub use version::{Version, VersionError};
 
 /// The name of [`RandomSource`] in release 0.2.

@@ -27,7 +27,7 @@ impl RequestId {
 
     /// Like `generate`, but replaces 32 of the 112 random bits with the time in milliseconds. One sender's IDs then
     /// sort by age, so the owner's index changes only at its ends, which stay in the CPU cache.
-    pub(crate) fn draw_at(rng: &RandomSource, now: Time) -> Self {
+    pub(crate) fn generate_at(rng: &RandomSource, now: Time) -> Self {
         const RANDOM_BITS: u32 = 80;
         let millisecond = u128::from(now.as_nanos() / 1_000_000) & u128::from(u32::MAX);
         Self((millisecond << RANDOM_BITS) | (Self::generate(rng).0 % (1 << RANDOM_BITS)))
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn timestamped_ids_sort_by_time_and_differ_within_a_millisecond() {
         let rng = RandomSource::seeded(1);
-        let at = |nanos| RequestId::draw_at(&rng, Time::from_nanos(nanos));
+        let at = |nanos| RequestId::generate_at(&rng, Time::from_nanos(nanos));
         assert!((0..100).map(|millisecond| at(millisecond * 1_000_000)).is_sorted());
         assert_ne!(at(7), at(7));
         assert!(at(u64::MAX).is_generated());

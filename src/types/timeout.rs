@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::FutureExt;
 
 /// Awaits `work`, or returns `None` if it does not finish within `limit` of first returning `Pending`.
-pub(crate) async fn within<F: Future + Unpin>(limit: Duration, mut work: F) -> Option<F::Output> {
+pub(crate) async fn lazy_timeout<F: Future + Unpin>(limit: Duration, mut work: F) -> Option<F::Output> {
     match poll_fn(|context| Poll::Ready(work.poll_unpin(context))).await {
         Poll::Ready(done) => Some(done),
         // Boxed, so that the timer does not enlarge the caller's future.

@@ -9,14 +9,14 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use nats_ring::cache::{CacheConfig, CacheService};
-use nats_ring::http::{NodeView, OwnerView, cache_figures, gauges};
+use nats_ring::http::{NodeView, OwnerView, cache_metrics, node_gauges};
 use nats_ring::metrics::Metrics;
 use nats_ring::node::{MemberStatus, PartitionState, PartitionStatus, Phase, Status};
 use nats_ring::rpc::{CallError, Caller, Reply};
 use nats_ring::service::{self, Form, Gate, Grant, Service, Validity};
 use nats_ring::types::{
-    BootClock, Clock, CopyRules, Epoch, FencingToken, Generation, Incarnation, KeyHash, NodeName, PartitionCount,
-    PartitionId, RingName, Time,
+    BootClock, Clock, Epoch, FencingToken, Generation, Incarnation, KeyHash, NodeName, PartitionCount, PartitionId,
+    ReplicationSettings, RingName, Time,
 };
 use serde_json::Value;
 use tokio::sync::{Semaphore, watch};
@@ -161,7 +161,7 @@ impl NodeView for Fake {
     }
 
     fn metrics_text(&self) -> String {
-        self.metrics.encode(&gauges(&self.status(), (7, 3), cache_figures(&self.cache.stats())))
+        self.metrics.encode(&node_gauges(&self.status(), 7, 3, cache_metrics(&self.cache.stats())))
     }
 }
 
@@ -203,7 +203,7 @@ fn status(count: PartitionCount) -> Status {
         partitions: count.ids().map(partition).collect(),
         moves: Vec::new(),
         places_kept: Vec::new(),
-        rules: CopyRules::default(),
+        rules: ReplicationSettings::default(),
         copied_bytes: 0,
         difference_bytes: 0,
         lease_margin: Duration::from_millis(2250),

@@ -16,7 +16,8 @@ use nats_ring::coord::mem::{Faults, MemStore};
 use nats_ring::coord::{Claim, ClaimState, Key, Meta, Record, Revision, Store};
 use nats_ring::rpc::mem::MemSwitch;
 use nats_ring::types::{
-    BootClock, Chance, Epoch, Generation, Incarnation, KeyHash, NodeId, NodeName, PartitionCount, PartitionId, RingName,
+    BootClock, Epoch, Generation, Incarnation, KeyHash, NodeId, NodeName, PartitionCount, PartitionId, RandomSource,
+    RingName,
 };
 use uuid::Uuid;
 
@@ -40,7 +41,7 @@ impl Played {
             store: Arc::new(played.seen.clone()),
             bus: Arc::new(MemSwitch::new(7).bus()),
             clock: Arc::new(BootClock),
-            chance: Chance::seeded(7),
+            chance: RandomSource::seeded(7),
         };
         let client = RingClient::start(parts).await.unwrap();
         (played, client)

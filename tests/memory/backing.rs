@@ -83,10 +83,11 @@ impl World {
         let (ring, node) = (&self.ring, NodeName::new(name).unwrap());
         let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
         let store = store(BackingStore::new(self.table.clone()).for_keys("row:"));
-        let service = CacheService::within(config, ring.clock(), ring.process(), ring.chance()).backed_by(vec![store]);
+        let service =
+            CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng()).backed_by(vec![store]);
         let service = Arc::new(service);
         let node = ring.add_node(name, Arc::clone(&service) as _).await;
-        tokio::spawn(service.keep_loading(CacheClient::new(Arc::new(node.clone()), LIMITS)));
+        tokio::spawn(service.run_backing_stores(CacheClient::new(Arc::new(node.clone()), LIMITS)));
         self.nodes.push(node);
     }
 

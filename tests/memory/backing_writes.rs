@@ -11,8 +11,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use nats_ring::Ring;
 use nats_ring::cache::{
-    BackingStore, CacheClient, CacheConfig, CacheService, ContentType, Limits, Loader, NewEntry, Turn, Version,
-    WriteError, Writer, Written,
+    BackingStore, CacheClient, CacheConfig, CacheService, ContentType, Limits, Loader, NewEntry, Version, WriteError,
+    WriteFence, Writer, Written,
 };
 use nats_ring::service::BoxError;
 use nats_ring::testing::TestRing;
@@ -23,7 +23,7 @@ use uuid::Uuid;
 const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A fake database with one table. It records each partition's current `Turn` for fencing.
+/// A fake database with one table. It records each partition's current `WriteFence` for fencing.
 #[derive(Default)]
 struct Database {
     rows: BTreeMap<Bytes, Bytes>,
@@ -65,7 +65,7 @@ impl Loader for Table {
 
 #[async_trait]
 impl Writer for Table {
-    async fn begin(&self, turn: Turn) -> Result<Version, WriteError> {
+    async fn begin(&self, turn: WriteFence) -> Result<Version, WriteError> {
         self.answers().await.map_err(WriteError::Failed)?;
         let mut database = self.database.lock().unwrap();
         let (ring, epoch, upto) = database.turns.entry(turn.partition).or_insert((turn.ring, 0, Version::default()));
@@ -76,7 +76,7 @@ impl Writer for Table {
         Ok(*upto)
     }
 
-    async fn write(&self, turn: Turn, writes: &[Written]) -> Result<(), WriteError> {
+    async fn write(&self, turn: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
         self.answers().await.map_err(WriteError::Failed)?;
         let mut database = self.database.lock().unwrap();
         if database
@@ -104,7 +104,7 @@ impl Writer for Table {
         Ok(())
     }
 
-    async fn keep_refused(&self, _: Turn, refused: &Written, _: &str) -> Result<(), WriteError> {
+    async fn keep_refused(&self, _: WriteFence, refused: &Written, _: &str) -> Result<(), WriteError> {
         self.database.lock().unwrap().refused.push(refused.key.clone());
         Ok(())
     }
@@ -143,11 +143,12 @@ impl World {
             None => store.write_through(table),
             Some(delay) => store.write_behind(table, delay),
         };
-        let service = CacheService::within(config, ring.clock(), ring.process(), ring.chance()).backed_by(vec![store]);
+        let service =
+            CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng()).backed_by(vec![store]);
         let service = Arc::new(service);
         let ring = ring.add_node(name, Arc::clone(&service) as _).await;
         let client = CacheClient::new(Arc::new(ring.clone()), LIMITS);
-        let backing = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).keep_loading(client)));
+        let backing = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).run_backing_stores(client)));
         self.nodes.insert(name.to_owned(), Node { ring, service, backing: Some(backing) });
     }
 
@@ -165,14 +166,14 @@ impl World {
     /// Waits until no node has pending database writes.
     async fn written(&self) {
         for _ in 0..600 {
-            if self.nodes.values().all(|node| node.service.on_its_way() == 0) {
+            if self.nodes.values().all(|node| node.service.pending_write_bytes() == 0) {
                 return;
             }
             self.ring.advance(SECOND / 10).await;
         }
         panic!(
             "{:?} bytes are on their way still",
-            self.nodes.values().map(|node| node.service.on_its_way()).collect::<Vec<_>>()
+            self.nodes.values().map(|node| node.service.pending_write_bytes()).collect::<Vec<_>>()
         );
     }
 }
@@ -286,7 +287,7 @@ async fn replaced_owner_cannot_write_to_the_table() {
 /// Increments counters while nodes crash and restart and the table fails intermittently.
 async fn campaign(seed: u64, delay: Option<Duration>) {
     let mut world = World::new(seed, &["a", "b", "c"], delay).await;
-    let chance = nats_ring::types::Chance::seeded(seed);
+    let chance = nats_ring::types::RandomSource::seeded(seed);
     let counted: Arc<Mutex<BTreeMap<String, (i64, i64)>>> = Arc::default();
     for round in 0..12 {
         let cache = world.cache();

@@ -32,10 +32,10 @@ impl World {
         for name in NODES {
             let node = NodeName::new(name).unwrap();
             let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
-            let service = Arc::new(CacheService::within(config, ring.clock(), ring.process(), ring.chance()));
+            let service = Arc::new(CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng()));
             let node = ring.add_node(name, Arc::clone(&service) as _).await;
             let (cache, of) = (CacheClient::new(Arc::new(node.clone()), LIMITS), node.clone());
-            tokio::spawn(Arc::clone(&service).keep_comparing(cache, move || of.copies_held()));
+            tokio::spawn(Arc::clone(&service).run_repair(cache, move || of.copies_held()));
             nodes.push((node, service));
         }
         ring.settled().await;
@@ -52,7 +52,7 @@ impl World {
     /// Returns each node's local value for `key`.
     fn held(&self, key: &Bytes) -> Vec<Option<Bytes>> {
         let partition = self.ring.partition_for(key);
-        self.nodes.iter().map(|(_, service)| service.held(partition, key).map(|(_, value)| value)).collect()
+        self.nodes.iter().map(|(_, service)| service.local_entry(partition, key).map(|(_, value)| value)).collect()
     }
 
     /// Returns the service of a node that replicates `key` but does not own it.
@@ -61,7 +61,7 @@ impl World {
     }
 
     fn repaired(&self) -> u64 {
-        self.nodes.iter().map(|(_, service)| service.repairs().repaired).sum()
+        self.nodes.iter().map(|(_, service)| service.repair_stats().repaired).sum()
     }
 }
 
@@ -98,7 +98,7 @@ async fn replicas_need_no_repair_under_steady_writes() {
         }
         world.ring.advance(Duration::from_millis(400)).await;
     }
-    let compared: u64 = world.nodes.iter().map(|(_, service)| service.repairs().compared).sum();
+    let compared: u64 = world.nodes.iter().map(|(_, service)| service.repair_stats().compared).sum();
     assert!(compared > KEYS as u64, "{compared}");
     assert_eq!(world.repaired(), 0);
 }

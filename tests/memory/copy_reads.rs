@@ -53,7 +53,7 @@ async fn replicas_respond_immediately_after_a_crash_and_report_staleness() {
         store: Arc::new(ring.store().connect()),
         bus: Arc::new(ring.bus()),
         clock: ring.clock(),
-        chance: ring.chance(),
+        chance: ring.fork_rng(),
     };
     let client = RingClient::start(parts).await.unwrap();
     ring.crash("node-1").await;
@@ -108,7 +108,7 @@ async fn reads_follow_the_read_preference() {
 #[tokio::test(start_paused = true)]
 async fn isolated_node_serves_reads_from_its_own_partitions_and_replicas() {
     let ring = ring().await;
-    ring.set_away(Link::Down);
+    ring.set_nats_outage(Link::Down);
     ring.advance(Duration::from_secs(5)).await;
     let cache = CacheClient::new(Arc::new(ring.node("node-1")), LIMITS).with_reads_from(ReadFrom::Available);
     for number in 0..KEYS {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
-use nats_ring::node::{Copying, Event, LearnerStatus, Ring, WaitsFor};
+use nats_ring::node::{Event, FullSyncLimits, LearnerStatus, Ring, WaitsFor};
 use nats_ring::testing::{Observed, Observer, TestRing};
 use nats_ring::{
     BoxError, Bytes, Chunks, Grant, NodeName, PartitionId, Release, Request, Service, ServiceError, async_trait,
@@ -99,8 +99,8 @@ fn about_copies(events: &mut Receiver<Arc<Event>>) -> Vec<Event> {
 #[tokio::test(start_paused = true)]
 async fn full_sync_resumes_after_a_two_second_link_cut() {
     let sent = Arc::new(Sent::default());
-    let copying = Copying { parallel: 1, bytes_per_second: MEGABYTE };
-    let builder = TestRing::builder().partitions(1).lease(Duration::from_secs(10)).copying(copying);
+    let copying = FullSyncLimits { parallel: 1, bytes_per_second: MEGABYTE };
+    let builder = TestRing::builder().partitions(1).lease(Duration::from_secs(10)).full_sync_limits(copying);
     let ring = builder.observer(sent.clone()).build();
     let owner = add(&ring, "node-1", 64 * MEGABYTE).await;
     ring.settled().await;
@@ -137,8 +137,8 @@ async fn full_sync_resumes_after_a_two_second_link_cut() {
 
 #[tokio::test(start_paused = true)]
 async fn full_sync_stalled_for_half_a_minute_is_aborted_and_restarted() {
-    let copying = Copying { parallel: 1, bytes_per_second: MEGABYTE };
-    let ring = TestRing::builder().partitions(1).lease(Duration::from_secs(60)).copying(copying).build();
+    let copying = FullSyncLimits { parallel: 1, bytes_per_second: MEGABYTE };
+    let ring = TestRing::builder().partitions(1).lease(Duration::from_secs(60)).full_sync_limits(copying).build();
     let owner = add(&ring, "node-1", 64 * MEGABYTE).await;
     ring.settled().await;
     fill(&ring).await;
@@ -158,8 +158,8 @@ async fn full_sync_stalled_for_half_a_minute_is_aborted_and_restarted() {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_full_syncs_respect_the_configured_limit() {
-    let copying = Copying { parallel: 2, bytes_per_second: MEGABYTE };
-    let ring = TestRing::builder().partitions(8).copying(copying).build();
+    let copying = FullSyncLimits { parallel: 2, bytes_per_second: MEGABYTE };
+    let ring = TestRing::builder().partitions(8).full_sync_limits(copying).build();
     let owner = add(&ring, "node-1", 64 * MEGABYTE).await;
     ring.settled().await;
     fill(&ring).await;

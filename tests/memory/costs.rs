@@ -61,7 +61,7 @@ fn counts<const N: usize>(expected: [(&str, usize); N]) -> Counts {
 async fn join(ring: &TestRing, number: usize) -> Ring {
     let node = NodeName::new(format!("node-{number}")).unwrap();
     let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node: node.clone() };
-    let cache = CacheService::within(config, ring.clock(), ring.process(), ring.chance());
+    let cache = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
     let node = ring.add_node(node.as_str(), Arc::new(cache)).await;
     ring.settled().await;
     node

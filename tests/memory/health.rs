@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use nats_ring::health::{Alert, AlertKind, Usage};
-use nats_ring::node::Copying;
+use nats_ring::node::FullSyncLimits;
 use nats_ring::testing::{TestNode, TestRing};
 use nats_ring::types::ReadFrom;
 use nats_ring::{BoxError, Bytes, Chunks, Event, Grant, Request, Service, ServiceError, async_trait};
@@ -25,11 +25,12 @@ struct Monitored {
 
 impl Monitored {
     async fn of(nodes: usize) -> Self {
-        Self::copying(nodes, Copying::default()).await
+        Self::copying(nodes, FullSyncLimits::default()).await
     }
 
-    async fn copying(nodes: usize, copying: Copying) -> Self {
-        let all = Self { ring: TestRing::builder().partitions(12).copying(copying).build(), usage: Arc::default() };
+    async fn copying(nodes: usize, copying: FullSyncLimits) -> Self {
+        let all =
+            Self { ring: TestRing::builder().partitions(12).full_sync_limits(copying).build(), usage: Arc::default() };
         for number in 1..=nodes {
             all.add(&format!("node-{number}"), "a").await;
         }
@@ -40,8 +41,12 @@ impl Monitored {
     async fn add(&self, name: &str, zone: &str) {
         let (ring, config) =
             (&self.ring, CacheConfig { memory_bytes: 8 << 20, max_value_bytes: 1 << 16, node: name.parse().unwrap() });
-        self.add_with(name, zone, Arc::new(CacheService::within(config, ring.clock(), ring.process(), ring.chance())))
-            .await;
+        self.add_with(
+            name,
+            zone,
+            Arc::new(CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng())),
+        )
+        .await;
     }
 
     async fn add_with(&self, name: &str, zone: &str, service: Arc<dyn Service>) {
@@ -131,7 +136,7 @@ async fn split_brain_risk_is_active_until_a_third_node_joins() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_full_sync_raises_under_replicated_but_not_move_stuck() {
-    let all = Monitored::copying(1, Copying { bytes_per_second: 30_000, ..Copying::default() }).await;
+    let all = Monitored::copying(1, FullSyncLimits { bytes_per_second: 30_000, ..FullSyncLimits::default() }).await;
     all.fill(400).await;
     all.add("node-2", "a").await;
     all.until(AlertKind::UnderReplicated, true).await;

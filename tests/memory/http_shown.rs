@@ -10,7 +10,7 @@ use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use nats_ring::cache::{CacheClient, Limits};
 use nats_ring::http::{AppState, RequestLimits, app};
-use nats_ring::node::{Phase, Suspended, Waits};
+use nats_ring::node::{LossWait, Phase, Suspended};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
@@ -78,10 +78,10 @@ async fn partition_without_replicas_reports_what_it_awaits_and_a_hint() {
     let partition = fake.partition(b"k").index();
     for (waits, expected) in [
         (
-            Waits::until_empty_start(vec![name("node-3")], 12.5),
+            LossWait::until_empty_start(vec![name("node-3")], 12.5),
             ("empty_start", json!(12.5), "starts empty automatically"),
         ),
-        (Waits::until_accepted(vec![name("node-3")]), ("acceptance", Value::Null, "nats-ring on-loss accept")),
+        (LossWait::until_accepted(vec![name("node-3")]), ("acceptance", Value::Null, "nats-ring on-loss accept")),
     ] {
         fake.set_status(|s| s.partitions[partition].waits = Some(waits));
         let told = ask(&fake, "/ring").await.1["partitions"][partition]["waits"].clone();

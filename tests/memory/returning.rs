@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use nats_ring::coord::{Key, Record};
-use nats_ring::node::{Event, Returning, Ring};
+use nats_ring::node::{Event, RejoinSettings, Ring};
 use nats_ring::testing::{Observed, Observer, TestRing, TestRingBuilder};
 use nats_ring::types::{Consistency, Generation};
 use nats_ring::{BoxError, Bytes, Grant, NodeName, PartitionId, Release, Request, Service, ServiceError, async_trait};
@@ -154,8 +154,8 @@ async fn an_isolated_node_catches_up_without_a_full_sync() {
 /// By the time the node returns, the owners have discarded the writes it missed.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_returns_late_gets_a_full_sync_with_the_same_entries() {
-    let returning = Returning { delay: 20 * SECOND, ..Returning::default() };
-    let bed = Bed::start(TestRing::builder().returning(returning)).await;
+    let returning = RejoinSettings { delay: 20 * SECOND, ..RejoinSettings::default() };
+    let bed = Bed::start(TestRing::builder().rejoin_settings(returning)).await;
     let before = bed.sent(&NODES[..2]);
     bed.ring.pause("node-3");
     bed.ring.advance(6 * SECOND).await;
@@ -173,8 +173,8 @@ async fn a_node_that_returns_late_gets_a_full_sync_with_the_same_entries() {
 
 #[tokio::test(start_paused = true)]
 async fn retention_for_absent_nodes_is_bounded_across_all_partitions() {
-    let returning = Returning { delay: 20 * SECOND, max_bytes: 500_000, ..Returning::default() };
-    let bed = Bed::start(TestRing::builder().returning(returning)).await;
+    let returning = RejoinSettings { delay: 20 * SECOND, max_bytes: 500_000, ..RejoinSettings::default() };
+    let bed = Bed::start(TestRing::builder().rejoin_settings(returning)).await;
     let before = bed.sent(&NODES[..2]);
     bed.ring.pause("node-3");
     bed.ring.advance(6 * SECOND).await;
@@ -190,8 +190,8 @@ async fn retention_for_absent_nodes_is_bounded_across_all_partitions() {
 
 #[tokio::test(start_paused = true)]
 async fn zero_return_delay_retains_nothing_and_forces_a_full_sync() {
-    let returning = Returning { delay: Duration::ZERO, ..Returning::default() };
-    let bed = Bed::start(TestRing::builder().returning(returning)).await;
+    let returning = RejoinSettings { delay: Duration::ZERO, ..RejoinSettings::default() };
+    let bed = Bed::start(TestRing::builder().rejoin_settings(returning)).await;
     let before = bed.sent(&NODES[..2]);
     bed.ring.pause("node-3");
     bed.ring.advance(6 * SECOND).await;
@@ -352,8 +352,8 @@ async fn a_node_starting_during_a_rollback_begins_the_next_generation() {
 #[tokio::test(start_paused = true)]
 async fn a_drained_node_resumes_from_its_files_and_rejects_a_corrupt_one() {
     let folder = tempfile::tempdir().unwrap();
-    let returning = Returning { keep: Some(folder.path().to_owned()), ..Returning::default() };
-    let bed = Bed::start(TestRing::builder().returning(returning)).await;
+    let returning = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
+    let bed = Bed::start(TestRing::builder().rejoin_settings(returning)).await;
     let owned_by = |node: &str| bed.status_of(node).owned();
     assert!(owned_by("node-3") > 0, "what it owned itself is kept too");
     let before = bed.sent(&NODES[..2]);
@@ -381,8 +381,8 @@ async fn a_drained_node_resumes_from_its_files_and_rejects_a_corrupt_one() {
 #[tokio::test(start_paused = true)]
 async fn files_of_another_ring_are_rejected_and_removed() {
     let folder = tempfile::tempdir().unwrap();
-    let returning = || Returning { keep: Some(folder.path().to_owned()), ..Returning::default() };
-    let first = TestRing::builder().partitions(2).returning(returning()).build();
+    let returning = || RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
+    let first = TestRing::builder().partitions(2).rejoin_settings(returning()).build();
     for node in &NODES[..2] {
         first.add_node(*node, cache_of(&first, node)).await;
     }
@@ -390,7 +390,7 @@ async fn files_of_another_ring_are_rejected_and_removed() {
     first.advance(SECOND).await;
     first.leave("node-2").await.unwrap();
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 3, "two copies, and what it knew of the ring");
-    let second = TestRing::builder().partitions(2).seed(2).returning(returning()).build();
+    let second = TestRing::builder().partitions(2).seed(2).rejoin_settings(returning()).build();
     second.add_node("node-9", cache_of(&second, "node-9")).await;
     // A newly created ring would yield to the ring recorded in the files, so let this one age.
     second.advance(SECOND * 40).await;

@@ -14,7 +14,8 @@ async fn sliding_ttl_renewals_survive_takeover_and_never_extend_an_explicit_ttl(
     let ring = TestRing::builder().partitions(4).build();
     for name in ["node-1", "node-2", "node-3"] {
         let config = CacheConfig { memory_bytes: 1 << 24, max_value_bytes: 1024, node: name.parse().unwrap() };
-        ring.add_node(name, Arc::new(CacheService::within(config, ring.clock(), ring.process(), ring.chance()))).await;
+        ring.add_node(name, Arc::new(CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng())))
+            .await;
     }
     ring.settled().await;
     let name = ring.node("node-1").status().ring;

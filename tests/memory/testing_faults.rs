@@ -74,7 +74,7 @@ async fn a_node_that_cannot_send_or_cannot_receive_is_replaced_and_comes_back() 
         ring.set_link("node-3", Link::Up);
         ring.settled().await;
         assert!(owned_by(&ring, "node-3").await >= 5, "{link:?}");
-        assert_eq!(ring.fired()[&kind], 1);
+        assert_eq!(ring.fault_counts()[&kind], 1);
     }
     history.assert_alternate_with_growing_epochs();
 }
@@ -96,7 +96,7 @@ async fn a_node_that_loses_one_of_its_connections_is_replaced_and_comes_back() {
         set(&ring, "node-3", Link::Up);
         ring.settled().await;
         assert!(owned_by(&ring, "node-3").await >= 5, "{kind:?}");
-        assert_eq!(ring.fired()[&kind], 1);
+        assert_eq!(ring.fault_counts()[&kind], 1);
     }
     history.assert_alternate_with_growing_epochs();
 }
@@ -131,7 +131,7 @@ async fn unresponsive_jetstream_evicts_no_node_and_the_ring_resumes() {
     ring.advance(20 * SECOND).await;
     ring.set_jetstream_silent(false);
     ring.settled().await;
-    assert!(ring.fired()[&FaultKind::JetStreamSilent] > 3);
+    assert!(ring.fault_counts()[&FaultKind::JetStreamSilent] > 3);
     assert_eq!((ring.owners().await, history.all()), (owners, calls), "same owners, same epochs, no hook was called");
 }
 
@@ -141,9 +141,9 @@ async fn a_total_nats_outage_evicts_no_node_whether_detected_or_not() {
     let ring = ring_of(TestRing::builder(), &history).await;
     let owners = ring.owners().await;
     for link in [Link::Down, Link::Silent] {
-        ring.set_away(link);
+        ring.set_nats_outage(link);
         ring.advance(30 * SECOND).await;
-        ring.set_away(Link::Up);
+        ring.set_nats_outage(Link::Up);
         ring.settled().await;
         assert_eq!(ring.owners().await, owners, "{link:?}");
     }
@@ -160,13 +160,13 @@ async fn a_nats_outage_also_affects_a_node_that_is_starting() {
     let goes_away = async {
         ring.advance(MS).await;
         assert_eq!(ring.nodes().len(), NODES.len(), "it still starts");
-        ring.set_away(Link::Silent);
+        ring.set_nats_outage(Link::Silent);
     };
     tokio::join!(ring.add_node("node-4", Counter::new("node-4", &history)), goes_away);
     ring.set_store_faults(StoreFaults::default());
     ring.advance(30 * SECOND).await;
     assert_eq!(ring.owners().await, owners);
-    ring.set_away(Link::Up);
+    ring.set_nats_outage(Link::Up);
     ring.settled().await;
     assert!(owned_by(&ring, "node-4").await > 0);
 }
@@ -219,7 +219,7 @@ async fn slow_watches_and_late_or_lost_writes_are_survived_and_counted() {
     ring.set_bus_faults(BusFaults::default());
     ring.settled().await;
     history.assert_alternate_with_growing_epochs();
-    let fired = ring.fired();
+    let fired = ring.fault_counts();
     for kind in [
         FaultKind::WriteLost,
         FaultKind::WriteUnanswered,

@@ -49,7 +49,7 @@ async fn a_reused_name_gets_a_higher_incarnation_after_its_records_are_removed()
     ring.leave("node-2").await.unwrap();
     ring.settled().await;
     ring.advance(2 * LEASE).await;
-    assert_eq!(ring.tidy(LEASE).await.len(), 1);
+    assert_eq!(ring.collect_garbage(LEASE).await.len(), 1);
     ring.add_node("node-2", Counter::new("node-2", &history)).await;
     ring.settled().await;
     assert!(ring.node("node-2").status().start > former);
@@ -61,7 +61,7 @@ async fn a_node_that_resumes_after_its_records_were_removed_starts_a_new_incarna
     let former = ring.node("node-2").status().start;
     ring.pause("node-2");
     ring.advance(4 * LEASE).await;
-    assert_eq!(ring.tidy(LEASE).await.len(), 1);
+    assert_eq!(ring.collect_garbage(LEASE).await.len(), 1);
     assert!(!has(&ring, "lease.node-2"));
     ring.resume("node-2");
     ring.settled().await;
@@ -78,7 +78,7 @@ async fn a_dead_owners_lease_is_retained_while_a_claim_refers_to_it() {
     ring.advance(10 * LEASE).await;
     ring.resume("node-1");
     ring.advance(LEASE + LEASE / 2).await;
-    ring.tidy(Duration::ZERO).await;
+    ring.collect_garbage(Duration::ZERO).await;
     ring.settled().await;
     assert_eq!(ring.node("node-1").owned_partitions().len(), 16);
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits, Version};
 use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
-use nats_ring::node::Returning;
+use nats_ring::node::RejoinSettings;
 use nats_ring::rpc::Bus;
 use nats_ring::testing::TestRing;
 use nats_ring::types::Consistency;
@@ -43,9 +43,9 @@ impl Site {
     async fn new(seed: u64, ending: Ending, names: &[&str]) -> Self {
         // Prefer tmpfs, because files are synced every simulated second.
         let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        let returning = Returning { keep: Some(folder.path().to_owned()), ..Returning::default() };
+        let returning = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
         let every = (ending == Ending::Killed).then_some(SECOND * 20);
-        let ring = TestRing::builder().partitions(8).seed(seed).returning(returning).keep_every(every).build();
+        let ring = TestRing::builder().partitions(8).seed(seed).rejoin_settings(returning).keep_every(every).build();
         let mut site = Self { ring, folder, ending, values: BTreeMap::new(), versions: BTreeMap::new(), rounds: 0 };
         site.start(names).await;
         site.change().await;
@@ -56,7 +56,7 @@ impl Site {
         for name in names {
             let config =
                 CacheConfig { memory_bytes: 16 << 20, max_value_bytes: 1024, node: NodeName::new(*name).unwrap() };
-            let service = CacheService::within(config, self.ring.clock(), self.ring.process(), self.ring.chance());
+            let service = CacheService::new_in(config, self.ring.clock(), self.ring.process(), self.ring.fork_rng());
             self.ring.add_node(*name, Arc::new(service)).await;
         }
     }
@@ -127,7 +127,7 @@ async fn restart_as_drawn(seed: u64) {
     // Keep rollbacks from predating the first claims, which would let new nodes start every partition empty. This is a
     // known limit; see docs/internals/replication.md.
     site.ring.advance(SECOND * 30).await;
-    let chance = site.ring.chance();
+    let chance = site.ring.fork_rng();
     let draw = |below: usize| chance.number() as usize % below;
     for newcomers in [["v", "w"], ["x", "y"]] {
         let (early, store, newcomers) = (draw(2), draw(3), &newcomers[..draw(3)]);

@@ -81,7 +81,7 @@ impl World {
     }
 
     async fn at_rest(&self) -> Overview {
-        self.admin.wait_at_rest(LIMIT).await.unwrap()
+        self.admin.wait_for_convergence(LIMIT).await.unwrap()
     }
 
     /// Returns the node's partitions, once its own view agrees with the bucket.
@@ -296,7 +296,7 @@ async fn processes(server: &NatsServer, names: &[&str]) -> (Vec<NodeProcess>, Ad
         nodes.push(process);
     }
     let admin = Admin::open(&server.connect().await, &ring_name("cache-platform")).await.unwrap();
-    admin.wait_at_rest(LIMIT).await.unwrap();
+    admin.wait_for_convergence(LIMIT).await.unwrap();
     (nodes, admin)
 }
 
@@ -365,10 +365,10 @@ async fn stopping_a_node_is_safe_only_while_other_nodes_are_healthy() {
     let second = NodeProcess::spawn("node-2", &server.url(), &["--lease", "6s"]);
     second.wait_ready(LIMIT).await;
     nodes.push(second);
-    admin.wait_at_rest(LIMIT).await.unwrap();
+    admin.wait_for_convergence(LIMIT).await.unwrap();
     assert_eq!(codes("node-1").await, Vec::<&str>::new());
     admin.pause().await.unwrap();
-    admin.wait_at_rest(LIMIT).await.unwrap();
+    admin.wait_for_convergence(LIMIT).await.unwrap();
     assert_eq!(codes("node-1").await, Vec::<&str>::new(), "a paused ring still takes over what a drain gives away");
     // The check observes the ring for one lease, so a frozen node is detected as suspect or as already evicted.
     nodes[1].sigstop();

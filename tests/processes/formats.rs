@@ -13,12 +13,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use nats_ring::coord::mem::MemStore;
 use nats_ring::coord::{
-    Claim, ClaimState, Followed, Follower, Key, Lease, LeaseState, Member, MemberState, Meta, PlanMember, PlanRecord,
-    Record, Revision, Store, WatchScope,
+    Claim, ClaimState, Key, Lease, LeaseState, Member, MemberState, Meta, PlanMember, PlanRecord, Record, RecordEvent,
+    RecordWatcher, Revision, Store, WatchScope,
 };
 use nats_ring::rpc::drain::{DrainAnswer, DrainRequest};
 use nats_ring::rpc::envelope::{
-    CallHead, ChunkHead, EnvelopeError, FarewellHead, OfferHead, OnceHead, ReplyHead, Verdict, open, seal,
+    CallHead, ChunkHead, DedupHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead, Verdict, open, seal,
 };
 use nats_ring::types::{Generation, Incarnation, KeyHash};
 use nats_ring::{Epoch, NodeId, NodeName, PartitionCount, PartitionId, ServiceError};
@@ -146,7 +146,7 @@ fn heads() -> Vec<Head> {
     };
     let (stream, revision, chunks) = (u64::MAX, Revision(1000), 3);
     let verdict: Verdict = Err("full".to_owned());
-    let once = OnceHead { id: serde_json::from_str(&(u128::MAX - 6).to_string()).unwrap(), age_ms: 1500 };
+    let once = DedupHead { id: serde_json::from_str(&(u128::MAX - 6).to_string()).unwrap(), age_ms: 1500 };
     let named = CallHead { once: Some(once), ..call.clone() };
     vec![
         head("call", &call),
@@ -326,16 +326,16 @@ async fn following_stops_when_the_ring_moves_to_a_newer_format() {
     let revision = store.cas("meta", Revision::NONE, meta.encode(), CAS_LIMIT).await.unwrap();
     let identity = store.identity().await.unwrap();
     for scope in [WatchScope::Ring, WatchScope::Routes] {
-        let mut follower = Follower::new(store.clone(), scope, identity.clone());
-        assert!(matches!(follower.next().await, Some(Followed::Snapshot(seen)) if seen.len() == 1));
+        let mut follower = RecordWatcher::new(store.clone(), scope, identity.clone());
+        assert!(matches!(follower.next().await, Some(RecordEvent::Snapshot(seen)) if seen.len() == 1));
     }
-    let mut follower = Follower::new(store.clone(), WatchScope::Ring, identity.clone());
+    let mut follower = RecordWatcher::new(store.clone(), WatchScope::Ring, identity.clone());
     follower.next().await.unwrap();
     store.cas("meta", revision, raised_meta(), CAS_LIMIT).await.unwrap();
     // The new format is detected both as an update and in an initial snapshot.
-    let late = Follower::new(store.clone(), WatchScope::Routes, identity);
+    let late = RecordWatcher::new(store.clone(), WatchScope::Routes, identity);
     for mut follower in [follower, late] {
-        let Some(Followed::Reset(reason)) = follower.next().await else { panic!("it goes on") };
+        let Some(RecordEvent::Reset(reason)) = follower.next().await else { panic!("it goes on") };
         assert!(reason.contains("'meta' has format 2, this release reads format 1"), "{reason}");
         assert_eq!(follower.next().await, None);
     }

@@ -204,7 +204,7 @@ async fn an_operator_can_configure_and_drain_but_not_write_claims() {
     let ring = RingName::new("cache-platform").unwrap();
     let admin = Admin::open(&connection, &ring).await.unwrap();
     assert!(admin.pause().await.unwrap().changed);
-    admin.wait_at_rest(LIMIT).await.unwrap();
+    admin.wait_for_convergence(LIMIT).await.unwrap();
     let store = NatsStore::find(&connection, &ring).await.unwrap().unwrap();
     let claim = store.get("own.0").await.unwrap().unwrap();
     assert!(store.cas("own.0", claim.revision, "{}".into(), Duration::from_millis(500)).await.is_err());

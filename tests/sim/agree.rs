@@ -69,7 +69,7 @@ pub(crate) fn strongest(world: &World) -> Option<Consistency> {
     world.witness.ask(|judge| {
         let plan = judge.plans.latest.as_ref()?;
         let (factor, nodes) = (plan.config.factor().get(), plan.members.len());
-        Consistency::ALL.into_iter().rev().find(|level| level.copies_needed(factor) <= nodes)
+        Consistency::ALL.into_iter().rev().find(|level| level.replicas_needed(factor) <= nodes)
     })
 }
 

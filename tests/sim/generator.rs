@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use nats_ring::ring::Timing;
-use nats_ring::types::{Consistency, CopyRules, Factor, OnLoss};
+use nats_ring::types::{Consistency, Factor, OnLoss, ReplicationSettings};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -69,7 +69,7 @@ pub(crate) struct Load {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Copying {
     /// The rules that the operator configures.
-    pub(crate) rules: CopyRules,
+    pub(crate) rules: ReplicationSettings,
     /// Percentage of requests that specify a consistency level.
     pub(crate) named_percent: u32,
     /// Maximum size of a full sync chunk.
@@ -196,7 +196,7 @@ fn timing(rng: &mut SmallRng, climate: Climate) -> Timing {
 fn copying(rng: &mut SmallRng) -> Option<Copying> {
     let factor = one_of(rng, &[1, 2, 3, 3, 4, 5]);
     let copying = Copying {
-        rules: CopyRules {
+        rules: ReplicationSettings {
             replicas: Factor::new(factor).unwrap_or_default(),
             consistency: one_of(rng, &[Consistency::Eventual, Consistency::Eventual, Consistency::Quorum]),
             // `Wait`: a partition that loses its whole in-sync set waits until all faults heal.

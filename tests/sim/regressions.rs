@@ -14,16 +14,16 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     // `ring::machine::tests::lease::after_a_reset_a_joining_node_waits_for_the_previous_generations_gates_to_close`
     (2103, "who came right after a reset did not hold off, and owned beside a node whose loop stood still"),
     (2679, "the same"),
-    // `ring::machine::tests::coordinate::an_older_member_without_a_lease_is_awaited_for_one_lease_and_not_evicted`
+    // `ring::machine::tests::coordinator::an_older_member_without_a_lease_is_awaited_for_one_lease_and_not_evicted`
     (2201, "nobody planned for as long as an elder's lease, removed by a clean-up, was waited for"),
     // `a_watch_of_a_reader_that_saw_more_than_there_is_begins_with_a_reset` of the store's conformance suite, and
     // `coord::mem::tests::a_rollback_resets_all_watches_that_share_a_position`
     (2246, "a lease lost in a rollback was evicted in vain for ever: the watch that had seen it was over"),
-    // `ring::machine::tests::coordinate::a_lease_missing_from_the_snapshot_is_neither_evicted_nor_planned_for`
+    // `ring::machine::tests::coordinator::a_lease_missing_from_the_snapshot_is_neither_evicted_nor_planned_for`
     (529, "a name whose lease had been removed was evicted in vain, and planned for, for ever"),
-    // `ring::machine::tests::coordinate::an_older_member_whose_lease_was_deleted_is_awaited_for_one_lease`
+    // `ring::machine::tests::coordinator::an_older_member_whose_lease_was_deleted_is_awaited_for_one_lease`
     (15394, "an elder whose lease was removed after it had been seen was waited for, for ever: nobody planned"),
-    // `ring::machine::tests::coordinate::an_unwatched_lease_is_checked_only_after_the_snapshot_of_all_leases`
+    // `ring::machine::tests::coordinator::an_unwatched_lease_is_checked_only_after_the_snapshot_of_all_leases`
     (
         95574,
         "who was to plan evicted in vain, by leases it had not watched since, and waited for elders without a lease anew each time",
@@ -83,7 +83,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         "requests had to succeed while a slow watch had yet to tell that the store had gone back before everything healed",
     ),
     (3221, "a partition whose whole set had died was to be served before the eleven leases of its wait were over"),
-    // `replica::tests::following::a_released_replica_rejects_a_full_sync_from_a_replaced_owner`
+    // `replica::tests::follower::a_released_replica_rejects_a_full_sync_from_a_replaced_owner`
     (4830, "a replaced owner that went on after it had stood still brought back a copy that had been let go, for ever"),
     // `ring::machine::tests::recovery::with_on_loss_wait_a_partition_released_by_the_last_node_waits`
     (
@@ -113,13 +113,13 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     // `a_discard_interrupted_by_a_rollback_still_completes` of tests/memory/returning.rs
     (10455, "what a service without copies was letting go of as an incarnation ended stayed for ever"),
     (10696, "the same"),
-    // `cache::tests::once::a_replica_gets_all_records_however_small_the_chunks`
+    // `cache::tests::dedup::a_replica_gets_all_records_however_small_the_chunks`
     (
         10925,
         "a copy was told only the names that fit one message, and a write held up by a frozen process was executed twice",
     ),
     (4157, "the same: a write held up in a planned move ended as unknown"),
-    // `data_survives_epochs_in_which_on_own_failed` of src/node/copies/tests.rs
+    // `data_survives_epochs_in_which_on_own_failed` of src/node/replication/tests.rs
     (
         23471,
         "an owner whose `on_own` had failed took its partition over again, and its cache began empty, for it had missed an epoch",
@@ -139,17 +139,17 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         10942,
         "an evicted node heard of another store while it told its service, forgot that, and gave the same epochs out again",
     ),
-    // `write_during_a_set_shrink_commits_on_both_sets` of src/node/copies/tests.rs
+    // `write_during_a_set_shrink_commits_on_both_sets` of src/node/replication/tests.rs
     (
         19492,
         "two of four nodes drained, and a strong write that all three copies had ended as unknown: the next set was to have two",
     ),
-    // `ring::machine::tests::moves::an_abandoned_handoff_is_not_reported_as_serving_until_the_claim_is_decided`
+    // `ring::machine::tests::handoff::an_abandoned_handoff_is_not_reported_as_serving_until_the_claim_is_decided`
     (
         35410,
         "an owner that gave a move up said that it served, while the store had lost its claim: the ring was taken for at rest",
     ),
-    // `ring::machine::tests::former::a_claim_applied_after_a_rollback_is_taken_over_though_its_owner_has_no_lease`
+    // `ring::machine::tests::generation_fencing::a_claim_applied_after_a_rollback_is_taken_over_though_its_owner_has_no_lease`
     (
         35017,
         "a claim sent before the bucket was made anew landed after it, and its partition waited for ever for an owner without a lease",
@@ -180,7 +180,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         62217,
         "the ring's twin: NATS went away while a node started, which alone stayed connected, and evicted who was cut off",
     ),
-    // `ring::machine::tests::coordinate::an_older_member_announced_after_a_rollback_is_awaited_for_one_lease`
+    // `ring::machine::tests::coordinator::an_older_member_announced_after_a_rollback_is_awaited_for_one_lease`
     (
         82520,
         "the store lost the lease of a node that had left, whose member record landed after that: it was waited for, and nobody planned",

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use nats_ring::cache::CacheService;
-use nats_ring::replica::Change;
+use nats_ring::replica::ReplicatedChange;
 use nats_ring::service::{BoxError, Chunks, Grant, Release, Request, Service, ServiceError};
 use nats_ring::testing::NodeProcess;
 use nats_ring::types::{Clock, Consistency, PartitionId};
@@ -270,7 +270,7 @@ impl Service for Recorded {
         self.cache.follow(partition);
     }
 
-    fn copy_changes(&self, partition: PartitionId, changes: &[Change]) -> Result<(), BoxError> {
+    fn copy_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) -> Result<(), BoxError> {
         if let Some(last) = changes.last() {
             self.copy(partition, CopyDone::Changes(last.version));
         }

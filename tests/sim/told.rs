@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use nats_ring::replica::Change;
-use nats_ring::service::{ChangeLog, Copies, Grant, NotCommitted};
+use nats_ring::replica::ReplicatedChange;
+use nats_ring::service::{ChangeLog, Grant, NotCommitted, ReplicationState};
 use nats_ring::types::Version;
 
 use crate::history::{ProcessId, Term, What, Witness};
@@ -45,7 +45,7 @@ impl Told {
 }
 
 impl ChangeLog for Told {
-    fn append(&self, change: Change) {
+    fn append(&self, change: ReplicatedChange) {
         let (partition, term, version) = (self.grant.partition, Term::from(&self.grant.token), change.version);
         self.witness.note(Some(self.process), || What::Wrote { partition, version });
         let what = (self.key.clone(), self.deletes, may_end(&self.key));
@@ -57,11 +57,11 @@ impl ChangeLog for Told {
         }
     }
 
-    fn copies(&self) -> Copies {
-        self.grant.log().map_or(Copies::ONE, ChangeLog::copies)
+    fn copies(&self) -> ReplicationState {
+        self.grant.log().map_or(ReplicationState::ONE, ChangeLog::copies)
     }
 
-    fn committed(&self, version: Version) -> BoxFuture<'static, Result<Copies, NotCommitted>> {
+    fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
         let Some(log) = self.grant.log() else { return std::future::ready(Err(NotCommitted)).boxed() };
         let (heard, witness, process) = (log.committed(version), Arc::clone(&self.witness), self.process);
         let (partition, term) = (self.grant.partition, Term::from(&self.grant.token));

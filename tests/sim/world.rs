@@ -297,7 +297,7 @@ impl World {
         });
         let _comparer = self.compares_copies().then(|| {
             let (cache, of) = (CacheClient::new(Arc::new(ring.clone()), LIMITS), ring.clone());
-            let comparing = Arc::clone(&service.cache).keep_comparing(cache, move || of.copies_held());
+            let comparing = Arc::clone(&service.cache).run_repair(cache, move || of.copies_held());
             AbortOnDropHandle::new(tokio::spawn(comparing))
         });
         degraded::now_and_then(&self.scenario, &ring, self.ring.elapsed());
@@ -357,7 +357,7 @@ impl World {
     /// Numbers of replica entries compared and repaired.
     pub(crate) fn compared(&self) -> (u64, u64) {
         let state = self.state();
-        let of = state.members.iter().map(|member| member.service.cache.repairs());
+        let of = state.members.iter().map(|member| member.service.cache.repair_stats());
         of.fold((0, 0), |(compared, repaired), of| (compared + of.compared, repaired + of.repaired))
     }
 
@@ -370,7 +370,7 @@ impl World {
             process,
             of: of.clone(),
             clock: Arc::clone(&clock),
-            cache: Arc::new(CacheService::within(config, clock, self.ring.process(), self.ring.chance())),
+            cache: Arc::new(CacheService::new_in(config, clock, self.ring.process(), self.ring.fork_rng())),
             witness: Arc::clone(&self.witness),
             mood: Arc::clone(mood),
             execution_ms: self.scenario.load.execution_ms,
@@ -466,6 +466,6 @@ impl World {
         });
         let state = self.state();
         state.members.iter().for_each(|member| self.collect_mood(member));
-        self.fired.lock().unwrap_or_else(PoisonError::into_inner).add_ring(&self.ring.fired());
+        self.fired.lock().unwrap_or_else(PoisonError::into_inner).add_ring(&self.ring.fault_counts());
     }
 }

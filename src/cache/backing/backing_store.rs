@@ -12,7 +12,7 @@ use serde::Serialize;
 use crate::cache::model::content_type::ContentType;
 use crate::cache::model::replies::NewEntry;
 use crate::service::BoxError;
-use crate::types::Chance;
+use crate::types::RandomSource;
 
 /// Maximum number of keys in one call to a loader.
 pub const MAX_LOADED_AT_ONCE: usize = 100;
@@ -151,7 +151,7 @@ impl BackingStore {
     }
 
     /// Sets the entry's TTL: the time it stays fresh plus the grace period.
-    pub(super) fn with_entry_ttl(&self, entry: NewEntry, rng: &Chance) -> NewEntry {
+    pub(super) fn with_entry_ttl(&self, entry: NewEntry, rng: &RandomSource) -> NewEntry {
         // `jittered` returns half to all of its argument, so this is 90% to 100% of the TTL.
         let fresh = entry.ttl.unwrap_or_else(|| self.ttl - self.ttl / 5 + rng.jittered(self.ttl / 5));
         NewEntry { ttl: Some(fresh + self.grace()), ..entry }

@@ -396,7 +396,7 @@ impl FlushHandler<'_> {
     ) -> Option<BackingWait> {
         let prefix_len = self.backing.write_through_prefix_len(key)?;
         let (store, key) = (Arc::clone(self.store), key.clone());
-        Some(Span::here(SpanRole::Client, "database write").around(async move {
+        Some(Span::in_current_trace(SpanRole::Client, "database write").around(async move {
             loop {
                 let lost = || {
                     ServiceError::new(
@@ -465,7 +465,7 @@ async fn evict_rejected(client: &CacheClient, partition: &Partition, prefix: &[u
 
 /// Writes a batch in its own trace, because a transaction serves many requests that may have completed long ago.
 async fn write_traced(writer: &dyn Writer, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
-    let span = Span::below(Some(""), SpanRole::Client, || "database transaction".to_owned());
+    let span = Span::child_of(Some(""), SpanRole::Client, || "database transaction".to_owned());
     span.set_number("nats_ring.partition", fence.partition.get().into());
     span.set_number("nats_ring.writes", writes.len() as i64);
     writer.write(fence, writes).await.inspect_err(|_| span.fail("not_written"))

@@ -157,9 +157,9 @@ impl LoadHandler<'_> {
                 drop(self.backing.start_load(source, key));
                 None
             }
-            KeyNeed::Entry | KeyNeed::Refresh(_) => {
-                Some(Span::here(SpanRole::Client, "database load").around(self.backing.start_load(source, key)))
-            }
+            KeyNeed::Entry | KeyNeed::Refresh(_) => Some(
+                Span::in_current_trace(SpanRole::Client, "database load").around(self.backing.start_load(source, key)),
+            ),
         }
     }
 

@@ -22,7 +22,7 @@ use crate::cache::protocol::keyed::CONSISTENCY_HEADER;
 use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
 use crate::cache::protocol::table::find;
 use crate::rpc::{CallError, REQUEST_ID_HEADER, Reply};
-use crate::service::{Copies, ServiceError};
+use crate::service::{ReplicationState, ServiceError};
 use crate::types::{ErrorCode, RequestId};
 
 /// Maximum number of commands in a JSON batch.
@@ -161,7 +161,7 @@ pub(super) fn read<'a>(
 
 fn render_result(command: &Command<'_>, reply: Result<Reply, CallError>) -> Bytes {
     let rendered = reply.and_then(|reply| {
-        let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, copies: Copies::ONE };
+        let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, copies: ReplicationState::ONE };
         Ok(json::render_response(command, &decode_response(&reply)?, &origin))
     });
     rendered.unwrap_or_else(|error| render_error(error.code(), &error.to_string()))

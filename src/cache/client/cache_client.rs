@@ -18,7 +18,7 @@ use crate::cache::model::replies::GetReply;
 use crate::cache::model::tags;
 use crate::cache::protocol::command::Command;
 use crate::cache::protocol::native::encode_command;
-use crate::rpc::{CallError, Caller, How, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
+use crate::rpc::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
 use crate::service::ServiceError;
 use crate::types::{
     BootClock, Clock, Consistency, ErrorCode, PartitionCount, PartitionId, Process, ReadFrom, RequestId,
@@ -155,7 +155,7 @@ impl CacheClient {
     }
 
     /// The partitions owned by the calling node.
-    pub(crate) fn owned(&self) -> Vec<PartitionId> {
+    pub(crate) fn owned_partitions(&self) -> Vec<PartitionId> {
         let all = self.caller_partitions().map_or(0, PartitionCount::get);
         (0..all).map(PartitionId::new).filter(|partition| self.caller.owns(*partition)).collect()
     }
@@ -228,7 +228,7 @@ impl CacheClient {
 
     async fn send(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
         let (payload, resend) = self.prepare_payload(&key, command)?;
-        self.caller.call_with(key, command.name(), payload, How { timeout, resend }).await
+        self.caller.call_with(key, command.name(), payload, CallOptions { timeout, resend }).await
     }
 
     /// Encodes a command and returns its retry policy.

@@ -12,7 +12,7 @@ use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::{DedupKey, DedupOutcome, DedupRecord, ExecutedWrite};
 use crate::cache::storage::outbox::DatabaseRejection;
 use crate::cache::storage::partition::{PartitionData, ensure_serving};
-use crate::replica::Change;
+use crate::replica::ReplicatedChange;
 use crate::service::{Grant, ServiceError};
 use crate::types::{Time, Version};
 
@@ -76,7 +76,7 @@ impl CommandContext<'_> {
     /// Whether the request must be recorded even if it changes nothing, because an earlier attempt may still be in
     /// flight. With a user-supplied ID, that can never be ruled out.
     pub(super) fn records_no_op(&self) -> bool {
-        self.dedup_key.is_some_and(|dedup_key| dedup_key.once.again || !dedup_key.once.id.is_drawn())
+        self.dedup_key.is_some_and(|dedup_key| dedup_key.once.again || !dedup_key.once.id.is_generated())
     }
 
     /// Completes a write that changed nothing. `entry` is the existing entry's version, if any. If the write must be
@@ -108,7 +108,7 @@ impl CommandContext<'_> {
             let version = data.next_version(self.grant.epoch());
             data.record_write(version);
             let body = Effect::Flushed { prefix, upto }.encode(None, u16::try_from(prefix.len()).ok());
-            log.append(Change { version, made: at, body });
+            log.append(ReplicatedChange { version, made: at, body });
         }
     }
 
@@ -166,7 +166,7 @@ impl CommandContext<'_> {
             data.dedup.record(DedupRecord { version, at, executed });
         }
         if let (Some(log), Some(body)) = (self.grant.log(), body) {
-            log.append(Change { version, made: at, body });
+            log.append(ReplicatedChange { version, made: at, body });
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::cache::model::selector::Selector;
-use crate::service::Notes;
+use crate::service::JournalBuffer;
 use crate::types::{PartitionId, Time};
 
 /// At most one hit and one miss are journalled per interval.
@@ -16,7 +16,7 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(in crate::cache) struct CacheJournal {
     /// Set only if the node has a journal.
-    pub(in crate::cache) notes: OnceLock<Arc<Notes>>,
+    pub(in crate::cache) notes: OnceLock<Arc<JournalBuffer>>,
     /// When the next miss and the next hit are due, in nanoseconds.
     due: [AtomicU64; 2],
 }

@@ -19,7 +19,7 @@ use crate::cache::storage::outbox::Outbox;
 use crate::cache::storage::partition::{Partition, PartitionRole, live_version};
 use crate::cache::storage::snapshot::{self, SnapshotError};
 use crate::cache::storage::stats::add;
-use crate::replica::Change;
+use crate::replica::ReplicatedChange;
 use crate::service::ServiceError;
 use crate::types::guard::Guard;
 use crate::types::{PartitionId, Time, Version, guard};
@@ -31,11 +31,11 @@ const CHUNK_IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(in crate::cache) fn apply_changes(
     store: &CacheStore,
     id: PartitionId,
-    changes: &[Change],
+    changes: &[ReplicatedChange],
 ) -> Result<(), ChangeDecodeError> {
     let now = store.now();
     let partition = replica_partition(store, id);
-    for Change { version, made, body } in changes {
+    for ReplicatedChange { version, made, body } in changes {
         let (effect, dedup, backing_prefix_len) = Effect::decode(body)?;
         if let Some(prefix_len) = backing_prefix_len {
             record_pending(&mut partition.write().outbox, &effect, usize::from(prefix_len), *version);

@@ -21,7 +21,7 @@ use crate::cache::storage::partition::{Partition, PartitionRole, ensure_serving,
 use crate::cache::storage::partition_table::PartitionTable;
 use crate::cache::storage::stats::{self, CacheStats, Counters, RepairCounters, add, read};
 use crate::service::{Grant, Memory, ServiceError};
-use crate::types::{Chance, Clock, PartitionId, Time, Version};
+use crate::types::{Clock, PartitionId, RandomSource, Time, Version};
 
 /// Maximum entries swept per lock acquisition, which bounds how long sweeping blocks requests.
 const SWEPT_AT_ONCE: usize = 256;
@@ -35,7 +35,7 @@ pub(in crate::cache) struct CacheStore {
     pub(in crate::cache) bound_bytes: u64,
     clock: Arc<dyn Clock>,
     /// Seeds the maps.
-    rng: Chance,
+    rng: RandomSource,
     table: PartitionTable,
     budget: Mutex<MemoryBudget>,
     /// Counts the times that memory became available to other partitions.
@@ -55,7 +55,7 @@ pub(in crate::cache) struct CacheStore {
 }
 
 impl CacheStore {
-    pub(in crate::cache) fn new(bound_bytes: u64, clock: Arc<dyn Clock>, rng: Chance) -> Self {
+    pub(in crate::cache) fn new(bound_bytes: u64, clock: Arc<dyn Clock>, rng: RandomSource) -> Self {
         Self {
             bound_bytes,
             clock,
@@ -81,7 +81,7 @@ impl CacheStore {
         self.rng.number()
     }
 
-    pub(in crate::cache) fn rng(&self) -> &Chance {
+    pub(in crate::cache) fn rng(&self) -> &RandomSource {
         &self.rng
     }
 

@@ -20,7 +20,7 @@ use crate::cache::storage::dedup::DedupOutcome;
 use crate::cache::storage::partition::{PartitionData, ensure_serving, live_version};
 use crate::cache::storage::permits::LoadedValue;
 use crate::cache::storage::stats::add;
-use crate::replica::Change;
+use crate::replica::ReplicatedChange;
 use crate::service::{ServiceError, UNKNOWN};
 use crate::types::{Time, Version};
 
@@ -219,7 +219,7 @@ pub(super) fn record_flushed(
     if let Some(log) = grant.log() {
         data.record_write(version);
         let body = Effect::Flushed { prefix, upto }.encode(None, None);
-        log.append(Change { version, made: store.now(), body });
+        log.append(ReplicatedChange { version, made: store.now(), body });
     }
     Ok((encode(&CacheResponse::Stored { version, created: false })?, version))
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use super::limits::bad_request;
 use crate::rpc::trace::{Span, SpanRole};
-use crate::service::{Copies, Grant, NOT_ENOUGH_REPLICAS, ServiceError, UNKNOWN};
-use crate::types::{Consistency, Version, within};
+use crate::service::{Grant, NOT_ENOUGH_REPLICAS, ReplicationState, ServiceError, UNKNOWN};
+use crate::types::{Consistency, Version, lazy_timeout};
 
 /// The partition's replica counts and the ring's default consistency level.
-pub(in crate::cache) fn replica_status(grant: &Grant) -> Copies {
-    grant.log().map_or(Copies::ONE, |log| log.copies())
+pub(in crate::cache) fn replica_status(grant: &Grant) -> ReplicationState {
+    grant.log().map_or(ReplicationState::ONE, |log| log.copies())
 }
 
 /// Returns the effective level, or rejects the request if too few replicas are in sync. Call it before executing.
@@ -20,8 +20,8 @@ pub(in crate::cache) fn check(grant: &Grant, requested: Option<Consistency>) -> 
     if copies.suffice_for(level) {
         return Ok(level);
     }
-    let Copies { in_sync, factor, .. } = copies;
-    let (partition, needed) = (grant.partition, level.copies_needed(factor));
+    let ReplicationState { in_sync, factor, .. } = copies;
+    let (partition, needed) = (grant.partition, level.replicas_needed(factor));
     Err(ServiceError::new(
         NOT_ENOUGH_REPLICAS,
         format!(
@@ -39,7 +39,7 @@ const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(1);
 pub(in crate::cache) async fn throttle_for_replicas(grant: &Grant, version: Version) {
     if let Some(log) = grant.log().filter(|log| log.is_far_ahead()) {
         // Respond even after a timeout, because this level promises no replication.
-        let _ = within(MAX_BACKPRESSURE_WAIT, log.committed(version)).await;
+        let _ = lazy_timeout(MAX_BACKPRESSURE_WAIT, log.committed(version)).await;
     }
 }
 
@@ -54,10 +54,10 @@ pub(in crate::cache) async fn await_replication(
     }
     let Some(log) = grant.log() else { return Ok(()) };
     let partition = grant.partition;
-    let _span = Span::here(SpanRole::Internal, "wait for copies");
+    let _span = Span::in_current_trace(SpanRole::Internal, "wait for copies");
     match log.committed(version).await {
         Ok(copies) if copies.suffice_for(level) => Ok(()),
-        Ok(Copies { in_sync, factor, .. }) => Err(ServiceError::new(
+        Ok(ReplicationState { in_sync, factor, .. }) => Err(ServiceError::new(
             UNKNOWN,
             format!(
                 "outcome unknown: partition {partition} lost a replica and only {in_sync} of {factor} have the write, \

@@ -13,7 +13,7 @@ use super::table::find;
 use crate::cache::model::condition::Condition;
 use crate::cache::model::limits::{Limits, bad_request};
 use crate::cache::model::replies::{CacheEntry, EntryInfo};
-use crate::service::{Copies, ServiceError};
+use crate::service::{ReplicationState, ServiceError};
 use crate::types::{Consistency, Decimal, NodeName, PartitionId, RequestId, Version};
 
 pub use super::json::parse_version;
@@ -153,7 +153,7 @@ fn encode_response(command: &Command<'_>, response: &CacheResponse<'_>, node: &N
     json::render_response(
         command,
         response,
-        &ResponseOrigin { node, partition: PartitionId::new(0), copies: Copies::ONE },
+        &ResponseOrigin { node, partition: PartitionId::new(0), copies: ReplicationState::ONE },
     )
 }
 
@@ -196,7 +196,12 @@ pub fn incremented(value: i64, node: &NodeName, version: Version) -> Bytes {
 }
 
 /// The response to `inspect`: an entry's metadata without its value.
-pub fn inspected(entry: Option<&EntryInfo>, partition: PartitionId, node: &NodeName, copies: &Copies) -> Bytes {
+pub fn inspected(
+    entry: Option<&EntryInfo>,
+    partition: PartitionId,
+    node: &NodeName,
+    copies: &ReplicationState,
+) -> Bytes {
     let milliseconds = |span: Duration| span.as_millis() as u64;
     let metadata = entry.map(|entry| EntryMetadata {
         bytes: entry.bytes,

@@ -24,7 +24,7 @@ use crate::cache::storage::stats::{CacheStats, RepairCounters, read};
 use crate::rpc::Bus;
 #[cfg(feature = "testing")]
 use crate::types::Version;
-use crate::types::{Chance, Clock, NodeName, PartitionId, Process, RingName, Time, panics};
+use crate::types::{Clock, NodeName, PartitionId, Process, RandomSource, RingName, Time, run_catching_panic};
 
 /// The key operations of the first release. [`CacheService::commands`] has the full list.
 pub const OPERATIONS: [&str; 8] = ["get", "set", "delete", "touch", "persist", "inspect", "incr", "get-or-set"];
@@ -60,12 +60,12 @@ impl fmt::Debug for CacheService {
 impl CacheService {
     /// An empty cache that owns nothing.
     pub fn new(config: CacheConfig, clock: Arc<dyn Clock>) -> Self {
-        Self::new_in(config, clock, Process::real(), Chance::real())
+        Self::new_in(config, clock, Process::real(), RandomSource::real())
     }
 
     /// Like `new`, with an explicit process for blocking work and an explicit RNG. For simulation: see
     /// `nats_ring::testing`.
-    pub fn new_in(config: CacheConfig, clock: Arc<dyn Clock>, process: Process, rng: Chance) -> Self {
+    pub fn new_in(config: CacheConfig, clock: Arc<dyn Clock>, process: Process, rng: RandomSource) -> Self {
         let limits = Limits { max_value_bytes: config.max_value_bytes };
         let store = Arc::new(CacheStore::new(config.memory_bytes, clock, rng));
         Self {
@@ -191,14 +191,14 @@ impl CacheService {
 impl CacheService {
     /// Sweeps until the future is dropped, restarting after a panic.
     pub async fn run_sweeper(self: Arc<Self>) {
-        while panics("sweeper", sweeper::run(&self.store)).await {}
+        while run_catching_panic("sweeper", sweeper::run(&self.store)).await {}
     }
 
     /// Runs the loads and writes of the backing stores until the future is dropped. `client` must be a client of this
     /// service's ring. Requests that need a backing store wait until this runs.
     pub async fn run_backing_stores(self: Arc<Self>, client: CacheClient) {
         let (loader, flusher) = (self.loader(), self.flusher());
-        let loading = async { while panics("loader", loader.load_loop(client.clone())).await {} };
+        let loading = async { while run_catching_panic("loader", loader.load_loop(client.clone())).await {} };
         tokio::join!(loading, flusher.write_loop(&client));
     }
 
@@ -222,7 +222,7 @@ impl CacheService {
     /// Former name of [`CacheService::new_in`].
     #[doc(hidden)]
     #[deprecated(since = "0.3.0", note = "renamed to `new_in`")]
-    pub fn within(config: CacheConfig, clock: Arc<dyn Clock>, process: Process, rng: Chance) -> Self {
+    pub fn within(config: CacheConfig, clock: Arc<dyn Clock>, process: Process, rng: RandomSource) -> Self {
         Self::new_in(config, clock, process, rng)
     }
 

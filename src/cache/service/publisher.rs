@@ -14,7 +14,7 @@ use crate::cache::engine::feed::BufferedChanges;
 use crate::cache::engine::store::CacheStore;
 use crate::cache::protocol::subjects::interest_subject;
 use crate::rpc::{Bus, BusError, Message, Subscription};
-use crate::types::{NodeName, RingName, Time, panics};
+use crate::types::{NodeName, RingName, Time, run_catching_panic};
 
 /// How long a watcher's announcement is valid.
 const WATCH_TTL: Duration = Duration::from_secs(15);
@@ -50,7 +50,7 @@ pub(super) async fn run(store: &CacheStore, node: &NodeName, bus: Arc<dyn Bus>, 
     loop {
         match publisher.bus.subscribe(&interest_subject(&ring), None, CAPACITY).await {
             Ok(announcements) => {
-                if panics("change publisher", publisher.run(announcements)).await {
+                if run_catching_panic("change publisher", publisher.run(announcements)).await {
                     // Skip a number, so that watchers see a gap.
                     publisher.number += 1;
                 }

@@ -22,7 +22,7 @@ use crate::cache::storage::snapshot;
 use crate::cache::storage::stats::add;
 use crate::rpc::CallError;
 use crate::service::ServiceError;
-use crate::types::{Consistency, ErrorCode, PartitionId, Process, Time, Version, panics};
+use crate::types::{Consistency, ErrorCode, PartitionId, Process, Time, Version, run_catching_panic};
 
 /// Period in which all replicas are compared, one after another.
 const ROUND: Duration = Duration::from_secs(40);
@@ -73,7 +73,7 @@ impl RepairHandler<'_> {
                 let client = &client;
                 async move {
                     tokio::time::sleep(between * number).await;
-                    panics("replica repair", self.compare_replica(client, partition)).await;
+                    run_catching_panic("replica repair", self.compare_replica(client, partition)).await;
                 }
             });
             join_all(each).await;

@@ -24,7 +24,7 @@ use crate::cache::protocol::plain;
 use crate::cache::protocol::table;
 use crate::cache::storage::dedup::DedupKey;
 use crate::service::{Form, Grant, ReadThrough, Request, ServiceError};
-use crate::types::{Consistency, ErrorCode, Once, RequestId, Version};
+use crate::types::{Consistency, DedupInfo, ErrorCode, RequestId, Version};
 
 /// Time limit for reloading an entry while its request is in flight.
 const RELOAD_TIMEOUT: Duration = Duration::from_millis(200);
@@ -36,7 +36,7 @@ const READ_FROM: &[u8] = b"read_from";
 pub(super) struct DecodedRequest<'r> {
     pub(super) command: Command<'r>,
     pub(super) consistency: Option<Consistency>,
-    pub(super) once: Option<Once>,
+    pub(super) once: Option<DedupInfo>,
     pub(super) body: &'r [u8],
 }
 
@@ -206,7 +206,7 @@ impl CacheService {
                 let to_once = |name: Bytes| {
                     let id = RequestId::named(&name, operation, key);
                     let id = id.map_err(|error| bad_request(format!("field \"request_id\": {error}")))?;
-                    Ok::<_, ServiceError>(Once { id, first_sent: self.now(), again: false })
+                    Ok::<_, ServiceError>(DedupInfo { id, first_sent: self.now(), again: false })
                 };
                 let once = once.map_or_else(|| parsed.request_id.map(to_once).transpose(), |once| Ok(Some(once)))?;
                 Ok(DecodedRequest { command: parsed.command, consistency: parsed.consistency, once, body: payload })

@@ -22,10 +22,10 @@ use crate::cache::protocol::table;
 use crate::cache::storage::snapshot::{self, SnapshotError};
 use crate::cache::storage::stats::{CacheStats, add};
 use crate::health::Vitals;
-use crate::replica::Change;
+use crate::replica::ReplicatedChange;
 use crate::service::{
-    BoxError, Chunks, Copies, CopyChunks, Form, Grant, Memory, Notes, Preparation, Release, Request, Service,
-    ServiceError,
+    BoxError, Chunks, CopyChunks, Form, Grant, JournalBuffer, Memory, Preparation, Release, ReplicationState, Request,
+    Service, ServiceError,
 };
 use crate::types::{Consistency, PartitionId, Time};
 
@@ -140,7 +140,7 @@ impl Service for CacheService {
         self.store.follow(partition);
     }
 
-    fn copy_changes(&self, partition: PartitionId, changes: &[Change]) -> Result<(), BoxError> {
+    fn copy_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) -> Result<(), BoxError> {
         Ok(replica::apply_changes(&self.store, partition, changes)?)
     }
 
@@ -160,7 +160,7 @@ impl Service for CacheService {
         if consistency.unwrap_or(default_level) > Consistency::Eventual {
             return Err(ServiceError::new(UNAVAILABLE, "only the owner can serve reads at this consistency level"));
         }
-        let origin = ResponseOrigin { node: &self.node, partition, copies: Copies::ONE };
+        let origin = ResponseOrigin { node: &self.node, partition, copies: ReplicationState::ONE };
         if self.backing.backs(&request.key) && self.store.local_version(partition, &request.key).is_none() {
             return Err(ServiceError::new(
                 UNAVAILABLE,
@@ -200,7 +200,7 @@ impl Service for CacheService {
         Vitals { entries, bytes, hits, misses, evicted, hottest, database_trouble: self.flusher().database_problem() }
     }
 
-    fn note_in(&self, notes: Arc<Notes>) {
+    fn note_in(&self, notes: Arc<JournalBuffer>) {
         // The first call wins, because a service belongs to one node.
         let _ = self.store.journal.notes.set(notes);
     }

@@ -13,7 +13,7 @@
 //! A replica applies a change unconditionally, and its effect depends on no clock except the change's own age. A change
 //! that applied only to live entries would be lost on a lagging replica that considers the entry expired.
 //!
-//! Ages and TTLs are relative to the time the change was made ([`Change::made`](crate::replica::Change)). The replica
+//! Ages and TTLs are relative to the time the change was made ([`Change::made`](crate::replica::ReplicatedChange)). The replica
 //! adjusts them by the time elapsed since.
 
 use bytes::Bytes;

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::rpc::WRITE_TIMEOUT;
 use crate::service::{Form, REQUEST_ID_REUSED, Request, ServiceError, UNKNOWN};
-use crate::types::{Once, RequestId, Time, Version};
+use crate::types::{DedupInfo, RequestId, Time, Version};
 
 /// Maximum number of records per partition, memory permitting.
 pub(in crate::cache) const DEDUP_RECORDS_MAX: usize = 8192;
@@ -33,7 +33,7 @@ const TRANSIT_TIME_MAX: Duration = WRITE_TIMEOUT;
 /// Identifies a write that must be executed at most once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cache) struct DedupKey {
-    pub(in crate::cache) once: Once,
+    pub(in crate::cache) once: DedupInfo,
     /// XXH3-64 of the request's content.
     pub(in crate::cache) fingerprint: u64,
 }
@@ -41,7 +41,7 @@ pub(in crate::cache) struct DedupKey {
 impl DedupKey {
     /// `body` is the request's content other than operation and key. It must exclude the consistency level, which may
     /// differ in a retry.
-    pub(in crate::cache) fn of(request: &Request, once: Once, body: &[u8]) -> Self {
+    pub(in crate::cache) fn of(request: &Request, once: DedupInfo, body: &[u8]) -> Self {
         let mut hash = Xxh3::new();
         for part in [request.operation.as_bytes(), &request.key, body] {
             hash.update(&(part.len() as u64).to_le_bytes());
@@ -130,7 +130,7 @@ impl DedupTable {
         &self,
         dedup_key: &DedupKey,
     ) -> Result<Option<(Version, DedupOutcome)>, ServiceError> {
-        let DedupKey { once: Once { id, first_sent, again }, fingerprint } = *dedup_key;
+        let DedupKey { once: DedupInfo { id, first_sent, again }, fingerprint } = *dedup_key;
         if let Some(known) = self.by_id.get(&id).and_then(|version| self.find(*version)) {
             if known.executed.fingerprint == fingerprint {
                 return Ok(Some((known.version, known.executed.outcome)));

@@ -11,7 +11,7 @@ use super::outbox::{Outbox, PendingWrites};
 use super::permits::Permits;
 use super::recent_writes::RecentWrites;
 use crate::cache::model::limits::UNAVAILABLE;
-use crate::service::{ChangeLog, Copies, Grant, NotCommitted, ServiceError};
+use crate::service::{ChangeLog, Grant, NotCommitted, ReplicationState, ServiceError};
 use crate::types::{Epoch, FencingToken, PartitionId, Time, Version};
 
 /// This node's role for a partition's data.
@@ -114,7 +114,7 @@ impl PartitionData {
     pub(in crate::cache) fn replicated(
         &self,
         upto: Version,
-    ) -> Option<BoxFuture<'static, Result<Copies, NotCommitted>>> {
+    ) -> Option<BoxFuture<'static, Result<ReplicationState, NotCommitted>>> {
         let log = self.log.as_ref()?;
         Some(log.upgrade().map_or_else(|| std::future::ready(Err(NotCommitted)).boxed(), |log| log.committed(upto)))
     }

@@ -201,7 +201,7 @@ impl Permits {
 mod tests {
     use super::*;
     use crate::cache::model::condition::is_permit;
-    use crate::types::Chance;
+    use crate::types::RandomSource;
 
     const LASTS: Duration = Duration::from_secs(10);
 
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_key_has_one_permit_at_a_time_and_a_retry_gets_the_same_one() {
-        let (mut permits, request_id) = (Permits::default(), Some(RequestId::draw(&Chance::seeded(1))));
+        let (mut permits, request_id) = (Permits::default(), Some(RequestId::generate(&RandomSource::seeded(1))));
         let first = acquire(&mut permits, "a", 1, request_id).unwrap();
         assert!(is_permit(&first));
         assert_eq!(

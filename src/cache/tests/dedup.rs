@@ -10,8 +10,8 @@ use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::{
     DEDUP_RECORDS_MAX, DEDUP_RETENTION, DedupKey, DedupOutcome, DedupRecord, DedupTable, ExecutedWrite,
 };
-use crate::replica::Change;
-use crate::types::{Chance, Consistency, Once, RequestId, Time};
+use crate::replica::ReplicatedChange;
+use crate::types::{Consistency, DedupInfo, RandomSource, RequestId, Time};
 
 const PARTITION: PartitionId = PartitionId::new(0);
 const INCR: Command<'static> = Command::Increment { by: 1, ttl_ms: None };
@@ -20,12 +20,12 @@ fn id(number: u64) -> RequestId {
     RequestId::named(number.to_string().as_bytes(), "", b"").unwrap()
 }
 
-fn once(node: &Node, number: u64, again: bool) -> Once {
-    Once { id: id(number), first_sent: node.clock.now(), again }
+fn once(node: &Node, number: u64, again: bool) -> DedupInfo {
+    DedupInfo { id: id(number), first_sent: node.clock.now(), again }
 }
 
 impl Node {
-    async fn with_id(&self, grant: &Grant, operation: &Command<'_>, once: Once) -> Result<Bytes, ServiceError> {
+    async fn with_id(&self, grant: &Grant, operation: &Command<'_>, once: DedupInfo) -> Result<Bytes, ServiceError> {
         self.with_id_at(grant, operation, once, None).await
     }
 
@@ -33,7 +33,7 @@ impl Node {
         &self,
         grant: &Grant,
         operation: &Command<'_>,
-        once: Once,
+        once: DedupInfo,
         level: Option<Consistency>,
     ) -> Result<Bytes, ServiceError> {
         let payload = encode_command(operation, level, 0).unwrap();
@@ -59,7 +59,7 @@ fn at(seconds: u64) -> Time {
 }
 
 fn retry_key(number: u64, first_sent: Time) -> DedupKey {
-    DedupKey { once: Once { id: id(number), first_sent, again: true }, fingerprint: 7 }
+    DedupKey { once: DedupInfo { id: id(number), first_sent, again: true }, fingerprint: 7 }
 }
 
 #[tokio::test]
@@ -79,7 +79,11 @@ async fn a_retry_of_any_write_gets_the_first_response_and_executes_once() {
     for (number, write) in (0..).zip(&writes) {
         let once = once(&node, number, false);
         let response = node.with_id(&grant, write, once).await.unwrap();
-        assert_eq!(node.with_id(&grant, write, Once { again: true, ..once }).await.unwrap(), response, "{write:?}");
+        assert_eq!(
+            node.with_id(&grant, write, DedupInfo { again: true, ..once }).await.unwrap(),
+            response,
+            "{write:?}"
+        );
         first.push((once, response));
     }
     // The same holds after other writes have followed.
@@ -162,11 +166,12 @@ async fn a_promoted_replica_knows_the_executed_requests() {
         replica.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
     }
     let now = replica.clock.now();
-    let changes: Vec<Change> = log.take().into_iter().map(|change| Change { made: now, ..change }).collect();
+    let changes: Vec<ReplicatedChange> =
+        log.take().into_iter().map(|change| ReplicatedChange { made: now, ..change }).collect();
     replica.cache.copy_changes(PARTITION, &changes).unwrap();
     let two = grant(0, 2).with_log(FakeChangeLog::new(1, 1));
     replica.own(&two).await;
-    let here = |once: Once| Once { first_sent: now, ..once };
+    let here = |once: DedupInfo| DedupInfo { first_sent: now, ..once };
     assert_eq!(replica.with_id(&two, &INCR, here(early)).await.unwrap(), first);
     assert_eq!(replica.with_id(&two, &INCR, here(late)).await.unwrap(), second);
     assert_eq!(replica.get(&two, b"k").await.unwrap().value, b"2");
@@ -193,7 +198,7 @@ async fn a_replica_gets_all_records_however_small_the_chunks() {
     let two = grant(0, 2).with_log(FakeChangeLog::new(1, 1));
     replica.own(&two).await;
     for (once, response) in first {
-        let late = Once { first_sent: replica.clock.now(), ..once };
+        let late = DedupInfo { first_sent: replica.clock.now(), ..once };
         assert_eq!(replica.with_id(&two, &INCR, late).await.unwrap(), response);
     }
     assert_eq!(replica.get(&two, b"k").await.unwrap().value, b"9");
@@ -210,7 +215,7 @@ async fn a_handoff_transfers_the_records_with_their_ages() {
     next.clock.advance(Duration::from_secs(1000));
     next.cache.restore(&two, chunks, Duration::ZERO).await.unwrap();
     next.own(&two).await;
-    let again = Once { first_sent: at(980), ..early };
+    let again = DedupInfo { first_sent: at(980), ..early };
     assert_eq!(next.with_id(&two, &INCR, again).await.unwrap(), first);
     // Retention counts from the execution, not from the record's arrival here.
     next.clock.advance(DEDUP_RETENTION - Duration::from_secs(19));
@@ -238,15 +243,18 @@ async fn data_from_an_earlier_release_leaves_earlier_requests_unknown() {
     let body: Bytes = postcard::to_extend(&effect, vec![1]).unwrap().into();
     let made = next.clock.now();
     log.take();
-    next.cache.copy_changes(PARTITION, &[Change { version: version(1, 2), made, body }]).unwrap();
+    next.cache.copy_changes(PARTITION, &[ReplicatedChange { version: version(1, 2), made, body }]).unwrap();
     next.own(&two).await;
-    let again = |first_sent| Once { id: id(9), first_sent, again: true };
+    let again = |first_sent| DedupInfo { id: id(9), first_sent, again: true };
     for first_sent in [before, made] {
         assert_eq!(next.with_id(&two, &INCR, again(first_sent)).await.unwrap_err().code, "unknown");
     }
-    assert!(next.with_id(&two, &INCR, Once { again: false, ..again(made) }).await.is_ok(), "it was not sent before");
+    assert!(
+        next.with_id(&two, &INCR, DedupInfo { again: false, ..again(made) }).await.is_ok(),
+        "it was not sent before"
+    );
     next.clock.advance(Duration::from_secs(6));
-    let later = Once { id: id(10), ..again(next.clock.now()) };
+    let later = DedupInfo { id: id(10), ..again(next.clock.now()) };
     assert!(next.with_id(&two, &INCR, later).await.is_ok());
 }
 
@@ -261,14 +269,14 @@ async fn requests_sent_before_a_takeover_from_an_owner_without_ids_are_unknown()
     let body = encode_without_id(&Effect::Delete { key: b"x" });
     for replica in [&second, &third] {
         replica.cache.clear(PARTITION);
-        let change = Change { version: version(1, 1), made: replica.clock.now(), body: body.clone() };
+        let change = ReplicatedChange { version: version(1, 1), made: replica.clock.now(), body: body.clone() };
         replica.cache.copy_changes(PARTITION, &[change]).unwrap();
         replica.clock.advance(Duration::from_secs(20));
     }
     let (log, sent) = (FakeChangeLog::new(1, 1), second.clock.now());
     let two = grant(0, 2).with_log(log.clone());
     second.own(&two).await;
-    let again = Once { id: id(9), first_sent: sent, again: true };
+    let again = DedupInfo { id: id(9), first_sent: sent, again: true };
     assert_eq!(second.with_id(&two, &INCR, again).await.unwrap_err().code, "unknown");
     // A replica of both owners cannot know either: the former owner may have executed the request, or forwarded it to
     // the later one, without its ID.
@@ -279,7 +287,7 @@ async fn requests_sent_before_a_takeover_from_an_owner_without_ids_are_unknown()
     third.own(&three).await;
     assert_eq!(third.with_id(&three, &INCR, again).await.unwrap_err().code, "unknown");
     third.clock.advance(Duration::from_secs(20));
-    let later = Once { first_sent: third.clock.now(), ..again };
+    let later = DedupInfo { first_sent: third.clock.now(), ..again };
     assert!(third.with_id(&three, &INCR, later).await.is_ok());
 }
 
@@ -296,7 +304,7 @@ async fn a_persisted_replica_older_than_the_retention_leaves_earlier_requests_un
     }
     kept.own(&two).await;
     kept.sweep(10);
-    let again = Once { first_sent: at(999), ..early };
+    let again = DedupInfo { first_sent: at(999), ..early };
     assert_eq!(kept.with_id(&two, &INCR, again).await.unwrap_err().code, "unknown");
 }
 
@@ -323,7 +331,7 @@ async fn a_late_first_attempt_of_a_no_op_is_also_a_no_op() {
     for (node, epoch) in [(&owner, 1), (&replica, 2), (&handed, 2)] {
         let grant = grant(0, epoch).with_log(FakeChangeLog::new(1, 1));
         node.own(&grant).await;
-        let late = |number| Once { again: false, ..once(&owner, number, false) };
+        let late = |number| DedupInfo { again: false, ..once(&owner, number, false) };
         assert_eq!(node.with_id(&grant, &touch, late(1)).await.unwrap(), missing);
         assert_eq!(node.get(&grant, b"k").await.unwrap().remaining_ttl_ms, None);
         node.set_ttl(&grant, b"k", Some(9000)).await;
@@ -345,11 +353,11 @@ async fn a_no_op_is_replicated_only_if_it_may_be_repeated() {
     let (owner, one, log) = owner(1).await;
     owner.set(&one, b"k", b"1", None).await;
     log.take();
-    let drawn = Once { id: RequestId::draw(&Chance::seeded(1)), ..once(&owner, 0, false) };
+    let drawn = DedupInfo { id: RequestId::generate(&RandomSource::seeded(1)), ..once(&owner, 0, false) };
     let read = Command::GetOrSet { value: b"5", content_type: b"", ttl_ms: None };
     owner.with_id(&one, &read, drawn).await.unwrap();
     assert_eq!(log.take(), []);
-    owner.with_id(&one, &read, Once { again: true, ..drawn }).await.unwrap();
+    owner.with_id(&one, &read, DedupInfo { again: true, ..drawn }).await.unwrap();
     owner.with_id(&one, &read, once(&owner, 1, false)).await.unwrap();
     assert_eq!(log.take().len(), 2);
     assert_eq!(owner.get(&one, b"k").await.unwrap().version, version(1, 1));
@@ -367,7 +375,7 @@ fn an_attempt_delayed_for_seconds_is_not_mistaken_for_a_new_request() {
     let again = retry_key(50, micros(1_750_000));
     assert_eq!(table.look_up(&again).unwrap_err().code, "unknown");
     // A first attempt is also unknown if it was delayed until its retry's record may have been dropped.
-    let late = |first_sent| DedupKey { once: Once { again: false, first_sent, ..again.once }, ..again };
+    let late = |first_sent| DedupKey { once: DedupInfo { again: false, first_sent, ..again.once }, ..again };
     assert_eq!(table.look_up(&late(micros(300_000))).unwrap_err().code, "unknown");
     assert_eq!(table.look_up(&late(micros(400_000))).unwrap(), None);
 }

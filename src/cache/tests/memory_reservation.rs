@@ -7,8 +7,8 @@ use futures::{FutureExt, pin_mut};
 
 use super::replication::FakeChangeLog;
 use super::*;
-use crate::replica::Change;
-use crate::service::{ChangeLog, Copies, NotCommitted};
+use crate::replica::ReplicatedChange;
+use crate::service::{ChangeLog, NotCommitted, ReplicationState};
 
 const BOUND_BYTES: u64 = 8 << 20;
 
@@ -45,15 +45,15 @@ async fn entries_yield_up_to_an_eighth_of_the_limit_to_the_ring_and_regain_it() 
 struct FarAhead(Arc<FakeChangeLog>, AtomicBool);
 
 impl ChangeLog for FarAhead {
-    fn append(&self, change: Change) {
+    fn append(&self, change: ReplicatedChange) {
         self.0.append(change);
     }
 
-    fn copies(&self) -> Copies {
+    fn copies(&self) -> ReplicationState {
         self.0.copies()
     }
 
-    fn committed(&self, version: Version) -> BoxFuture<'static, Result<Copies, NotCommitted>> {
+    fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
         self.0.committed(version)
     }
 

@@ -11,25 +11,25 @@ use tokio::sync::watch;
 use super::*;
 use crate::cache::NOT_ENOUGH_REPLICAS;
 use crate::cache::protocol::native::encode_command;
-use crate::replica::Change;
-use crate::service::{ChangeLog, Copies, NotCommitted, Release};
+use crate::replica::ReplicatedChange;
+use crate::service::{ChangeLog, NotCommitted, Release, ReplicationState};
 use crate::types::{Consistency, Time};
 
 /// A fake log that records changes and commits only when the test says so.
 #[derive(Debug)]
 pub(super) struct FakeChangeLog {
-    changes: Mutex<Vec<Change>>,
-    copies: Mutex<Copies>,
+    changes: Mutex<Vec<ReplicatedChange>>,
+    copies: Mutex<ReplicationState>,
     committed: watch::Sender<Option<Version>>,
 }
 
 impl FakeChangeLog {
     pub(super) fn new(in_sync: usize, factor: usize) -> Arc<Self> {
-        let copies = Mutex::new(Copies { in_sync, factor, consistency: Consistency::Eventual });
+        let copies = Mutex::new(ReplicationState { in_sync, factor, consistency: Consistency::Eventual });
         Arc::new(Self { changes: Mutex::default(), copies, committed: watch::Sender::new(None) })
     }
 
-    pub(super) fn take(&self) -> Vec<Change> {
+    pub(super) fn take(&self) -> Vec<ReplicatedChange> {
         std::mem::take(&mut *self.changes.lock().unwrap())
     }
 
@@ -39,15 +39,15 @@ impl FakeChangeLog {
 }
 
 impl ChangeLog for FakeChangeLog {
-    fn append(&self, change: Change) {
+    fn append(&self, change: ReplicatedChange) {
         self.changes.lock().unwrap().push(change);
     }
 
-    fn copies(&self) -> Copies {
+    fn copies(&self) -> ReplicationState {
         *self.copies.lock().unwrap()
     }
 
-    fn committed(&self, version: Version) -> BoxFuture<'static, Result<Copies, NotCommitted>> {
+    fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
         let (mut committed, copies) = (self.committed.subscribe(), self.copies());
         async move {
             committed.wait_for(|upto| upto.is_some_and(|upto| upto >= version)).await.map_err(|_| NotCommitted)?;
@@ -107,7 +107,8 @@ async fn a_full_sync_during_writes_matches_the_owner() {
             }
         }
         let now = replica.clock.now();
-        let changes: Vec<Change> = log.take().into_iter().map(|change| Change { made: now, ..change }).collect();
+        let changes: Vec<ReplicatedChange> =
+            log.take().into_iter().map(|change| ReplicatedChange { made: now, ..change }).collect();
         for batch in changes.chunks(7) {
             replica.cache.copy_changes(PARTITION, batch).unwrap();
         }
@@ -133,7 +134,8 @@ async fn transit_time_of_changes_and_chunks_is_subtracted_from_the_ttl() {
     replica.cache.copy_chunk(PARTITION, chunk, Duration::from_secs(3)).unwrap();
     let made = replica.clock.now();
     replica.clock.advance(Duration::from_secs(4));
-    let changes: Vec<Change> = log.take().into_iter().map(|change| Change { made, ..change }).collect();
+    let changes: Vec<ReplicatedChange> =
+        log.take().into_iter().map(|change| ReplicatedChange { made, ..change }).collect();
     replica.cache.copy_changes(PARTITION, &changes).unwrap();
     let two = grant(0, 2);
     replica.own(&two).await;
@@ -169,8 +171,8 @@ async fn a_new_ttl_reaches_a_replica_that_considers_the_entry_expired() {
         replica.sweep(100);
         owner.clock.advance(Duration::from_secs(5));
         // Both clocks are 45 s past their start, so each change has the same offset on both.
-        let made = |change: &Change| begun + change.made.since(Time::ZERO);
-        let changes = log.take().into_iter().map(|change| Change { made: made(&change), ..change });
+        let made = |change: &ReplicatedChange| begun + change.made.since(Time::ZERO);
+        let changes = log.take().into_iter().map(|change| ReplicatedChange { made: made(&change), ..change });
         replica.cache.copy_changes(PARTITION, &changes.collect::<Vec<_>>()).unwrap();
         let two = grant(0, 2);
         replica.own(&two).await;
@@ -206,7 +208,7 @@ async fn a_former_owner_follows_its_successor_and_may_own_again() {
 #[tokio::test]
 async fn an_undecodable_change_is_rejected() {
     let node = node();
-    let change = Change { version: version(1, 1), made: node.clock.now(), body: Bytes::from_static(b"\x09") };
+    let change = ReplicatedChange { version: version(1, 1), made: node.clock.now(), body: Bytes::from_static(b"\x09") };
     let error = node.cache.copy_changes(PARTITION, &[change]).unwrap_err();
     assert!(error.to_string().contains("format 9"), "{error}");
     assert!(node.cache.copy_chunk(PARTITION, Bytes::from_static(b"\x01\x00\xff"), Duration::ZERO).is_err());

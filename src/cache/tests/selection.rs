@@ -141,15 +141,16 @@ async fn tags_and_invalidations_are_rejected_while_a_member_is_outdated() {
     #[derive(Debug)]
     struct Older;
     impl crate::service::ChangeLog for Older {
-        fn append(&self, _: crate::replica::Change) {}
-        fn copies(&self) -> crate::service::Copies {
-            crate::service::Copies::ONE
+        fn append(&self, _: crate::replica::ReplicatedChange) {}
+        fn copies(&self) -> crate::service::ReplicationState {
+            crate::service::ReplicationState::ONE
         }
         fn committed(
             &self,
             _: Version,
-        ) -> futures::future::BoxFuture<'static, Result<crate::service::Copies, crate::service::NotCommitted>> {
-            Box::pin(std::future::ready(Ok(crate::service::Copies::ONE)))
+        ) -> futures::future::BoxFuture<'static, Result<crate::service::ReplicationState, crate::service::NotCommitted>>
+        {
+            Box::pin(std::future::ready(Ok(crate::service::ReplicationState::ONE)))
         }
         fn outdated(&self) -> Option<NodeName> {
             NodeName::new("node-2").ok()

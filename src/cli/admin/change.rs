@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::admin::{Admin, Change};
+use crate::admin::{Admin, ConfigChange};
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::CliError;
 use crate::cli::common::output::CommandResult;
@@ -31,9 +31,9 @@ impl ChangeArgs {
     }
 
     /// Prints the result of a change. With `--wait`, first waits until the ring has settled.
-    pub(super) async fn report(&self, admin: &Admin, change: &Change, what: &str) -> CommandResult {
+    pub(super) async fn report(&self, admin: &Admin, change: &ConfigChange, what: &str) -> CommandResult {
         if let Some(limit) = self.wait {
-            admin.wait_at_rest(limit).await?;
+            admin.wait_for_convergence(limit).await?;
         }
         let mut output = self.client.output();
         if output.json {

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::alerts;
 use super::partition_map;
 use crate::admin::{
-    ConfigView, NodeOverview, NodeState, Overview, PartitionMove, PartitionOverview, PlacesKeptFor, Told,
+    ConfigView, NodeOverview, NodeReports, NodeState, Overview, PartitionMove, PartitionOverview, ReservationOverview,
 };
 use crate::cache::CacheService;
 use crate::cli::common::client::ClientArgs;
@@ -103,7 +103,7 @@ struct StatusReport<'a> {
     /// Partitions with replicas being synced or dropped.
     copying: usize,
     /// Replica assignments reserved for offline nodes that may return.
-    places_kept: &'a [PlacesKeptFor],
+    places_kept: &'a [ReservationOverview],
     copies_wanted: usize,
     plan_version: u64,
     coordinator: Option<&'a NodeName>,
@@ -112,7 +112,7 @@ struct StatusReport<'a> {
     warnings: &'a [String],
     /// Status reported by the nodes themselves.
     #[serde(flatten)]
-    reports: &'a Told,
+    reports: &'a NodeReports,
 }
 
 /// Output of `nodes --json`. Fields are in the same order as in `status --json`.
@@ -125,7 +125,7 @@ struct NodesReport<'a> {
 
 impl<'a> StatusReport<'a> {
     /// `nodes_respond` is false if a JetStream stream captures the ring's subjects and replies in place of the nodes.
-    fn of(overview: &'a Overview, reports: &'a Told, nodes_respond: bool) -> Self {
+    fn of(overview: &'a Overview, reports: &'a NodeReports, nodes_respond: bool) -> Self {
         let (unowned, orphaned) = (overview.unowned.len(), overview.orphaned.len());
         let suspects: Vec<_> = overview.nodes.iter().filter(|node| node.state == NodeState::Suspect).collect();
         let serves = |node: &NodeName| {
@@ -175,7 +175,7 @@ pub(in crate::cli) async fn status(args: StatusArgs) -> CommandResult {
         let mut overview = admin.overview(*observe).await?;
         let operations: Vec<&str> = CacheService::commands().into_iter().chain(queries()).collect();
         let (reports, stream, health) = tokio::join!(
-            admin.ask_nodes(&overview),
+            admin.query_nodes(&overview),
             admin.answering_stream(&operations),
             alerts::health_or_default(client)
         );
@@ -282,8 +282,8 @@ fn describe_replicas(summary: &StatusReport<'_>) -> String {
 }
 
 /// `48 replicas stay assigned to node-3 for 30s after it went offline, in case it returns`.
-fn describe_reservation(reservation: &PlacesKeptFor) -> String {
-    let PlacesKeptFor { node, places, for_ms } = reservation;
+fn describe_reservation(reservation: &ReservationOverview) -> String {
+    let ReservationOverview { node, places, for_ms } = reservation;
     let limit = humantime::format_duration(Duration::from_millis(*for_ms));
     format!("{places} replicas stay assigned to {node} for {limit} after it went offline, in case it returns")
 }
@@ -475,7 +475,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
-    use crate::admin::{PartitionOverview, PartitionStanding};
+    use crate::admin::{OwnershipState, PartitionOverview};
     use crate::cli::common::output::tests::CapturedOutput;
     use crate::types::{Consistency, Epoch, Generation, PartitionCount, PartitionId, RingName};
 
@@ -510,7 +510,7 @@ mod tests {
             partition: PartitionId::new(u16::try_from(number).unwrap()),
             owner: owner.map(name),
             epoch: Epoch::new(1),
-            state: PartitionStanding::Owned,
+            state: OwnershipState::Owned,
             planned: Some(name("a")),
             pinned: None,
             replicas: owner.map(name).into_iter().chain([name("b")]).collect(),
@@ -544,7 +544,7 @@ mod tests {
             copies_wanted: 2,
             under_replicated: vec![PartitionId::new(2), PartitionId::new(3)],
             copying: vec![PartitionId::new(2)],
-            places_kept: vec![PlacesKeptFor { node: name("d"), places: 2, for_ms: 90_000 }],
+            places_kept: vec![ReservationOverview { node: name("d"), places: 2, for_ms: 90_000 }],
             observed: false,
             warnings: vec!["a pin is not in force".to_owned()],
         }
@@ -553,8 +553,11 @@ mod tests {
     #[test]
     fn status_shows_problems_and_operator_overrides() {
         let written = CapturedOutput::default();
-        write_status(&StatusReport::of(&overview(), &Told::default(), true), &mut written.output(false, false, false))
-            .unwrap();
+        write_status(
+            &StatusReport::of(&overview(), &NodeReports::default(), true),
+            &mut written.output(false, false, false),
+        )
+        .unwrap();
         let expected = "r: not healthy\n\
                         partitions  3 of 4 have a live owner, 1 without an owner, 1 moving\n\
                         replicas    2 per partition (3 configured, too few nodes), 2 under-replicated, 1 syncing; \
@@ -572,7 +575,7 @@ mod tests {
 
     #[test]
     fn a_suspect_or_a_move_shows_in_the_summary() {
-        let (mut overview, reports) = (overview(), Told::default());
+        let (mut overview, reports) = (overview(), NodeReports::default());
         overview.unowned.clear();
         let summary = StatusReport::of(&overview, &reports, true);
         assert_eq!((summary.healthy, summary.at_rest), (true, false));

@@ -10,7 +10,7 @@ use crate::cli::common::exit::CliError;
 use crate::cli::common::output::CommandResult;
 use crate::cli::common::response::{display_text, field, optional_field};
 use crate::cli::common::status_text;
-use crate::rpc::status::{Suspended, Waits};
+use crate::rpc::status::{LossWait, Suspended};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 Examples:
@@ -33,7 +33,7 @@ pub(in crate::cli) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Comma
     }
     let text = |name: &str| Ok::<_, CliError>(field(&response, name)?.map_or_else(|| "?".to_owned(), display_text));
     let (partition, epoch) = (text("partition")?, text("epoch")?);
-    let waits = optional_field::<Waits>(&response, "waits")?;
+    let waits = optional_field::<LossWait>(&response, "waits")?;
     match text("owner")?.as_str() {
         owner if waits.is_some() && owner != "null" => {
             output.line(&format!("{owner} owned partition {partition} at epoch {epoch}, but is down"))?;

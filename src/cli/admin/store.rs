@@ -247,7 +247,7 @@ fn report_warm_stats(output: &mut Output, done: &WarmStats, took: Duration) -> C
 
 async fn adopt(selection: StoreSelectionArgs) -> CommandResult {
     let (mut output, stores) = (selection.client.output(), selection.writable_stores()?);
-    let ring = selection.client.admin().await?.ring_number().await?;
+    let ring = selection.client.admin().await?.ring_id().await?;
     for store in stores {
         let taken = store.writer()?.adopt(ring).await.map_err(database_error)?;
         let what = if taken == 0 {

@@ -10,7 +10,7 @@ use time::OffsetDateTime;
 
 use super::partition_map;
 use crate::admin::{ConfigView, RingEvent, RingEvents};
-use crate::cache::{EntryChange, EntryEvent, EntryWatch, Watched};
+use crate::cache::{EntryChange, EntryEvent, EntryWatch, WatchFilter};
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, printable};
@@ -68,7 +68,7 @@ pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
     };
     if args.key.is_some() || args.prefix.is_some() || args.tag.is_some() {
         let (key, prefix, tag) = (args.key, args.prefix.filter(|prefix| !prefix.is_empty()), args.tag);
-        let mut watched = Watched::default();
+        let mut watched = WatchFilter::default();
         (watched.key, watched.prefix, watched.tag) = (key, prefix, tag);
         let watch = EntryWatch::open(args.client.bus().await?, &args.client.platform).await;
         let watch = watch.map_err(|error| CliError::new(Code::Nats, format!("{error}: try again")))?;
@@ -88,7 +88,7 @@ pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
 
 async fn follow_entries(
     mut watch: EntryWatch,
-    watched: &Watched,
+    watched: &WatchFilter,
     count: Option<u64>,
     output: &mut Output,
 ) -> CommandResult {

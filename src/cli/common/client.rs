@@ -23,7 +23,7 @@ use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::Suspended;
 use crate::rpc::{Bus, BusError, Message, REQUEST_ID_HEADER, RequestError, cause, subject};
-use crate::types::{Chance, ErrorCode, Executed, NodeName, RequestId, RingName};
+use crate::types::{ErrorCode, Executed, NodeName, RandomSource, RequestId, RingName};
 
 /// Default for `--timeout`.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -97,7 +97,7 @@ impl ClientArgs {
         let headers = vec![
             (TIMEOUT_HEADER.to_owned(), node_timeout.as_millis().max(1).to_string()),
             // All attempts share one request ID, so a write is executed once.
-            (REQUEST_ID_HEADER.to_owned(), RequestId::draw(&Chance::real()).to_string()),
+            (REQUEST_ID_HEADER.to_owned(), RequestId::generate(&RandomSource::real()).to_string()),
         ];
         let request = Message { subject: subject::entry(&self.platform, operation), headers, ..Message::default() };
         let request = Message { payload: Bytes::from(body), ..request };

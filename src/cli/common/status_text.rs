@@ -4,15 +4,17 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 
-use crate::admin::{SuspendedNode, Told};
-use crate::rpc::status::{CopiesUnderWay, CopyStatus, LearnerStatus, Suspended, Waiting, Waits, WaitsFor};
+use crate::admin::{NodeReports, SuspendedNode};
+use crate::rpc::status::{
+    CatchUpProgress, LearnerStatus, LossWait, LossWaitKind, PartitionLearner, Suspended, WaitingPartition,
+};
 use crate::types::NodeName;
 
 /// Maximum number of partitions listed on one line.
 const PARTITIONS_NAMED: usize = 8;
 
 /// Waiting partitions share a line if they wait for the same thing and lost the same nodes.
-type WaitGroupKey<'a> = (WaitsFor, Vec<&'a NodeName>);
+type WaitGroupKey<'a> = (LossWaitKind, Vec<&'a NodeName>);
 
 /// Formats a sync's progress, omitting unknown parts: `1.2 MB of 4.5 MB, 900.0 kB/s, 4 s left`.
 pub(in crate::cli) fn progress(learner: &LearnerStatus) -> String {
@@ -36,8 +38,8 @@ fn format_progress(copied: u64, total: Option<u64>, per_second: Option<u64>, rem
 }
 
 /// Summarises all syncs: `14 in progress: 34.1 MB of 80.0 MB, 12.0 MB/s, 4 s left`. Returns `None` if there are none.
-pub(in crate::cli) fn sync_summary(syncs: &CopiesUnderWay) -> Option<String> {
-    let CopiesUnderWay { learners, copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *syncs;
+pub(in crate::cli) fn sync_summary(syncs: &CatchUpProgress) -> Option<String> {
+    let CatchUpProgress { learners, copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *syncs;
     let rate = Some(bytes_per_second).filter(|rate| *rate > 0);
     // The size of a sync is unknown until it starts.
     let of =
@@ -47,12 +49,12 @@ pub(in crate::cli) fn sync_summary(syncs: &CopiesUnderWay) -> Option<String> {
 }
 
 /// `17: node-1 -> node-3  1.2 MB of 4.5 MB, …`.
-fn sync_line(CopyStatus { partition, from, learner }: &CopyStatus) -> String {
+fn sync_line(PartitionLearner { partition, from, learner }: &PartitionLearner) -> String {
     format!("{partition}: {from} -> {}  {}", learner.node, progress(learner))
 }
 
 /// One line each for the first `listed_max` syncs, then a count of the rest.
-pub(in crate::cli) fn sync_lines(syncs: &CopiesUnderWay, listed_max: usize) -> Vec<String> {
+pub(in crate::cli) fn sync_lines(syncs: &CatchUpProgress, listed_max: usize) -> Vec<String> {
     let listed = syncs.listed.iter().take(listed_max).map(sync_line);
     let more = syncs.learners.saturating_sub(syncs.listed.len().min(listed_max));
     listed.chain((more > 0 && listed_max > 0).then(|| format!("and {more} more"))).collect()
@@ -76,18 +78,18 @@ pub(in crate::cli) fn suspended_nodes(nodes: &[SuspendedNode]) -> Option<String>
 }
 
 /// `all replicas lost (node-1, node-2); waiting another 21 s; …`.
-pub(in crate::cli) fn waits(waits: &Waits) -> String {
+pub(in crate::cli) fn waits(waits: &LossWait) -> String {
     let lost = names(&waits.lost);
     let until = match (waits.what, waits.remaining_seconds) {
-        (WaitsFor::EmptyStart, Some(seconds)) => format!("waiting another {}", format_seconds(seconds)),
+        (LossWaitKind::EmptyStart, Some(seconds)) => format!("waiting another {}", format_seconds(seconds)),
         _ => "waiting until the loss is accepted".to_owned(),
     };
     format!("all replicas lost ({lost}); {until}; {}", waits.hint)
 }
 
 /// One line per group of waiting partitions, then a count of those not listed.
-pub(in crate::cli) fn waiting_lines(reports: &Told) -> Vec<String> {
-    let mut groups: Vec<(WaitGroupKey<'_>, Vec<&Waiting>)> = Vec::new();
+pub(in crate::cli) fn waiting_lines(reports: &NodeReports) -> Vec<String> {
+    let mut groups: Vec<(WaitGroupKey<'_>, Vec<&WaitingPartition>)> = Vec::new();
     for one in &reports.waiting {
         let mut lost: Vec<&NodeName> = one.waits.lost.iter().collect();
         lost.sort_unstable();
@@ -97,9 +99,9 @@ pub(in crate::cli) fn waiting_lines(reports: &Told) -> Vec<String> {
             None => groups.push((key, vec![one])),
         }
     }
-    let line = |(_, members): &(_, Vec<&Waiting>)| {
+    let line = |(_, members): &(_, Vec<&WaitingPartition>)| {
         // Partitions in a group started waiting at almost the same time, so show only the longest remaining wait.
-        let remaining = |one: &Waiting| one.waits.remaining_seconds.unwrap_or_default();
+        let remaining = |one: &WaitingPartition| one.waits.remaining_seconds.unwrap_or_default();
         let longest = members.iter().max_by(|a, b| remaining(a).total_cmp(&remaining(b)));
         let text = longest.map(|one| self::waits(&one.waits)).unwrap_or_default();
         let numbers: Vec<String> = members.iter().take(PARTITIONS_NAMED).map(|one| one.partition.to_string()).collect();
@@ -141,7 +143,7 @@ mod tests {
         NodeName::new(text).unwrap()
     }
 
-    fn copy(partition: u16, copied_bytes: u64, total_bytes: Option<u64>) -> CopyStatus {
+    fn copy(partition: u16, copied_bytes: u64, total_bytes: Option<u64>) -> PartitionLearner {
         let learner = LearnerStatus {
             node: name("node-3"),
             caught_up: false,
@@ -150,35 +152,35 @@ mod tests {
             bytes_per_second: total_bytes.map(|_| 900_000),
             remaining_seconds: total_bytes.map(|_| 3.62),
         };
-        CopyStatus { partition: PartitionId::new(partition), from: name("node-1"), learner }
+        PartitionLearner { partition: PartitionId::new(partition), from: name("node-1"), learner }
     }
 
     #[test]
     fn syncs_have_a_summary_and_a_bounded_list() {
         let syncs =
-            CopiesUnderWay::of([copy(17, 1_200_000, Some(4_500_000)), copy(18, 0, None), copy(19, 0, None)], 64);
+            CatchUpProgress::of([copy(17, 1_200_000, Some(4_500_000)), copy(18, 0, None), copy(19, 0, None)], 64);
         assert_eq!(
             sync_summary(&syncs).unwrap(),
             "3 in progress: 1.2 MB of 4.5 MB, 900.0 kB/s, 3.7 s left (started syncs only)"
         );
         let first = "17: node-1 -> node-3  1.2 MB of 4.5 MB, 900.0 kB/s, 3.6 s left";
         assert_eq!(sync_lines(&syncs, 2), [first, "18: node-1 -> node-3  not started", "and 1 more"]);
-        assert_eq!((sync_summary(&CopiesUnderWay::default()), sync_lines(&syncs, 0)), (None, Vec::new()));
+        assert_eq!((sync_summary(&CatchUpProgress::default()), sync_lines(&syncs, 0)), (None, Vec::new()));
     }
 
     #[test]
     fn partitions_with_the_same_wait_share_a_line_with_a_hint() {
-        let waiting = |partition, waits| Waiting { partition: PartitionId::new(partition), waits };
+        let waiting = |partition, waits| WaitingPartition { partition: PartitionId::new(partition), waits };
         let lost = || vec![name("a"), name("b")];
-        let reports = Told {
+        let reports = NodeReports {
             waiting_partitions: 6,
             waiting: vec![
-                waiting(1, Waits::until_empty_start(lost(), 21.4)),
-                waiting(4, Waits::until_empty_start(vec![name("b"), name("a")], 19.0)),
-                waiting(2, Waits::until_accepted(lost())),
-                waiting(3, Waits::until_accepted(lost())),
+                waiting(1, LossWait::until_empty_start(lost(), 21.4)),
+                waiting(4, LossWait::until_empty_start(vec![name("b"), name("a")], 19.0)),
+                waiting(2, LossWait::until_accepted(lost())),
+                waiting(3, LossWait::until_accepted(lost())),
             ],
-            ..Told::default()
+            ..NodeReports::default()
         };
         let lines = waiting_lines(&reports);
         assert!(

@@ -6,7 +6,7 @@ use std::str;
 use serde::Deserialize;
 
 use crate::cli::common::http_client::{HttpResponse, NodeHttpClient};
-use crate::rpc::status::{LearnerStatus, Suspended, Waits};
+use crate::rpc::status::{LearnerStatus, LossWait, Suspended};
 
 /// Result of polling one node.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -33,7 +33,7 @@ pub(super) struct PolledPartition {
     #[serde(default)]
     pub(super) learners: Vec<LearnerStatus>,
     /// Present if the partition has lost all replicas and is waiting for one to return.
-    pub(super) waits: Option<Waits>,
+    pub(super) waits: Option<LossWait>,
 }
 
 /// An outgoing handoff in progress.

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::poll::{PolledPartition, PolledStatus};
-use crate::admin::Told;
+use crate::admin::NodeReports;
 use crate::cli::common::status_text::format_elapsed;
-use crate::rpc::status::{CopiesUnderWay, CopyStatus, LISTED_MAX, LearnerStatus, Suspended, Waiting};
+use crate::rpc::status::{CatchUpProgress, LISTED_MAX, LearnerStatus, PartitionLearner, Suspended, WaitingPartition};
 use crate::types::{NodeName, PartitionId, Time};
 
 /// Maximum number of events retained for display.
@@ -40,9 +40,9 @@ pub(super) struct TimedEvent {
 pub(super) struct MergedRingState {
     pub(super) cells: Vec<PartitionCell>,
     pub(super) moves: Vec<String>,
-    pub(super) syncs: CopiesUnderWay,
+    pub(super) syncs: CatchUpProgress,
     /// Partitions that have lost all replicas and are waiting for one to return.
-    pub(super) waiting: Told,
+    pub(super) waiting: NodeReports,
     pub(super) events: VecDeque<TimedEvent>,
     /// Start of the current period in which some partition is not served. Startup does not count.
     outage_since: Option<Time>,
@@ -155,34 +155,34 @@ fn does_serve(suspended: Option<Suspended>) -> bool {
 }
 
 /// Replica syncs in progress, as reported by the owners.
-fn syncs_in_progress(statuses: &PolledStatuses<'_>) -> CopiesUnderWay {
+fn syncs_in_progress(statuses: &PolledStatuses<'_>) -> CatchUpProgress {
     let of = |node: &str, polled: &PolledStatus| {
         let from = NodeName::new(node).ok();
         let numbered = polled.partitions.iter().zip(0_u16..);
         let syncs = numbered.flat_map(|(polled_partition, number)| {
             let (from, partition) = (from.clone(), PartitionId::new(number));
             let copy = move |learner: &LearnerStatus| {
-                Some(CopyStatus { partition, from: from.clone()?, learner: learner.clone() })
+                Some(PartitionLearner { partition, from: from.clone()?, learner: learner.clone() })
             };
             polled_partition.learners.iter().filter_map(copy)
         });
-        CopiesUnderWay::of(syncs, LISTED_MAX)
+        CatchUpProgress::of(syncs, LISTED_MAX)
     };
-    CopiesUnderWay::together(available_statuses(statuses).map(|(node, polled)| of(node, polled)), LISTED_MAX)
+    CatchUpProgress::merge(available_statuses(statuses).map(|(node, polled)| of(node, polled)), LISTED_MAX)
 }
 
 /// Waiting partitions, from the node that reports the most.
-fn waiting(statuses: &PolledStatuses<'_>) -> Told {
+fn waiting(statuses: &PolledStatuses<'_>) -> NodeReports {
     let of = |polled: &PolledStatus| {
         let numbered = polled.partitions.iter().zip(0_u16..);
         numbered
             .filter_map(|(polled_partition, number)| {
-                Some(Waiting { partition: PartitionId::new(number), waits: polled_partition.waits.clone()? })
+                Some(WaitingPartition { partition: PartitionId::new(number), waits: polled_partition.waits.clone()? })
             })
             .collect::<Vec<_>>()
     };
     let waiting = available_statuses(statuses).map(|(_, polled)| of(polled)).max_by_key(Vec::len).unwrap_or_default();
-    Told { waiting_partitions: waiting.len(), waiting, ..Told::default() }
+    NodeReports { waiting_partitions: waiting.len(), waiting, ..NodeReports::default() }
 }
 
 /// Moves in progress, formatted as `17: node-1 → node-3`.
@@ -212,7 +212,7 @@ fn changes(before: &[PartitionCell], now: &[PartitionCell]) -> Vec<String> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::rpc::status::Waits;
+    use crate::rpc::status::LossWait;
 
     fn at(seconds: u64) -> Time {
         Time::from_nanos(seconds * 1_000_000_000)
@@ -270,7 +270,7 @@ mod tests {
         };
         let mut a = polled(&["b:1:serving", "a:1:serving"]);
         a.partitions[1].learners = vec![learner];
-        a.partitions[0].waits = Some(Waits::until_accepted(Vec::new()));
+        a.partitions[0].waits = Some(LossWait::until_accepted(Vec::new()));
         a.phase = "suspended".to_owned();
         let mut ring_state = MergedRingState::default();
         update(&mut ring_state, &[("a", a.clone()), ("b", polled(&["b:1:serving", "a:1:serving"]))], at(0));

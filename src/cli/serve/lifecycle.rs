@@ -26,7 +26,7 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::signals::Signals;
 use crate::config::{Config, ExtendedConfig, HttpLogin};
 use crate::host::container::is_container;
-use crate::http::front::{Answers, Front, count_events};
+use crate::http::front::{CacheNodeView, CacheQueries, count_events};
 use crate::http::{
     self, Access, App, AppSlot, AppState, ConnectionLimits, RequestLimits, ServeEnd, TlsFiles, WatchHub,
 };
@@ -60,8 +60,9 @@ impl HttpFrontEnd {
         let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
         let (app, apps) = AppSlot::pending();
         let limits = ConnectionLimits { drain_timeout: HTTP_STOP_TIMEOUT, ..ConnectionLimits::default() };
-        let shutdown = (leaving.clone(), stop.clone().cancelled_owned());
-        let serving = tokio::spawn(http::serve_over(listener, (apps, http_tls(extended)?), limits, shutdown));
+        let shutdown = stop.clone().cancelled_owned();
+        let serving =
+            tokio::spawn(http::serve_with(listener, apps, http_tls(extended)?, limits, leaving.clone(), shutdown));
         let (login, delay, near_cache) = (extended.http_login.clone(), extended.drain_delay, extended.near_cache);
         Ok(Self { serving, app, login, leaving, stop, drain_delay: delay, near_cache })
     }
@@ -167,19 +168,19 @@ async fn run_until_left(
     front_end.app.send_replace(Some(app(&front_end, &node)));
     tracing::info!(%address, node = %node.ring.status().node, "http listening");
     tokio::spawn(count_events(&node.ring, Arc::clone(&node.metrics)));
-    let sweeper = tokio::spawn(Arc::clone(&node.cache).keep_sweeping());
-    let publisher = Arc::clone(&node.cache).keep_telling(node.ring.bus(), node.ring.status().ring);
+    let sweeper = tokio::spawn(Arc::clone(&node.cache).run_sweeper());
+    let publisher = Arc::clone(&node.cache).run_change_feed(node.ring.bus(), node.ring.status().ring);
     let _publisher = AbortOnDropHandle::new(tokio::spawn(publisher));
     let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
-    let _loader = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&node.cache).keep_loading(client.clone())));
+    let _loader = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&node.cache).run_backing_stores(client.clone())));
     let _listening = stores::listen(&node.stores, &client)?;
     let ring = node.ring.downgrade();
-    node.cache.set_others_remain(move || ring.upgrade().is_none_or(|ring| ring.others_stay()));
+    node.cache.set_others_remain(move || ring.upgrade().is_none_or(|ring| ring.others_remain()));
     let status = node.ring.status();
     let agreement = stores::check_agreement(node.ring.bus(), status.ring, status.node, node.stores.clone());
     let _agreement = AbortOnDropHandle::new(tokio::spawn(agreement));
     let ring = node.ring.clone();
-    let comparing = Arc::clone(&node.cache).keep_comparing(client, move || ring.copies_held());
+    let comparing = Arc::clone(&node.cache).run_repair(client, move || ring.copies_held());
     let _comparer = AbortOnDropHandle::new(tokio::spawn(comparing));
     let result = tokio::select! {
         left = wait_until_left(&node.ring, &mut signals, parent_exited, &front_end.leaving, front_end.drain_delay) => {
@@ -202,7 +203,7 @@ async fn run_until_left(
         _ = signals.next() => {}
     }
     sweeper.abort();
-    node.ring.journal_written().await;
+    node.ring.flush_journal().await;
     result
 }
 
@@ -210,7 +211,7 @@ async fn run_until_left(
 async fn report_incarnations(ring: &Ring, parent: &mut IncarnationReporter) {
     let (mut events, mut reported) = (ring.events(), None);
     loop {
-        let incarnation = ring.life();
+        let incarnation = ring.node_id();
         if incarnation != reported {
             parent.report(incarnation.as_ref()).await;
             reported = incarnation;
@@ -299,15 +300,15 @@ fn app(HttpFrontEnd { login, leaving, near_cache, .. }: &HttpFrontEnd, node: &St
     };
     node.cache.register_near_cache(&client);
     let (cache, metrics) = (Arc::clone(&node.cache), Arc::clone(&node.metrics));
-    node.ring.answer_queries(Arc::new(Answers { cache: Arc::clone(&cache), metrics: Arc::clone(&metrics) }));
-    let front = Front { ring: node.ring.clone(), cache, metrics };
+    node.ring.answer_queries(Arc::new(CacheQueries { cache: Arc::clone(&cache), metrics: Arc::clone(&metrics) }));
+    let front = CacheNodeView { ring: node.ring.clone(), cache, metrics };
     let hub = WatchHub::new(node.ring.bus(), node.ring.status().ring);
-    let state = AppState::new(client, Arc::new(front), request_limits(node)).watched_by(hub);
+    let state = AppState::new(client, Arc::new(front), request_limits(node)).with_watch_hub(hub);
     tokio::spawn(until_draining(node.ring.events(), leaving.clone()));
     let access = match login.clone() {
         HttpLogin::None => None,
         HttpLogin::Token(token) => Some(Access::Token(token)),
         HttpLogin::UserPassword(name, password) => Some(Access::User { name, password }),
     };
-    App::new(state.leaving_once(leaving.clone()), access)
+    App::new(state.with_shutdown_token(leaving.clone()), access)
 }

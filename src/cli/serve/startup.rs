@@ -14,10 +14,10 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::login;
 use crate::config::{Config, ExtendedConfig, StoreConfig};
 use crate::connect::{ConnectOptions, Connections};
-use crate::http::front::{Counting, queries};
+use crate::http::front::{RequestCounter, queries};
 use crate::http::{self, BindError};
 use crate::metrics::Metrics;
-use crate::node::{Copying, CreatedWith, NodeBuilder, Returning, Ring};
+use crate::node::{FullSyncLimits, InitialRingSettings, NodeBuilder, RejoinSettings, Ring};
 use crate::ring::Timing;
 use crate::types::BootClock;
 
@@ -81,26 +81,29 @@ pub(super) async fn start(
         .http(Some(address.to_string()))
         .partitions(config.partitions)
         .key_hash(config.key_hash)
-        .created_with(CreatedWith {
+        .initial_settings(InitialRingSettings {
             replicas: config.replicas,
             consistency: config.consistency,
             on_loss: config.on_loss,
         })
         .kv_replicas(config.kv_replicas)
         .timing(timing)
-        .copying(Copying { parallel: config.copy_parallel, bytes_per_second: config.copy_bytes_per_second })
-        .returning(Returning {
+        .full_sync_limits(FullSyncLimits {
+            parallel: config.copy_parallel,
+            bytes_per_second: config.copy_bytes_per_second,
+        })
+        .rejoin_settings(RejoinSettings {
             delay: config.return_delay,
             keep: config.keep.clone(),
             evicted_delay: config.evicted_delay,
-            ..Returning::default()
+            ..RejoinSettings::default()
         })
         .keep_every(extended.snapshot_interval)
         .journal(extended.journal)
         .degraded_above(extended.degraded_above_percent.map(|percent| f64::from(percent) / 100.0))
         .staging_bytes(staging_bytes(config.memory_bytes))
         .queries(queries())
-        .observer(Arc::new(Counting(Arc::clone(&metrics))))
+        .observer(Arc::new(RequestCounter(Arc::clone(&metrics))))
         .start(cache.clone())
         .await?;
     Ok(StartedNode { ring, cache, metrics, stores: extended.stores })

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Connection, ConnectionInner};
-use crate::types::panics;
+use crate::types::run_catching_panic;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of servers tried at each backoff step. An election may last this long, and a node that finds the new leader a
@@ -42,7 +42,7 @@ pub(in crate::connect) fn spawn_failover_monitor(heartbeat: &Connection, data: &
         let (silence, healthy_at) = (SilenceTimer::default(), Instant::now());
         let mut monitor = FailoverMonitor { silence, silence_limit, tries: 0, healthy_at, missed_probes: 0 };
         while let Some((heartbeat, data)) = upgrade_both(&heartbeat, &data) {
-            panics("server selection", monitor.check(&heartbeat, &data)).await;
+            run_catching_panic("server selection", monitor.check(&heartbeat, &data)).await;
             drop((heartbeat, data));
             tokio::time::sleep(CHECK_INTERVAL).await;
         }

@@ -18,7 +18,7 @@ use super::bundle::{ACCEPTANCE, Bundler, FRAMES_MAX, Outbound, ReplyTo, SendMode
 use super::pending::{ExpectedResponder, InboxError, PendingRequest, PendingRequests};
 use super::stream_ack::acknowledging_stream;
 use crate::connect::link::{ConnectionEvents, is_connected};
-use crate::types::{panics, within};
+use crate::types::{lazy_timeout, run_catching_panic};
 
 /// Number of pending requests from which bundling starts. With fewer, there is rarely another request to bundle with.
 const BUNDLING_THRESHOLD: usize = 4;
@@ -92,7 +92,7 @@ impl Inbox {
                     deliver(message, &pending, &bundler, &events);
                     std::future::ready(())
                 };
-                while panics("response reader", replies.by_ref().for_each(each)).await {}
+                while run_catching_panic("response reader", replies.by_ref().for_each(each)).await {}
             }
         });
         let (requests, responses, busy_until) = Default::default();
@@ -180,7 +180,7 @@ impl Inbox {
     /// Whether a message published on `other` reaches this inbox within the timeout.
     pub(in crate::connect) async fn receives_from(&self, other: &Client, timeout: Duration) -> bool {
         let send = |reply| async {
-            InboxError::from_publish(within(timeout, pin!(other.publish::<String>(reply, Bytes::new()))).await)
+            InboxError::from_publish(lazy_timeout(timeout, pin!(other.publish::<String>(reply, Bytes::new()))).await)
         };
         self.exchange(ExpectedResponder::Server, ReplyTo::Single, timeout, send).await.is_ok()
     }

@@ -43,7 +43,7 @@ pub(crate) struct JournalStream {
 
 /// An entry that was read.
 #[derive(Debug, Clone)]
-pub(crate) struct Recorded {
+pub(crate) struct StoredJournalEntry {
     pub(crate) at: SystemTime,
     pub(crate) sequence: u64,
     /// JSON.
@@ -54,7 +54,7 @@ pub(crate) struct Recorded {
 pub(crate) struct StreamReader {
     jetstream: Context,
     consumer: PullConsumer,
-    fetched: VecDeque<Recorded>,
+    fetched: VecDeque<StoredJournalEntry>,
     /// Number of entries still to be fetched from the server.
     pending: u64,
 }
@@ -179,7 +179,7 @@ fn lacks_servers(error: &CreateStreamError) -> bool {
 impl StreamReader {
     /// Returns `None` after the last entry. The caller must apply a timeout, because the client library may wait
     /// forever.
-    pub(crate) async fn next(&mut self) -> Result<Option<Recorded>, StoreError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<StoredJournalEntry>, StoreError> {
         if self.fetched.is_empty() && self.pending > 0 {
             self.fetch().await.map_err(|error| StoreError(error.to_string()))?;
         }
@@ -193,7 +193,7 @@ impl StreamReader {
             let info = message.info()?;
             self.pending = info.pending;
             let (at, sequence) = (info.published.into(), info.stream_sequence);
-            self.fetched.push_back(Recorded { at, sequence, entry: message.payload.clone() });
+            self.fetched.push_back(StoredJournalEntry { at, sequence, entry: message.payload.clone() });
         }
         Ok(())
     }

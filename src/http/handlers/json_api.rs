@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::state::AppState;
 use crate::cache::command::{CacheResponse, Command};
 use crate::cache::json::{self, RequestFields, ResponseOrigin, parse_version};
-use crate::cache::meant::reject_options_outside_body;
+use crate::cache::misnamed_fields::reject_options_outside_body;
 use crate::cache::plain;
 use crate::cache::selection::SelectionParams;
 use crate::cache::table::find;
@@ -24,7 +24,7 @@ use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{self, CACHE_TAG, IDEMPOTENCY_KEY, reject_preconditions};
 use crate::http::protocol::parameters::{KeyParam, bool_parameter, parameter, parameter_names, reject_unknown};
 use crate::rpc::{Reply, with_stale};
-use crate::service::Copies;
+use crate::service::ReplicationState;
 use crate::types::{Consistency, UnknownConsistency};
 
 /// Maximum size of a batch response.
@@ -182,6 +182,6 @@ fn json_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiEr
 fn status_and_body(command: &Command<'_>, reply: &Reply) -> Result<(StatusCode, Bytes), ApiError> {
     let response = decode_response(reply)?;
     let status = if response == CacheResponse::Got(None) { StatusCode::NOT_FOUND } else { StatusCode::OK };
-    let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, copies: Copies::ONE };
+    let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, copies: ReplicationState::ONE };
     Ok((status, json::render_response(command, &response, &origin)))
 }

@@ -14,7 +14,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 use super::state::AppState;
 use super::watch_hub::{EventId, SerialisedEvent};
-use crate::cache::{EntryEvent, Watched};
+use crate::cache::{EntryEvent, WatchFilter};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::parameter;
 
@@ -55,7 +55,7 @@ fn sse_response(all: SseEvents) -> Response {
     Sse::new(all).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response()
 }
 
-fn to_sse(filter: &Watched, serialised: &SerialisedEvent, id: EventId) -> Option<Event> {
+fn to_sse(filter: &WatchFilter, serialised: &SerialisedEvent, id: EventId) -> Option<Event> {
     let name = match &serialised.event {
         EntryEvent::Watching => "watching",
         EntryEvent::Missed => "missed",
@@ -66,13 +66,13 @@ fn to_sse(filter: &Watched, serialised: &SerialisedEvent, id: EventId) -> Option
 }
 
 /// Parses the client's filter. Unknown parameters are rejected, because ignoring them would watch everything.
-fn parse_filter(query: &str) -> Result<Watched, ApiError> {
+fn parse_filter(query: &str) -> Result<WatchFilter, ApiError> {
     let mut names = query.split('&').map(|pair| pair.split('=').next().unwrap_or_default());
     if let Some(name) = names.find(|name| !["", "key", "prefix", "tag"].contains(name)) {
         let name = name.escape_debug();
         return Err(ApiError::bad_request(format!("unknown parameter \"{name}\"; expected one of: key, prefix, tag")));
     }
-    let mut filter = Watched::default();
+    let mut filter = WatchFilter::default();
     (filter.key, filter.prefix, filter.tag) =
         (parameter(query, "key")?, parameter(query, "prefix")?, parameter(query, "tag")?);
     if filter.key.is_some() && (filter.prefix.is_some() || filter.tag.is_some()) {

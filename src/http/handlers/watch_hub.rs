@@ -12,7 +12,7 @@ use tokio::sync::broadcast::{self, Receiver, Sender};
 use crate::cache::{EntryEvent, EntryWatch, NearListener};
 use crate::http::protocol::ApiError;
 use crate::rpc::Bus;
-use crate::types::{BootClock, Chance, Clock, RingName, panics};
+use crate::types::{BootClock, Clock, RandomSource, RingName, run_catching_panic};
 
 /// Number of events retained for replay, and buffered for a slow client.
 const HISTORY_MAX: usize = 16_384;
@@ -51,7 +51,7 @@ pub(super) struct EventId {
 pub struct WatchHub {
     bus: Arc<dyn Bus>,
     ring: RingName,
-    rng: Chance,
+    rng: RandomSource,
     shared: Mutex<HubState>,
     /// Notified of each change before the clients, so that a read prompted by an event cannot return an older value.
     near: OnceLock<NearListener>,
@@ -71,7 +71,7 @@ struct HubState {
 impl WatchHub {
     /// Creates a hub. It starts watching when the first client connects.
     pub fn new(bus: Arc<dyn Bus>, ring: RingName) -> Arc<Self> {
-        Arc::new(Self { bus, ring, rng: Chance::real(), shared: Mutex::default(), near: OnceLock::new() })
+        Arc::new(Self { bus, ring, rng: RandomSource::real(), shared: Mutex::default(), near: OnceLock::new() })
     }
 
     fn shared(&self) -> MutexGuard<'_, HubState> {
@@ -115,7 +115,7 @@ impl WatchHub {
     }
 
     async fn run(self: Arc<Self>, watch: EntryWatch) {
-        panics("HTTP watch", self.forward(watch)).await;
+        run_catching_panic("HTTP watch", self.forward(watch)).await;
         // Dropping the sender ends the streams of any remaining clients, which then reconnect.
         *self.shared() = HubState::default();
     }

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use super::metrics::members_by_state;
 use super::view::{NodeView, OwnerView};
 use crate::health::NodeLoad;
-use crate::node::{MemberStatus, MoveStatus, PartitionStatus, Phase, PlacesKept, Status, Suspended, Waits};
-use crate::types::{CopyRules, Epoch, NodeName, PartitionId};
+use crate::node::{LossWait, MemberStatus, MoveStatus, PartitionStatus, Phase, ReservationStatus, Status, Suspended};
+use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings};
 
 #[derive(Serialize)]
 struct OwnerBody<'a> {
@@ -20,7 +20,7 @@ struct OwnerBody<'a> {
     is_local: bool,
     epoch: Epoch,
     in_sync: Vec<NodeName>,
-    waits: Option<Waits>,
+    waits: Option<LossWait>,
     suspended: Option<Suspended>,
     /// The responding node, as in every other response.
     node: NodeName,
@@ -46,7 +46,7 @@ struct RingStats<'a> {
     not_served: usize,
     under_replicated: usize,
     #[serde(flatten)]
-    rules: CopyRules,
+    rules: ReplicationSettings,
     waiting: usize,
     nodes: &'a [MemberStatus],
     nodes_by_state: Value,
@@ -83,8 +83,8 @@ struct RingBody<'a> {
     /// Legacy alias of `plan_version`.
     version: u64,
     #[serde(flatten)]
-    rules: CopyRules,
-    places_kept: &'a [PlacesKept],
+    rules: ReplicationSettings,
+    places_kept: &'a [ReservationStatus],
     partitions: Vec<PartitionBody<'a>>,
     nodes: &'a [MemberStatus],
 }

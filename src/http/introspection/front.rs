@@ -60,15 +60,18 @@ impl NodeView for CacheNodeView {
         // Only numbers, so serialisation cannot fail.
         let mut stats = serde_json::to_value(self.cache.stats()).unwrap_or_default();
         if let Some(stats) = stats.as_object_mut() {
-            stats.insert("copies_compared".to_owned(), serde_json::to_value(self.cache.repairs()).unwrap_or_default());
+            stats.insert(
+                "copies_compared".to_owned(),
+                serde_json::to_value(self.cache.repair_stats()).unwrap_or_default(),
+            );
             let databases: serde_json::Map<_, _> = self
                 .cache
-                .loads()
+                .load_stats()
                 .into_iter()
                 .map(|(prefix, loads)| (prefix, serde_json::to_value(loads).unwrap_or_default()))
                 .collect();
             if !databases.is_empty() {
-                let unwritten = self.cache.on_its_way();
+                let unwritten = self.cache.pending_write_bytes();
                 stats.insert(
                     "databases".to_owned(),
                     serde_json::json!({ "loads": databases, "unwritten_bytes": unwritten }),
@@ -99,8 +102,8 @@ impl NodeView for CacheNodeView {
     fn metrics_text(&self) -> String {
         let mut cache = cache_metrics(&self.cache.stats());
         let help = "Requests per second for the hottest key that this node owns";
-        cache.push(SampledMetric::gauge("hottest_key_requests_per_second", help, self.cache.hottest() as f64));
-        cache.extend(repair_metrics(&self.cache.repairs()));
+        cache.push(SampledMetric::gauge("hottest_key_requests_per_second", help, self.cache.hottest_key_rate() as f64));
+        cache.extend(repair_metrics(&self.cache.repair_stats()));
         cache.extend(database_metrics(&self.cache));
         cache.extend(self.cache.near_stats().iter().flat_map(near_cache_metrics));
         let gauges = node_gauges(&self.ring.status(), self.ring.dropped_messages(), self.ring.resends(), cache);

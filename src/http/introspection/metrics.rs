@@ -1,9 +1,9 @@
 //! Converts the status of a node and the statistics of its cache to metrics.
 
-use crate::cache::{CacheService, CacheStats, Held, LoadStats, NearStats, RepairStats};
+use crate::cache::{CacheService, CacheStats, EntryTotals, LoadStats, NearStats, RepairStats};
 use crate::health::{AlertKind, Health};
 use crate::metrics::{Gauges, SampledMetric};
-use crate::node::{PartitionState, Status, WaitsFor};
+use crate::node::{LossWaitKind, PartitionState, Status};
 use crate::types::NodeName;
 
 /// Builds the gauges for a scrape from the node's status, its totals of dropped messages and retries, and the cache's
@@ -36,8 +36,9 @@ const HELD_BYTES_HELP: &str = "Memory used by entries in bytes, by role: owned p
 
 /// Converts cache statistics to metrics.
 pub fn cache_metrics(stats: &CacheStats) -> Vec<SampledMetric> {
-    let held =
-        |field: fn(&Held) -> u64| vec![("owned", field(&stats.owned) as f64), ("copied", field(&stats.copied) as f64)];
+    let held = |field: fn(&EntryTotals) -> u64| {
+        vec![("owned", field(&stats.owned) as f64), ("copied", field(&stats.copied) as f64)]
+    };
     vec![
         SampledMetric::gauge("entries", "Entries on this node", stats.entries as f64),
         SampledMetric::gauge("entries_with_ttl", "Entries on this node that have a TTL", stats.with_ttl as f64),
@@ -92,7 +93,7 @@ pub(super) fn repair_metrics(repairs: &RepairStats) -> [SampledMetric; 3] {
 
 /// Metrics for the backing databases, if there are any.
 pub(super) fn database_metrics(cache: &CacheService) -> Vec<SampledMetric> {
-    let all = cache.loads();
+    let all = cache.load_stats();
     if all.is_empty() {
         return Vec::new();
     }
@@ -113,7 +114,7 @@ pub(super) fn database_metrics(cache: &CacheService) -> Vec<SampledMetric> {
         SampledMetric::gauge(
             "unwritten_bytes",
             "Bytes of writes on this node that have not reached a backing database",
-            cache.on_its_way() as f64,
+            cache.pending_write_bytes() as f64,
         ),
     ]
 }
@@ -130,7 +131,7 @@ pub(super) fn near_cache_metrics(near: &NearStats) -> [SampledMetric; 4] {
 
 fn waiting_partitions(status: &Status) -> Vec<(&'static str, usize)> {
     let count = |what| status.waiting().filter(|(_, waits)| waits.what == what).count();
-    vec![("empty_start", count(WaitsFor::EmptyStart)), ("acceptance", count(WaitsFor::Acceptance))]
+    vec![("empty_start", count(LossWaitKind::EmptyStart)), ("acceptance", count(LossWaitKind::Acceptance))]
 }
 
 fn partitions_by_state(status: &Status) -> Vec<(&'static str, usize)> {

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 
 use crate::health::Health;
 use crate::journal::{JournalPage, JournalQuery};
-use crate::node::{Status, Suspended, Waits};
+use crate::node::{LossWait, Status, Suspended};
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, NodeName, PartitionId, ReadFrom};
 
@@ -22,7 +22,7 @@ pub struct OwnerView {
     /// The nodes with an in-sync replica, owner first.
     pub replicas: Vec<NodeName>,
     /// Set if the partition has lost all replicas: the event that it is waiting for.
-    pub waits: Option<Waits>,
+    pub waits: Option<LossWait>,
     /// The responding node's suspension state, if it is suspended.
     pub suspended: Option<Suspended>,
 }

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::error::ApiError;
 use super::limits::RequestLimits;
-use crate::types::{ErrorCode, within};
+use crate::types::{ErrorCode, lazy_timeout};
 
 /// Bytes per semaphore permit.
 const PERMIT_BYTES: usize = 1024;
@@ -58,7 +58,7 @@ impl BodyBudget {
         }
         let share = self.reserve(announced.unwrap_or(self.body_max_bytes)).await?;
         let limit = self.limits.body_timeout;
-        within(limit, pin!(self.read_frames(share, body))).await.unwrap_or_else(|| {
+        lazy_timeout(limit, pin!(self.read_frames(share, body))).await.unwrap_or_else(|| {
             let message = format!("not executed: the request body did not arrive within {limit:?}");
             Err(ApiError::new(ErrorCode::Timeout, message))
         })
@@ -68,7 +68,7 @@ impl BodyBudget {
     async fn reserve(&self, size: usize) -> Result<OwnedSemaphorePermit, ApiError> {
         let permits = u32::try_from(size.div_ceil(PERMIT_BYTES)).unwrap_or(u32::MAX);
         let limit = self.limits.body_timeout;
-        match within(limit, pin!(self.permits.clone().acquire_many_owned(permits))).await {
+        match lazy_timeout(limit, pin!(self.permits.clone().acquire_many_owned(permits))).await {
             Some(share) => {
                 share.map_err(|_| ApiError::unavailable("not executed: this node is shutting down; use another node"))
             }

@@ -11,7 +11,7 @@ use percent_encoding::percent_decode;
 
 use super::error::ApiError;
 use super::headers;
-use crate::cache::meant::IntendedOption;
+use crate::cache::misnamed_fields::IntendedOption;
 use crate::cache::table::Spec;
 use crate::cache::{check_key, ttl_from_seconds};
 

@@ -70,7 +70,7 @@ impl App {
         let is_for_entry = matches!(*request.method(), Method::GET | Method::PUT)
             && request.uri().path().starts_with(rest::KEYS_PREFIX);
         let is_admitted = || access.as_ref().is_none_or(|access| access.is_authorised(request.headers()));
-        (is_for_entry && !Span::is_on() && is_admitted()).then_some(state)
+        (is_for_entry && !Span::is_recording() && is_admitted()).then_some(state)
     }
 }
 

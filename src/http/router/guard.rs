@@ -16,8 +16,8 @@ use futures::future::BoxFuture;
 use tower::Service;
 
 use crate::http::protocol::ApiError;
-use crate::rpc::trace::{Span, TRACE_HEADER, sound_trace, with_trace_context};
-use crate::types::{ErrorCode, within};
+use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
+use crate::types::{ErrorCode, lazy_timeout};
 
 /// Frequently polled paths that are not traced.
 const PROBES: [&str; 3] = ["/health", "/ready", "/metrics"];
@@ -58,14 +58,15 @@ pub(super) struct RequestGuard {
 impl RequestGuard {
     pub(super) fn new(request: &Request, limit: Duration) -> Self {
         let span = request_span(request);
-        let traceparent = span.carried().or_else(|| sound_trace(request.headers().get(TRACE_HEADER)?.to_str().ok()?));
+        let traceparent =
+            span.context().or_else(|| parse_traceparent(request.headers().get(TRACE_HEADER)?.to_str().ok()?));
         Self { span, traceparent, limit }
     }
 
     pub(super) async fn run(self, handler: Pin<&mut impl Future<Output: IntoResponse>>) -> Response {
         let Self { span, traceparent, limit } = self;
         let guarded = pin!(AssertUnwindSafe(with_trace_context(traceparent, handler)).catch_unwind());
-        let mut response = match within(limit, guarded).await {
+        let mut response = match lazy_timeout(limit, guarded).await {
             Some(Ok(output)) => output.into_response(),
             Some(Err(_)) => {
                 tracing::error!("an HTTP request handler panicked");
@@ -90,9 +91,10 @@ impl RequestGuard {
 
 /// The span is named after the route, because the path contains the key, which may be personal data.
 fn request_span(request: &Request) -> Span {
-    let route = Span::is_on().then(|| request.extensions().get::<MatchedPath>()).flatten().map(MatchedPath::as_str);
+    let route =
+        Span::is_recording().then(|| request.extensions().get::<MatchedPath>()).flatten().map(MatchedPath::as_str);
     let Some(route) = route.filter(|route| !PROBES.contains(route)) else { return Span::NONE };
-    let span = Span::at_door(
+    let span = Span::for_request(
         || format!("{} {route}", request.method()),
         |name| request.headers().get_all(name).iter().filter_map(|line| line.to_str().ok()).collect(),
     );

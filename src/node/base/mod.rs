@@ -15,7 +15,7 @@ pub(super) use leave_signal::LeaveSignal;
 pub(super) use panics::{catch_panic, catch_panic_sync, log_panic};
 pub use parts::{FullSyncLimits, InitialRingSettings, LaterAnswer, NodeParts, RejoinSettings, RingShape};
 pub use status::{
-    CopiesUnderWay, CopyStatus, LearnerStatus, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase,
-    ReservationStatus, ShortOfMemory, Status, Suspended, Waits, WaitsFor,
+    CatchUpProgress, LearnerStatus, LossWait, LossWaitKind, MemberStatus, MoveStatus, PartitionLearner, PartitionState,
+    PartitionStatus, Phase, ReservationStatus, ShortOfMemory, Status, Suspended,
 };
 pub(super) use supervisor::Supervisor;

@@ -15,7 +15,7 @@ use crate::rpc::Bus;
 use crate::rpc::server::{RequestObserver, ServerLimits};
 use crate::service::{Service, ServiceError};
 use crate::types::{
-    Chance, Clock, Consistency, Factor, Generation, KeyHash, NodeName, OnLoss, PartitionCount, Process, RingName,
+    Clock, Consistency, Factor, Generation, KeyHash, NodeName, OnLoss, PartitionCount, Process, RandomSource, RingName,
 };
 
 /// The settings and dependencies of a node.
@@ -54,7 +54,7 @@ pub struct NodeParts {
     /// Spawns the node's tasks.
     pub process: Process,
     /// Source of randomness for identifiers and jitter.
-    pub chance: Chance,
+    pub chance: RandomSource,
     /// Limits on request execution.
     pub limits: ServerLimits,
     /// Notified of every request that this node responds to.

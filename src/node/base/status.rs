@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::rpc::status::{LISTED_MAX, StatusAnswer, Waiting};
-use crate::types::{CopyRules, Epoch, NodeName, PartitionId, RingName};
+use crate::rpc::status::{LISTED_MAX, StatusAnswer, WaitingPartition};
+use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings, RingName};
 
-pub use crate::rpc::status::{CopiesUnderWay, CopyStatus, LearnerStatus, Suspended, Waits, WaitsFor};
+pub use crate::rpc::status::{CatchUpProgress, LearnerStatus, LossWait, LossWaitKind, PartitionLearner, Suspended};
 
 /// A node's lifecycle phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -75,7 +75,7 @@ pub struct PartitionStatus {
     /// Whether it has fewer live in-sync replicas than configured, and than the number of nodes allows.
     pub under_replicated: bool,
     /// What it is waiting for, if all its replicas are lost.
-    pub waits: Option<Waits>,
+    pub waits: Option<LossWait>,
 }
 
 /// A node that evicted live entries, of any partition, to make room for a full sync.
@@ -160,7 +160,7 @@ pub struct Status {
     /// Moves from this node that are in progress.
     pub moves: Vec<MoveStatus>,
     /// The ring's replication settings.
-    pub rules: CopyRules,
+    pub rules: ReplicationSettings,
     /// Offline nodes whose replica assignments are reserved.
     pub places_kept: Vec<ReservationStatus>,
     /// Full-sync bytes sent to other nodes since this node acquired its lease.
@@ -213,7 +213,7 @@ impl Status {
     }
 
     /// The partitions that are waiting because all their replicas are lost.
-    pub fn waiting(&self) -> impl Iterator<Item = (PartitionId, &Waits)> {
+    pub fn waiting(&self) -> impl Iterator<Item = (PartitionId, &LossWait)> {
         self.partitions.iter().filter_map(|p| Some((p.partition, p.waits.as_ref()?)))
     }
 
@@ -221,20 +221,21 @@ impl Status {
     pub fn answer(&self) -> StatusAnswer {
         let copies = self.partitions.iter().flat_map(|p| {
             let from = self.node.clone();
-            p.learners.iter().map(move |learner| CopyStatus {
+            p.learners.iter().map(move |learner| PartitionLearner {
                 partition: p.partition,
                 from: from.clone(),
                 learner: learner.clone(),
             })
         });
-        let waiting = |(partition, waits): (PartitionId, &Waits)| Waiting { partition, waits: waits.clone() };
+        let waiting =
+            |(partition, waits): (PartitionId, &LossWait)| WaitingPartition { partition, waits: waits.clone() };
         StatusAnswer {
             node: self.node.clone(),
             start: self.start,
             phase: self.phase.as_str().to_owned(),
             not_ready: self.not_ready.clone(),
             suspended: self.suspended,
-            copies_under_way: CopiesUnderWay::of(copies, LISTED_MAX),
+            copies_under_way: CatchUpProgress::of(copies, LISTED_MAX),
             waiting_partitions: self.waiting().count(),
             waiting: self.waiting().take(LISTED_MAX).map(waiting).collect(),
         }

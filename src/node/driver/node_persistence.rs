@@ -13,7 +13,7 @@ use crate::node::membership::{AgreedMeta, IncarnationView};
 use crate::node::persistence::{
     DataDirOptions, PersistenceAlert, PreviousIncarnation, RetainedReplicas, RingFile, Wal, data_dir,
 };
-use crate::ring::{Former, Machine, Remembered};
+use crate::ring::{Machine, MetadataBackup, PreviousMembership};
 
 /// Polling interval, which bounds how stale the saved claims are if the node is killed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -41,7 +41,7 @@ impl NodePersistence {
     }
 
     /// Loads the replicas saved by the previous process. `former` is that process's identity in the ring.
-    pub(super) async fn load(&mut self, shape: &RingShape, former: Option<&Former>) -> RetainedReplicas {
+    pub(super) async fn load(&mut self, shape: &RingShape, former: Option<&PreviousMembership>) -> RetainedReplicas {
         let parts = &self.parts;
         let Some(path) = RingFile::path(parts) else { return RetainedReplicas::default() };
         let leases = read_leases(&*parts.store, WatchScope::Leases(vec![parts.node.clone()])).await;
@@ -94,8 +94,8 @@ impl NodePersistence {
             let changed = |machine: &Machine| {
                 // Rewrite periodically even without changes, in case the directory was emptied.
                 let round = self.parts.clock.now().as_nanos() / self.checkpoint_interval?.as_nanos().max(1) as u64;
-                let version = Some((machine.id()?, machine.remembered_version(), round));
-                (version != saved_version).then(|| (version, machine.former(), machine.remembered()))
+                let version = Some((machine.id()?, machine.backup_version(), round));
+                (version != saved_version).then(|| (version, machine.previous_membership(), machine.backup()))
             };
             let Some((version, former, remembered)) = poller.next(changed).await else { return };
             saved_version = if self.write_ring(agreed, former, remembered).await { version } else { None };
@@ -115,7 +115,12 @@ impl NodePersistence {
     }
 
     /// Writes the ring file, and returns whether that succeeded.
-    async fn write_ring(&self, agreed: &AgreedMeta, former: Option<Former>, remembered: Remembered) -> bool {
+    async fn write_ring(
+        &self,
+        agreed: &AgreedMeta,
+        former: Option<PreviousMembership>,
+        remembered: MetadataBackup,
+    ) -> bool {
         let (Some(path), alert) = (RingFile::path(&self.parts), self.alert.clone()) else { return false };
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
         let (meta, reached) = (Meta { nonce, generation, partitions, key_hash }, agreed.position.get());
@@ -130,8 +135,8 @@ impl NodePersistence {
         agreed: &AgreedMeta,
         incarnation: Option<uuid::Uuid>,
         retained: RetainedReplicas,
-        former: Option<Former>,
-        remembered: Remembered,
+        former: Option<PreviousMembership>,
+        remembered: MetadataBackup,
     ) {
         match &self.wal {
             Some(wal) if self.has_logs() => {

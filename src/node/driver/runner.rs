@@ -15,7 +15,7 @@ use crate::node::handoff::Hooks;
 use crate::node::ingress::LocalQueries;
 use crate::node::membership::{AgreedMeta, IncarnationView, KnownRing, MetaError, RingIdentity, meta};
 use crate::node::persistence::{RetainedCell, RetainedReplicas, RingFile};
-use crate::ring::{Former, Identity, Outcome, Remembered, Timing};
+use crate::ring::{Identity, IncarnationOutcome, MetadataBackup, PreviousMembership, Timing};
 use crate::rpc::Router;
 use crate::service::Gate;
 use crate::types::{Incarnation, NodeId, Time};
@@ -76,8 +76,8 @@ pub(in crate::node) struct NodeRunner {
 struct CarriedState {
     /// ID of the incarnation whose replicas are retained.
     id: Option<Uuid>,
-    former: Option<Former>,
-    remembered: Remembered,
+    former: Option<PreviousMembership>,
+    remembered: MetadataBackup,
     /// When the lease was last acknowledged.
     last_renewal: Time,
 }
@@ -101,15 +101,15 @@ impl NodeRunner {
             let outcome = self.persistence.run_with(session, &agreed, self.view.subscribe()).await;
             carried = self.carry_over(&agreed.shape, &carried);
             match outcome {
-                Outcome::Left => break Ok(()),
-                Outcome::DrainIncomplete => break Err(NodeError::DrainIncomplete),
-                Outcome::NameLive { holder } => return Err(NodeError::NameLive { holder }),
-                Outcome::HookHung => return Err(NodeError::HookHung),
-                Outcome::GaveUp(reason) => return Err(NodeError::GaveUp(reason)),
-                Outcome::Evicted if self.is_leaving() => break Ok(()),
-                Outcome::Evicted => {}
+                IncarnationOutcome::Left => break Ok(()),
+                IncarnationOutcome::DrainIncomplete => break Err(NodeError::DrainIncomplete),
+                IncarnationOutcome::NameLive { holder } => return Err(NodeError::NameLive { holder }),
+                IncarnationOutcome::HookHung => return Err(NodeError::HookHung),
+                IncarnationOutcome::GaveUp(reason) => return Err(NodeError::GaveUp(reason)),
+                IncarnationOutcome::Evicted if self.is_leaving() => break Ok(()),
+                IncarnationOutcome::Evicted => {}
                 // Even a leaving node joins the next generation to announce that, or the ring would wait for it.
-                Outcome::StoreReset(reason) => {
+                IncarnationOutcome::StoreReset(reason) => {
                     tracing::warn!(reason, "ring metadata was lost or rolled back; resuming under a new generation");
                     // Other nodes act on the lost metadata until they see the new generation, so do not wait for the
                     // service to free its data first.
@@ -201,8 +201,8 @@ impl NodeRunner {
         let has_replicas = self.parts.service.replicates() && RetainedReplicas::belongs_to(&self.retained, shape);
         CarriedState {
             id: machine.id().map(|id| id.incarnation.id).or(carried.id).filter(|_| has_replicas),
-            former: machine.former(),
-            remembered: machine.remembered(),
+            former: machine.previous_membership(),
+            remembered: machine.backup(),
             last_renewal: machine.lease_acked_at().unwrap_or(carried.last_renewal),
         }
     }
@@ -219,7 +219,7 @@ impl NodeRunner {
             position: position.clone(),
             node_identity: Identity {
                 node: parts.node.clone(),
-                incarnation_id: carried.id.map_or(random_id, |former| Incarnation::id_after(former, random_id)),
+                incarnation_id: carried.id.map_or(random_id, |former| Incarnation::inheriting_id(former, random_id)),
                 generation: shape.generation,
                 partitions: shape.partitions,
                 zone: parts.zone.clone(),

@@ -25,7 +25,7 @@ use crate::node::membership::{
 };
 use crate::node::persistence::{RetainedCell, RetainedReplicas, Wal, discard, sync_periodically, write_checkpoints};
 use crate::node::replication::{ReplicaManager, ReplicaReads};
-use crate::ring::{Action, Identity, Input, Machine, Outcome, Remembered, Timing};
+use crate::ring::{Action, Identity, IncarnationOutcome, Input, Machine, MetadataBackup, Timing};
 use crate::rpc::micro::{EndpointInfo, MicroService, ServiceInfo};
 use crate::rpc::server::{Notice, Notices, Server, ServerParts};
 use crate::rpc::{Router, subject};
@@ -50,7 +50,7 @@ pub(super) struct Session {
     pub(super) position: Position,
     pub(super) node_identity: Identity,
     /// What earlier incarnations knew about the ring.
-    pub(super) remembered: Remembered,
+    pub(super) remembered: MetadataBackup,
     pub(super) timing: Timing,
     pub(super) router: Arc<Router>,
     pub(super) events: EventSender,
@@ -78,10 +78,10 @@ pub(in crate::node) enum NodeCommand {
 
 impl Session {
     /// Runs the incarnation to its end.
-    pub(super) async fn run(self) -> Outcome {
+    pub(super) async fn run(self) -> IncarnationOutcome {
         let now = self.parts.clock.now();
         let machine = SharedMachine::new(
-            Machine::new(self.node_identity.clone(), self.timing.clone(), now).with_remembered(self.remembered.clone()),
+            Machine::new(self.node_identity.clone(), self.timing.clone(), now).with_backup(self.remembered.clone()),
         );
         self.view.send_replace(IncarnationView { machine: Some(machine.clone()), replicas: None });
         let (inputs, receiver) = mpsc::channel(INPUT_CAPACITY);
@@ -148,13 +148,15 @@ impl Session {
     }
 
     /// Retains the replicas for the next incarnation or process, depending on the outcome.
-    async fn retain_replicas(&self, replicas: &ReplicaManager, outcome: &Outcome) {
+    async fn retain_replicas(&self, replicas: &ReplicaManager, outcome: &IncarnationOutcome) {
         let returning = &self.parts.returning;
         let wanted = match outcome {
-            Outcome::Evicted => !returning.delay.is_zero(),
-            Outcome::Left | Outcome::DrainIncomplete => returning.keep.is_some() && !self.leave.is_permanent(),
+            IncarnationOutcome::Evicted => !returning.delay.is_zero(),
+            IncarnationOutcome::Left | IncarnationOutcome::DrainIncomplete => {
+                returning.keep.is_some() && !self.leave.is_permanent()
+            }
             // After metadata loss, the ring recovers from the data that the nodes hold.
-            Outcome::StoreReset(_) => true,
+            IncarnationOutcome::StoreReset(_) => true,
             _ => false,
         };
         let (followers, mut unusable) = replicas.close();
@@ -165,9 +167,9 @@ impl Session {
             unusable.extend(followers.into_keys());
         }
         match outcome {
-            Outcome::Evicted => discard(&*self.parts.service, unusable).await,
+            IncarnationOutcome::Evicted => discard(&*self.parts.service, unusable).await,
             // Freed later, concurrently with agreeing on the next generation.
-            Outcome::StoreReset(_) => retained = retained.with_unusable(unusable),
+            IncarnationOutcome::StoreReset(_) => retained = retained.with_unusable(unusable),
             _ => {}
         }
         *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = retained;
@@ -191,7 +193,7 @@ struct SessionLoop {
 }
 
 impl SessionLoop {
-    async fn run(&mut self) -> Outcome {
+    async fn run(&mut self) -> IncarnationOutcome {
         let first_scope = self.machine.lock().first_scope();
         self.watch_leases(first_scope);
         let mut batch = Vec::with_capacity(BATCH);
@@ -271,7 +273,7 @@ impl SessionLoop {
         self.machine.lock().next_wake().map_or(longest, |at| at.since(now)).min(longest)
     }
 
-    fn execute(&mut self, actions: Vec<Action>) -> Option<Outcome> {
+    fn execute(&mut self, actions: Vec<Action>) -> Option<IncarnationOutcome> {
         for action in actions {
             match action {
                 Action::Finish(outcome) => return Some(outcome),
@@ -479,7 +481,7 @@ impl SessionLoop {
             let server = Arc::clone(&server);
             async move {
                 loop {
-                    server.something_parked().await;
+                    server.wait_for_parked().await;
                     tokio::time::sleep(EXPIRY_TICK).await;
                     server.expire_parked().await;
                 }
@@ -488,7 +490,7 @@ impl SessionLoop {
     }
 
     /// Stops everything that the incarnation started.
-    async fn close(self, outcome: &Outcome) {
+    async fn close(self, outcome: &IncarnationOutcome) {
         self.session.router.set_server(None);
         self.session.router.set_local_replicas(None);
         let replicas = self.executor.as_ref().map(|executor| Arc::clone(&executor.replicas));

@@ -22,8 +22,8 @@ use crate::node::membership::{MetaError, stream_check};
 use crate::ring::Timing;
 use crate::rpc::nats::NatsBus;
 use crate::rpc::server::{RequestObserver, ServerLimits, Unobserved};
-use crate::service::{Notes, Service};
-use crate::types::{BootClock, Chance, Clock, KeyHash, NodeName, PartitionCount, Process, RingName};
+use crate::service::{JournalBuffer, Service};
+use crate::types::{BootClock, Clock, KeyHash, NodeName, PartitionCount, Process, RandomSource, RingName};
 
 /// Default length of the lease.
 pub const DEFAULT_LEASE: Duration = Duration::from_secs(3);
@@ -155,9 +155,17 @@ impl NodeBuilder {
 
     /// Initial replication settings, if this node creates the ring. Use [`admin`](crate::admin) to change them later.
     #[must_use]
-    pub fn created_with(mut self, created_with: InitialRingSettings) -> Self {
-        self.created_with = created_with;
+    pub fn initial_settings(mut self, settings: InitialRingSettings) -> Self {
+        self.created_with = settings;
         self
+    }
+
+    /// The former name of [`Self::initial_settings`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `initial_settings`")]
+    #[must_use]
+    pub fn created_with(self, settings: InitialRingSettings) -> Self {
+        self.initial_settings(settings)
     }
 
     /// The lease duration and other timeouts.
@@ -183,16 +191,32 @@ impl NodeBuilder {
 
     /// Limits on the full syncs that this node sends.
     #[must_use]
-    pub fn copying(mut self, copying: FullSyncLimits) -> Self {
-        self.copying = copying;
+    pub fn full_sync_limits(mut self, limits: FullSyncLimits) -> Self {
+        self.copying = limits;
         self
+    }
+
+    /// The former name of [`Self::full_sync_limits`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `full_sync_limits`")]
+    #[must_use]
+    pub fn copying(self, limits: FullSyncLimits) -> Self {
+        self.full_sync_limits(limits)
     }
 
     /// Settings for nodes that return after a short absence, including this one.
     #[must_use]
-    pub fn returning(mut self, returning: RejoinSettings) -> Self {
-        self.returning = returning;
+    pub fn rejoin_settings(mut self, settings: RejoinSettings) -> Self {
+        self.returning = settings;
         self
+    }
+
+    /// The former name of [`Self::rejoin_settings`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `rejoin_settings`")]
+    #[must_use]
+    pub fn returning(self, settings: RejoinSettings) -> Self {
+        self.rejoin_settings(settings)
     }
 
     /// Interval between snapshots of all replicas to the directory [`RejoinSettings::keep`]. Setting it also logs each
@@ -247,7 +271,7 @@ impl NodeBuilder {
         stream_check::ensure_none(nats.data(), &self.ring, &operations).await?;
         let store = NatsStore::open(nats.data(), &self.ring, self.kv_replicas).await?;
         let heartbeat_store = NatsStore::open(nats.heartbeat(), &self.ring, self.kv_replicas).await?;
-        let journal = self.journal.map(|retention| (retention, Arc::new(Notes::default())));
+        let journal = self.journal.map(|retention| (retention, Arc::new(JournalBuffer::default())));
         let observer = match &journal {
             Some((_, notes)) => Arc::new(JournalObserver(self.observer, Arc::clone(notes))),
             None => self.observer,
@@ -269,7 +293,7 @@ impl NodeBuilder {
             bus: Arc::new(NatsBus::from(&nats)),
             clock: self.clock,
             process: Process::real(),
-            chance: Chance::real(),
+            chance: RandomSource::real(),
             limits: ServerLimits::default(),
             staging_bytes: self.staging_bytes,
             copying: self.copying,

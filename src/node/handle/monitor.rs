@@ -48,7 +48,7 @@ impl Ring {
     #[cfg(feature = "testing")]
     pub fn treat_as_degraded(&self, nodes: BTreeSet<crate::types::NodeName>) {
         if let Some(machine) = self.shared_machine() {
-            machine.lock().spare(nodes);
+            machine.lock().set_degraded(nodes);
         }
     }
 
@@ -143,7 +143,7 @@ impl Monitor {
         let board = ring.inner.router.health();
         board.put(now, report.clone());
         if let Some(machine) = ring.shared_machine() {
-            machine.lock().spare(board.degraded(now));
+            machine.lock().set_degraded(board.degraded(now));
         }
         if now < self.report_at {
             return None;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use super::ring::Ring;
 use crate::node::base::{
-    LearnerStatus, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase, ReservationStatus, ShortOfMemory,
-    Status, Suspended, Waits,
+    LearnerStatus, LossWait, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase, ReservationStatus,
+    ShortOfMemory, Status, Suspended,
 };
 use crate::node::replication::{FullSyncProgress, MemoryShortage, ReplicaManager};
-use crate::ring::{CopiesReport, PlacesReport, Report, Standing, Wait, WaitReport};
+use crate::ring::{CopiesReport, MachineReport, OwnershipStatus, ReservationReport, Wait, WaitReport};
 use crate::types::{Epoch, NodeName, PartitionId};
 
 impl Ring {
@@ -20,7 +20,7 @@ impl Ring {
     }
 
     /// The reason why the partition is waiting, if all its replicas are lost.
-    pub fn waits(&self, partition: PartitionId) -> Option<Waits> {
+    pub fn waits(&self, partition: PartitionId) -> Option<LossWait> {
         if !self.inner.shape.partitions.contains(partition) {
             return None;
         }
@@ -73,7 +73,7 @@ impl Ring {
 }
 
 /// A suspended node can serve only if some partition has a follower, however much time remains.
-fn suspended(report: &Report, remaining: Duration) -> Suspended {
+fn suspended(report: &MachineReport, remaining: Duration) -> Suspended {
     let has_followers = report.copies.iter().any(|set| set.in_sync.len() > 1);
     let remaining = if has_followers && report.joined && !report.draining { remaining } else { Duration::ZERO };
     Suspended { serves_with_copies: !remaining.is_zero(), remaining_seconds: tenths(remaining) }
@@ -84,7 +84,7 @@ fn tenths(span: Duration) -> f64 {
     (span.as_secs_f64() * 10.0).round() / 10.0
 }
 
-pub(super) fn phase(report: &Report, margin: Duration) -> Phase {
+pub(super) fn phase(report: &MachineReport, margin: Duration) -> Phase {
     match report {
         _ if report.over => Phase::Left,
         _ if report.start == 0 => Phase::Joining,
@@ -97,7 +97,7 @@ pub(super) fn phase(report: &Report, margin: Duration) -> Phase {
 
 /// Why the node is not ready, if it is not. A suspended node that serves through its replicas is ready: it rejects
 /// requests for partitions without followers as not executed.
-fn not_ready(report: &Report, phase: Phase, suspended: Option<Suspended>, connected: bool) -> Option<String> {
+fn not_ready(report: &MachineReport, phase: Phase, suspended: Option<Suspended>, connected: bool) -> Option<String> {
     let reason = match phase {
         Phase::Suspended if suspended.is_some_and(|suspended| suspended.serves_with_copies) => return None,
         Phase::Suspended if !connected => "suspended, and not connected to NATS",
@@ -131,28 +131,28 @@ fn member_status(member: &crate::ring::MemberReport) -> MemberStatus {
     }
 }
 
-fn reserved_assignments(report: &PlacesReport) -> ReservationStatus {
+fn reserved_assignments(report: &ReservationReport) -> ReservationStatus {
     // Rounded to milliseconds.
     let remaining_seconds = (report.remaining.as_secs_f64() * 1000.0).round() / 1000.0;
     ReservationStatus { node: report.node.clone(), places: report.places, remaining_seconds }
 }
 
 fn partitions(
-    report: &Report,
+    report: &MachineReport,
     manager: Option<&ReplicaManager>,
     ids: impl Iterator<Item = PartitionId>,
 ) -> Vec<PartitionStatus> {
-    let unknown = (None, Epoch::ZERO, Standing::Unowned);
+    let unknown = (None, Epoch::ZERO, OwnershipStatus::Unowned);
     let none = CopiesReport::default();
     let known = report.partitions.iter().cloned().chain(std::iter::repeat(unknown));
     let waits: BTreeMap<PartitionId, &WaitReport> = report.waits.iter().map(|(p, report)| (*p, report)).collect();
-    let status = |(partition, (owner, epoch, standing)): (PartitionId, (Option<NodeName>, Epoch, Standing))| {
+    let status = |(partition, (owner, epoch, standing)): (PartitionId, (Option<NodeName>, Epoch, OwnershipStatus))| {
         let state = match standing {
-            Standing::Unowned => PartitionState::Unowned,
-            Standing::Starting => PartitionState::Starting,
-            Standing::Serving => PartitionState::Serving,
-            Standing::Moving => PartitionState::Moving,
-            Standing::Orphaned => PartitionState::Orphaned,
+            OwnershipStatus::Unowned => PartitionState::Unowned,
+            OwnershipStatus::Starting => PartitionState::Starting,
+            OwnershipStatus::Serving => PartitionState::Serving,
+            OwnershipStatus::Moving => PartitionState::Moving,
+            OwnershipStatus::Orphaned => PartitionState::Orphaned,
         };
         let set = report.copies.get(partition.index()).unwrap_or(&none);
         PartitionStatus {
@@ -174,10 +174,10 @@ fn partitions(
     ids.zip(known).map(status).collect()
 }
 
-fn waits_status(WaitReport { wait, lost }: &WaitReport) -> Waits {
+fn waits_status(WaitReport { wait, lost }: &WaitReport) -> LossWait {
     match wait {
-        Wait::EmptyStart { left } => Waits::until_empty_start(lost.clone(), tenths(*left)),
-        Wait::Acceptance => Waits::until_accepted(lost.clone()),
+        Wait::EmptyStart { left } => LossWait::until_empty_start(lost.clone(), tenths(*left)),
+        Wait::Acceptance => LossWait::until_accepted(lost.clone()),
     }
 }
 
@@ -207,7 +207,7 @@ fn short_of_memory(partition: PartitionId, manager: Option<&ReplicaManager>) -> 
     shortages.into_iter().filter_map(status).collect()
 }
 
-fn moves(report: &Report) -> Vec<MoveStatus> {
+fn moves(report: &MachineReport) -> Vec<MoveStatus> {
     let status = |m: &crate::ring::MoveReport| {
         Some(MoveStatus { partition: m.partition, to: m.to.clone()?, step: m.step, elapsed: m.elapsed })
     };

@@ -17,7 +17,9 @@ use crate::node::membership::{IncarnationView, RingIdentity, SharedMachine, in_s
 use crate::node::persistence::{PersistenceAlert, RetainedCell, RingFile};
 use crate::ring::Event;
 use crate::rpc::subject::{self, Intent};
-use crate::rpc::{Bus, CallError, Caller, How, OneCall, Reply, Route, RouteTable, RoutedCall, Router, RouterParts};
+use crate::rpc::{
+    Bus, CallError, CallOptions, Caller, OneCall, Reply, Route, RouteTable, RoutedCall, Router, RouterParts,
+};
 use crate::service::{Gate, ServiceError};
 use crate::types::{ErrorCode, NodeId, NodeName, PartitionCount, PartitionId, ReadFrom, Time};
 
@@ -204,7 +206,7 @@ impl Ring {
     pub async fn shutdown(&self) -> Result<(), NodeError> {
         self.drain();
         let ended = self.wait().await;
-        self.journal_written().await;
+        self.flush_journal().await;
         ended
     }
 
@@ -219,7 +221,7 @@ impl Ring {
     }
 
     /// Whether any other member is active or joining. `false` if this is the only node, or all are draining.
-    pub(crate) fn others_stay(&self) -> bool {
+    pub(crate) fn others_remain(&self) -> bool {
         let status = self.status();
         status.members.iter().any(|member| member.node != status.node && matches!(member.state, "active" | "joining"))
     }
@@ -331,7 +333,7 @@ impl Ring {
     }
 
     /// Waits briefly for the last entries to be written after the node has ended.
-    pub(crate) async fn journal_written(&self) {
+    pub(crate) async fn flush_journal(&self) {
         if let Some(written) = self.inner.journal.get().and_then(|journal| journal.written.as_ref()) {
             let _ = tokio::time::timeout(JOURNAL_FLUSH_TIMEOUT, written.cancelled()).await;
         }
@@ -399,8 +401,14 @@ impl Caller for Ring {
         self.inner.router.call(key, operation, payload, timeout).await
     }
 
-    async fn call_with(&self, key: Bytes, operation: &str, payload: Bytes, how: How) -> Result<Reply, CallError> {
-        self.inner.router.call_owner((key, operation, payload), how).await
+    async fn call_with(
+        &self,
+        key: Bytes,
+        operation: &str,
+        payload: Bytes,
+        how: CallOptions,
+    ) -> Result<Reply, CallError> {
+        self.inner.router.call_owner(key, operation, payload, how).await
     }
 
     async fn read_from(
@@ -410,7 +418,7 @@ impl Caller for Ring {
         payload: Bytes,
         how: (ReadFrom, Duration),
     ) -> Result<(Reply, Option<Duration>), CallError> {
-        self.inner.router.read((key, operation, payload), how.0, how.1).await
+        self.inner.router.read(key, operation, payload, how.0, how.1).await
     }
 
     fn partitions(&self) -> Option<PartitionCount> {

@@ -17,15 +17,18 @@ use super::read_failover::LIVENESS_PROBE;
 use super::state::Ingress;
 use crate::node::handoff::{PendingOffer, seal_verdict};
 use crate::node::replication::{HandoffHeader, decode_request, encode_response, replica_spans};
-use crate::replica::{Ask, Told};
+use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::ring::{Input, Offer, OpId};
 use crate::rpc::drain::{DrainAnswer, DrainRequest};
 use crate::rpc::envelope::{
     CallHead, ChunkHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead, open, operation_of, seal,
 };
-use crate::rpc::server::{Answer, Job, Refusal, plain_message};
+use crate::rpc::server::{Job, Refusal, ResponseTarget, plain_message};
 use crate::rpc::subject::{self, Intent};
-use crate::rpc::{BATCH_OPERATION, LocalReplicaReader, Message, REPLICA_READ_PREFIX, Subscription, way_back};
+use crate::rpc::{
+    BATCH_OPERATION, LocalReplicaReader, Message, REPLICA_READ_PREFIX, Subscription, parse_relay_token,
+    relayed_response,
+};
 use crate::service::{Form, Request};
 use crate::types::{Epoch, NodeId, Time};
 
@@ -128,11 +131,11 @@ impl Ingress {
             return self.reject_retry_without_id(message.reply, form).await;
         }
         let answer = match (message.reply, form) {
-            (Some(reply), Form::Plain) => Answer::Plain(reply),
-            (Some(reply), Form::Native) => Answer::Native(reply),
-            (None, _) => Answer::Nobody,
+            (Some(reply), Form::Plain) => ResponseTarget::Plain(reply),
+            (Some(reply), Form::Native) => ResponseTarget::Native(reply),
+            (None, _) => ResponseTarget::Nobody,
         };
-        let job = Job::arrived(head, payload, (self.clock.now(), is_retry), answer);
+        let job = Job::from_head(head, payload, self.clock.now(), is_retry, answer);
         self.server.dispatch(job).await;
     }
 
@@ -188,7 +191,7 @@ impl Ingress {
         let sealed = match self.reads.read(head.partition, &request) {
             Ok(response) => {
                 let head = ReplyHead::Ok { node: self.me.node.clone(), epoch: Epoch::ZERO };
-                seal(&head, &response.sealed())
+                seal(&head, &response.encode())
             }
             Err(error) => seal(&ReplyHead::Service(error), &[]),
         };
@@ -197,10 +200,10 @@ impl Ingress {
 
     /// Relays an owner's response to a client whose request arrived at this node.
     async fn relay_reply(&self, message: Message) {
-        match way_back::parse_relay_token(subject::last_token(&message.subject)) {
+        match parse_relay_token(subject::last_token(&message.subject)) {
             Some((partition, client)) => {
                 let lost = || self.table.lost(partition, self.clock.now(), Time::ZERO);
-                self.respond(way_back::to_client(client, message, lost)).await;
+                self.respond(relayed_response(client, message, lost)).await;
             }
             None => tracing::debug!(subject = message.subject, "ignoring a message on an unknown subject"),
         }
@@ -219,9 +222,9 @@ impl Ingress {
             // Send no response. The owner treats this replica as silent, and keeps it out of the in-sync set.
             Err(error) => return self.log_undecodable(&error),
         };
-        let begins = matches!(request, Ask::CopyBegin { .. });
+        let begins = matches!(request, ReplicationRequest::CopyBegin { .. });
         let response = self.replica_manager.handle_request(partition, request);
-        if begins && response.response == Told::Accepted {
+        if begins && response.response == ReplicationResponse::Accepted {
             let _ = self.inputs.send(Input::CopyBegun { partition }).await;
         }
         match encode_response(partition, &response, now) {

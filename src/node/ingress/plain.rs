@@ -12,11 +12,11 @@ use futures::FutureExt;
 use super::read_failover::{ReadRouting, respond_to_read};
 use super::state::{Ingress, MAX_ASYNC_QUERIES};
 use crate::node::base::LaterAnswer;
-use crate::rpc::server::{Answer, Job, Refusal, plain_message};
+use crate::rpc::server::{Job, Refusal, ResponseTarget, plain_message};
 use crate::rpc::trace::{Span, with_trace_context};
-use crate::rpc::{Message, REQUEST_ID_HEADER, TRACE_HEADER, UNREADABLE_HEADER, sound_trace, subject};
+use crate::rpc::{Message, REQUEST_ID_HEADER, TRACE_HEADER, UNREADABLE_HEADER, parse_traceparent, subject};
 use crate::service::{Form, Request, ServiceError};
-use crate::types::{Epoch, ErrorCode, Once, ReadFrom, RequestId};
+use crate::types::{DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId};
 
 /// Marks no-op messages, which a leaving member sends to reach the message count at which its subscription ends.
 pub(super) const NOP_HEADER: &str = "Nats-Ring-Nop";
@@ -44,7 +44,7 @@ impl Ingress {
             return self.reject(message.reply, error).await;
         }
         let began = self.clock.now();
-        let parsed = subject::asked(&message.subject);
+        let parsed = subject::parse_plain(&message.subject);
         let (operation, key) = (parsed.operation.to_owned(), parsed.key.map(str::to_owned));
         let rejection = self.plain_request(&operation, key.as_deref(), message).await;
         // For forwarded or still running requests, only the time spent here is recorded.
@@ -68,7 +68,7 @@ impl Ingress {
             Ok(request) => {
                 let span = ingress_span(operation, &message);
                 let mut job = self.plain_job(operation.to_owned(), request, message);
-                job.trace = span.carried().or(job.trace);
+                job.trace = span.context().or(job.trace);
                 if self.service.only_reads(operation) {
                     self.dispatch_read(job).await;
                 } else {
@@ -87,7 +87,7 @@ impl Ingress {
     async fn dispatch_read(&self, job: Job) {
         let from = self.table.reads_from();
         let route = self.table.route(job.partition).filter(|route| route.owner != self.me && from != ReadFrom::Owner);
-        if let (Some(route), Answer::Plain(client)) = (route, &job.answer) {
+        if let (Some(route), ResponseTarget::Plain(client)) = (route, &job.answer) {
             let failover = Arc::clone(&self.read_failover);
             let cached_read = self.queries.read_through(&job.request);
             if let Some(cached_read) = cached_read
@@ -164,7 +164,7 @@ impl Ingress {
             && let Some(response) = self.queries.answer_later(query, &message)
         {
             let span = ingress_span(query, &message);
-            let response = with_trace_context(span.carried(), response)
+            let response = with_trace_context(span.context(), response)
                 .map(move |result| result.inspect_err(|error| span.fail(&error.code)));
             return self.respond_async(reply, response.boxed()).await;
         }
@@ -199,15 +199,15 @@ impl Ingress {
     fn plain_job(&self, operation: String, request: PlainRequest, message: Message) -> Job {
         let PlainRequest { key, payload, id, remaining } = request;
         let now = self.clock.now();
-        let once = id.map(|id| Once { id, first_sent: now, again: false });
+        let once = id.map(|id| DedupInfo { id, first_sent: now, again: false });
         Job {
             partition: self.key_hash.partition(&key, self.partitions),
             epoch: Epoch::ZERO,
             hops: 0,
-            trace: header(&message, TRACE_HEADER).and_then(sound_trace),
+            trace: header(&message, TRACE_HEADER).and_then(parse_traceparent),
             request: Request { operation, key, payload, form: Form::Plain, remaining, once },
             deadline: now + remaining,
-            answer: message.reply.map_or(Answer::Nobody, Answer::Plain),
+            answer: message.reply.map_or(ResponseTarget::Nobody, ResponseTarget::Plain),
         }
     }
 
@@ -219,7 +219,7 @@ impl Ingress {
 }
 
 fn ingress_span(operation: &str, message: &Message) -> Span {
-    Span::at_door(
+    Span::for_request(
         || format!("NATS {operation}"),
         |name| {
             let lines = message.headers.iter().filter(|(known, _)| known.eq_ignore_ascii_case(name));

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use crate::rpc::server::{Answer, Job, Refusal, Server, plain_message};
+use crate::rpc::server::{Job, Refusal, ResponseTarget, Server, plain_message};
 use crate::rpc::subject::Intent;
 use crate::rpc::{Bus, RequestError, Route, Router, stale_seconds, with_stale};
 use crate::service::{Request, ServiceError};
@@ -129,7 +129,7 @@ impl ReadFailover {
             return;
         }
         let ForwardedRead { partition, request, deadline, client } = read;
-        let answer = Answer::Plain(client);
+        let answer = ResponseTarget::Plain(client);
         server.dispatch(Job { partition, epoch: Epoch::ZERO, hops: 0, request, trace: None, deadline, answer }).await;
     }
 

@@ -178,7 +178,7 @@ impl Subscriptions {
     async fn send_nop_round(&self, subjects: &[String], pause: &mut Duration) {
         for subject in subjects {
             // The exact subject does not matter, because no-ops are recognised by their header.
-            send_nops(&*self.ingress.bus, &subject::any_of(subject), NOPS_PER_ROUND).await;
+            send_nops(&*self.ingress.bus, &subject::matching_subject(subject), NOPS_PER_ROUND).await;
         }
         // Sleep even if nothing could be sent, so that other tasks can run.
         tokio::time::sleep(*pause).await;

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::view::IncarnationView;
 use crate::coord::{CasError, Key, Record, Revision, RingConfig};
 use crate::node::base::{InitialRingSettings, NodeParts};
-use crate::types::CopyRules;
+use crate::types::ReplicationSettings;
 
 fn config_from(given: InitialRingSettings) -> RingConfig {
     let mut config = RingConfig::default();
@@ -62,7 +62,7 @@ struct Difference {
     node: String,
 }
 
-fn differences(given: &InitialRingSettings, known: &CopyRules) -> Vec<Difference> {
+fn differences(given: &InitialRingSettings, known: &ReplicationSettings) -> Vec<Difference> {
     fn one<T: PartialEq + ToString>(what: &'static str, given: Option<T>, known: &T) -> Option<Difference> {
         let given = given.filter(|given| given != known)?;
         Some(Difference { what, ring: known.to_string(), node: given.to_string() })
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn only_explicit_settings_that_differ_are_reported() {
-        let known = CopyRules { consistency: Consistency::Quorum, ..CopyRules::default() };
+        let known = ReplicationSettings { consistency: Consistency::Quorum, ..ReplicationSettings::default() };
         assert_eq!(differences(&InitialRingSettings::default(), &known), []);
         let given = InitialRingSettings {
             replicas: Some(Factor::new(2).unwrap()),

@@ -42,7 +42,7 @@ impl StatePublisher {
             let machine = machine.lock();
             replicas.inspect(|replicas| replicas.prune_restored(&machine));
             table.set_reads_from(machine.read_from());
-            (machine.all_waits(), machine.outdated(TAGS_RELEASE), machine.default_ttl(), machine.consistency())
+            (machine.all_waits(), machine.member_older_than(TAGS_RELEASE), machine.default_ttl(), machine.consistency())
         };
         if let Some(replicas) = replicas {
             replicas.facts().set(outdated, default_ttl, is_sliding, consistency);
@@ -60,5 +60,5 @@ fn loss(WaitReport { wait, lost }: &WaitReport, now: Time) -> Loss {
         Wait::EmptyStart { left } => Some(now + *left),
         Wait::Acceptance => None,
     };
-    Loss { with, until }
+    Loss { nodes: with, until }
 }

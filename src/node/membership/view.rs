@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 use crate::node::replication::ReplicaManager;
-use crate::ring::{Machine, Report};
+use crate::ring::{Machine, MachineReport};
 use crate::rpc::InSyncLookup;
 
 /// The state machine of one incarnation. Clones share it.
@@ -33,7 +33,7 @@ pub(in crate::node) struct IncarnationView {
 }
 
 impl IncarnationView {
-    pub(in crate::node) fn report(&self) -> Report {
+    pub(in crate::node) fn report(&self) -> MachineReport {
         self.machine.as_ref().map(|machine| machine.lock().report()).unwrap_or_default()
     }
 }
@@ -42,6 +42,6 @@ impl IncarnationView {
 pub(in crate::node) fn in_sync_lookup(view: watch::Receiver<IncarnationView>) -> InSyncLookup {
     Arc::new(move |partition| {
         let machine = view.borrow().machine.clone();
-        machine.map(|machine| machine.lock().holders(partition)).unwrap_or_default()
+        machine.map(|machine| machine.lock().in_sync_set(partition)).unwrap_or_default()
     })
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::coord::{Followed, Follower, Position, Store, StoreIdentity, Update, WatchScope};
+use crate::coord::{Position, RecordEvent, RecordWatcher, Store, StoreIdentity, Update, WatchScope};
 use crate::ring::Input;
-use crate::types::Chance;
+use crate::types::RandomSource;
 
 /// Maximum pending changes collected into one batch, and the minimum at which they are batched.
 const BATCH_MAX: usize = 256;
@@ -54,20 +54,20 @@ pub(in crate::node) struct WatchTask {
     /// The highest store revision seen.
     pub(in crate::node) position: Position,
     /// For jitter.
-    pub(in crate::node) rng: Chance,
+    pub(in crate::node) rng: RandomSource,
     pub(in crate::node) inputs: mpsc::Sender<Input>,
 }
 
 impl WatchTask {
     /// Runs until the store is reset or the input channel closes.
     pub(in crate::node) async fn run(&self) {
-        let mut follower = Follower::new(Arc::clone(&self.store), self.scope.clone(), self.identity.clone())
+        let mut follower = RecordWatcher::new(Arc::clone(&self.store), self.scope.clone(), self.identity.clone())
             .with_position(self.position.clone())
-            .with_chance(self.rng.clone());
+            .with_rng(self.rng.clone());
         while let Some(followed) = follower.next().await {
-            let is_snapshot = matches!(followed, Followed::Snapshot(_));
-            let change = self.scope == WatchScope::Ring && matches!(followed, Followed::Change(_));
-            let waiting = if change { follower.waiting_claims(BATCH_MAX) } else { Vec::new() };
+            let is_snapshot = matches!(followed, RecordEvent::Snapshot(_));
+            let change = self.scope == WatchScope::Ring && matches!(followed, RecordEvent::Change(_));
+            let waiting = if change { follower.take_queued_claims(BATCH_MAX) } else { Vec::new() };
             for input in batch(self.input(followed), waiting) {
                 if self.inputs.send(input).await.is_err() {
                     return;
@@ -79,15 +79,15 @@ impl WatchTask {
         }
     }
 
-    fn input(&self, followed: Followed) -> Input {
+    fn input(&self, followed: RecordEvent) -> Input {
         let leases = self.scope != WatchScope::Ring;
         let all = self.scope == WatchScope::AllLeases;
         match followed {
-            Followed::Snapshot(leases_seen) if leases => Input::LeaseSnapshot { all, leases: leases_seen },
-            Followed::Snapshot(updates) => Input::RingSnapshot(updates),
-            Followed::Change(update) if leases => Input::LeaseChange(*update),
-            Followed::Change(update) => Input::RingChange(*update),
-            Followed::Reset(reason) => Input::StoreReset(reason),
+            RecordEvent::Snapshot(leases_seen) if leases => Input::LeaseSnapshot { all, leases: leases_seen },
+            RecordEvent::Snapshot(updates) => Input::RingSnapshot(updates),
+            RecordEvent::Change(update) if leases => Input::LeaseChange(*update),
+            RecordEvent::Change(update) => Input::RingChange(*update),
+            RecordEvent::Reset(reason) => Input::StoreReset(reason),
         }
     }
 }
@@ -119,7 +119,7 @@ mod tests {
     async fn many_pending_claim_changes_are_batched_and_few_are_not() {
         let store = MemStore::new(1);
         let identity = store.identity().await.unwrap();
-        let mut follower = Follower::new(Arc::new(store.clone()), WatchScope::Ring, identity);
+        let mut follower = RecordWatcher::new(Arc::new(store.clone()), WatchScope::Ring, identity);
         follower.next().await.unwrap();
         let owner =
             NodeId { node: NodeName::new("n").unwrap(), incarnation: Incarnation { start: 1, id: Uuid::nil() } };
@@ -130,8 +130,8 @@ mod tests {
                 let value = Record::Own(claim.clone()).encode();
                 store.cas(&format!("own.{n}"), Revision::NONE, value, Duration::from_secs(1)).await.unwrap();
             }
-            let Some(Followed::Change(first)) = follower.next().await else { panic!("no change") };
-            batch(Input::RingChange(*first), follower.waiting_claims(BATCH_MAX))
+            let Some(RecordEvent::Change(first)) = follower.next().await else { panic!("no change") };
+            batch(Input::RingChange(*first), follower.take_queued_claims(BATCH_MAX))
         };
         let few = inputs(0..5).await;
         assert!(few.len() == 5 && few.iter().all(|input| matches!(input, Input::RingChange(_))), "{few:?}");

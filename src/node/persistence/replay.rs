@@ -16,7 +16,7 @@ use super::snapshot::{SnapshotDir, boot_id, wall_clock_ms};
 use super::stamp::{Stamp, WalPosition};
 use super::wal::{MAGIC, RECORD_HEAD_BYTES, WalHeader, WalRecord};
 use crate::node::base::{NodeParts, RingShape};
-use crate::replica::{Apply, Bounds, Change, Follower};
+use crate::replica::{Apply, Bounds, Follower, ReplicatedChange};
 use crate::types::{BootClock, Clock, PartitionId, Time};
 
 /// Hard limit on a record's size. Generous, because a write may exceed its nominal limit.
@@ -91,7 +91,7 @@ pub(in crate::node) fn last_ring(parts: &NodeParts) -> Option<RingShape> {
     let length = u32::from_le_bytes(head[MAGIC.len()..][..4].try_into().ok()?);
     let mut body = Vec::new();
     reader.take(length.into()).read_to_end(&mut body).ok()?;
-    let WalRecord::<Vec<Change>>::Begins(header) = postcard::from_bytes(&body).ok()? else { return None };
+    let WalRecord::<Vec<ReplicatedChange>>::Begins(header) = postcard::from_bytes(&body).ok()? else { return None };
     let WalHeader { ring: nonce, generation, partitions, key_hash, .. } = header;
     let fits = (partitions, key_hash) == (parts.partitions, parts.key_hash);
     fits.then_some(RingShape { nonce, generation, partitions, key_hash })
@@ -179,7 +179,7 @@ impl Replay<'_> {
         Ok(())
     }
 
-    fn record(&mut self, at: WalPosition, record: WalRecord<Vec<Change>>) {
+    fn record(&mut self, at: WalPosition, record: WalRecord<Vec<ReplicatedChange>>) {
         match record {
             WalRecord::Begins(header) => {
                 let follows = header.after.is_none() || header.after == self.ended;
@@ -210,7 +210,7 @@ impl Replay<'_> {
             WalRecord::Empty { partition, promised, at: version } => {
                 if self.replicas.get(&partition).is_none_or(|(_, since)| *since <= at) {
                     self.dir.parts.service.clear(partition);
-                    self.replicas.insert(partition, (Follower::kept(promised, version, self.bounds), at));
+                    self.replicas.insert(partition, (Follower::restored(promised, version, self.bounds), at));
                 }
             }
         }
@@ -226,7 +226,7 @@ impl Replay<'_> {
         self.rejected.push(partition);
     }
 
-    fn changes(&mut self, at: WalPosition, partition: PartitionId, mut changes: Vec<Change>) {
+    fn changes(&mut self, at: WalPosition, partition: PartitionId, mut changes: Vec<ReplicatedChange>) {
         let Some((follower, _)) = self.replicas.get_mut(&partition).filter(|(_, since)| *since <= at) else { return };
         let Some(position) = follower.at() else { return };
         // A checkpoint taken during writes already contains some of them.

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::files::temp_file_prefix;
 use crate::coord::{Meta, Revision};
 use crate::node::base::NodeParts;
-use crate::ring::{Former, Remembered};
+use crate::ring::{MetadataBackup, PreviousMembership};
 
 const MAGIC: [u8; 5] = *b"NRRG\x01";
 
@@ -24,8 +24,8 @@ pub(in crate::node) struct RingFile {
     pub(in crate::node) meta: Meta,
     /// Highest revision seen. A store of the same generation with a lower revision was rolled back.
     pub(in crate::node) reached: Revision,
-    pub(in crate::node) former: Option<Former>,
-    pub(in crate::node) remembered: Remembered,
+    pub(in crate::node) former: Option<PreviousMembership>,
+    pub(in crate::node) remembered: MetadataBackup,
 }
 
 impl RingFile {

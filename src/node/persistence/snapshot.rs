@@ -255,7 +255,7 @@ impl SnapshotDir<'_> {
         if found != written {
             return Err(FileError::Damaged("checksum mismatch"));
         }
-        let follower = Follower::kept(head.promised, head.at, bounds);
+        let follower = Follower::restored(head.promised, head.at, bounds);
         Ok(LoadedSnapshot { follower, incarnation: origin.map(|origin| origin.incarnation), since })
     }
 

@@ -28,7 +28,7 @@ use super::files::{create_private, file_prefix, lock_with_retry, log_numbers, re
 use super::snapshot::{boot_id, since_boot_ms, wall_clock_ms};
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::{NodeParts, RingShape};
-use crate::replica::Change;
+use crate::replica::ReplicatedChange;
 use crate::types::{Epoch, Generation, KeyHash, PartitionCount, PartitionId, Throttle, Version};
 
 pub(super) const MAGIC: [u8; 5] = *b"NRJL\x01";
@@ -222,7 +222,7 @@ impl Wal {
     }
 
     /// Logs writes to one partition, in order.
-    pub(in crate::node) fn log_changes(&self, partition: PartitionId, changes: &[Change]) {
+    pub(in crate::node) fn log_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) {
         let made_ns = changes.iter().map(|change| change.made.as_nanos()).collect();
         self.put(&mut self.log(), &WalRecord::Changes { partition, made_ns, changes });
     }
@@ -237,7 +237,7 @@ impl Wal {
         self.mark_unrecoverable(partition, &WalRecord::Arrives { partition });
     }
 
-    fn mark_unrecoverable(&self, partition: PartitionId, record: &WalRecord<&[Change]>) {
+    fn mark_unrecoverable(&self, partition: PartitionId, record: &WalRecord<&[ReplicatedChange]>) {
         let mut log = self.log();
         log.checkpointing.take_if(|current| *current == partition);
         log.recoverable.remove(&partition);
@@ -247,11 +247,11 @@ impl Wal {
     /// Logs that the replica starts empty.
     pub(in crate::node) fn log_empty(&self, partition: PartitionId, promised: Epoch, at: Version) {
         let mut log = self.log();
-        self.put(&mut log, &WalRecord::<&[Change]>::Empty { partition, promised, at });
+        self.put(&mut log, &WalRecord::<&[ReplicatedChange]>::Empty { partition, promised, at });
         log.recoverable.insert(partition);
     }
 
-    fn put(&self, log: &mut WalState, record: &WalRecord<&[Change]>) {
+    fn put(&self, log: &mut WalState, record: &WalRecord<&[ReplicatedChange]>) {
         let Some(file) = &mut log.file else { return };
         let written = postcard::to_io(record, vec![0; RECORD_HEAD_BYTES]).map_err(std::io::Error::other);
         let written = written.and_then(|mut bytes| {

@@ -12,7 +12,7 @@ use super::rate_limit::SyncRateLimiter;
 use super::traces::HEADERS_MAX_BYTES;
 use super::wire::{WireResponse, decode_response, encode_request};
 use crate::node::events::EventSender;
-use crate::replica::{Ask, Failure, Told};
+use crate::replica::{ReplicationFailure, ReplicationRequest, ReplicationResponse};
 use crate::ring::Input;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, Headers, RequestError};
@@ -44,7 +44,12 @@ pub(super) struct ReplicationContext {
 
 impl ReplicationContext {
     /// Sends a request to the partition's replica on another node.
-    pub(super) async fn request(&self, partition: PartitionId, to: &NodeId, request: &Ask) -> Result<Told, Failure> {
+    pub(super) async fn request(
+        &self,
+        partition: PartitionId,
+        to: &NodeId,
+        request: &ReplicationRequest,
+    ) -> Result<ReplicationResponse, ReplicationFailure> {
         self.request_with_timeout(partition, to, request, Headers::new(), self.response_timeout)
             .await
             .map(|wire| wire.response)
@@ -54,11 +59,13 @@ impl ReplicationContext {
         &self,
         partition: PartitionId,
         to: &NodeId,
-        request: &Ask,
+        request: &ReplicationRequest,
         mut headers: Headers,
         timeout: Duration,
-    ) -> Result<WireResponse, Failure> {
-        let Ok(message) = encode_request(partition, request, self.clock.now()) else { return Err(Failure::Timeout) };
+    ) -> Result<WireResponse, ReplicationFailure> {
+        let Ok(message) = encode_request(partition, request, self.clock.now()) else {
+            return Err(ReplicationFailure::Timeout);
+        };
         let subject = Intent::Copy.at(&subject::node(&self.ring, to));
         // Drop the trace headers if they could make the message too large to send.
         if !headers.is_empty() && message.len() + HEADERS_MAX_BYTES > self.bus.max_payload() {
@@ -66,10 +73,13 @@ impl ReplicationContext {
         }
         match self.bus.request(&subject, headers, message, timeout).await {
             Ok(answer) => decode_response(&answer.payload, self.clock.now()).map_err(|error| {
-                Failure::Told(Told::Refused(format!("cannot decode the response from {}: {error}", to.node)))
+                ReplicationFailure::Told(ReplicationResponse::Refused(format!(
+                    "cannot decode the response from {}: {error}",
+                    to.node
+                )))
             }),
-            Err(RequestError::NoResponders(_)) => Err(Failure::NoResponders),
-            Err(RequestError::Timeout(..) | RequestError::NotSent(_)) => Err(Failure::Timeout),
+            Err(RequestError::NoResponders(_)) => Err(ReplicationFailure::NoResponders),
+            Err(RequestError::Timeout(..) | RequestError::NotSent(_)) => Err(ReplicationFailure::Timeout),
         }
     }
 }

@@ -8,18 +8,21 @@ use super::manager::{ReplicaManager, ReplicaSlot};
 use super::progress::MemoryShortage;
 use super::wire::WireResponse;
 use crate::node::base::catch_panic_sync;
-use crate::replica::{Apply, Ask, Told};
+use crate::replica::{Apply, ReplicationRequest, ReplicationResponse};
 use crate::service::BoxError;
 use crate::types::PartitionId;
 
 impl ReplicaManager {
     /// Handles a replication request from another node. The service has applied the request when this returns.
-    pub(in crate::node) fn handle_request(&self, partition: PartitionId, request: Ask) -> WireResponse {
-        let (begins, ends) = (matches!(request, Ask::CopyBegin { .. }), matches!(request, Ask::CopyEnd { .. }));
+    pub(in crate::node) fn handle_request(&self, partition: PartitionId, request: ReplicationRequest) -> WireResponse {
+        let (begins, ends) = (
+            matches!(request, ReplicationRequest::CopyBegin { .. }),
+            matches!(request, ReplicationRequest::CopyEnd { .. }),
+        );
         let response = self.respond(partition, request);
         let shortage = match &response {
-            Told::Accepted if begins => self.record_sync_start(partition),
-            Told::At(_) if ends => self.shortage(partition),
+            ReplicationResponse::Accepted if begins => self.record_sync_start(partition),
+            ReplicationResponse::At(_) if ends => self.shortage(partition),
             _ => None,
         };
         WireResponse { response, shortage }
@@ -40,32 +43,32 @@ impl ReplicaManager {
         (evicted > 0).then_some(MemoryShortage { evicted, bound_bytes: memory.bound_bytes })
     }
 
-    pub(super) fn respond(&self, partition: PartitionId, request: Ask) -> Told {
+    pub(super) fn respond(&self, partition: PartitionId, request: ReplicationRequest) -> ReplicationResponse {
         let Some(mut slot) = self.slot(partition) else {
-            return Told::Refused(format!("there is no partition {partition}"));
+            return ReplicationResponse::Refused(format!("there is no partition {partition}"));
         };
         if let ReplicaSlot::Leads(leader) = &*slot {
-            if let Ask::Leave { epoch, node } = &request
+            if let ReplicationRequest::Leave { epoch, node } = &request
                 && *epoch == leader.epoch()
             {
                 return if leader.excludes(node) {
-                    Told::Accepted
+                    ReplicationResponse::Accepted
                 } else {
-                    Told::Refused("the owner still needs this replica in the in-sync set".to_owned())
+                    ReplicationResponse::Refused("the owner still needs this replica in the in-sync set".to_owned())
                 };
             }
             if request.epoch() <= leader.epoch() {
-                return leader.respond(&request).unwrap_or(Told::Stale { promised: leader.epoch() });
+                return leader.respond(&request).unwrap_or(ReplicationResponse::Stale { promised: leader.epoch() });
             }
             // Another node has claimed the partition, so ownership has ended even if this node has not seen the claim
             // yet.
             *slot = ReplicaSlot::follows(self.step_down(leader));
         }
-        if matches!(request, Ask::Append { .. } | Ask::CopyBegin { .. }) {
+        if matches!(request, ReplicationRequest::Append { .. } | ReplicationRequest::CopyBegin { .. }) {
             self.restored().remove(&partition);
         }
-        let ReplicaSlot::Follows(follower) = &mut *slot else { return Told::Elsewhere { at: None } };
-        let (apply, response) = follower.ask(self.clock.now(), request);
+        let ReplicaSlot::Follows(follower) = &mut *slot else { return ReplicationResponse::Elsewhere { at: None } };
+        let (apply, response) = follower.handle(self.clock.now(), request);
         self.context.log_budget.set_follower_bytes(partition, follower.memory_bytes());
         match self.apply(partition, apply) {
             Ok(()) => response,

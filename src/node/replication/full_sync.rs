@@ -15,7 +15,7 @@ use super::leader::LeaderHandle;
 use super::progress::FullSyncProgress;
 use super::wire::WireResponse;
 use crate::node::base::{catch_panic, catch_panic_sync};
-use crate::replica::{Ask, CHUNK_WINDOW, Failure, Told};
+use crate::replica::{CHUNK_WINDOW, ReplicationFailure, ReplicationRequest, ReplicationResponse};
 use crate::ring::{Event, SNAPSHOT_FAILED};
 use crate::types::{NodeId, Throttle, Time, Version};
 
@@ -45,24 +45,24 @@ impl FullSyncSender<'_> {
     }
 
     /// The owner's last version. Fails if the full sync was cancelled.
-    fn tail(&self) -> Result<Version, Failure> {
+    fn tail(&self) -> Result<Version, ReplicationFailure> {
         self.leader.full_sync_tail(self.to, self.stream).ok_or_else(|| {
             match self.leader.outpaced(self.to, self.stream) {
-                Some(bytes) => Failure::Told(Told::Refused(format!(
+                Some(bytes) => ReplicationFailure::Told(ReplicationResponse::Refused(format!(
                     "more than {bytes} bytes were written to the partition during the full sync: raise --copy-rate or \
                  --copy-parallel, or reduce the write rate"
                 ))),
-                None => Failure::Timeout,
+                None => ReplicationFailure::Timeout,
             }
         })
     }
 
-    fn begin(&self) -> Ask {
-        Ask::CopyBegin { epoch: self.leader.epoch(), stream: self.stream, since: self.since }
+    fn begin(&self) -> ReplicationRequest {
+        ReplicationRequest::CopyBegin { epoch: self.leader.epoch(), stream: self.stream, since: self.since }
     }
 
     /// Sends one request. Returns `None` if there was no response.
-    async fn request(&self, request: &Ask) -> Result<Option<WireResponse>, Failure> {
+    async fn request(&self, request: &ReplicationRequest) -> Result<Option<WireResponse>, ReplicationFailure> {
         self.tail()?;
         let context = self.context;
         match context
@@ -70,14 +70,14 @@ impl FullSyncSender<'_> {
             .await
         {
             Ok(response) => Ok(Some(response)),
-            Err(Failure::Timeout | Failure::NoResponders) => Ok(None),
+            Err(ReplicationFailure::Timeout | ReplicationFailure::NoResponders) => Ok(None),
             Err(failure) => Err(failure),
         }
     }
 
     /// Sends a message until it gets a response; the receiver ignores duplicates. `build_request` is called for each
     /// attempt so that its age is current.
-    async fn send(&self, build_request: impl Fn() -> Ask) -> Result<WireResponse, Failure> {
+    async fn send(&self, build_request: impl Fn() -> ReplicationRequest) -> Result<WireResponse, ReplicationFailure> {
         let begun = self.now();
         loop {
             if let Some(response) = self.request(&build_request()).await? {
@@ -89,12 +89,12 @@ impl FullSyncSender<'_> {
     }
 
     /// Probes the peer with a duplicate `CopyBegin`, which is much cheaper than resending the chunk.
-    async fn wait_for_peer(&self, begun: Time) -> Result<(), Failure> {
+    async fn wait_for_peer(&self, begun: Time) -> Result<(), ReplicationFailure> {
         let mut pause = MIN_BACKOFF;
         loop {
             let last_ack = *self.last_ack.lock().unwrap_or_else(PoisonError::into_inner);
             if self.now().since(last_ack.max(begun)) >= STALLED_AFTER {
-                return Err(Failure::Timeout);
+                return Err(ReplicationFailure::Timeout);
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(MAX_BACKOFF);
@@ -104,9 +104,10 @@ impl FullSyncSender<'_> {
         }
     }
 
-    async fn send_chunk(&self, number: u32, created_at: Time, body: Bytes) -> Result<(), Failure> {
+    async fn send_chunk(&self, number: u32, created_at: Time, body: Bytes) -> Result<(), ReplicationFailure> {
         let (epoch, stream) = (self.leader.epoch(), self.stream);
-        let build_request = || Ask::chunk(epoch, stream, number, self.now().since(created_at), body.clone());
+        let build_request =
+            || ReplicationRequest::chunk(epoch, stream, number, self.now().since(created_at), body.clone());
         expect_accepted(self.send(build_request).await?.response)?;
         let progress = self.leader.record_synced_bytes(self.to, self.now(), body.len());
         self.context.copied_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
@@ -130,7 +131,7 @@ impl FullSyncSender<'_> {
     }
 
     /// Sends all chunks of the snapshot within the window, and returns their number.
-    async fn send_all(&self) -> Result<u32, Failure> {
+    async fn send_all(&self) -> Result<u32, ReplicationFailure> {
         let context = self.context;
         let max_bytes = context.bus.max_payload().saturating_sub(CHUNK_OVERHEAD_BYTES);
         let chunks = context.service.copy_snapshot(&self.leader.grant, max_bytes).await.map_err(failed)?;
@@ -139,27 +140,27 @@ impl FullSyncSender<'_> {
             let body = chunk?;
             let created_at = context.clock.now();
             context.rate_limiter.take(body.len()).await;
-            Ok::<_, Failure>((number, created_at, body))
+            Ok::<_, ReplicationFailure>((number, created_at, body))
         });
         let acknowledged = paced.boxed().map_ok(|(number, created_at, body)| self.send_chunk(number, created_at, body));
         let window = CHUNK_WINDOW as usize;
         acknowledged.try_buffered(window).try_fold(0_u32, |count, ()| async move { Ok(count + 1) }).await
     }
 
-    async fn run(&self) -> Result<(), Failure> {
+    async fn run(&self) -> Result<(), ReplicationFailure> {
         expect_accepted(self.send(|| self.begin()).await?.response)?;
         let chunks = self.send_all().await?;
         let (epoch, stream, until) = (self.leader.epoch(), self.stream, self.tail()?);
-        match self.send(|| Ask::CopyEnd { epoch, stream, chunks, until }).await? {
-            WireResponse { response: Told::At(_), shortage } => {
+        match self.send(|| ReplicationRequest::CopyEnd { epoch, stream, chunks, until }).await? {
+            WireResponse { response: ReplicationResponse::At(_), shortage } => {
                 self.leader.finish_full_sync(self.to, self.now(), shortage);
                 Ok(())
             }
-            WireResponse { response, .. } => Err(Failure::Told(response)),
+            WireResponse { response, .. } => Err(ReplicationFailure::Told(response)),
         }
     }
 
-    fn emit_result(&self, result: &Result<(), Failure>) {
+    fn emit_result(&self, result: &Result<(), ReplicationFailure>) {
         let Some(progress) = self.leader.full_sync_progress(self.to) else { return };
         let (partition, to) = (self.leader.partition(), self.to.node.clone());
         let (bytes, took) = (progress.bytes, progress.elapsed());
@@ -188,9 +189,9 @@ pub(super) async fn full_sync(
     context: &ReplicationContext,
     to: &NodeId,
     stream: u64,
-) -> Result<(), Failure> {
-    let Ok(_permit) = context.full_sync_permits.acquire().await else { return Err(Failure::Timeout) };
-    let since = leader.begin_full_sync(to, stream).ok_or(Failure::Timeout)?;
+) -> Result<(), ReplicationFailure> {
+    let Ok(_permit) = context.full_sync_permits.acquire().await else { return Err(ReplicationFailure::Timeout) };
+    let since = leader.begin_full_sync(to, stream).ok_or(ReplicationFailure::Timeout)?;
     let (now, partition) = (context.clock.now(), leader.partition());
     let of_bytes = catch_panic_sync(|| context.service.held_bytes(partition)).unwrap_or_default();
     leader.track_full_sync(to, FullSyncProgress::new(now, of_bytes, context.rate_limiter.bytes_per_second));
@@ -210,24 +211,26 @@ pub(super) async fn full_sync(
     result
 }
 
-fn reason(failure: &Failure) -> String {
+fn reason(failure: &ReplicationFailure) -> String {
     match failure {
-        Failure::Told(Told::Refused(why)) => why.clone(),
-        Failure::Told(Told::Stale { promised }) => format!("the replica knows a newer owner, at epoch {promised}"),
-        Failure::Told(_) => "the replica no longer has the data that was sent".to_owned(),
-        Failure::Timeout | Failure::NoResponders => {
+        ReplicationFailure::Told(ReplicationResponse::Refused(why)) => why.clone(),
+        ReplicationFailure::Told(ReplicationResponse::Stale { promised }) => {
+            format!("the replica knows a newer owner, at epoch {promised}")
+        }
+        ReplicationFailure::Told(_) => "the replica no longer has the data that was sent".to_owned(),
+        ReplicationFailure::Timeout | ReplicationFailure::NoResponders => {
             "the full sync was cancelled, or the replica did not respond".to_owned()
         }
     }
 }
 
-fn expect_accepted(response: Told) -> Result<(), Failure> {
+fn expect_accepted(response: ReplicationResponse) -> Result<(), ReplicationFailure> {
     match response {
-        Told::Accepted | Told::At(_) => Ok(()),
-        response => Err(Failure::Told(response)),
+        ReplicationResponse::Accepted | ReplicationResponse::At(_) => Ok(()),
+        response => Err(ReplicationFailure::Told(response)),
     }
 }
 
-fn failed(error: crate::service::BoxError) -> Failure {
-    Failure::Told(Told::Refused(format!("{SNAPSHOT_FAILED}{error}")))
+fn failed(error: crate::service::BoxError) -> ReplicationFailure {
+    ReplicationFailure::Told(ReplicationResponse::Refused(format!("{SNAPSHOT_FAILED}{error}")))
 }

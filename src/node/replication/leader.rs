@@ -20,9 +20,12 @@ use super::ring_facts::RingFacts;
 use super::traces::WriteTraces;
 use super::watermark::Watermark;
 use crate::node::persistence::Wal;
-use crate::replica::{Ask, Change, Confirmed, Due, Failure, Leader, Members, Progress, Report, Send, Told};
+use crate::replica::{
+    Confirmed, Leader, LeaderReport, Members, Progress, ReplicatedChange, ReplicationFailure, ReplicationRequest,
+    ReplicationResponse, ScheduledSend, SendKind,
+};
 use crate::ring::{CopySet, OpId};
-use crate::service::{ChangeLog, Copies, Grant, NotCommitted};
+use crate::service::{ChangeLog, Grant, NotCommitted, ReplicationState};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time, Version};
 
 /// The result of a message sent to a follower.
@@ -33,15 +36,15 @@ pub(super) struct SendOutcome {
 }
 
 pub(super) enum SendResult {
-    Response(Result<Told, Failure>),
-    FullSync(Result<(), Failure>),
+    Response(Result<ReplicationResponse, ReplicationFailure>),
+    FullSync(Result<(), ReplicationFailure>),
 }
 
 /// The work for one step of the replication task.
 pub(super) struct LeaderStep {
-    pub(super) due: Vec<Due>,
+    pub(super) due: Vec<ScheduledSend>,
     /// Each report with the ID of the replica set that it refers to.
-    pub(super) reports: Vec<(Report, Option<OpId>)>,
+    pub(super) reports: Vec<(LeaderReport, Option<OpId>)>,
     pub(super) wake: Option<Time>,
     /// Bytes of writes in `due` for replicas outside the in-sync set.
     pub(super) difference_bytes: u64,
@@ -64,13 +67,13 @@ struct LeaderState {
     /// `None` once ownership has ended.
     leader: Option<Leader>,
     /// Replica counts that a new request may rely on. During a set change, those of the smaller set.
-    copies: Copies,
+    copies: ReplicationState,
     /// Size of the last settled in-sync set. While the set shrinks, all its members still have every committed write.
     settled: usize,
     /// ID of the current replica set.
     set: Option<OpId>,
     /// Reports that were pending when the set changed.
-    reported: Vec<(Report, Option<OpId>)>,
+    reported: Vec<(LeaderReport, Option<OpId>)>,
     /// Nodes that the pending set adds. The ring waits for them to be reported as caught up again, now that both sets
     /// apply.
     to_confirm: BTreeSet<NodeId>,
@@ -118,8 +121,8 @@ impl LeaderHandle {
             grant,
             state: Mutex::new(LeaderState {
                 leader: Some(leader),
-                copies: Copies::ONE,
-                settled: Copies::ONE.in_sync,
+                copies: ReplicationState::ONE,
+                settled: ReplicationState::ONE.in_sync,
                 set: None,
                 reported: Vec::new(),
                 to_confirm: BTreeSet::new(),
@@ -175,16 +178,16 @@ impl LeaderHandle {
             learners: others(&set.learners),
         };
         let smaller = members.pending.as_ref().map_or(usize::MAX, BTreeSet::len).min(members.in_sync.len());
-        let copies = Copies { in_sync: 1 + smaller, factor: set.factor, consistency: set.consistency };
+        let copies = ReplicationState { in_sync: 1 + smaller, factor: set.factor, consistency: set.consistency };
         self.set_members(Some(op), &members, copies);
     }
 
     /// Sets the in-sync set during a takeover, before any request is executed.
     pub(super) fn set_survivors(&self, in_sync: BTreeSet<NodeId>) {
-        self.set_members(None, &Members { in_sync, ..Members::default() }, Copies::ONE);
+        self.set_members(None, &Members { in_sync, ..Members::default() }, ReplicationState::ONE);
     }
 
-    fn set_members(&self, op: Option<OpId>, members: &Members, copies: Copies) {
+    fn set_members(&self, op: Option<OpId>, members: &Members, copies: ReplicationState) {
         let mut guard = self.state();
         let state = &mut *guard;
         let before = std::mem::replace(&mut state.set, op);
@@ -195,7 +198,7 @@ impl LeaderHandle {
             // `CaughtUp` was earned as a learner of the previous set and says nothing about the new one. Silence
             // applies to any set.
             for report in leader.reports() {
-                let of = if matches!(report, Report::CaughtUp(_)) { before } else { op };
+                let of = if matches!(report, LeaderReport::CaughtUp(_)) { before } else { op };
                 state.reported.push((report, of));
             }
             leader.set_members(members);
@@ -216,7 +219,7 @@ impl LeaderHandle {
         let mut reports = std::mem::take(reported);
         reports.extend(leader.reports().into_iter().map(|report| (report, *set)));
         for node in leader.joined() {
-            reports.extend(to_confirm.take(node).map(|node| (Report::CaughtUp(node), *set)));
+            reports.extend(to_confirm.take(node).map(|node| (LeaderReport::CaughtUp(node), *set)));
         }
         let step =
             LeaderStep { due, reports, wake: leader.next_wake(), difference_bytes, writes: std::mem::take(writes) };
@@ -228,8 +231,8 @@ impl LeaderHandle {
         let mut state = self.state();
         let Some(leader) = state.leader.as_mut() else { return };
         match result {
-            SendResult::Response(response) => leader.told(now, &to, number, response),
-            SendResult::FullSync(result) => leader.copied(now, &to, number, result),
+            SendResult::Response(response) => leader.on_response(now, &to, number, response),
+            SendResult::FullSync(result) => leader.finish_full_sync(now, &to, number, result),
         }
         self.publish(&state);
     }
@@ -242,11 +245,11 @@ impl LeaderHandle {
     }
 
     pub(super) fn begin_full_sync(&self, to: &NodeId, stream: u64) -> Option<Version> {
-        self.state().leader.as_mut()?.copy_begins(to, stream)
+        self.state().leader.as_mut()?.begin_full_sync(to, stream)
     }
 
     pub(super) fn full_sync_tail(&self, to: &NodeId, stream: u64) -> Option<Version> {
-        self.state().leader.as_ref()?.copy_tail(to, stream)
+        self.state().leader.as_ref()?.full_sync_tail(to, stream)
     }
 
     /// See [`Leader::outpaced`].
@@ -316,7 +319,7 @@ impl LeaderHandle {
         let of = |leader: &Leader| LogUsage {
             log_bytes: leader.memory_bytes(),
             lacking_bytes: leader.lacking_bytes(),
-            absent: leader.kept_for_absent(),
+            absent: leader.retained_for_absent(),
         };
         self.state().leader.as_ref().map(of).unwrap_or_default()
     }
@@ -355,8 +358,8 @@ impl LeaderHandle {
         !self.progress().iter().any(|follower| follower.node == *node)
     }
 
-    pub(super) fn respond(&self, request: &Ask) -> Option<Told> {
-        self.state().leader.as_ref().map(|leader| leader.answer(request))
+    pub(super) fn respond(&self, request: &ReplicationRequest) -> Option<ReplicationResponse> {
+        self.state().leader.as_ref().map(|leader| leader.respond(request))
     }
 
     /// Waits until all members have every write so far. Fails if ownership ends first.
@@ -367,9 +370,9 @@ impl LeaderHandle {
 
     /// Number of replicas that have the committed writes. Includes members that a pending change removes, since commits
     /// still wait for them.
-    fn committed_replicas(&self) -> Copies {
+    fn committed_replicas(&self) -> ReplicationState {
         let state = self.state();
-        Copies { in_sync: state.settled, ..state.copies }
+        ReplicationState { in_sync: state.settled, ..state.copies }
     }
 
     async fn wait_committed(&self, version: Version) -> Result<(), NotCommitted> {
@@ -393,9 +396,11 @@ impl LeaderHandle {
     }
 }
 
-fn written_bytes(send: &Send) -> u64 {
+fn written_bytes(send: &SendKind) -> u64 {
     match send {
-        Send::Append(Ask::Append { changes, .. }) => changes.iter().map(|change| change.body.len() as u64).sum(),
+        SendKind::Append(ReplicationRequest::Append { changes, .. }) => {
+            changes.iter().map(|change| change.body.len() as u64).sum()
+        }
         _ => 0,
     }
 }
@@ -405,7 +410,7 @@ fn written_bytes(send: &Send) -> u64 {
 pub(in crate::node) struct LeaderChangeLog(pub(in crate::node) Arc<LeaderHandle>);
 
 impl ChangeLog for LeaderChangeLog {
-    fn append(&self, change: Change) {
+    fn append(&self, change: ReplicatedChange) {
         self.0.traces.note(change.version);
         let mut state = self.0.state();
         // Ownership has ended. A request that is still running has lost its grant, and its response is withheld.
@@ -427,11 +432,11 @@ impl ChangeLog for LeaderChangeLog {
         }
     }
 
-    fn copies(&self) -> Copies {
+    fn copies(&self) -> ReplicationState {
         self.0.state().copies
     }
 
-    fn committed(&self, version: Version) -> BoxFuture<'static, Result<Copies, NotCommitted>> {
+    fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
         let leader = Arc::clone(&self.0);
         async move {
             leader.wait_committed(version).await?;

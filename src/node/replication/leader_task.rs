@@ -12,7 +12,7 @@ use futures::{FutureExt, StreamExt};
 use super::context::ReplicationContext;
 use super::full_sync::full_sync;
 use super::leader::{LeaderHandle, LeaderStep, SendOutcome, SendResult};
-use crate::replica::{Due, Report, Send};
+use crate::replica::{LeaderReport, ScheduledSend, SendKind};
 use crate::ring::Input;
 
 /// Replicates the partition until this node's ownership ends.
@@ -26,12 +26,12 @@ pub(super) async fn drive(leader: Arc<LeaderHandle>, context: Arc<ReplicationCon
         context.log_budget.update(&leader, context.service.as_ref());
         for (report, set) in reports {
             let input = match (report, set) {
-                (Report::CaughtUp(node), Some(op)) => Input::CaughtUp { partition, epoch, node, op },
-                (Report::Silent(node), Some(_)) => Input::Silent { partition, epoch, node },
-                (Report::Heard(node), Some(_)) => Input::Heard { partition, epoch, node },
+                (LeaderReport::CaughtUp(node), Some(op)) => Input::CaughtUp { partition, epoch, node, op },
+                (LeaderReport::Silent(node), Some(_)) => Input::Silent { partition, epoch, node },
+                (LeaderReport::Heard(node), Some(_)) => Input::Heard { partition, epoch, node },
                 // A takeover handles its own reports. After `Stale`, the newer claim will arrive without any action
                 // here.
-                (_, None) | (Report::Stale(_), _) => continue,
+                (_, None) | (LeaderReport::Stale(_), _) => continue,
             };
             if context.inputs.send(input).await.is_err() {
                 return;
@@ -88,10 +88,10 @@ async fn linger(
 async fn send_due(
     leader: Arc<LeaderHandle>,
     context: Arc<ReplicationContext>,
-    Due { to, number, send }: Due,
+    ScheduledSend { to, number, send }: ScheduledSend,
 ) -> SendOutcome {
     let result = match send {
-        Send::Append(request) => {
+        SendKind::Append(request) => {
             let response = context
                 .request_with_timeout(
                     leader.partition(),
@@ -103,7 +103,7 @@ async fn send_due(
                 .await;
             SendResult::Response(response.map(|response| response.response))
         }
-        Send::Copy => SendResult::FullSync(full_sync(&leader, &context, &to, number).await),
+        SendKind::Copy => SendResult::FullSync(full_sync(&leader, &context, &to, number).await),
     };
     SendOutcome { to, number, result }
 }

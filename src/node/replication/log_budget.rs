@@ -133,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    use crate::replica::{Bounds, Change, Leader, Log};
+    use crate::replica::{Bounds, Leader, Log, ReplicatedChange};
     use crate::service::{BoxError, Gate, Grant, Release, Request, ServiceError, Validity};
     use crate::types::{Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, Version};
 
@@ -181,7 +181,7 @@ mod tests {
         let mut leader = Leader::new(epoch, Log::starting_at(at, bounds.log_bytes), bounds);
         for sequence in 1..=WRITES {
             let version = Version { epoch, sequence };
-            leader.append(Change { version, made: Time::ZERO, body: vec![0; WRITE_BYTES].into() }).unwrap();
+            leader.append(ReplicatedChange { version, made: Time::ZERO, body: vec![0; WRITE_BYTES].into() }).unwrap();
         }
         let token = FencingToken {
             ring: Uuid::nil(),

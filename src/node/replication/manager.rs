@@ -95,7 +95,7 @@ impl ReplicaManager {
     ) -> Arc<Self> {
         let memory_bytes = parts.service.memory().map_or(u64::MAX, |memory| memory.bound_bytes);
         let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), partitions)
-            .within(memory_bytes, partitions);
+            .scaled_to_memory(memory_bytes, partitions);
         let context = Arc::new(ReplicationContext {
             ring: parts.ring.clone(),
             bus: Arc::clone(&parts.bus),
@@ -141,7 +141,7 @@ impl ReplicaManager {
     /// The replica's epoch and position. `None` if it is incomplete or may contain parts of later writes.
     pub(in crate::node) fn position(&self, partition: PartitionId) -> Option<(Epoch, Version)> {
         match &*self.slot(partition)? {
-            ReplicaSlot::Follows(follower) if follower.is_sharp() => Some((follower.promised(), follower.at()?)),
+            ReplicaSlot::Follows(follower) if follower.is_consistent() => Some((follower.promised(), follower.at()?)),
             ReplicaSlot::Follows(_) => None,
             ReplicaSlot::Leads(handle) => Some((handle.epoch(), handle.tail()?)),
         }
@@ -351,7 +351,7 @@ impl ReplicaManager {
         let emptied = match slot {
             ReplicaSlot::Follows(follower) => {
                 self.context.log_budget.set_follower_bytes(partition, 0);
-                follower.let_go(known)
+                follower.without_replica(known)
             }
             ReplicaSlot::Leads(handle) => Follower::new(handle.epoch().max(known), self.bounds),
         };
@@ -362,7 +362,7 @@ impl ReplicaManager {
     /// Whether the local replica is consistent and exactly at `version`.
     pub(in crate::node) fn is_at(&self, partition: PartitionId, version: Version) -> bool {
         self.slot(partition).is_some_and(|slot| match &*slot {
-            ReplicaSlot::Follows(follower) => follower.is_sharp() && follower.at() == Some(version),
+            ReplicaSlot::Follows(follower) => follower.is_consistent() && follower.at() == Some(version),
             ReplicaSlot::Leads(_) => false,
         })
     }
@@ -373,7 +373,8 @@ impl ReplicaManager {
 
     /// Whether the slot holds a consistent replica that was restored from disk and has not been superseded.
     pub(super) fn is_restored(&self, partition: PartitionId, slot: &ReplicaSlot) -> bool {
-        self.restored().contains(&partition) && matches!(slot, ReplicaSlot::Follows(follower) if follower.is_sharp())
+        self.restored().contains(&partition)
+            && matches!(slot, ReplicaSlot::Follows(follower) if follower.is_consistent())
     }
 
     /// Stops using restored replicas as a fallback for partitions that moved on without this node, as they could

@@ -48,7 +48,7 @@ impl ReplicaReads {
     fn max_lag(&self, partition: PartitionId) -> Option<Duration> {
         let silent_after = self.replicas.bounds.silent_after;
         match self.replicas.slot(partition).as_deref() {
-            Some(ReplicaSlot::Follows(follower)) if follower.is_sharp() => {
+            Some(ReplicaSlot::Follows(follower)) if follower.is_consistent() => {
                 Some(silent_after + follower.behind(self.replicas.clock.now(), silent_after))
             }
             // This node owns the partition but has no lease.

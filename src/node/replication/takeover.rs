@@ -10,7 +10,7 @@ use futures::future::join_all;
 
 use super::leader::LeaderHandle;
 use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
-use crate::replica::{Ask, Told};
+use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::service::Grant;
 use crate::types::{Epoch, NodeId, PartitionId, Version};
 
@@ -77,7 +77,7 @@ impl Takeover<'_> {
             // Promise even if the replica is unusable: this node holds the claim, and must no longer confirm an earlier
             // owner.
             ReplicaSlot::Follows(follower) => {
-                let is_consistent = follower.is_sharp();
+                let is_consistent = follower.is_consistent();
                 follower.promise(epoch).filter(|_| is_consistent).ok_or_else(none)
             }
             ReplicaSlot::Leads(leader) => leader.tail().ok_or_else(none),
@@ -87,8 +87,10 @@ impl Takeover<'_> {
     async fn request_promise(&self, node: &NodeId) -> Option<Version> {
         let Self { partition, epoch, .. } = *self;
         for _ in 0..TRIES {
-            if let Ok(response) = self.replicas.context.request(partition, node, &Ask::Promise { epoch }).await {
-                return if let Told::Promised { at } = response { at } else { None };
+            if let Ok(response) =
+                self.replicas.context.request(partition, node, &ReplicationRequest::Promise { epoch }).await
+            {
+                return if let ReplicationResponse::Promised { at } = response { at } else { None };
             }
         }
         None
@@ -97,8 +99,8 @@ impl Takeover<'_> {
     /// Fetches and applies a survivor's writes after `own`, as far as available. Returns the new local position.
     async fn fetch(&self, node: &NodeId, mut own: Version) -> Result<Version, String> {
         let Self { partition, epoch, .. } = *self;
-        while let Ok(Told::Fetched(changes)) =
-            self.replicas.context.request(partition, node, &Ask::Fetch { epoch, after: own }).await
+        while let Ok(ReplicationResponse::Fetched(changes)) =
+            self.replicas.context.request(partition, node, &ReplicationRequest::Fetch { epoch, after: own }).await
         {
             let Some(mut slot) = self.replicas.slot(partition).filter(|_| !changes.is_empty()) else { break };
             let ReplicaSlot::Follows(follower) = &mut *slot else { break };

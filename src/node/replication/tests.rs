@@ -20,7 +20,9 @@ use super::wire::{WireResponse, encode_request, encode_response};
 use crate::cache::{CacheConfig, CacheService};
 use crate::node::base::{Supervisor, replica_bounds};
 use crate::node::events::EventSender;
-use crate::replica::{Ask, Change, Due, Follower, Report, Send, Told};
+use crate::replica::{
+    Follower, LeaderReport, ReplicatedChange, ReplicationRequest, ReplicationResponse, ScheduledSend, SendKind,
+};
 use crate::ring::{CopySet, OpId, Timing};
 use crate::rpc::mem::MemSwitch;
 use crate::rpc::{Bus, Message};
@@ -144,7 +146,7 @@ impl Service for PanickingService {
         self.called("follow");
     }
 
-    fn copy_changes(&self, _: PartitionId, _: &[Change]) -> Result<(), BoxError> {
+    fn copy_changes(&self, _: PartitionId, _: &[ReplicatedChange]) -> Result<(), BoxError> {
         self.called("copy_changes");
         Ok(())
     }
@@ -155,15 +157,21 @@ impl Service for PanickingService {
     }
 }
 
-fn append(epoch: u64, number: u64, prev: Version, changes: Vec<Change>) -> Ask {
-    Ask::Append { epoch: Epoch::new(epoch), number, prev, changes, committed: Version::default() }
+fn append(epoch: u64, number: u64, prev: Version, changes: Vec<ReplicatedChange>) -> ReplicationRequest {
+    ReplicationRequest::Append { epoch: Epoch::new(epoch), number, prev, changes, committed: Version::default() }
 }
 
 /// Runs a full sync of an empty partition to `node`.
 fn full_sync_empty(node: &ReplicaManager, epoch: u64, at: Version) {
     let (epoch, stream) = (Epoch::new(epoch), 1);
-    assert_eq!(node.respond(PARTITION, Ask::CopyBegin { epoch, stream, since: at }), Told::Accepted);
-    assert_eq!(node.respond(PARTITION, Ask::CopyEnd { epoch, stream, chunks: 0, until: at }), Told::At(at));
+    assert_eq!(
+        node.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: at }),
+        ReplicationResponse::Accepted
+    );
+    assert_eq!(
+        node.respond(PARTITION, ReplicationRequest::CopyEnd { epoch, stream, chunks: 0, until: at }),
+        ReplicationResponse::At(at)
+    );
 }
 
 fn at(node: &ReplicaManager) -> Option<Version> {
@@ -178,13 +186,13 @@ async fn stale_drop_does_not_remove_a_replica_the_owner_relies_on() {
     let node = node(Arc::<PanickingService>::default());
     full_sync_empty(&node, 1, v(1, 3));
     // A drop from an earlier plan arrives after the next owner has learnt the replica's position.
-    assert_eq!(node.respond(PARTITION, append(2, 1, v(1, 3), Vec::new())), Told::At(v(1, 3)));
+    assert_eq!(node.respond(PARTITION, append(2, 1, v(1, 3), Vec::new())), ReplicationResponse::At(v(1, 3)));
     assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(2)), DropDecision::AskOwner { received: 1 });
     assert_eq!(at(&node), Some(v(1, 3)));
     // A replica that no current owner uses is dropped immediately, so the owner's next request finds it gone.
     assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(3)), DropDecision::Drop);
     let response = node.respond(PARTITION, append(3, 1, v(1, 3), Vec::new()));
-    assert_eq!(response, Told::Elsewhere { at: None });
+    assert_eq!(response, ReplicationResponse::Elsewhere { at: None });
 }
 
 #[tokio::test]
@@ -194,18 +202,18 @@ async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
         let leader = node.lead(&grant(3), initial_state).unwrap();
         leader.set_survivors(std::iter::once(id("other")).collect());
         let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("it leads") };
-        let [Due { number, send: Send::Append(request), .. }] = &due[..] else { panic!("{due:?}") };
+        let [ScheduledSend { number, send: SendKind::Append(request), .. }] = &due[..] else { panic!("{due:?}") };
         let epoch = Epoch::new(3);
-        let mut follower = Follower::kept(Epoch::new(1), Version::default(), node.bounds);
-        let (_, response) = follower.ask(Time::ZERO, request.clone());
+        let mut follower = Follower::restored(Epoch::new(1), Version::default(), node.bounds);
+        let (_, response) = follower.handle(Time::ZERO, request.clone());
         assert_eq!(
             response,
-            Told::Elsewhere { at: Some(Version::default()) },
+            ReplicationResponse::Elsewhere { at: Some(Version::default()) },
             "it has nothing of what was handed over"
         );
         let outcome =
             |response| SendOutcome { to: id("other"), number: *number, result: SendResult::Response(Ok(response)) };
-        leader.on_outcome(Time::ZERO, outcome(Told::At(Version { epoch, sequence: 0 })));
+        leader.on_outcome(Time::ZERO, outcome(ReplicationResponse::At(Version { epoch, sequence: 0 })));
         let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
         // Transferred entries keep the versions of earlier owners.
         let committed = log.committed(v(2, 900)).now_or_never();
@@ -221,37 +229,43 @@ async fn leading_at_a_stale_epoch_leaves_replica_and_promise_unchanged() {
     full_sync_empty(&node, 5, v(5, 7));
     for initial_state in [InitialState::None, InitialState::Replica, InitialState::Transferred] {
         assert!(node.lead(&grant(4), initial_state).is_err());
-        assert_eq!(node.respond(PARTITION, append(4, 9, v(5, 7), Vec::new())), Told::Stale { promised: Epoch::new(5) });
+        assert_eq!(
+            node.respond(PARTITION, append(4, 9, v(5, 7), Vec::new())),
+            ReplicationResponse::Stale { promised: Epoch::new(5) }
+        );
         assert_eq!(at(&node), Some(v(5, 7)));
     }
 }
 
 #[tokio::test]
 async fn request_is_not_acknowledged_if_the_service_panics() {
-    let change = |sequence| Change { version: v(1, sequence), made: Time::ZERO, body: Bytes::new() };
+    let change = |sequence| ReplicatedChange { version: v(1, sequence), made: Time::ZERO, body: Bytes::new() };
     let manager = node(PanickingService::panicking_in("copy_changes"));
     full_sync_empty(&manager, 1, v(1, 0));
     let writes = append(1, 2, v(1, 0), vec![change(1)]);
     for _ in 0..2 {
         assert_eq!(
             manager.respond(PARTITION, writes.clone()),
-            Told::Elsewhere { at: None },
+            ReplicationResponse::Elsewhere { at: None },
             "sent again, it is not there"
         );
     }
     let manager = node(PanickingService::panicking_in("copy_chunk"));
     let (epoch, stream) = (Epoch::new(1), 1);
-    assert_eq!(manager.respond(PARTITION, Ask::CopyBegin { epoch, stream, since: v(1, 0) }), Told::Accepted);
-    let chunk = Ask::chunk(epoch, stream, 0, Duration::ZERO, Bytes::new());
-    assert_eq!(manager.respond(PARTITION, chunk), Told::Elsewhere { at: None });
+    assert_eq!(
+        manager.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: v(1, 0) }),
+        ReplicationResponse::Accepted
+    );
+    let chunk = ReplicationRequest::chunk(epoch, stream, 0, Duration::ZERO, Bytes::new());
+    assert_eq!(manager.respond(PARTITION, chunk), ReplicationResponse::Elsewhere { at: None });
     assert!(matches!(
-        manager.respond(PARTITION, Ask::CopyEnd { epoch, stream, chunks: 1, until: v(1, 0) }),
-        Told::Refused(_)
+        manager.respond(PARTITION, ReplicationRequest::CopyEnd { epoch, stream, chunks: 1, until: v(1, 0) }),
+        ReplicationResponse::Refused(_)
     ));
     let manager = node(PanickingService::panicking_in("clear"));
     assert_eq!(
-        manager.respond(PARTITION, Ask::CopyBegin { epoch, stream, since: v(1, 0) }),
-        Told::Elsewhere { at: None }
+        manager.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: v(1, 0) }),
+        ReplicationResponse::Elsewhere { at: None }
     );
 }
 
@@ -283,16 +297,16 @@ async fn abandoned_handoff_keeps_the_log_for_lagging_members() {
     leader.set_survivors(std::iter::once(id("other")).collect());
     let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
     for sequence in 1..=1000 {
-        log.append(Change { version: v(1, sequence), made: Time::ZERO, body: vec![0; 1000].into() });
+        log.append(ReplicatedChange { version: v(1, sequence), made: Time::ZERO, body: vec![0; 1000].into() });
     }
     let leader = node.lead(&grant(2), InitialState::Replica).unwrap();
     leader.set_survivors(std::iter::once(id("other")).collect());
     let next = || leader.step(Time::ZERO).unwrap().due.pop().unwrap();
-    let Due { to, number, .. } = next();
-    let behind = SendResult::Response(Ok(Told::Elsewhere { at: Some(v(1, 100)) }));
+    let ScheduledSend { to, number, .. } = next();
+    let behind = SendResult::Response(Ok(ReplicationResponse::Elsewhere { at: Some(v(1, 100)) }));
     leader.on_outcome(Time::ZERO, SendOutcome { to, number, result: behind });
     let due = next();
-    let Send::Append(Ask::Append { prev, changes, .. }) = &due.send else { panic!("{due:?}") };
+    let SendKind::Append(ReplicationRequest::Append { prev, changes, .. }) = &due.send else { panic!("{due:?}") };
     assert_eq!((*prev, changes[0].version), (v(1, 100), v(1, 101)), "it goes on from where it is");
 }
 
@@ -331,15 +345,19 @@ async fn catch_up_messages_fit_the_server_payload_limit() {
         leader.set_survivors(std::iter::once(id("other")).collect());
         let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
         for sequence in 1..=1000 {
-            log.append(Change { version: v(1, sequence), made: Time::ZERO, body: vec![0; body_bytes].into() });
+            log.append(ReplicatedChange {
+                version: v(1, sequence),
+                made: Time::ZERO,
+                body: vec![0; body_bytes].into(),
+            });
         }
         let mut acknowledged = v(1, 100);
         while acknowledged != v(1, 1000) {
             let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("it leads") };
-            let [Due { number, send: Send::Append(request), .. }] = &due[..] else { panic!("{due:?}") };
+            let [ScheduledSend { number, send: SendKind::Append(request), .. }] = &due[..] else { panic!("{due:?}") };
             let message = encode_request(PARTITION, request, Time::ZERO).unwrap();
             assert!(message.len() < MAX_PAYLOAD_BYTES - 1024, "{} bytes with bodies of {body_bytes}", message.len());
-            if let Ask::Append { changes, .. } = request {
+            if let ReplicationRequest::Append { changes, .. } = request {
                 acknowledged = changes.last().map_or(acknowledged, |last| last.version);
             }
             leader.on_outcome(
@@ -347,7 +365,7 @@ async fn catch_up_messages_fit_the_server_payload_limit() {
                 SendOutcome {
                     to: id("other"),
                     number: *number,
-                    result: SendResult::Response(Ok(Told::At(acknowledged))),
+                    result: SendResult::Response(Ok(ReplicationResponse::At(acknowledged))),
                 },
             );
         }
@@ -370,13 +388,13 @@ async fn caught_up_report_refers_to_the_set_in_which_it_was_made() {
     let (first, second, third) = (OpId(1), OpId(2), OpId(3));
     leader.set(first, &set(std::slice::from_ref(&other)), &id("me"));
     let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("it leads") };
-    let outcome = SendResult::Response(Ok(Told::At(v(1, 0))));
+    let outcome = SendResult::Response(Ok(ReplicationResponse::At(v(1, 0))));
     leader.on_outcome(Time::ZERO, SendOutcome { to: other.clone(), number: due[0].number, result: outcome });
     // The learner is removed and re-added before the report is delivered. The report must not count for the new set.
     leader.set(second, &set(&[]), &id("me"));
     leader.set(third, &set(std::slice::from_ref(&other)), &id("me"));
     let Some(LeaderStep { reports, .. }) = leader.step(Time::ZERO) else { panic!("it leads") };
-    assert_eq!(reports, [(Report::CaughtUp(other), Some(first))]);
+    assert_eq!(reports, [(LeaderReport::CaughtUp(other), Some(first))]);
     leader.end();
 }
 
@@ -392,14 +410,17 @@ async fn write_during_a_set_shrink_commits_on_both_sets() {
         leader.set(OpId(op), &CopySet { in_sync, pending, learners: Vec::new(), factor: 3, consistency }, &id("me"));
     };
     set(1, &["me", "one", "two"], None);
-    log.append(Change { version: v(1, 1), made: Time::ZERO, body: Bytes::new() });
+    log.append(ReplicatedChange { version: v(1, 1), made: Time::ZERO, body: Bytes::new() });
     // Two of four nodes drain.
     set(2, &["me", "one", "two"], Some(&["me", "new"]));
     assert_eq!(log.copies().in_sync, 2, "what begins now may end with the smaller set");
     let reached = || log.committed(v(1, 1)).now_or_never().map(|copies| copies.unwrap().in_sync);
-    for Due { to, number, .. } in leader.step(Time::ZERO).unwrap().due {
+    for ScheduledSend { to, number, .. } in leader.step(Time::ZERO).unwrap().due {
         assert_eq!(reached(), None, "{to:?} does not have it");
-        leader.on_outcome(Time::ZERO, SendOutcome { to, number, result: SendResult::Response(Ok(Told::At(v(1, 1)))) });
+        leader.on_outcome(
+            Time::ZERO,
+            SendOutcome { to, number, result: SendResult::Response(Ok(ReplicationResponse::At(v(1, 1)))) },
+        );
     }
     assert_eq!(reached(), Some(3));
     set(3, &["me", "new"], None);
@@ -418,9 +439,9 @@ async fn leave_is_retried_until_the_owner_agrees() {
         for count in 1.. {
             let message = requests.next().await.unwrap();
             let response = if count < 25 {
-                Told::Refused("the owner still needs this replica in the in-sync set".to_owned())
+                ReplicationResponse::Refused("the owner still needs this replica in the in-sync set".to_owned())
             } else {
-                Told::Accepted
+                ReplicationResponse::Accepted
             };
             let payload = encode_response(PARTITION, &WireResponse::from(response), Time::ZERO).unwrap();
             owner.publish(Message { subject: message.reply.unwrap(), payload, ..Message::default() }).await.unwrap();

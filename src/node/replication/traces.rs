@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
-use crate::replica::Ask;
+use crate::replica::ReplicationRequest;
 use crate::rpc::trace::{self, Span, SpanRole};
 use crate::rpc::{Headers, Message};
 use crate::types::Version;
@@ -29,8 +29,10 @@ impl WriteTraces {
     }
 
     /// Trace headers for the writes in the request.
-    pub(super) fn headers(&self, request: &Ask) -> Headers {
-        let (true, Ask::Append { changes, .. }) = (Span::is_on(), request) else { return Headers::new() };
+    pub(super) fn headers(&self, request: &ReplicationRequest) -> Headers {
+        let (true, ReplicationRequest::Append { changes, .. }) = (Span::is_recording(), request) else {
+            return Headers::new();
+        };
         let traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let sent =
             traces.iter().filter(|(version, _)| changes.binary_search_by_key(version, |change| change.version).is_ok());
@@ -43,7 +45,7 @@ pub(in crate::node) fn replica_spans(message: &Message) -> Vec<Span> {
     let carried = message.headers.iter().filter(|(name, _)| name == HEADER).take(REMEMBERED_MAX);
     carried
         .map(|(_, text)| {
-            Span::below(Some(&text.replace('\t', "\n")), SpanRole::Internal, || "apply at copy".to_owned())
+            Span::child_of(Some(&text.replace('\t', "\n")), SpanRole::Internal, || "apply at copy".to_owned())
         })
         .collect()
 }

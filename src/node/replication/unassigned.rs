@@ -8,7 +8,7 @@ use std::sync::MutexGuard;
 use std::time::Duration;
 
 use super::manager::{ReplicaManager, ReplicaSlot};
-use crate::replica::{Ask, Told};
+use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::types::guard::{Guard, holds};
 use crate::types::{Epoch, NodeId, PartitionId};
 
@@ -77,8 +77,8 @@ impl ReplicaManager {
     /// meanwhile. Returns `false` if a retry is needed.
     async fn request_leave(&self, partition: PartitionId, epoch: Epoch, owner: &NodeId) -> bool {
         let DropDecision::AskOwner { received } = self.unwanted(partition, epoch) else { return true };
-        let request = Ask::Leave { epoch, node: self.me.clone() };
-        let accepted = self.context.request(partition, owner, &request).await == Ok(Told::Accepted);
+        let request = ReplicationRequest::Leave { epoch, node: self.me.clone() };
+        let accepted = self.context.request(partition, owner, &request).await == Ok(ReplicationResponse::Accepted);
         let unchanged =
             |slot: &MutexGuard<'_, ReplicaSlot>| unwanted(slot, epoch) == DropDecision::AskOwner { received };
         let Some(mut slot) = self.slot(partition).filter(|slot| accepted && unchanged(slot)) else { return false };
@@ -93,7 +93,7 @@ fn unwanted(slot: &ReplicaSlot, epoch: Epoch) -> DropDecision {
         ReplicaSlot::Leads(_) => DropDecision::Keep,
         ReplicaSlot::Follows(follower) => match follower.promised().cmp(&epoch) {
             Ordering::Less => DropDecision::Drop,
-            Ordering::Equal => DropDecision::AskOwner { received: follower.heard() },
+            Ordering::Equal => DropDecision::AskOwner { received: follower.last_message_number() },
             Ordering::Greater => DropDecision::Keep,
         },
     }

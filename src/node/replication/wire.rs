@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::progress::MemoryShortage;
 use crate::coord::Revision;
-use crate::replica::{Ask, Change, Told};
+use crate::replica::{ReplicatedChange, ReplicationRequest, ReplicationResponse};
 use crate::rpc::envelope::{EnvelopeError, open, seal};
 use crate::types::{Epoch, NodeId, PartitionId, Time, Version};
 
@@ -42,13 +42,13 @@ pub(in crate::node) struct HandoffHeader {
 /// A replication response with its optional trailing fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::node) struct WireResponse {
-    pub(in crate::node) response: Told,
+    pub(in crate::node) response: ReplicationResponse,
     /// In the response to `CopyEnd`: set if the full sync caused evictions.
     pub(in crate::node) shortage: Option<MemoryShortage>,
 }
 
-impl From<Told> for WireResponse {
-    fn from(response: Told) -> Self {
+impl From<ReplicationResponse> for WireResponse {
+    fn from(response: ReplicationResponse) -> Self {
         Self { response, shortage: None }
     }
 }
@@ -60,10 +60,14 @@ struct WireBody<T> {
     ages_ms: Vec<u32>,
 }
 
-pub(super) fn encode_request(partition: PartitionId, request: &Ask, now: Time) -> Result<Bytes, EnvelopeError> {
-    let changes = if let Ask::Append { changes, .. } = request { &changes[..] } else { &[] };
+pub(super) fn encode_request(
+    partition: PartitionId,
+    request: &ReplicationRequest,
+    now: Time,
+) -> Result<Bytes, EnvelopeError> {
+    let changes = if let ReplicationRequest::Append { changes, .. } = request { &changes[..] } else { &[] };
     let mut body = encode_body(request, changes, now)?;
-    if let Ask::Append { committed, .. } = request {
+    if let ReplicationRequest::Append { committed, .. } = request {
         body = postcard::to_extend(committed, body).map_err(malformed)?;
     }
     seal(&ReplicationHeader { partition }, &body)
@@ -74,7 +78,7 @@ pub(in crate::node) fn encode_response(
     response: &WireResponse,
     now: Time,
 ) -> Result<Bytes, EnvelopeError> {
-    let changes = if let Told::Fetched(changes) = &response.response { &changes[..] } else { &[] };
+    let changes = if let ReplicationResponse::Fetched(changes) = &response.response { &changes[..] } else { &[] };
     let mut body = encode_body(&response.response, changes, now)?;
     if let Some(shortage) = &response.shortage {
         // Appended after the original fields, so that earlier releases ignore it.
@@ -83,8 +87,8 @@ pub(in crate::node) fn encode_response(
     seal(&ReplicationHeader { partition }, &body)
 }
 
-fn encode_body<T: Serialize>(what: &T, changes: &[Change], now: Time) -> Result<Vec<u8>, EnvelopeError> {
-    let age = |change: &Change| u32::try_from(now.since(change.made).as_millis()).unwrap_or(u32::MAX);
+fn encode_body<T: Serialize>(what: &T, changes: &[ReplicatedChange], now: Time) -> Result<Vec<u8>, EnvelopeError> {
+    let age = |change: &ReplicatedChange| u32::try_from(now.since(change.made).as_millis()).unwrap_or(u32::MAX);
     let body = WireBody { what, ages_ms: changes.iter().map(age).collect() };
     let bytes: usize = changes.iter().map(|change| change.body.len() + OVERHEAD_BYTES_HINT).sum();
     postcard::to_io(&body, Vec::with_capacity(OVERHEAD_BYTES_HINT + bytes)).map_err(malformed)
@@ -94,10 +98,13 @@ fn malformed(error: postcard::Error) -> EnvelopeError {
     EnvelopeError::Malformed(error.to_string())
 }
 
-pub(in crate::node) fn decode_request(message: &Bytes, now: Time) -> Result<(PartitionId, Ask), EnvelopeError> {
+pub(in crate::node) fn decode_request(
+    message: &Bytes,
+    now: Time,
+) -> Result<(PartitionId, ReplicationRequest), EnvelopeError> {
     let (ReplicationHeader { partition }, payload) = open(message)?;
-    let (WireBody { mut what, ages_ms }, rest) = decode_body::<Ask>(&payload)?;
-    if let Ask::Append { changes, committed, .. } = &mut what {
+    let (WireBody { mut what, ages_ms }, rest) = decode_body::<ReplicationRequest>(&payload)?;
+    if let ReplicationRequest::Append { changes, committed, .. } = &mut what {
         set_write_times(changes, &ages_ms, now);
         if !rest.is_empty() {
             *committed = postcard::take_from_bytes(rest).map_err(malformed)?.0;
@@ -108,8 +115,8 @@ pub(in crate::node) fn decode_request(message: &Bytes, now: Time) -> Result<(Par
 
 pub(super) fn decode_response(message: &Bytes, now: Time) -> Result<WireResponse, EnvelopeError> {
     let (ReplicationHeader { .. }, payload) = open(message)?;
-    let (WireBody { mut what, ages_ms }, rest) = decode_body::<Told>(&payload)?;
-    if let Told::Fetched(changes) = &mut what {
+    let (WireBody { mut what, ages_ms }, rest) = decode_body::<ReplicationResponse>(&payload)?;
+    if let ReplicationResponse::Fetched(changes) = &mut what {
         set_write_times(changes, &ages_ms, now);
     }
     let shortage = if rest.is_empty() { None } else { Some(postcard::take_from_bytes(rest).map_err(malformed)?.0) };
@@ -121,7 +128,7 @@ fn decode_body<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Result<(WireBody<T>
     postcard::take_from_bytes(payload).map_err(malformed)
 }
 
-fn set_write_times(changes: &mut [Change], ages_ms: &[u32], now: Time) {
+fn set_write_times(changes: &mut [ReplicatedChange], ages_ms: &[u32], now: Time) {
     for (change, age_ms) in changes.iter_mut().zip(ages_ms) {
         change.made = now - Duration::from_millis(u64::from(*age_ms));
     }
@@ -135,11 +142,15 @@ mod tests {
     #[test]
     fn committed_version_is_a_backward_compatible_trailing_field() {
         let version = |sequence| Version { epoch: Epoch::new(2), sequence };
-        let request = |committed| Ask::Append {
+        let request = |committed| ReplicationRequest::Append {
             epoch: Epoch::new(2),
             number: 9,
             prev: version(7),
-            changes: vec![Change { version: version(8), made: Time::ZERO, body: Bytes::from_static(b"body") }],
+            changes: vec![ReplicatedChange {
+                version: version(8),
+                made: Time::ZERO,
+                body: Bytes::from_static(b"body"),
+            }],
             committed,
         };
         let (partition, now) = (PartitionId::new(3), Time::ZERO);
@@ -147,7 +158,7 @@ mod tests {
         assert_eq!(decode_request(&message, now), Ok((partition, request(version(6)))));
         // Decode and encode as a release that does not know the field.
         let (ReplicationHeader { .. }, payload) = open(&message).unwrap();
-        assert_eq!(decode_body::<Ask>(&payload).unwrap().0.what, request(Version::default()));
+        assert_eq!(decode_body::<ReplicationRequest>(&payload).unwrap().0.what, request(Version::default()));
         let before =
             seal(&ReplicationHeader { partition }, &encode_body(&request(version(6)), &[], now).unwrap()).unwrap();
         assert_eq!(decode_request(&before, now), Ok((partition, request(Version::default()))));
@@ -158,13 +169,14 @@ mod tests {
     fn memory_shortage_is_a_backward_compatible_trailing_field() {
         let (partition, now) = (PartitionId::new(3), Time::ZERO);
         let shortage = Some(MemoryShortage { evicted: 7, bound_bytes: 1 << 20 });
-        for sent in
-            [WireResponse { response: Told::At(Version::default()), shortage }, WireResponse::from(Told::Accepted)]
-        {
+        for sent in [
+            WireResponse { response: ReplicationResponse::At(Version::default()), shortage },
+            WireResponse::from(ReplicationResponse::Accepted),
+        ] {
             let message = encode_response(partition, &sent, now).unwrap();
             assert_eq!(decode_response(&message, now), Ok(sent.clone()));
             let (ReplicationHeader { .. }, payload) = open(&message).unwrap();
-            let (WireBody { what, .. }, rest) = decode_body::<Told>(&payload).unwrap();
+            let (WireBody { what, .. }, rest) = decode_body::<ReplicationResponse>(&payload).unwrap();
             assert_eq!((what, rest.is_empty()), (sent.response, sent.shortage.is_none()));
         }
     }

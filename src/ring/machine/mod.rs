@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use crate::coord::Revision;
 use crate::ring::io::{Action, Input};
-use crate::ring::metadata_backup::Remembered;
+use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::settings::{Identity, Timing};
 use crate::types::{NodeName, Time};
 
@@ -52,7 +52,7 @@ impl Machine {
 
     /// Seeds the machine with the records that the previous incarnation remembered.
     #[must_use]
-    pub(crate) fn with_remembered(mut self, remembered: Remembered) -> Self {
+    pub(crate) fn with_backup(mut self, remembered: MetadataBackup) -> Self {
         restore::seed(&mut self.state, remembered);
         self
     }
@@ -75,7 +75,7 @@ impl Machine {
 
     /// Sets the degraded nodes, which get no new assignments from the next step on. Ignored if they are more than half
     /// of the members, because the rest would be overloaded in turn.
-    pub(crate) fn spare(&mut self, degraded: BTreeSet<NodeName>) {
+    pub(crate) fn set_degraded(&mut self, degraded: BTreeSet<NodeName>) {
         planning::set_degraded(&mut self.state, degraded);
     }
 

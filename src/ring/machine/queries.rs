@@ -10,7 +10,7 @@ use super::partition::takeover;
 use super::state::{HandoffStep, MachineState, PartitionPhase, Stage};
 use crate::coord::{ClaimState, LeaseState, Member, MemberState, Revision, RingConfig, WatchScope};
 use crate::ring::lease::OwnLease;
-use crate::ring::metadata_backup::Remembered;
+use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::report::{CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, WaitReport};
 use crate::ring::settings::PreviousMembership;
 use crate::ring::view::{Revisioned, View};
@@ -50,7 +50,7 @@ impl Machine {
             lease_margin: lease_margin(&self.state),
             plan_version: self.state.view.plan.as_ref().map_or(0, |plan| plan.record.version),
             members: member_reports(&self.state),
-            rules: self.state.view.config_in_force().copy_rules(),
+            rules: self.state.view.config_in_force().replication_settings(),
             copies_wanted: attainable_replicas(&self.state.view),
             table_seen: self.state.ring_seen,
             ..MachineReport::default()
@@ -154,7 +154,7 @@ impl Machine {
     }
 
     /// A member that runs a version older than `release` (major, minor), if any.
-    pub(crate) fn outdated(&self, release: (u32, u32)) -> Option<NodeName> {
+    pub(crate) fn member_older_than(&self, release: (u32, u32)) -> Option<NodeName> {
         let plan = self.state.view.plan.as_ref()?;
         let is_older = |node: &NodeName| {
             let version = self.state.view.members.get(node).map_or("", |seen| seen.record.version.as_str());
@@ -170,17 +170,17 @@ impl Machine {
     }
 
     /// The partition's in-sync set, including its owner.
-    pub(crate) fn holders(&self, partition: PartitionId) -> Vec<NodeId> {
+    pub(crate) fn in_sync_set(&self, partition: PartitionId) -> Vec<NodeId> {
         self.state.view.claims.get(&partition).map(|seen| seen.record.replicas.clone()).unwrap_or_default()
     }
 
     /// The records for the next incarnation to remember.
-    pub(crate) fn remembered(&self) -> Remembered {
+    pub(crate) fn backup(&self) -> MetadataBackup {
         self.state.restoring.known.clone().merge_view(&self.state.view)
     }
 
     /// A value that changes whenever the remembered records do.
-    pub(crate) fn remembered_version(&self) -> (u64, Option<Revision>) {
+    pub(crate) fn backup_version(&self) -> (u64, Option<Revision>) {
         let (plan, config) = (self.state.view.plan.as_ref(), self.state.view.config.as_ref());
         (self.state.view.claims_version, plan.map(|seen| seen.revision).max(config.map(|seen| seen.revision)))
     }

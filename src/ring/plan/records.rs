@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::model::{Absent, Assignment, Candidate, CurrentRow, PlanError, PlanInput};
 use super::solve::plan;
-use crate::coord::{Claim, KeptPlaces, PlanMember, RingConfig};
+use crate::coord::{Claim, PlanMember, PlanReservation, RingConfig};
 use crate::types::{Consistency, NodeId, NodeName, PartitionCount, PartitionId};
 
 /// Constraints on a plan.
@@ -13,7 +13,7 @@ pub struct PlanConstraints<'a> {
     /// The operators' configuration.
     pub config: &'a RingConfig,
     /// The former replica assignments of nodes that may return or have returned.
-    pub kept: &'a [KeptPlaces],
+    pub kept: &'a [PlanReservation],
 }
 
 /// The partition assignments of a plan.
@@ -22,7 +22,7 @@ pub struct Planned {
     /// Each partition's replicas, planned owner first.
     pub rows: Vec<Vec<NodeName>>,
     /// The requested reservations that remain in force.
-    pub kept: Vec<KeptPlaces>,
+    pub kept: Vec<PlanReservation>,
 }
 
 /// Plans each partition's replicas, planned owner first.
@@ -83,23 +83,23 @@ pub fn plan_rows<'a>(
     Ok(Planned { rows: assignment.rows, kept })
 }
 
-fn absent(places: &KeptPlaces) -> Absent {
+fn absent(places: &PlanReservation) -> Absent {
     let partitions = places.partitions.iter().copied().collect();
     Absent { node: places.id.node.clone(), zone: places.zone.clone(), places: partitions }
 }
 
 /// The subset of `places` that the plan keeps reserved or has reassigned to the returned node.
 fn still_reserved(
-    places: &KeptPlaces,
+    places: &PlanReservation,
     candidates: &[Candidate],
     plan: &Assignment,
     partitions: PartitionCount,
-) -> KeptPlaces {
+) -> PlanReservation {
     let name = &places.id.node;
     let has_returned = candidates.iter().any(|candidate| candidate.node == *name && !candidate.draining);
     let named = if has_returned { &plan.rows } else { &plan.kept };
     let here = |partition: &PartitionId| {
         partitions.contains(*partition) && named.get(partition.index()).is_some_and(|names| names.contains(name))
     };
-    KeptPlaces { partitions: places.partitions.iter().copied().filter(here).collect(), ..places.clone() }
+    PlanReservation { partitions: places.partitions.iter().copied().filter(here).collect(), ..places.clone() }
 }

@@ -9,7 +9,7 @@ use super::retry::RetryState;
 use crate::rpc::wire::envelope::{CallHead, DedupHead};
 use crate::rpc::wire::{Message, Reply, RequestError};
 use crate::service::UNKNOWN;
-use crate::types::{Epoch, Once, PartitionId, Time};
+use crate::types::{DedupInfo, Epoch, PartitionId, Time};
 
 /// The state of one call across all its attempts.
 pub(super) struct CallState<'a> {
@@ -33,7 +33,7 @@ pub(super) struct CallState<'a> {
 
 impl CallState<'_> {
     /// The head for an attempt that is sent at `now` to the owner at `epoch`.
-    pub(super) fn head(&self, epoch: Epoch, now: Time, once: Option<Once>, trace: Option<String>) -> CallHead {
+    pub(super) fn head(&self, epoch: Epoch, now: Time, once: Option<DedupInfo>, trace: Option<String>) -> CallHead {
         CallHead {
             partition: self.partition,
             epoch,

@@ -31,9 +31,10 @@ use crate::rpc::trace::trace_context;
 use crate::rpc::wire::envelope::{EnvelopeError, seal};
 use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{Bus, BusError, CallError, CallOptions, Caller, Message, OneCall, Reply, RequestError, Resend};
-use crate::service::{Form, Notes, Request, ServiceError, UNKNOWN};
+use crate::service::{Form, JournalBuffer, Request, ServiceError, UNKNOWN};
 use crate::types::{
-    Chance, Clock, Epoch, KeyHash, Once, PartitionCount, PartitionId, ReadFrom, RequestId, Striped, Time, within,
+    Clock, DedupInfo, Epoch, KeyHash, PartitionCount, PartitionId, RandomSource, ReadFrom, RequestId, Striped, Time,
+    lazy_timeout,
 };
 
 use attempt::{AttemptOutcome, EarlierAttempts, ResponseFuture, no_response, read_reply, rejected, unknown};
@@ -65,7 +66,7 @@ pub struct RouterParts {
     /// For deadlines.
     pub clock: Arc<dyn Clock>,
     /// For jitter.
-    pub chance: Chance,
+    pub chance: RandomSource,
     /// Hashes keys to partitions.
     pub key_hash: KeyHash,
     /// The number of partitions.
@@ -80,7 +81,7 @@ pub struct Router {
     resends: AtomicU64,
     replicas: ReplicaSources,
     health: HealthBoard,
-    notes: OnceLock<Arc<Notes>>,
+    notes: OnceLock<Arc<JournalBuffer>>,
 }
 
 /// The result of waiting for a response to any attempt of a call.
@@ -119,11 +120,11 @@ impl Router {
     }
 
     /// Sets where calls that reach no owner are recorded.
-    pub(crate) fn set_notes(&self, notes: Arc<Notes>) {
+    pub(crate) fn set_notes(&self, notes: Arc<JournalBuffer>) {
         let _ = self.notes.set(notes);
     }
 
-    pub(crate) fn notes(&self) -> Option<&Notes> {
+    pub(crate) fn notes(&self) -> Option<&JournalBuffer> {
         self.notes.get().map(Arc::as_ref)
     }
 
@@ -165,10 +166,11 @@ impl Router {
     /// [`Caller::call_with`] without the boxed future, for callers that are already boxed.
     pub(crate) async fn call_owner(
         &self,
-        request: (Bytes, &str, Bytes),
+        key: Bytes,
+        operation: &str,
+        payload: Bytes,
         options: CallOptions,
     ) -> Result<Reply, CallError> {
-        let (key, operation, payload) = request;
         self.finish(&mut self.begin(key, operation, payload, options), None).await
     }
 
@@ -177,7 +179,7 @@ impl Router {
         let CallOptions { timeout, resend } = options;
         let now = self.now();
         let (partition, deadline) = (self.partition(&key), now + timeout);
-        let retry = RetryState::new(resend, || RequestId::draw_at(&self.parts.chance, now));
+        let retry = RetryState::new(resend, || RequestId::generate_at(&self.parts.chance, now));
         let (earlier, replica_fallback) = (EarlierAttempts::default(), false);
         CallState {
             partition,
@@ -264,7 +266,7 @@ impl Router {
     fn give_up(&self, call: &mut CallState<'_>, waited: Duration, reason: String) -> CallError {
         let error = call.retry.timeout_error(call.partition, waited, reason);
         if let Some(notes) = self.notes() {
-            notes.record_rejection((call.operation, call.partition), error.code(), &error);
+            notes.record_rejection(call.operation, call.partition, error.code(), &error);
         }
         error
     }
@@ -315,7 +317,7 @@ impl Router {
             answer: ResponseTarget::Nobody,
         };
         let response = server.submit(job).await;
-        let response = within(remaining + MAX_BACKOFF, response).await;
+        let response = lazy_timeout(remaining + MAX_BACKOFF, response).await;
         if is_isolated && !matches!(response, Some(Ok(Ok(_)))) {
             call.unreachable = (Epoch::ZERO, 2);
         }
@@ -328,7 +330,7 @@ impl Router {
     }
 
     /// Records an attempt and counts it if it is a retry. Returns its deduplication data.
-    fn record_attempt(&self, call: &mut CallState<'_>, now: Time) -> Option<Once> {
+    fn record_attempt(&self, call: &mut CallState<'_>, now: Time) -> Option<DedupInfo> {
         if call.retry.may_have_executed() {
             self.resends.fetch_add(1, Ordering::Relaxed);
         }
@@ -489,7 +491,7 @@ impl Caller for Router {
         payload: Bytes,
         options: CallOptions,
     ) -> Result<Reply, CallError> {
-        self.call_owner((key, operation, payload), options).await
+        self.call_owner(key, operation, payload, options).await
     }
 
     async fn read_from(
@@ -499,7 +501,7 @@ impl Caller for Router {
         payload: Bytes,
         (from, timeout): (ReadFrom, Duration),
     ) -> Result<(Reply, Option<Duration>), CallError> {
-        self.read((key, operation, payload), from, timeout).await
+        self.read(key, operation, payload, from, timeout).await
     }
 
     fn partitions(&self) -> Option<PartitionCount> {

@@ -101,7 +101,9 @@ impl Router {
     /// Executes a read on whichever node the read preference `from` allows.
     pub(crate) async fn read(
         &self,
-        (key, operation, payload): (Bytes, &str, Bytes),
+        key: Bytes,
+        operation: &str,
+        payload: Bytes,
         from: ReadFrom,
         timeout: Duration,
     ) -> Result<ReplyWithStaleness, CallError> {
@@ -246,7 +248,7 @@ impl Router {
         let response = self.parts.bus.request(&subject, Vec::new(), message, remaining).await.ok()?;
         self.replicas.latencies.record(replica, sent_at, self.now());
         let AttemptOutcome::Done(Ok(reply)) = read_reply(query.partition, &response) else { return None };
-        let ReplicaResponse { payload, age } = ReplicaResponse::open(&reply.payload)?;
+        let ReplicaResponse { payload, age } = ReplicaResponse::decode(&reply.payload)?;
         Some((Reply { payload, ..reply }, age))
     }
 }

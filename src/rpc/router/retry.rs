@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::rpc::wire::{CallError, Resend};
 use crate::service::{REQUEST_ID_REUSED, ServiceError};
-use crate::types::{Epoch, ErrorCode, Once, PartitionId, RequestId, Time};
+use crate::types::{DedupInfo, Epoch, ErrorCode, PartitionId, RequestId, Time};
 
 /// How long the first attempt waits for a response before a retry. Doubles with each attempt.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -75,13 +75,13 @@ impl RetryState {
     }
 
     /// Records an attempt sent at `now`. Returns its deduplication data, if the call has a request ID.
-    pub(super) fn record_attempt(&mut self, now: Time) -> Option<Once> {
+    pub(super) fn record_attempt(&mut self, now: Time) -> Option<DedupInfo> {
         let again = self.may_have_executed();
         let first_sent = match self.first_sent {
             Some(first) if again => first,
             _ => *self.first_sent.insert(now),
         };
-        self.id.map(|id| Once { id, first_sent, again })
+        self.id.map(|id| DedupInfo { id, first_sent, again })
     }
 
     /// How long this attempt waits for a response before a retry. `None` means until the deadline.
@@ -172,12 +172,12 @@ pub(crate) fn cause(message: &str) -> &str {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::types::Chance;
+    use crate::types::RandomSource;
 
     const PARTITION: PartitionId = PartitionId::new(0);
 
     fn retry_state(resend: Resend) -> RetryState {
-        RetryState::new(resend, || RequestId::draw(&Chance::seeded(1)))
+        RetryState::new(resend, || RequestId::generate(&RandomSource::seeded(1)))
     }
 
     fn at(millis: u64) -> Time {
@@ -210,7 +210,7 @@ mod tests {
         assert_eq!((first.id, first.first_sent), (rejected.id, at(20)));
         writes.record_unanswered("silence".to_owned());
         assert!(writes.may_have_executed() && !first.again);
-        assert_eq!(writes.record_attempt(at(300)), Some(Once { again: true, ..first }));
+        assert_eq!(writes.record_attempt(at(300)), Some(DedupInfo { again: true, ..first }));
         assert_eq!(retry_state(Resend::Read).record_attempt(at(1)), None);
     }
 
@@ -279,7 +279,7 @@ mod tests {
             writes.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(),
             "unavailable"
         );
-        assert_eq!(writes.record_attempt(at(900)), Some(Once { first_sent: at(900), ..first }));
+        assert_eq!(writes.record_attempt(at(900)), Some(DedupInfo { first_sent: at(900), ..first }));
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub struct Route {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Loss {
     /// The nodes that held the replicas, formatted for messages.
-    pub(crate) with: String,
+    pub(crate) nodes: String,
     /// When the partition starts empty; `None` if an operator must accept the loss first.
     pub(crate) until: Option<Time>,
 }
@@ -32,16 +32,16 @@ pub(crate) struct Loss {
 impl Loss {
     /// The error message for callers.
     fn reason(&self, now: Time) -> String {
-        let Self { with, until } = self;
+        let Self { nodes, until } = self;
         match until {
             Some(until) => {
                 format!(
-                    "all replicas are lost (they were on {with}) and the partition starts empty in {} s",
+                    "all replicas are lost (they were on {nodes}) and the partition starts empty in {} s",
                     until.since(now).as_secs() + 1
                 )
             }
             None => format!(
-                "all replicas are lost (they were on {with}) and the partition is unavailable until the loss is \
+                "all replicas are lost (they were on {nodes}) and the partition is unavailable until the loss is \
                  accepted (nats-ring on-loss accept)"
             ),
         }
@@ -214,7 +214,7 @@ mod tests {
         let table = RouteTable::new(RingName::new("r").unwrap(), PartitionCount::DEFAULT);
         let (lost, accepted, other) = (PartitionId::new(1), PartitionId::new(2), PartitionId::new(3));
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
-        let loss = |until| Loss { with: "a and b".to_owned(), until };
+        let loss = |until| Loss { nodes: "a and b".to_owned(), until };
         table.set_lost(BTreeMap::from([(lost, loss(Some(at(12)))), (accepted, loss(None))]));
         let reason = |partition, deadline| table.lost(partition, at(2), at(deadline));
         assert!(reason(lost, 7).unwrap().ends_with("on a and b) and the partition starts empty in 11 s"));

@@ -20,7 +20,7 @@ use super::{PartitionMode, Server};
 use crate::rpc::trace::{Span, SpanRole, with_trace_context};
 use crate::service::{Grant, Preparation, Request};
 use crate::types::guard::{self, Guard};
-use crate::types::{PartitionId, Time, http_status_of, within};
+use crate::types::{PartitionId, Time, http_status_of, lazy_timeout};
 
 /// Maximum margin by which a request times out before its caller does.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
@@ -31,11 +31,12 @@ impl Server {
         let mut execution = match &job.trace {
             None => Arc::clone(self).execute(grant, job, Span::NONE).boxed(),
             Some(trace) => {
-                let span =
-                    Span::below(Some(trace), SpanRole::Internal, || format!("{:.64} at owner", job.request.operation));
+                let span = Span::child_of(Some(trace), SpanRole::Internal, || {
+                    format!("{:.64} at owner", job.request.operation)
+                });
                 span.set_number("nats_ring.partition", job.partition.get().into());
                 span.set_text("nats_ring.epoch", &grant.epoch());
-                let context = span.carried().unwrap_or_else(|| trace.clone());
+                let context = span.context().unwrap_or_else(|| trace.clone());
                 with_trace_context(Some(context), Arc::clone(self).execute(grant, job, span)).boxed()
             }
         };
@@ -92,7 +93,7 @@ impl Server {
     ) -> (Result<Bytes, Refusal>, Option<Preparation>) {
         let (premature, limit) = (premature_confirmation(grant), self.parts.limits.execution);
         let work = AssertUnwindSafe(self.parts.service.perform(grant, request)).catch_unwind();
-        match within(limit, work).await {
+        match lazy_timeout(limit, work).await {
             // Respond directly only while the gate is open; otherwise this node may no longer be the owner.
             Some(Ok((result, until))) if grant.is_current() || !guard::holds(Guard::GateAfter) => {
                 (result.map_err(Refusal::Service), until)

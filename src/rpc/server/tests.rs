@@ -21,7 +21,7 @@ use crate::rpc::wire::{Bus, Subscription, subject};
 use crate::service::{BoxError, Form, Gate, Release, Request, Service, ServiceError, Validity};
 use crate::types::guard::without;
 use crate::types::{
-    Clock, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, Once, PartitionCount, Process,
+    Clock, DedupInfo, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, PartitionCount, Process,
     RingName,
 };
 
@@ -105,7 +105,7 @@ impl Node {
         self.dispatch_with_id(epoch, hops, None, REPLY).await;
     }
 
-    async fn dispatch_with_id(&self, epoch: u64, hops: u8, once: Option<Once>, reply: &str) {
+    async fn dispatch_with_id(&self, epoch: u64, hops: u8, once: Option<DedupInfo>, reply: &str) {
         let remaining = Duration::from_secs(5);
         let request = Request {
             operation: "get".into(),

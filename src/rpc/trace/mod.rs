@@ -72,7 +72,7 @@ pub(crate) fn sampled() -> Option<String> {
             .and_then(|flags| u8::from_str_radix(flags, 16).ok())
             .is_some_and(|flags| flags & 1 == 1)
     };
-    Span::is_on().then(trace_context).flatten().filter(is_sampled)
+    Span::is_recording().then(trace_context).flatten().filter(is_sampled)
 }
 
 fn traceparent_of(context: &str) -> &str {
@@ -81,8 +81,8 @@ fn traceparent_of(context: &str) -> &str {
 
 impl Span {
     /// Starts a span within the current task's trace.
-    pub(crate) fn here(role: SpanRole, name: &'static str) -> Self {
-        Self::below(sampled().as_deref(), role, || name.to_owned())
+    pub(crate) fn in_current_trace(role: SpanRole, name: &'static str) -> Self {
+        Self::child_of(sampled().as_deref(), role, || name.to_owned())
     }
 
     /// Keeps the span open until `work` completes, and records its error, if any.
@@ -103,10 +103,6 @@ fn is_valid_traceparent(text: &str) -> bool {
     (1..=TRACEPARENT_MAX_BYTES).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
 }
-
-// Still imported from here by `http`.
-#[allow(deprecated)]
-pub(crate) use super::sound_trace;
 
 #[cfg(test)]
 mod tests {

@@ -13,19 +13,19 @@ pub(crate) struct Span;
 impl Span {
     pub(crate) const NONE: Self = Self;
 
-    pub(crate) fn is_on() -> bool {
+    pub(crate) fn is_recording() -> bool {
         false
     }
 
-    pub(crate) fn at_door<'h>(_: impl FnOnce() -> String, _: impl Fn(&'static str) -> Vec<&'h str>) -> Self {
+    pub(crate) fn for_request<'h>(_: impl FnOnce() -> String, _: impl Fn(&'static str) -> Vec<&'h str>) -> Self {
         Self
     }
 
-    pub(crate) fn below(_: Option<&str>, _: SpanRole, _: impl FnOnce() -> String) -> Self {
+    pub(crate) fn child_of(_: Option<&str>, _: SpanRole, _: impl FnOnce() -> String) -> Self {
         Self
     }
 
-    pub(crate) fn carried(&self) -> Option<String> {
+    pub(crate) fn context(&self) -> Option<String> {
         None
     }
 

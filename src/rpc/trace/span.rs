@@ -101,12 +101,15 @@ pub(crate) struct Span(Option<Box<Context>>);
 impl Span {
     pub(crate) const NONE: Self = Self(None);
 
-    pub(crate) fn is_on() -> bool {
+    pub(crate) fn is_recording() -> bool {
         TRACER.get().is_some()
     }
 
     /// Starts the server span of an incoming request. `header` returns the values of a header.
-    pub(crate) fn at_door<'h>(name: impl FnOnce() -> String, header: impl Fn(&'static str) -> Vec<&'h str>) -> Self {
+    pub(crate) fn for_request<'h>(
+        name: impl FnOnce() -> String,
+        header: impl Fn(&'static str) -> Vec<&'h str>,
+    ) -> Self {
         let Some(tracer) = TRACER.get() else { return Self::NONE };
         let [parent, state, baggage] = LINES.map(|name| header(name).join(","));
         let context = Carrier([parent, state, with_padding_escaped(&baggage)]).context();
@@ -117,7 +120,7 @@ impl Span {
     }
 
     /// Starts a child span of `parent`, if given. An empty string starts a new trace.
-    pub(crate) fn below(parent: Option<&str>, role: SpanRole, name: impl FnOnce() -> String) -> Self {
+    pub(crate) fn child_of(parent: Option<&str>, role: SpanRole, name: impl FnOnce() -> String) -> Self {
         let Some((parent, tracer)) = parent.zip(TRACER.get()) else { return Self::NONE };
         let mut lines = parent.lines();
         let context = Carrier(LINES.map(|_| lines.next().unwrap_or_default().to_owned())).context();
@@ -135,7 +138,7 @@ impl Span {
     }
 
     /// The context to propagate to work done within this span.
-    pub(crate) fn carried(&self) -> Option<String> {
+    pub(crate) fn context(&self) -> Option<String> {
         self.0.as_deref().and_then(encode_context)
     }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 
 use crate::service::{Form, ServiceError};
-use crate::types::{Epoch, NodeName, Once, PartitionId, RequestId, Time};
+use crate::types::{DedupInfo, Epoch, NodeName, PartitionId, RequestId, Time};
 
 /// The format this release writes, and the only one it reads.
 pub const FORMAT: u8 = 1;
@@ -61,14 +61,14 @@ pub struct DedupHead {
 
 impl DedupHead {
     /// The wire form of `once` for a request sent at `now`.
-    pub fn leaving(once: Once, now: Time) -> Self {
+    pub fn leaving(once: DedupInfo, now: Time) -> Self {
         let age_ms = u32::try_from(now.since(once.first_sent).as_millis()).unwrap_or(u32::MAX);
         Self { id: once.id, age_ms }
     }
 
     /// The local form for a request received at `now`. `again` means that it may already have been executed.
-    pub fn arrived(self, now: Time, again: bool) -> Once {
-        Once { id: self.id, first_sent: now - Duration::from_millis(u64::from(self.age_ms)), again }
+    pub fn arrived(self, now: Time, again: bool) -> DedupInfo {
+        DedupInfo { id: self.id, first_sent: now - Duration::from_millis(u64::from(self.age_ms)), again }
     }
 }
 
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn a_request_id_round_trips_with_its_age_and_is_optional() {
-        let once = Once {
+        let once = DedupInfo {
             id: RequestId::named(b"n", "set", b"k").unwrap(),
             first_sent: Time::from_nanos(7_000_000_000),
             again: false,
@@ -262,7 +262,7 @@ mod tests {
         let (opened, payload) = open::<CallHead>(&seal(&with_id, b"payload").unwrap()).unwrap();
         assert_eq!((&opened, &payload[..]), (&with_id, &b"payload"[..]));
         let arrived = leaving.arrived(Time::from_nanos(2_000_000_000), true);
-        assert_eq!(arrived, Once { id: once.id, first_sent: Time::from_nanos(500_000_000), again: true });
+        assert_eq!(arrived, DedupInfo { id: once.id, first_sent: Time::from_nanos(500_000_000), again: true });
         let (without_id, _) = open::<CallHead>(&seal(&head(), b"payload").unwrap()).unwrap();
         assert_eq!(without_id.once, None);
     }

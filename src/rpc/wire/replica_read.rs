@@ -32,14 +32,14 @@ pub(crate) struct ReplicaResponse {
 
 impl ReplicaResponse {
     /// Encodes the response: the age in milliseconds, then the service's payload.
-    pub(crate) fn sealed(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let mut message = BytesMut::with_capacity(4 + self.payload.len());
         message.put_u32_le(u32::try_from(self.age.as_millis()).unwrap_or(u32::MAX));
         message.put_slice(&self.payload);
         message.freeze()
     }
 
-    pub(in crate::rpc) fn open(message: &Bytes) -> Option<Self> {
+    pub(in crate::rpc) fn decode(message: &Bytes) -> Option<Self> {
         let age_ms = u32::from_le_bytes(message.get(..4)?.try_into().ok()?);
         Some(Self { payload: message.slice(4..), age: Duration::from_millis(age_ms.into()) })
     }

@@ -1,6 +1,6 @@
 //! The data that the loader and the writer exchange with the drivers.
 
-use crate::cache::{ContentType, NewEntry, Turn, WriteError};
+use crate::cache::{ContentType, NewEntry, WriteError, WriteFence};
 
 /// A write that the database rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,13 +73,13 @@ pub(in crate::sql) struct StoreTurn<'a> {
     pub(in crate::sql) table: &'a str,
     /// The prefix of the cache keys.
     pub(in crate::sql) prefix: &'a str,
-    pub(in crate::sql) turn: Turn,
+    pub(in crate::sql) turn: WriteFence,
 }
 
 impl StoreTurn<'_> {
     /// Store, partition, ring, epoch.
     pub(in crate::sql) fn parameters(&self) -> [String; 4] {
-        let Turn { ring, partition, epoch } = self.turn;
+        let WriteFence { ring, partition, epoch } = self.turn;
         [self.store.to_owned(), partition.to_string(), ring.to_string(), epoch.get().to_string()]
     }
 

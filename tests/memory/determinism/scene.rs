@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use nats_ring::testing::{BusFaults, FaultKind, Link, StoreFaults, TestRing};
-use nats_ring::types::{Chance, NodeName};
+use nats_ring::types::{NodeName, RandomSource};
 
 use super::trace::{History, Trace, Traced};
 
@@ -27,7 +27,7 @@ pub(crate) fn play(seed: u64) -> History {
 async fn run(seed: u64) -> History {
     let trace = Arc::new(Trace::default());
     let ring = TestRing::builder().seed(seed).partitions(8).store_delay(5 * MS).observer(trace.clone()).build();
-    let chance = ring.chance();
+    let chance = ring.fork_rng();
     for name in &NAMES[..3] {
         add(&ring, name, &trace).await;
     }
@@ -41,7 +41,7 @@ async fn run(seed: u64) -> History {
     if let Err(unsettled) = ring.settles_within(120 * SECOND).await {
         panic!("seed {seed}: {unsettled}");
     }
-    let fired = ring.fired();
+    let fired = ring.fault_counts();
     drop(ring);
     History { lines: trace.take(), fired }
 }
@@ -49,18 +49,18 @@ async fn run(seed: u64) -> History {
 async fn add(ring: &TestRing, name: &str, trace: &Arc<Trace>) {
     let node = NodeName::new(name).unwrap();
     let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
-    let inner = CacheService::within(config, ring.clock(), ring.process(), ring.chance());
+    let inner = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
     let (node, trace, clock) = (name.to_owned(), Arc::clone(trace), ring.clock());
     ring.add_node(name, Arc::new(Traced { inner, node, trace, clock })).await;
 }
 
 /// Sends requests one at a time through any participating node.
-async fn call_for_ever(ring: &TestRing, caller: usize, chance: Chance) {
+async fn call_for_ever(ring: &TestRing, caller: usize, chance: RandomSource) {
     let mut count = 0u64;
     loop {
         count += 1;
         let key = Bytes::from(format!("key-{}", chance.up_to(40)));
-        if ring.takes_part().is_empty() {
+        if ring.participating_nodes().is_empty() {
             ring.advance(SECOND).await;
             continue;
         }
@@ -78,7 +78,7 @@ async fn call_for_ever(ring: &TestRing, caller: usize, chance: Chance) {
 }
 
 /// Joins a node under load, injects `STEPS` random faults in sequence, and then clears the faults.
-async fn happen(ring: &TestRing, trace: &Arc<Trace>, chance: &Chance) {
+async fn happen(ring: &TestRing, trace: &Arc<Trace>, chance: &RandomSource) {
     add(ring, NAMES[3], trace).await;
     ring.settled().await;
     for _ in 0..STEPS {
@@ -90,7 +90,7 @@ async fn happen(ring: &TestRing, trace: &Arc<Trace>, chance: &Chance) {
     ring.advance(SECOND).await;
 }
 
-async fn one_thing(ring: &TestRing, trace: &Arc<Trace>, chance: &Chance) {
+async fn one_thing(ring: &TestRing, trace: &Arc<Trace>, chance: &RandomSource) {
     let span = MS * u32::try_from(300 + chance.up_to(4000)).unwrap();
     let nodes = ring.nodes();
     let name = nodes[usize::try_from(chance.up_to(nodes.len() as u64 - 1)).unwrap()].to_string();
@@ -122,7 +122,7 @@ async fn one_thing(ring: &TestRing, trace: &Arc<Trace>, chance: &Chance) {
         }
         FaultKind::NatsAway => {
             let link = if chance.hits(0.5) { Link::Down } else { Link::Silent };
-            during(ring, span, || ring.set_away(link), || ring.set_away(Link::Up)).await;
+            during(ring, span, || ring.set_nats_outage(link), || ring.set_nats_outage(Link::Up)).await;
         }
         FaultKind::JetStreamSilent => {
             during(ring, span, || ring.set_jetstream_silent(true), || ring.set_jetstream_silent(false)).await;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use nats_ring::rpc::envelope::{CallHead, OnceHead, ReplyHead, open, seal};
+use nats_ring::rpc::envelope::{CallHead, DedupHead, ReplyHead, open, seal};
 use nats_ring::rpc::mem::MemSwitch;
 use nats_ring::rpc::{
-    Bus, CallError, Caller, How, Message, Reply, Resend, RouteTable, Router, RouterParts, Subscription,
+    Bus, CallError, CallOptions, Caller, Message, Reply, Resend, RouteTable, Router, RouterParts, Subscription,
 };
 use nats_ring::service::NOT_ENOUGH_REPLICAS;
-use nats_ring::types::{BootClock, Chance, Incarnation, KeyHash, RequestId, RingName};
+use nats_ring::types::{BootClock, Incarnation, KeyHash, RandomSource, RequestId, RingName};
 use nats_ring::{Epoch, NodeId, NodeName, PartitionCount, PartitionId, ServiceError};
 use uuid::Uuid;
 
@@ -38,7 +38,7 @@ impl Stage {
             bus: Arc::new(switch.bus()),
             table: table.clone(),
             clock: Arc::new(BootClock),
-            chance: Chance::seeded(7),
+            chance: RandomSource::seeded(7),
             key_hash: KeyHash::Xxh3,
             partitions,
         };
@@ -58,7 +58,7 @@ impl Stage {
 
     fn call(&self, resend: Resend, timeout: Duration) -> tokio::task::JoinHandle<Result<Reply, CallError>> {
         let router = Arc::clone(&self.router);
-        let how = How { timeout, resend };
+        let how = CallOptions { timeout, resend };
         tokio::spawn(async move { router.call_with("k".into(), "incr", Bytes::new(), how).await })
     }
 
@@ -232,11 +232,11 @@ async fn a_retry_that_no_longer_fits_ends_as_unknown() {
         operation: "incr".to_owned(),
         key: vec![b'k'; key_len],
         trace: None,
-        once: Some(OnceHead { id, age_ms: 0 }),
+        once: Some(DedupHead { id, age_ms: 0 }),
     };
     // The longest key that fits. Once the request is 128 ms old, its age needs one more byte.
     let key_len = (65_000..).find(|len| seal(&head(len + 1), b"").is_err()).unwrap();
-    let (router, how) = (Arc::clone(&stage.router), How { timeout: SOON, resend: Resend::Once(Some(id)) });
+    let (router, how) = (Arc::clone(&stage.router), CallOptions { timeout: SOON, resend: Resend::Once(Some(id)) });
     let key = Bytes::from(vec![b'k'; key_len]);
     let call = tokio::spawn(async move { router.call_with(key, "incr", Bytes::new(), how).await });
     next(&mut owner).await;

@@ -233,13 +233,13 @@ impl Copies {
     fn has_all(&self, partition: PartitionId, id: &NodeId, claim: &Claim) -> Held {
         let Some(cache) = self.processes.get(id).and_then(|process| self.caches.get(process)) else { return Ok(()) };
         let place = &self.places[partition.index()];
-        let lacking = place.committed.iter().find(|(key, (version, there))| match cache.held(partition, key) {
+        let lacking = place.committed.iter().find(|(key, (version, there))| match cache.local_entry(partition, key) {
             Some((held, _)) => held < *version,
             None => *there && place.may_be_gone.get(*key).is_none_or(|gone| gone < version),
         });
         ensure(lacking.is_none(), HOLDS, || {
             let (key, committed) = lacking.map(|(key, written)| (key.clone(), *written)).unwrap_or_default();
-            let held = cache.held(partition, &key).map(|(version, _)| version);
+            let held = cache.local_entry(partition, &key).map(|(version, _)| version);
             let key = String::from_utf8_lossy(&key);
             format!("partition {partition}: key {key} was committed as {committed:?}, {id} has {held:?}, in {claim:?}")
         })
@@ -261,7 +261,7 @@ impl Copies {
         let (Some(place), Some(cache)) = (self.places.get_mut(partition.index()), self.caches.get(by)) else {
             return Ok(None);
         };
-        let held = |key: &Bytes| cache.held(partition, key).map(|(version, _)| version);
+        let held = |key: &Bytes| cache.local_entry(partition, key).map(|(version, _)| version);
         self.recalled.owned(partition, held)?;
         let Some(claim) = place.claim.clone().filter(|claim| claim.is_of(term)) else { return Ok(None) };
         let mut kept = None;
@@ -328,7 +328,7 @@ impl Copies {
 
     /// The member's version and value of a key.
     pub(crate) fn held(&self, id: &NodeId, partition: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
-        self.caches.get(self.processes.get(id)?)?.held(partition, key)
+        self.caches.get(self.processes.get(id)?)?.local_entry(partition, key)
     }
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use nats_ring::rpc::Message;
 use nats_ring::rpc::envelope::{CallHead, MAX_HOPS, ReplyHead, open};
-use nats_ring::testing::{NodeProcess, Write};
-use nats_ring::types::{Epoch, Once, RequestId, Time};
+use nats_ring::testing::{NodeProcess, ObservedWrite};
+use nats_ring::types::{DedupInfo, Epoch, RequestId, Time};
 
 use super::{HashMap, HashSet, Held, ensure};
 use crate::history::Hook;
@@ -94,7 +94,7 @@ impl Gates {
     ///
     /// Retries are ignored. They share the request ID but get their own response, and the first attempt may have
     /// executed in time and been answered late.
-    pub(crate) fn executes_suspended(&mut self, by: &NodeProcess, request: Option<Once>, replaced: bool) {
+    pub(crate) fn executes_suspended(&mut self, by: &NodeProcess, request: Option<DedupInfo>, replaced: bool) {
         self.executed_suspended += 1;
         if let Some(first) = request.filter(|once| replaced && !once.again) {
             self.replaced.insert((by.clone(), first.id));
@@ -117,7 +117,7 @@ impl Gates {
 
     /// Checks a node that learns that its claim was written. It needed half a lease left to send the claim, so a third
     /// must remain if the response took less than a tenth.
-    pub(crate) fn claimed(&self, write: &Write, local: Time) -> Held {
+    pub(crate) fn claimed(&self, write: &ObservedWrite, local: Time) -> Held {
         let lease = self.act * 4 / 3;
         let soon = local.since(write.sent_local) < lease / 10;
         ensure(!soon || self.is_open(&write.by, local + lease / 3), ABLE, || {
@@ -188,8 +188,8 @@ fn is_result(message: &Message) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use nats_ring::rpc::envelope::{OnceHead, seal};
-    use nats_ring::types::{Chance, NodeName, PartitionId};
+    use nats_ring::rpc::envelope::{DedupHead, seal};
+    use nats_ring::types::{NodeName, PartitionId, RandomSource};
 
     use super::*;
 
@@ -198,7 +198,7 @@ mod tests {
     /// A replaced owner executes a first attempt, or a retry if `again`, then responds to the first attempt.
     fn answers_the_first(again: bool) -> Held {
         let (by, epoch) = (NodeProcess { node: NodeName::new("n1").unwrap(), number: 1 }, Epoch::new(2));
-        let id = RequestId::draw(&Chance::seeded(1));
+        let id = RequestId::generate(&RandomSource::seeded(1));
         let call = CallHead {
             partition: PartitionId::new(0),
             epoch,
@@ -208,7 +208,7 @@ mod tests {
             operation: "set".to_owned(),
             key: b"k".to_vec(),
             trace: None,
-            once: Some(OnceHead { id, age_ms: 0 }),
+            once: Some(DedupHead { id, age_ms: 0 }),
         };
         let message = |subject: &str, reply: Option<&str>, payload| Message {
             subject: subject.to_owned(),
@@ -222,7 +222,7 @@ mod tests {
         let (mut gates, suspended) = (Gates::new(ACT, true), Time::ZERO + ACT);
         gates.beat(&by, Time::ZERO);
         gates.published(None, suspended, &asked)?;
-        gates.executes_suspended(&by, Some(Once { id, first_sent: Time::ZERO, again }), true);
+        gates.executes_suspended(&by, Some(DedupInfo { id, first_sent: Time::ZERO, again }), true);
         gates.published(Some(&by), suspended, &answer)
     }
 

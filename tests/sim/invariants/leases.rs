@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use nats_ring::coord::{Lease, LeaseState, Revision};
-use nats_ring::testing::{Link, NodeProcess, ProcessChange, Write};
+use nats_ring::testing::{Link, NodeProcess, ObservedWrite, ProcessChange};
 use nats_ring::types::{Incarnation, NodeId, NodeName};
 
 use super::outage::Outage;
@@ -27,7 +27,7 @@ struct Written {
 impl Written {
     /// Whether `write` replaced this lease only because a rollback reused its revision. The write was sent before this
     /// lease existed, by a node unaware of the rollback.
-    fn is_met_by_chance(&self, write: &Write) -> bool {
+    fn is_met_by_chance(&self, write: &ObservedWrite) -> bool {
         write.expected == self.revision && write.sent_at < self.at
     }
 }
@@ -160,7 +160,7 @@ impl Leases {
         &mut self,
         node: &NodeName,
         lease: Lease,
-        (write, revision): (&Write, Revision),
+        (write, revision): (&ObservedWrite, Revision),
         at: Duration,
     ) -> Held {
         let by = &write.by;
@@ -183,7 +183,7 @@ impl Leases {
     }
 
     /// Whether this write ends a dead process's lease on its behalf, sent by the parent that saw it die.
-    fn ended_by_its_parent(&self, before: &Written, after: &Lease, write: &Write) -> bool {
+    fn ended_by_its_parent(&self, before: &Written, after: &Lease, write: &ObservedWrite) -> bool {
         let health = self.health.get(&write.by.node).filter(|health| health.number <= write.by.number);
         let dead = health.is_none_or(|health| !health.runs || health.number != write.by.number);
         let same = before.lease.incarnation == after.incarnation && before.lease.state == LeaseState::Live;
@@ -191,7 +191,7 @@ impl Leases {
     }
 
     /// Checks that an unreachable node stops renewing, even if its heartbeats would get through.
-    fn is_reachable(&self, before: &Written, after: &Lease, write: &Write) -> Held {
+    fn is_reachable(&self, before: &Written, after: &Lease, write: &ObservedWrite) -> Held {
         let renews = after.state == LeaseState::Live && after.incarnation == before.lease.incarnation;
         let health = self.health.get(&write.by.node).filter(|health| health.number == write.by.number);
         let Some((since, stopped)) = health.and_then(|health| Some((health.unreachable?, health.stopped))) else {
@@ -248,7 +248,7 @@ mod tests {
         let by = NodeProcess { node: NodeName::new("n1").unwrap(), number: 1 };
         let incarnation = Incarnation { start: 1, id: Uuid::from_u128(life) };
         let lease = Lease { incarnation, state: LeaseState::Live, beat: 0, lease_ms: 2000, resumed: None };
-        let write = Write {
+        let write = ObservedWrite {
             number: 1,
             by: by.clone(),
             heartbeat: true,

@@ -22,8 +22,8 @@ use std::time::Duration;
 use nats_ring::coord::{Claim, Key, LeaseState, Record, Revision};
 use nats_ring::rpc::Message;
 use nats_ring::rpc::envelope::{OfferHead, open};
-use nats_ring::testing::{NodeProcess, Observed, StoreChange, Write};
-use nats_ring::types::{Epoch, FencingToken, NodeId, NodeName, Once, PartitionId, Time};
+use nats_ring::testing::{NodeProcess, Observed, ObservedWrite, StoreChange};
+use nats_ring::types::{DedupInfo, Epoch, FencingToken, NodeId, NodeName, PartitionId, Time};
 
 use crate::generator::{Climate, Scenario};
 use crate::history::{ProcessId, Term};
@@ -66,7 +66,7 @@ pub(crate) fn ensure(holds: bool, invariant: &'static str, how: impl FnOnce() ->
 
 const BOUNDED: &str = "bounded queues stay bounded";
 
-fn decoded(write: &Write) -> Option<(Key, Record)> {
+fn decoded(write: &ObservedWrite) -> Option<(Key, Record)> {
     let key = Key::parse(&write.key)?;
     let record = Record::decode(&key, &write.value).ok()?;
     Some((key, record))
@@ -115,7 +115,7 @@ pub(crate) struct Execution<'a> {
     /// Now, on the node's own clock.
     pub(crate) local: Time,
     /// The request ID, if any, and whether this is a retry.
-    pub(crate) request: Option<Once>,
+    pub(crate) request: Option<DedupInfo>,
 }
 
 impl Judge {
@@ -273,7 +273,7 @@ impl Judge {
     }
 
     /// Decodes a claim write, only in replicated runs.
-    fn decoded_own(&self, write: &Write) -> Option<(Key, Record)> {
+    fn decoded_own(&self, write: &ObservedWrite) -> Option<(Key, Record)> {
         if self.copies.is_some() && write.key.starts_with("own.") { decoded(write) } else { None }
     }
 
@@ -281,7 +281,7 @@ impl Judge {
         &mut self,
         partition: PartitionId,
         claim: Claim,
-        (write, revision): (&Write, Revision),
+        (write, revision): (&ObservedWrite, Revision),
         at: Duration,
     ) -> Held {
         if let Some(copies) = &mut self.copies {
@@ -295,7 +295,7 @@ impl Judge {
         self.claims.wrote(partition, claim, &self.leases)
     }
 
-    fn wrote(&mut self, at: Duration, write: &Write, revision: Revision) -> Held {
+    fn wrote(&mut self, at: Duration, write: &ObservedWrite, revision: Revision) -> Held {
         let Some((key, record)) = decoded(write) else { return Ok(()) };
         match (key, record) {
             (Key::Lease(node), Record::Lease(lease)) => {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use nats_ring::testing::Write;
+use nats_ring::testing::ObservedWrite;
 use nats_ring::types::NodeName;
 
 use super::{Held, ensure};
@@ -48,7 +48,7 @@ impl Outage {
     }
 
     /// Checks the eviction of `node` by `write`, whose sender was last stopped or resumed at `stopped`.
-    pub(crate) fn evicted(&self, node: &NodeName, lease_ms: u64, (write, stopped): (&Write, Duration)) -> Held {
+    pub(crate) fn evicted(&self, node: &NodeName, lease_ms: u64, (write, stopped): (&ObservedWrite, Duration)) -> Held {
         let (Some(from), sent) = (self.from, write.sent_at) else { return Ok(()) };
         let lease = Duration::from_millis(lease_ms);
         let how = || format!("{node} is evicted by {}, sent at {sent:?}: {self:?}", write.by);

@@ -102,7 +102,7 @@ impl SetSizes {
     }
 
     fn needed(&self, level: Consistency) -> usize {
-        level.copies_needed(self.factor.max(1))
+        level.replicas_needed(self.factor.max(1))
     }
 
     /// Checks a rejection for too few replicas, of a request begun at `since`. The planned size counts too: an owner

@@ -48,7 +48,7 @@ impl World {
                 self.state().unreadable = true;
                 self.store_ill(true);
                 self.outage(|outage, at| outage.nats(true, at));
-                self.ring.set_away(link);
+                self.ring.set_nats_outage(link);
                 self.later(lasts, End::Back);
             }
             Action::Bus { trouble, lasts } => self.bus(trouble, lasts),
@@ -63,7 +63,7 @@ impl World {
             Action::Watch { trouble, lasts } => self.watch(trouble, lasts),
             // Cleaned up either by the ring itself or by an operator, whose deletes leave markers.
             Action::CleanUp if (self.ring.clock().now().as_nanos() / 1_000_000).is_multiple_of(2) => {
-                self.ring.tidy(self.scenario.timing.lease).await;
+                self.ring.collect_garbage(self.scenario.timing.lease).await;
             }
             Action::CleanUp => {
                 for key in self.ring.stale_keys().await {
@@ -145,7 +145,7 @@ impl World {
             // unaffected.
             if after.as_millis().is_multiple_of(2) {
                 self.fire(Kind::DeathSeen);
-                self.ring.crash_seen(&member.name).await;
+                self.ring.crash_supervised(&member.name).await;
             } else {
                 self.ring.crash(&member.name).await;
             }
@@ -387,7 +387,7 @@ impl World {
     /// Ends an outage of all of NATS if `all`, otherwise of JetStream alone.
     fn store_back(&self, all: bool) {
         if all {
-            self.ring.set_away(Link::Up);
+            self.ring.set_nats_outage(Link::Up);
             self.outage(|outage, at| outage.nats(false, at));
         } else {
             self.ring.set_jetstream_silent(false);

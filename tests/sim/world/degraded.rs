@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use nats_ring::Ring;
-use nats_ring::types::Chance;
+use nats_ring::types::RandomSource;
 
 use crate::generator::{Climate, Scenario};
 
@@ -17,13 +17,13 @@ pub(super) fn now_and_then(scenario: &Scenario, ring: &Ring, elapsed: Duration) 
     }
     let rounds = scenario.heals_at.saturating_sub(elapsed).as_millis() / CHANGES_EVERY.as_millis();
     let own: u64 = ring.name().as_str().bytes().map(u64::from).sum();
-    let (ring, chance) = (ring.downgrade(), Chance::seeded(scenario.seed ^ own));
+    let (ring, chance) = (ring.downgrade(), RandomSource::seeded(scenario.seed ^ own));
     tokio::spawn(async move {
         for left in (0..rounds).rev() {
             tokio::time::sleep(CHANGES_EVERY).await;
             let Some(ring) = ring.upgrade() else { return };
             let members = ring.status().members.into_iter().map(|member| member.node);
-            ring.take_for_degraded(if left == 0 {
+            ring.treat_as_degraded(if left == 0 {
                 BTreeSet::new()
             } else {
                 members.filter(|_| chance.hits(0.3)).collect()

@@ -28,7 +28,7 @@ use crate::cache::model::limits::{Limits, bad_request, check_key, ttl_from_secon
 use crate::cache::model::merge::ensure_object;
 use crate::cache::model::number::expected_number;
 use crate::cache::model::tags;
-use crate::service::{Copies, ServiceError};
+use crate::service::{ReplicationState, ServiceError};
 use crate::types::{Consistency, Decimal, NodeName, PartitionId, Version};
 
 pub(crate) use crate::cache::model::encoding::{strip_bom, wrong_encoding_hint};
@@ -336,7 +336,7 @@ fn describe(raw: &RawValue) -> String {
 pub(crate) struct ResponseOrigin<'a> {
     pub(crate) node: &'a NodeName,
     pub(crate) partition: PartitionId,
-    pub(crate) copies: Copies,
+    pub(crate) copies: ReplicationState,
 }
 
 /// Renders a response as specified in docs/reference/commands.md.
@@ -444,7 +444,7 @@ fn inspected(
     entry: Option<&EntryMetadata<'_>>,
     ResponseOrigin { node, partition, copies }: &ResponseOrigin<'_>,
 ) -> String {
-    let Copies { in_sync, factor, consistency } = copies;
+    let ReplicationState { in_sync, factor, consistency } = copies;
     let copies = format!(r#""replicas":{factor},"in_sync":{in_sync},"consistency":"{consistency}""#);
     let Some(entry) = entry else {
         return format!(r#"{{"found":false,"partition":{partition},"node":"{node}",{copies}}}"#);

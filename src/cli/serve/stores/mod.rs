@@ -52,10 +52,12 @@ pub(in crate::cli) fn resolve(store: &StoreConfig) -> Result<NamedStore, CliErro
         Lookup::Query(query) => Rows::of_query(query),
     };
     let rows = match &store.content_type {
-        Some(text) => rows.typed(ContentType::new(text).map_err(|error| not_usable(&prefix, error.message))?),
+        Some(text) => {
+            rows.with_content_type(ContentType::new(text).map_err(|error| not_usable(&prefix, error.message))?)
+        }
         None => rows,
     };
-    Ok(NamedStore { database, rows: rows.after(&prefix), prefix })
+    Ok(NamedStore { database, rows: rows.with_prefix(&prefix), prefix })
 }
 
 /// Opens the backing stores. An unreachable database only logs a warning, but a wrong table or query is an error.
@@ -104,7 +106,7 @@ pub(super) fn listen(stores: &[StoreConfig], cache: &CacheClient) -> Result<Vec<
     let channels = stores.iter().filter_map(|store| Some((store, store.notify.clone()?)));
     let listening = channels.map(|(store, channel)| {
         let NamedStore { database, prefix, .. } = resolve(store)?;
-        Ok(AbortOnDropHandle::new(tokio::spawn(database.keep_evicting(channel, prefix, cache.clone()))))
+        Ok(AbortOnDropHandle::new(tokio::spawn(database.evict_on_notify(channel, prefix, cache.clone()))))
     });
     listening.collect()
 }

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::pending::{ExpectedResponder, InboxError, PendingRequest, PendingRequests};
 use crate::connect::link::is_connected;
-use crate::types::{panics, within};
+use crate::types::{lazy_timeout, run_catching_panic};
 pub(super) use queue::FRAMES_MAX;
 use queue::{Bundle, BundleSupport, PeerSupport, Queued, SendQueue};
 pub(super) use wire::{ACCEPTANCE, ReplyTo, frames};
@@ -146,7 +146,7 @@ impl Bundler {
             queue.0.push(Queued::Single((message, result_sender)));
             self.wake_sender();
         }
-        let sent = within(timeout.unwrap_or(Duration::MAX), sent).await;
+        let sent = lazy_timeout(timeout.unwrap_or(Duration::MAX), sent).await;
         sent.and_then(Result::ok).unwrap_or(Err(InboxError::Timeout))
     }
 
@@ -163,7 +163,7 @@ impl BundleSender {
         while woken.recv().await.is_some() {
             // Tokio runs a newly woken task next. Yield, so that other runnable tasks can add to the bundle first.
             tokio::task::yield_now().await;
-            while panics("bundle sender", self.send_queued()).await {}
+            while run_catching_panic("bundle sender", self.send_queued()).await {}
         }
     }
 
@@ -214,6 +214,6 @@ impl BundleSender {
                 (Some(reply), Some(map)) => client.publish_with_reply_and_headers(subject, reply, map, payload).await,
             }
         };
-        InboxError::from_publish(within(limit, pin!(publish)).await)
+        InboxError::from_publish(lazy_timeout(limit, pin!(publish)).await)
     }
 }

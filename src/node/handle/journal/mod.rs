@@ -21,8 +21,8 @@ use crate::coord::nats::journal::JournalStream;
 use crate::node::base::log_panic;
 use crate::ring::Event;
 use crate::rpc::server::{Refusal, RequestObserver};
-use crate::service::Notes;
-use crate::types::{Chance, Clock, NodeName, PartitionId, RequestId, Time};
+use crate::service::JournalBuffer;
+use crate::types::{Clock, NodeName, PartitionId, RandomSource, RequestId, Time};
 use entry::{EntryBuilder, JournalDraft};
 
 /// Backoff range for failed writes.
@@ -41,7 +41,7 @@ pub(super) fn write_journal(
     ring: &Ring,
     stream: JournalStream,
     retention: Duration,
-    notes: Arc<Notes>,
+    notes: Arc<JournalBuffer>,
 ) -> CancellationToken {
     let parts = &ring.inner.parts;
     ring.inner.router.set_notes(Arc::clone(&notes));
@@ -75,7 +75,7 @@ pub(super) fn write_journal(
 struct Collector {
     ring: WeakRing,
     entries: EntryBuilder,
-    notes: Arc<Notes>,
+    notes: Arc<JournalBuffer>,
     queue: mpsc::Sender<(Time, JournalDraft)>,
     clock: Arc<dyn Clock>,
     missed: u64,
@@ -136,7 +136,7 @@ struct StreamWriter {
     stream: JournalStream,
     retention: Duration,
     clock: Arc<dyn Clock>,
-    rng: Chance,
+    rng: RandomSource,
 }
 
 /// A deduplication ID, the time of the event, and the entry. Retries reuse the ID, so the entry is stored once.
@@ -146,7 +146,7 @@ impl StreamWriter {
     async fn run(self, mut queued: mpsc::Receiver<(Time, JournalDraft)>) {
         let mut batch = Vec::new();
         while queued.recv_many(&mut batch, MAX_IN_FLIGHT).await > 0 {
-            let identified = batch.drain(..).map(|(at, draft)| (RequestId::draw(&self.rng).to_string(), at, draft));
+            let identified = batch.drain(..).map(|(at, draft)| (RequestId::generate(&self.rng).to_string(), at, draft));
             let (mut pending, mut pause) = (identified.collect(), MIN_BACKOFF);
             while let Err(reason) = self.write(&mut pending).await {
                 if pause == MIN_BACKOFF {
@@ -183,7 +183,7 @@ impl StreamWriter {
 }
 
 /// Records rejections as journal notes, and forwards every call to the inner observer.
-pub(super) struct JournalObserver(pub(super) Arc<dyn RequestObserver>, pub(super) Arc<Notes>);
+pub(super) struct JournalObserver(pub(super) Arc<dyn RequestObserver>, pub(super) Arc<JournalBuffer>);
 
 impl RequestObserver for JournalObserver {
     fn answered(&self, operation: &str, code: &str, elapsed: Duration) {
@@ -199,7 +199,7 @@ impl RequestObserver for JournalObserver {
     }
 
     fn refused(&self, operation: &str, partition: PartitionId, refusal: &Refusal) {
-        self.1.record_rejection((operation, partition), refusal.code(), &refusal.message());
+        self.1.record_rejection(operation, partition, refusal.code(), &refusal.message());
         self.0.refused(operation, partition, refusal);
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::members::{self, LiveMember, matches_plan_member};
 use super::reservations;
-use crate::coord::{KeptPlaces, Key, PlanMember, PlanRecord, Record, Revision, RingConfig};
+use crate::coord::{Key, PlanMember, PlanRecord, PlanReservation, Record, Revision, RingConfig};
 use crate::ring::event::Event;
 use crate::ring::io::Action;
 use crate::ring::machine::generation::fencing;
@@ -92,7 +92,7 @@ fn plan_inputs_unchanged(
     state: &MachineState,
     before: &PlanInputs,
     live: &[LiveMember<'_>],
-    kept: &[KeptPlaces],
+    kept: &[PlanReservation],
 ) -> bool {
     let PlanInputs { members: known, frozen, leases, claims_version, plan, config, kept: known_kept } = before;
     let current = state.view.leases.iter().map(|(name, seen)| (name, seen.record.incarnation, seen.record.state));
@@ -106,7 +106,7 @@ fn plan_inputs_unchanged(
         && current.eq(leases.iter().map(|(name, incarnation, lease_state)| (name, *incarnation, *lease_state)))
 }
 
-fn plan_inputs(state: &MachineState, members: &[PlanMember], kept: &[KeptPlaces]) -> PlanInputs {
+fn plan_inputs(state: &MachineState, members: &[PlanMember], kept: &[PlanReservation]) -> PlanInputs {
     let leases = state.view.leases.iter();
     PlanInputs {
         members: members.to_vec(),

@@ -8,19 +8,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::members::LiveMember;
-use crate::coord::{KeptPlaces, MemberState, PlanRecord};
+use crate::coord::{MemberState, PlanRecord, PlanReservation};
 use crate::ring::event::{Event, ReservationEnd};
 use crate::ring::machine::state::{Absence, Coordination, MachineState};
 use crate::ring::report::ReservationReport;
 use crate::ring::view::View;
 use crate::types::{NodeId, NodeName, PartitionId, Time};
 
-fn current_reservations(state: &MachineState) -> &[KeptPlaces] {
+fn current_reservations(state: &MachineState) -> &[PlanReservation] {
     state.current_plan().map_or(&[], |plan| &plan.kept)
 }
 
 /// Whether the node has returned (`true`) or is offline (`false`). `None` while it is still draining.
-fn has_returned(view: &View, reservation: &KeptPlaces) -> Option<bool> {
+fn has_returned(view: &View, reservation: &PlanReservation) -> Option<bool> {
     match view.plan_member(&reservation.id.node) {
         None => Some(false),
         Some(id) => (*id != reservation.id).then_some(true),
@@ -62,9 +62,9 @@ pub(super) fn note_absences(state: &mut MachineState) {
 
 /// The reservations that the next plan should include, if the planner finds them safe: current ones that have not
 /// ended, and new ones for members that have gone or are draining in order to return.
-pub(super) fn for_next_plan(state: &MachineState, live: &[LiveMember<'_>]) -> Vec<KeptPlaces> {
+pub(super) fn for_next_plan(state: &MachineState, live: &[LiveMember<'_>]) -> Vec<PlanReservation> {
     let Some(plan) = state.current_plan() else { return Vec::new() };
-    let mut reserved: BTreeMap<&NodeName, KeptPlaces> = BTreeMap::new();
+    let mut reserved: BTreeMap<&NodeName, PlanReservation> = BTreeMap::new();
     for reservation in plan.kept.iter().filter(|reservation| !has_reservation_ended(state, reservation)) {
         reserved.insert(&reservation.id.node, reservation.clone());
     }
@@ -84,19 +84,19 @@ pub(super) fn for_next_plan(state: &MachineState, live: &[LiveMember<'_>]) -> Ve
         reserved.remove(name);
         if !partitions.is_empty() {
             let (id, zone) = (member.id.clone(), member.zone.clone());
-            reserved.insert(name, KeptPlaces { id, zone, return_ms, partitions });
+            reserved.insert(name, PlanReservation { id, zone, return_ms, partitions });
         }
     }
     reserved.into_values().collect()
 }
 
-fn deadline(coordination: &Coordination, reservation: &KeptPlaces) -> Option<Time> {
+fn deadline(coordination: &Coordination, reservation: &PlanReservation) -> Option<Time> {
     let absence = coordination.absences.get(&reservation.id)?;
     Some(absence.since + Duration::from_millis(reservation.return_ms))
 }
 
 /// Whether the reservation has expired, or its node has returned and caught up on every partition.
-fn has_reservation_ended(state: &MachineState, reservation: &KeptPlaces) -> bool {
+fn has_reservation_ended(state: &MachineState, reservation: &PlanReservation) -> bool {
     // The node has announced itself and is about to be added to the plan.
     let is_joining = || state.coordination.joining.keys().any(|id| id.node == reservation.id.node);
     let expired = deadline(&state.coordination, reservation).is_some_and(|at| state.now >= at);
@@ -107,7 +107,7 @@ fn has_reservation_ended(state: &MachineState, reservation: &KeptPlaces) -> bool
     }
 }
 
-fn has_caught_up(state: &MachineState, reservation: &KeptPlaces) -> bool {
+fn has_caught_up(state: &MachineState, reservation: &PlanReservation) -> bool {
     let (Some(plan), Some(id)) = (state.current_plan(), state.view.plan_member(&reservation.id.node)) else {
         return true;
     };
@@ -125,7 +125,7 @@ pub(super) fn wakes(state: &MachineState) -> impl Iterator<Item = Time> {
 pub(crate) fn reports(state: &MachineState) -> Vec<ReservationReport> {
     let vacant =
         current_reservations(state).iter().filter(|reservation| has_returned(&state.view, reservation) != Some(true));
-    let report = |reservation: &KeptPlaces| ReservationReport {
+    let report = |reservation: &PlanReservation| ReservationReport {
         node: reservation.id.node.clone(),
         places: reservation.partitions.len(),
         remaining: deadline(&state.coordination, reservation)

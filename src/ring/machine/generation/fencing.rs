@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::coord::{Claim, Knew, Lease, LeaseState, PlanRecord, Resumed};
+use crate::coord::{Claim, Lease, LeaseState, PlanRecord, PriorKnowledge, RejoinInfo};
 use crate::ring::event::Event;
 use crate::ring::machine::state::MachineState;
 use crate::ring::settings::{Identity, PreviousMembership};
@@ -38,11 +38,14 @@ pub(crate) fn previous_membership(state: &MachineState) -> Option<PreviousMember
 
 /// What this node's lease records about its previous incarnation. `None` in a first generation or without
 /// replication.
-pub(crate) fn resumption_record(identity: &Identity) -> Option<Resumed> {
-    let knew =
-        |former: &PreviousMembership| Knew { generation: former.generation, plan: former.version, was: former.was };
+pub(crate) fn resumption_record(identity: &Identity) -> Option<RejoinInfo> {
+    let knew = |former: &PreviousMembership| PriorKnowledge {
+        generation: former.generation,
+        plan: former.version,
+        was: former.was,
+    };
     let generation = identity.generation;
-    let resumed = Resumed { generation, knew: identity.former.as_ref().map(knew) };
+    let resumed = RejoinInfo { generation, knew: identity.former.as_ref().map(knew) };
     (generation.has_former() && identity.replicates).then_some(resumed)
 }
 
@@ -97,7 +100,7 @@ fn missing_former_members(view: &View, identity: &Identity) -> Option<Vec<NodeNa
         let resumed = seen.record.resumed.filter(|resumed| resumed.generation == generation)?;
         Some((node, resumed.knew?))
     });
-    let rejoined: BTreeMap<&NodeName, Knew> = resumed.collect();
+    let rejoined: BTreeMap<&NodeName, PriorKnowledge> = resumed.collect();
     let newest = rejoined.values().map(|knew| (knew.generation, knew.plan)).max();
     let knew = identity.former.as_ref().map(|known| ((known.generation, known.version), known.members.clone()));
     // A joining node relies on the plan that other nodes have restored.

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use crate::coord::{CasError, Claim, ClaimState, Key, Record, Revision};
 use crate::ring::io::{Action, OpId};
 use crate::ring::machine::state::{MachineState, RestoreState, Wakes};
-use crate::ring::metadata_backup::{Remembered, claim_order, plan_order};
+use crate::ring::metadata_backup::{MetadataBackup, claim_order, plan_order};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
@@ -29,7 +29,7 @@ const OWNER_GRACE_LEASES: u32 = 3;
 const MAX_DELAY_LEASES: u32 = 3;
 
 /// Seeds the machine with the records that the previous incarnation remembered.
-pub(crate) fn seed(state: &mut MachineState, remembered: Remembered) {
+pub(crate) fn seed(state: &mut MachineState, remembered: MetadataBackup) {
     let next = Incarnation { start: 0, id: state.identity.incarnation_id };
     let (generation, partitions) = (state.identity.generation, state.identity.partitions);
     let known = remembered.for_next_incarnation(&state.identity.node, &next);

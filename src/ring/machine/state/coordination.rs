@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::coord::{KeptPlaces, LeaseState, PlanMember, PlanRecord, Revision, WatchScope};
+use crate::coord::{LeaseState, PlanMember, PlanRecord, PlanReservation, Revision, WatchScope};
 use crate::ring::io::OpId;
 use crate::types::{Incarnation, NodeId, NodeName, Time};
 
@@ -53,7 +53,7 @@ pub(crate) struct PlanInputs {
     pub(crate) claims_version: u64,
     pub(crate) plan: Option<Revision>,
     pub(crate) config: Option<Revision>,
-    pub(crate) kept: Vec<KeptPlaces>,
+    pub(crate) kept: Vec<PlanReservation>,
 }
 
 /// A plan write in flight.

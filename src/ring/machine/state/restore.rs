@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::coord::{Key, Record, Revision};
 use crate::ring::io::OpId;
-use crate::ring::metadata_backup::Remembered;
+use crate::ring::metadata_backup::MetadataBackup;
 use crate::types::Time;
 
 /// The remembered records, and those still to be restored.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RestoreState {
-    pub(crate) known: Remembered,
+    pub(crate) known: MetadataBackup,
     pub(crate) remaining: BTreeSet<Key>,
     pub(crate) writes: BTreeMap<OpId, Key>,
     pub(crate) retry_at: Time,

@@ -2,7 +2,7 @@
 //! passed. Also tests how claims from the previous generation are treated.
 
 use super::harness::{Harness, LEASE_MS, claim, id, lease, member, plan};
-use crate::coord::{ClaimState, Key, Knew, LeaseState, Record, Resumed};
+use crate::coord::{ClaimState, Key, LeaseState, PriorKnowledge, Record, RejoinInfo};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
 use crate::ring::settings::PreviousMembership;
@@ -20,8 +20,8 @@ fn knew(version: u64, members: &[NodeId]) -> Option<PreviousMembership> {
 /// The lease of `n2` in this generation.
 fn rejoined_lease(knew: Option<(u64, Incarnation)>) -> (Key, Record) {
     let (key, Record::Lease(mut of)) = lease("n2", 9, 1, LeaseState::Live) else { panic!("a lease") };
-    let knew = knew.map(|(plan, was)| Knew { generation: BEFORE, plan, was });
-    of.resumed = Some(Resumed { generation: Generation::new(2), knew });
+    let knew = knew.map(|(plan, was)| PriorKnowledge { generation: BEFORE, plan, was });
+    of.resumed = Some(RejoinInfo { generation: Generation::new(2), knew });
     (key, Record::Lease(of))
 }
 

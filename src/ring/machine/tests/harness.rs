@@ -17,7 +17,7 @@ use crate::ring::event::Event;
 use crate::ring::io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId};
 use crate::ring::machine::Machine;
 use crate::ring::machine::lifecycle::shutdown;
-use crate::ring::metadata_backup::Remembered;
+use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::settings::{Identity, PreviousMembership, Timing};
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionCount, PartitionId, Time};
 
@@ -151,8 +151,8 @@ impl Harness {
     }
 
     /// Gives the machine the records remembered by its previous incarnation.
-    pub(super) fn remember(&mut self, remembered: Remembered) {
-        self.machine = self.machine.clone().with_remembered(remembered);
+    pub(super) fn remember(&mut self, remembered: MetadataBackup) {
+        self.machine = self.machine.clone().with_backup(remembered);
     }
 
     /// The node's own lease, as last acknowledged.

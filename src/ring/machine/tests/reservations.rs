@@ -2,7 +2,7 @@
 
 use super::harness::{Harness, LEASE_MS, id, lease, member, name};
 use crate::coord::{
-    Claim, ClaimState, KeptPlaces, Key, LeaseState, MemberState, PlanMember, PlanRecord, Record, RingConfig,
+    Claim, ClaimState, Key, LeaseState, MemberState, PlanMember, PlanRecord, PlanReservation, Record, RingConfig,
 };
 use crate::ring::event::{Event, ReservationEnd};
 use crate::types::{Consistency, Epoch, Generation, NodeId, PartitionId};
@@ -89,7 +89,7 @@ fn assignments(plan: &PlanRecord, node: &str) -> Vec<PartitionId> {
 }
 
 fn reservations(plan: &PlanRecord) -> Vec<(&str, &[PartitionId])> {
-    plan.kept.iter().map(|KeptPlaces { id, partitions, .. }| (id.node.as_str(), &partitions[..])).collect()
+    plan.kept.iter().map(|PlanReservation { id, partitions, .. }| (id.node.as_str(), &partitions[..])).collect()
 }
 
 fn leaves(harness: &mut Harness, node: &str) {

@@ -5,7 +5,7 @@ use super::harness::{Harness, LEASE_MS, claim, id, name, plan};
 use crate::coord::{ClaimState, Key, Record};
 use crate::ring::io::Input;
 use crate::ring::machine::generation::restore;
-use crate::ring::metadata_backup::Remembered;
+use crate::ring::metadata_backup::MetadataBackup;
 use crate::types::{Generation, Incarnation, NodeId, PartitionId};
 use uuid::Uuid;
 
@@ -23,7 +23,7 @@ fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Ha
     before.feed(Input::RingSnapshot(seen));
     let mut harness = Harness::after_a_reset_with_replicas(None);
     harness.machine.state.identity.incarnation_id = own(0, 2).incarnation.id;
-    harness.remember(before.machine.remembered());
+    harness.remember(before.machine.backup());
     let stored = stored.into_iter().map(|record| harness.put(record)).collect();
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
     harness.feed(Input::RingSnapshot(stored));
@@ -77,7 +77,7 @@ fn a_live_members_claim_is_restored_after_three_leases_if_still_missing() {
 #[test]
 fn a_service_without_replication_has_nothing_to_restore() {
     let mut harness = Harness::after_a_reset(1);
-    harness.remember(Remembered::default());
+    harness.remember(MetadataBackup::default());
     assert!(restore::is_finished(&harness.machine.state));
     assert_eq!(harness.machine.waits(PartitionId::new(0)), None);
 }

@@ -20,7 +20,7 @@ use futures::Stream;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Source, Subscription};
-use crate::types::{Chance, Process};
+use crate::types::{Process, RandomSource};
 
 use delivery::DeliveryQueue;
 pub use delivery::{BusFaultCounts, BusFaults};
@@ -62,7 +62,7 @@ struct SwitchState {
     deliveries: DeliveryQueue,
     faults: BusFaults,
     fault_counts: BusFaultCounts,
-    rng: Chance,
+    rng: RandomSource,
 }
 
 /// Observes the messages published on a bus.
@@ -129,7 +129,7 @@ impl MemSwitch {
             deliveries: DeliveryQueue::default(),
             faults: BusFaults::default(),
             fault_counts: BusFaultCounts::default(),
-            rng: Chance::seeded(seed),
+            rng: RandomSource::seeded(seed),
         };
         let wake_delivery = tokio::sync::Notify::new();
         Self { shared: Arc::new(SwitchShared { state: Mutex::new(state), wake_delivery, process }) }

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use super::{HashMap, Port, pattern};
 use crate::rpc::wire::Message;
-use crate::types::Chance;
+use crate::types::RandomSource;
 
 /// Maximum number of subjects in the match cache.
 const MATCH_CACHE_MAX: usize = 1024;
@@ -134,7 +134,7 @@ impl SubscriptionTable {
     }
 
     /// Chooses the recipients of a message: every matching plain subscription, and one member of each queue group.
-    pub(super) fn choose(&mut self, subject: &str, rng: &Chance) -> Vec<Arc<Subscriber>> {
+    pub(super) fn choose(&mut self, subject: &str, rng: &RandomSource) -> Vec<Arc<Subscriber>> {
         if !self.match_cache.contains_key(subject) {
             if self.match_cache.len() >= MATCH_CACHE_MAX {
                 self.match_cache.clear();

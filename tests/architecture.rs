@@ -2,16 +2,21 @@
 //! used, and the conventions that every file follows.
 //!
 //! A "layer" is a top-level module: a directory or file directly below `src`. `MAY_USE` lists every allowed dependency.
+//! A "sub-layer" is a folder of a large layer, and `SUB_LAYERS` gives their order.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
-#[path = "common/source.rs"]
+#[path = "architecture/imports.rs"]
+mod imports;
+#[path = "architecture/source.rs"]
 mod source;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use imports::{ImportGraph, module_path};
 use nats_ring::types::guard::Guard;
-use source::{Source, blank_comments_and_literals};
+use source::{Source, SourcePath, blank_comments_and_literals};
 
 /// The allowed dependencies of each top-level module: other top-level modules, or paths within them.
 const MAY_USE: &[(&str, &[&str])] = &[
@@ -47,6 +52,23 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("testing", &["types", "coord", "service", "ring", "rpc", "node"]),
 ];
 
+/// The sub-layers of the large layers, lowest first. Each may use only earlier ones. `.` stands for the other files
+/// directly in the layer's folder.
+const SUB_LAYERS: &[(&str, &[&str])] = &[
+    ("connect", &["options", "link", "request", "connection", "listener", "pair", "."]),
+    ("rpc", &["wire", "trace", "transport", "routes", "server", "router", "."]),
+    (
+        "node",
+        &["events", "base", "handoff", "persistence", "replication", "membership", "ingress", "driver", "handle", "."],
+    ),
+    ("cache", &["model", "protocol", "storage", "engine", "client", "backing", "service", "."]),
+    ("cli", &["common", "serve", "data", "bench", "admin", "dev", "."]),
+];
+
+const MAX_FILES_PER_CYCLE: usize = 4;
+const MAX_FILES_PER_FOLDER: usize = 20;
+const MAX_FILES_PER_TYPE: usize = 3;
+
 /// Forbidden paths within an allowed module. The pure core may use records and revisions, but never a store.
 const EXCEPT: &[(&str, &[&str])] = &[("ring", &["coord::nats", "coord::mem", "coord::Store", "coord::*"])];
 
@@ -70,7 +92,7 @@ const NOT_IN_PURE: &[&str] = &[
 ];
 
 /// The only paths that may use `async_nats`: the two adapters and the connection setup.
-const NAMES_NATS: &[&str] = &["src/coord/nats", "src/rpc/nats", "src/connect"];
+const NAMES_NATS: &[&str] = &["src/coord/nats", "src/rpc/transport/nats", "src/connect"];
 
 const DOCUMENTS: &[&str] = &[
     "README.md",
@@ -130,16 +152,6 @@ fn rust_files(folder: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The module path of a source file: `src/a/b.rs` and `src/a/b/mod.rs` are `[a, b]`, `src/lib.rs` is `[]`.
-fn module_path(file: &Path) -> Vec<String> {
-    let mut parts: Vec<String> =
-        file.with_extension("").iter().skip(1).map(|part| part.to_string_lossy().into_owned()).collect();
-    if parts.last().is_some_and(|last| last == "mod") || parts == ["lib"] || parts == ["main"] {
-        parts.pop();
-    }
-    parts
-}
-
 fn listed(table: &[(&str, &'static [&'static str])], layer: &str) -> Option<&'static [&'static str]> {
     table.iter().find(|(name, _)| *name == layer).map(|(_, entries)| *entries)
 }
@@ -189,6 +201,39 @@ fn word_violations(file: &Path, text: &str) -> Vec<String> {
     wrong
 }
 
+/// The layer of a file, and its sub-layer's index in `SUB_LAYERS` (0 in a layer that has none).
+fn sub_layer_of(file: &Path) -> (String, usize) {
+    let mut modules = module_path(file).into_iter();
+    let layer = modules.next().unwrap_or_default();
+    let Some(order) = listed(SUB_LAYERS, &layer) else { return (layer, 0) };
+    let index_of = |name: &str| order.iter().position(|listed| *listed == name);
+    let is_in_root = file.iter().count() == 3;
+    let index = modules.next().and_then(|name| index_of(&name)).or(index_of(".").filter(|_| is_in_root));
+    (layer, index.unwrap_or_else(|| panic!("{}: its folder is not in SUB_LAYERS", file.display())))
+}
+
+/// Returns one message for each import from a later sub-layer.
+fn sub_layer_violations(graph: &ImportGraph) -> Vec<String> {
+    let upward = graph.imports().into_iter().filter(|import| {
+        let ((from_layer, from), (to_layer, to)) = (sub_layer_of(import.from), sub_layer_of(import.to));
+        from_layer == to_layer && from < to
+    });
+    upward
+        .map(|import| {
+            let (from, to, path) = (import.from.display(), import.to.display(), import.path);
+            format!("{from}:{}: {} is defined in a later sub-layer, in {to}", path.line, path.segments.join("::"))
+        })
+        .collect()
+}
+
+/// Returns one message for each type whose methods are in too many files, or outside the type's sub-layer.
+fn scattered_types(graph: &ImportGraph) -> Vec<String> {
+    let scattered = graph.method_files().into_iter().filter(|((home, _), files)| {
+        files.len() > MAX_FILES_PER_TYPE || files.iter().any(|file| sub_layer_of(file) != sub_layer_of(home))
+    });
+    scattered.map(|((home, name), files)| format!("{name} of {} has methods in {files:?}", home.display())).collect()
+}
+
 /// The source files of the library and binary. `#[cfg(test)]` modules are excluded because tests may cross layers.
 fn product_files() -> Vec<(PathBuf, String)> {
     let files: Vec<_> =
@@ -212,6 +257,43 @@ fn assert_none(wrong: &[String]) {
 fn each_module_uses_only_its_allowed_dependencies() {
     let wrong: Vec<String> = product_files().iter().flat_map(|(file, text)| layer_violations(file, text)).collect();
     assert_none(&wrong);
+}
+
+#[test]
+fn each_sub_layer_uses_only_earlier_ones() {
+    assert_none(&sub_layer_violations(&ImportGraph::new(&product_files())));
+}
+
+/// The tests of layers and sub-layers already confine each cycle to one sub-layer.
+#[test]
+fn no_import_cycle_has_more_than_four_files() {
+    let graph = ImportGraph::new(&product_files());
+    let large = graph.cycles().into_iter().filter(|cycle| cycle.len() > MAX_FILES_PER_CYCLE);
+    assert_none(&large.map(|cycle| format!("{cycle:?}")).collect::<Vec<_>>());
+}
+
+#[test]
+fn the_methods_of_a_type_are_in_at_most_three_files_of_its_sub_layer() {
+    assert_none(&scattered_types(&ImportGraph::new(&product_files())));
+}
+
+#[test]
+fn no_source_folder_has_more_than_twenty_files() {
+    let mut counts: BTreeMap<PathBuf, usize> = BTreeMap::new();
+    for file in rust_files("src") {
+        *counts.entry(file.parent().unwrap().to_owned()).or_default() += 1;
+    }
+    counts.retain(|_, count| *count > MAX_FILES_PER_FOLDER);
+    assert!(counts.is_empty(), "{counts:?}");
+}
+
+/// The import graph does not follow `*`, so a glob import would hide dependencies from the tests above.
+#[test]
+fn no_source_file_imports_a_module_of_the_crate_with_a_glob() {
+    let is_own = |path: &SourcePath| matches!(path.segments[0].as_str(), "crate" | "super" | "self");
+    let has_glob = |text: &str| Source::read(text).paths().iter().any(|path| path.name == "*" && is_own(path));
+    let files = product_files().into_iter().filter(|(_, text)| has_glob(text));
+    assert_none(&files.map(|(file, _)| file.display().to_string()).collect::<Vec<_>>());
 }
 
 #[test]
@@ -335,6 +417,44 @@ fn a_forbidden_dependency_is_detected_in_every_syntax() {
     assert_eq!(store, ["src/ring/machine.rs:1: 'ring' may not use crate::coord::Store"]);
     let unknown = layer_violations(Path::new("src/shortcut.rs"), "");
     assert!(unknown[0].contains("layer 'shortcut' is not in the table"), "{unknown:?}");
+}
+
+/// A small cache layer in which `model/key.rs` contains `planted`.
+fn graph_with(planted: &str) -> ImportGraph {
+    let files = [
+        ("src/lib.rs", "pub mod cache;"),
+        ("src/cache/mod.rs", "mod engine; mod model; pub use engine::{Store, run, Store as Old}; pub use model::Key;"),
+        ("src/cache/model/mod.rs", "mod key; pub use key::Key;"),
+        ("src/cache/model/key.rs", planted),
+        ("src/cache/engine/mod.rs", "mod run; mod store; pub use self::{run::run, store::Store};"),
+        ("src/cache/engine/run.rs", "pub fn run(store: super::Store) {}"),
+        ("src/cache/engine/store.rs", "use crate::cache::Key; pub struct Store(Key); impl Store {}"),
+    ];
+    ImportGraph::new(&files.map(|(file, text)| (PathBuf::from(file), text.to_owned())))
+}
+
+#[test]
+fn an_import_from_a_later_sub_layer_is_detected_through_re_exports() {
+    let clean = graph_with("use std::fmt; pub struct Key; impl fmt::Debug for Key {}");
+    assert!(sub_layer_violations(&clean).is_empty() && clean.cycles().is_empty());
+    for (planted, cycle_length) in [
+        ("use crate::cache::engine::Store;", 2),
+        ("use crate::cache::{model, Old as Renamed};", 2),
+        ("use super::super::Store;", 2),
+        ("use crate::cache::engine::{self}; fn f(store: engine::Store) {}", 2),
+        ("pub(crate) use crate::cache::Store; struct Key(Store);", 2),
+        ("fn f() { crate::cache::run(todo()) }", 3),
+    ] {
+        let graph = graph_with(planted);
+        assert_eq!(sub_layer_violations(&graph).len(), 1, "{planted}");
+        assert_eq!(graph.cycles().iter().map(|cycle| cycle.len()).collect::<Vec<_>>(), [cycle_length], "{planted}");
+    }
+}
+
+#[test]
+fn methods_outside_the_sub_layer_of_their_type_are_detected() {
+    assert_eq!(scattered_types(&graph_with("use crate::cache::Store; impl<T: Into<u8>> Store<T> {}")).len(), 1);
+    assert_eq!(scattered_types(&graph_with("use crate::cache::Store; impl Clone for Store {}")).len(), 0);
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! A minimal Rust source scanner for the tests that enforce the project's layering.
 //!
-//! It tokenises one file, skipping comments, literals and test modules, and extracts the paths relative to the crate
-//! root: `crate::a::{b, c::D}` yields `a::b` and `a::c::D`. Chains of `super` that reach the root count as `crate`.
+//! It tokenises one file, skipping comments, literals and test modules, and extracts its paths and `impl` blocks.
 #![allow(unreachable_pub)] // shared by tests as a module
 
 /// A word or punctuation mark, with its line number.
@@ -11,10 +10,24 @@ pub struct Token {
     pub line: usize,
 }
 
-/// A path from the crate's root.
+/// Where a path occurs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// In a private `use`.
+    Import,
+    /// In a `use` with any visibility.
+    ReExport,
+    /// In a type or an expression.
+    Inline,
+}
+
+/// A path in the source. A use tree such as `a::{b, c::D}` yields one path per leaf.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CratePath {
+pub struct SourcePath {
     pub segments: Vec<String>,
+    /// The name that a `use` binds: the last segment, or the name after `as`.
+    pub name: String,
+    pub role: Role,
     pub line: usize,
 }
 
@@ -38,66 +51,80 @@ impl Source {
     }
 
     /// All paths from the crate root. `module_depth` is the depth of the file's module (2 for `a/b.rs`).
-    pub fn crate_paths(&self, module_depth: usize) -> Vec<CratePath> {
+    pub fn crate_paths(&self, module_depth: usize) -> Vec<SourcePath> {
+        let from_root = |mut path: SourcePath| {
+            let ups = path.segments.iter().take_while(|segment| *segment == "super").count();
+            let prefix = if path.segments[0] == "crate" { 1 } else { ups };
+            let reaches_root = path.segments[0] == "crate" || (ups > 0 && ups >= module_depth);
+            path.segments.drain(..prefix);
+            (reaches_root && !path.segments.is_empty()).then_some(path)
+        };
+        self.paths().into_iter().filter_map(from_root).collect()
+    }
+
+    /// Every path of a `use` declaration, and every other path with at least two segments, as written.
+    pub fn paths(&self) -> Vec<SourcePath> {
         let mut found = Vec::new();
-        for at in 0..self.tokens.len() {
-            if let Some(start) = self.path_start(at, module_depth) {
-                self.expand(start, &[], &mut found);
+        let mut at = 0;
+        while at < self.tokens.len() {
+            let is_word = self.word(at).starts_with(|c: char| c.is_alphabetic() || c == '_');
+            if self.word(at) == "use" {
+                let is_public = at > 0 && matches!(self.word(at - 1), "pub" | ")");
+                at = self.expand(at + 1, &[], if is_public { Role::ReExport } else { Role::Import }, &mut found);
+            } else if is_word && self.word(at + 1) == "::" {
+                at = self.expand(at, &[], Role::Inline, &mut found);
+            } else {
+                at += 1;
             }
         }
         found
+    }
+
+    /// Whether `word` occurs outside `use` and `mod` declarations.
+    pub fn body_mentions(&self, word: &str) -> bool {
+        let mut in_declaration = false;
+        self.tokens.iter().any(|token| {
+            in_declaration = matches!(token.text.as_str(), "use" | "mod") || (in_declaration && token.text != ";");
+            !in_declaration && token.text == word
+        })
+    }
+
+    /// The names of the types that have an inherent `impl` block here.
+    pub fn inherent_impls(&self) -> Vec<&str> {
+        let starts_item = |at: usize| at == 0 || matches!(self.word(at - 1), "}" | ";" | "]");
+        let blocks = (0..self.tokens.len()).filter(|at| self.word(*at) == "impl" && starts_item(*at));
+        let skip_generics = |at| if self.word(at) == "<" { after_closing(&self.tokens, at, "<", ">") } else { at };
+        let names = blocks.map(|at| skip_generics(at + 1));
+        names.filter(|at| matches!(self.word(skip_generics(at + 1)), "{" | "where")).map(|at| self.word(at)).collect()
     }
 
     fn word(&self, at: usize) -> &str {
         self.tokens.get(at).map_or("", |t| t.text.as_str())
     }
 
-    /// If `crate::` or a `super::` chain that reaches the root starts at `at`, returns the index of the next token.
-    fn path_start(&self, at: usize, module_depth: usize) -> Option<usize> {
-        let begins = at == 0 || self.word(at - 1) != "::";
-        match self.word(at) {
-            "crate" if begins && self.word(at + 1) == "::" => Some(at + 2),
-            "super" if begins => {
-                let mut next = at;
-                let mut ups = 0;
-                while self.word(next) == "super" && self.word(next + 1) == "::" {
-                    next += 2;
-                    ups += 1;
-                }
-                (ups > 0 && ups >= module_depth).then_some(next)
-            }
-            _ => None,
-        }
-    }
-
-    /// Collects the paths of the use tree at `at`; returns where it ends.
-    fn expand(&self, mut at: usize, prefix: &[String], found: &mut Vec<CratePath>) -> usize {
+    /// Collects the paths of the use tree at `at`, and returns the index after it.
+    fn expand(&self, mut at: usize, prefix: &[String], role: Role, found: &mut Vec<SourcePath>) -> usize {
         let mut segments = prefix.to_vec();
-        loop {
-            if self.word(at) == "{" {
-                return self.expand_group(at + 1, &segments, found);
-            }
-            let Some(token) = self.tokens.get(at) else { return at };
-            segments.push(token.text.clone());
-            if self.word(at + 1) != "::" {
-                found.push(CratePath { segments, line: token.line });
-                return at + 1;
-            }
+        while self.word(at + 1) == "::" {
+            segments.push(self.word(at).to_owned());
             at += 2;
         }
-    }
-
-    fn expand_group(&self, mut at: usize, prefix: &[String], found: &mut Vec<CratePath>) -> usize {
-        while at < self.tokens.len() && self.word(at) != "}" {
-            at = self.expand(at, prefix, found);
-            while at < self.tokens.len() && !matches!(self.word(at), "," | "}") {
-                at += 1; // `as name`
+        if self.word(at) == "{" {
+            at += 1;
+            while at < self.tokens.len() && self.word(at) != "}" {
+                at = self.expand(at, &segments, role, found);
+                at += usize::from(self.word(at) == ",");
             }
-            if self.word(at) == "," {
-                at += 1;
-            }
+            return at + 1;
         }
-        at + 1
+        let Some(last) = self.tokens.get(at) else { return at };
+        if last.text != "self" || segments.is_empty() {
+            segments.push(last.text.clone());
+        }
+        let is_renamed = role != Role::Inline && self.word(at + 1) == "as";
+        let name = if is_renamed { self.word(at + 2) } else { &segments[segments.len() - 1] }.to_owned();
+        found.push(SourcePath { segments, name, role, line: last.line });
+        if is_renamed { at + 3 } else { at + 1 }
     }
 }
 
@@ -135,6 +162,9 @@ fn cut_test_modules(tokens: &mut Vec<Token>) -> Vec<String> {
             item = after_closing(tokens, item + 1, "[", "]");
         }
         let word = |i: usize| tokens.get(i).map_or("", |t| t.text.as_str());
+        if word(item) == "pub" {
+            item = if word(item + 1) == "(" { after_closing(tokens, item + 1, "(", ")") } else { item + 1 };
+        }
         let end = match (word(item), word(item + 2)) {
             ("mod", "{") => after_closing(tokens, item + 2, "{", "}"),
             ("mod", ";") => {

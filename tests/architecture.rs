@@ -367,6 +367,19 @@ fn files_named_in_the_architecture_page_exist() {
     assert!(missing.is_empty() && named.count() > 30, "{missing:?}");
 }
 
+#[test]
+fn the_architecture_page_shows_every_layer_and_the_order_of_sub_layers() {
+    let page = fs::read_to_string(root().join("docs/internals/architecture.md")).unwrap();
+    let diagram = page.split("```").nth(1).unwrap();
+    for (layer, _) in MAY_USE {
+        let shown = match listed(SUB_LAYERS, layer) {
+            Some(order) => format!(" {layer}: {}", order[..order.len() - 1].join(" < ")),
+            None => format!("  {layer}"),
+        };
+        assert!(diagram.replace('|', " ").contains(&shown), "the diagram lacks '{shown}'");
+    }
+}
+
 /// `make guards-table` writes the first three columns; seeds and tests are checked by `tests/sim`.
 #[test]
 fn the_table_of_guards_is_written_from_their_comments() {

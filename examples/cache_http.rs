@@ -75,27 +75,27 @@ async fn main() -> Result<(), BoxError> {
 
     // Serve the cache's API under /cache, next to the application's routes.
     let client = CacheClient::new(Arc::new(ring.clone()), limits);
-    let front = Arc::new(CacheNodeView { ring: ring.clone(), cache, metrics });
+    let view = Arc::new(CacheNodeView { ring: ring.clone(), cache, metrics });
     let app = axum::Router::new()
         .route("/square/{number}", get(square))
         .with_state(client.clone())
-        .nest("/cache", nats_ring::http::app(AppState::new(client, front, RequestLimits::default())));
+        .nest("/cache", nats_ring::http::app(AppState::new(client, view, RequestLimits::default())));
     ring.ready().await?;
     println!("listening on http://{address}");
 
     // Keep serving HTTP until the node has left. Requests for moved partitions are forwarded.
-    let leaving = ring.clone();
-    let ended = async move {
+    let running_node = ring.clone();
+    let shutdown_signal = async move {
         tokio::select! {
             _ = tokio::signal::ctrl_c() => println!("draining"),
-            _ = leaving.wait() => {}
+            _ = running_node.wait() => {}
         }
-        match leaving.shutdown().await {
+        match running_node.shutdown().await {
             Ok(()) => println!("drained"),
             Err(error) => println!("{error}"),
         }
     };
-    nats_ring::http::serve(listener, app, ConnectionLimits::default(), ended).await;
+    nats_ring::http::serve(listener, app, ConnectionLimits::default(), shutdown_signal).await;
     sweeper.abort();
     Ok(())
 }

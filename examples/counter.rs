@@ -62,7 +62,7 @@ impl Service for Counters {
         Ok(Bytes::from(count.to_string()))
     }
 
-    /// For plain clients: `<ring>.add`, `<ring>.get`.
+    /// The operations that any NATS client can call: `<ring>.add`, `<ring>.get`.
     fn operations(&self) -> Vec<&'static str> {
         vec!["add", "get"]
     }
@@ -74,7 +74,7 @@ impl Service for Counters {
 
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, _: Duration) -> Result<(), BoxError> {
         let counts = chunks.first().map_or(Ok(Counts::new()), |chunk| serde_json::from_slice(chunk))?;
-        self.with(grant.partition, |held| *held = counts);
+        self.with(grant.partition, |current| *current = counts);
         Ok(())
     }
 
@@ -114,26 +114,27 @@ async fn main() -> Result<(), BoxError> {
     let nats = std::env::args().nth(1).or_else(|| std::env::var("NATS_URL").ok());
     let nats = ConnectOptions::new([nats.unwrap_or_else(|| "nats://localhost:4222".to_owned())]);
     let nats = Connections::open(&nats).await?;
-    let (one, two) = tokio::try_join!(start(&nats, "node-1"), start(&nats, "node-2"))?;
-    let before = sum(&two).await?;
-    let mut acknowledged = increment(&one, 3).await?;
+    let (node_1, node_2) = tokio::try_join!(start(&nats, "node-1"), start(&nats, "node-2"))?;
+    let before = sum(&node_2).await?;
+    let mut acknowledged = increment(&node_1, 3).await?;
     println!("{acknowledged} increments from node-1");
 
     // Increment from two nodes concurrently, while one node joins and another leaves.
-    let three = tokio::spawn({
+    let node_3 = tokio::spawn({
         let nats = nats.clone();
         async move { start(&nats, "node-3").await }
     });
-    acknowledged += increment(&two, 10).await?;
-    let three = three.await??;
-    let (left, from_two, from_three) = tokio::join!(one.shutdown(), increment(&two, 10), increment(&three, 10));
-    left?;
-    acknowledged += from_two? + from_three?;
-    println!("node-3 joined, node-1 left; node-3 now owns {} partitions", three.owned_partitions().len());
+    acknowledged += increment(&node_2, 10).await?;
+    let node_3 = node_3.await??;
+    let (shutdown_result, from_node_2, from_node_3) =
+        tokio::join!(node_1.shutdown(), increment(&node_2, 10), increment(&node_3, 10));
+    shutdown_result?;
+    acknowledged += from_node_2? + from_node_3?;
+    println!("node-3 joined, node-1 left; node-3 now owns {} partitions", node_3.owned_partitions().len());
 
-    let counted = sum(&three).await? - before;
+    let counted = sum(&node_3).await? - before;
     println!("{acknowledged} increments acknowledged, {counted} counted");
-    two.shutdown().await?;
-    three.shutdown().await?;
+    node_2.shutdown().await?;
+    node_3.shutdown().await?;
     if counted == acknowledged { Ok(()) } else { Err("an increment was lost, or counted twice".into()) }
 }

@@ -25,8 +25,8 @@ use tokio::sync::{mpsc, oneshot};
 const RING: &str = "external-store";
 /// Shorter than the default of three seconds, to keep the example quick.
 const LEASE: Duration = Duration::from_secs(2);
-const LIMIT: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const SCHEMA: &str = "
     CREATE TABLE tokens (
@@ -37,7 +37,7 @@ const SCHEMA: &str = "
 ";
 
 /// Changes a row only if the token is admitted: it has a later generation or epoch, or is the token seen last.
-const ADMIT: &str = "
+const ADMIT_TOKEN: &str = "
     INSERT INTO tokens (partition, ring, generation, epoch, incarnation) VALUES (?1, ?2, ?3, ?4, ?5)
     ON CONFLICT (partition) DO UPDATE
     SET generation = excluded.generation, epoch = excluded.epoch, incarnation = excluded.incarnation
@@ -74,7 +74,7 @@ impl Store {
         let generation = i64::try_from(token.generation.get())?;
         let epoch = i64::try_from(token.epoch.get())?;
         let (ring, incarnation) = (token.ring.to_string(), token.incarnation.to_string());
-        let rows = transaction.execute(ADMIT, params![partition.get(), ring, generation, epoch, incarnation])?;
+        let rows = transaction.execute(ADMIT_TOKEN, params![partition.get(), ring, generation, epoch, incarnation])?;
         if rows == 0 {
             return Ok(false);
         }
@@ -121,7 +121,7 @@ impl Service for Accounts {
         }
         if let (Some(freeze), "set-slowly") = (&self.freeze, request.operation.as_str()) {
             // Blocks the only thread of this node's runtime, which stops all its tasks, including heartbeats.
-            let _ = freeze.lock().unwrap_or_else(PoisonError::into_inner).recv_timeout(LIMIT);
+            let _ = freeze.lock().unwrap_or_else(PoisonError::into_inner).recv_timeout(WAIT_TIMEOUT);
         }
         let key = String::from_utf8_lossy(&request.key).into_owned();
         let balance = String::from_utf8_lossy(&request.payload).into_owned();
@@ -143,7 +143,7 @@ async fn start(nats: ConnectOptions, name: &str, accounts: Accounts) -> Result<R
 }
 
 /// Starts a node with its own thread, runtime and connections, so that it can freeze independently.
-async fn start_apart(nats: ConnectOptions, accounts: Accounts) -> Result<Ring, BoxError> {
+async fn start_on_own_thread(nats: ConnectOptions, accounts: Accounts) -> Result<Ring, BoxError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (started, ring) = oneshot::channel();
     std::thread::spawn(move || {
@@ -162,25 +162,28 @@ async fn start_apart(nats: ConnectOptions, accounts: Accounts) -> Result<Ring, B
 }
 
 /// Waits until the partitions are balanced, and returns a key that `node` owns.
-async fn key_of(node: &Ring, other: &Ring) -> Result<String, BoxError> {
+async fn key_owned_by(node: &Ring, other: &Ring) -> Result<String, BoxError> {
     let half = usize::from(node.shape().partitions.get()) / 2;
-    let shared = async {
+    let balanced = async {
         while node.owned_partitions().len() != half || other.owned_partitions().len() != half {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         (1..).map(|number| format!("account:{number}")).find(|key| node.owns_key(key))
     };
-    let key = tokio::time::timeout(LIMIT, shared).await.map_err(|_| "the nodes did not share the partitions")?;
+    let key =
+        tokio::time::timeout(WAIT_TIMEOUT, balanced).await.map_err(|_| "the nodes did not share the partitions")?;
     key.ok_or_else(|| "no key found".into())
 }
 
 async fn until_owned_by(client: &RingClient, key: &str, node: &Ring) -> Result<(), BoxError> {
     let owned = async {
         while client.node_for(key).is_none_or(|owner| owner.node != *node.name()) {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    Ok(tokio::time::timeout(LIMIT, owned).await.map_err(|_| format!("{key} was not taken over within {LIMIT:?}"))?)
+    Ok(tokio::time::timeout(WAIT_TIMEOUT, owned)
+        .await
+        .map_err(|_| format!("{key} was not taken over within {WAIT_TIMEOUT:?}"))?)
 }
 
 #[tokio::main]
@@ -189,28 +192,28 @@ async fn main() -> Result<(), BoxError> {
     let nats = ConnectOptions::new([nats.unwrap_or_else(|| "nats://localhost:4222".to_owned())]);
     let store = Arc::new(Store::new()?);
     let (wake_up, freeze) = sync_channel(1);
-    let (outcomes, mut written) = mpsc::channel(16);
+    let (outcomes, mut outcome_receiver) = mpsc::channel(16);
     let accounts = |freeze| Accounts { store: Arc::clone(&store), freeze, outcomes: outcomes.clone() };
-    let one = start_apart(nats.clone(), accounts(Some(Mutex::new(freeze)))).await?;
-    let two = start(nats.clone(), "node-2", accounts(None)).await?;
+    let node_1 = start_on_own_thread(nats.clone(), accounts(Some(Mutex::new(freeze)))).await?;
+    let node_2 = start(nats.clone(), "node-2", accounts(None)).await?;
     let client = RingClient::connect(nats, RingName::new(RING)?).await?;
-    let key = key_of(&one, &two).await?;
+    let key = key_owned_by(&node_1, &node_2).await?;
 
     client.call(&key, "set", "100").await?;
-    println!("node-1: {}", written.recv().await.unwrap_or_default());
-    let slow = client.call(&key, "set-slowly", "50").timeout(LEASE).await;
-    let Err(unknown) = slow else { return Err("node-1 did not freeze".into()) };
-    println!("node-1 froze in the middle of the next write: {unknown}");
-    until_owned_by(&client, &key, &two).await?;
+    println!("node-1: {}", outcome_receiver.recv().await.unwrap_or_default());
+    let slow_write = client.call(&key, "set-slowly", "50").timeout(LEASE).await;
+    let Err(timed_out) = slow_write else { return Err("node-1 did not freeze".into()) };
+    println!("node-1 froze in the middle of the next write: {timed_out}");
+    until_owned_by(&client, &key, &node_2).await?;
     client.call(&key, "set", "200").await?;
-    println!("node-2 took over: {}", written.recv().await.unwrap_or_default());
+    println!("node-2 took over: {}", outcome_receiver.recv().await.unwrap_or_default());
     wake_up.send(())?;
-    let stale = written.recv().await.unwrap_or_default();
+    let stale = outcome_receiver.recv().await.unwrap_or_default();
     println!("node-1 resumed: {stale}");
     let balance = store.balance(&key)?.unwrap_or_default();
     println!("the balance is {balance}");
 
-    one.shutdown().await?;
-    two.shutdown().await?;
+    node_1.shutdown().await?;
+    node_2.shutdown().await?;
     if balance == "200" && stale.contains("REJECTED") { Ok(()) } else { Err("a stale write was accepted".into()) }
 }

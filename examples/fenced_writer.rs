@@ -50,35 +50,35 @@ struct FencedWriter {
     sink: String,
 }
 
-fn failed(error: impl std::fmt::Display) -> ServiceError {
+fn sink_error(error: impl std::fmt::Display) -> ServiceError {
     ServiceError::new("sink_failed", format!("sink failed: {error}"))
 }
 
 impl FencedWriter {
     /// Writes a value with the grant's token. Returns whether the sink accepted it.
     async fn write(&self, grant: &Grant, value: &Value) -> Result<bool, ServiceError> {
-        let mut sink = BufReader::new(TcpStream::connect(&self.sink).await.map_err(failed)?);
+        let mut sink = BufReader::new(TcpStream::connect(&self.sink).await.map_err(sink_error)?);
         if !grant.is_current() {
             return Err(ServiceError::new("not_owner", "this node no longer owns the partition"));
         }
-        say(&mut sink, &json!({ "ask": value })).await?;
-        let go = hear(&mut sink).await?;
+        send_line(&mut sink, &json!({ "ask": value })).await?;
+        let go = read_line(&mut sink).await?;
         if go != "go" {
-            return Err(failed(format!("unexpected response '{go}'")));
+            return Err(sink_error(format!("unexpected response '{go}'")));
         }
-        say(&mut sink, &json!({ "partition": grant.partition, "token": grant.token, "value": value })).await?;
-        let verdict: Value = serde_json::from_str(&hear(&mut sink).await?).map_err(failed)?;
+        send_line(&mut sink, &json!({ "partition": grant.partition, "token": grant.token, "value": value })).await?;
+        let verdict: Value = serde_json::from_str(&read_line(&mut sink).await?).map_err(sink_error)?;
         Ok(verdict["accepted"] == true)
     }
 }
 
-async fn say(sink: &mut BufReader<TcpStream>, line: &Value) -> Result<(), ServiceError> {
-    sink.write_all(format!("{line}\n").as_bytes()).await.map_err(failed)
+async fn send_line(sink: &mut BufReader<TcpStream>, line: &Value) -> Result<(), ServiceError> {
+    sink.write_all(format!("{line}\n").as_bytes()).await.map_err(sink_error)
 }
 
-async fn hear(sink: &mut BufReader<TcpStream>) -> Result<String, ServiceError> {
+async fn read_line(sink: &mut BufReader<TcpStream>) -> Result<String, ServiceError> {
     let mut line = String::new();
-    sink.read_line(&mut line).await.map_err(failed)?;
+    sink.read_line(&mut line).await.map_err(sink_error)?;
     Ok(line.trim_end().to_owned())
 }
 
@@ -96,7 +96,7 @@ impl Service for FencedWriter {
         let body: Value = serde_json::from_slice(&request.payload)
             .map_err(|error| ServiceError::new("bad_request", format!("write: expected JSON: {error}")))?;
         let written = tokio::time::timeout(SINK_TIMEOUT, self.write(grant, &body["value"])).await;
-        match written.map_err(|_| failed(format!("no response within {SINK_TIMEOUT:?}")))?? {
+        match written.map_err(|_| sink_error(format!("no response within {SINK_TIMEOUT:?}")))?? {
             true => Ok(json!({ "written": true, "epoch": grant.epoch() }).to_string().into()),
             false => Err(ServiceError::new("fenced", format!("the sink rejected token {}", grant.token))),
         }
@@ -114,7 +114,7 @@ async fn main() -> Result<(), BoxError> {
     let builder = NodeBuilder::new(ConnectOptions::new([nats]), ring, node).timing(Timing::for_lease(lease.into()));
     let running = builder.start(Arc::new(FencedWriter { sink })).await?;
     tokio::select! {
-        ended = running.wait() => ended?,
+        result = running.wait() => result?,
         _ = tokio::signal::ctrl_c() => running.shutdown().await?,
     }
     Ok(())

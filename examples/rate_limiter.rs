@@ -21,15 +21,15 @@ use nats_ring::cache::CacheClient;
 use nats_ring::types::Decimal;
 use nats_ring::{BoxError, Bytes, CacheNode, ConnectOptions, NodeBuilder, NodeName, RingName};
 
-const MOST: i64 = 5;
+const MAX_REQUESTS: i64 = 5;
 const WINDOW: Duration = Duration::from_secs(60);
 
-async fn limited(State(cache): State<CacheClient>, request: Request, next: Next) -> Response {
+async fn rate_limit(State(cache): State<CacheClient>, request: Request, next: Next) -> Response {
     let caller = request.headers().get("x-api-key").and_then(|key| key.to_str().ok()).unwrap_or("anonymous");
     // The counter expires a minute after the first request. Later requests do not extend its TTL.
-    let counted = cache.add(Bytes::from(format!("calls:{caller}")), Decimal::from(1), Some(WINDOW)).await;
-    match counted {
-        Ok(calls) if calls.value > Decimal::from(MOST) => {
+    let result = cache.add(Bytes::from(format!("calls:{caller}")), Decimal::from(1), Some(WINDOW)).await;
+    match result {
+        Ok(calls) if calls.value > Decimal::from(MAX_REQUESTS) => {
             (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, WINDOW.as_secs().to_string())], "too many requests\n")
                 .into_response()
         }
@@ -53,11 +53,11 @@ async fn main() -> Result<(), BoxError> {
     let node = CacheNode::start(NodeBuilder::new(nats, RingName::new("rate-limits")?, name), 16 << 20).await?;
 
     let app =
-        Router::new().route("/hello", get(|| async { "hello\n" })).layer(from_fn_with_state(node.cache(), limited));
+        Router::new().route("/hello", get(|| async { "hello\n" })).layer(from_fn_with_state(node.cache(), rate_limit));
     println!("listening on http://{address}");
-    let ended = async {
+    let shutdown_signal = async {
         let _ = tokio::signal::ctrl_c().await;
     };
-    axum::serve(listener, app).with_graceful_shutdown(ended).await?;
+    axum::serve(listener, app).with_graceful_shutdown(shutdown_signal).await?;
     Ok(node.shutdown().await?)
 }

@@ -44,8 +44,9 @@ async fn login(State(sessions): State<Sessions>, Path(user): Path<String>) -> Re
 }
 
 async fn visit(State(sessions): State<Sessions>, Path(id): Path<String>) -> Result<String, (StatusCode, String)> {
-    let counted = |session: Option<Session>| session.map(|session| Session { visits: session.visits + 1, ..session });
-    match sessions.update(&id, counted).await.map_err(unavailable)? {
+    let count_visit =
+        |session: Option<Session>| session.map(|session| Session { visits: session.visits + 1, ..session });
+    match sessions.update(&id, count_visit).await.map_err(unavailable)? {
         Some(Session { user, visits }) => Ok(format!("{user}, visit {visits}\n")),
         None => Err((StatusCode::UNAUTHORIZED, "log in first\n".to_owned())),
     }
@@ -66,10 +67,10 @@ async fn main() -> Result<(), BoxError> {
 
     let app = Router::new().route("/login/{user}", post(login)).route("/visit/{id}", get(visit)).with_state(sessions);
     println!("listening on http://{address}");
-    let ended = async {
+    let shutdown_signal = async {
         let _ = tokio::signal::ctrl_c().await;
     };
-    axum::serve(listener, app).with_graceful_shutdown(ended).await?;
+    axum::serve(listener, app).with_graceful_shutdown(shutdown_signal).await?;
     node.shutdown().await?;
     println!("drained");
     Ok(())

@@ -26,10 +26,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// How long a job takes.
-const JOB: Duration = Duration::from_millis(25);
+const JOB_DURATION: Duration = Duration::from_millis(25);
 const JOBS: usize = 600;
 const QUEUE_MAX: usize = 1000;
-const LIMIT: Duration = Duration::from_secs(60);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Where and at which epoch a job ran.
 #[derive(Clone, PartialEq, Eq)]
@@ -50,7 +50,7 @@ struct Ledger {
 #[derive(Default)]
 struct Queue {
     jobs: Mutex<VecDeque<String>>,
-    more: Notify,
+    job_added: Notify,
 }
 
 struct Worker {
@@ -65,7 +65,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Ledger {
-    fn enter(&self, job: String, run: Run) {
+    fn record(&self, job: String, run: Run) {
         locked(&self.runs).entry(job).or_default().push(run);
         self.changed.notify_one();
     }
@@ -85,18 +85,18 @@ impl Worker {
     /// Runs the partition's jobs until stopped. A stop takes effect only between jobs.
     async fn work(node: NodeName, ledger: Arc<Ledger>, queue: Arc<Queue>, grant: Grant, stop: CancellationToken) {
         loop {
-            let more = queue.more.notified();
+            let job_added = queue.job_added.notified();
             let job = if stop.is_cancelled() { None } else { locked(&queue.jobs).pop_front() };
             match job {
                 Some(job) => {
-                    tokio::time::sleep(JOB).await;
+                    tokio::time::sleep(JOB_DURATION).await;
                     if !grant.is_current() {
                         return; // Ownership was lost, and another node may have it by now.
                     }
-                    ledger.enter(job, Run { node: node.clone(), partition: grant.partition, epoch: grant.epoch() });
+                    ledger.record(job, Run { node: node.clone(), partition: grant.partition, epoch: grant.epoch() });
                 }
                 None => tokio::select! {
-                    () = more => {}
+                    () = job_added => {}
                     () = stop.cancelled() => return,
                 },
             }
@@ -117,9 +117,10 @@ impl Service for Worker {
 
     /// Returns only once no job of these partitions is running.
     async fn on_release(&self, grants: &[Grant], _: Release) -> Result<(), BoxError> {
-        let ending: Vec<_> = grants.iter().filter_map(|grant| locked(&self.running).remove(&grant.partition)).collect();
-        ending.iter().for_each(|(stop, _)| stop.cancel());
-        for (_, task) in ending {
+        let stopping: Vec<_> =
+            grants.iter().filter_map(|grant| locked(&self.running).remove(&grant.partition)).collect();
+        stopping.iter().for_each(|(stop, _)| stop.cancel());
+        for (_, task) in stopping {
             task.await?;
         }
         Ok(())
@@ -132,7 +133,7 @@ impl Service for Worker {
             return Err(ServiceError::new("overloaded", format!("the queue is full ({QUEUE_MAX} jobs)")));
         }
         jobs.push_back(String::from_utf8_lossy(&request.payload).into_owned());
-        queue.more.notify_one();
+        queue.job_added.notify_one();
         Ok(Bytes::from_static(b"queued"))
     }
 
@@ -193,18 +194,18 @@ async fn main() -> Result<(), BoxError> {
     let nats = ConnectOptions::new([nats.unwrap_or_else(|| "nats://localhost:4222".to_owned())]);
     let nats = Connections::open(&nats).await?;
     let ledger = Arc::new(Ledger::default());
-    let one = start(&nats, "node-1", &ledger).await?;
-    submit(&one, 0..JOBS / 2).await?;
+    let node_1 = start(&nats, "node-1", &ledger).await?;
+    submit(&node_1, 0..JOBS / 2).await?;
 
     // One node joins and another leaves while jobs are queued and running.
-    let two = start(&nats, "node-2", &ledger).await?;
-    submit(&two, JOBS / 2..JOBS).await?;
-    one.shutdown().await?;
+    let node_2 = start(&nats, "node-2", &ledger).await?;
+    submit(&node_2, JOBS / 2..JOBS).await?;
+    node_1.shutdown().await?;
     println!("node-1 has left");
 
-    let done = tokio::time::timeout(LIMIT, ledger.until_done(JOBS)).await;
+    let done = tokio::time::timeout(COMPLETION_TIMEOUT, ledger.until_done(JOBS)).await;
     done.map_err(|_| format!("only {} of {JOBS} jobs ran", locked(&ledger.runs).len()))?;
-    two.shutdown().await?;
+    node_2.shutdown().await?;
     println!("{JOBS} jobs, each once: {}", check(&ledger)?);
     Ok(())
 }

@@ -17,7 +17,7 @@ use nats_ring::types::BootClock;
 use nats_ring::{BoxError, Bytes, ConnectOptions, Connections, NodeBuilder, NodeName, Ring, RingName};
 
 const KEYS: usize = 500;
-const SHARE_LIMIT: Duration = Duration::from_secs(30);
+const BALANCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn start(nats: &Connections, name: &str) -> Result<Ring, BoxError> {
     let node = NodeName::new(name)?;
@@ -37,8 +37,8 @@ fn shares(ring: &Ring) -> BTreeMap<NodeName, usize> {
 }
 
 /// Waits until the partitions are balanced across `nodes` nodes, and describes the distribution.
-async fn evenly_shared(ring: &Ring, nodes: usize) -> Result<String, BoxError> {
-    let even = async {
+async fn wait_until_balanced(ring: &Ring, nodes: usize) -> Result<String, BoxError> {
+    let balanced = async {
         loop {
             let shares = shares(ring);
             let partitions = usize::from(ring.shape().partitions.get());
@@ -49,9 +49,9 @@ async fn evenly_shared(ring: &Ring, nodes: usize) -> Result<String, BoxError> {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    Ok(tokio::time::timeout(SHARE_LIMIT, even)
+    Ok(tokio::time::timeout(BALANCE_TIMEOUT, balanced)
         .await
-        .map_err(|_| format!("partitions were not balanced across {nodes} nodes within {SHARE_LIMIT:?}"))?)
+        .map_err(|_| format!("partitions were not balanced across {nodes} nodes within {BALANCE_TIMEOUT:?}"))?)
 }
 
 #[tokio::main]
@@ -59,30 +59,30 @@ async fn main() -> Result<(), BoxError> {
     let nats = std::env::args().nth(1).or_else(|| std::env::var("NATS_URL").ok());
     let nats = ConnectOptions::new([nats.unwrap_or_else(|| "nats://localhost:4222".to_owned())]);
     let nats = Connections::open(&nats).await?;
-    let one = start(&nats, "node-1").await?;
-    let two = start(&nats, "node-2").await?;
-    let three = start(&nats, "node-3").await?;
-    println!("partitions: {}", evenly_shared(&three, 3).await?);
+    let node_1 = start(&nats, "node-1").await?;
+    let node_2 = start(&nats, "node-2").await?;
+    let node_3 = start(&nats, "node-3").await?;
+    println!("partitions: {}", wait_until_balanced(&node_3, 3).await?);
 
     let limits = Limits::within_payload(nats.max_payload());
-    let cache = CacheClient::new(Arc::new(one.clone()), limits);
+    let cache = CacheClient::new(Arc::new(node_1.clone()), limits);
     for number in 0..KEYS {
         cache.set(format!("key-{number}").into(), Bytes::from(number.to_string()), None).await?;
     }
     println!("{KEYS} keys set through node-1");
 
     // Node-2 hands off its entries before it leaves.
-    two.shutdown().await?;
-    println!("node-2 has left; partitions: {}", evenly_shared(&three, 2).await?);
+    node_2.shutdown().await?;
+    println!("node-2 has left; partitions: {}", wait_until_balanced(&node_3, 2).await?);
 
-    let cache = CacheClient::new(Arc::new(three.clone()), limits);
+    let cache = CacheClient::new(Arc::new(node_3.clone()), limits);
     let mut found = 0;
     for number in 0..KEYS {
         let entry = cache.get(format!("key-{number}").into()).await?.found;
         found += usize::from(entry.is_some_and(|entry| entry.value == number.to_string()));
     }
     println!("{found} of {KEYS} keys found through node-3");
-    one.shutdown().await?;
-    three.shutdown().await?;
+    node_1.shutdown().await?;
+    node_3.shutdown().await?;
     if found == KEYS { Ok(()) } else { Err("a key was lost".into()) }
 }

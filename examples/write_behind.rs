@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 struct Tables {
     views: BTreeMap<String, i64>,
     /// For each partition, the owner that may write and the last version written.
-    turns: BTreeMap<PartitionId, (WriteFence, Version)>,
+    fences: BTreeMap<PartitionId, (WriteFence, Version)>,
     queries: usize,
     transactions: usize,
 }
@@ -37,27 +37,28 @@ impl Database {
 
 #[async_trait]
 impl Writer for Database {
-    async fn begin(&self, turn: WriteFence) -> Result<Version, WriteError> {
+    async fn begin(&self, fence: WriteFence) -> Result<Version, WriteError> {
         let mut tables = self.0.lock().await;
-        let (current, written) = tables.turns.entry(turn.partition).or_insert((turn, Version::default()));
-        if current.ring != turn.ring {
+        let (current, written) = tables.fences.entry(fence.partition).or_insert((fence, Version::default()));
+        if current.ring != fence.ring {
             return Err(WriteError::Foreign("another ring writes to this table".to_owned()));
         }
-        if current.epoch > turn.epoch {
+        if current.epoch > fence.epoch {
+            // A later owner has already begun to write.
             return Err(WriteError::Over);
         }
-        *current = turn;
+        *current = fence;
         Ok(*written)
     }
 
-    async fn write(&self, turn: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
-        let typed = |(number, write): (usize, &Written)| {
+    async fn write(&self, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
+        let parse = |(number, write): (usize, &Written)| {
             write.json::<i64>().map_err(|error| WriteError::Refused { number, reason: error.to_string() })
         };
-        let values = writes.iter().enumerate().map(typed).collect::<Result<Vec<_>, _>>()?;
+        let values = writes.iter().enumerate().map(parse).collect::<Result<Vec<_>, _>>()?;
         let mut tables = self.0.lock().await;
         // Reject an owner that stalled and was replaced meanwhile.
-        if tables.turns.get(&turn.partition).is_none_or(|(current, _)| *current != turn) {
+        if tables.fences.get(&fence.partition).is_none_or(|(current, _)| *current != fence) {
             return Err(WriteError::Over);
         }
         for (write, value) in writes.iter().zip(values) {
@@ -66,7 +67,7 @@ impl Writer for Database {
                 Some(views) => tables.views.insert(key, views),
                 None => tables.views.remove(&key),
             };
-            tables.turns.insert(turn.partition, (turn, write.version));
+            tables.fences.insert(fence.partition, (fence, write.version));
         }
         tables.transactions += 1;
         Ok(())

@@ -1,4 +1,7 @@
 //! Reads the bucket through watches, because a lagging JetStream replica may serve a get.
+//!
+//! Start at `RingBucket::read_and_watch`. It opens two watches, one on the ring's records and one on all leases, and
+//! applies their initial snapshots to a `BucketView`.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -31,52 +34,54 @@ impl RingBucket {
     /// Runs `work` under the command timeout.
     async fn run_with_timeout<T>(
         &self,
-        what: &str,
+        operation: &str,
         work: impl Future<Output = Result<T, AdminError>>,
     ) -> Result<T, AdminError> {
         let limit = self.timeout;
-        let timed_out = |_| AdminError::Timeout { what: what.to_owned(), limit };
+        let timed_out = |_| AdminError::Timeout { what: operation.to_owned(), limit };
         tokio::time::timeout(limit, work).await.map_err(timed_out)?
     }
 
     /// Reads the current state.
     pub(super) async fn read(&self) -> Result<BucketView, AdminError> {
-        Ok(self.follow().await?.0)
+        let (view, _) = self.read_and_watch().await?;
+        Ok(view)
     }
 
     /// Reads the current state and returns it with a stream of later changes.
-    pub(super) async fn follow(&self) -> Result<(BucketView, BucketChanges), AdminError> {
+    pub(super) async fn read_and_watch(&self) -> Result<(BucketView, BucketChanges), AdminError> {
         self.run_with_timeout("reading the ring's metadata", async {
-            let mut state = BucketView::default();
-            let ring = self.start_watch(WatchScope::Ring, &mut state).await?;
-            let leases = self.start_watch(WatchScope::AllLeases, &mut state).await?;
-            if state.meta.is_none() && !state.unreadable.contains_key("meta") {
+            let mut view = BucketView::default();
+            let ring = self.start_watch(WatchScope::Ring, &mut view).await?;
+            let leases = self.start_watch(WatchScope::AllLeases, &mut view).await?;
+            if view.meta.is_none() && !view.unreadable.contains_key("meta") {
                 return Err(AdminError::NoRing {
                     ring: self.ring.clone(),
                     bucket: bucket_name(&self.ring),
                     what: "is empty",
                 });
             }
-            if let Some(reason) = state.unreadable.get("meta") {
+            if let Some(reason) = view.unreadable.get("meta") {
                 return Err(AdminError::Unreadable { key: "meta".to_owned(), reason: reason.clone() });
             }
-            Ok((state, merge_by_revision(ring, leases)))
+            Ok((view, merge_by_revision(ring, leases)))
         })
         .await
     }
 
-    async fn start_watch(&self, scope: WatchScope, state: &mut BucketView) -> Result<WatchStream, AdminError> {
-        let failed = |reason: String| AdminError::Store(reason);
-        let mut items = self.store.watch(scope).await.map_err(|error| failed(error.to_string()))?;
+    /// Opens a watch, and applies its items to `view` up to and including the initial snapshot.
+    async fn start_watch(&self, scope: WatchScope, view: &mut BucketView) -> Result<WatchStream, AdminError> {
+        let store_error = |reason: String| AdminError::Store(reason);
+        let mut changes = self.store.watch(scope).await.map_err(|error| store_error(error.to_string()))?;
         loop {
-            match items.next().await {
+            match changes.next().await {
                 Some(WatchItem::Snapshot(entries)) => {
-                    entries.iter().for_each(|entry| _ = state.apply(entry));
-                    return Ok(items);
+                    entries.iter().for_each(|entry| _ = view.apply(entry));
+                    return Ok(changes);
                 }
-                Some(WatchItem::Change(entry)) => _ = state.apply(&entry),
+                Some(WatchItem::Change(entry)) => _ = view.apply(&entry),
                 Some(WatchItem::Gap(_)) => {}
-                Some(WatchItem::Reset(reason)) => return Err(failed(reason)),
+                Some(WatchItem::Reset(reason)) => return Err(store_error(reason)),
                 None => return Err(watch_closed()),
             }
         }
@@ -84,14 +89,14 @@ impl RingBucket {
 
     /// Watches until every live lease has been renewed or `limit` passes. Nodes that did not renew are suspects if
     /// `limit` is at least half their lease.
-    pub(super) async fn observe(&self, limit: Duration) -> Result<(BucketView, LeaseObservation), AdminError> {
-        let (mut state, mut items) = self.follow().await?;
+    pub(super) async fn observe_leases(&self, limit: Duration) -> Result<(BucketView, LeaseObservation), AdminError> {
+        let (mut view, mut changes) = self.read_and_watch().await?;
         let mut renewed = BTreeSet::new();
-        let watching = tokio::time::timeout(limit, async {
-            while not_renewed(&state, &renewed).next().is_some() {
-                let Some(item) = items.next().await else { return Err(watch_closed()) };
-                for entry in entries(item)? {
-                    if state.apply(&entry)
+        let await_renewals = tokio::time::timeout(limit, async {
+            while not_renewed(&view, &renewed).next().is_some() {
+                let Some(item) = changes.next().await else { return Err(watch_closed()) };
+                for entry in into_entries(item)? {
+                    if view.apply(&entry)
                         && let Some(node) = entry.key.strip_prefix("lease.").and_then(|name| NodeName::new(name).ok())
                     {
                         renewed.insert(node);
@@ -100,15 +105,15 @@ impl RingBucket {
             }
             Ok(())
         });
-        if let Ok(Err(error)) = watching.await {
+        if let Ok(Err(error)) = await_renewals.await {
             return Err(error);
         }
-        let long_enough = |node: &NodeName| {
-            state.leases.get(node).is_some_and(|lease| limit >= Duration::from_millis(lease.lease_ms) / 2)
+        let was_watched_long_enough = |node: &NodeName| {
+            view.leases.get(node).is_some_and(|lease| limit >= Duration::from_millis(lease.lease_ms) / 2)
         };
-        let (suspects, too_short): (BTreeSet<NodeName>, BTreeSet<NodeName>) =
-            not_renewed(&state, &renewed).partition(|node| long_enough(node));
-        Ok((state, LeaseObservation { suspects, conclusive: too_short.is_empty() }))
+        let (suspects, undecided): (BTreeSet<NodeName>, BTreeSet<NodeName>) =
+            not_renewed(&view, &renewed).partition(|node| was_watched_long_enough(node));
+        Ok((view, LeaseObservation { suspects, conclusive: undecided.is_empty() }))
     }
 }
 
@@ -121,8 +126,8 @@ pub(super) struct LeaseObservation {
     pub(super) conclusive: bool,
 }
 
-fn not_renewed<'a>(state: &'a BucketView, renewed: &'a BTreeSet<NodeName>) -> impl Iterator<Item = NodeName> + 'a {
-    let live = state.leases.iter().filter(|(_, lease)| lease.state == LeaseState::Live);
+fn not_renewed<'a>(view: &'a BucketView, renewed: &'a BTreeSet<NodeName>) -> impl Iterator<Item = NodeName> + 'a {
+    let live = view.leases.iter().filter(|(_, lease)| lease.state == LeaseState::Live);
     live.map(|(node, _)| node.clone()).filter(|node| !renewed.contains(node))
 }
 
@@ -131,11 +136,15 @@ fn not_renewed<'a>(state: &'a BucketView, renewed: &'a BTreeSet<NodeName>) -> im
 fn merge_by_revision(first: WatchStream, second: WatchStream) -> BucketChanges {
     let (mut first, mut second) = (first.peekable(), second.peekable());
     futures::stream::poll_fn(move |context| {
-        let ahead = |item: Poll<Option<&WatchItem>>| item.map(|item| item.map(revision_of));
-        let (one, two) =
-            (ahead(Pin::new(&mut first).poll_peek(context)), ahead(Pin::new(&mut second).poll_peek(context)));
-        let take_first = match (one, two) {
-            (Poll::Ready(Some(one)), Poll::Ready(Some(two))) => one <= two,
+        let next_revision = |item: Poll<Option<&WatchItem>>| item.map(|item| item.map(revision_of));
+        let (first_revision, second_revision) = (
+            next_revision(Pin::new(&mut first).poll_peek(context)),
+            next_revision(Pin::new(&mut second).poll_peek(context)),
+        );
+        let take_first = match (first_revision, second_revision) {
+            (Poll::Ready(Some(first_revision)), Poll::Ready(Some(second_revision))) => {
+                first_revision <= second_revision
+            }
             (Poll::Ready(_), _) => true,
             (Poll::Pending, Poll::Ready(_)) => false,
             (Poll::Pending, Poll::Pending) => return Poll::Pending,
@@ -150,7 +159,7 @@ fn revision_of(item: &WatchItem) -> Revision {
 }
 
 /// Extracts the entries of a watch item. A bucket reset is an error.
-pub(super) fn entries(item: WatchItem) -> Result<Vec<Entry>, AdminError> {
+pub(super) fn into_entries(item: WatchItem) -> Result<Vec<Entry>, AdminError> {
     match item {
         WatchItem::Snapshot(entries) => Ok(entries),
         WatchItem::Change(entry) => Ok(vec![entry]),

@@ -23,6 +23,7 @@ pub(super) struct BucketView {
     pub(super) config_revision: Revision,
     /// Keys that failed to decode, with the error.
     pub(super) unreadable: BTreeMap<String, String>,
+    /// The latest revision applied for each key.
     revisions: BTreeMap<String, Revision>,
 }
 
@@ -30,16 +31,16 @@ impl BucketView {
     /// Applies an entry. Returns `false` if the entry is not newer than the known one, or if this version does not know
     /// the key.
     pub(super) fn apply(&mut self, entry: &Entry) -> bool {
-        let known = self.revisions.get(&entry.key).copied().unwrap_or(Revision::NONE);
-        let Some(key) = Key::parse(&entry.key).filter(|_| entry.revision > known) else { return false };
+        let known_revision = self.revisions.get(&entry.key).copied().unwrap_or(Revision::NONE);
+        let Some(key) = Key::parse(&entry.key).filter(|_| entry.revision > known_revision) else { return false };
         self.revisions.insert(entry.key.clone(), entry.revision);
         let Some(value) = &entry.value else {
-            self.deleted(&key);
+            self.apply_deletion(&key);
             return true;
         };
         self.unreadable.remove(&entry.key);
         match Record::decode(&key, value) {
-            Ok(record) => self.put(key, record, entry.revision),
+            Ok(record) => self.insert_record(key, record, entry.revision),
             Err(error) => {
                 self.unreadable.insert(entry.key.clone(), error.to_string());
             }
@@ -47,7 +48,7 @@ impl BucketView {
         true
     }
 
-    fn put(&mut self, key: Key, record: Record, revision: Revision) {
+    fn insert_record(&mut self, key: Key, record: Record, revision: Revision) {
         match (key, record) {
             (_, Record::Meta(meta)) => self.meta = Some(meta),
             (_, Record::Plan(plan)) => self.plan = Some(plan),
@@ -66,7 +67,7 @@ impl BucketView {
 
     /// Only operators delete keys, and absence proves nothing, so the last known record is retained. The exception is
     /// `config`, which the next change recreates.
-    fn deleted(&mut self, key: &Key) {
+    fn apply_deletion(&mut self, key: &Key) {
         if *key == Key::Config {
             (self.config, self.config_revision) = (None, Revision::NONE);
             self.unreadable.remove(&key.text());
@@ -74,7 +75,7 @@ impl BucketView {
     }
 
     /// The configuration that the coordinator uses: the latest `config` record if it is readable, otherwise the plan's.
-    pub(super) fn config_in_force(&self) -> RingConfig {
+    pub(super) fn effective_config(&self) -> RingConfig {
         match (&self.config, &self.plan) {
             (Some(Ok(config)), _) => config.known(),
             (_, Some(plan)) => plan.config.clone(),
@@ -94,18 +95,18 @@ impl BucketView {
     }
 
     /// The incarnation that holds the name's live lease.
-    pub(super) fn live(&self, node: &NodeName) -> Option<NodeId> {
+    pub(super) fn live_incarnation(&self, node: &NodeName) -> Option<NodeId> {
         let lease = self.leases.get(node).filter(|lease| lease.state == LeaseState::Live)?;
         Some(NodeId { node: node.clone(), incarnation: lease.incarnation })
     }
 
     /// Live members, oldest first.
     pub(super) fn live_members(&self) -> Vec<PlanMember> {
-        let announced = self.members.iter().filter(|(node, member)| {
-            let live = self.live(node).is_some_and(|id| id.incarnation == member.incarnation);
-            live && member.state != MemberState::Left
+        let current = self.members.iter().filter(|(node, member)| {
+            let is_live = self.live_incarnation(node).is_some_and(|id| id.incarnation == member.incarnation);
+            is_live && member.state != MemberState::Left
         });
-        let mut live: Vec<PlanMember> = announced.map(|(node, member)| PlanMember::announced(node, member)).collect();
+        let mut live: Vec<PlanMember> = current.map(|(node, member)| PlanMember::announced(node, member)).collect();
         live.sort_by_key(|member| member.since);
         live
     }
@@ -125,17 +126,17 @@ impl BucketView {
     }
 
     /// The owner named by the partition's claim, unless the claim is released.
-    pub(super) fn holder(&self, partition: PartitionId) -> Option<&NodeId> {
+    pub(super) fn owner(&self, partition: PartitionId) -> Option<&NodeId> {
         self.claims.get(&partition).and_then(Claim::holder)
     }
 
     /// How many partitions this incarnation owns.
-    pub(super) fn owned(&self, id: &NodeId) -> usize {
+    pub(super) fn owned_count(&self, id: &NodeId) -> usize {
         self.claims.values().filter(|claim| claim.holder() == Some(id)).count()
     }
 
     /// The planned owner.
-    pub(super) fn planned(&self, partition: PartitionId) -> Option<&NodeName> {
+    pub(super) fn planned_owner(&self, partition: PartitionId) -> Option<&NodeName> {
         self.plan.as_ref()?.rows.get(partition.index())?.first()
     }
 

@@ -31,13 +31,13 @@ pub(super) enum ConfigUpdate<'a> {
 
 impl ConfigUpdate<'_> {
     /// Rejects unknown nodes and partitions, except that entries already in `config` can always be removed.
-    fn check(&self, state: &BucketView, config: &RingConfig) -> Result<(), AdminError> {
+    fn check(&self, view: &BucketView, config: &RingConfig) -> Result<(), AdminError> {
         let node = match self {
             Self::Cordon(node) | Self::Pin(_, node) => Some(*node),
             Self::Uncordon(node) if !config.cordoned.contains(*node) => Some(*node),
             _ => None,
         };
-        let known = state.known_nodes();
+        let known = view.known_nodes();
         if let Some(node) = node.filter(|node| !known.contains(node)) {
             return Err(AdminError::UnknownNode { node: node.clone(), known });
         }
@@ -46,7 +46,7 @@ impl ConfigUpdate<'_> {
             Self::Unpin(partition) if !config.pins.contains_key(partition) => Some(*partition),
             _ => None,
         };
-        let partitions = state.partitions();
+        let partitions = view.partitions();
         match partition.filter(|partition| !partitions.contains(*partition)) {
             Some(partition) => Err(AdminError::UnknownPartition { partition, partitions }),
             None => Ok(()),
@@ -65,7 +65,7 @@ impl ConfigUpdate<'_> {
             Self::Replicas(replicas) => config.replicas = Some(replicas),
             Self::Consistency(consistency) => config.consistency = consistency,
             Self::OnLoss(on_loss) => config.on_loss = on_loss,
-            Self::ReadFrom(from) => config.read_from = from,
+            Self::ReadFrom(preference) => config.read_from = preference,
             Self::DefaultTtl { ttl, sliding } => {
                 config.sliding = sliding;
                 config.default_ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1));
@@ -74,20 +74,20 @@ impl ConfigUpdate<'_> {
     }
 
     /// Caveats for the operator about the change's effect.
-    fn notes(&self, state: &BucketView, config: &RingConfig) -> Vec<String> {
+    fn notes(&self, view: &BucketView, config: &RingConfig) -> Vec<String> {
         let mut notes = Vec::new();
         if let Self::Pin(partition, node) = *self {
-            notes.extend(ineffective_pin_warning(state, partition, node));
+            notes.extend(ineffective_pin_warning(view, partition, node));
         }
         if config.paused && matches!(self, Self::Uncordon(_) | Self::Unpin(_)) {
             notes.push("rebalancing is paused: this change moves no partitions until you resume".to_owned());
         }
         if matches!(self, Self::Replicas(_) | Self::Consistency(_)) {
-            notes.extend(capacity_warnings(state, config));
+            notes.extend(capacity_warnings(view, config));
         }
-        let members = state.live_members();
-        let mut staying = members.iter().filter(|member| !member.draining);
-        if matches!(self, Self::Cordon(_)) && staying.all(|member| config.cordoned.contains(&member.id.node)) {
+        let members = view.live_members();
+        let mut not_draining = members.iter().filter(|member| !member.draining);
+        if matches!(self, Self::Cordon(_)) && not_draining.all(|member| config.cordoned.contains(&member.id.node)) {
             notes.push(
                 "every live node is cordoned: partitions without an owner are still assigned to these nodes".to_owned(),
             );
@@ -105,11 +105,11 @@ pub(super) async fn update_config(bucket: &RingBucket, update: ConfigUpdate<'_>)
             return error;
         }
         // A write without a response may have been applied, whatever failed after it.
-        let later = match error {
+        let retry_failure = match error {
             AdminError::Contended { .. } | AdminError::Timeout { .. } => String::new(),
             error => format!(" (the retry failed: {error})"),
         };
-        let what = format!("outcome unknown: the ring's settings may have been changed{later}; the update");
+        let what = format!("outcome unknown: the ring's settings may have been changed{retry_failure}; the update");
         AdminError::Timeout { what, limit: bucket.timeout }
     })
 }
@@ -121,16 +121,16 @@ async fn write_config(
     maybe_applied: &mut bool,
 ) -> Result<ConfigChange, AdminError> {
     for _ in 0..ATTEMPTS_MAX {
-        let state = bucket.read().await?;
-        let current = editable(&state)?;
-        update.check(&state, &current)?;
+        let view = bucket.read().await?;
+        let current = editable_config(&view)?;
+        update.check(&view, &current)?;
         let mut updated = current.clone();
         update.apply(&mut updated);
         // If the value already matches after a write with no response, that write was applied.
         let mut changed = *maybe_applied;
         if updated != current {
             let value = Record::Config(Ok(updated.clone())).encode();
-            match bucket.store.cas(&Key::Config.text(), state.config_revision, value, bucket.timeout).await {
+            match bucket.store.cas(&Key::Config.text(), view.config_revision, value, bucket.timeout).await {
                 Ok(_) => changed = true,
                 Err(CasError::Conflict) => continue,
                 Err(CasError::Unknown(_)) => {
@@ -143,37 +143,39 @@ async fn write_config(
             }
         }
         let config = ConfigView::from(&updated);
-        return Ok(ConfigChange { changed, config, notes: update.notes(&state, &updated) });
+        return Ok(ConfigChange { changed, config, notes: update.notes(&view, &updated) });
     }
     Err(AdminError::Contended { key: Key::Config.text(), tries: ATTEMPTS_MAX })
 }
 
 /// Warns if the members cannot provide the configured replication or consistency.
-fn capacity_warnings(state: &BucketView, config: &RingConfig) -> Vec<String> {
-    let members = state.live_members();
-    let older = members.iter().find(|member| !member.replicates).map(|member| &member.id.node);
-    if let Some(older) = older {
-        return vec![format!("replication is off while '{older}' runs a version or service that does not support it")];
+fn capacity_warnings(view: &BucketView, config: &RingConfig) -> Vec<String> {
+    let members = view.live_members();
+    let unsupported_node = members.iter().find(|member| !member.replicates).map(|member| &member.id.node);
+    if let Some(unsupported_node) = unsupported_node {
+        return vec![format!(
+            "replication is off while '{unsupported_node}' runs a version or service that does not support it"
+        )];
     }
-    let (nodes, factor) = (members.iter().filter(|member| !member.draining).count(), config.factor().get());
+    let (node_count, factor) = (members.iter().filter(|member| !member.draining).count(), config.factor().get());
     let mut notes = Vec::new();
-    if nodes < factor {
-        notes.push(format!("too few nodes: partitions have {nodes} of {factor} replicas until more nodes join"));
+    if node_count < factor {
+        notes.push(format!("too few nodes: partitions have {node_count} of {factor} replicas until more nodes join"));
     }
     let needed = config.consistency.replicas_needed(factor);
-    if nodes < needed {
+    if node_count < needed {
         let level = config.consistency;
         notes.push(format!(
-            "{level} needs {needed} replicas but only {nodes} can be assigned: requests at this level are rejected \
-             until more nodes join"
+            "{level} needs {needed} replicas but only {node_count} can be assigned: requests at this level are \
+             rejected until more nodes join"
         ));
     }
     notes
 }
 
 /// The configuration to modify, including fields that only other versions know.
-fn editable(state: &BucketView) -> Result<RingConfig, AdminError> {
-    match &state.config {
+fn editable_config(view: &BucketView) -> Result<RingConfig, AdminError> {
+    match &view.config {
         Some(Ok(config)) => Ok(config.clone()),
         Some(Err(reason)) => Err(AdminError::Unreadable {
             key: Key::Config.text(),
@@ -181,7 +183,7 @@ fn editable(state: &BucketView) -> Result<RingConfig, AdminError> {
                 "{reason}; fix the value, or delete the key to restore the configuration of the current plan"
             ),
         }),
-        None => Ok(state.config_in_force()),
+        None => Ok(view.effective_config()),
     }
 }
 
@@ -198,7 +200,7 @@ mod tests {
     use crate::types::{Generation, KeyHash, PartitionCount, RingName};
 
     /// The error code of `pause` if its first write meets the fault `first` and all others `later`.
-    async fn code_after(first: Fault, later: Fault) -> &'static str {
+    async fn pause_error_code(first: Fault, later: Fault) -> &'static str {
         let store = MemStore::new(1);
         let (partitions, key_hash) = (PartitionCount::DEFAULT, KeyHash::default());
         let meta =
@@ -214,9 +216,9 @@ mod tests {
     #[tokio::test]
     async fn every_failure_after_a_write_without_a_response_is_an_unknown_outcome() {
         for later in [Fault::NotSent, Fault::Conflict, Fault::TimeoutLost] {
-            assert_eq!(code_after(Fault::TimeoutLate, later).await, "timeout", "{later:?}");
+            assert_eq!(pause_error_code(Fault::TimeoutLate, later).await, "timeout", "{later:?}");
         }
-        assert_eq!(code_after(Fault::Conflict, Fault::NotSent).await, "store");
-        assert_eq!(code_after(Fault::Conflict, Fault::Conflict).await, "contended");
+        assert_eq!(pause_error_code(Fault::Conflict, Fault::NotSent).await, "store");
+        assert_eq!(pause_error_code(Fault::Conflict, Fault::Conflict).await, "contended");
     }
 }

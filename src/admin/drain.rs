@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use tokio::time::Instant;
 
-use super::bucket::{BucketChanges, RingBucket, entries, watch_closed};
+use super::bucket::{BucketChanges, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
 use super::preview::{live_node, stranded_by};
@@ -20,7 +20,7 @@ use crate::types::{NodeId, NodeName, RingName};
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const ACK_ATTEMPTS: u32 = 3;
 /// Upper bound on the watch time. A node ends its drain after a minute at the latest.
-const LIMIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const WATCH_LIMIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Asks `node` to drain, and returns its progress once it has acknowledged.
 #[allow(clippy::disallowed_methods)] // This deadline only bounds a wait; no protocol decision depends on it.
@@ -31,34 +31,34 @@ pub(super) async fn start(
     options: DrainOptions,
 ) -> Result<DrainSteps, AdminError> {
     // Start watching before the request is sent, so that no change is missed.
-    let (state, items) = bucket.follow().await?;
-    let id = live_node(&state, node)?;
-    let owned = state.owned(&id);
-    let stranded = stranded_by(&state, &id)?;
+    let (view, changes) = bucket.read_and_watch().await?;
+    let id = live_node(&view, node)?;
+    let owned = view.owned_count(&id);
+    let stranded = stranded_by(&view, &id)?;
     if !options.force && !stranded.is_empty() {
         return Err(AdminError::NobodyElse { node: node.clone(), owned, stranded });
     }
     let response = request_drain(bus, &bucket.ring, &id, &DrainRequest { for_good: options.for_good }).await?;
-    let first = DrainStep::Acknowledged { node: response.node, start: response.start, partitions: owned };
-    let limit = options.limit.min(LIMIT_MAX);
+    let acknowledged = DrainStep::Acknowledged { node: response.node, start: response.start, partitions: owned };
+    let limit = options.limit.min(WATCH_LIMIT_MAX);
     let deadline = Instant::now() + limit;
     let tracker = DrainTracker {
         bucket: bucket.clone(),
         id,
-        state,
-        items,
-        total: owned,
+        view,
+        changes,
+        initially_owned: owned,
         last_reported: owned,
         deadline,
         limit,
-        reread: false,
+        has_reread: false,
         finished: false,
     };
-    let rest = futures::stream::unfold(tracker, |mut tracker| async move {
+    let later_steps = futures::stream::unfold(tracker, |mut tracker| async move {
         let step = tracker.next().await?;
         Some((step, tracker))
     });
-    Ok(futures::stream::once(std::future::ready(Ok(first))).chain(rest).boxed())
+    Ok(futures::stream::once(std::future::ready(Ok(acknowledged))).chain(later_steps).boxed())
 }
 
 async fn request_drain(
@@ -84,14 +84,15 @@ async fn request_drain(
 struct DrainTracker {
     bucket: RingBucket,
     id: NodeId,
-    state: BucketView,
-    items: BucketChanges,
-    total: usize,
+    view: BucketView,
+    changes: BucketChanges,
+    initially_owned: usize,
+    /// The number of partitions that the node owned at the previous step.
     last_reported: usize,
     deadline: Instant,
     limit: Duration,
     /// Whether the bucket was read again after the node's lease ended.
-    reread: bool,
+    has_reread: bool,
     finished: bool,
 }
 
@@ -104,8 +105,8 @@ impl DrainTracker {
         let step = match tokio::time::timeout_at(deadline, self.step()).await {
             Ok(step) => step,
             Err(_) => {
-                let left = self.state.owned(&self.id);
-                Err(AdminError::DrainSlow { node: self.id.node.clone(), left, limit: self.limit })
+                let still_owned = self.view.owned_count(&self.id);
+                Err(AdminError::DrainSlow { node: self.id.node.clone(), left: still_owned, limit: self.limit })
             }
         };
         self.finished = !matches!(step, Ok(DrainStep::Progress { .. }));
@@ -114,39 +115,39 @@ impl DrainTracker {
 
     async fn step(&mut self) -> Result<DrainStep, AdminError> {
         loop {
-            let left = self.state.owned(&self.id);
-            if left != self.last_reported {
-                self.last_reported = left;
-                return Ok(DrainStep::Progress { left, of: self.total });
+            let still_owned = self.view.owned_count(&self.id);
+            if still_owned != self.last_reported {
+                self.last_reported = still_owned;
+                return Ok(DrainStep::Progress { left: still_owned, of: self.initially_owned });
             }
-            if let Some(end) = self.end(left) {
+            if let Some(outcome) = self.outcome(still_owned) {
                 // Changes to different keys are unordered: the lease may appear to end before the last claim moves.
-                if left > 0 && !std::mem::replace(&mut self.reread, true) {
-                    self.state = self.bucket.read().await?;
+                if still_owned > 0 && !std::mem::replace(&mut self.has_reread, true) {
+                    self.view = self.bucket.read().await?;
                     continue;
                 }
-                return end;
+                return outcome;
             }
-            let item = self.items.next().await.ok_or_else(watch_closed)?;
-            for entry in entries(item)? {
-                self.state.apply(&entry);
+            let item = self.changes.next().await.ok_or_else(watch_closed)?;
+            for entry in into_entries(item)? {
+                self.view.apply(&entry);
             }
         }
     }
 
     /// Returns the outcome if the drain has ended. The bucket keeps only the latest lease record, so a restart hides
     /// how the previous incarnation ended.
-    fn end(&self, left: usize) -> Option<Result<DrainStep, AdminError>> {
+    fn outcome(&self, still_owned: usize) -> Option<Result<DrainStep, AdminError>> {
         let node = self.id.node.clone();
-        let lease = self.state.leases.get(&node)?;
-        let broken = |how| Some(Err(AdminError::DrainBroken { node: node.clone(), how }));
+        let lease = self.view.leases.get(&node)?;
+        let failed = |cause| Some(Err(AdminError::DrainBroken { node: node.clone(), how: cause }));
         match lease.state {
-            _ if lease.incarnation != self.id.incarnation && left > 0 => broken("restarted"),
+            _ if lease.incarnation != self.id.incarnation && still_owned > 0 => failed("restarted"),
             _ if lease.incarnation != self.id.incarnation => Some(Ok(DrainStep::Left { node })),
             LeaseState::Live => None,
-            LeaseState::Left if left > 0 => broken("stopped before it had finished"),
+            LeaseState::Left if still_owned > 0 => failed("stopped before it had finished"),
             LeaseState::Left => Some(Ok(DrainStep::Left { node })),
-            LeaseState::Evicted => broken("evicted"),
+            LeaseState::Evicted => failed("evicted"),
         }
     }
 }
@@ -190,7 +191,7 @@ mod tests {
 
     /// Returns the steps of a drain of `a`, the only partition's owner, when the watch reports just the end of its
     /// lease. The bucket already names `current_owner` as the owner.
-    async fn lease_seen_to_end(current_owner: NodeId) -> Vec<Result<DrainStep, AdminError>> {
+    async fn steps_after_lease_ends(current_owner: NodeId) -> Vec<Result<DrainStep, AdminError>> {
         let a = id("a");
         let store = MemStore::new(1);
         for (key, record) in [meta(), claim(current_owner, 2), lease(&a, LeaseState::Left)] {
@@ -201,25 +202,25 @@ mod tests {
             store: Arc::new(store),
             timeout: Duration::from_secs(10),
         };
-        let mut state = BucketView::default();
+        let mut view = BucketView::default();
         for ((key, record), revision) in [(meta(), 1), (claim(a.clone(), 1), 2), (lease(&a, LeaseState::Live), 3)] {
-            state.apply(&entry(key, record, revision));
+            view.apply(&entry(key, record, revision));
         }
         let (key, record) = lease(&a, LeaseState::Left);
         let left = WatchItem::Change(entry(key, record, 9));
-        let items = futures::stream::iter([left]).chain(futures::stream::pending()).boxed();
+        let changes = futures::stream::iter([left]).chain(futures::stream::pending()).boxed();
         let limit = Duration::from_secs(20);
         let deadline = Instant::now() + limit;
         let mut tracker = DrainTracker {
             bucket,
             id: a,
-            state,
-            items,
-            total: 1,
+            view,
+            changes,
+            initially_owned: 1,
             last_reported: 1,
             deadline,
             limit,
-            reread: false,
+            has_reread: false,
             finished: false,
         };
         let mut steps = Vec::new();
@@ -232,9 +233,9 @@ mod tests {
     #[tokio::test]
     async fn drain_succeeds_if_lease_end_is_observed_before_last_handoff() {
         let node = NodeName::new("a").unwrap();
-        let moved = lease_seen_to_end(id("b")).await;
+        let moved = steps_after_lease_ends(id("b")).await;
         assert_eq!(moved, [Ok(DrainStep::Progress { left: 0, of: 1 }), Ok(DrainStep::Left { node: node.clone() })]);
         let how = "stopped before it had finished";
-        assert_eq!(lease_seen_to_end(id("a")).await, [Err(AdminError::DrainBroken { node, how })]);
+        assert_eq!(steps_after_lease_ends(id("a")).await, [Err(AdminError::DrainBroken { node, how })]);
     }
 }

@@ -6,6 +6,18 @@ use crate::connect::ConnectError;
 use crate::types::{NodeName, PartitionCount, PartitionId, RingName};
 
 /// Why an operator's command failed.
+///
+/// ```no_run
+/// use nats_ring::admin::AdminError;
+///
+/// # async fn example(admin: nats_ring::admin::Admin, node: nats_ring::NodeName) -> Result<(), nats_ring::BoxError> {
+/// match admin.cordon(&node).await {
+///     Ok(_) => println!("cordoned"),
+///     Err(AdminError::UnknownNode { known, .. }) => println!("choose one of {known:?}"),
+///     Err(error) => println!("{}: {error}", error.code()),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdminError {
     /// No such ring on this NATS.
@@ -17,13 +29,13 @@ pub enum AdminError {
         ring: RingName,
         /// Name of the ring's bucket.
         bucket: String,
-        /// `does not exist`, or `is empty`.
+        /// The state of the bucket: `does not exist` or `is empty`.
         what: &'static str,
     },
     /// A NATS or JetStream operation failed.
     #[error("cannot use the ring's bucket: {0}")]
     Store(String),
-    /// An operation timed out.
+    /// An operation timed out. If it was a configuration change, it may have been applied.
     #[error("{what} timed out after {limit:?}: retry, or check JetStream with 'nats stream ls -a'")]
     Timeout {
         /// The operation.
@@ -48,7 +60,7 @@ pub enum AdminError {
         tries: u32,
     },
     /// The ring has no record of the node.
-    #[error("there is no node '{node}' in this ring; known nodes: {}", names(known))]
+    #[error("there is no node '{node}' in this ring; known nodes: {}", join_names(known))]
     UnknownNode {
         /// The requested name.
         node: NodeName,
@@ -109,15 +121,15 @@ pub enum AdminError {
     DrainBroken {
         /// Node name.
         node: NodeName,
-        /// `evicted`, `restarted` or `stopped before it had finished`.
+        /// The cause: `evicted`, `restarted` or `stopped before it had finished`.
         how: &'static str,
     },
-    /// The watch timed out; the drain continues.
+    /// The drain did not finish within [`DrainOptions::limit`](super::DrainOptions::limit). It continues.
     #[error("node '{node}' still owns {left} partitions after {limit:?}; the drain continues")]
     DrainSlow {
         /// Node name.
         node: NodeName,
-        /// How many it still owns.
+        /// Number of partitions that it still owns.
         left: usize,
         /// How long it was watched.
         limit: Duration,
@@ -162,7 +174,7 @@ impl AdminError {
     }
 }
 
-fn names(known: &[NodeName]) -> String {
+fn join_names(known: &[NodeName]) -> String {
     let known: Vec<&str> = known.iter().map(NodeName::as_str).collect();
     if known.is_empty() { "none yet".to_owned() } else { known.join(", ") }
 }

@@ -14,12 +14,12 @@ use crate::types::{NodeId, NodeName, PartitionId};
 
 /// Streams the ring's future changes.
 pub(super) async fn watch(bucket: &RingBucket) -> Result<RingEvents, AdminError> {
-    let (state, items) = bucket.follow().await?;
+    let (view, changes) = bucket.read_and_watch().await?;
     let watching = RingEvent::Watching {
-        plan_version: state.plan.as_ref().map_or(0, |plan| plan.version),
-        members: members(state.plan.as_ref()),
+        plan_version: view.plan.as_ref().map_or(0, |plan| plan.version),
+        members: member_names(view.plan.as_ref()),
     };
-    let source = RingEventSource { state, items, pending: VecDeque::from([watching]), finished: false };
+    let source = RingEventSource { view, changes, pending: VecDeque::from([watching]), finished: false };
     let events = futures::stream::unfold(source, |mut source| async move {
         let event = source.next().await?;
         Some((event, source))
@@ -28,8 +28,8 @@ pub(super) async fn watch(bucket: &RingBucket) -> Result<RingEvents, AdminError>
 }
 
 struct RingEventSource {
-    state: BucketView,
-    items: BucketChanges,
+    view: BucketView,
+    changes: BucketChanges,
     pending: VecDeque<RingEvent>,
     finished: bool,
 }
@@ -43,7 +43,7 @@ impl RingEventSource {
             if self.finished {
                 return None;
             }
-            let entries = match self.items.next().await {
+            let entries = match self.changes.next().await {
                 Some(WatchItem::Snapshot(entries)) => entries,
                 Some(WatchItem::Change(entry)) => vec![entry],
                 Some(WatchItem::Gap(_)) => Vec::new(),
@@ -54,88 +54,92 @@ impl RingEventSource {
                 None => return None,
             };
             for entry in entries {
-                self.pending.extend(apply_entry(&mut self.state, &entry));
+                self.pending.extend(apply_entry(&mut self.view, &entry));
             }
         }
     }
 }
 
-/// Applies `entry` to `state` and returns the resulting events.
-fn apply_entry(state: &mut BucketView, entry: &Entry) -> Vec<RingEvent> {
+/// Applies `entry` to `view` and returns the resulting events.
+fn apply_entry(view: &mut BucketView, entry: &Entry) -> Vec<RingEvent> {
     let Some(key) = Key::parse(&entry.key) else { return Vec::new() };
-    let unreadable = state.unreadable.get(&entry.key).cloned();
-    let config = state.config_in_force();
-    let (plan, lease, member, claim) = match &key {
-        Key::Plan => (state.plan.clone(), None, None, None),
-        Key::Lease(node) => (None, state.leases.get(node).cloned(), None, None),
-        Key::Member(node) => (None, None, state.members.get(node).cloned(), None),
-        Key::Own(partition) => (None, None, None, state.claims.get(partition).cloned()),
+    // The values from before the change. Only the record that `key` names is cloned.
+    let old_error = view.unreadable.get(&entry.key).cloned();
+    let old_config = view.effective_config();
+    let (old_plan, old_lease, old_member, old_claim) = match &key {
+        Key::Plan => (view.plan.clone(), None, None, None),
+        Key::Lease(node) => (None, view.leases.get(node).cloned(), None, None),
+        Key::Member(node) => (None, None, view.members.get(node).cloned(), None),
+        Key::Own(partition) => (None, None, None, view.claims.get(partition).cloned()),
         Key::Meta | Key::Config => (None, None, None, None),
     };
-    if !state.apply(entry) {
+    if !view.apply(entry) {
         return Vec::new();
     }
-    if let Some(reason) = state.unreadable.get(&entry.key).filter(|reason| unreadable.as_ref() != Some(reason)) {
+    if let Some(reason) = view.unreadable.get(&entry.key).filter(|reason| old_error.as_ref() != Some(reason)) {
         return vec![RingEvent::Unreadable { key: entry.key.clone(), reason: reason.clone() }];
     }
     match key {
-        Key::Plan => plan_events(state, plan.as_ref()),
-        Key::Config if state.config_in_force() != config => {
-            vec![RingEvent::ConfigChanged { config: ConfigView::from(&state.config_in_force()) }]
+        Key::Plan => plan_events(view, old_plan.as_ref()),
+        Key::Config if view.effective_config() != old_config => {
+            vec![RingEvent::ConfigChanged { config: ConfigView::from(&view.effective_config()) }]
         }
         Key::Lease(node) => {
-            let Some(now) = state.leases.get(&node) else { return Vec::new() };
-            let same = lease.is_some_and(|lease| lease.incarnation == now.incarnation && lease.state == now.state);
-            let start = now.incarnation.start;
-            match now.state {
-                _ if same => Vec::new(),
+            let Some(current) = view.leases.get(&node) else { return Vec::new() };
+            let is_unchanged =
+                old_lease.is_some_and(|old| old.incarnation == current.incarnation && old.state == current.state);
+            let start = current.incarnation.start;
+            match current.state {
+                _ if is_unchanged => Vec::new(),
                 LeaseState::Live => vec![RingEvent::MemberStarted { node, start }],
                 LeaseState::Left => vec![RingEvent::MemberLeft { node, start }],
                 LeaseState::Evicted => vec![RingEvent::MemberEvicted { node, start }],
             }
         }
         Key::Member(node) => {
-            let Some(now) = state.members.get(&node) else { return Vec::new() };
-            let known = member.is_some_and(|m| m.incarnation == now.incarnation && m.state == now.state);
-            let drains = now.state == MemberState::Draining && !known;
-            let start = now.incarnation.start;
-            drains.then_some(RingEvent::MemberDraining { node, start }).into_iter().collect()
+            let Some(current) = view.members.get(&node) else { return Vec::new() };
+            let is_unchanged =
+                old_member.is_some_and(|old| old.incarnation == current.incarnation && old.state == current.state);
+            let started_draining = current.state == MemberState::Draining && !is_unchanged;
+            let start = current.incarnation.start;
+            started_draining.then_some(RingEvent::MemberDraining { node, start }).into_iter().collect()
         }
-        Key::Own(partition) => claim_event(state, partition, claim.as_ref()).into_iter().collect(),
+        Key::Own(partition) => claim_event(view, partition, old_claim.as_ref()).into_iter().collect(),
         Key::Meta | Key::Config => Vec::new(),
     }
 }
 
-fn plan_events(state: &BucketView, before: Option<&PlanRecord>) -> Vec<RingEvent> {
-    let Some(plan) = &state.plan else { return Vec::new() };
-    let known = |id: &NodeId| before.is_some_and(|before| before.members.iter().any(|member| member.id == *id));
-    let joined = plan.members.iter().filter(|member| !known(&member.id));
+fn plan_events(view: &BucketView, old_plan: Option<&PlanRecord>) -> Vec<RingEvent> {
+    let Some(plan) = &view.plan else { return Vec::new() };
+    let was_member =
+        |id: &NodeId| old_plan.is_some_and(|old_plan| old_plan.members.iter().any(|member| member.id == *id));
+    let joined = plan.members.iter().filter(|member| !was_member(&member.id));
     let mut events: Vec<RingEvent> = joined
         .map(|member| RingEvent::MemberJoined { node: member.id.node.clone(), start: member.id.incarnation.start })
         .collect();
     events.push(RingEvent::PlanWritten {
         version: plan.version,
         author: plan.author.node.clone(),
-        members: members(Some(plan)),
-        moves: pending_moves(state).len(),
+        members: member_names(Some(plan)),
+        moves: pending_moves(view).len(),
     });
     events
 }
 
-fn claim_event(state: &BucketView, partition: PartitionId, before: Option<&Claim>) -> Option<RingEvent> {
-    let now = state.claims.get(&partition)?;
-    let epoch = now.epoch;
-    match now.holder() {
-        Some(owner) if before.is_some_and(|b| b.epoch == epoch && b.holder() == Some(owner)) => None,
+fn claim_event(view: &BucketView, partition: PartitionId, old_claim: Option<&Claim>) -> Option<RingEvent> {
+    let claim = view.claims.get(&partition)?;
+    let epoch = claim.epoch;
+    match claim.holder() {
+        Some(owner) if old_claim.is_some_and(|old| old.epoch == epoch && old.holder() == Some(owner)) => None,
         Some(owner) => {
-            let from = before.and_then(Claim::holder).map(|id| id.node.clone());
+            let from = old_claim.and_then(Claim::holder).map(|id| id.node.clone());
             Some(RingEvent::PartitionOwned { partition, from, to: owner.node.clone(), epoch })
         }
-        None if before.is_some_and(|before| before.holder().is_none()) => None,
-        None => Some(RingEvent::PartitionReleased { partition, from: now.owner.node.clone(), epoch }),
+        None if old_claim.is_some_and(|old_claim| old_claim.holder().is_none()) => None,
+        None => Some(RingEvent::PartitionReleased { partition, from: claim.owner.node.clone(), epoch }),
     }
 }
 
-fn members(plan: Option<&PlanRecord>) -> Vec<NodeName> {
+fn member_names(plan: Option<&PlanRecord>) -> Vec<NodeName> {
     plan.iter().flat_map(|plan| &plan.members).map(|member| member.id.node.clone()).collect()
 }

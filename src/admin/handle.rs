@@ -17,9 +17,25 @@ use crate::rpc::{Bus, subject};
 use crate::types::{Consistency, Factor, NodeName, OnLoss, PartitionId, ReadFrom, RingName};
 
 /// Default timeout of a command.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A handle on a ring for operators. Cheap to clone.
+///
+/// ```no_run
+/// use std::time::Duration;
+///
+/// use nats_ring::admin::Admin;
+/// use nats_ring::{ConnectOptions, Connections, NodeName, RingName};
+///
+/// # async fn example() -> Result<(), nats_ring::BoxError> {
+/// let nats = Connections::open(&ConnectOptions::new(["nats://localhost:4222"])).await?;
+/// let admin = Admin::open(nats.data(), &RingName::new("cache-platform")?).await?;
+/// admin.cordon(&NodeName::new("node-2")?).await?;
+/// for node in admin.overview(Duration::ZERO).await?.nodes {
+///     println!("{} owns {} partitions", node.node, node.owned);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Admin {
     bucket: RingBucket,
@@ -33,9 +49,8 @@ impl Admin {
     /// [`AdminError::NoRing`] if the ring does not exist.
     pub async fn open(connection: &Connection, ring: &RingName) -> Result<Self, AdminError> {
         let found = NatsStore::find(connection, ring).await.map_err(|error| AdminError::Store(error.to_string()))?;
-        let what = "does not exist";
-        let none = || AdminError::NoRing { ring: ring.clone(), bucket: bucket_name(ring), what };
-        let store = Arc::new(found.ok_or_else(none)?);
+        let no_ring = || AdminError::NoRing { ring: ring.clone(), bucket: bucket_name(ring), what: "does not exist" };
+        let store = Arc::new(found.ok_or_else(no_ring)?);
         Self::over(ring.clone(), store, Arc::new(NatsBus::new(connection.clone()))).await
     }
 
@@ -43,8 +58,9 @@ impl Admin {
     ///
     /// # Errors
     /// [`AdminError::NoRing`] if no node has ever started in this store.
+    #[doc(hidden)]
     pub async fn over(ring: RingName, store: Arc<dyn Store>, bus: Arc<dyn Bus>) -> Result<Self, AdminError> {
-        let bucket = RingBucket { ring, store, timeout: TIMEOUT };
+        let bucket = RingBucket { ring, store, timeout: DEFAULT_TIMEOUT };
         bucket.read().await?;
         Ok(Self { bucket, bus })
     }
@@ -69,11 +85,11 @@ impl Admin {
     /// # Errors
     /// [`AdminError`] if the bucket cannot be read.
     pub async fn overview(&self, observe: Duration) -> Result<Overview, AdminError> {
-        let (state, observed) = match observe {
+        let (view, observation) = match observe {
             Duration::ZERO => (self.bucket.read().await?, LeaseObservation::default()),
-            limit => self.bucket.observe(limit).await?,
+            limit => self.bucket.observe_leases(limit).await?,
         };
-        Ok(overview::overview(&self.bucket.ring, &state, &observed))
+        Ok(overview::overview(&self.bucket.ring, &view, &observation))
     }
 
     /// Stops assigning new partitions to a node. The node keeps its current ones.
@@ -110,6 +126,18 @@ impl Admin {
     }
 
     /// Moves a partition to a node and keeps it there while the node can own it.
+    ///
+    /// ```no_run
+    /// use nats_ring::PartitionId;
+    ///
+    /// # use nats_ring::{BoxError, NodeName, admin::Admin};
+    /// # async fn example(admin: Admin, node: NodeName) -> Result<(), BoxError> {
+    /// let change = admin.pin(PartitionId::new(7), &node).await?;
+    /// for note in change.notes {
+    ///     println!("{note}"); // for example, that the node is offline
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// [`AdminError::UnknownNode`], [`AdminError::UnknownPartition`], or a failure to write the bucket.
@@ -171,15 +199,15 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be read.
     pub async fn is_ttl_sliding(&self) -> Result<bool, AdminError> {
-        Ok(self.bucket.read().await?.config_in_force().sliding)
+        Ok(self.bucket.read().await?.effective_config().sliding)
     }
 
     /// Sets the read preference for `eventual` reads that specify none.
     ///
     /// # Errors
     /// Fails if the bucket cannot be written.
-    pub async fn set_reads_from(&self, from: ReadFrom) -> Result<ConfigChange, AdminError> {
-        update_config(&self.bucket, ConfigUpdate::ReadFrom(from)).await
+    pub async fn set_reads_from(&self, preference: ReadFrom) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::ReadFrom(preference)).await
     }
 
     /// Returns the read preference for `eventual` reads that specify none.
@@ -187,7 +215,7 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be read.
     pub async fn reads_from(&self) -> Result<ReadFrom, AdminError> {
-        Ok(self.bucket.read().await?.config_in_force().read_from)
+        Ok(self.bucket.read().await?.effective_config().read_from)
     }
 
     /// Returns the TTL of entries that are stored without one.
@@ -195,7 +223,7 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be read.
     pub async fn default_ttl(&self) -> Result<Option<Duration>, AdminError> {
-        Ok(self.bucket.read().await?.config_in_force().default_ttl_ms.map(Duration::from_millis))
+        Ok(self.bucket.read().await?.effective_config().default_ttl_ms.map(Duration::from_millis))
     }
 
     /// The ring's unique ID, which identifies it to the databases that it writes to.
@@ -218,6 +246,7 @@ impl Admin {
     /// Drains and stops a node, exactly as SIGTERM does, and returns a stream of progress reports.
     ///
     /// The node has acknowledged the request when this returns. The drain continues whether or not the stream is read.
+    /// See [`DrainOptions`] for an example.
     ///
     /// # Errors
     /// [`AdminError::NotLive`], [`AdminError::NobodyElse`] unless forced, [`AdminError::NoAnswer`].
@@ -226,6 +255,17 @@ impl Admin {
     }
 
     /// Previews the moves that would follow if `node` left.
+    ///
+    /// ```no_run
+    /// # use nats_ring::{BoxError, NodeName, admin::Admin};
+    /// # async fn example(admin: Admin, node: NodeName) -> Result<(), BoxError> {
+    /// let preview = admin.plan_without(&node).await?;
+    /// println!("{} partitions would move", preview.moves.len());
+    /// for share in preview.nodes {
+    ///     println!("{}: {} -> {}", share.node, share.before, share.after);
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// [`AdminError::UnknownNode`], or [`AdminError::NotLive`].
@@ -251,6 +291,18 @@ impl Admin {
     ///
     /// The result holds only for the present moment, so check and stop one node at a time.
     ///
+    /// ```no_run
+    /// # use nats_ring::{BoxError, NodeName, admin::Admin};
+    /// # async fn example(admin: Admin, node: NodeName) -> Result<(), BoxError> {
+    /// let safety = admin.safe_to_stop(&node).await?;
+    /// if !safety.safe {
+    ///     for reason in safety.reasons {
+    ///         println!("{}: {}", reason.code, reason.message);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// [`AdminError::UnknownNode`].
     pub async fn safe_to_stop(&self, node: &NodeName) -> Result<Safety, AdminError> {
@@ -268,6 +320,7 @@ impl Admin {
 
     /// Finds a JetStream stream that captures these operations' subjects and replies in place of the nodes. Returns
     /// `None` if there is none or the lookup fails, for example for lack of permission.
+    #[doc(hidden)]
     pub async fn answering_stream(&self, operations: &[&str]) -> Option<AnsweringStream> {
         let found = self.bucket.store.answering_stream(&subject::all(self.ring(), operations)).await;
         found.unwrap_or_else(|error| {
@@ -278,6 +331,7 @@ impl Admin {
 
     /// Queries the status of every live node in `overview`. Nodes that do not respond within a second are listed as
     /// silent.
+    #[doc(hidden)]
     pub async fn query_nodes(&self, overview: &Overview) -> NodeReports {
         node_reports::collect(&*self.bus, self.ring(), self.bucket.timeout, overview).await
     }

@@ -22,6 +22,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_QUERIES: usize = 64;
 
 /// A node whose lease has expired but that has not been evicted.
+#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct SuspendedNode {
     /// Node name.
@@ -32,6 +33,7 @@ pub struct SuspendedNode {
 }
 
 /// The combined status reports of the live nodes.
+#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct NodeReports {
     /// Replica syncs in flight.
@@ -58,7 +60,7 @@ impl NodeReports {
             combined.suspended.extend(response.suspended.map(|suspended| SuspendedNode { node, suspended }));
             // Every node reports on the whole ring, some with a delay, so take the maximum and not the sum.
             combined.waiting_partitions = combined.waiting_partitions.max(response.waiting_partitions);
-            waiting.extend(response.waiting.into_iter().map(|one| (one.partition, one)));
+            waiting.extend(response.waiting.into_iter().map(|entry| (entry.partition, entry)));
             syncs.push(response.copies_under_way);
         }
         combined.copies_under_way = CatchUpProgress::merge(syncs, LISTED_MAX);
@@ -82,12 +84,12 @@ async fn query_node(
     timeout: Duration,
     node: NodeOverview,
 ) -> (NodeName, Option<StatusAnswer>) {
-    let to = subject::node_with_token(ring, &node.node, &node.incarnation);
-    let subject = Intent::Status.at(&to);
+    let node_subject = subject::node_with_token(ring, &node.node, &node.incarnation);
+    let subject = Intent::Status.at(&node_subject);
     let response = bus.request(&subject, Vec::new(), Bytes::new(), STATUS_TIMEOUT.min(timeout)).await;
-    let failed = |reason| AdminError::NoAnswer { node: node.node.clone(), reason };
-    let response = response.map_err(|error| failed(error.to_string()));
-    let status = response.and_then(|response| StatusAnswer::decode(&response.payload).map_err(failed));
+    let no_response = |reason| AdminError::NoAnswer { node: node.node.clone(), reason };
+    let response = response.map_err(|error| no_response(error.to_string()));
+    let status = response.and_then(|response| StatusAnswer::decode(&response.payload).map_err(no_response));
     if let Err(error) = &status {
         tracing::debug!(%error, "node did not report its status");
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 
-use super::bucket::{LeaseObservation, RingBucket, entries, watch_closed};
+use super::bucket::{LeaseObservation, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
 use super::overview::{effective_replicas, live_replicas, overview};
@@ -20,38 +20,38 @@ const MAX_LISTED: usize = 8;
 pub(super) async fn safe_to_stop(bucket: &RingBucket, node: &NodeName) -> Result<Safety, AdminError> {
     let leases = bucket.read().await?.leases;
     let live = leases.values().filter(|lease| lease.state == LeaseState::Live);
-    let longest = live.map(|lease| Duration::from_millis(lease.lease_ms)).max().unwrap_or_default();
-    let (state, observed) = bucket.observe(longest).await?;
-    if !state.known_nodes().contains(node) {
-        return Err(AdminError::UnknownNode { node: node.clone(), known: state.known_nodes() });
+    let longest_lease = live.map(|lease| Duration::from_millis(lease.lease_ms)).max().unwrap_or_default();
+    let (view, observation) = bucket.observe_leases(longest_lease).await?;
+    if !view.known_nodes().contains(node) {
+        return Err(AdminError::UnknownNode { node: node.clone(), known: view.known_nodes() });
     }
-    let mut reasons = convergence_blockers(&overview(&bucket.ring, &state, &observed), Some(node));
-    if let Some(id) = state.live(node) {
-        let stranded = stranded_by(&state, &id)?;
-        let alone = other_members(&state, node).iter().all(|member| member.draining);
-        if !stranded.is_empty() || alone {
-            let what = if alone { "the partitions".to_owned() } else { describe_partitions(&stranded) };
-            let message = format!("no other node can take over {what} from '{node}', so data would be lost");
+    let mut reasons = convergence_blockers(&overview(&bucket.ring, &view, &observation), Some(node));
+    if let Some(id) = view.live_incarnation(node) {
+        let stranded = stranded_by(&view, &id)?;
+        let is_last_node = other_members(&view, node).iter().all(|member| member.draining);
+        if !stranded.is_empty() || is_last_node {
+            let affected = if is_last_node { "the partitions".to_owned() } else { describe_partitions(&stranded) };
+            let message = format!("no other node can take over {affected} from '{node}', so data would be lost");
             reasons.push(Reason { code: "nobody_else", message });
         }
-        reasons.extend(sole_replica_reason(&state, &id));
+        reasons.extend(sole_replica_reason(&view, &id));
     }
     Ok(Safety { node: node.clone(), safe: reasons.is_empty(), reasons })
 }
 
 /// Watches the bucket for up to `limit`, until nothing blocks convergence.
 pub(super) async fn wait_for_convergence(bucket: &RingBucket, limit: Duration) -> Result<Overview, AdminError> {
-    let (mut state, mut items) = bucket.follow().await?;
+    let (mut view, mut changes) = bucket.read_and_watch().await?;
     let mut last_reason = String::new();
     let converge = async {
         loop {
-            let snapshot = overview(&bucket.ring, &state, &LeaseObservation::default());
+            let snapshot = overview(&bucket.ring, &view, &LeaseObservation::default());
             let reason =
                 convergence_blockers(&snapshot, None).into_iter().next().or_else(|| replica_sync_reason(&snapshot));
             let Some(reason) = reason else { return Ok(snapshot) };
             last_reason = reason.message;
-            let item = items.next().await.ok_or_else(watch_closed)?;
-            entries(item)?.iter().for_each(|entry| _ = state.apply(entry));
+            let item = changes.next().await.ok_or_else(watch_closed)?;
+            into_entries(item)?.iter().for_each(|entry| _ = view.apply(entry));
         }
     };
     let converged = tokio::time::timeout(limit, converge).await;
@@ -59,17 +59,17 @@ pub(super) async fn wait_for_convergence(bucket: &RingBucket, limit: Duration) -
 }
 
 /// Reports partitions whose only live in-sync replica is on this node, unless the ring is unreplicated.
-fn sole_replica_reason(state: &BucketView, id: &NodeId) -> Option<Reason> {
-    let config = state.config_in_force();
-    let alone = |partition: &PartitionId| {
-        let replicas = live_replicas(state, *partition);
+fn sole_replica_reason(view: &BucketView, id: &NodeId) -> Option<Reason> {
+    let config = view.effective_config();
+    let is_sole_replica = |partition: &PartitionId| {
+        let replicas = live_replicas(view, *partition);
         replicas.contains(&id) && replicas.len() == 1
     };
-    let only: Vec<PartitionId> = state.partitions().ids().filter(alone).collect();
-    if only.is_empty() || effective_replicas(state, &config) == 1 {
+    let at_risk: Vec<PartitionId> = view.partitions().ids().filter(is_sole_replica).collect();
+    if at_risk.is_empty() || effective_replicas(view, &config) == 1 {
         return None;
     }
-    let message = format!("'{}' has the only in-sync replica of {}", id.node, describe_partitions(&only));
+    let message = format!("'{}' has the only in-sync replica of {}", id.node, describe_partitions(&at_risk));
     Some(Reason { code: "only_copy", message })
 }
 
@@ -82,30 +82,31 @@ pub(super) fn replica_sync_reason(snapshot: &Overview) -> Option<Reason> {
 /// Lists the reasons why the ring has not converged, ignoring replicas. Node `except` is allowed to be draining.
 pub(super) fn convergence_blockers(snapshot: &Overview, except: Option<&NodeName>) -> Vec<Reason> {
     let mut reasons = Vec::new();
-    let mut because = |code, message: String| reasons.push(Reason { code, message });
+    let mut add_reason = |code, message: String| reasons.push(Reason { code, message });
     if snapshot.plan_version == 0 {
-        because("no_plan", "the ring has no plan yet".to_owned());
+        add_reason("no_plan", "the ring has no plan yet".to_owned());
     } else if !snapshot.plan_current {
-        because("replanning", "the plan does not reflect the latest configuration yet".to_owned());
+        add_reason("replanning", "the plan does not reflect the latest configuration yet".to_owned());
     }
     if !snapshot.unowned.is_empty() {
-        because("unowned", format!("there is no owner for {}", describe_partitions(&snapshot.unowned)));
+        add_reason("unowned", format!("there is no owner for {}", describe_partitions(&snapshot.unowned)));
     }
     if !snapshot.orphaned.is_empty() {
-        because("orphaned", format!("the owner of {} is down", describe_partitions(&snapshot.orphaned)));
+        add_reason("orphaned", format!("the owner of {} is down", describe_partitions(&snapshot.orphaned)));
     }
-    let owned =
-        |p: &&PartitionMove| !snapshot.unowned.contains(&p.partition) && !snapshot.orphaned.contains(&p.partition);
-    let moving: Vec<PartitionId> = snapshot.moves.iter().filter(owned).map(|m| m.partition).collect();
+    let has_owner = |pending: &&PartitionMove| {
+        !snapshot.unowned.contains(&pending.partition) && !snapshot.orphaned.contains(&pending.partition)
+    };
+    let moving: Vec<PartitionId> = snapshot.moves.iter().filter(has_owner).map(|pending| pending.partition).collect();
     if !moving.is_empty() {
-        because("moving", format!("a handoff is pending for {}", describe_partitions(&moving)));
+        add_reason("moving", format!("a handoff is pending for {}", describe_partitions(&moving)));
     }
     for node in &snapshot.nodes {
-        let (name, other) = (&node.node, except != Some(&node.node));
+        let (name, must_not_drain) = (&node.node, except != Some(&node.node));
         match node.state {
-            NodeState::Joining => because("joining", format!("node '{name}' is joining")),
-            NodeState::Draining if other => because("draining", format!("node '{name}' is draining")),
-            NodeState::Suspect => because("suspect", format!("node '{name}' is not renewing its lease")),
+            NodeState::Joining => add_reason("joining", format!("node '{name}' is joining")),
+            NodeState::Draining if must_not_drain => add_reason("draining", format!("node '{name}' is draining")),
+            NodeState::Suspect => add_reason("suspect", format!("node '{name}' is not renewing its lease")),
             _ => {}
         }
     }
@@ -113,10 +114,10 @@ pub(super) fn convergence_blockers(snapshot: &Overview, except: Option<&NodeName
 }
 
 fn describe_partitions(partitions: &[PartitionId]) -> String {
-    let named: Vec<String> = partitions.iter().take(MAX_LISTED).map(ToString::to_string).collect();
-    let more = partitions.len().saturating_sub(MAX_LISTED);
-    let more = if more == 0 { String::new() } else { format!(" and {more} more") };
-    format!("partition{} {}{more}", if partitions.len() == 1 { "" } else { "s" }, named.join(", "))
+    let listed: Vec<String> = partitions.iter().take(MAX_LISTED).map(ToString::to_string).collect();
+    let omitted = partitions.len().saturating_sub(MAX_LISTED);
+    let suffix = if omitted == 0 { String::new() } else { format!(" and {omitted} more") };
+    format!("partition{} {}{suffix}", if partitions.len() == 1 { "" } else { "s" }, listed.join(", "))
 }
 
 #[cfg(test)]
@@ -133,8 +134,8 @@ mod tests {
     }
 
     /// Live nodes `a` and `b`, both planned for partition 0, with `replicas` as its in-sync set.
-    fn state(replicas: &[&str], replicates: bool) -> BucketView {
-        let mut state = BucketView::default();
+    fn two_nodes(replicas: &[&str], replicates: bool) -> BucketView {
+        let mut view = BucketView::default();
         for (name, since) in [("a", 1), ("b", 2)] {
             let (node, incarnation) = (id(name).node, id(name).incarnation);
             let lease = Lease { incarnation, state: LeaseState::Live, beat: 1, lease_ms: 1000, resumed: None };
@@ -152,55 +153,63 @@ mod tests {
                 replicates,
                 return_ms: 0,
             };
-            state.leases.insert(node.clone(), lease);
-            state.members.insert(node, member);
+            view.leases.insert(node.clone(), lease);
+            view.members.insert(node, member);
         }
         let owner = id(replicas[0]);
         let rows = vec![vec![owner.node.clone(), id(if replicas[0] == "a" { "b" } else { "a" }).node]];
         let generation = Generation::new(1);
-        let members = state.live_members();
+        let members = view.live_members();
         let (version, config, gone, kept) = (1, RingConfig::default(), Vec::new(), Vec::new());
         let plan = PlanRecord { version, author: id("a"), generation, members, gone, rows, config, kept };
-        state.plan = Some(plan);
+        view.plan = Some(plan);
         let (epoch, replicas) = (Epoch::new(4), replicas.iter().map(|name| id(name)).collect());
         let claim = Claim { generation, epoch, owner, replicas, state: ClaimState::Held };
-        state.claims.insert(PartitionId::new(0), claim);
-        state
+        view.claims.insert(PartitionId::new(0), claim);
+        view
     }
 
     #[test]
     fn node_with_the_only_in_sync_replica_is_not_safe_to_stop() {
-        let reason =
-            |state: &BucketView, node: &str| sole_replica_reason(state, &id(node)).map(|reason| reason.message);
-        let one = state(&["a"], true);
-        assert_eq!(reason(&one, "a").unwrap(), "'a' has the only in-sync replica of partition 0");
-        assert_eq!(reason(&one, "b"), None, "it has none");
-        let mut both = state(&["b", "a"], true);
-        assert_eq!((reason(&both, "a"), reason(&both, "b")), (None, None));
-        both.leases.get_mut(&id("b").node).unwrap().state = LeaseState::Evicted;
-        assert_eq!(reason(&both, "a"), None, "the only node needs no second replica");
-        assert_eq!(reason(&state(&["a"], false), "a"), None, "an unreplicated ring has one replica of each partition");
+        let reason = |view: &BucketView, node: &str| sole_replica_reason(view, &id(node)).map(|reason| reason.message);
+        let one_in_sync = two_nodes(&["a"], true);
+        assert_eq!(reason(&one_in_sync, "a").unwrap(), "'a' has the only in-sync replica of partition 0");
+        assert_eq!(reason(&one_in_sync, "b"), None, "it has none");
+        let mut both_in_sync = two_nodes(&["b", "a"], true);
+        assert_eq!((reason(&both_in_sync, "a"), reason(&both_in_sync, "b")), (None, None));
+        both_in_sync.leases.get_mut(&id("b").node).unwrap().state = LeaseState::Evicted;
+        assert_eq!(reason(&both_in_sync, "a"), None, "the only node needs no second replica");
+        assert_eq!(
+            reason(&two_nodes(&["a"], false), "a"),
+            None,
+            "an unreplicated ring has one replica of each partition"
+        );
     }
 
     #[test]
     fn overview_reports_replicas_that_differ_from_the_plan() {
         let ring = RingName::new("r").unwrap();
-        let snapshot = |state: &BucketView| overview(&ring, state, &LeaseObservation::default());
-        let one = snapshot(&state(&["a"], true));
-        let partition = &one.partitions[0];
+        let snapshot = |view: &BucketView| overview(&ring, view, &LeaseObservation::default());
+        let one_in_sync = snapshot(&two_nodes(&["a"], true));
+        let partition = &one_in_sync.partitions[0];
         let names = |names: &[&str]| names.iter().map(|name| id(name).node).collect::<Vec<_>>();
         assert_eq!((&partition.replicas, &partition.learners), (&names(&["a"]), &names(&["b"])));
-        assert!(partition.under_replicated && one.copies_wanted == 2);
-        assert_eq!((one.copying.len(), replica_sync_reason(&one).unwrap().code), (1, "copying"));
-        let both = snapshot(&state(&["a", "b"], true));
+        assert!(partition.under_replicated && one_in_sync.copies_wanted == 2);
+        assert_eq!((one_in_sync.copying.len(), replica_sync_reason(&one_in_sync).unwrap().code), (1, "copying"));
+        let both_in_sync = snapshot(&two_nodes(&["a", "b"], true));
         assert!(
-            !both.partitions[0].under_replicated && both.copying.is_empty() && replica_sync_reason(&both).is_none()
+            !both_in_sync.partitions[0].under_replicated
+                && both_in_sync.copying.is_empty()
+                && replica_sync_reason(&both_in_sync).is_none()
         );
-        let mut surplus = state(&["a", "b"], true);
+        let mut surplus = two_nodes(&["a", "b"], true);
         surplus.plan.as_mut().unwrap().rows[0].pop();
         assert_eq!(snapshot(&surplus).copying, [PartitionId::new(0)], "a replica is to be dropped");
-        let none = snapshot(&state(&["a"], false));
-        assert_eq!((none.copies_wanted, none.partitions[0].learners.len(), none.copying.len()), (1, 0, 0));
-        assert!(!none.partitions[0].under_replicated);
+        let unreplicated = snapshot(&two_nodes(&["a"], false));
+        assert_eq!(
+            (unreplicated.copies_wanted, unreplicated.partitions[0].learners.len(), unreplicated.copying.len()),
+            (1, 0, 0)
+        );
+        assert!(!unreplicated.partitions[0].under_replicated);
     }
 }

@@ -13,7 +13,7 @@ use crate::types::{
     RingName,
 };
 
-/// The ring's operator-controlled configuration.
+/// The ring's operator-controlled configuration. Part of an [`Overview`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct ConfigView {
     /// Whether rebalancing between healthy members is paused.
@@ -39,6 +39,21 @@ impl From<&RingConfig> for ConfigView {
 }
 
 /// A node's state, derived from its lease, its member record and the plan.
+///
+/// ```no_run
+/// use std::time::Duration;
+///
+/// use nats_ring::admin::NodeState;
+///
+/// # async fn example(admin: nats_ring::admin::Admin) -> Result<(), nats_ring::BoxError> {
+/// // Suspects are reported only if the leases are observed for long enough.
+/// for node in admin.overview(Duration::from_secs(3)).await?.nodes {
+///     if node.state == NodeState::Suspect {
+///         println!("{} is not renewing its lease", node.node);
+///     }
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
@@ -75,7 +90,7 @@ impl NodeState {
     }
 }
 
-/// A current or former member of the ring.
+/// A current or former member of the ring. Part of an [`Overview`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NodeOverview {
     /// Node name.
@@ -111,6 +126,18 @@ pub struct NodeOverview {
 }
 
 /// A partition's ownership state.
+///
+/// ```no_run
+/// use nats_ring::admin::OwnershipState;
+///
+/// # async fn example(overview: nats_ring::admin::Overview) -> Result<(), nats_ring::BoxError> {
+/// for partition in &overview.partitions {
+///     if matches!(partition.state, OwnershipState::Orphaned | OwnershipState::Unowned) {
+///         println!("partition {} is not served", partition.partition);
+///     }
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OwnershipState {
@@ -126,7 +153,7 @@ pub enum OwnershipState {
     Unowned,
 }
 
-/// A partition's owner and replicas.
+/// A partition's owner and replicas. Part of an [`Overview`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PartitionOverview {
     /// Partition number.
@@ -145,11 +172,11 @@ pub struct PartitionOverview {
     pub replicas: Vec<NodeName>,
     /// Planned replicas that are not yet in sync.
     pub learners: Vec<NodeName>,
-    /// Whether it has fewer live in-sync replicas than `Overview::copies_wanted`.
+    /// Whether it has fewer live in-sync replicas than [`Overview::copies_wanted`].
     pub under_replicated: bool,
 }
 
-/// Replica assignments reserved for an offline or draining node that may return.
+/// Replica assignments reserved for an offline or draining node that may return. Part of an [`Overview`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct ReservationOverview {
     /// Node name.
@@ -161,7 +188,7 @@ pub struct ReservationOverview {
     pub for_ms: u64,
 }
 
-/// A change of a partition's owner.
+/// A change of a partition's owner. Part of an [`Overview`] or a [`Preview`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct PartitionMove {
     /// Partition number.
@@ -172,7 +199,7 @@ pub struct PartitionMove {
     pub to: Option<NodeName>,
 }
 
-/// A snapshot of the whole ring.
+/// A snapshot of the whole ring. See [`Admin`](super::Admin) for an example.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Overview {
     /// Ring name.
@@ -181,7 +208,7 @@ pub struct Overview {
     pub partition_count: PartitionCount,
     /// The hash that maps keys to partitions.
     pub key_hash: String,
-    /// Store generation.
+    /// The ring's generation, which increases with each recovery from metadata loss.
     pub generation: Generation,
     /// Plan version; zero if there is no plan.
     pub plan_version: u64,
@@ -215,7 +242,7 @@ pub struct Overview {
     pub warnings: Vec<String>,
 }
 
-/// The result of a configuration change.
+/// The result of a configuration change. See [`Admin::pin`](super::Admin::pin) for an example.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ConfigChange {
     /// `false` if the configuration already had the requested value.
@@ -226,7 +253,8 @@ pub struct ConfigChange {
     pub notes: Vec<String>,
 }
 
-/// A node's share of the partitions in a plan preview.
+/// A node's share of the partitions in a plan preview. See [`Admin::plan_without`](super::Admin::plan_without) for an
+/// example.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NodeShare {
     /// Node name.
@@ -237,7 +265,8 @@ pub struct NodeShare {
     pub after: usize,
 }
 
-/// The moves that a hypothetical membership change would cause.
+/// The moves that a hypothetical membership change would cause. See [`Admin::plan_without`](super::Admin::plan_without)
+/// for an example.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Preview {
     /// Moves relative to the current claims, including moves that are already planned but incomplete.
@@ -250,17 +279,18 @@ pub struct Preview {
     pub paused: bool,
 }
 
-/// Why a node is not safe to stop.
+/// Why a node is not safe to stop. See [`Admin::safe_to_stop`](super::Admin::safe_to_stop) for an example.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Reason {
     /// Machine-readable code: `no_plan`, `unowned`, `orphaned`, `moving`, `draining`, `suspect`, `joining`,
-    /// `replanning`, `nobody_else`, `only_copy` or `copying`.
+    /// `replanning`, `nobody_else` (no other node can take over) or `only_copy` (the node has the only in-sync
+    /// replica).
     pub code: &'static str,
     /// Human-readable explanation.
     pub message: String,
 }
 
-/// Whether a node may be stopped now.
+/// Whether a node may be stopped now. See [`Admin::safe_to_stop`](super::Admin::safe_to_stop) for an example.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Safety {
     /// Node name.
@@ -271,14 +301,29 @@ pub struct Safety {
     pub reasons: Vec<Reason>,
 }
 
-/// Options for a drain.
+/// Options for [`Admin::drain`](super::Admin::drain).
+///
+/// ```no_run
+/// use futures::TryStreamExt;
+/// use nats_ring::admin::{DrainOptions, DrainStep};
+///
+/// # async fn example(admin: nats_ring::admin::Admin, node: nats_ring::NodeName) -> Result<(), nats_ring::BoxError> {
+/// let options = DrainOptions { for_good: true, ..DrainOptions::default() };
+/// let mut steps = admin.drain(&node, options).await?;
+/// while let Some(step) = steps.try_next().await? {
+///     if let DrainStep::Progress { left, of } = step {
+///         println!("{left} of {of} partitions remain");
+///     }
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DrainOptions {
     /// Drain even if no other node can take the partitions, which loses their data.
     pub force: bool,
     /// How long to watch the drain. The drain itself continues after this limit.
     pub limit: Duration,
-    /// The node will not return, so its replica assignments are not reserved.
+    /// The node leaves permanently, so its replica assignments are not reserved.
     pub for_good: bool,
 }
 
@@ -289,7 +334,7 @@ impl Default for DrainOptions {
     }
 }
 
-/// A progress report of a drain.
+/// A progress report of a drain. See [`DrainOptions`] for an example.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum DrainStep {
@@ -317,6 +362,24 @@ pub enum DrainStep {
 }
 
 /// A change to the ring, as observed in its bucket.
+///
+/// A *start count* is the number of times that a node with this name has started, so it tells incarnations apart.
+///
+/// ```no_run
+/// use futures::StreamExt;
+/// use nats_ring::admin::RingEvent;
+///
+/// # async fn example(admin: nats_ring::admin::Admin) -> Result<(), nats_ring::BoxError> {
+/// let mut events = admin.watch().await?;
+/// while let Some(event) = events.next().await {
+///     match event {
+///         RingEvent::MemberEvicted { node, .. } => println!("{node} failed"),
+///         RingEvent::PartitionOwned { partition, to, .. } => println!("{to} owns partition {partition}"),
+///         _ => {}
+///     }
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum RingEvent {

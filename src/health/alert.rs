@@ -11,17 +11,29 @@ use crate::types::{NodeName, Time};
 /// How long a resolved alert is listed.
 pub(super) const LISTED_FOR: Duration = Duration::from_secs(3600);
 /// A condition must be absent this long before its alert is resolved.
-const RESOLVED_AFTER: Duration = Duration::from_secs(5);
+const RESOLVE_DELAY: Duration = Duration::from_secs(5);
 /// Details quote errors from databases and services, which may be long.
 const DETAIL_MAX_CHARS: usize = 300;
 
 /// The condition that an alert reports.
+///
+/// ```no_run
+/// use nats_ring::health::AlertKind;
+///
+/// # async fn example(ring: nats_ring::Ring) -> Result<(), nats_ring::BoxError> {
+/// for alert in ring.health().alerts {
+///     if alert.is_active() && alert.name == AlertKind::HotKey.name() {
+///         println!("{}", alert.detail);
+///     }
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum AlertKind {
     /// Under half of the nodes are active.
     ClusterUnhealthy,
-    /// Several zones, and under three nodes.
+    /// The active nodes span several zones, but there are fewer than three of them.
     SplitBrainRisk,
     /// Partitions have too few replicas.
     UnderReplicated,
@@ -37,7 +49,7 @@ pub enum AlertKind {
     DatabaseBehind,
     /// A node is overloaded or has repeated errors.
     NodeDegraded,
-    /// A node cannot write to its data directory.
+    /// Persistence is failing: a node cannot write to its data directory.
     KeepFailing,
 }
 
@@ -73,13 +85,14 @@ impl AlertKind {
     }
 
     /// Whether the alert concerns the whole ring, in which case every node raises it.
+    #[doc(hidden)]
     pub const fn is_about_ring(self) -> bool {
         matches!(self, Self::ClusterUnhealthy | Self::SplitBrainRisk | Self::UnderReplicated)
     }
 
     /// How long the condition must hold to raise the alert: longer than during a normal start, failover or rolling
     /// restart.
-    const fn raised_after(self) -> Duration {
+    const fn raise_delay(self) -> Duration {
         Duration::from_secs(match self {
             Self::SplitBrainRisk | Self::UnderReplicated | Self::MoveStuck => 60,
             Self::ClusterUnhealthy | Self::MemoryShort | Self::HotKey | Self::DatabaseBehind => 10,
@@ -113,7 +126,7 @@ impl AlertKind {
     }
 }
 
-/// An alert that is active, or was within the last hour.
+/// An alert that is active, or was within the last hour. See [`Health`](super::Health) for an example.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Alert {
@@ -140,57 +153,63 @@ impl Alert {
     }
 }
 
+/// A transition of an alert.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum AlertChange {
+    /// With the detail text.
     Raised(AlertKind, String),
+    /// With the time for which the alert was active.
     Resolved(AlertKind, Duration),
 }
 
+/// An alert that is active, or resolved but still listed.
 struct RaisedAlert {
-    at: Time,
-    seen_at: Time,
+    raised_at: Time,
+    /// When its condition last held.
+    last_seen_at: Time,
     is_active: bool,
     times: u32,
     detail: String,
 }
 
-/// Holds one entry per kind, so its size is bounded however often alerts flap.
+/// One node's alerts. Holds one entry per kind, so its size is bounded however often alerts flap.
 #[derive(Default)]
 pub(crate) struct AlertTracker {
-    holds_since: BTreeMap<AlertKind, Time>,
+    /// Since when each current condition has held without interruption.
+    condition_since: BTreeMap<AlertKind, Time>,
     raised: BTreeMap<AlertKind, RaisedAlert>,
 }
 
 impl AlertTracker {
     /// Updates the alerts from all conditions that currently hold, each with its detail text.
     pub(crate) fn update(&mut self, now: Time, conditions: &BTreeMap<AlertKind, String>) -> Vec<AlertChange> {
-        self.holds_since.retain(|kind, _| conditions.contains_key(kind));
+        self.condition_since.retain(|kind, _| conditions.contains_key(kind));
         let mut changes: Vec<_> =
             conditions.iter().filter_map(|(kind, detail)| self.observe(now, *kind, detail)).collect();
         for (kind, alert) in &mut self.raised {
-            if alert.is_active && now.since(alert.seen_at) >= RESOLVED_AFTER {
+            if alert.is_active && now.since(alert.last_seen_at) >= RESOLVE_DELAY {
                 alert.is_active = false;
-                changes.push(AlertChange::Resolved(*kind, alert.seen_at.since(alert.at)));
+                changes.push(AlertChange::Resolved(*kind, alert.last_seen_at.since(alert.raised_at)));
             }
         }
-        self.raised.retain(|_, alert| now.since(alert.seen_at) < LISTED_FOR);
+        self.raised.retain(|_, alert| now.since(alert.last_seen_at) < LISTED_FOR);
         changes
     }
 
     fn observe(&mut self, now: Time, kind: AlertKind, detail: &str) -> Option<AlertChange> {
         let detail: String = detail.chars().take(DETAIL_MAX_CHARS).collect();
-        let since = *self.holds_since.entry(kind).or_insert(now);
+        let since = *self.condition_since.entry(kind).or_insert(now);
         match self.raised.get_mut(&kind) {
             Some(alert) if alert.is_active => {
-                (alert.seen_at, alert.detail) = (now, detail);
+                (alert.last_seen_at, alert.detail) = (now, detail);
                 None
             }
-            _ if now.since(since) < kind.raised_after() => None,
-            before => {
-                let times = before.map_or(1, |before| before.times + 1);
+            _ if now.since(since) < kind.raise_delay() => None,
+            previous => {
+                let times = previous.map_or(1, |previous| previous.times + 1);
                 self.raised.insert(
                     kind,
-                    RaisedAlert { at: now, seen_at: now, is_active: true, times, detail: detail.clone() },
+                    RaisedAlert { raised_at: now, last_seen_at: now, is_active: true, times, detail: detail.clone() },
                 );
                 Some(AlertChange::Raised(kind, detail))
             }
@@ -199,16 +218,16 @@ impl AlertTracker {
 
     /// Lists the alerts as reported by `node`.
     pub(crate) fn list(&self, now: Time, node: &NodeName) -> Vec<Alert> {
-        let listed = |(kind, alert): (&AlertKind, &RaisedAlert)| Alert {
+        let to_alert = |(kind, alert): (&AlertKind, &RaisedAlert)| Alert {
             name: kind.name().to_owned(),
             node: (!kind.is_about_ring()).then(|| node.clone()),
-            raised_seconds_ago: now.since(alert.at).as_secs(),
-            resolved_seconds_ago: (!alert.is_active).then(|| now.since(alert.seen_at).as_secs()),
+            raised_seconds_ago: now.since(alert.raised_at).as_secs(),
+            resolved_seconds_ago: (!alert.is_active).then(|| now.since(alert.last_seen_at).as_secs()),
             times: alert.times,
             detail: alert.detail.clone(),
             hint: kind.hint().to_owned(),
         };
-        self.raised.iter().map(listed).collect()
+        self.raised.iter().map(to_alert).collect()
     }
 }
 

@@ -11,6 +11,7 @@ use crate::types::Time;
 const LIMITS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Resource usage of a process, as fractions from 0 to 1.
+#[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Usage {
     /// CPU usage relative to the container's quota or the available cores.
@@ -42,34 +43,37 @@ impl ResourceLimits {
 /// Samples resource usage. Each CPU reading covers the time since the previous one.
 pub(crate) struct Meter {
     limits: ResourceLimits,
-    last: (Time, Duration),
+    last_read_at: Time,
+    /// The CPU time of the process at `last_read_at`.
+    last_cpu_time: Duration,
 }
 
 impl Meter {
     pub(crate) fn new(now: Time) -> Self {
-        Self { limits: ResourceLimits::read(now), last: (now, processor_time()) }
+        Self { limits: ResourceLimits::read(now), last_read_at: now, last_cpu_time: process_cpu_time() }
     }
 
     pub(crate) fn read(&mut self, now: Time) -> Usage {
         if now.since(self.limits.read_at) >= LIMITS_REFRESH_INTERVAL {
             self.limits = ResourceLimits::read(now);
         }
-        let (then, used_then) = std::mem::replace(&mut self.last, (now, processor_time()));
-        let used = self.last.1.saturating_sub(used_then);
+        let cpu_time = process_cpu_time();
+        let (elapsed, cpu_used) = (now.since(self.last_read_at), cpu_time.saturating_sub(self.last_cpu_time));
+        (self.last_read_at, self.last_cpu_time) = (now, cpu_time);
         let memory = container::resident_bytes().zip(self.limits.memory_bytes);
         Usage {
-            cpu: fraction(used.as_secs_f64(), now.since(then).as_secs_f64() * self.limits.cores),
+            cpu: fraction(cpu_used.as_secs_f64(), elapsed.as_secs_f64() * self.limits.cores),
             memory: memory.map_or(0.0, |(resident, limit)| fraction(resident as f64, limit as f64)),
         }
     }
 }
 
 /// CPU time of all threads.
-fn processor_time() -> Duration {
+fn process_cpu_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
-/// `part / whole`, capped at 1 and rounded to three decimals.
-fn fraction(part: f64, whole: f64) -> f64 {
-    if whole > 0.0 { ((part / whole).min(1.0) * 1000.0).round() / 1000.0 } else { 0.0 }
+/// `part / total`, capped at 1 and rounded to three decimals.
+fn fraction(part: f64, total: f64) -> f64 {
+    if total > 0.0 { ((part / total).min(1.0) * 1000.0).round() / 1000.0 } else { 0.0 }
 }

@@ -1,5 +1,8 @@
 //! Node health: load, degradation and alerts. [`Ring::health`](crate::Ring::health) reports them for the whole ring.
 //!
+//! A node is *degraded* while it is overloaded or has repeated errors. An *alert* reports a condition that has
+//! persisted.
+//!
 //! `meter` samples resource usage and `degradation` evaluates it. `rules` determines which conditions hold, and `alert`
 //! turns persistent ones into alerts. `reports` stores the reports of all nodes. All but `meter` are pure, and the
 //! node's monitor drives them once a second.

@@ -15,7 +15,7 @@ const NODES_MAX: usize = 4096;
 /// Loads are quantised to this many steps. Finer differences would make all readers stampede from node to node.
 pub(crate) const LOAD_STEPS: u8 = 4;
 
-/// The load of a node. Fractions are from 0 to 1, as in [`Usage`].
+/// The load of a node. Fractions are from 0 to 1. See [`Health`] for an example.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeLoad {
@@ -38,6 +38,18 @@ impl NodeLoad {
 }
 
 /// The ring's health, according to the reports that one node has received.
+///
+/// ```no_run
+/// # async fn example(ring: nats_ring::Ring) -> Result<(), nats_ring::BoxError> {
+/// let health = ring.health();
+/// for alert in health.alerts.iter().filter(|alert| alert.is_active()) {
+///     println!("{}: {}; {}", alert.name, alert.detail, alert.hint);
+/// }
+/// for load in &health.load {
+///     println!("{} uses {:.0}% of its CPU", load.node, load.cpu * 100.0);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Health {
@@ -53,6 +65,7 @@ pub(crate) struct HealthReport {
     pub(crate) load: NodeLoad,
     pub(crate) alerts: Vec<Alert>,
     /// Validity period. If no newer report arrives within it, the node is down or isolated.
+    #[serde(rename = "good_for_ms")]
     pub(crate) good_for_ms: u32,
 }
 
@@ -63,11 +76,14 @@ impl HealthReport {
 
     /// The report's alerts, aged by `age`. If the report has expired, they count as resolved at the time it was
     /// received.
-    fn alerts_after(&self, age: Duration) -> impl Iterator<Item = Alert> {
-        let ended = (age > self.validity()).then_some(0);
+    fn aged_alerts(&self, age: Duration) -> impl Iterator<Item = Alert> {
+        let resolved_on_receipt = (age > self.validity()).then_some(0);
         let aged = self.alerts.iter().map(move |alert| Alert {
             raised_seconds_ago: alert.raised_seconds_ago.saturating_add(age.as_secs()),
-            resolved_seconds_ago: alert.resolved_seconds_ago.or(ended).map(|ago| ago.saturating_add(age.as_secs())),
+            resolved_seconds_ago: alert
+                .resolved_seconds_ago
+                .or(resolved_on_receipt)
+                .map(|ago| ago.saturating_add(age.as_secs())),
             ..alert.clone()
         });
         aged.filter(|alert| alert.resolved_seconds_ago.is_none_or(|ago| ago < LISTED_FOR.as_secs()))
@@ -93,6 +109,7 @@ impl ReceivedReport {
 
 type Reports = BTreeMap<NodeName, ReceivedReport>;
 
+/// The latest report of each node, shared between tasks.
 #[derive(Debug, Default)]
 pub(crate) struct HealthBoard(RwLock<Reports>);
 
@@ -101,6 +118,7 @@ impl HealthBoard {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Stores a report. One from a new node is dropped if `NODES_MAX` nodes have reported within the last hour.
     pub(crate) fn put(&self, now: Time, report: HealthReport) {
         let mut reports = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if !reports.contains_key(&report.load.node) {
@@ -115,7 +133,7 @@ impl HealthBoard {
     pub(crate) fn health(&self, now: Time) -> Health {
         let reports = self.reports();
         let mut alerts: Vec<Alert> =
-            reports.values().flat_map(|entry| entry.report.alerts_after(entry.age(now))).collect();
+            reports.values().flat_map(|entry| entry.report.aged_alerts(entry.age(now))).collect();
         alerts.sort_by_key(|alert| (alert.resolved_seconds_ago, alert.raised_seconds_ago));
         Health { alerts, load: reports.values().filter_map(|entry| entry.fresh_load(now)).cloned().collect() }
     }

@@ -7,18 +7,29 @@ use super::alert::AlertKind;
 use super::reports::NodeLoad;
 
 /// Length of the sample history, in seconds.
-const WINDOW: usize = 60;
-/// The lease margin alert needs `LOW_MARGINS_MAX` low samples within this many seconds, to rule out chance.
-const MARGIN_WINDOW: usize = 15;
-const LOW_MARGINS_MAX: usize = 3;
+const HISTORY_SECONDS: usize = 60;
+/// The *lease margin* is the time left on the lease, and is low if under a quarter remains. Its alert needs
+/// `LOW_MARGIN_SAMPLES_MIN` low samples within this many seconds, so that one late heartbeat does not raise it.
+const MARGIN_WINDOW_SECONDS: usize = 15;
+const LOW_MARGIN_SAMPLES_MIN: usize = 3;
+/// The fraction of its memory limit above which the process is short of memory.
 const MEMORY_SHORT_ABOVE: f64 = 0.9;
 /// A full cache evicts constantly. It counts as too small if it evicts over 1/N of its entries in a minute.
 const EVICTED_DIVISOR: u64 = 10;
 /// A key is hot from this request rate, if that is also at least 1/`HOT_DIVISOR` of the node's reads.
-const HOT_PER_SECOND: u64 = 1000;
+const HOT_MIN_PER_SECOND: u64 = 1000;
 const HOT_DIVISOR: u64 = 10;
 
 /// Statistics that a service reports for alerts and the journal. Counters are cumulative since process start.
+///
+/// ```
+/// use nats_ring::health::Vitals;
+///
+/// // In `Service::vitals`:
+/// let mut vitals = Vitals::default();
+/// vitals.entries = 1200;
+/// vitals.hottest = Some(("user:1".to_owned(), 2500));
+/// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Vitals {
@@ -47,6 +58,7 @@ pub(crate) struct RingSignals {
     pub(crate) unreachable: usize,
     /// Number of zones with an active member.
     pub(crate) zones: usize,
+    /// Number of partitions with too few in-sync replicas.
     pub(crate) under_replicated: usize,
     /// Partitions owned by this node that the plan assigns to others.
     pub(crate) moves_due: usize,
@@ -64,9 +76,11 @@ struct AlertSample {
     is_margin_low: bool,
     evicted: u64,
     reads: u64,
+    /// `moves_due` and `copied_bytes`. If neither changes between samples, the moves have stalled.
     move_progress: (usize, u64),
 }
 
+/// Evaluates the rules over the last minute of samples.
 #[derive(Default)]
 pub(crate) struct AlertRules {
     /// Newest first.
@@ -81,7 +95,7 @@ impl AlertRules {
         vitals: &Vitals,
         load: &NodeLoad,
     ) -> BTreeMap<AlertKind, String> {
-        self.history.truncate(WINDOW);
+        self.history.truncate(HISTORY_SECONDS);
         self.history.push_front(AlertSample {
             is_margin_low: ring.lease_margin.is_some_and(|margin| margin < ring.lease / 4),
             evicted: vitals.evicted,
@@ -114,8 +128,8 @@ impl AlertRules {
     }
 
     fn margin_low(&self, ring: &RingSignals) -> Option<String> {
-        let low = self.history.iter().take(MARGIN_WINDOW).filter(|second| second.is_margin_low).count();
-        (low >= LOW_MARGINS_MAX).then(|| match ring.lease_margin {
+        let low_samples = self.history.iter().take(MARGIN_WINDOW_SECONDS).filter(|sample| sample.is_margin_low).count();
+        (low_samples >= LOW_MARGIN_SAMPLES_MIN).then(|| match ring.lease_margin {
             Some(Duration::ZERO) => "the node is suspended: JetStream is not acknowledging its heartbeats".to_owned(),
             _ => format!("heartbeats are late: the remaining lease repeatedly fell below {:?}", ring.lease / 4),
         })
@@ -133,7 +147,7 @@ impl AlertRules {
     fn hot_key(&self, vitals: &Vitals) -> Option<String> {
         let (key, per_second) = vitals.hottest.as_ref()?;
         let reads = self.history.front()?.reads.saturating_sub(self.history.get(1)?.reads);
-        (*per_second >= HOT_PER_SECOND.max(reads / HOT_DIVISOR))
+        (*per_second >= HOT_MIN_PER_SECOND.max(reads / HOT_DIVISOR))
             .then(|| format!("{per_second} requests per second for '{key}'"))
     }
 }

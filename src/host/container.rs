@@ -7,8 +7,8 @@ use std::path::{Component, Path, PathBuf};
 
 /// Where control groups are mounted.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
-/// cgroup v1 reports "unlimited" as the largest multiple of the page size.
-const NO_LIMIT: u64 = 1 << 60;
+/// A limit of this size or more means no limit. cgroup v1 reports "unlimited" as the largest multiple of the page size.
+const UNLIMITED_MIN_BYTES: u64 = 1 << 60;
 const MIB: u64 = 1024 * 1024;
 /// Minimum overhead allowed beyond a node's memory budget. The allowance is the larger of this and a fifth of the
 /// budget.
@@ -16,14 +16,14 @@ const MIN_OVERHEAD_BYTES: u64 = 64 * MIB;
 
 /// Whether this process seems to run in a container.
 pub(crate) fn is_container() -> bool {
-    let marks = ["/.dockerenv", "/run/.containerenv"].iter().any(|file| Path::new(file).exists());
-    marks || ["KUBERNETES_SERVICE_HOST", "container"].iter().any(|name| std::env::var_os(name).is_some())
+    let has_marker_file = ["/.dockerenv", "/run/.containerenv"].iter().any(|file| Path::new(file).exists());
+    has_marker_file || ["KUBERNETES_SERVICE_HOST", "container"].iter().any(|name| std::env::var_os(name).is_some())
 }
 
 /// The container's memory limit, in bytes.
 pub(crate) fn memory_limit() -> Option<u64> {
-    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-    lowest_limit(Path::new(CGROUP_ROOT), &groups)
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    lowest_limit(Path::new(CGROUP_ROOT), &cgroups)
 }
 
 /// The memory of the whole machine.
@@ -45,9 +45,9 @@ fn field_bytes(text: &str, field: &str) -> Option<u64> {
 
 /// Number of cores available to the process. The standard library honours quotas, but rounds half a core up to 1.
 pub(crate) fn cores() -> f64 {
-    let whole = std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64);
-    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    lowest_quota(Path::new(CGROUP_ROOT), &groups).map_or(whole, |quota| quota.min(whole))
+    let whole_cores = std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64);
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    lowest_quota(Path::new(CGROUP_ROOT), &cgroups).map_or(whole_cores, |quota| quota.min(whole_cores))
 }
 
 /// The container limit needed by a node with this memory budget.
@@ -55,50 +55,53 @@ pub(crate) fn limit_for(memory_bytes: u64) -> u64 {
     memory_bytes.saturating_add((memory_bytes / 5).max(MIN_OVERHEAD_BYTES))
 }
 
-/// The largest memory budget that fits this limit, rounded down to whole MiB.
+/// The largest memory budget that fits this limit, rounded down to whole MiB. The inverse of [`limit_for`].
 pub(crate) fn memory_within(limit_bytes: u64) -> u64 {
     (limit_bytes / 6 * 5).min(limit_bytes.saturating_sub(MIN_OVERHEAD_BYTES)) / MIB * MIB
 }
 
-fn lowest_limit(mounted: &Path, groups: &str) -> Option<u64> {
-    let limit = |folder: &PathBuf| {
-        read_number(folder, "memory.max", 0).or_else(|| read_number(folder, "memory.limit_in_bytes", 0))
-    };
-    cgroup_dirs(mounted, groups, "memory").iter().filter_map(limit).filter(|limit| *limit < NO_LIMIT).min()
+fn lowest_limit(mount_point: &Path, cgroups: &str) -> Option<u64> {
+    let limit =
+        |dir: &PathBuf| read_number(dir, "memory.max", 0).or_else(|| read_number(dir, "memory.limit_in_bytes", 0));
+    cgroup_dirs(mount_point, cgroups, "memory")
+        .iter()
+        .filter_map(limit)
+        .filter(|limit| *limit < UNLIMITED_MIN_BYTES)
+        .min()
 }
 
 /// The lowest CPU quota, in cores.
-fn lowest_quota(mounted: &Path, groups: &str) -> Option<f64> {
-    let quota = |folder: &PathBuf| {
-        let of_version_1 =
-            || read_number(folder, "cpu.cfs_quota_us", 0).zip(read_number(folder, "cpu.cfs_period_us", 0));
-        let (quota, period) =
-            read_number(folder, "cpu.max", 0).zip(read_number(folder, "cpu.max", 1)).or_else(of_version_1)?;
+fn lowest_quota(mount_point: &Path, cgroups: &str) -> Option<f64> {
+    // v2 has the quota and the period in one file, and v1 in two.
+    let quota = |dir: &PathBuf| {
+        let v1_quota = || read_number(dir, "cpu.cfs_quota_us", 0).zip(read_number(dir, "cpu.cfs_period_us", 0));
+        let (quota, period) = read_number(dir, "cpu.max", 0).zip(read_number(dir, "cpu.max", 1)).or_else(v1_quota)?;
         Some(quota as f64 / period as f64)
     };
-    cgroup_dirs(mounted, groups, "cpu").iter().filter_map(quota).reduce(f64::min)
+    cgroup_dirs(mount_point, cgroups, "cpu").iter().filter_map(quota).reduce(f64::min)
 }
 
-/// Parses the `word`th word of a file. Also returns `None` for `max` and `-1`, which mean unlimited.
-fn read_number(folder: &Path, file: &str, word: usize) -> Option<u64> {
-    std::fs::read_to_string(folder.join(file)).ok()?.split_whitespace().nth(word)?.parse().ok()
+/// Parses the word at `word_index` in a file. Also returns `None` for `max` and `-1`, which mean unlimited.
+fn read_number(dir: &Path, file: &str, word_index: usize) -> Option<u64> {
+    std::fs::read_to_string(dir.join(file)).ok()?.split_whitespace().nth(word_index)?.parse().ok()
 }
 
-/// Directories of the process's cgroup and its ancestors. `groups` is the content of `/proc/<pid>/cgroup`, with lines
+/// Directories of the process's cgroup and its ancestors. `cgroups` is the content of `/proc/<pid>/cgroup`, with lines
 /// such as `0::/a/b` (v2) and `4:memory:/a/b` (v1). Some may not exist: in a container the path may be the host's while
 /// the mount is the container's own.
-fn cgroup_dirs(mounted: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
-    let of_line = |line: &str| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+fn cgroup_dirs(mount_point: &Path, cgroups: &str, controller: &str) -> Vec<PathBuf> {
+    let dirs_of_line = |line: &str| {
+        let (_hierarchy_id, rest) = line.split_once(':')?;
+        let (controllers, group) = rest.split_once(':')?;
         let root = match controllers {
-            "" => mounted.to_owned(),
-            _ => mounted.join(controllers.split(',').find(|name| *name == controller)?),
+            "" => mount_point.to_owned(),
+            _ => mount_point.join(controllers.split(',').find(|name| *name == controller)?),
         };
-        let names: PathBuf =
+        let relative_path: PathBuf =
             Path::new(group).components().filter(|part| matches!(part, Component::Normal(_))).collect();
-        Some(names.ancestors().map(|folder| root.join(folder)).collect::<Vec<_>>())
+        Some(relative_path.ancestors().map(|dir| root.join(dir)).collect::<Vec<_>>())
     };
-    groups.lines().filter_map(of_line).flatten().collect()
+    cgroups.lines().filter_map(dirs_of_line).flatten().collect()
 }
 
 #[cfg(test)]
@@ -106,15 +109,15 @@ fn cgroup_dirs(mounted: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
 mod tests {
     use super::*;
 
-    fn write(folder: &Path, file: &str, text: &str) {
-        std::fs::create_dir_all(folder).unwrap();
-        std::fs::write(folder.join(file), text).unwrap();
+    fn write(dir: &Path, file: &str, text: &str) {
+        std::fs::create_dir_all(dir).unwrap();
+        std::fs::write(dir.join(file), text).unwrap();
     }
 
     #[test]
     fn the_lowest_ancestor_limit_applies_in_both_cgroup_versions() {
-        let mounted = tempfile::tempdir().unwrap();
-        let root = mounted.path();
+        let mount_point = tempfile::tempdir().unwrap();
+        let root = mount_point.path();
         assert_eq!(lowest_limit(root, "0::/a/b\n"), None, "there is none");
         write(&root.join("a/b"), "memory.max", "max\n");
         assert_eq!(lowest_limit(root, "0::/a/b\n"), None);
@@ -127,18 +130,18 @@ mod tests {
         assert_eq!(lowest_limit(root, "0::/\n"), Some(500_000));
         assert_eq!(lowest_limit(root, "0::/../elsewhere\n"), Some(500_000));
 
-        let first = tempfile::tempdir().unwrap();
-        let groups = "9:name=systemd:/x\n4:cpu,memory:/docker/7\n0::/\n";
-        write(&first.path().join("memory"), "memory.limit_in_bytes", "9223372036854771712\n");
-        assert_eq!(lowest_limit(first.path(), groups), None);
-        write(&first.path().join("memory"), "memory.limit_in_bytes", "700000\n");
-        assert_eq!(lowest_limit(first.path(), groups), Some(700_000));
+        let v1_mount = tempfile::tempdir().unwrap();
+        let cgroups = "9:name=systemd:/x\n4:cpu,memory:/docker/7\n0::/\n";
+        write(&v1_mount.path().join("memory"), "memory.limit_in_bytes", "9223372036854771712\n");
+        assert_eq!(lowest_limit(v1_mount.path(), cgroups), None);
+        write(&v1_mount.path().join("memory"), "memory.limit_in_bytes", "700000\n");
+        assert_eq!(lowest_limit(v1_mount.path(), cgroups), Some(700_000));
     }
 
     #[test]
     fn cpu_quotas_may_be_fractional_in_both_cgroup_versions() {
-        let mounted = tempfile::tempdir().unwrap();
-        let root = mounted.path();
+        let mount_point = tempfile::tempdir().unwrap();
+        let root = mount_point.path();
         write(&root.join("a/b"), "cpu.max", "max 100000\n");
         assert_eq!(lowest_quota(root, "0::/a/b\n"), None);
         write(&root.join("a"), "cpu.max", "25000 100000\n");

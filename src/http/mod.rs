@@ -1,14 +1,16 @@
 //! The HTTP API of a node: cache operations, and introspection of the node and the ring.
 //!
+//! To serve it from your own program, start at [`app`]. [`front`] has the adapters that connect it to a cache node, and
+//! `examples/cache_http.rs` is a complete program.
+//!
 //! Responses are JSON or a value as stored, and every error is `{"error":{"code","message"}}`. Key operations go to the
-//! key's owner through a [`Caller`](crate::rpc::Caller). Everything else is served from a [`NodeView`], which
-//! [`front::CacheNodeView`] implements.
+//! key's owner through a [`CacheClient`](crate::cache::CacheClient). Everything else is served from a [`NodeView`].
 //!
 //! # Layout
 //! Each sub-layer uses only those listed before it.
 //!
 //! 1. `protocol`: parses requests, and builds responses and errors.
-//! 2. `introspection`: the node's status as JSON ([`bodies`]) and as metrics, and the adapters in [`front`].
+//! 2. `introspection`: the node's status as JSON and as metrics, and the adapters in [`front`].
 //! 3. `handlers`: one function per endpoint.
 //! 4. `router`: the routes ([`app`]), authentication and the request timeout.
 //! 5. `server`: the listener ([`bind`], [`serve`]), TLS and graceful shutdown.
@@ -42,5 +44,6 @@ pub fn cache_figures(stats: &CacheStats) -> Vec<SampledMetric> {
 #[doc(hidden)]
 #[deprecated(since = "0.3.0", note = "use `node_gauges`")]
 pub fn gauges(status: &Status, totals: (u64, u64), cache: Vec<SampledMetric>) -> Gauges {
-    node_gauges(status, totals.0, totals.1, cache)
+    let (dropped_messages, retries) = totals;
+    node_gauges(status, dropped_messages, retries, cache)
 }

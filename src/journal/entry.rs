@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use crate::types::NodeName;
 
-/// One event in the journal.
+/// One event in the journal. See [`Journal`](super::Journal) for an example.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JournalEntry {
@@ -25,6 +25,6 @@ pub struct JournalEntry {
 }
 
 /// RFC 3339, in UTC, to the millisecond.
-pub(crate) fn timestamp(at: SystemTime) -> String {
-    humantime::format_rfc3339_millis(at).to_string()
+pub(crate) fn timestamp(time: SystemTime) -> String {
+    humantime::format_rfc3339_millis(time).to_string()
 }

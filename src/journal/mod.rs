@@ -2,6 +2,8 @@
 //! [`NodeBuilder::journal`](crate::NodeBuilder::journal).
 //!
 //! `entry` defines an entry and `query` the filters, and `reader` reads matching entries from the stream.
+//!
+//! Start at [`Journal`].
 
 mod entry;
 mod query;

@@ -12,10 +12,19 @@ const SINCE_DEFAULT: Duration = Duration::from_secs(3600);
 const LIMIT_DEFAULT: usize = 1000;
 /// Maximum number of entries per page.
 pub(crate) const LIMIT_MAX: usize = 10_000;
-/// The latest time that the server can represent: nanoseconds since 1970 in 63 bits.
-const LATEST: Duration = Duration::from_nanos(i64::MAX as u64);
+/// The latest time that the server can represent, counted from 1970: nanoseconds in 63 bits.
+const SINCE_MAX: Duration = Duration::from_nanos(i64::MAX as u64);
 
 /// Selects journal entries, by default the first thousand of the last hour. An entry must match all filters.
+///
+/// ```
+/// use std::time::{Duration, SystemTime};
+///
+/// use nats_ring::journal::JournalQuery;
+///
+/// let yesterday = SystemTime::now() - Duration::from_secs(24 * 60 * 60);
+/// let failures = JournalQuery::default().since(yesterday).of_type("node.failed").limit(100);
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct JournalQuery {
@@ -24,6 +33,7 @@ pub struct JournalQuery {
     kind: Option<String>,
     node: Option<NodeName>,
     partition: Option<PartitionId>,
+    /// A key and its partition.
     key: Option<(String, PartitionId)>,
     pub(super) limit: usize,
     pub(super) cursor: Option<u64>,
@@ -42,7 +52,7 @@ impl JournalQuery {
 
     /// Selects entries from this time on, by the NATS server's clock.
     pub fn since(self, since: SystemTime) -> Self {
-        Self { since: since.clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + LATEST), ..self }
+        Self { since: since.clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + SINCE_MAX), ..self }
     }
 
     /// Selects entries up to this time.
@@ -134,21 +144,21 @@ impl JournalQuery {
     /// Applies the filters that the server cannot: node, partition and key.
     pub(super) fn matches(&self, entry: &JournalEntry) -> bool {
         let text = |field: &str| entry.fields.get(field).and_then(Value::as_str);
-        let names = |node: &NodeName| {
+        let involves_node = |node: &NodeName| {
             entry.node == *node || ["to", "from", "detected_by"].iter().any(|field| text(field) == Some(node.as_str()))
         };
-        let is_about = |partition: PartitionId| {
-            let several = entry.fields.get("partitions").and_then(Value::as_array).into_iter().flatten();
-            several.chain(entry.fields.get("partition")).any(|named| *named == partition.get())
+        let involves_partition = |partition: PartitionId| {
+            let listed = entry.fields.get("partitions").and_then(Value::as_array).into_iter().flatten();
+            listed.chain(entry.fields.get("partition")).any(|value| *value == partition.get())
         };
-        let concerns = |(key, partition): &(String, PartitionId)| match text("key") {
-            Some(named) => named == key,
+        let involves_key = |(key, partition): &(String, PartitionId)| match text("key") {
+            Some(value) => value == key,
             None if entry.kind == "cache.invalidated" => text("prefix").is_none_or(|prefix| key.starts_with(prefix)),
-            None => is_about(*partition),
+            None => involves_partition(*partition),
         };
-        self.node.as_ref().is_none_or(names)
-            && self.partition.is_none_or(is_about)
-            && self.key.as_ref().is_none_or(concerns)
+        self.node.as_ref().is_none_or(involves_node)
+            && self.partition.is_none_or(involves_partition)
+            && self.key.as_ref().is_none_or(involves_key)
     }
 }
 
@@ -157,6 +167,7 @@ pub(crate) fn is_type(text: &str) -> bool {
     text.split_once('.').is_some_and(|(first, second)| is_word(first) && is_word(second))
 }
 
+/// Whether `text` is one part of an event type. It cannot contain a subject wildcard or separator.
 fn is_word(text: &str) -> bool {
     (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-')
 }
@@ -166,8 +177,8 @@ fn parse_time(text: &str) -> Option<SystemTime> {
 }
 
 #[allow(clippy::disallowed_methods)] // The journal uses wall-clock time.
-fn ago(span: Duration) -> SystemTime {
-    SystemTime::now().checked_sub(span).unwrap_or(SystemTime::UNIX_EPOCH)
+fn ago(duration: Duration) -> SystemTime {
+    SystemTime::now().checked_sub(duration).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
 #[cfg(test)]
@@ -184,12 +195,12 @@ mod tests {
 
     #[test]
     fn entries_match_by_node_partition_or_key() {
-        let copy = json!({ "type": "copy.added", "node": "a", "to": "b", "partition": 3 });
+        let replica_added = json!({ "type": "copy.added", "node": "a", "to": "b", "partition": 3 });
         let hook = json!({ "type": "hook.failed", "node": "a", "partitions": [4, 5] });
         let hit = json!({ "type": "cache.hit", "node": "c", "partition": 3, "key": "user:2" });
         let invalidation = json!({ "type": "cache.invalidated", "node": "c", "prefix": "user:" });
-        let entries =
-            [copy, hook, hit, invalidation].map(|entry| serde_json::from_value::<JournalEntry>(entry).unwrap());
+        let entries = [replica_added, hook, hit, invalidation]
+            .map(|entry| serde_json::from_value::<JournalEntry>(entry).unwrap());
         let found = |name, text| entries.each_ref().map(|entry| parsed(name, text).unwrap().matches(entry));
         assert_eq!(found("node", "b"), [true, false, false, false]);
         assert_eq!(found("partition", "5"), [false, true, false, false]);
@@ -199,9 +210,9 @@ mod tests {
 
     #[test]
     fn invalid_parameters_are_rejected_by_name() {
-        let wrong =
+        let invalid =
             [("type", "node.*"), ("type", ""), ("since", "60"), ("limit", "0"), ("until", "2h"), ("from", "1h")];
-        for (name, text) in wrong {
+        for (name, text) in invalid {
             assert!(parsed(name, text).unwrap_err().message.contains(name), "{name} {text}");
         }
         assert_eq!(

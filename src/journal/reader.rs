@@ -24,7 +24,7 @@ const READERS_MAX: usize = 4;
 /// Timeout for one page, including the wait for a permit.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Entries, the oldest first.
+/// A page of entries, oldest first. See [`Journal`] for an example.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct JournalPage {
@@ -38,10 +38,28 @@ pub struct JournalPage {
 }
 
 /// Reads a ring's journal, even while no node is running. Cheap to clone.
+///
+/// ```no_run
+/// use nats_ring::RingName;
+/// use nats_ring::journal::{Journal, JournalQuery};
+///
+/// # async fn example(nats: nats_ring::Connections) -> Result<(), nats_ring::BoxError> {
+/// let journal = Journal::of(nats.data(), &RingName::new("cache-platform")?);
+/// let mut query = JournalQuery::default().of_type("node");
+/// loop {
+///     let page = journal.read(&query).await?;
+///     for entry in &page.entries {
+///         println!("{} {} {}", entry.at, entry.kind, entry.node);
+///     }
+///     let Some(cursor) = page.cursor else { break };
+///     query = query.after(cursor);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Journal {
     stream: JournalStream,
-    readers: Arc<Semaphore>,
+    read_permits: Arc<Semaphore>,
     /// Keeps a page small enough for one NATS message.
     page_max_bytes: usize,
 }
@@ -55,8 +73,8 @@ impl fmt::Debug for Journal {
 impl Journal {
     /// Creates a reader for this ring's journal, which need not exist.
     pub fn of(connection: &Connection, ring: &RingName) -> Self {
-        let (stream, readers) = (JournalStream::new(connection, ring), Arc::new(Semaphore::new(READERS_MAX)));
-        Self { stream, readers, page_max_bytes: connection.max_payload() / 2 }
+        let (stream, read_permits) = (JournalStream::new(connection, ring), Arc::new(Semaphore::new(READERS_MAX)));
+        Self { stream, read_permits, page_max_bytes: connection.max_payload() / 2 }
     }
 
     /// Reads one page, with a timeout of ten seconds.
@@ -66,14 +84,14 @@ impl Journal {
     /// not respond.
     pub async fn read(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
         let page = tokio::time::timeout(READ_TIMEOUT, self.read_page(query)).await;
-        page.unwrap_or_else(|_| Err(unreadable(StoreError(format!("no response within {READ_TIMEOUT:?}")))))
+        page.unwrap_or_else(|_| Err(read_error(StoreError(format!("no response within {READ_TIMEOUT:?}")))))
     }
 
     async fn read_page(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
-        let types = query.subject_filter()?;
-        let _permit = self.readers.acquire().await;
+        let subject_filter = query.subject_filter()?;
+        let _permit = self.read_permits.acquire().await;
         let start = query.cursor.map_or(JournalStart::At(query.since), JournalStart::After);
-        let Some(mut reader) = self.stream.read(start, &types).await.map_err(unreadable)? else {
+        let Some(mut reader) = self.stream.read(start, &subject_filter).await.map_err(read_error)? else {
             let message = format!(
                 "ring '{}' has no journal: start its nodes with --journal 7d (if they already have that flag, their \
                  logs say why the 64 MiB stream could not be created)",
@@ -81,24 +99,24 @@ impl Journal {
             );
             return Err(ServiceError::new(ErrorCode::NotFound, message));
         };
-        let page = self.fill(&mut reader, query).await.map_err(unreadable)?;
+        let page = self.scan_page(&mut reader, query).await.map_err(read_error)?;
         reader.close().await;
         Ok(page)
     }
 
-    async fn fill(&self, reader: &mut StreamReader, query: &JournalQuery) -> Result<JournalPage, StoreError> {
-        let (mut page, mut bytes, mut scanned) = (JournalPage::default(), 0, 0);
+    async fn scan_page(&self, reader: &mut StreamReader, query: &JournalQuery) -> Result<JournalPage, StoreError> {
+        let (mut page, mut page_bytes, mut scanned) = (JournalPage::default(), 0, 0);
         while let Some(StoredJournalEntry { at, sequence, entry }) = reader.next().await? {
             if query.until.is_some_and(|until| at > until) {
                 break;
             }
             (page.read_to, scanned) = (Some(at), scanned + 1);
             // Skip invalid entries, since any client that may publish to the ring's subjects can write them.
-            if let Some(read) = serde_json::from_slice(&entry).ok().filter(|read| query.matches(read)) {
-                page.entries.push(JournalEntry { at: timestamp(at), ..read });
-                bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
+            if let Some(parsed) = serde_json::from_slice(&entry).ok().filter(|parsed| query.matches(parsed)) {
+                page.entries.push(JournalEntry { at: timestamp(at), ..parsed });
+                page_bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
             }
-            if page.entries.len() >= query.limit || bytes >= self.page_max_bytes || scanned >= SCANNED_MAX {
+            if page.entries.len() >= query.limit || page_bytes >= self.page_max_bytes || scanned >= SCANNED_MAX {
                 page.cursor = reader.has_more().then_some(sequence);
                 break;
             }
@@ -107,7 +125,7 @@ impl Journal {
     }
 }
 
-fn unreadable(error: StoreError) -> ServiceError {
+fn read_error(error: StoreError) -> ServiceError {
     let message = format!(
         "cannot read the journal: {}; check that JetStream is available and that this NATS user may read the journal \
          stream",

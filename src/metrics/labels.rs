@@ -1,4 +1,6 @@
 //! The prefix of metric names, and the fixed sets of label values.
+//!
+//! Each `ALL` lists its enum's variants in declaration order, because counters are indexed by discriminant.
 
 use crate::types::ErrorCode;
 
@@ -6,6 +8,7 @@ use crate::types::ErrorCode;
 pub(super) const PREFIX: &str = "nats_ring";
 
 /// How a request ended. Its label is the response's error code, or `ok`.
+#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestOutcome {
     /// Succeeded.
@@ -71,6 +74,7 @@ impl RequestOutcome {
 }
 
 /// A hook of the service.
+#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {
     /// `on_own`
@@ -97,6 +101,7 @@ impl Hook {
 }
 
 /// How a planned move ended.
+#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MoveOutcome {
     /// The target owns the partition.

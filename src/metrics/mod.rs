@@ -1,6 +1,6 @@
 //! A node's Prometheus metrics, encoded as OpenMetrics text.
 //!
-//! [`Metrics`] records events cheaply from any thread, and [`Gauges`] samples the current state at each scrape. Names
+//! [`Metrics`] records events cheaply from any thread, and the node's current state is sampled at each scrape. Names
 //! start with `nats_ring_`, except for the standard process metrics. Units are seconds and bytes. All label values are
 //! known in advance, so no request can add a time series.
 
@@ -15,6 +15,7 @@ pub use recorder::Metrics;
 pub use sampled::{Gauges, SampledMetric};
 
 /// Media type of [`Metrics::encode`]'s text.
+#[doc(hidden)]
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The former name of [`SampledMetric`].

@@ -32,17 +32,19 @@ pub(super) fn registry() -> Registry {
 fn start_seconds() -> Option<f64> {
     static START: OnceLock<Option<f64>> = OnceLock::new();
     *START.get_or_init(|| {
-        let (system, own) = (std::fs::read_to_string("/proc/stat"), std::fs::read_to_string("/proc/self/stat"));
-        parse_start_time(&system.ok()?, &own.ok()?, rustix::param::clock_ticks_per_second())
+        let (system_stat, process_stat) =
+            (std::fs::read_to_string("/proc/stat"), std::fs::read_to_string("/proc/self/stat"));
+        parse_start_time(&system_stat.ok()?, &process_stat.ok()?, rustix::param::clock_ticks_per_second())
     })
 }
 
-fn parse_start_time(system: &str, own: &str, ticks_per_second: u64) -> Option<f64> {
-    let booted: u64 = system.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
-    // The program name is in parentheses and may contain any character. Field 22 is the 20th after it.
-    let (_, fields) = own.rsplit_once(") ")?;
-    let ticks: u64 = fields.split(' ').nth(19)?.parse().ok()?;
-    Some(booted as f64 + ticks as f64 / ticks_per_second as f64)
+fn parse_start_time(system_stat: &str, process_stat: &str, ticks_per_second: u64) -> Option<f64> {
+    let boot_seconds: u64 = system_stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
+    // The start time is field 22 (see proc(5)), which is the 20th after the program name. The name is in parentheses
+    // and may contain any character.
+    let (_, fields) = process_stat.rsplit_once(") ")?;
+    let start_ticks: u64 = fields.split(' ').nth(19)?.parse().ok()?;
+    Some(boot_seconds as f64 + start_ticks as f64 / ticks_per_second as f64)
 }
 
 #[cfg(test)]
@@ -52,9 +54,9 @@ mod tests {
 
     #[test]
     fn start_time_is_parsed_from_proc_files() {
-        let own = "7 (a ) b) S 1 7 7 0 -1 4194560 1 0 0 0 1 2 0 0 20 0 9 0 250 1000 5";
-        assert_eq!(parse_start_time("cpu 1 2\nbtime 1700000000\n", own, 100), Some(1_700_000_002.5));
-        assert_eq!(parse_start_time("", own, 100), None);
+        let process_stat = "7 (a ) b) S 1 7 7 0 -1 4194560 1 0 0 0 1 2 0 0 20 0 9 0 250 1000 5";
+        assert_eq!(parse_start_time("cpu 1 2\nbtime 1700000000\n", process_stat, 100), Some(1_700_000_002.5));
+        assert_eq!(parse_start_time("", process_stat, 100), None);
     }
 
     #[cfg(target_os = "linux")]

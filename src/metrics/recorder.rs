@@ -19,6 +19,20 @@ const MOVE_BUCKETS_SECONDS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.
 type CounterLabels = Vec<(&'static str, &'static str)>;
 
 /// The counters and histograms of a node. Recording a request takes no lock.
+///
+/// The adapters in [`http::front`](crate::http::front) update them, and the HTTP API serves them at `/metrics`.
+///
+/// ```no_run
+/// use std::sync::Arc;
+///
+/// use nats_ring::http::front::count_events;
+/// use nats_ring::metrics::Metrics;
+///
+/// # async fn example(ring: nats_ring::Ring) -> Result<(), nats_ring::BoxError> {
+/// let metrics = Arc::new(Metrics::new(&["get", "set", "delete"]));
+/// tokio::spawn(count_events(&ring, metrics.clone()));
+/// # Ok(()) }
+/// ```
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
@@ -47,8 +61,13 @@ impl Metrics {
             moves,
             hook_failures: hooks,
             epoch_changes: register_counter(&mut registry, "epoch_changes", EPOCHS_HELP),
-            move_duration: register_seconds(&mut registry, "move_duration", MOVE_DURATION_HELP, &MOVE_BUCKETS_SECONDS),
-            handoff_pause: register_seconds(&mut registry, "switch_pause", PAUSE_HELP, &PAUSE_BUCKETS_SECONDS),
+            move_duration: register_histogram(
+                &mut registry,
+                "move_duration",
+                MOVE_DURATION_HELP,
+                &MOVE_BUCKETS_SECONDS,
+            ),
+            handoff_pause: register_histogram(&mut registry, "switch_pause", PAUSE_HELP, &PAUSE_BUCKETS_SECONDS),
             evictions_seen: register_counter(&mut registry, "evictions_seen", EVICTIONS_HELP),
             task_restarts: register_counter(&mut registry, "task_restarts", RESTARTS_HELP),
             confirmed_requests: register_counter(&mut registry, "confirmed_requests", CONFIRMED_HELP),
@@ -57,16 +76,19 @@ impl Metrics {
     }
 
     /// Records a completed or abandoned request.
+    #[doc(hidden)]
     pub fn record_request(&self, operation: &str, outcome: RequestOutcome, elapsed: Duration) {
         self.requests.record(operation, outcome, elapsed);
     }
 
     /// Records that this node became a partition's owner at a new epoch.
+    #[doc(hidden)]
     pub fn record_epoch_change(&self) {
         self.epoch_changes.inc();
     }
 
     /// Records a completed handoff from this node: its total duration, and how long requests were parked.
+    #[doc(hidden)]
     pub fn record_move(&self, duration: Duration, pause: Duration) {
         self.moves[MoveOutcome::Done as usize].inc();
         self.move_duration.observe(duration.as_secs_f64());
@@ -74,32 +96,38 @@ impl Metrics {
     }
 
     /// Records an abandoned handoff from this node, and how long requests were parked.
+    #[doc(hidden)]
     pub fn record_move_abandoned(&self, pause: Duration) {
         self.moves[MoveOutcome::Abandoned as usize].inc();
         self.handoff_pause.observe(pause.as_secs_f64());
     }
 
     /// Records a service hook that failed or timed out.
+    #[doc(hidden)]
     pub fn record_hook_failure(&self, hook: Hook) {
         self.hook_failures[hook as usize].inc();
     }
 
     /// Records the eviction of a member, by any node.
+    #[doc(hidden)]
     pub fn record_eviction_seen(&self) {
         self.evictions_seen.inc();
     }
 
     /// Records the restart of a failed background task.
+    #[doc(hidden)]
     pub fn record_task_restart(&self) {
         self.task_restarts.inc();
     }
 
     /// Records a request served with confirmation from all replicas while this node was suspended.
+    #[doc(hidden)]
     pub fn record_confirmed_request(&self) {
         self.confirmed_requests.inc();
     }
 
     /// Encodes all metrics and the given gauges as OpenMetrics text.
+    #[doc(hidden)]
     pub fn encode(&self, gauges: &Gauges) -> String {
         self.encode_with(gauges, &[])
     }
@@ -107,11 +135,11 @@ impl Metrics {
     /// Like `encode`, with additional metrics.
     pub(crate) fn encode_with(&self, gauges: &Gauges, extra: &[SampledMetric]) -> String {
         let mut text = String::with_capacity(16 * 1024);
-        let mut state = gauges.registry();
-        extra.iter().for_each(|metric| metric.register(&mut state));
+        let mut sampled = gauges.registry();
+        extra.iter().for_each(|metric| metric.register(&mut sampled));
         // Writing into a string does not fail.
         let _ = encode_registry(&mut text, &self.registry)
-            .and_then(|()| encode_registry(&mut text, &state))
+            .and_then(|()| encode_registry(&mut text, &sampled))
             .and_then(|()| encode_registry(&mut text, &process::registry()))
             .and_then(|()| encode_eof(&mut text));
         text
@@ -146,7 +174,7 @@ fn register_counter(registry: &mut Registry, name: &str, help: &str) -> Counter 
     counter
 }
 
-fn register_seconds(registry: &mut Registry, name: &str, help: &str, buckets: &[f64]) -> Histogram {
+fn register_histogram(registry: &mut Registry, name: &str, help: &str, buckets: &[f64]) -> Histogram {
     let histogram = Histogram::new(buckets.iter().copied());
     registry.register_with_unit(name, help, Unit::Seconds, histogram.clone());
     histogram
@@ -156,8 +184,8 @@ fn register_seconds(registry: &mut Registry, name: &str, help: &str, buckets: &[
 mod tests {
     use super::*;
 
-    fn has(text: &str, line: &str) -> bool {
-        text.lines().any(|l| l == line)
+    fn has_line(text: &str, line: &str) -> bool {
+        text.lines().any(|candidate| candidate == line)
     }
 
     #[test]
@@ -167,13 +195,13 @@ mod tests {
         metrics.record_request("get", RequestOutcome::of_error("unknown"), Duration::from_secs(2));
         metrics.record_request("set", RequestOutcome::of_error("something new"), Duration::ZERO);
         let text = metrics.encode(&Gauges::default());
-        assert!(has(&text, r#"nats_ring_requests_total{operation="get",outcome="ok"} 1"#), "{text}");
-        assert!(has(&text, r#"nats_ring_requests_total{operation="get",outcome="unknown"} 1"#));
-        assert!(has(&text, r#"nats_ring_requests_total{operation="set",outcome="failed"} 1"#));
-        assert!(has(&text, r#"nats_ring_request_duration_seconds_bucket{le="0.0005",operation="get"} 1"#));
-        assert!(has(&text, r#"nats_ring_request_duration_seconds_count{operation="get"} 2"#));
-        assert!(has(&text, r#"nats_ring_request_duration_seconds_bucket{le="+Inf",operation="get"} 2"#));
-        assert!(has(&text, r#"nats_ring_request_duration_seconds_sum{operation="get"} 2.0003"#));
+        assert!(has_line(&text, r#"nats_ring_requests_total{operation="get",outcome="ok"} 1"#), "{text}");
+        assert!(has_line(&text, r#"nats_ring_requests_total{operation="get",outcome="unknown"} 1"#));
+        assert!(has_line(&text, r#"nats_ring_requests_total{operation="set",outcome="failed"} 1"#));
+        assert!(has_line(&text, r#"nats_ring_request_duration_seconds_bucket{le="0.0005",operation="get"} 1"#));
+        assert!(has_line(&text, r#"nats_ring_request_duration_seconds_count{operation="get"} 2"#));
+        assert!(has_line(&text, r#"nats_ring_request_duration_seconds_bucket{le="+Inf",operation="get"} 2"#));
+        assert!(has_line(&text, r#"nats_ring_request_duration_seconds_sum{operation="get"} 2.0003"#));
     }
 
     #[test]
@@ -185,7 +213,7 @@ mod tests {
         }
         let text = metrics.encode(&Gauges::default());
         assert_eq!(text.lines().count(), lines);
-        assert!(has(&text, r#"nats_ring_requests_total{operation="other",outcome="ok"} 100"#));
+        assert!(has_line(&text, r#"nats_ring_requests_total{operation="other",outcome="ok"} 100"#));
     }
 
     #[test]
@@ -212,7 +240,7 @@ mod tests {
             "nats_ring_task_restarts_total 1",
             "nats_ring_confirmed_requests_total 1",
         ] {
-            assert!(has(&text, line), "{line} is not in\n{text}");
+            assert!(has_line(&text, line), "{line} is not in\n{text}");
         }
     }
 
@@ -267,7 +295,7 @@ mod tests {
             "# TYPE nats_ring_cache_hits counter",
             "# HELP nats_ring_cache_hits Reads that found a live entry.",
         ] {
-            assert!(has(&text, line), "{line} is not in\n{text}");
+            assert!(has_line(&text, line), "{line} is not in\n{text}");
         }
         assert!(text.ends_with("# EOF\n") && text.matches("# EOF").count() == 1);
     }

@@ -25,28 +25,37 @@ const LATENCY_HELP: &str = "Time from a request's arrival to its response, by op
 #[derive(Debug, Default)]
 struct RequestCounts {
     outcomes: [AtomicU64; RequestOutcome::ALL.len()],
+    /// Requests per latency bucket, not cumulative.
     buckets: [AtomicU64; BUCKETS_SECONDS.len()],
-    ticks: AtomicU64,
+    /// The sum of all latencies. See `TICKS_PER_SECOND`.
+    total_ticks: AtomicU64,
 }
 
 /// Request metrics per operation. The last element is `OTHER`.
 #[derive(Debug, Clone)]
-pub(super) struct RequestMetrics(Arc<[(&'static str, Striped<RequestCounts>)]>);
+pub(super) struct RequestMetrics {
+    by_operation: Arc<[(&'static str, Striped<RequestCounts>)]>,
+}
 
 impl RequestMetrics {
     pub(super) fn new(operations: &[&'static str]) -> Self {
-        let first = |(index, name): &(usize, &str)| *name != OTHER && !operations[..*index].contains(name);
-        let known = operations.iter().copied().enumerate().filter(first).map(|(_, name)| name);
-        Self(known.chain([OTHER]).map(|name| (name, Striped::default())).collect())
+        let is_distinct = |(index, name): &(usize, &str)| *name != OTHER && !operations[..*index].contains(name);
+        let known = operations.iter().copied().enumerate().filter(is_distinct).map(|(_, name)| name);
+        Self { by_operation: known.chain([OTHER]).map(|name| (name, Striped::default())).collect() }
     }
 
     pub(super) fn record(&self, operation: &str, outcome: RequestOutcome, elapsed: Duration) {
-        let Some((_, counts)) = self.0.iter().find(|(name, _)| *name == operation).or(self.0.last()) else { return };
+        let Some((_, counts)) =
+            self.by_operation.iter().find(|(name, _)| *name == operation).or(self.by_operation.last())
+        else {
+            return;
+        };
         let (counts, seconds) = (counts.local(), elapsed.as_secs_f64());
         counts.outcomes[outcome as usize].fetch_add(1, Ordering::Relaxed);
         counts.buckets[BUCKETS_SECONDS.partition_point(|upper_bound| *upper_bound < seconds)]
             .fetch_add(1, Ordering::Relaxed);
-        counts.ticks.fetch_add((seconds * TICKS_PER_SECOND + 0.5) as u64, Ordering::Relaxed);
+        // Adding a half rounds to the nearest tick.
+        counts.total_ticks.fetch_add((seconds * TICKS_PER_SECOND + 0.5) as u64, Ordering::Relaxed);
     }
 }
 
@@ -57,7 +66,7 @@ fn sum(counts: &Striped<RequestCounts>, field: impl Fn(&RequestCounts) -> &Atomi
 impl Collector for RequestMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut requests = encoder.encode_descriptor("requests", REQUESTS_HELP, None, MetricType::Counter)?;
-        for (operation, counts) in self.0.iter() {
+        for (operation, counts) in self.by_operation.iter() {
             for outcome in RequestOutcome::ALL {
                 let labels = [("operation", *operation), ("outcome", outcome.label())];
                 let count = sum(counts, |counts| &counts.outcomes[outcome as usize]);
@@ -66,10 +75,10 @@ impl Collector for RequestMetrics {
         }
         let mut latency =
             encoder.encode_descriptor("request_duration", LATENCY_HELP, Some(&Unit::Seconds), MetricType::Histogram)?;
-        for (operation, counts) in self.0.iter() {
+        for (operation, counts) in self.by_operation.iter() {
             let buckets: [_; BUCKETS_SECONDS.len()] =
                 std::array::from_fn(|index| (BUCKETS_SECONDS[index], sum(counts, |counts| &counts.buckets[index])));
-            let seconds = sum(counts, |counts| &counts.ticks) as f64 / TICKS_PER_SECOND;
+            let seconds = sum(counts, |counts| &counts.total_ticks) as f64 / TICKS_PER_SECOND;
             let (labels, count) = ([("operation", *operation)], buckets.iter().map(|(_, count)| count).sum());
             latency.encode_family(&labels)?.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)?;
         }

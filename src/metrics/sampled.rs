@@ -13,6 +13,7 @@ use super::labels::PREFIX;
 type GaugeLabels = Vec<(&'static str, &'static str)>;
 
 /// One metric of a service, with its help text.
+#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq)]
 pub struct SampledMetric {
     name: &'static str,
@@ -24,7 +25,11 @@ pub struct SampledMetric {
 enum MetricValue {
     Counter(u64),
     Gauge(f64),
-    Gauges(&'static str, Vec<(&'static str, f64)>),
+    /// One gauge for each value of `label`.
+    Gauges {
+        label: &'static str,
+        values: Vec<(&'static str, f64)>,
+    },
 }
 
 impl SampledMetric {
@@ -45,7 +50,7 @@ impl SampledMetric {
         label: &'static str,
         values: Vec<(&'static str, f64)>,
     ) -> Self {
-        Self { name, help, value: MetricValue::Gauges(label, values) }
+        Self { name, help, value: MetricValue::Gauges { label, values } }
     }
 
     pub(super) fn register(&self, target: &mut Registry) {
@@ -53,7 +58,7 @@ impl SampledMetric {
         match value {
             MetricValue::Counter(value) => target.register(*name, *help, ConstCounter::new(*value)),
             MetricValue::Gauge(value) => target.register(*name, *help, ConstGauge::new(*value)),
-            MetricValue::Gauges(label, values) => {
+            MetricValue::Gauges { label, values } => {
                 let family = Family::<GaugeLabels, Gauge<f64, AtomicU64>>::default();
                 for (label_value, value) in values {
                     family.get_or_create(&vec![(*label, *label_value)]).set(*value);
@@ -65,6 +70,7 @@ impl SampledMetric {
 }
 
 /// The current state of a node and its ring, as metric values.
+#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Gauges {
     /// Partitions of the ring.
@@ -111,24 +117,24 @@ impl Gauges {
         let target = &mut registry;
         register_count(target, "partitions", "Partitions in the ring", self.partitions);
         register_count(target, "owned_partitions", "Partitions this node owns", self.owned_partitions);
-        let seen = "Partitions by state, as this node sees them";
-        register_counts(target, "partitions_by_state", "state", seen, &self.partitions_by_state);
+        let help = "Partitions by state, as this node sees them";
+        register_counts(target, "partitions_by_state", "state", help, &self.partitions_by_state);
         register_counts(target, "members", "state", "Members of the ring by state", &self.members_by_state);
-        let waiting = "Partitions that lost all replicas, by the event they are waiting for";
-        register_counts(target, "waiting_partitions", "waits_for", waiting, &self.waiting_partitions);
+        let help = "Partitions that lost all replicas, by the event they are waiting for";
+        register_counts(target, "waiting_partitions", "waits_for", help, &self.waiting_partitions);
         register_count(target, "moves_under_way", "Planned moves in progress from this node", self.moves_under_way);
-        let under = "Partitions owned by this node with fewer in-sync replicas than configured and possible";
-        register_count(target, "under_replicated_partitions", under, self.under_replicated);
+        let help = "Partitions owned by this node with fewer in-sync replicas than configured and possible";
+        register_count(target, "under_replicated_partitions", help, self.under_replicated);
         register_count(
             target,
             "learners",
             "Replicas on other nodes that are catching up from this node",
             self.learners,
         );
-        let copied = "Bytes sent to other nodes in full syncs and acknowledged";
-        target.register_with_unit("copied", copied, Unit::Bytes, ConstCounter::new(self.copied_bytes));
-        let missed = "Bytes of missed writes sent to replicas to catch them up, excluding full syncs";
-        target.register_with_unit("difference", missed, Unit::Bytes, ConstCounter::new(self.difference_bytes));
+        let help = "Bytes sent to other nodes in full syncs and acknowledged";
+        target.register_with_unit("copied", help, Unit::Bytes, ConstCounter::new(self.copied_bytes));
+        let help = "Bytes of missed writes sent to replicas to catch them up, excluding full syncs";
+        target.register_with_unit("difference", help, Unit::Bytes, ConstCounter::new(self.difference_bytes));
         register_count(
             target,
             "plan_version",
@@ -144,13 +150,13 @@ impl Gauges {
         );
         register_count(target, "suspended", "1 while this node cannot renew its lease", u8::from(self.suspended));
         let margin = ConstGauge::new(self.suspension_margin);
-        let time_left = "Time left for this suspended node to serve with confirmation from replicas, otherwise 0";
-        target.register_with_unit("suspension_margin", time_left, Unit::Seconds, margin);
+        let help = "Time left for this suspended node to serve with confirmation from replicas, otherwise 0";
+        target.register_with_unit("suspension_margin", help, Unit::Seconds, margin);
         register_count(target, "ready", "1 while this node is ready", u8::from(self.ready));
-        let dropped = "NATS messages dropped because this process read them too slowly";
-        target.register("dropped_messages", dropped, ConstCounter::new(self.dropped_messages));
-        let resends = "Requests retried because the owner did not respond in time";
-        target.register("router_resends", resends, ConstCounter::new(self.resends));
+        let help = "NATS messages dropped because this process read them too slowly";
+        target.register("dropped_messages", help, ConstCounter::new(self.dropped_messages));
+        let help = "Requests retried because the owner did not respond in time";
+        target.register("router_resends", help, ConstCounter::new(self.resends));
         let cache = target.sub_registry_with_prefix("cache");
         self.cache.iter().for_each(|metric| metric.register(cache));
         registry

@@ -1,7 +1,10 @@
-//! Entry commands that have no HTTP method of their own: `POST /v1/keys/{key}/{command}`, and `PATCH`.
+//! *Actions*: the entry commands that are sent as `POST /v1/keys/{key}/{command}`. `PATCH` runs the action `merge`.
 //!
-//! Builds the command from its row in the command table and the request's body, parameters and headers, then maps the
-//! result to an HTTP response. Start at `run_action`.
+//! `run_action` builds the command from its row in the command table (a `Spec`) and the request's body, parameters and
+//! headers. `to_response` maps the result to an HTTP response.
+//!
+//! A *permit* is the short-lived right to load a missing or stale entry. `get-or-load` grants it to one client at a
+//! time, which prevents a cache stampede. It has the form of a version, so it travels as an entity tag.
 
 use std::time::Duration;
 
@@ -29,17 +32,18 @@ use crate::http::protocol::response::{empty_response, key_not_found, typed_respo
 use crate::rpc::Reply;
 use crate::types::{Decimal, ErrorCode, Version};
 
-/// Commands that map to an HTTP method.
-const WITH_METHOD: [&str; 5] = ["get", "set", "delete", "inspect", "exists"];
+/// Commands that GET, HEAD, PUT and DELETE already cover, and that therefore are not actions.
+const METHOD_COMMANDS: [&str; 5] = ["get", "set", "delete", "inspect", "exists"];
 
 /// Non-standard response header. It asks the client to load the entry and store it with this value in `If-Match`.
-const PERMIT: &str = "permit";
+const PERMIT_HEADER: &str = "permit";
 
 /// The commands available through POST.
 pub(in crate::http) fn actions() -> impl Iterator<Item = &'static Spec> {
-    COMMANDS.iter().filter(|spec| !WITH_METHOD.contains(&spec.name))
+    COMMANDS.iter().filter(|spec| !METHOD_COMMANDS.contains(&spec.name))
 }
 
+/// Runs the command described by `spec` on `key`. Options that the command does not support are rejected.
 pub(super) async fn run_action(
     state: &AppState,
     spec: &Spec,
@@ -49,7 +53,7 @@ pub(super) async fn run_action(
     body: Body,
 ) -> Result<Response, ApiError> {
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
-    let body = state.bodies.read(headers, body).await?;
+    let body = state.body_budget.read(headers, body).await?;
     if !spec.condition {
         reject_preconditions(spec.name, headers)?;
     }
@@ -63,12 +67,12 @@ pub(super) async fn run_action(
     }
     let (value, request_type) =
         if takes_value { value(headers, &body.bytes)? } else { (Bytes::new(), ContentType::JSON) };
-    let refresh = if spec.refresh { stale_for(headers)? } else { None };
+    let stale_window = if spec.refresh { stale_for(headers)? } else { None };
     let ttl = match spec.ttl {
         TakesTtl::No => None,
-        // Clients send the same header when they store the loaded value, so its `max-age` applies to the entry, not the
-        // permit.
-        _ if refresh.is_some() => seconds_parameter(uri, "ttl")?,
+        // Clients send the same `Cache-Control` header when they store the loaded value, so its `max-age` applies to
+        // the entry, not the permit.
+        _ if stale_window.is_some() => seconds_parameter(uri, "ttl")?,
         _ => ttl(uri, headers, "ttl")?,
     };
     if spec.ttl == TakesTtl::Required && ttl.is_none() {
@@ -86,7 +90,7 @@ pub(super) async fn run_action(
         by: if spec.takes == Takes::Number { increment(uri, &body.bytes)? } else { None },
         ttl,
         new_ttl: if spec.new_ttl { seconds_parameter(uri, "new_ttl")? } else { None },
-        refresh: if spec.refresh { seconds_parameter(uri, "refresh")?.or(refresh) } else { None },
+        refresh: if spec.refresh { seconds_parameter(uri, "refresh")?.or(stale_window) } else { None },
         condition: if spec.condition { preconditions(headers)? } else { Condition::NONE },
     })?;
     if let Command::Merge { value, .. } = command
@@ -100,22 +104,22 @@ pub(super) async fn run_action(
     if let (StatusCode::CREATED, Some((resource, _))) = (response.status(), uri.path().rsplit_once('/'))
         && uri.path().ends_with(&format!("/{}", spec.name))
     {
-        let name = resource.rsplit('/').next().unwrap_or_default();
+        let last_segment = resource.rsplit('/').next().unwrap_or_default();
         response
             .headers_mut()
-            .insert(LOCATION, HeaderValue::try_from(format!("../{name}")).unwrap_or(CURRENT_LOCATION));
+            .insert(LOCATION, HeaderValue::try_from(format!("../{last_segment}")).unwrap_or(FALLBACK_LOCATION));
     }
     Ok(response)
 }
 
 /// Fallback `Location`, if the key is not a valid header value.
-const CURRENT_LOCATION: HeaderValue = HeaderValue::from_static(".");
+const FALLBACK_LOCATION: HeaderValue = HeaderValue::from_static(".");
 
 /// The increment, from the `by` parameter or the body.
 fn increment(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
-    let given = parameter(uri.query().unwrap_or(""), "by")?;
+    let by_parameter = parameter(uri.query().unwrap_or(""), "by")?;
     let text = String::from_utf8_lossy(body.trim_ascii());
-    let (what, text) = match (&given, &text[..]) {
+    let (source, text) = match (&by_parameter, &text[..]) {
         (None, "") => return Ok(None),
         (Some(by), "") => ("parameter \"by\"", by.trim()),
         (None, body) => ("body", body),
@@ -124,8 +128,8 @@ fn increment(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
         }
     };
     number(text).map(Some).ok_or_else(|| {
-        let given: String = text.chars().take(40).collect();
-        ApiError::bad_request(format!("{what}: expected {}, got '{}'", expected_number(text), given.escape_debug()))
+        let excerpt: String = text.chars().take(40).collect();
+        ApiError::bad_request(format!("{source}: expected {}, got '{}'", expected_number(text), excerpt.escape_debug()))
     })
 }
 
@@ -143,7 +147,7 @@ fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiErro
         }
         (CacheResponse::Permitted { permit, old: Some(old), .. }, _) => {
             let mut response = entry_response(reply, &old)?;
-            response.headers_mut().insert(PERMIT, etag(permit));
+            response.headers_mut().insert(PERMIT_HEADER, etag(permit));
             Ok(response)
         }
         (CacheResponse::Permitted { permit, lasts_ms, .. }, _) => Ok(permit_response(permit, lasts_ms)),
@@ -176,22 +180,22 @@ fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiErro
 }
 
 /// A 404 that grants a permit: the client should load the entry and store it with this ETag in `If-Match`.
-fn permit_response(permit: Version, lasts_ms: u64) -> Response {
+fn permit_response(permit: Version, lifetime_ms: u64) -> Response {
     let message = "key not found; load the value and PUT it with this response's ETag in If-Match";
-    let seconds = lasts_ms as f64 / 1000.0;
-    let missing = ApiError::new(ErrorCode::NotFound, message);
-    let missing = missing.with("permit", json!(permit.to_string())).with("permit_seconds", json!(seconds));
-    let mut response = missing.into_response();
+    let seconds = lifetime_ms as f64 / 1000.0;
+    let error = ApiError::new(ErrorCode::NotFound, message);
+    let error = error.with("permit", json!(permit.to_string())).with("permit_seconds", json!(seconds));
+    let mut response = error.into_response();
     response.headers_mut().insert(ETAG, etag(permit));
-    response.headers_mut().insert(PERMIT, etag(permit));
+    response.headers_mut().insert(PERMIT_HEADER, etag(permit));
     response
 }
 
 /// Builds the response for an entry without copying its value.
 fn entry_response(reply: &Reply, found: &FoundEntry<'_>) -> Result<Response, ApiError> {
     let mut response = typed_response(Body::from(reply.payload.slice_ref(found.value)), content_type_of(reply, found)?);
-    let (age, left) = (Duration::from_millis(found.age_ms), found.remaining_ttl_ms.map(Duration::from_millis));
-    set_entry_headers(response.headers_mut(), found.version, age, left);
+    let (age, remaining_ttl) = (Duration::from_millis(found.age_ms), found.remaining_ttl_ms.map(Duration::from_millis));
+    set_entry_headers(response.headers_mut(), found.version, age, remaining_ttl);
     Ok(response)
 }
 

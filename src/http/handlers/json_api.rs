@@ -36,21 +36,22 @@ pub(in crate::http) async fn set(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let body = state.bodies.read(&headers, body).await?;
+    let body = state.body_budget.read(&headers, body).await?;
     let fields = RequestFields::read("set", &body.bytes)?;
     let (key, request) = (fields.key("set")?, fields.parse_command(find("set")?, &state.cache.limits())?);
     reject_misplaced("set", &uri, &headers, &body.bytes)?;
-    let cache =
-        state.writer(&headers, request.consistency.or(consistency(&uri)?).or(headers::consistency(&headers)?))?;
+    let cache = state
+        .writer(&headers, request.consistency.or(consistency_parameter(&uri)?).or(headers::consistency(&headers)?))?;
     // As over NATS, the header takes precedence over the field.
     let cache = match request.request_id.filter(|_| !headers.contains_key(IDEMPOTENCY_KEY)) {
-        Some(name) => cache.with_request_id(name),
+        Some(request_id) => cache.with_request_id(request_id),
         None => cache,
     };
     json_response(&request.command, &cache.run(key, &request.command).await?)
 }
 
-/// Rejects headers and parameters for options that these endpoints take in the body.
+/// Rejects headers and parameters for options that these endpoints take in the body. `json` is the body of a `set`, and
+/// is empty for a batch.
 fn reject_misplaced(operation: &str, uri: &Uri, headers: &HeaderMap, json: &[u8]) -> Result<(), ApiError> {
     if headers.contains_key(CACHE_TAG) {
         return Err(ApiError::bad_request(format!(
@@ -60,8 +61,8 @@ fn reject_misplaced(operation: &str, uri: &Uri, headers: &HeaderMap, json: &[u8]
     reject_preconditions(operation, headers)?;
     let parameters = parameter_names(uri.query().unwrap_or("")).map(|name| ("parameter", name));
     let max_age = headers::has_max_age(headers).then_some(("cache-control", "max-age"));
-    let given = parameters.chain(headers.keys().map(|name| ("header", name.as_str()))).chain(max_age);
-    Ok(reject_options_outside_body(find("set")?, json, given.filter(|(_, name)| *name != "consistency"))?)
+    let options = parameters.chain(headers.keys().map(|name| ("header", name.as_str()))).chain(max_age);
+    Ok(reject_options_outside_body(find("set")?, json, options.filter(|(_, name)| *name != "consistency"))?)
 }
 
 pub(in crate::http) async fn get(
@@ -70,15 +71,15 @@ pub(in crate::http) async fn get(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let level = consistency(&uri)?.or(headers::consistency(&headers)?);
-    let (reply, stale) = state.reader(&headers, level)?.read(Bytes::from(key)).await?;
+    let level = consistency_parameter(&uri)?.or(headers::consistency(&headers)?);
+    let (reply, staleness) = state.reader(&headers, level)?.read(Bytes::from(key)).await?;
     let (status, body) = match &reply.found {
         Some(entry) => (StatusCode::OK, plain::found(entry, &reply.node)),
         None => (StatusCode::NOT_FOUND, plain::not_found(&reply.node)),
     };
-    let body = stale.map_or(body.clone(), |age| with_stale(body, age));
+    let body = staleness.map_or(body.clone(), |age| with_stale(body, age));
     let mut response = (status, [(CONTENT_TYPE, "application/json")], body).into_response();
-    headers::mark_stale(&mut response, stale);
+    headers::mark_stale(&mut response, staleness);
     Ok(response)
 }
 
@@ -95,7 +96,7 @@ pub(in crate::http) async fn delete(
         None => Condition::NONE,
     };
     let command = Command::Delete { condition };
-    let level = consistency(&uri)?.or(headers::consistency(&headers)?);
+    let level = consistency_parameter(&uri)?.or(headers::consistency(&headers)?);
     json_response(&command, &state.writer(&headers, level)?.run(Bytes::from(key), &command).await?)
 }
 
@@ -106,9 +107,9 @@ pub(in crate::http) async fn batch(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let body = state.bodies.read(&headers, body).await?;
+    let body = state.body_budget.read(&headers, body).await?;
     reject_misplaced("batch", &uri, &headers, b"")?;
-    let cache = state.writer(&headers, consistency(&uri)?.or(headers::consistency(&headers)?))?;
+    let cache = state.writer(&headers, consistency_parameter(&uri)?.or(headers::consistency(&headers)?))?;
     let responses = cache::batch::run(&cache, &body.bytes, BATCH_RESPONSE_MAX_BYTES).await?;
     Ok((StatusCode::OK, [(CONTENT_TYPE, "application/json")], responses).into_response())
 }
@@ -146,14 +147,15 @@ pub(in crate::http) async fn invalidate(
     select(&state, "invalidate", &uri, &headers).await
 }
 
+/// Runs a multi-key operation (`keys`, `count`, `hot` or `invalidate`) on the entries that the query selects.
 async fn select(state: &AppState, operation: &str, uri: &Uri, headers: &HeaderMap) -> Result<Json<Value>, ApiError> {
     let query = uri.query().unwrap_or("");
-    let known: &[&str] = match operation {
+    let allowed: &[&str] = match operation {
         "hot" => &["limit", "consistency"],
         "keys" => &["prefix", "tag", "all", "limit", "cursor", "consistency"],
         _ => &["prefix", "tag", "all", "consistency"],
     };
-    reject_unknown(query, known)?;
+    reject_unknown(query, allowed)?;
     let limit = parameter(query, "limit")?.map(|text| {
         text.parse().map_err(|_| {
             ApiError::bad_request(format!("parameter \"limit\": expected a number, got '{}'", text.escape_debug()))
@@ -161,13 +163,13 @@ async fn select(state: &AppState, operation: &str, uri: &Uri, headers: &HeaderMa
     });
     let all = bool_parameter(query, "all")?;
     let (prefix, tag, cursor) = (parameter(query, "prefix")?, parameter(query, "tag")?, parameter(query, "cursor")?);
-    let level = consistency(uri)?.or(headers::consistency(headers)?);
+    let level = consistency_parameter(uri)?.or(headers::consistency(headers)?);
     reject_preconditions(operation, headers)?;
     let selection = SelectionParams { prefix, tag, all, limit: limit.transpose()?, cursor, consistency: level };
-    Ok(Json(selection.execute(&state.cache_at(None), operation).await?))
+    Ok(Json(selection.execute(&state.cache_with_consistency(None), operation).await?))
 }
 
-fn consistency(uri: &Uri) -> Result<Option<Consistency>, ApiError> {
+fn consistency_parameter(uri: &Uri) -> Result<Option<Consistency>, ApiError> {
     let requested = parameter(uri.query().unwrap_or(""), "consistency")?;
     let level = requested.map(|text| text.parse()).transpose();
     level.map_err(|error: UnknownConsistency| ApiError::bad_request(format!("parameter \"consistency\": {error}")))

@@ -1,7 +1,7 @@
 //! The request handlers, grouped by interface. All of them work through [`AppState`].
 //!
-//! A handler that takes a body reads it before it responds, because a response to a client that is still sending may be
-//! lost with the connection. Start at `rest`.
+//! A handler that takes a body reads it before it validates the options, because a response to a client that is still
+//! sending may be lost with the connection. Start at `rest`.
 //!
 //! - `rest`, `actions`: one entry at `/v1/keys/{key}`, and the commands that are posted to it.
 //! - `json_api`: the endpoints that use the JSON of the NATS API.

@@ -120,12 +120,13 @@ fn command(spec: &Spec) -> Value {
     entry_operation(spec, "post", statuses)
 }
 
+/// Describes the command `spec` as sent with `method`. `statuses` lists its successful responses, with descriptions.
 fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
-    let reads = ["get", "head"].contains(&method);
+    let is_read_method = ["get", "head"].contains(&method);
     let mut parameters = vec![json!({ "name": "key", "in": "path", "required": true, "schema": schema("Key") })];
     let header = |name: &str, schema: Value| json!({ "name": name, "in": "header", "schema": schema });
     parameters.push(header("Consistency", schema("Consistency")));
-    if reads {
+    if is_read_method {
         parameters.push(header("Read-From", schema("ReadFrom")));
     }
     if spec.ttl != TakesTtl::No {
@@ -141,9 +142,9 @@ fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value
         }
         parameters.push(ttl);
     }
-    if spec.condition || reads {
-        let tags = json!({ "type": "string", "minLength": 1, "pattern": ETAG_PATTERN });
-        parameters.extend(["If-Match", "If-None-Match"].map(|name| header(name, tags.clone())));
+    if spec.condition || is_read_method {
+        let etag_schema = json!({ "type": "string", "minLength": 1, "pattern": ETAG_PATTERN });
+        parameters.extend(["If-Match", "If-None-Match"].map(|name| header(name, etag_schema.clone())));
         if spec.name == "give-up" {
             // `If-Match` carries the permit.
             parameters
@@ -152,9 +153,9 @@ fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value
                 .for_each(|parameter| parameter["required"] = json!(true));
         }
     }
-    if !spec.reads && !reads {
-        let name = json!({ "type": "string", "pattern": "^[!#-~]{1,64}$" });
-        parameters.push(header("Idempotency-Key", name));
+    if !spec.reads && !is_read_method {
+        let id_schema = json!({ "type": "string", "pattern": "^[!#-~]{1,64}$" });
+        parameters.push(header("Idempotency-Key", id_schema));
     }
     let mut codes = [&COMMON_ERRORS[..], &INPUT_ERRORS].concat();
     // Possible only with a backing database.
@@ -162,7 +163,7 @@ fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value
     if !spec.reads {
         codes.push(ErrorCode::WriteRefused);
     }
-    if spec.condition || reads {
+    if spec.condition || is_read_method {
         codes.push(ErrorCode::PreconditionFailed);
     }
     if !spec.reads {
@@ -198,12 +199,12 @@ fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value
         }
         Takes::Value => {
             // The body is optional: its absence stores an empty value.
-            let any = json!({ "application/octet-stream": {}, "application/json": {}, "text/plain": {} });
-            operation["requestBody"] = json!({ "content": any });
+            let any_content = json!({ "application/octet-stream": {}, "application/json": {}, "text/plain": {} });
+            operation["requestBody"] = json!({ "content": any_content });
         }
         Takes::Number => {
             let by = json!({ "type": "integer", "minimum": -1_000_000, "maximum": 1_000_000 });
-            operation["parameters"].as_array_mut().map(|all| all.push(query("by", by))).unwrap_or_default();
+            operation["parameters"].as_array_mut().map(|list| list.push(query("by", by))).unwrap_or_default();
         }
         Takes::Nothing => {}
     }
@@ -219,8 +220,9 @@ fn errors(codes: &[ErrorCode]) -> Value {
     let mut responses = Map::new();
     for code in codes {
         let status = code.http_status().to_string();
-        let same = codes.iter().filter(|other| other.http_status() == code.http_status()).map(|other| other.as_str());
-        let description = same.collect::<Vec<_>>().join(", ");
+        let same_status =
+            codes.iter().filter(|other| other.http_status() == code.http_status()).map(|other| other.as_str());
+        let description = same_status.collect::<Vec<_>>().join(", ");
         let content = json!({ "application/json": { "schema": schema("Error") } });
         responses.insert(status, json!({ "description": description, "content": content }));
     }
@@ -237,10 +239,10 @@ fn json_operation(id: &str, summary: &str, parameters: Value, codes: &[ErrorCode
 
 fn multi_key_paths() -> Map<String, Value> {
     let prefix = query("prefix", json!({ "type": "string", "maxLength": MAX_KEY_BYTES }));
-    let page = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 10_000 }));
+    let page_limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 10_000 }));
     let hot_limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
     let hot = json_operation("hot", "List the most requested keys", json!([hot_limit]), &INPUT_ERRORS);
-    let page = json!([prefix, page, query("consistency", schema("Consistency"))]);
+    let list_parameters = json!([prefix, page_limit, query("consistency", schema("Consistency"))]);
     let mut required_prefix = query("prefix", schema("Key"));
     required_prefix["required"] = json!(true);
     // Items are unconstrained, because an invalid command gets its own error result.
@@ -248,12 +250,12 @@ fn multi_key_paths() -> Map<String, Value> {
         "type": "array", "maxItems": MAX_BATCH, "items": {},
         "description": "Objects with command, key and the command's fields",
     });
-    let named = json!({ "type": "object", "required": ["commands"], "properties": { "commands": commands } });
-    let batch = json!({ "anyOf": [named, { "type": "array" }] });
-    let mut batched =
-        json_operation("batch", "Run several commands, each with its own result", json!([]), &INPUT_ERRORS);
-    batched["requestBody"] = body(json!({ "application/json": { "schema": batch } }));
-    let list = json_operation("list", "List keys page by page, optionally by prefix or tag", page, &INPUT_ERRORS);
+    let wrapped = json!({ "type": "object", "required": ["commands"], "properties": { "commands": commands } });
+    let batch_schema = json!({ "anyOf": [wrapped, { "type": "array" }] });
+    let mut batch = json_operation("batch", "Run several commands, each with its own result", json!([]), &INPUT_ERRORS);
+    batch["requestBody"] = body(json!({ "application/json": { "schema": batch_schema } }));
+    let list =
+        json_operation("list", "List keys page by page, optionally by prefix or tag", list_parameters, &INPUT_ERRORS);
     let invalidate = json_operation(
         "invalidate",
         "Invalidate entries by prefix or tag, or all entries",
@@ -266,7 +268,7 @@ fn multi_key_paths() -> Map<String, Value> {
         ("/v1/count", json!({ "get": count })),
         ("/hot", json!({ "get": hot })),
         // `/v1/watch` is omitted, because test tools cannot call an endpoint whose response never ends.
-        ("/v1/batch", json!({ "post": batched })),
+        ("/v1/batch", json!({ "post": batch })),
     ];
     paths.map(|(path, methods)| (path.to_owned(), methods)).into_iter().collect()
 }
@@ -319,12 +321,12 @@ fn query(name: &str, schema: Value) -> Value {
 }
 
 fn journal() -> Value {
-    let text = |name, about: &str| query(name, json!({ "type": "string", "description": about }));
+    let text = |name, description: &str| query(name, json!({ "type": "string", "description": description }));
     let number = |name, min: u64, max: u64| query(name, json!({ "type": "integer", "minimum": min, "maximum": max }));
-    let moment = "A duration before now, such as 30m, or a UTC time, such as 2026-12-24T18:00:00Z";
+    let time_description = "A duration before now, such as 30m, or a UTC time, such as 2026-12-24T18:00:00Z";
     let parameters = json!([
-        text("since", moment),
-        text("until", moment),
+        text("since", time_description),
+        text("until", time_description),
         text("type", "Event type or category, such as node.failed or node"),
         text("node", "Only events that involve this node"),
         text("key", "Only events for this key or its partition"),
@@ -359,9 +361,9 @@ mod tests {
         }
         let mut ids: Vec<_> =
             text.split("\"operationId\":\"").skip(1).map(|rest| rest.split('"').next().unwrap()).collect();
-        let all = ids.len();
+        let total = ids.len();
         ids.sort_unstable();
         ids.dedup();
-        assert_eq!(ids.len(), all);
+        assert_eq!(ids.len(), total);
     }
 }

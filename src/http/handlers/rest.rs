@@ -36,13 +36,13 @@ pub(in crate::http) async fn get(State(state): State<Arc<AppState>>, request: Re
     // Destructure the request here, because extractor arguments would clone the URI and headers.
     let (Parts { uri, headers, .. }, _) = request.into_parts();
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
-    let (reply, stale) = state.reader(&headers, consistency(&headers)?)?.read(key).await?;
-    let Some(entry) = reply.found else { return Ok(not_found(stale)) };
+    let (reply, staleness) = state.reader(&headers, consistency(&headers)?)?.read(key).await?;
+    let Some(entry) = reply.found else { return Ok(not_found(staleness)) };
     let modified = is_modified(condition, entry.version)?;
     let mut response =
         if modified { typed_response(Body::from(entry.value), entry.content_type) } else { not_modified() };
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    finish_read(response, &uri, entry.age, entry.remaining_ttl, stale)
+    finish_read(response, &uri, entry.age, entry.remaining_ttl, staleness)
 }
 
 /// Like [`get`], but the value is neither fetched from the owner nor returned.
@@ -52,8 +52,9 @@ pub(in crate::http) async fn head(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
-    let (reply, stale) = state.reader(&headers, consistency(&headers)?)?.run_anywhere(key, &Command::Inspect).await?;
-    let Some(entry) = decode_inspect_reply(reply)?.found else { return Ok(not_found(stale)) };
+    let (reply, staleness) =
+        state.reader(&headers, consistency(&headers)?)?.run_anywhere(key, &Command::Inspect).await?;
+    let Some(entry) = decode_inspect_reply(reply)?.found else { return Ok(not_found(staleness)) };
     let mut response = if is_modified(condition, entry.version)? {
         let mut response = typed_response(Body::empty(), entry.content_type);
         response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(entry.bytes));
@@ -62,23 +63,26 @@ pub(in crate::http) async fn head(
         not_modified()
     };
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    finish_read(response, &uri, entry.age, entry.remaining_ttl, stale)
+    finish_read(response, &uri, entry.age, entry.remaining_ttl, staleness)
 }
 
 /// Adds the `Stale` header and, if `?cacheable=` is given, permits downstream caching.
+///
+/// `age` is the time since the entry was written. `staleness` is how far behind the owner the response may be, and is
+/// `None` if the owner served it.
 fn finish_read(
     mut response: Response,
     uri: &Uri,
     age: Duration,
     remaining_ttl: Option<Duration>,
-    stale: Option<Duration>,
+    staleness: Option<Duration>,
 ) -> Result<Response, ApiError> {
-    mark_stale(&mut response, stale);
-    if let Some(span) = uri.query().map_or(Ok(None), |_| seconds_parameter(uri, "cacheable"))? {
+    mark_stale(&mut response, staleness);
+    if let Some(cacheable_for) = uri.query().map_or(Ok(None), |_| seconds_parameter(uri, "cacheable"))? {
         allow_downstream_caching(
             response.headers_mut(),
             age,
-            remaining_ttl.map_or(span, |remaining| remaining.min(span)),
+            remaining_ttl.map_or(cacheable_for, |remaining| remaining.min(cacheable_for)),
         );
     }
     Ok(response)
@@ -87,13 +91,14 @@ fn finish_read(
 pub(in crate::http) async fn put(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
     let (Parts { uri, headers, .. }, body) = request.into_parts();
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
-    let body = state.bodies.read(&headers, body).await?;
+    let body = state.body_budget.read(&headers, body).await?;
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     reject_misnamed(find("set")?, &uri, &headers)?;
     let ((value, content_type), ttl) = (value(&headers, &body.bytes)?, ttl(&uri, &headers, "ttl")?);
     // Extend the TTL only for a permit holder, since only `get-or-load` distinguishes stale entries from fresh ones.
-    let stale_for = if condition.names_a_permit() { stale_for(&headers)?.unwrap_or_default() } else { Duration::ZERO };
-    let ttl = ttl.map(|ttl| ttl + stale_for);
+    let stale_window =
+        if condition.names_a_permit() { stale_for(&headers)?.unwrap_or_default() } else { Duration::ZERO };
+    let ttl = ttl.map(|ttl| ttl + stale_window);
     let reply = state
         .writer(&headers, consistency(&headers)?)?
         .put(key, NewEntry { value, content_type, ttl }, condition)
@@ -137,10 +142,10 @@ pub(in crate::http) async fn patch(
     body: Body,
 ) -> Result<Response, ApiError> {
     let key = key_of(&uri)?;
-    if let Some(given) = headers.get(CONTENT_TYPE).and_then(|given| given.to_str().ok()) {
-        let essence = given.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-        if !PATCH_CONTENT_TYPES.contains(&&*essence) {
-            return Ok(unsupported_patch_type(&essence));
+    if let Some(content_type) = headers.get(CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok()) {
+        let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+        if !PATCH_CONTENT_TYPES.contains(&&*media_type) {
+            return Ok(unsupported_patch_type(&media_type));
         }
     }
     run_action(&state, find("merge")?, key, &uri, &headers, body).await
@@ -161,16 +166,18 @@ fn not_modified() -> Response {
 }
 
 /// A 404 response, marked stale if it came from a replica.
-fn not_found(stale: Option<Duration>) -> Response {
+fn not_found(staleness: Option<Duration>) -> Response {
     let mut response = key_not_found().into_response();
-    mark_stale(&mut response, stale);
+    mark_stale(&mut response, staleness);
     response
 }
 
 /// Rejects other patch formats, since applying one as a merge patch would corrupt the value.
-fn unsupported_patch_type(given: &str) -> Response {
-    let message =
-        format!("not executed: PATCH requires content type {MERGE_PATCH} (RFC 7396), got '{}'", given.escape_debug());
+fn unsupported_patch_type(media_type: &str) -> Response {
+    let message = format!(
+        "not executed: PATCH requires content type {MERGE_PATCH} (RFC 7396), got '{}'",
+        media_type.escape_debug()
+    );
     let mut response = ApiError::new(ErrorCode::UnsupportedMediaType, message).into_response();
     response.headers_mut().insert("accept-patch", HeaderValue::from_static(MERGE_PATCH));
     response

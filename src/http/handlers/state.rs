@@ -13,20 +13,21 @@ use crate::http::protocol::headers::{idempotency_key, read_from, tags};
 use crate::http::protocol::{ApiError, BodyBudget, RequestLimits};
 use crate::types::Consistency;
 
-/// Allowance for the rest of a body: the key, each byte of which may be escaped as `\uXXXX`, other fields and white
-/// space.
+/// Allowance for the part of a JSON body that is not the value: the key, each byte of which may take six bytes as
+/// `\uXXXX`, and 4 KiB for other fields and white space.
 const BODY_OVERHEAD_BYTES: usize = 6 * MAX_KEY_BYTES + 4096;
 
-/// State shared by the handlers. Cheap to clone.
+/// State shared by the handlers. Cheap to clone. See [`app`](crate::http::app) for an example.
 #[derive(Clone)]
 pub struct AppState {
     pub(super) cache: CacheClient,
     pub(super) view: Arc<dyn NodeView>,
-    pub(super) bodies: BodyBudget,
+    pub(super) body_budget: BodyBudget,
     pub(in crate::http) limits: RequestLimits,
-    /// Cancelled when the node is about to leave, which fails `/ready`.
-    pub(super) leaving: CancellationToken,
-    pub(super) hub: Option<Arc<WatchHub>>,
+    /// Cancelled when the node is about to leave, which fails `/ready` and ends the streams of `/v1/watch`.
+    pub(super) shutdown: CancellationToken,
+    /// If `None`, `/v1/watch` responds with 503.
+    pub(super) watch_hub: Option<Arc<WatchHub>>,
 }
 
 impl AppState {
@@ -36,44 +37,45 @@ impl AppState {
         Self {
             cache,
             view,
-            bodies: BodyBudget::new(limits, body_max_bytes),
+            body_budget: BodyBudget::new(limits, body_max_bytes),
             limits,
-            leaving: CancellationToken::new(),
-            hub: None,
+            shutdown: CancellationToken::new(),
+            watch_hub: None,
         }
     }
 
     /// Serves `/v1/watch` from this hub.
+    #[doc(hidden)]
     #[must_use]
-    pub fn with_watch_hub(self, hub: Arc<WatchHub>) -> Self {
-        hub.set_near_listener(self.cache.near_listener());
-        Self { hub: Some(hub), ..self }
+    pub fn with_watch_hub(self, watch_hub: Arc<WatchHub>) -> Self {
+        watch_hub.set_near_listener(self.cache.near_listener());
+        Self { watch_hub: Some(watch_hub), ..self }
     }
 
-    /// Makes `/ready` fail once `leaving` is cancelled. The node keeps serving other requests until it leaves.
+    /// Makes `/ready` fail once `shutdown` is cancelled. The node keeps serving other requests until it leaves.
     #[must_use]
-    pub fn with_shutdown_token(self, leaving: CancellationToken) -> Self {
-        Self { leaving, ..self }
+    pub fn with_shutdown_token(self, shutdown: CancellationToken) -> Self {
+        Self { shutdown, ..self }
     }
 
     /// The former name of [`Self::with_watch_hub`].
     #[doc(hidden)]
     #[deprecated(since = "0.3.0", note = "renamed to `with_watch_hub`")]
     #[must_use]
-    pub fn watched_by(self, hub: Arc<WatchHub>) -> Self {
-        self.with_watch_hub(hub)
+    pub fn watched_by(self, watch_hub: Arc<WatchHub>) -> Self {
+        self.with_watch_hub(watch_hub)
     }
 
     /// The former name of [`Self::with_shutdown_token`].
     #[doc(hidden)]
     #[deprecated(since = "0.3.0", note = "renamed to `with_shutdown_token`")]
     #[must_use]
-    pub fn leaving_once(self, leaving: CancellationToken) -> Self {
-        self.with_shutdown_token(leaving)
+    pub fn leaving_once(self, shutdown: CancellationToken) -> Self {
+        self.with_shutdown_token(shutdown)
     }
 
     /// A cache client with the requested consistency level, if any.
-    pub(super) fn cache_at(&self, consistency: Option<Consistency>) -> CacheClient {
+    pub(super) fn cache_with_consistency(&self, consistency: Option<Consistency>) -> CacheClient {
         let cache = self.cache.clone();
         match consistency {
             Some(level) => cache.with_consistency(level),
@@ -87,7 +89,9 @@ impl AppState {
         headers: &HeaderMap,
         consistency: Option<Consistency>,
     ) -> Result<CacheClient, ApiError> {
-        Ok(self.cache_at(consistency).with_reads_from(read_from(headers)?.unwrap_or_else(|| self.view.reads_from())))
+        Ok(self
+            .cache_with_consistency(consistency)
+            .with_reads_from(read_from(headers)?.unwrap_or_else(|| self.view.reads_from())))
     }
 
     /// A cache client for a write, with the request ID and tags from the headers.
@@ -97,11 +101,11 @@ impl AppState {
         consistency: Option<Consistency>,
     ) -> Result<CacheClient, ApiError> {
         let cache = match tags(headers)? {
-            Some(tags) => self.cache_at(consistency).with_tags(tags)?,
-            None => self.cache_at(consistency),
+            Some(tags) => self.cache_with_consistency(consistency).with_tags(tags)?,
+            None => self.cache_with_consistency(consistency),
         };
         Ok(match idempotency_key(headers)? {
-            Some(name) => cache.with_request_id(name),
+            Some(request_id) => cache.with_request_id(request_id),
             None => cache,
         })
     }

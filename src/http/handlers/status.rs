@@ -38,11 +38,11 @@ pub(in crate::http) async fn alerts(State(state): State<Arc<AppState>>) -> Respo
 pub(in crate::http) async fn journal(State(state): State<Arc<AppState>>, uri: Uri) -> Result<Response, ApiError> {
     let query = uri.query().unwrap_or("");
     reject_unknown(query, &JournalQuery::PARAMETERS)?;
-    let mut given = Vec::new();
+    let mut parameters = Vec::new();
     for name in JournalQuery::PARAMETERS {
-        given.extend(parameter(query, name)?.map(|text| (name.to_owned(), text)));
+        parameters.extend(parameter(query, name)?.map(|text| (name.to_owned(), text)));
     }
-    let query = JournalQuery::parse(given, |key| state.view.owner(key.as_bytes()).partition)?;
+    let query = JournalQuery::parse(parameters, |key| state.view.owner(key.as_bytes()).partition)?;
     Ok(json_text(bodies::to_json(&state.view.journal(&query).await?)))
 }
 
@@ -62,12 +62,12 @@ const ISOLATED_MESSAGE: &str = "this node is suspended and gets no response over
 /// that it cannot reach its replicas.
 pub(in crate::http) async fn ready(State(state): State<Arc<AppState>>) -> Result<Json<Value>, ApiError> {
     let mut status = state.view.status();
-    if state.leaving.is_cancelled() {
+    if state.shutdown.is_cancelled() {
         status.not_ready.get_or_insert_with(|| "this node is shutting down".to_owned());
     }
-    let serves =
-        status.suspended.is_none() || status.not_ready.is_some() || state.view.reaches_itself(LOOPBACK_TIMEOUT).await;
-    match status.not_ready.or_else(|| (!serves).then(|| ISOLATED_MESSAGE.to_owned())) {
+    let needs_probe = status.suspended.is_some() && status.not_ready.is_none();
+    let is_isolated = needs_probe && !state.view.reaches_itself(LOOPBACK_TIMEOUT).await;
+    match status.not_ready.or_else(|| is_isolated.then(|| ISOLATED_MESSAGE.to_owned())) {
         None => Ok(Json(json!({ "ready": true, "node": status.node, "suspended": status.suspended }))),
         Some(reason) => {
             let error = ApiError::new(ErrorCode::NotReady, reason);
@@ -92,21 +92,21 @@ pub(in crate::http) async fn health(State(state): State<Arc<AppState>>, uri: Uri
 }
 
 fn ring_health(status: &Status) -> Result<Json<Value>, ApiError> {
-    let missing: Vec<_> = bodies::unserved(status).collect();
+    let unserved_partitions: Vec<_> = bodies::unserved(status).collect();
     let (partitions, suspended) = (status.partitions.len(), json!(status.suspended));
     if partitions == 0 {
         return Err(
             ApiError::unavailable("this node does not know the ring's partitions yet").with("missing", json!([]))
         );
     }
-    if missing.is_empty() {
+    if unserved_partitions.is_empty() {
         let under_replicated = status.under_replicated();
         return Ok(Json(json!({
             "status": "ok", "partitions": partitions, "not_served": 0, "under_replicated": under_replicated,
             "suspended": suspended,
         })));
     }
-    let message = format!("{} of {partitions} partitions have no serving owner", missing.len());
-    let error = ApiError::unavailable(message).with("not_served", json!(missing.len()));
-    Err(error.with("missing", json!(missing)).with("suspended", suspended))
+    let message = format!("{} of {partitions} partitions have no serving owner", unserved_partitions.len());
+    let error = ApiError::unavailable(message).with("not_served", json!(unserved_partitions.len()));
+    Err(error.with("missing", json!(unserved_partitions)).with("suspended", suspended))
 }

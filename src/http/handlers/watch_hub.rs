@@ -2,6 +2,9 @@
 //!
 //! The watch outlives the last client for a while, so that a client reconnecting with `Last-Event-ID` receives the
 //! events that it missed. A client whose events are no longer retained receives a `missed` event.
+//!
+//! The hub numbers the events consecutively and broadcasts all of them; `watch` applies each client's filter. Start at
+//! `WatchHub::subscribe`.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -47,54 +50,64 @@ pub(super) struct EventId {
     pub(super) number: u64,
 }
 
+/// One client's share of the watch. No event falls between `replay` and `receiver`.
+pub(super) struct WatchSubscription {
+    /// See [`EventId::stream_id`].
+    pub(super) stream_id: u64,
+    /// The events to send first.
+    pub(super) replay: Vec<NumberedEvent>,
+    pub(super) receiver: Receiver<NumberedEvent>,
+}
+
 /// Watches the ring for the clients of one node.
+#[doc(hidden)]
 pub struct WatchHub {
     bus: Arc<dyn Bus>,
     ring: RingName,
     rng: RandomSource,
-    shared: Mutex<HubState>,
-    /// Notified of each change before the clients, so that a read prompted by an event cannot return an older value.
-    near: OnceLock<NearListener>,
+    state: Mutex<HubState>,
+    /// The near cache. It is notified of each change before the clients are, so that a read prompted by an event cannot
+    /// return an older value.
+    near_listener: OnceLock<NearListener>,
 }
 
 #[derive(Default)]
 struct HubState {
     /// Random ID that distinguishes this sequence of event numbers from others.
     stream_id: u64,
-    last: u64,
+    /// Number of the latest event. The first is 1.
+    last_number: u64,
     /// Whether all nodes are publishing their changes.
     is_ready: bool,
     history: VecDeque<NumberedEvent>,
+    /// `None` while the shared watch is not running.
     sender: Option<Sender<NumberedEvent>>,
 }
 
 impl WatchHub {
     /// Creates a hub. It starts watching when the first client connects.
     pub fn new(bus: Arc<dyn Bus>, ring: RingName) -> Arc<Self> {
-        Arc::new(Self { bus, ring, rng: RandomSource::real(), shared: Mutex::default(), near: OnceLock::new() })
+        Arc::new(Self { bus, ring, rng: RandomSource::real(), state: Mutex::default(), near_listener: OnceLock::new() })
     }
 
-    fn shared(&self) -> MutexGuard<'_, HubState> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, HubState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Subscribes a client. Returns the stream ID, the events to replay after `last`, and a receiver for new events.
-    pub(super) async fn join(
-        self: &Arc<Self>,
-        last: Option<EventId>,
-    ) -> Result<(u64, Vec<NumberedEvent>, Receiver<NumberedEvent>), ApiError> {
-        if self.shared().sender.is_none() {
+    /// Subscribes a client that has seen the events up to `last_id`. Starts the shared watch if it is not running.
+    pub(super) async fn subscribe(self: &Arc<Self>, last_id: Option<EventId>) -> Result<WatchSubscription, ApiError> {
+        if self.state().sender.is_none() {
             let watch = EntryWatch::open(Arc::clone(&self.bus), &self.ring).await;
             let watch = watch.map_err(|error| ApiError::unavailable(format!("cannot watch for changes: {error}")))?;
-            let mut shared = self.shared();
-            if shared.sender.is_none() {
-                let sender = broadcast::channel(HISTORY_MAX).0;
-                *shared = HubState { stream_id: self.rng.number(), sender: Some(sender), ..HubState::default() };
+            let mut state = self.state();
+            if state.sender.is_none() {
+                let (sender, _) = broadcast::channel(HISTORY_MAX);
+                *state = HubState { stream_id: self.rng.number(), sender: Some(sender), ..HubState::default() };
                 tokio::spawn(Arc::clone(self).run(watch));
             }
         }
-        let shared = self.shared();
-        let Some(sender) = &shared.sender else {
+        let state = self.state();
+        let Some(sender) = &state.sender else {
             return Err(ApiError::unavailable("cannot watch for changes right now; retry"));
         };
         if sender.receiver_count() >= CLIENTS_MAX {
@@ -102,29 +115,30 @@ impl WatchHub {
                 "this node already has {CLIENTS_MAX} watch clients; retry later or use another node"
             )));
         }
-        let oldest = shared.history.front().map_or(shared.last + 1, |(number, _)| *number);
-        let known = last.filter(|id| id.stream_id == shared.stream_id && id.number + 1 >= oldest);
-        let replay = match (last, known) {
-            (_, Some(id)) => shared.history.iter().filter(|(number, _)| *number > id.number).cloned().collect(),
-            (Some(_), None) => vec![(shared.last, Arc::new(EntryEvent::Missed.into()))],
+        let oldest_number = state.history.front().map_or(state.last_number + 1, |(number, _)| *number);
+        let resumable_id = last_id.filter(|id| id.stream_id == state.stream_id && id.number + 1 >= oldest_number);
+        let replay = match (last_id, resumable_id) {
+            (_, Some(id)) => state.history.iter().filter(|(number, _)| *number > id.number).cloned().collect(),
+            (Some(_), None) => vec![(state.last_number, Arc::new(EntryEvent::Missed.into()))],
             // The `Watching` event was broadcast before this client joined.
-            (None, None) if shared.is_ready => vec![(shared.last, Arc::new(EntryEvent::Watching.into()))],
+            (None, None) if state.is_ready => vec![(state.last_number, Arc::new(EntryEvent::Watching.into()))],
             (None, None) => Vec::new(),
         };
-        Ok((shared.stream_id, replay, sender.subscribe()))
+        Ok(WatchSubscription { stream_id: state.stream_id, replay, receiver: sender.subscribe() })
     }
 
     async fn run(self: Arc<Self>, watch: EntryWatch) {
         run_catching_panic("HTTP watch", self.forward(watch)).await;
         // Dropping the sender ends the streams of any remaining clients, which then reconnect.
-        *self.shared() = HubState::default();
+        *self.state() = HubState::default();
     }
 
+    /// Publishes events until the watch ends, or has had no clients for `IDLE_TIMEOUT`.
     async fn forward(&self, mut watch: EntryWatch) {
         let mut idle_since = None;
         loop {
             match tokio::time::timeout(IDLE_CHECK_INTERVAL, watch.next()).await {
-                Ok(Some(event)) => self.add(event),
+                Ok(Some(event)) => self.publish(event),
                 Ok(None) => break,
                 Err(_) => {}
             }
@@ -137,30 +151,30 @@ impl WatchHub {
     }
 
     fn is_idle(&self) -> bool {
-        self.shared().sender.as_ref().is_none_or(|sender| sender.receiver_count() == 0)
+        self.state().sender.as_ref().is_none_or(|sender| sender.receiver_count() == 0)
     }
 
-    pub(super) fn set_near_listener(&self, near: Option<NearListener>) {
-        if let Some(near) = near {
-            let _ = self.near.set(near);
+    pub(super) fn set_near_listener(&self, near_listener: Option<NearListener>) {
+        if let Some(near_listener) = near_listener {
+            let _ = self.near_listener.set(near_listener);
         }
     }
 
-    fn add(&self, event: EntryEvent) {
-        if let (EntryEvent::Changed(change), Some(near)) = (&event, self.near.get()) {
-            near.on_change(change);
+    fn publish(&self, event: EntryEvent) {
+        if let (EntryEvent::Changed(change), Some(near_listener)) = (&event, self.near_listener.get()) {
+            near_listener.on_change(change);
         }
         let is_ready = event == EntryEvent::Watching;
         let serialised = Arc::new(SerialisedEvent::from(event));
-        let mut shared = self.shared();
-        shared.last += 1;
-        shared.is_ready |= is_ready;
-        let numbered = (shared.last, serialised);
-        shared.history.push_back(numbered.clone());
-        if shared.history.len() > HISTORY_MAX {
-            shared.history.pop_front();
+        let mut state = self.state();
+        state.last_number += 1;
+        state.is_ready |= is_ready;
+        let numbered = (state.last_number, serialised);
+        state.history.push_back(numbered.clone());
+        if state.history.len() > HISTORY_MAX {
+            state.history.pop_front();
         }
-        if let Some(sender) = &shared.sender {
+        if let Some(sender) = &state.sender {
             // There may be no clients at the moment.
             let _ = sender.send(numbered);
         }

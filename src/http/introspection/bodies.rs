@@ -20,7 +20,8 @@ struct OwnerBody<'a> {
     is_local: bool,
     epoch: Epoch,
     in_sync: Vec<NodeName>,
-    waits: Option<LossWait>,
+    #[serde(rename = "waits")]
+    loss_wait: Option<LossWait>,
     suspended: Option<Suspended>,
     /// The responding node, as in every other response.
     node: NodeName,
@@ -46,7 +47,8 @@ struct RingStats<'a> {
     not_served: usize,
     under_replicated: usize,
     #[serde(flatten)]
-    rules: ReplicationSettings,
+    replication: ReplicationSettings,
+    /// Number of partitions that are waiting after losing all replicas.
     waiting: usize,
     nodes: &'a [MemberStatus],
     nodes_by_state: Value,
@@ -60,13 +62,16 @@ struct RingStats<'a> {
 #[derive(Serialize)]
 struct NodeStats<'a> {
     name: &'a NodeName,
+    /// Number of times a node with this name has started.
     start: u64,
     zone: Option<&'a str>,
     phase: Phase,
     uptime_seconds: f64,
     lease_margin_seconds: f64,
     learners: usize,
+    /// Bytes sent in full syncs.
     copied_bytes: u64,
+    /// Bytes of missed writes sent to replicas that were catching up.
     difference_bytes: u64,
     suspended: Option<Suspended>,
     ready: bool,
@@ -83,8 +88,9 @@ struct RingBody<'a> {
     /// Legacy alias of `plan_version`.
     version: u64,
     #[serde(flatten)]
-    rules: ReplicationSettings,
-    places_kept: &'a [ReservationStatus],
+    replication: ReplicationSettings,
+    #[serde(rename = "places_kept")]
+    reservations: &'a [ReservationStatus],
     partitions: Vec<PartitionBody<'a>>,
     nodes: &'a [MemberStatus],
 }
@@ -107,7 +113,19 @@ pub fn owner(view: &dyn NodeView, key: &str) -> String {
     let (node, in_sync) = (view.node(), replicas.clone());
     let is_local = owner.as_ref() == Some(&node);
     let this_node = node.clone();
-    to_json(&OwnerBody { key, partition, owner, is_local, epoch, in_sync, waits, suspended, node, this_node, replicas })
+    to_json(&OwnerBody {
+        key,
+        partition,
+        owner,
+        is_local,
+        epoch,
+        in_sync,
+        loss_wait: waits,
+        suspended,
+        node,
+        this_node,
+        replicas,
+    })
 }
 
 /// `{"cache":{…},"ring":{…},"node":{…},"load":[…]}`.
@@ -124,7 +142,7 @@ pub fn stats(view: &dyn NodeView) -> String {
 fn ring_stats(status: &Status) -> RingStats<'_> {
     let counts = members_by_state(status).into_iter().map(|(state, count)| (state.to_owned(), count.into()));
     let states = Value::Object(counts.collect());
-    let mut zones: Vec<&str> = status.members.iter().filter_map(|m| m.zone.as_deref()).collect();
+    let mut zones: Vec<&str> = status.members.iter().filter_map(|member| member.zone.as_deref()).collect();
     zones.sort_unstable();
     zones.dedup();
     RingStats {
@@ -134,7 +152,7 @@ fn ring_stats(status: &Status) -> RingStats<'_> {
         owned: status.owned(),
         not_served: unserved(status).count(),
         under_replicated: status.under_replicated(),
-        rules: status.rules,
+        replication: status.rules,
         waiting: status.waiting().count(),
         nodes: &status.members,
         nodes_by_state: states.clone(),
@@ -164,8 +182,8 @@ fn node_stats(status: &Status) -> NodeStats<'_> {
 }
 
 /// Converts to seconds, rounded to the millisecond.
-fn rounded_seconds(span: std::time::Duration) -> f64 {
-    (span.as_secs_f64() * 1000.0).round() / 1000.0
+fn rounded_seconds(duration: std::time::Duration) -> f64 {
+    (duration.as_secs_f64() * 1000.0).round() / 1000.0
 }
 
 fn move_json(handoff: &MoveStatus) -> Value {
@@ -183,8 +201,8 @@ pub fn ring(status: &Status) -> String {
         suspended: status.suspended,
         plan_version: status.plan_version,
         version: status.plan_version,
-        rules: status.rules,
-        places_kept: &status.places_kept,
+        replication: status.rules,
+        reservations: &status.places_kept,
         partitions: status.partitions.iter().map(partition_body).collect(),
         nodes: &status.members,
     })
@@ -198,5 +216,5 @@ pub(in crate::http) fn to_json(body: &impl Serialize) -> String {
 /// The partitions without a serving owner. A partition in handoff still has one. A suspended node serves at most those
 /// that have followers.
 pub(in crate::http) fn unserved(status: &Status) -> impl Iterator<Item = PartitionBody<'_>> {
-    status.partitions.iter().filter(|p| !status.is_served(p)).map(partition_body)
+    status.partitions.iter().filter(|partition| !status.is_served(partition)).map(partition_body)
 }

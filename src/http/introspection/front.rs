@@ -1,5 +1,26 @@
-//! Connects a cache node to its front ends: the view used by HTTP, queries from plain NATS clients, and metrics for
-//! requests and events.
+//! Adapters that connect a cache node to its *front ends*, the interfaces for callers that do not use this crate: HTTP,
+//! plain NATS requests and Prometheus.
+//!
+//! - [`CacheNodeView`] supplies the node's status to the HTTP API.
+//! - [`CacheQueries`] handles *queries*: plain NATS requests, such as `<ring>.stats`, that any node can serve.
+//! - [`RequestCounter`] and [`count_events`] record requests and ring events in the node's [`Metrics`].
+//!
+//! ```no_run
+//! use std::sync::Arc;
+//!
+//! use nats_ring::http::front::{CacheNodeView, CacheQueries, RequestCounter, count_events, queries};
+//! use nats_ring::metrics::Metrics;
+//!
+//! # use nats_ring::{BoxError, NodeBuilder, cache::CacheService};
+//! # async fn example(builder: NodeBuilder, cache: Arc<CacheService>) -> Result<(), BoxError> {
+//! let metrics = Arc::new(Metrics::new(&["get", "set", "delete"]));
+//! let builder = builder.queries(queries()).observer(Arc::new(RequestCounter(metrics.clone())));
+//! let ring = builder.start(cache.clone()).await?;
+//! ring.answer_queries(Arc::new(CacheQueries { cache: cache.clone(), metrics: metrics.clone() }));
+//! tokio::spawn(count_events(&ring, metrics.clone()));
+//! let view = CacheNodeView { ring, cache, metrics }; // for `AppState::new`
+//! # Ok(()) }
+//! ```
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +48,7 @@ use crate::rpc::server::RequestObserver;
 use crate::service::{ReadThrough, Request, ServiceError};
 use crate::types::{Epoch, ErrorCode, NodeName, ReadFrom};
 
-/// A node with its cache and metrics.
+/// The [`NodeView`] of a cache node. See the [module's example](crate::http::front).
 pub struct CacheNodeView {
     /// The node.
     pub ring: Ring,
@@ -71,20 +92,21 @@ impl NodeView for CacheNodeView {
                 .map(|(prefix, loads)| (prefix, serde_json::to_value(loads).unwrap_or_default()))
                 .collect();
             if !databases.is_empty() {
-                let unwritten = self.cache.pending_write_bytes();
+                let pending_bytes = self.cache.pending_write_bytes();
                 stats.insert(
                     "databases".to_owned(),
-                    serde_json::json!({ "loads": databases, "unwritten_bytes": unwritten }),
+                    serde_json::json!({ "loads": databases, "unwritten_bytes": pending_bytes }),
                 );
             }
-            let near = self.cache.near_stats().map(|near| serde_json::to_value(near).unwrap_or_default());
-            stats.extend(near.map(|near| ("near".to_owned(), near)));
+            let near_stats =
+                self.cache.near_stats().map(|near_stats| serde_json::to_value(near_stats).unwrap_or_default());
+            stats.extend(near_stats.map(|near_stats| ("near".to_owned(), near_stats)));
         }
         stats
     }
 
-    fn reaches_itself(&self, within: Duration) -> BoxFuture<'_, bool> {
-        self.ring.reaches_itself(within).boxed()
+    fn reaches_itself(&self, timeout: Duration) -> BoxFuture<'_, bool> {
+        self.ring.reaches_itself(timeout).boxed()
     }
 
     fn reads_from(&self) -> ReadFrom {
@@ -100,18 +122,22 @@ impl NodeView for CacheNodeView {
     }
 
     fn metrics_text(&self) -> String {
-        let mut cache = cache_metrics(&self.cache.stats());
+        let mut sampled = cache_metrics(&self.cache.stats());
         let help = "Requests per second for the hottest key that this node owns";
-        cache.push(SampledMetric::gauge("hottest_key_requests_per_second", help, self.cache.hottest_key_rate() as f64));
-        cache.extend(repair_metrics(&self.cache.repair_stats()));
-        cache.extend(database_metrics(&self.cache));
-        cache.extend(self.cache.near_stats().iter().flat_map(near_cache_metrics));
-        let gauges = node_gauges(&self.ring.status(), self.ring.dropped_messages(), self.ring.resends(), cache);
+        sampled.push(SampledMetric::gauge(
+            "hottest_key_requests_per_second",
+            help,
+            self.cache.hottest_key_rate() as f64,
+        ));
+        sampled.extend(repair_metrics(&self.cache.repair_stats()));
+        sampled.extend(database_metrics(&self.cache));
+        sampled.extend(self.cache.near_stats().iter().flat_map(near_cache_metrics));
+        let gauges = node_gauges(&self.ring.status(), self.ring.dropped_messages(), self.ring.resends(), sampled);
         self.metrics.encode_with(&gauges, &health_metrics(&self.ring.health(), self.ring.name()))
     }
 }
 
-/// Handles the [`queries`].
+/// Handles the [`queries`] on a cache node. See the [module's example](crate::http::front).
 pub struct CacheQueries {
     /// The cache service on the node.
     pub cache: Arc<CacheService>,
@@ -171,16 +197,16 @@ async fn journal(ring: &Ring, payload: &[u8]) -> Result<bytes::Bytes, ServiceErr
         json => serde_json::from_slice(json)
             .map_err(|error| ServiceError::bad_request(format!("journal: expected a JSON object: {error}")))?,
     };
-    let texts = fields.into_iter().filter_map(|(name, value)| match value {
+    let parameters = fields.into_iter().filter_map(|(name, value)| match value {
         Value::Null => None,
         Value::String(text) => Some((name, text)),
         other => Some((name, other.to_string())),
     });
-    let query = JournalQuery::parse(texts, |key| ring.partition_for(key))?;
+    let query = JournalQuery::parse(parameters, |key| ring.partition_for(key))?;
     Ok(bodies::to_json(&ring.journal(&query).await?).into())
 }
 
-/// The basic queries that any node answers locally. `queries` returns the full list.
+/// The basic queries that any node answers locally. [`queries`] returns the full list.
 pub const QUERIES: [&str; 3] = ["owner", "stats", "ring"];
 /// Several commands at once.
 const BATCH: &str = "batch";
@@ -192,7 +218,8 @@ pub fn queries() -> Vec<&'static str> {
     QUERIES.into_iter().chain([BATCH]).chain(SELECTION_OPERATIONS).chain([ALERTS, JOURNAL]).collect()
 }
 
-/// Counts requests.
+/// A request observer that records each request's outcome and latency in these metrics. See the [module's
+/// example](crate::http::front).
 pub struct RequestCounter(pub Arc<Metrics>);
 
 impl RequestObserver for RequestCounter {

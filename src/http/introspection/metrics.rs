@@ -8,7 +8,8 @@ use crate::types::NodeName;
 
 /// Builds the gauges for a scrape from the node's status, its totals of dropped messages and retries, and the cache's
 /// metrics.
-pub fn node_gauges(status: &Status, dropped_messages: u64, resends: u64, cache: Vec<SampledMetric>) -> Gauges {
+#[doc(hidden)]
+pub fn node_gauges(status: &Status, dropped_messages: u64, retries: u64, cache: Vec<SampledMetric>) -> Gauges {
     Gauges {
         partitions: status.partitions.len(),
         owned_partitions: status.owned(),
@@ -26,7 +27,7 @@ pub fn node_gauges(status: &Status, dropped_messages: u64, resends: u64, cache: 
         suspension_margin: status.suspended.map_or(0.0, |suspended| suspended.remaining_seconds),
         ready: status.not_ready.is_none(),
         dropped_messages,
-        resends,
+        resends: retries,
         cache,
     }
 }
@@ -35,16 +36,17 @@ const HELD_ENTRIES_HELP: &str = "Entries on this node, by role: owned partitions
 const HELD_BYTES_HELP: &str = "Memory used by entries in bytes, by role: owned partitions or replicas";
 
 /// Converts cache statistics to metrics.
+#[doc(hidden)]
 pub fn cache_metrics(stats: &CacheStats) -> Vec<SampledMetric> {
-    let held = |field: fn(&EntryTotals) -> u64| {
+    let by_role = |field: fn(&EntryTotals) -> u64| {
         vec![("owned", field(&stats.owned) as f64), ("copied", field(&stats.copied) as f64)]
     };
     vec![
         SampledMetric::gauge("entries", "Entries on this node", stats.entries as f64),
         SampledMetric::gauge("entries_with_ttl", "Entries on this node that have a TTL", stats.with_ttl as f64),
         SampledMetric::gauge("bytes", "Memory used by entries in bytes, including overhead", stats.bytes as f64),
-        SampledMetric::gauges_by("held_entries", HELD_ENTRIES_HELP, "held_as", held(|held| held.entries)),
-        SampledMetric::gauges_by("held_bytes", HELD_BYTES_HELP, "held_as", held(|held| held.bytes)),
+        SampledMetric::gauges_by("held_entries", HELD_ENTRIES_HELP, "held_as", by_role(|totals| totals.entries)),
+        SampledMetric::gauges_by("held_bytes", HELD_BYTES_HELP, "held_as", by_role(|totals| totals.bytes)),
         SampledMetric::gauge("capacity_bytes", "Memory limit for entries in bytes", stats.capacity_bytes as f64),
         SampledMetric::counter("hits", "Reads that found a live entry", stats.hits),
         SampledMetric::counter("misses", "Reads that found no live entry", stats.misses),
@@ -56,11 +58,12 @@ pub fn cache_metrics(stats: &CacheStats) -> Vec<SampledMetric> {
 
 /// Metrics for this node's load and active alerts.
 pub(super) fn health_metrics(health: &Health, node: &NodeName) -> Vec<SampledMetric> {
-    let raised = health
+    let active_alerts = health
         .alerts
         .iter()
         .filter(|alert| alert.is_active() && alert.node.as_ref().is_none_or(|affected| affected == node));
-    let is_active = |kind: &AlertKind| (kind.name(), f64::from(raised.clone().any(|alert| alert.name == kind.name())));
+    let is_active =
+        |kind: &AlertKind| (kind.name(), f64::from(active_alerts.clone().any(|alert| alert.name == kind.name())));
     let load = health.load.iter().find(|load| load.node == *node);
     let (cpu, memory, utilisation) = load.map(|load| (load.cpu, load.memory, load.utilisation)).unwrap_or_default();
     vec![
@@ -82,34 +85,38 @@ pub(super) fn health_metrics(health: &Health, node: &NodeName) -> Vec<SampledMet
 
 /// Anti-entropy repair metrics for the replicas on this node.
 pub(super) fn repair_metrics(repairs: &RepairStats) -> [SampledMetric; 3] {
-    let compared = "Replica entries on this node that were compared with the owner's";
-    let repaired = "Replica entries on this node that differed from the owner's and were repaired";
+    let compared_help = "Replica entries on this node that were compared with the owner's";
+    let repaired_help = "Replica entries on this node that differed from the owner's and were repaired";
     [
-        SampledMetric::counter("compared_entries", compared, repairs.compared),
-        SampledMetric::counter("repaired_entries", repaired, repairs.repaired),
+        SampledMetric::counter("compared_entries", compared_help, repairs.compared),
+        SampledMetric::counter("repaired_entries", repaired_help, repairs.repaired),
         SampledMetric::counter("repair_bytes", "Bytes fetched from owners to repair replicas", repairs.fetched_bytes),
     ]
 }
 
 /// Metrics for the backing databases, if there are any.
 pub(super) fn database_metrics(cache: &CacheService) -> Vec<SampledMetric> {
-    let all = cache.load_stats();
-    if all.is_empty() {
+    let load_stats = cache.load_stats();
+    if load_stats.is_empty() {
         return Vec::new();
     }
-    let sum = |field: fn(&LoadStats) -> u64| all.iter().map(|(_, stats)| field(stats)).sum();
-    let (write_failures, stale_answers) = cache.database_failures();
+    let sum = |field: fn(&LoadStats) -> u64| load_stats.iter().map(|(_, stats)| field(stats)).sum();
+    let (write_failures, stale_responses) = cache.database_failures();
     vec![
         SampledMetric::counter("write_failures", "Failed attempts to write to a backing database", write_failures),
         SampledMetric::counter(
             "stale_answers",
             "Requests served with a stale value because the backing database failed",
-            stale_answers,
+            stale_responses,
         ),
-        SampledMetric::counter("loaded_entries", "Entries loaded from a backing database", sum(|s| s.loaded)),
-        SampledMetric::counter("loaded_missing", "Keys not found in a backing database", sum(|s| s.missing)),
-        SampledMetric::counter("load_failures", "Keys that failed to load from a backing database", sum(|s| s.failed)),
-        SampledMetric::counter("load_queries", "Load queries sent to a backing database", sum(|s| s.calls)),
+        SampledMetric::counter("loaded_entries", "Entries loaded from a backing database", sum(|stats| stats.loaded)),
+        SampledMetric::counter("loaded_missing", "Keys not found in a backing database", sum(|stats| stats.missing)),
+        SampledMetric::counter(
+            "load_failures",
+            "Keys that failed to load from a backing database",
+            sum(|stats| stats.failed),
+        ),
+        SampledMetric::counter("load_queries", "Load queries sent to a backing database", sum(|stats| stats.calls)),
         SampledMetric::counter("refused_writes", "Writes rejected by a backing database", cache.rejected_writes()),
         SampledMetric::gauge(
             "unwritten_bytes",
@@ -130,7 +137,7 @@ pub(super) fn near_cache_metrics(near: &NearStats) -> [SampledMetric; 4] {
 }
 
 fn waiting_partitions(status: &Status) -> Vec<(&'static str, usize)> {
-    let count = |what| status.waiting().filter(|(_, waits)| waits.what == what).count();
+    let count = |kind| status.waiting().filter(|(_, wait)| wait.what == kind).count();
     vec![("empty_start", count(LossWaitKind::EmptyStart)), ("acceptance", count(LossWaitKind::Acceptance))]
 }
 
@@ -142,7 +149,7 @@ fn partitions_by_state(status: &Status) -> Vec<(&'static str, usize)> {
         (PartitionState::Moving, "moving"),
         (PartitionState::Orphaned, "orphaned"),
     ];
-    let count = |state| status.partitions.iter().filter(|p| p.state == state).count();
+    let count = |state| status.partitions.iter().filter(|partition| partition.state == state).count();
     states.into_iter().map(|(state, name)| (name, count(state))).collect()
 }
 

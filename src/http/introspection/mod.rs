@@ -3,6 +3,7 @@
 //! HTTP and plain NATS queries share this code, so they return the same JSON. Start at [`NodeView`]. [`bodies`] renders
 //! a view as JSON, `metrics` converts its contents to metrics, and [`front`] implements it for a cache node.
 
+#[doc(hidden)]
 pub mod bodies;
 pub mod front;
 mod metrics;

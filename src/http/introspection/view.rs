@@ -1,4 +1,6 @@
 //! The view of a node that HTTP needs.
+//!
+//! Only the methods that return futures wait for the network.
 
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, NodeName, PartitionId, ReadFrom};
 
 /// The owner of a key, as known to this node.
+#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq)]
 pub struct OwnerView {
     /// The key's partition.
@@ -27,33 +30,43 @@ pub struct OwnerView {
     pub suspended: Option<Suspended>,
 }
 
-/// A node as seen by its front ends. Only the methods that return futures wait for the network.
+/// The source of everything that the HTTP API reports about a node. Use [`CacheNodeView`](super::front::CacheNodeView);
+/// the methods are internal to this crate.
 pub trait NodeView: Send + Sync {
     /// This node's name.
+    #[doc(hidden)]
     fn node(&self) -> NodeName;
     /// The status of this node and its view of the ring.
+    #[doc(hidden)]
     fn status(&self) -> Status;
     /// The owner of a key.
+    #[doc(hidden)]
     fn owner(&self, key: &[u8]) -> OwnerView;
     /// Cache statistics.
+    #[doc(hidden)]
     fn cache_stats(&self) -> serde_json::Value;
-    /// Whether a loopback request over NATS returns within `within`.
-    fn reaches_itself(&self, within: Duration) -> BoxFuture<'_, bool>;
+    /// Whether a loopback request over NATS returns within `timeout`.
+    #[doc(hidden)]
+    fn reaches_itself(&self, timeout: Duration) -> BoxFuture<'_, bool>;
     /// Text for Prometheus: see [`Metrics::encode`](crate::metrics::Metrics::encode) and
     /// [`node_gauges`](crate::http::node_gauges).
+    #[doc(hidden)]
     fn metrics_text(&self) -> String;
 
     /// The default read preference at *eventual* consistency.
+    #[doc(hidden)]
     fn reads_from(&self) -> ReadFrom {
         ReadFrom::default()
     }
 
     /// Alerts and load of all nodes; none by default.
+    #[doc(hidden)]
     fn health(&self) -> Health {
         Health::default()
     }
 
     /// A page of the ring's journal; by default there is none.
+    #[doc(hidden)]
     fn journal<'a>(&'a self, query: &'a JournalQuery) -> BoxFuture<'a, Result<JournalPage, ServiceError>> {
         let _ = query;
         Box::pin(std::future::ready(Err(ServiceError::new(

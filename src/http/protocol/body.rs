@@ -1,4 +1,7 @@
 //! Reads request bodies within limits on size, time and the total memory of all bodies.
+//!
+//! A request reserves memory from the `BodyBudget` before it reads: its `Content-Length`, or the maximum body size if
+//! that is absent. Start at `BodyBudget::read`.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -35,7 +38,7 @@ pub(in crate::http) struct BodyBudget {
 #[derive(Debug)]
 pub(in crate::http) struct BudgetedBody {
     pub(in crate::http) bytes: Bytes,
-    _share: OwnedSemaphorePermit,
+    _reservation: OwnedSemaphorePermit,
 }
 
 impl BodyBudget {
@@ -48,18 +51,19 @@ impl BodyBudget {
 
     /// Reads the body. An oversized body is rejected, and holds no memory once detected.
     pub(in crate::http) async fn read(&self, headers: &HeaderMap, mut body: Body) -> Result<BudgetedBody, ApiError> {
-        let announced = headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()).and_then(|v| v.parse().ok());
-        if let Some(size) = announced.filter(|size| *size > self.body_max_bytes) {
+        let content_length =
+            headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()).and_then(|value| value.parse().ok());
+        if let Some(size) = content_length.filter(|size| *size > self.body_max_bytes) {
             // A client waiting for `100 Continue` has sent nothing, and reading would prompt it to.
             if !headers.contains_key(EXPECT) {
                 discard(&mut body).await;
             }
             return Err(self.too_large(&format!("of {size} bytes")));
         }
-        let share = self.reserve(announced.unwrap_or(self.body_max_bytes)).await?;
-        let limit = self.limits.body_timeout;
-        lazy_timeout(limit, pin!(self.read_frames(share, body))).await.unwrap_or_else(|| {
-            let message = format!("not executed: the request body did not arrive within {limit:?}");
+        let reservation = self.reserve(content_length.unwrap_or(self.body_max_bytes)).await?;
+        let body_timeout = self.limits.body_timeout;
+        lazy_timeout(body_timeout, pin!(self.read_frames(reservation, body))).await.unwrap_or_else(|| {
+            let message = format!("not executed: the request body did not arrive within {body_timeout:?}");
             Err(ApiError::new(ErrorCode::Timeout, message))
         })
     }
@@ -67,52 +71,52 @@ impl BodyBudget {
     /// Reserves `size` bytes of the budget, waiting if other requests have exhausted it.
     async fn reserve(&self, size: usize) -> Result<OwnedSemaphorePermit, ApiError> {
         let permits = u32::try_from(size.div_ceil(PERMIT_BYTES)).unwrap_or(u32::MAX);
-        let limit = self.limits.body_timeout;
-        match lazy_timeout(limit, pin!(self.permits.clone().acquire_many_owned(permits))).await {
-            Some(share) => {
-                share.map_err(|_| ApiError::unavailable("not executed: this node is shutting down; use another node"))
-            }
+        let body_timeout = self.limits.body_timeout;
+        match lazy_timeout(body_timeout, pin!(self.permits.clone().acquire_many_owned(permits))).await {
+            Some(reservation) => reservation
+                .map_err(|_| ApiError::unavailable("not executed: this node is shutting down; use another node")),
             None => Err(ApiError::overloaded(format!(
-                "not executed: this node had no free memory for request bodies for {limit:?}; retry later"
+                "not executed: this node had no free memory for request bodies for {body_timeout:?}; retry later"
             ))),
         }
     }
 
-    async fn read_frames(&self, share: OwnedSemaphorePermit, mut body: Body) -> Result<BudgetedBody, ApiError> {
-        let mut read = BytesMut::with_capacity(self.body_max_bytes.min(body.size_hint().lower() as usize));
+    async fn read_frames(&self, reservation: OwnedSemaphorePermit, mut body: Body) -> Result<BudgetedBody, ApiError> {
+        let mut buffer = BytesMut::with_capacity(self.body_max_bytes.min(body.size_hint().lower() as usize));
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|e| ApiError::bad_request(format!("cannot read the request body: {e}")))?;
+            let frame =
+                frame.map_err(|error| ApiError::bad_request(format!("cannot read the request body: {error}")))?;
             // Ignore trailers.
             let Ok(data) = frame.into_data() else { continue };
-            if read.len() + data.len() > self.body_max_bytes {
-                drop((read, share));
+            if buffer.len() + data.len() > self.body_max_bytes {
+                drop((buffer, reservation));
                 discard(&mut body).await;
                 return Err(self.too_large("sent in chunks"));
             }
-            read.extend_from_slice(&data);
+            buffer.extend_from_slice(&data);
         }
-        Ok(BudgetedBody { bytes: read.freeze(), _share: share })
+        Ok(BudgetedBody { bytes: buffer.freeze(), _reservation: reservation })
     }
 
-    fn too_large(&self, what: &str) -> ApiError {
-        let message = format!("a body {what} is over the limit of {} bytes", self.body_max_bytes);
+    fn too_large(&self, description: &str) -> ApiError {
+        let message = format!("a body {description} is over the limit of {} bytes", self.body_max_bytes);
         ApiError::new(ErrorCode::TooLarge, message)
     }
 }
 
 /// Drains the body, up to the discard limits.
 async fn discard(body: &mut Body) {
-    let reading = async {
-        let mut left = DISCARDED_BYTES_MAX;
+    let drain = async {
+        let mut remaining_bytes = DISCARDED_BYTES_MAX;
         while let Some(Ok(frame)) = body.frame().await {
-            left = left.saturating_sub(frame.data_ref().map_or(0, Bytes::len));
-            if left == 0 {
+            remaining_bytes = remaining_bytes.saturating_sub(frame.data_ref().map_or(0, Bytes::len));
+            if remaining_bytes == 0 {
                 return;
             }
         }
     };
     // A client that exceeds the limits sees the connection close.
-    let _ = Box::pin(timeout(DISCARD_TIMEOUT, reading)).await;
+    let _ = Box::pin(timeout(DISCARD_TIMEOUT, drain)).await;
 }
 
 #[cfg(test)]
@@ -127,13 +131,13 @@ mod tests {
     async fn an_exhausted_budget_returns_429_and_a_stalled_body_408() {
         let limits = RequestLimits { all_bodies_bytes: 0, ..RequestLimits::default() };
         let budget = BodyBudget::new(limits, 1024);
-        let held = budget.read(&HeaderMap::new(), Body::from("x")).await.unwrap();
+        let first_body = budget.read(&HeaderMap::new(), Body::from("x")).await.unwrap();
         let error = budget.read(&HeaderMap::new(), Body::from("y")).await.unwrap_err();
         assert_eq!(error.into_response().status(), StatusCode::TOO_MANY_REQUESTS);
-        drop(held);
-        let silent = Body::from_stream(futures::stream::pending::<Result<Bytes, std::io::Error>>());
-        let late = budget.read(&HeaderMap::new(), silent).await.unwrap_err();
-        assert_eq!(late.into_response().status(), StatusCode::REQUEST_TIMEOUT);
+        drop(first_body);
+        let stalled = Body::from_stream(futures::stream::pending::<Result<Bytes, std::io::Error>>());
+        let timed_out = budget.read(&HeaderMap::new(), stalled).await.unwrap_err();
+        assert_eq!(timed_out.into_response().status(), StatusCode::REQUEST_TIMEOUT);
         assert!(budget.read(&HeaderMap::new(), Body::from("z")).await.is_ok());
     }
 }

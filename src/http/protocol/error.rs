@@ -14,13 +14,14 @@ use crate::types::{ErrorCode, http_status_of};
 const RETRY_AFTER_SECONDS: HeaderValue = HeaderValue::from_static("1");
 
 /// An HTTP error response.
+#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq)]
 pub struct ApiError {
     status: StatusCode,
     code: String,
     message: String,
     /// Extra top-level fields beside `error`.
-    extra: Vec<(&'static str, Value)>,
+    extra_fields: Vec<(&'static str, Value)>,
 }
 
 impl ApiError {
@@ -42,7 +43,7 @@ impl ApiError {
 
     /// Adds a top-level field beside `error`.
     pub(in crate::http) fn with(mut self, field: &'static str, value: Value) -> Self {
-        self.extra.push((field, value));
+        self.extra_fields.push((field, value));
         self
     }
 }
@@ -50,7 +51,7 @@ impl ApiError {
 impl From<ServiceError> for ApiError {
     fn from(ServiceError { code, message }: ServiceError) -> Self {
         let status = StatusCode::from_u16(http_status_of(&code)).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        Self { status, code, message, extra: Vec::new() }
+        Self { status, code, message, extra_fields: Vec::new() }
     }
 }
 
@@ -67,7 +68,7 @@ impl From<CallError> for ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut body = json!({ "error": { "code": self.code, "message": self.message } });
-        for (field, value) in self.extra {
+        for (field, value) in self.extra_fields {
             body[field] = value;
         }
         let mut response = (self.status, Json(body)).into_response();

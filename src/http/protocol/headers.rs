@@ -61,14 +61,15 @@ pub(in crate::http) fn read_from(headers: &HeaderMap) -> Result<Option<ReadFrom>
         return Ok(wants_fresh.then_some(ReadFrom::Owner));
     };
     let text = String::from_utf8_lossy(line.as_bytes());
-    let from = text.trim().parse().map_err(|error| ApiError::bad_request(format!("header read-from: {error}")))?;
-    Ok(Some(from))
+    let preference =
+        text.trim().parse().map_err(|error| ApiError::bad_request(format!("header read-from: {error}")))?;
+    Ok(Some(preference))
 }
 
 /// Adds the `Stale` header to a response served by a replica.
-pub(in crate::http) fn mark_stale(response: &mut Response, age: Option<Duration>) {
-    if let Some(age) = age {
-        response.headers_mut().insert(STALE, header_value(stale_seconds(age).to_string()));
+pub(in crate::http) fn mark_stale(response: &mut Response, staleness: Option<Duration>) {
+    if let Some(staleness) = staleness {
+        response.headers_mut().insert(STALE, header_value(stale_seconds(staleness).to_string()));
     }
 }
 
@@ -76,22 +77,22 @@ pub(in crate::http) fn mark_stale(response: &mut Response, age: Option<Duration>
 pub(in crate::http) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiError> {
     let mut lines = headers.get_all(IDEMPOTENCY_KEY).iter();
     let Some(line) = lines.next() else { return Ok(None) };
-    let invalid = |what: String| ApiError::bad_request(format!("header idempotency-key: {what}"));
+    let invalid = |problem: String| ApiError::bad_request(format!("header idempotency-key: {problem}"));
     if lines.next().is_some() {
         return Err(invalid("specified more than once".to_owned()));
     }
-    let given = line.as_bytes().trim_ascii();
-    let name = given.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(given);
+    let text = line.as_bytes().trim_ascii();
+    let request_id = text.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(text);
     // The validity of an ID does not depend on the operation or payload.
-    RequestId::named(name, "", b"").map_err(|error| invalid(error.to_string()))?;
-    Ok(Some(Bytes::copy_from_slice(name)))
+    RequestId::named(request_id, "", b"").map_err(|error| invalid(error.to_string()))?;
+    Ok(Some(Bytes::copy_from_slice(request_id)))
 }
 
 /// Parses `If-Match` and `If-None-Match`.
 pub(in crate::http) fn preconditions(headers: &HeaderMap) -> Result<Condition, ApiError> {
     // `If-Match` uses strong comparison, which weak tags never satisfy. `If-None-Match` uses weak comparison.
-    let if_match = matching(headers, &IF_MATCH, |tag| !tag.weak)?;
-    let if_none_match = matching(headers, &IF_NONE_MATCH, |_| true)?;
+    let if_match = parse_precondition(headers, &IF_MATCH, |tag| !tag.weak)?;
+    let if_none_match = parse_precondition(headers, &IF_NONE_MATCH, |_| true)?;
     Ok(Condition { if_match, if_none_match })
 }
 
@@ -107,7 +108,8 @@ pub(in crate::http) fn reject_preconditions(operation: &str, headers: &HeaderMap
     }
 }
 
-fn matching(
+/// Parses the header `name`, which is `*` or a list of entity tags. Tags that fail `can_match` are left out.
+fn parse_precondition(
     headers: &HeaderMap,
     name: &HeaderName,
     can_match: impl Fn(&EntityTag<'_>) -> bool,
@@ -122,18 +124,18 @@ fn matching(
         return Ok(Some(Matching::Any));
     }
     let mut versions = Vec::new();
-    let mut tags = 0;
+    let mut tag_count = 0;
     for line in lines {
         let mut rest = line;
-        while let Some((tag, left)) = next_tag(rest).ok_or_else(|| invalid_tag_list(name, line))? {
-            tags += 1;
-            rest = left;
+        while let Some((tag, after_tag)) = next_tag(rest).ok_or_else(|| invalid_tag_list(name, line))? {
+            tag_count += 1;
+            rest = after_tag;
             // A tag that is not a valid version matches nothing.
             let version: Option<Version> = std::str::from_utf8(tag.opaque).ok().and_then(|text| text.parse().ok());
             versions.extend(version.filter(|_| can_match(&tag)));
         }
     }
-    if tags == 0 {
+    if tag_count == 0 {
         return Err(invalid_tag_list(name, b""));
     }
     Ok(Some(Matching::OneOf(versions)))
@@ -149,14 +151,15 @@ fn next_tag(list: &[u8]) -> Option<Option<(EntityTag<'_>, &[u8])>> {
     let rest = rest.strip_prefix(b"\"")?;
     let end = rest.iter().position(|b| *b == b'"')?;
     let (opaque, after) = (&rest[..end], rest[end + 1..].trim_ascii_start());
-    let ended = matches!(after.first(), None | Some(b','));
-    let legal = opaque.iter().all(|b| matches!(b, 0x21 | 0x23..=0x7e | 0x80..));
-    (ended && legal).then_some(Some((EntityTag { weak, opaque }, after)))
+    let is_terminated = matches!(after.first(), None | Some(b','));
+    // `etagc` in RFC 9110: any visible ASCII character except the quote, or a non-ASCII byte.
+    let is_valid = opaque.iter().all(|b| matches!(b, 0x21 | 0x23..=0x7e | 0x80..));
+    (is_terminated && is_valid).then_some(Some((EntityTag { weak, opaque }, after)))
 }
 
 fn invalid_tag_list(name: &HeaderName, line: &[u8]) -> ApiError {
-    let given = line.escape_ascii();
-    ApiError::bad_request(format!("header {name}: '{given}' is neither * nor a list of entity tags such as \"4.17\""))
+    let escaped = line.escape_ascii();
+    ApiError::bad_request(format!("header {name}: '{escaped}' is neither * nor a list of entity tags such as \"4.17\""))
 }
 
 /// The header that carries an entry's tags, as used by CDNs and reverse proxies.
@@ -172,10 +175,9 @@ pub(in crate::http) fn tags(headers: &HeaderMap) -> Result<Option<Vec<&str>>, Ap
 
 /// Parses the TTL from `Cache-Control: max-age=…`. Unrelated directives are ignored, as RFC 9111 requires.
 pub(super) fn max_age(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
-    // `s-maxage` applies to shared caches such as this one, but `max-age` wins for compatibility with clients of the
-    // first release.
-    let [ttl, shared] = directive_durations(headers, ["max-age", "s-maxage"], 1)?;
-    Ok(ttl.or(shared))
+    // `s-maxage` is meant for shared caches such as this one, but `max-age` wins, because existing clients rely on it.
+    let [max_age, shared_max_age] = directive_durations(headers, ["max-age", "s-maxage"], 1)?;
+    Ok(max_age.or(shared_max_age))
 }
 
 /// Whether `Cache-Control` attempts to set a TTL, validly or not. Ignores `max-age=0`, which browsers send unprompted.
@@ -189,14 +191,18 @@ pub(in crate::http) fn has_max_age(headers: &HeaderMap) -> bool {
 
 /// How long past `max-age` an entry may be served while it is being reloaded or loading fails (RFC 5861).
 pub(in crate::http) fn stale_for(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
-    let [revalidating, failing] = directive_durations(headers, ["stale-while-revalidate", "stale-if-error"], 0)?;
-    Ok(revalidating.max(failing))
+    let [while_revalidating, if_error] = directive_durations(headers, ["stale-while-revalidate", "stale-if-error"], 0)?;
+    Ok(while_revalidating.max(if_error))
 }
 
-/// Parses the durations of two `Cache-Control` directives. Each must be at least `min` seconds.
-fn directive_durations(headers: &HeaderMap, names: [&str; 2], min: u64) -> Result<[Option<Duration>; 2], ApiError> {
-    let invalid = |what: String| Err(ApiError::bad_request(format!("header cache-control: {what}")));
-    let mut spans = [None; 2];
+/// Parses the durations of two `Cache-Control` directives. Each must be at least `min_seconds`.
+fn directive_durations(
+    headers: &HeaderMap,
+    names: [&str; 2],
+    min_seconds: u64,
+) -> Result<[Option<Duration>; 2], ApiError> {
+    let invalid = |problem: String| Err(ApiError::bad_request(format!("header cache-control: {problem}")));
+    let mut durations = [None; 2];
     for line in headers.get_all(CACHE_CONTROL) {
         let Ok(line) = line.to_str() else { return invalid("not valid ASCII".to_owned()) };
         for directive in line.split(',') {
@@ -208,21 +214,23 @@ fn directive_durations(headers: &HeaderMap, names: [&str; 2], min: u64) -> Resul
             let Some(index) = names.iter().position(|known| name.eq_ignore_ascii_case(known)) else { continue };
             let argument = argument.trim();
             let digits = argument.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(argument);
-            let whole = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+            let is_integer = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
             // Treat overflow as a value above the limit.
-            let seconds = whole.then(|| digits.parse().unwrap_or(u64::MAX));
-            let Some(seconds) = seconds.filter(|seconds| (min..=MAX_TTL_SECONDS).contains(seconds)) else {
-                let (given, without) = (argument.escape_debug(), if min > 0 { "; omit it for no TTL" } else { "" });
+            let seconds = is_integer.then(|| digits.parse().unwrap_or(u64::MAX));
+            let Some(seconds) = seconds.filter(|seconds| (min_seconds..=MAX_TTL_SECONDS).contains(seconds)) else {
+                let (escaped, hint) =
+                    (argument.escape_debug(), if min_seconds > 0 { "; omit it for no TTL" } else { "" });
                 return invalid(format!(
-                    "{name} is '{given}'; expected whole seconds from {min} to {MAX_TTL_SECONDS} (10 years){without}"
+                    "{name} is '{escaped}'; expected whole seconds from {min_seconds} to {MAX_TTL_SECONDS} \
+                     (10 years){hint}"
                 ));
             };
-            if spans[index].replace(Duration::from_secs(seconds)).is_some() {
+            if durations[index].replace(Duration::from_secs(seconds)).is_some() {
                 return invalid(format!("{name} is specified more than once"));
             }
         }
     }
-    Ok(spans)
+    Ok(durations)
 }
 
 /// Parses the body's content type. Partial and encoded bodies are rejected, because a read would return them as a
@@ -231,8 +239,8 @@ fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
     if headers.contains_key(CONTENT_RANGE) {
         return Err(ApiError::bad_request("header content-range is not supported; send the whole value"));
     }
-    let identity = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"identity");
-    if headers.get(CONTENT_ENCODING).is_some_and(|encoding| !identity(encoding)) {
+    let is_identity = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"identity");
+    if headers.get(CONTENT_ENCODING).is_some_and(|encoding| !is_identity(encoding)) {
         return Err(ApiError::bad_request(
             "header content-encoding is not supported; send the value unencoded, or store the encoded bytes with \
              their own content type",
@@ -241,19 +249,19 @@ fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
     match headers.get(CONTENT_TYPE) {
         None => Ok(ContentType::BINARY),
         // Non-ASCII text is rejected like any other invalid content type.
-        Some(given) => Ok(ContentType::new(&String::from_utf8_lossy(given.as_bytes()))?),
+        Some(header) => Ok(ContentType::new(&String::from_utf8_lossy(header.as_bytes()))?),
     }
 }
 
 /// Returns the body's value and content type without copying. `curl -d` labels everything as a form, so a form body
 /// that is a JSON object, array or string counts as JSON.
 pub(in crate::http) fn value(headers: &HeaderMap, body: &Bytes) -> Result<(Bytes, ContentType), ApiError> {
-    let given = content_type(headers)?;
+    let declared_type = content_type(headers)?;
     let value = body.slice_ref(strip_bom(body));
-    if is_json_text(given.stored(), &value) {
-        return Ok((value, if given.is_json() { given } else { ContentType::JSON }));
+    if is_json_text(declared_type.stored(), &value) {
+        return Ok((value, if declared_type.is_json() { declared_type } else { ContentType::JSON }));
     }
-    Ok((body.clone(), given))
+    Ok((body.clone(), declared_type))
 }
 
 /// A strong entity tag.
@@ -274,15 +282,15 @@ pub(in crate::http) fn set_entry_headers(
 ) {
     headers.insert(ETAG, etag(version));
     headers.insert(AGE, HeaderValue::from(age.as_secs()));
-    if let Some(left) = remaining_ttl {
-        let max_age = age.saturating_add(left).as_secs();
+    if let Some(remaining) = remaining_ttl {
+        let max_age = age.saturating_add(remaining).as_secs();
         headers.insert(CACHE_CONTROL, header_value(format!("max-age={max_age}, no-cache")));
     }
 }
 
-/// Lets browsers and proxies serve an entry of this `age` for a further `span` without revalidating.
-pub(in crate::http) fn allow_downstream_caching(headers: &mut HeaderMap, age: Duration, span: Duration) {
-    headers.insert(CACHE_CONTROL, header_value(format!("max-age={}", age.as_secs() + span.as_secs())));
+/// Lets browsers and proxies serve an entry of this `age` for `cacheable_for` longer without revalidating.
+pub(in crate::http) fn allow_downstream_caching(headers: &mut HeaderMap, age: Duration, cacheable_for: Duration) {
+    headers.insert(CACHE_CONTROL, header_value(format!("max-age={}", age.as_secs() + cacheable_for.as_secs())));
 }
 
 /// A content type as a header.
@@ -356,7 +364,7 @@ mod tests {
 
     #[test]
     fn only_ttl_directives_are_parsed() {
-        let of = |line: &str| max_age(&headers(CACHE_CONTROL, &[line.as_bytes()]));
+        let parse = |line: &str| max_age(&headers(CACHE_CONTROL, &[line.as_bytes()]));
         assert_eq!(max_age(&HeaderMap::new()).unwrap(), None);
         for (line, seconds) in [
             ("max-age=60", Some(60)),
@@ -368,7 +376,7 @@ mod tests {
             ("s-maxage=5, max-age=60", Some(60)),
             ("", None),
         ] {
-            assert_eq!(of(line).unwrap(), seconds.map(Duration::from_secs), "{line}");
+            assert_eq!(parse(line).unwrap(), seconds.map(Duration::from_secs), "{line}");
         }
         for bad in [
             "max-age",
@@ -384,20 +392,20 @@ mod tests {
             "no-store",
             "max-age=5, No-Store",
         ] {
-            assert!(of(bad).is_err(), "{bad}");
+            assert!(parse(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn idempotency_keys_may_be_quoted_and_invalid_ones_are_rejected() {
-        let of = |lines: &[&[u8]]| idempotency_key(&headers(IDEMPOTENCY_KEY, lines));
-        assert_eq!(of(&[]).unwrap(), None);
-        for given in ["\"order-7\"", " order-7 ", "order-7"] {
-            assert_eq!(of(&[given.as_bytes()]).unwrap().unwrap(), "order-7", "{given}");
+        let parse = |lines: &[&[u8]]| idempotency_key(&headers(IDEMPOTENCY_KEY, lines));
+        assert_eq!(parse(&[]).unwrap(), None);
+        for line in ["\"order-7\"", " order-7 ", "order-7"] {
+            assert_eq!(parse(&[line.as_bytes()]).unwrap().unwrap(), "order-7", "{line}");
         }
         let bad: [&[&[u8]]; 5] = [&[b""], &[b"\"\""], &[&[b'x'; 65]], &[b"a", b"a"], &[b"\xc3\xa9"]];
         for lines in bad {
-            assert!(of(lines).is_err(), "{lines:?}");
+            assert!(parse(lines).is_err(), "{lines:?}");
         }
     }
 

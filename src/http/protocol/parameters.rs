@@ -32,11 +32,12 @@ impl<S: Send + Sync> FromRequestParts<S> for KeyParam {
 
 /// Decodes and validates the key in the rest of a path, which may contain slashes.
 pub(in crate::http) fn key_in_path(rest: &str) -> Result<String, ApiError> {
-    let hex = |at: usize| rest.as_bytes().get(at).is_some_and(u8::is_ascii_hexdigit);
-    if let Some((at, _)) = rest.match_indices('%').find(|(at, _)| !hex(at + 1) || !hex(at + 2)) {
-        let given: String = rest[at..].chars().take(3).collect();
+    let is_hex_at = |index: usize| rest.as_bytes().get(index).is_some_and(u8::is_ascii_hexdigit);
+    if let Some((index, _)) = rest.match_indices('%').find(|(index, _)| !is_hex_at(index + 1) || !is_hex_at(index + 2))
+    {
+        let excerpt: String = rest[index..].chars().take(3).collect();
         return Err(ApiError::bad_request(format!(
-            "invalid percent-encoding '{given}' in the key; write a literal % as %25"
+            "invalid percent-encoding '{excerpt}' in the key; write a literal % as %25"
         )));
     }
     let key = percent_decode(rest.as_bytes()).decode_utf8();
@@ -51,8 +52,8 @@ pub(in crate::http) fn key_in_path(rest: &str) -> Result<String, ApiError> {
 pub(in crate::http) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiError> {
     let pairs = query.split_terminator('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let mut values = pairs.filter(|(key, _)| decode(key).is_some_and(|key| key == name)).map(|(_, value)| value);
-    let (value, second) = (values.next(), values.next());
-    if second.is_some() {
+    let (value, duplicate) = (values.next(), values.next());
+    if duplicate.is_some() {
         return Err(ApiError::bad_request(format!("parameter \"{name}\" is specified more than once")));
     }
     let invalid = || ApiError::bad_request(format!("parameter \"{name}\" is not UTF-8 after percent-decoding"));
@@ -91,14 +92,15 @@ pub(in crate::http) fn reject_unknown(query: &str, known: &[&str]) -> Result<(),
 
 /// Rejects a parameter or header that looks like a misnamed option of this command, so that it is not silently ignored.
 pub(in crate::http) fn reject_misnamed(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<(), ApiError> {
-    let known = |name: &str| name == "ttl" || name == "new_ttl" && spec.new_ttl;
+    let is_known = |name: &str| name == "ttl" || name == "new_ttl" && spec.new_ttl;
     let parameters = parameter_names(uri.query().unwrap_or(""));
-    let parameters = parameters.filter(|name| !known(name)).map(|name| ("parameter", name));
+    let parameters = parameters.filter(|name| !is_known(name)).map(|name| ("parameter", name));
     let supported =
         [HOST, CONTENT_LENGTH, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH, headers::CACHE_TAG, headers::CONSISTENCY];
-    let names = headers.keys().filter(|name| !supported.contains(name)).map(|name| ("header", name.as_str()));
+    let header_names = headers.keys().filter(|name| !supported.contains(name)).map(|name| ("header", name.as_str()));
     let intended_option = |name: &str| IntendedOption::from_name(name).filter(|option| option.affects(spec));
-    let misnamed = parameters.chain(names).find_map(|(location, name)| Some((location, name, intended_option(name)?)));
+    let misnamed =
+        parameters.chain(header_names).find_map(|(location, name)| Some((location, name, intended_option(name)?)));
     let Some((location, name, option)) = misnamed else { return Ok(()) };
     let hint = match option {
         IntendedOption::Ttl => "set the TTL with ?ttl=<seconds> or the header Cache-Control: max-age=<seconds>",
@@ -129,6 +131,6 @@ pub(in crate::http) fn ttl(uri: &Uri, headers: &HeaderMap, name: &str) -> Result
 
 /// Form decoding: `+` is a space and `%XX` is a byte.
 fn decode(text: &str) -> Option<String> {
-    let spaced: Cow<'_, str> = if text.contains('+') { text.replace('+', " ").into() } else { text.into() };
-    percent_decode(spaced.as_bytes()).decode_utf8().ok().map(Cow::into_owned)
+    let with_spaces: Cow<'_, str> = if text.contains('+') { text.replace('+', " ").into() } else { text.into() };
+    percent_decode(with_spaces.as_bytes()).decode_utf8().ok().map(Cow::into_owned)
 }

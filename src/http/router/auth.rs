@@ -28,15 +28,16 @@ pub(crate) enum Access {
 impl Access {
     pub(super) fn is_authorised(&self, headers: &HeaderMap) -> bool {
         let header = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes).unwrap_or_default();
-        let (scheme, header) = header.split_at(header.iter().position(|byte| *byte == b' ').unwrap_or(header.len()));
+        let (scheme, credentials) =
+            header.split_at(header.iter().position(|byte| *byte == b' ').unwrap_or(header.len()));
         match self {
             Self::Token(token) => {
-                scheme.eq_ignore_ascii_case(b"bearer") && constant_time_eq(header.trim_ascii(), token.as_bytes())
+                scheme.eq_ignore_ascii_case(b"bearer") && constant_time_eq(credentials.trim_ascii(), token.as_bytes())
             }
             Self::User { name, password } => {
-                let given = BASE64.decode(header.trim_ascii()).unwrap_or_default();
+                let decoded = BASE64.decode(credentials.trim_ascii()).unwrap_or_default();
                 scheme.eq_ignore_ascii_case(b"basic")
-                    && constant_time_eq(&given, format!("{name}:{password}").as_bytes())
+                    && constant_time_eq(&decoded, format!("{name}:{password}").as_bytes())
             }
         }
     }
@@ -51,8 +52,8 @@ impl Access {
 }
 
 /// Compares in a time that does not depend on where the first difference is.
-fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
-    one.len() == other.len() && one.iter().zip(other).fold(0, |differs, (a, b)| differs | (a ^ b)) == 0
+fn constant_time_eq(left: &[u8], right: &[u8]) -> bool {
+    left.len() == right.len() && left.iter().zip(right).fold(0, |difference, (a, b)| difference | (a ^ b)) == 0
 }
 
 /// Wraps `app` in the authentication check.

@@ -32,14 +32,21 @@ type AppReceiver = watch::Receiver<Option<App>>;
 pub(crate) struct App {
     routes: Router,
     /// `None` for an application's router, whose middleware must not be bypassed.
-    fast_path: Option<(Arc<AppState>, Option<Access>)>,
+    fast_path: Option<FastPath>,
+}
+
+/// What is needed to authenticate a request and call its handler without the router.
+#[derive(Clone)]
+struct FastPath {
+    state: Arc<AppState>,
+    access: Option<Access>,
 }
 
 impl App {
     /// A node's routes, behind authentication if `access` is given.
     pub(crate) fn new(state: AppState, access: Option<Access>) -> Self {
         let routes = access.iter().cloned().fold(app(state.clone()), require_auth);
-        Self { routes, fast_path: Some((Arc::new(state), access)) }
+        Self { routes, fast_path: Some(FastPath { state: Arc::new(state), access }) }
     }
 
     fn from_router(routes: Router) -> Self {
@@ -66,40 +73,44 @@ impl App {
 
     /// Unauthorised requests go through the router, and so do traced ones, since a span is named after its route.
     fn fast_path_for(&self, request: &Request) -> Option<&Arc<AppState>> {
-        let (state, access) = self.fast_path.as_ref()?;
+        let FastPath { state, access } = self.fast_path.as_ref()?;
         let is_for_entry = matches!(*request.method(), Method::GET | Method::PUT)
             && request.uri().path().starts_with(rest::KEYS_PREFIX);
-        let is_admitted = || access.as_ref().is_none_or(|access| access.is_authorised(request.headers()));
-        (is_for_entry && !Span::is_recording() && is_admitted()).then_some(state)
+        let is_authorised = || access.as_ref().is_none_or(|access| access.is_authorised(request.headers()));
+        (is_for_entry && !Span::is_recording() && is_authorised()).then_some(state)
     }
 }
 
 /// The current `App`, which changes once the node has started.
 #[derive(Clone)]
 pub(crate) struct AppSlot {
-    starting: Router,
+    startup_routes: Router,
+    /// Holds `None` until the node has started.
     started: AppReceiver,
 }
 
 impl AppSlot {
     /// Serves `app` immediately.
     pub(in crate::http) fn ready(app: Router) -> Self {
-        Self { starting: Router::new(), started: watch::channel(Some(App::from_router(app))).1 }
+        let (_, started) = watch::channel(Some(App::from_router(app)));
+        Self { startup_routes: Router::new(), started }
     }
 
     /// Serves the app that is later sent on the returned channel. Until then `/health` and `/ready` respond, and other
     /// requests wait.
     pub(crate) fn pending() -> (watch::Sender<Option<App>>, Self) {
         let (sender, started) = watch::channel(None);
-        let starting = Router::new().fallback(while_starting).with_state(started.clone());
-        (sender, Self { starting, started })
+        let startup_routes = Router::new().fallback(while_starting).with_state(started.clone());
+        (sender, Self { startup_routes, started })
     }
 
     pub(in crate::http) fn current(&self) -> App {
-        self.started.borrow().clone().unwrap_or_else(|| App::from_router(self.starting.clone()))
+        self.started.borrow().clone().unwrap_or_else(|| App::from_router(self.startup_routes.clone()))
     }
 }
 
+/// Handles a connection that was accepted before the node had started. Probes get an immediate response. Other requests
+/// wait up to `START_TIMEOUT` for the full API.
 async fn while_starting(State(mut started): State<AppReceiver>, uri: Uri, request: Request) -> Response {
     let not_ready = || {
         let error = ApiError::new(ErrorCode::NotReady, "this node is still starting: waiting for NATS or for its port");

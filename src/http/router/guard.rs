@@ -19,8 +19,8 @@ use crate::http::protocol::ApiError;
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
 use crate::types::{ErrorCode, lazy_timeout};
 
-/// Frequently polled paths that are not traced.
-const PROBES: [&str; 3] = ["/health", "/ready", "/metrics"];
+/// Probes and scrapes are too frequent to trace.
+const UNTRACED_PATHS: [&str; 3] = ["/health", "/ready", "/metrics"];
 const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
 
 /// Enforces the request timeout, turns a panic into an error response, and propagates `traceparent` to downstream
@@ -28,12 +28,12 @@ const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
 ///
 /// This is a single service because each function layer would clone and box the inner layers on every request.
 #[derive(Clone)]
-pub(super) struct Guarded {
+pub(super) struct GuardedRoute {
     pub(super) route: Route,
-    pub(super) limit: Duration,
+    pub(super) timeout: Duration,
 }
 
-impl Service<Request> for Guarded {
+impl Service<Request> for GuardedRoute {
     type Response = Response;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Response, Infallible>>;
@@ -43,7 +43,7 @@ impl Service<Request> for Guarded {
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        let (guard, handler) = (RequestGuard::new(&request, self.limit), self.route.call(request));
+        let (guard, handler) = (RequestGuard::new(&request, self.timeout), self.route.call(request));
         Box::pin(async move { Ok(guard.run(pin!(handler)).await) })
     }
 }
@@ -52,21 +52,21 @@ impl Service<Request> for Guarded {
 pub(super) struct RequestGuard {
     span: Span,
     traceparent: Option<String>,
-    limit: Duration,
+    timeout: Duration,
 }
 
 impl RequestGuard {
-    pub(super) fn new(request: &Request, limit: Duration) -> Self {
+    pub(super) fn new(request: &Request, timeout: Duration) -> Self {
         let span = request_span(request);
         let traceparent =
             span.context().or_else(|| parse_traceparent(request.headers().get(TRACE_HEADER)?.to_str().ok()?));
-        Self { span, traceparent, limit }
+        Self { span, traceparent, timeout }
     }
 
     pub(super) async fn run(self, handler: Pin<&mut impl Future<Output: IntoResponse>>) -> Response {
-        let Self { span, traceparent, limit } = self;
+        let Self { span, traceparent, timeout } = self;
         let guarded = pin!(AssertUnwindSafe(with_trace_context(traceparent, handler)).catch_unwind());
-        let mut response = match lazy_timeout(limit, guarded).await {
+        let mut response = match lazy_timeout(timeout, guarded).await {
             Some(Ok(output)) => output.into_response(),
             Some(Err(_)) => {
                 tracing::error!("an HTTP request handler panicked");
@@ -75,7 +75,7 @@ impl RequestGuard {
             }
             None => {
                 let message =
-                    format!("outcome unknown: no response within {limit:?}; the request may have been executed");
+                    format!("outcome unknown: no response within {timeout:?}; the request may have been executed");
                 ApiError::new(ErrorCode::Unknown, message).into_response()
             }
         };
@@ -93,7 +93,7 @@ impl RequestGuard {
 fn request_span(request: &Request) -> Span {
     let route =
         Span::is_recording().then(|| request.extensions().get::<MatchedPath>()).flatten().map(MatchedPath::as_str);
-    let Some(route) = route.filter(|route| !PROBES.contains(route)) else { return Span::NONE };
+    let Some(route) = route.filter(|route| !UNTRACED_PATHS.contains(route)) else { return Span::NONE };
     let span = Span::for_request(
         || format!("{} {route}", request.method()),
         |name| request.headers().get_all(name).iter().filter_map(|line| line.to_str().ok()).collect(),

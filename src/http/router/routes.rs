@@ -8,7 +8,7 @@ use axum::{Json, Router};
 use serde_json::json;
 use tower::layer::layer_fn;
 
-use super::guard::Guarded;
+use super::guard::GuardedRoute;
 use crate::http::handlers::actions::actions;
 use crate::http::handlers::{AppState, json_api, openapi, rest, status, watch};
 use crate::http::protocol::ApiError;
@@ -46,15 +46,31 @@ fn endpoints() -> Vec<String> {
     ENDPOINTS.iter().map(|endpoint| (*endpoint).to_owned()).chain(actions).collect()
 }
 
-/// The routes of a node.
+/// The routes of a node, to be served alone or nested in an application's router. They include no authentication, and
+/// `/v1/watch` responds with 503 by default.
+///
+/// ```no_run
+/// use std::sync::Arc;
+///
+/// use nats_ring::http::{AppState, ConnectionLimits, RequestLimits, app, bind, serve};
+///
+/// # use nats_ring::{BoxError, cache::CacheClient, http::front::CacheNodeView};
+/// # async fn example(view: CacheNodeView, cache: CacheClient) -> Result<(), BoxError> {
+/// let state = AppState::new(cache, Arc::new(view), RequestLimits::default());
+/// let routes = axum::Router::new().nest("/cache", app(state));
+/// let listener = bind("127.0.0.1:8080".parse()?).await?;
+/// # let shutdown = std::future::pending();
+/// serve(listener, routes, ConnectionLimits::default(), shutdown).await;
+/// # Ok(()) }
+/// ```
 pub fn app(state: AppState) -> Router {
-    let limit = state.limits.request_timeout;
+    let timeout = state.limits.request_timeout;
     Router::new()
         .route("/set", post(json_api::set))
         .route("/get", get(json_api::get))
         .route("/delete", delete(json_api::delete))
-        .route(rest::KEYS_PREFIX, entry())
-        .route(&format!("{}{{*key}}", rest::KEYS_PREFIX), entry())
+        .route(rest::KEYS_PREFIX, entry_methods())
+        .route(&format!("{}{{*key}}", rest::KEYS_PREFIX), entry_methods())
         .route("/v1/batch", post(json_api::batch))
         .route("/v1/keys", get(json_api::keys).delete(json_api::invalidate))
         .route("/v1/count", get(json_api::count))
@@ -72,11 +88,11 @@ pub fn app(state: AppState) -> Router {
         .method_not_allowed_fallback(wrong_method)
         .fallback(unknown_path)
         .with_state(Arc::new(state))
-        .layer(layer_fn(move |route| Guarded { route, limit }))
+        .layer(layer_fn(move |route| GuardedRoute { route, timeout }))
 }
 
 /// The methods on a single entry.
-fn entry() -> MethodRouter<Arc<AppState>> {
+fn entry_methods() -> MethodRouter<Arc<AppState>> {
     get(rest::get).head(rest::head).put(rest::put).patch(rest::patch).delete(rest::delete).post(rest::post)
 }
 

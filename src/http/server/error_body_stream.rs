@@ -1,6 +1,9 @@
 //! A stream wrapper that adds JSON error bodies to hyper's own 414 and 431 responses, for which hyper has no hook.
 //!
 //! It also caps the size of each read, which keeps hyper's buffer small after a large body.
+//!
+//! hyper writes those responses with an empty body. `ErrorBodyStream::intercept` recognises one by its status line and
+//! buffers a replacement, which the next flush sends.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -12,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::rpc::server::error_body;
 use crate::types::ErrorCode;
 
+/// The status lines of hyper's responses, each with the error message to add.
 const REJECTIONS: [(&str, &str); 2] = [
     (
         "414 URI Too Long\r\n",
@@ -24,10 +28,12 @@ const REJECTIONS: [(&str, &str); 2] = [
          a valid content-length",
     ),
 ];
-/// hyper doubles its buffer whenever a read fills it, up to 400 KiB, and retains it while the connection is idle.
-/// hyper's own buffer limit would also limit the request head.
+/// Just under 16 KiB, so that a read never fills a buffer of that size. hyper doubles its buffer whenever a read fills
+/// it, up to 400 KiB, and retains it while the connection is idle. hyper's own buffer limit would also limit the
+/// request head.
 const READ_MAX_BYTES: usize = 16 * 1024 - 1;
-const VERSION_BYTES: usize = "HTTP/1.1 ".len();
+/// Where the status code starts in a response.
+const STATUS_OFFSET: usize = "HTTP/1.1 ".len();
 
 /// Wraps a connection. Only the first write after a flush is inspected. hyper writes a value together with its head, so
 /// a value is never mistaken for a response head.
@@ -35,23 +41,26 @@ pub(super) struct ErrorBodyStream<S> {
     stream: S,
     /// Disabled for an application's own routes, which may stream arbitrary bytes.
     enabled: bool,
-    is_at_head: bool,
-    unwritten: Bytes,
+    /// Whether the next write is inspected as the start of a response.
+    expects_head: bool,
+    /// The part of a rewritten response that has yet to be sent.
+    replacement: Bytes,
 }
 
 impl<S> ErrorBodyStream<S> {
     pub(super) fn new(stream: S, enabled: bool) -> Self {
-        Self { stream, enabled, is_at_head: enabled, unwritten: Bytes::new() }
+        Self { stream, enabled, expects_head: enabled, replacement: Bytes::new() }
     }
 
+    /// Returns `true` if `written` is one of the `REJECTIONS` and has been replaced, so it must not be sent.
     fn intercept(&mut self, written: &[u8]) -> bool {
-        let explained = std::mem::take(&mut self.is_at_head).then(|| with_error_body(written)).flatten();
-        explained.map(|response| self.unwritten = response).is_some()
+        let rewritten = std::mem::take(&mut self.expects_head).then(|| with_error_body(written)).flatten();
+        rewritten.map(|response| self.replacement = response).is_some()
     }
 }
 
 fn with_error_body(head: &[u8]) -> Option<Bytes> {
-    let status = head.get(VERSION_BYTES..).filter(|_| head.starts_with(b"HTTP/1."))?;
+    let status = head.get(STATUS_OFFSET..).filter(|_| head.starts_with(b"HTTP/1."))?;
     let (_, message) = REJECTIONS.iter().find(|(line, _)| status.starts_with(line.as_bytes()))?;
     let (before, after) = std::str::from_utf8(head).ok()?.split_once("content-length: 0\r\n")?;
     let body = error_body(ErrorCode::TooLarge.as_str(), message);
@@ -60,14 +69,14 @@ fn with_error_body(head: &[u8]) -> Option<Bytes> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for ErrorBodyStream<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if into.remaining() <= READ_MAX_BYTES {
-            return Pin::new(&mut self.stream).poll_read(cx, into);
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if buffer.remaining() <= READ_MAX_BYTES {
+            return Pin::new(&mut self.stream).poll_read(cx, buffer);
         }
-        let mut part = ReadBuf::new(into.initialize_unfilled_to(READ_MAX_BYTES));
-        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut part))?;
-        let read = part.filled().len();
-        into.advance(read);
+        let mut capped = ReadBuf::new(buffer.initialize_unfilled_to(READ_MAX_BYTES));
+        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut capped))?;
+        let read_bytes = capped.filled().len();
+        buffer.advance(read_bytes);
         Poll::Ready(Ok(()))
     }
 }
@@ -83,13 +92,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ErrorBodyStream<S> {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
+        slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if let [only] = parts {
+        if let [only] = slices {
             return self.poll_write(cx, only);
         }
-        self.is_at_head = false;
-        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
+        self.expects_head = false;
+        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -98,13 +107,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ErrorBodyStream<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        while !this.unwritten.is_empty() {
-            match ready!(Pin::new(&mut this.stream).poll_write(cx, &this.unwritten))? {
+        while !this.replacement.is_empty() {
+            match ready!(Pin::new(&mut this.stream).poll_write(cx, &this.replacement))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => this.unwritten.advance(written),
+                written => this.replacement.advance(written),
             }
         }
-        this.is_at_head = this.enabled;
+        this.expects_head = this.enabled;
         Pin::new(&mut this.stream).poll_flush(cx)
     }
 

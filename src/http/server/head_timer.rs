@@ -58,13 +58,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_head_gets_the_full_timeout_however_long_the_previous_request_took() {
-        let (timer, limit) = (HeadTimer::new(), Duration::from_secs(10));
-        for took in [limit / 2, limit * 2] {
-            assert_eq!(timer.sleep(limit).now_or_never(), None);
-            tokio::time::sleep(took).await;
-            let began = timer.now();
-            timer.sleep(limit).await;
-            assert_eq!(timer.now() - began, limit);
+        let (timer, timeout) = (HeadTimer::new(), Duration::from_secs(10));
+        for request_duration in [timeout / 2, timeout * 2] {
+            assert_eq!(timer.sleep(timeout).now_or_never(), None);
+            tokio::time::sleep(request_duration).await;
+            let started_at = timer.now();
+            timer.sleep(timeout).await;
+            assert_eq!(timer.now() - started_at, timeout);
         }
     }
 }

@@ -33,16 +33,28 @@ use super::tls::TlsFiles;
 use crate::http::router::{App, AppSlot};
 
 /// Delay after a failed accept, such as when file descriptors have run out.
-const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long connections stay open after the listener closes, because a request may be in transit on one that looks
 /// idle.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How often to check, during `SHUTDOWN_GRACE`, whether all connections have closed.
+const GRACE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why the HTTP listener could not be bound.
+///
+/// ```no_run
+/// use nats_ring::http::{BindError, bind};
+///
+/// # async fn example() -> Result<(), nats_ring::BoxError> {
+/// let listener = match bind("127.0.0.1:8080".parse()?).await {
+///     Err(BindError::Taken { .. }) => bind("127.0.0.1:0".parse()?).await?, // any free port
+///     result => result?,
+/// };
+/// # Ok(()) }
+/// ```
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// The address is already in use.
@@ -61,7 +73,16 @@ pub enum BindError {
     },
 }
 
-/// Bounds on connections.
+/// Bounds on connections, for [`serve`].
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use nats_ring::http::ConnectionLimits;
+///
+/// let limits = ConnectionLimits { drain_timeout: Duration::from_secs(5), ..ConnectionLimits::default() };
+/// assert_eq!(limits.connections_max, 4096);
+/// ```
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionLimits {
     /// Maximum number of open connections. Further ones wait to be accepted.
@@ -79,7 +100,19 @@ impl Default for ConnectionLimits {
     }
 }
 
-/// How serving ended.
+/// How [`serve`] ended.
+///
+/// ```no_run
+/// use nats_ring::http::{ConnectionLimits, ServeEnd, serve};
+///
+/// # async fn example(listener: tokio::net::TcpListener, routes: axum::Router) -> Result<(), nats_ring::BoxError> {
+/// # let shutdown = std::future::pending();
+/// match serve(listener, routes, ConnectionLimits::default(), shutdown).await {
+///     ServeEnd::Drained => println!("all requests completed"),
+///     ServeEnd::Cut => println!("some requests were still running"),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServeEnd {
     /// All requests in flight were completed.
@@ -100,7 +133,7 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
 }
 
 /// Serves until `shutdown` resolves, then stops accepting. Half a second later, idle connections are closed, and busy
-/// ones close after their response.
+/// ones close after their response. See [`app`](crate::http::app) for an example.
 pub async fn serve(
     listener: TcpListener,
     app: Router,
@@ -108,8 +141,8 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) -> ServeEnd {
     let closing = CancellationToken::new();
-    let apps = AppSlot::ready(app);
-    serve_with(listener, apps, None, limits, closing, shutdown).await
+    let app_slot = AppSlot::ready(app);
+    serve_with(listener, app_slot, None, limits, closing, shutdown).await
 }
 
 /// Like `serve`, with optional TLS. `closing` is cancelled at shutdown, unless the caller has cancelled it earlier.
@@ -117,7 +150,7 @@ pub async fn serve(
 /// the connections close.
 pub(crate) async fn serve_with(
     listener: TcpListener,
-    apps: AppSlot,
+    app_slot: AppSlot,
     tls: Option<Arc<TlsFiles>>,
     limits: ConnectionLimits,
     closing: CancellationToken,
@@ -125,7 +158,7 @@ pub(crate) async fn serve_with(
 ) -> ServeEnd {
     let spawn_connection = |stream, permit, watcher| {
         // One child token per connection, because checking a token takes its lock.
-        let (app, closing, tls) = (apps.current(), closing.child_token(), tls.clone());
+        let (app, closing, tls) = (app_slot.current(), closing.child_token(), tls.clone());
         tokio::spawn(async move {
             handle_connection(stream, app, closing, tls, limits, watcher).await;
             drop::<Option<OwnedSemaphorePermit>>(permit);
@@ -148,12 +181,12 @@ pub(crate) async fn serve_with(
         spawn_connection(stream, permit, graceful.watcher());
     }
     drop(listener);
-    let last_requests = async {
+    let all_closed = async {
         while permits.available_permits() < connections_max {
-            sleep(POLL_INTERVAL).await;
+            sleep(GRACE_POLL_INTERVAL).await;
         }
     };
-    let _ = timeout(SHUTDOWN_GRACE.min(limits.drain_timeout), last_requests).await;
+    let _ = timeout(SHUTDOWN_GRACE.min(limits.drain_timeout), all_closed).await;
     match timeout(limits.drain_timeout, graceful.shutdown()).await {
         Ok(()) => ServeEnd::Drained,
         Err(_) => ServeEnd::Cut,
@@ -172,7 +205,7 @@ async fn next_connection(
             Ok((stream, _)) => return (stream, permit),
             Err(error) => {
                 tracing::warn!(%error, "cannot accept an HTTP connection");
-                sleep(ACCEPT_RETRY).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }

@@ -62,14 +62,14 @@ impl TlsFiles {
 }
 
 fn modified_times(files: [&PathBuf; 2]) -> [Option<SystemTime>; 2] {
-    files.map(|file| std::fs::metadata(file).and_then(|data| data.modified()).ok())
+    files.map(|file| std::fs::metadata(file).and_then(|metadata| metadata.modified()).ok())
 }
 
 fn load(certificate: &Path, key: &Path) -> Result<TlsAcceptor, String> {
-    let (chain, secret) = (pem::certificates(certificate)?, pem::private_key(key)?);
+    let (chain, private_key) = (pem::certificates(certificate)?, pem::private_key(key)?);
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, secret));
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private_key));
     let mut config =
         config.map_err(|error| format!("cannot use certificate '{}' with its key: {error}", certificate.display()))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];

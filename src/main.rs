@@ -1,8 +1,9 @@
-//! The program `nats-ring`: everything it does is in the library's `cli`.
+//! Entry point of the `nats-ring` program, which is implemented in the library's `cli` module.
 
 use std::process::ExitCode;
 
-/// Resident memory stays near what the node holds: see docs/internals/decisions/0002-memory.md for what was measured.
+/// jemalloc keeps resident memory close to the size of the node's data. The measurements are in
+/// docs/internals/decisions/0002-memory.md.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -101,7 +101,7 @@ mod tests {
 
     /// Splits a shell line into words, up to its first operator or comment. Returns `None` if it does not run the
     /// program.
-    fn call(line: &str) -> Option<Vec<String>> {
+    fn parse_invocation(line: &str) -> Option<Vec<String>> {
         let mut words = vec![String::new()];
         let mut quoted = false;
         for c in line.chars() {
@@ -114,33 +114,33 @@ mod tests {
         }
         let words: Vec<String> = words.into_iter().filter(|word| !word.is_empty()).collect();
         let program = words.iter().position(|word| word == "nats-ring")?;
-        let variables = words[..program].iter().all(|word| word.contains('='));
-        variables.then(|| words[program..].to_vec())
+        let only_variables_precede = words[..program].iter().all(|word| word.contains('='));
+        only_variables_precede.then(|| words[program..].to_vec())
     }
 
     #[test]
     fn every_command_has_examples_and_every_example_parses() {
-        let mut seen = 0;
+        let mut example_count = 0;
         let program = Cli::command();
         for command in std::iter::once(&program).chain(program.get_subcommands()) {
             let name = command.get_name();
-            let mut calls = Vec::new();
+            let mut invocations = Vec::new();
             for help in command.get_after_help().into_iter().chain(command.get_after_long_help()) {
                 let help = help.to_string();
                 let (_, examples) = help.split_once("Examples:\n").unwrap_or_else(|| panic!("{name} has no examples"));
-                calls.extend(examples.lines().take_while(|line| !line.is_empty()).filter_map(call));
+                invocations.extend(examples.lines().take_while(|line| !line.is_empty()).filter_map(parse_invocation));
             }
-            assert!(!calls.is_empty(), "{name}: no example calls the program");
-            for words in calls {
+            assert!(!invocations.is_empty(), "{name}: no example calls the program");
+            for words in invocations {
                 if let Err(error) = Cli::try_parse_from(&words) {
                     assert_eq!(error.kind(), clap::error::ErrorKind::DisplayHelp, "{words:?}: {error}");
                 }
-                let own = name == "nats-ring" || name == "serve" || words[1] == name;
-                assert!(own, "{name} has an example of another command: {words:?}");
-                seen += 1;
+                let is_own_example = name == "nats-ring" || name == "serve" || words[1] == name;
+                assert!(is_own_example, "{name} has an example of another command: {words:?}");
+                example_count += 1;
             }
         }
-        assert!(seen > 20, "{seen} examples found");
+        assert!(example_count > 20, "{example_count} examples found");
     }
 
     #[test]

@@ -41,7 +41,7 @@ enum Detail {
     Long,
 }
 
-/// A term and its description.
+/// A term (a command or flag) and its description.
 type Row = (String, String);
 
 /// `program` with this module's help in place of clap's, for every command.
@@ -106,7 +106,7 @@ fn argument_sections(command: &Command, detail: Detail) -> Vec<String> {
         let title = if arg.is_positional() { "Arguments" } else { arg.get_help_heading().unwrap_or(GENERAL) };
         let term = arg.get_short().map_or_else(|| arg.to_string(), |short| format!("-{short}, {arg}"));
         let row = (term, description(arg, detail));
-        match groups.iter_mut().find(|(known, _)| known == title) {
+        match groups.iter_mut().find(|(group_title, _)| group_title == title) {
             Some((_, rows)) => rows.push(row),
             None => groups.push((title.to_owned(), vec![row])),
         }
@@ -174,25 +174,26 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
 fn reflow(text: &str) -> String {
     let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
     let lines: Vec<&str> = text.lines().collect();
-    let mut fitted = Vec::new();
+    let mut output = Vec::new();
     for block in lines.chunk_by(|a, b| is_prose(a) && is_prose(b)) {
         match block {
             [title] if is_prose(title) && title.ends_with(':') && title.split(' ').count() <= 2 => {
-                fitted.push(format!("{HEADING}{title}{HEADING:#}"));
+                output.push(format!("{HEADING}{title}{HEADING:#}"));
             }
             _ if block.iter().all(|line| line.chars().count() <= WIDTH) => {
-                fitted.extend(block.iter().map(|line| (*line).to_owned()));
+                output.extend(block.iter().map(|line| (*line).to_owned()));
             }
-            [line] if !is_prose(line) => fitted.extend(split_indented(line)),
-            _ => fitted.extend(wrap(&block.join(" "), WIDTH)),
+            [line] if !is_prose(line) => output.extend(split_indented(line)),
+            _ => output.extend(wrap(&block.join(" "), WIDTH)),
         }
     }
-    fitted.join("\n")
+    output.join("\n")
 }
 
 /// Splits a long indented line. An example stays valid shell: its comment moves above it.
 fn split_indented(line: &str) -> Vec<String> {
     let (code, comment) = line.split_once(" # ").unwrap_or((line, ""));
+    // Leave room for the indent and `# `. The code below needs room for a deeper indent and ` \`.
     let mut lines: Vec<String> = wrap(comment, WIDTH - 4).iter().map(|part| format!("{INDENT}# {part}")).collect();
     let continuation = if code.trim_start().starts_with("nats-ring ") { " \\\n    " } else { "\n    " };
     lines.push(format!("{INDENT}{}", wrap(code, WIDTH - 6).join(continuation)));
@@ -237,15 +238,15 @@ mod tests {
     fn the_help_of_every_command_fits_the_width() {
         let mut program = Cli::command();
         program.build();
-        let mut open = vec![&program];
-        while let Some(command) = open.pop() {
+        let mut to_visit = vec![&program];
+        while let Some(command) = to_visit.pop() {
             for detail in [Detail::Short, Detail::Long] {
                 let text = clap::builder::StyledStr::from(render(command, command.get_name() == "nats-ring", detail));
                 for line in text.to_string().lines() {
                     assert!(line.chars().count() <= WIDTH, "{}: {line}", command.get_name());
                 }
             }
-            open.extend(command.get_subcommands().filter(|command| command.get_name() != "help"));
+            to_visit.extend(command.get_subcommands().filter(|command| command.get_name() != "help"));
         }
     }
 

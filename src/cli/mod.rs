@@ -93,11 +93,11 @@ fn usage(parse_error: &Error, arguments: &[OsString]) -> Result<(), CliError> {
     let is_trailer = |line: &str| line.starts_with("Usage:") || line.starts_with("tip:");
     let lines = text.lines().map(str::trim).take_while(|line| !is_trailer(line));
     let words: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with("For more")).collect();
-    let what = words.join(" ");
-    let what = normalise::as_typed(what.strip_prefix("error: ").unwrap_or(&what), arguments);
-    let what = normalise::negative_value(&what, arguments).unwrap_or(what);
+    let message = words.join(" ");
+    let message = normalise::as_typed(message.strip_prefix("error: ").unwrap_or(&message), arguments);
+    let message = normalise::negative_value(&message, arguments).unwrap_or(message);
     let command = normalise::command_path(arguments, &Cli::command());
-    Err(CliError::new(Code::Usage, format!("{what}: see {command} --help")))
+    Err(CliError::new(Code::Usage, format!("{message}: see {command} --help")))
 }
 
 /// The old name of [`configure_allocator`].

@@ -6,9 +6,9 @@ use std::ffi::{OsStr, OsString};
 use clap::builder::Resettable;
 use clap::{Arg, Command};
 
-const PREFIX: &str = "NATS_RING_";
-const USER: &str = "NATS_RING_NATS_USER";
-const PASSWORD: &str = "NATS_RING_NATS_PASSWORD";
+const VARIABLE_PREFIX: &str = "NATS_RING_";
+const USER_VARIABLE: &str = "NATS_RING_NATS_USER";
+const PASSWORD_VARIABLE: &str = "NATS_RING_NATS_PASSWORD";
 /// Minimum similarity to a known variable, from 0 to 1, for a name to count as a typo. Other names may belong to
 /// another program: Kubernetes sets some for a service with this name.
 const TYPO_SIMILARITY_MIN: f64 = 0.75;
@@ -46,9 +46,9 @@ pub(super) fn negative_value(message: &str, arguments: &[OsString]) -> Option<St
     flag.strip_prefix('-')?.parse::<u8>().ok()?;
     let mut words = arguments.iter().filter_map(|word| word.to_str());
     let word = words.find(|word| word.starts_with(flag) && word.parse::<f64>().is_err())?;
-    let duration =
+    let duration_hint =
         if humantime::parse_duration(&word[1..]).is_ok() { "a TTL or duration cannot be negative; " } else { "" };
-    Some(format!("invalid value '{word}': {duration}put -- before a key or value that starts with a dash"))
+    Some(format!("invalid value '{word}': {duration_hint}put -- before a key or value that starts with a dash"))
 }
 
 /// The command that the arguments name, such as `nats-ring dev kill`.
@@ -74,24 +74,25 @@ pub(super) fn command_first(arguments: impl IntoIterator<Item = OsString>, progr
 
 /// The index of the command, if flags precede it.
 fn command_after_flags(arguments: &[OsString], program: &Command) -> Option<usize> {
-    let mut at = 1;
-    while let Some(flag) = arguments.get(at)?.to_str()?.strip_prefix("--").filter(|name| !name.is_empty()) {
-        let takes_next = !flag.contains('=') && takes_value(find(program, flag)?, arguments.get(at + 1)?, program);
-        at += if takes_next { 2 } else { 1 };
+    let mut index = 1;
+    while let Some(flag) = arguments.get(index)?.to_str()?.strip_prefix("--").filter(|name| !name.is_empty()) {
+        let takes_next =
+            !flag.contains('=') && takes_value(find_flag(program, flag)?, arguments.get(index + 1)?, program);
+        index += if takes_next { 2 } else { 1 };
     }
     // The top level has no positional arguments, so any other word is reported as an unknown command.
-    (at > 1 && at < arguments.len() && !arguments[at].to_str()?.starts_with('-')).then_some(at)
+    (index > 1 && index < arguments.len() && !arguments[index].to_str()?.starts_with('-')).then_some(index)
 }
 
 /// Whether `next` is the value of `flag`. A command name is never an optional value: `--supervise serve`.
 fn takes_value(flag: &Arg, next: &OsStr, program: &Command) -> bool {
     let is_optional = flag.get_num_args().is_some_and(|count| count.min_values() == 0);
-    let is_no_value = || next.as_encoded_bytes().starts_with(b"-") || program.find_subcommand(next).is_some();
-    flag.get_action().takes_values() && !flag.is_require_equals_set() && !(is_optional && is_no_value())
+    let is_flag_or_command = || next.as_encoded_bytes().starts_with(b"-") || program.find_subcommand(next).is_some();
+    flag.get_action().takes_values() && !flag.is_require_equals_set() && !(is_optional && is_flag_or_command())
 }
 
 /// Finds a flag by name in the program or any of its commands.
-fn find<'a>(program: &'a Command, flag: &str) -> Option<&'a Arg> {
+fn find_flag<'a>(program: &'a Command, flag: &str) -> Option<&'a Arg> {
     let mut all = program.get_arguments().chain(program.get_subcommands().flat_map(Command::get_arguments));
     all.find(|argument| argument.get_long() == Some(flag))
 }
@@ -108,19 +109,20 @@ pub(super) fn without_empty_variables(program: Command) -> Command {
 fn is_unset(name: &str) -> bool {
     let is_empty = |name| std::env::var_os(name).is_some_and(|value| value.is_empty());
     // A user may have an empty password.
-    is_empty(name) && (name != PASSWORD || std::env::var_os(USER).is_none_or(|user| user.is_empty()))
+    is_empty(name) && (name != PASSWORD_VARIABLE || std::env::var_os(USER_VARIABLE).is_none_or(|user| user.is_empty()))
 }
 
 /// Returns a warning for each variable that looks like a misspelt setting.
 pub(super) fn typo_warnings(program: &Command) -> Vec<String> {
     let known: Vec<&str> = program.get_arguments().filter_map(|argument| argument.get_env()?.to_str()).collect();
-    let given = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    given.filter_map(|name| typo_warning(&name, &known)).collect()
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    names.filter_map(|name| typo_warning(&name, &known)).collect()
 }
 
 fn typo_warning(name: &str, known: &[&str]) -> Option<String> {
-    let own = name.strip_prefix(PREFIX).filter(|_| !known.contains(&name))?;
-    let similarity = |other: &&str| strsim::normalized_damerau_levenshtein(own, other.trim_start_matches(PREFIX));
+    let suffix = name.strip_prefix(VARIABLE_PREFIX).filter(|_| !known.contains(&name))?;
+    let similarity =
+        |other: &&str| strsim::normalized_damerau_levenshtein(suffix, other.trim_start_matches(VARIABLE_PREFIX));
     let nearest = known
         .iter()
         .max_by(|a, b| similarity(a).total_cmp(&similarity(b)))
@@ -154,7 +156,7 @@ mod tests {
         ] {
             assert_eq!(ordered(given), expected);
         }
-        for same in [
+        for unchanged in [
             "n",
             "n status --json",
             "n --node status",
@@ -163,7 +165,7 @@ mod tests {
             "n -- status",
             "n --node",
         ] {
-            assert_eq!(ordered(same), same);
+            assert_eq!(ordered(unchanged), unchanged);
         }
     }
 
@@ -181,8 +183,9 @@ mod tests {
 
     #[test]
     fn numbers_short_flags_and_words_after_a_double_dash_are_not_rewritten() {
-        for same in ["-n -h", "n -hV", "n -Vh", "n set k -", "n set k -1e3", "n set k -- -node", "n --zone=-node"] {
-            assert_eq!(rewritten(same), same);
+        for unchanged in ["-n -h", "n -hV", "n -Vh", "n set k -", "n set k -1e3", "n set k -- -node", "n --zone=-node"]
+        {
+            assert_eq!(rewritten(unchanged), unchanged);
         }
     }
 
@@ -197,14 +200,14 @@ mod tests {
     #[test]
     fn no_argument_accepts_a_word_that_looks_like_a_one_dash_flag() {
         let program = Cli::command();
-        let mut open = vec![&program];
-        while let Some(command) = open.pop() {
+        let mut to_visit = vec![&program];
+        while let Some(command) = to_visit.pop() {
             for arg in command.get_arguments() {
                 let is_free_form = arg.is_allow_hyphen_values_set() || arg.is_trailing_var_arg_set();
                 assert!(!is_free_form && arg.get_short().is_none(), "{} {}", command.get_name(), arg.get_id());
                 assert!(arg.get_long().is_none_or(|long| is_one_dash_long_flag(format!("-{long}").as_bytes())));
             }
-            open.extend(command.get_subcommands());
+            to_visit.extend(command.get_subcommands());
         }
     }
 
@@ -213,8 +216,8 @@ mod tests {
         let known = ["NATS_RING_MEMORY", "NATS_RING_NATS_USER", "NATS_RING_HTTP"];
         let warning = typo_warning("NATS_RING_MEMMORY", &known);
         assert!(warning.is_some_and(|warning| warning.ends_with("did you mean NATS_RING_MEMORY?")));
-        for fine in ["NATS_RING_MEMORY", "NATS_RING_SERVICE_HOST", "NATS_RING_PORT_8080_TCP", "MEMMORY"] {
-            assert_eq!(typo_warning(fine, &known), None, "{fine}");
+        for not_a_typo in ["NATS_RING_MEMORY", "NATS_RING_SERVICE_HOST", "NATS_RING_PORT_8080_TCP", "MEMMORY"] {
+            assert_eq!(typo_warning(not_a_typo, &known), None, "{not_a_typo}");
         }
     }
 }

@@ -43,13 +43,13 @@ pub enum ConfigError {
 }
 
 /// The message of [`ConfigError::Invalid`]. It has both names of a renamed setting.
-fn invalid_message(field: &str, given: &str, limit: &str) -> String {
+fn invalid_message(field: &str, given: &str, expected: &str) -> String {
     let renamed = RENAMED.iter().find(|(_, old)| *old == field);
     let name = renamed.map_or_else(|| field.to_owned(), |(new, old)| format!("{new} (or {old})"));
     // The value itself is valid if only another setting is missing.
-    if limit.starts_with("requires ") {
-        format!("{name} {limit}")
+    if expected.starts_with("requires ") {
+        format!("{name} {expected}")
     } else {
-        format!("invalid {name} '{given}': {limit}")
+        format!("invalid {name} '{given}': {expected}")
     }
 }

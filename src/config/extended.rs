@@ -11,11 +11,11 @@ use super::parse;
 use super::store::{self, StoreConfig, StoreSettings};
 
 macro_rules! extended_settings {
-    ($($field:ident $name:literal $what:literal),* $(,)?) => {
+    ($($field:ident $name:literal $doc:literal),* $(,)?) => {
         /// The extended settings as unvalidated strings.
         #[derive(Clone, Default, PartialEq, Eq)]
         pub(crate) struct ExtendedSettings {
-            $(#[doc = $what] pub(crate) $field: Option<String>,)*
+            $(#[doc = $doc] pub(crate) $field: Option<String>,)*
             /// Backing databases. Only a settings file can define them.
             pub(crate) stores: Vec<StoreSettings>,
         }
@@ -136,12 +136,13 @@ impl ExtendedSettings {
             let (given, limit) = ("…".to_owned(), limit.to_owned());
             Err(ConfigError::Invalid { field, given, limit })
         };
-        let is_sendable = |text: &str| !text.is_empty() && text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
+        let is_printable_ascii =
+            |text: &str| !text.is_empty() && text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
         // Secrets from files and variables often end with a newline.
         let token = self.http_token.map(|token| token.trim().to_owned());
         let http_login = match (token, self.http_user, self.http_password) {
             (None, None, None) => HttpLogin::None,
-            (Some(token), None, None) if is_sendable(&token) => HttpLogin::Token(token),
+            (Some(token), None, None) if is_printable_ascii(&token) => HttpLogin::Token(token),
             (None, Some(user), Some(password)) if !user.contains(':') => HttpLogin::UserPassword(user, password),
             (Some(_), ..) => {
                 return invalid_redacted(

@@ -24,17 +24,18 @@ impl Settings {
 
     /// Like `from_file`, but also returns the `ExtendedSettings`.
     pub(crate) fn read_file(path: &Path) -> Result<(Self, ExtendedSettings), ConfigError> {
-        let fail = |reason: String| ConfigError::File { file: path.to_owned(), reason };
+        let file_error = |reason: String| ConfigError::File { file: path.to_owned(), reason };
         let format = match path.extension().and_then(|extension| extension.to_str()).map(str::to_lowercase).as_deref() {
             Some("toml") => FileFormat::Toml,
             Some("yaml" | "yml") => FileFormat::Yaml,
             Some("json") => FileFormat::Json,
-            _ => return Err(fail("the file name must end in .toml, .yaml, .yml or .json".to_owned())),
+            _ => return Err(file_error("the file name must end in .toml, .yaml, .yml or .json".to_owned())),
         };
-        let text = text_file::read(path).map_err(&fail)?;
-        let read = config::Config::builder().add_source(File::from_str(&text, format)).build();
-        read.and_then(|read| split_settings(read, &text))
-            .map_err(|error| fail(with_all_names(&one_line(&error.to_string()))))
+        let text = text_file::read(path).map_err(&file_error)?;
+        let parsed = config::Config::builder().add_source(File::from_str(&text, format)).build();
+        parsed
+            .and_then(|parsed| split_settings(parsed, &text))
+            .map_err(|error| file_error(with_all_names(&one_line(&error.to_string()))))
     }
 }
 
@@ -49,53 +50,54 @@ pub(crate) fn read_stores(path: &Path) -> Result<Vec<StoreConfig>, ConfigError> 
 
 /// Splits a parsed file into `Settings` and `ExtendedSettings`. The latter's keys are removed first, because `Settings`
 /// rejects unknown keys.
-fn split_settings(read: config::Config, text: &str) -> Result<(Settings, ExtendedSettings), config::ConfigError> {
-    let (mut all, mut extended) = (read.collect()?, ExtendedSettings::default());
+fn split_settings(parsed: config::Config, text: &str) -> Result<(Settings, ExtendedSettings), config::ConfigError> {
+    let (mut values, mut extended) = (parsed.collect()?, ExtendedSettings::default());
     for (new, old) in RENAMED {
-        merge_old_name(&mut all, new, old)?;
+        merge_old_name(&mut values, new, old)?;
     }
     for name in STRING_SETTINGS {
-        if let Some(value) = all.remove(name) {
-            all.insert(name.to_owned(), as_written(text, name, value));
+        if let Some(value) = values.remove(name) {
+            values.insert(name.to_owned(), as_written(text, name, value));
         }
     }
-    if let Some(stores) = all.remove("store") {
+    if let Some(stores) = values.remove("store") {
         extended.stores =
             store::read(stores).map_err(|error| config::ConfigError::Message(format!("store: {error}")))?;
     }
     for name in ExtendedSettings::NAMES.iter().copied() {
-        if let Some(value) = all.remove(name) {
+        if let Some(value) = values.remove(name) {
             let text = Option::<String>::deserialize(value);
             extended.set(name, text.map_err(|error| config::ConfigError::Message(format!("{name}: {error}")))?);
         }
     }
-    let settings = Settings::deserialize(Value::new(None, all))?;
+    let settings = Settings::deserialize(Value::new(None, values))?;
     Ok((settings, extended))
 }
 
 /// Moves the value of the key `old` to `new`. Both may be present only with the same value.
-fn merge_old_name(all: &mut Map<String, Value>, new: &str, old: &str) -> Result<(), config::ConfigError> {
+fn merge_old_name(values: &mut Map<String, Value>, new: &str, old: &str) -> Result<(), config::ConfigError> {
     let mut take = |name: &str| {
-        let text = all.remove(name).map_or(Ok(None), Option::<String>::deserialize);
+        let text = values.remove(name).map_or(Ok(None), Option::<String>::deserialize);
         text.map_err(|error| config::ConfigError::Message(format!("{name}: {error}")))
     };
     let text = match (take(new)?, take(old)?) {
-        (Some(a), Some(b)) if !is_same_value(new, &a, &b) => {
-            let (a, b) = (a.escape_debug(), b.escape_debug());
+        (Some(new_value), Some(old_value)) if !is_same_value(new, &new_value, &old_value) => {
+            let (new_value, old_value) = (new_value.escape_debug(), old_value.escape_debug());
             return Err(config::ConfigError::Message(format!(
-                "{new} is '{a}' but {old}, the old name of the same setting, is '{b}': remove one of them"
+                "{new} is '{new_value}' but {old}, the old name of the same setting, is '{old_value}': remove one \
+                 of them"
             )));
         }
-        (a, b) => a.or(b),
+        (new_value, old_value) => new_value.or(old_value),
     };
-    all.extend(text.map(|text| (new.to_owned(), Value::new(None, text))));
+    values.extend(text.map(|text| (new.to_owned(), Value::new(None, text))));
     Ok(())
 }
 
 /// Serde's list of known keys has only the fields of [`Settings`]. Adds the other keys and drops the old name `keep`.
 fn with_all_names(text: &str) -> String {
-    let rest = format!(", `log-format`, `{}`, `store`", ExtendedSettings::NAMES.join("`, `"));
-    text.replace(", `keep`,", ",").replace(", `log-format`", &rest)
+    let remaining_keys = format!(", `log-format`, `{}`, `store`", ExtendedSettings::NAMES.join("`, `"));
+    text.replace(", `keep`,", ",").replace(", `log-format`", &remaining_keys)
 }
 
 /// Joins a multi-line parser error into one line, dropping source excerpts (lines with a `|` gutter), which could
@@ -118,11 +120,11 @@ fn as_written(text: &str, setting: &str, value: Value) -> Value {
 /// Returns the token that follows the key `setting` on a TOML, YAML or JSON line.
 fn value_token<'a>(line: &'a str, setting: &str) -> Option<&'a str> {
     let (before, after) = line.split_once(setting)?;
-    let begins = before.trim_end_matches(['"', '\'']).trim_end();
+    let leading = before.trim_end_matches(['"', '\'']).trim_end();
     let after = after.trim_start_matches(['"', '\'']).trim_start().strip_prefix([':', '='])?;
     let token = after.trim_start().split([' ', '\t', ',', '}', '#', '\r']).next()?;
-    let is_name = begins.is_empty() || begins.ends_with(['{', ',']);
-    (is_name && !token.is_empty()).then_some(token)
+    let is_key = leading.is_empty() || leading.ends_with(['{', ',']);
+    (is_key && !token.is_empty()).then_some(token)
 }
 
 #[cfg(test)]

@@ -126,9 +126,9 @@ fn login(settings: &Settings) -> Result<NatsLogin, ConfigError> {
     let token = settings.nats_token.clone().map(NatsLogin::Token);
     let creds = settings.nats_creds.as_ref().map(|file| NatsLogin::CredsFile(parse::path(file)));
     let nkey = settings.nats_nkey.as_ref().map(|file| NatsLogin::NkeySeedFile(parse::path(file)));
-    let mut all = [user, token, creds, nkey].into_iter().flatten();
-    match (all.next(), all.next()) {
-        (one, None) => Ok(one.unwrap_or_default()),
+    let mut methods = [user, token, creds, nkey].into_iter().flatten();
+    match (methods.next(), methods.next()) {
+        (method, None) => Ok(method.unwrap_or_default()),
         _ => Err(ConfigError::Credentials(
             "set only one of nats-user (with nats-password), nats-token, nats-creds and nats-nkey",
         )),

@@ -41,24 +41,24 @@ const SECRET_REF_PREFIXES: [&str; 3] = ["op://", "nsc://", "env://"];
 
 /// Reads the named context as a settings layer.
 pub(super) fn read(name: &str) -> Result<Settings, ConfigError> {
-    let fail = |reason: String| ConfigError::Context { name: name.to_owned(), reason };
-    let file = file(name).map_err(fail)?;
+    let context_error = |reason: String| ConfigError::Context { name: name.to_owned(), reason };
+    let file = file(name).map_err(context_error)?;
     let text = text_file::read(&file).map_err(|error| {
-        fail(format!("{}: {error}; 'nats context ls' lists the available contexts", file.display()))
+        context_error(format!("{}: {error}; 'nats context ls' lists the available contexts", file.display()))
     })?;
     // Report only the line and column, because an excerpt could contain a password.
-    let context: Context =
-        serde_json::from_str(&text).map_err(|error| fail(format!("{}: {}", file.display(), describe_error(&error))))?;
-    if let Some((field, instead)) = context.unsupported_field() {
-        return Err(fail(format!("{field} is not supported; {instead}")));
+    let context: Context = serde_json::from_str(&text)
+        .map_err(|error| context_error(format!("{}: {}", file.display(), describe_error(&error))))?;
+    if let Some((field, alternative)) = context.unsupported_field() {
+        return Err(context_error(format!("{field} is not supported; {alternative}")));
     }
     Ok(context.settings())
 }
 
 /// Describes a parse error without quoting the file.
 fn describe_error(error: &serde_json::Error) -> String {
-    let what = if error.is_data() { "a field has the wrong type" } else { "invalid JSON" };
-    format!("{what} (line {}, column {})", error.line(), error.column())
+    let problem = if error.is_data() { "a field has the wrong type" } else { "invalid JSON" };
+    format!("{problem} (line {}, column {})", error.line(), error.column())
 }
 
 fn file(name: &str) -> Result<PathBuf, String> {
@@ -74,24 +74,24 @@ fn file(name: &str) -> Result<PathBuf, String> {
 impl Context {
     /// Returns the first unsupported field that is set, and the suggested alternative.
     fn unsupported_field(&self) -> Option<(&'static str, &'static str)> {
-        let use_a_file = "put the secret in a file and use --nats-creds or --nats-nkey";
-        let server = "use --nats to connect directly to a server in that JetStream domain or account";
+        let use_file_hint = "put the secret in a file and use --nats-creds or --nats-nkey";
+        let direct_server_hint = "use --nats to connect directly to a server in that JetStream domain or account";
         let unsupported = [
             (!self.socks_proxy.is_empty(), "socks_proxy", "use --nats with directly reachable servers"),
             (!self.nsc.is_empty(), "nsc", "write the credentials to a file with 'nsc generate creds'"),
-            (!self.user_jwt.is_empty(), "user_jwt", use_a_file),
-            (!self.user_seed.is_empty(), "user_seed", use_a_file),
-            (is_secret_ref(&self.creds), "creds", use_a_file),
-            (is_secret_ref(&self.nkey), "nkey", use_a_file),
-            (!self.jetstream_domain.is_empty(), "jetstream_domain", server),
-            (!self.jetstream_api_prefix.is_empty(), "jetstream_api_prefix", server),
+            (!self.user_jwt.is_empty(), "user_jwt", use_file_hint),
+            (!self.user_seed.is_empty(), "user_seed", use_file_hint),
+            (is_secret_ref(&self.creds), "creds", use_file_hint),
+            (is_secret_ref(&self.nkey), "nkey", use_file_hint),
+            (!self.jetstream_domain.is_empty(), "jetstream_domain", direct_server_hint),
+            (!self.jetstream_api_prefix.is_empty(), "jetstream_api_prefix", direct_server_hint),
             (
                 !self.windows_cert_store.is_empty(),
                 "windows_cert_store",
                 "use PEM files with --nats-cert and --nats-key",
             ),
         ];
-        unsupported.into_iter().find(|(is_set, ..)| *is_set).map(|(_, field, instead)| (field, instead))
+        unsupported.into_iter().find(|(is_set, ..)| *is_set).map(|(_, field, alternative)| (field, alternative))
     }
 
     /// If several authentication methods are set, picks the same one as the `nats` CLI.

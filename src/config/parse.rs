@@ -21,7 +21,8 @@ const COPY_RATE_MIN: ByteSize = ByteSize::kb(100);
 const SNAPSHOT_INTERVAL: std::ops::RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(3600);
 const NEAR_CACHE_MIN: ByteSize = ByteSize::mib(1);
 const MAX_STALENESS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(60);
-const STORE_SPAN_MAX: Duration = Duration::from_secs(3650 * 24 * 3600);
+/// Upper bound of a store's TTL and stale periods, and of the journal's retention.
+const LONG_DURATION_MAX: Duration = Duration::from_secs(3650 * 24 * 3600);
 const DRAIN_DELAY_MAX: Duration = Duration::from_secs(300);
 const RETURN_DELAY_MAX: Duration = Duration::from_secs(3600);
 const KV_REPLICAS: [usize; 3] = [1, 3, 5];
@@ -29,7 +30,7 @@ const ZONE_MAX_BYTES: usize = 64;
 const INBOX_PREFIX_MAX_BYTES: usize = 128;
 
 /// Maximum number of characters of a rejected value that an error quotes.
-const SHOWN_MAX_CHARS: usize = 80;
+const QUOTED_MAX_CHARS: usize = 80;
 
 /// The error describes the accepted values.
 pub(super) type Parsed<T> = Result<T, String>;
@@ -68,7 +69,7 @@ pub(super) fn checked<T>(
 
 /// Truncates and escapes a value for a one-line error message.
 fn quoted(text: &str) -> String {
-    text.chars().take(SHOWN_MAX_CHARS).flat_map(char::escape_debug).collect()
+    text.chars().take(QUOTED_MAX_CHARS).flat_map(char::escape_debug).collect()
 }
 
 /// A name that becomes one subject token.
@@ -111,7 +112,8 @@ pub(crate) fn is_same_value(setting: &str, a: &str, b: &str) -> bool {
 
 /// One or more subject tokens, none of them a wildcard.
 pub(super) fn inbox_prefix(text: &str) -> Parsed<String> {
-    let token = |token: &str| !token.is_empty() && token.bytes().all(|b| b.is_ascii_graphic() && !b"*>".contains(&b));
+    let token =
+        |token: &str| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic() && !b"*>".contains(&byte));
     if text.len() <= INBOX_PREFIX_MAX_BYTES && text.split('.').all(token) {
         return Ok(text.to_owned());
     }
@@ -121,8 +123,8 @@ pub(super) fn inbox_prefix(text: &str) -> Parsed<String> {
 /// A bare port such as `:8081` means loopback, so that remote access must be enabled explicitly.
 pub(super) fn http_address(text: &str) -> Parsed<SocketAddr> {
     let loopback = |port: &str| port.parse().ok().map(|port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-    let port_alone = text.strip_prefix(':').or_else(|| text.strip_prefix("localhost:"));
-    let address = port_alone.map_or_else(|| text.parse().ok(), loopback);
+    let loopback_port = text.strip_prefix(':').or_else(|| text.strip_prefix("localhost:"));
+    let address = loopback_port.map_or_else(|| text.parse().ok(), loopback);
     address.ok_or_else(|| {
         "expected :PORT (loopback) or ADDRESS:PORT such as 0.0.0.0:8080, port 0 (any free one) to 65535".to_owned()
     })
@@ -138,31 +140,31 @@ pub(super) fn key_hash(text: &str) -> Parsed<KeyHash> {
 }
 
 pub(super) fn zone(text: &str) -> Parsed<String> {
-    let fits = (1..=ZONE_MAX_BYTES).contains(&text.len());
-    if fits && text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
+    let is_valid = (1..=ZONE_MAX_BYTES).contains(&text.len());
+    if is_valid && text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
         return Ok(text.to_owned());
     }
     Err(format!("expected 1 to {ZONE_MAX_BYTES} printable ASCII characters"))
 }
 
 pub(super) fn weight(text: &str) -> Parsed<u32> {
-    let limit = || format!("expected a number from {} to {}", WEIGHT.start(), WEIGHT.end());
-    text.parse().ok().filter(|weight| WEIGHT.contains(weight)).ok_or_else(limit)
+    let expected = || format!("expected a number from {} to {}", WEIGHT.start(), WEIGHT.end());
+    text.parse().ok().filter(|weight| WEIGHT.contains(weight)).ok_or_else(expected)
 }
 
 pub(super) fn lease(text: &str) -> Parsed<Duration> {
-    let limit = format!("expected {:?} to {:?}, such as 3s or 1500ms", LEASE.start(), LEASE.end());
-    duration(text, limit, |lease| LEASE.contains(lease))
+    let expected = format!("expected {:?} to {:?}, such as 3s or 1500ms", LEASE.start(), LEASE.end());
+    duration(text, expected, |lease| LEASE.contains(lease))
 }
 
 pub(super) fn wait(text: &str) -> Parsed<Duration> {
     duration(text, "expected 0s to 24h, such as 30s or 500ms".to_owned(), |wait| *wait <= WAIT_MAX)
 }
 
-fn duration(text: &str, limit: impl Display, fits: impl FnOnce(&Duration) -> bool) -> Parsed<Duration> {
+fn duration(text: &str, expected: impl Display, is_valid: impl FnOnce(&Duration) -> bool) -> Parsed<Duration> {
     match humantime::parse_duration(text) {
-        Err(_) if text.parse::<f64>().is_ok_and(f64::is_finite) => Err(format!("the unit is missing; {limit}")),
-        parsed => parsed.ok().filter(fits).ok_or_else(|| limit.to_string()),
+        Err(_) if text.parse::<f64>().is_ok_and(f64::is_finite) => Err(format!("the unit is missing; {expected}")),
+        parsed => parsed.ok().filter(is_valid).ok_or_else(|| expected.to_string()),
     }
 }
 
@@ -184,8 +186,8 @@ pub(super) fn on_loss(text: &str) -> Parsed<OnLoss> {
 }
 
 pub(super) fn copy_parallel(text: &str) -> Parsed<usize> {
-    let limit = || format!("expected a number from {} to {}", COPY_PARALLEL.start(), COPY_PARALLEL.end());
-    text.parse().ok().filter(|count| COPY_PARALLEL.contains(count)).ok_or_else(limit)
+    let expected = || format!("expected a number from {} to {}", COPY_PARALLEL.start(), COPY_PARALLEL.end());
+    text.parse().ok().filter(|count| COPY_PARALLEL.contains(count)).ok_or_else(expected)
 }
 
 pub(super) fn copy_rate(text: &str) -> Parsed<u64> {
@@ -198,7 +200,7 @@ pub(super) fn return_delay(text: &str) -> Parsed<Duration> {
 }
 
 pub(super) fn snapshot_interval(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 10s to 1h, such as 60s".to_owned(), |every| SNAPSHOT_INTERVAL.contains(every))
+    duration(text, "expected 10s to 1h, such as 60s".to_owned(), |interval| SNAPSHOT_INTERVAL.contains(interval))
 }
 
 pub(super) fn drain_delay(text: &str) -> Parsed<Duration> {
@@ -231,14 +233,14 @@ pub(super) fn otlp(text: &str) -> Parsed<String> {
 }
 
 pub(super) fn journal(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 1m to 3650d, such as 7d".to_owned(), |keep| {
-        (Duration::from_secs(60)..=STORE_SPAN_MAX).contains(keep)
+    duration(text, "expected 1m to 3650d, such as 7d".to_owned(), |retention| {
+        (Duration::from_secs(60)..=LONG_DURATION_MAX).contains(retention)
     })
 }
 
 pub(super) fn near_cache(text: &str) -> Parsed<u64> {
-    let fits = |size: &ByteSize| *size == ByteSize::b(0) || *size >= NEAR_CACHE_MIN && size.as_u64() < u64::MAX;
-    let size = text.parse::<ByteSize>().ok().filter(fits);
+    let is_valid = |size: &ByteSize| *size == ByteSize::b(0) || *size >= NEAR_CACHE_MIN && size.as_u64() < u64::MAX;
+    let size = text.parse::<ByteSize>().ok().filter(is_valid);
     size.map(|size| size.as_u64()).ok_or_else(|| "expected at least 1MiB, such as 64MiB, or 0 to disable".to_owned())
 }
 
@@ -249,12 +251,13 @@ pub(super) fn max_staleness(text: &str) -> Parsed<Duration> {
 /// Parses the TTL of entries loaded from a backing store.
 pub(super) fn store_ttl(text: &str) -> Parsed<Duration> {
     duration(text, "expected 1s to 3650d, such as 10m".to_owned(), |ttl| {
-        (Duration::from_secs(1)..=STORE_SPAN_MAX).contains(ttl)
+        (Duration::from_secs(1)..=LONG_DURATION_MAX).contains(ttl)
     })
 }
 
+/// Parses a store's `stale-while-revalidate`, `stale-if-error` or `missing-for`.
 pub(super) fn store_span(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 0s to 3650d, such as 30s".to_owned(), |span| *span <= STORE_SPAN_MAX)
+    duration(text, "expected 0s to 3650d, such as 30s".to_owned(), |span| *span <= LONG_DURATION_MAX)
 }
 
 pub(super) fn write_delay(text: &str) -> Parsed<Duration> {
@@ -262,8 +265,8 @@ pub(super) fn write_delay(text: &str) -> Parsed<Duration> {
 }
 
 pub(super) fn store_timeout(text: &str) -> Parsed<Duration> {
-    let fits = Duration::from_millis(10)..=Duration::from_secs(60);
-    duration(text, "expected 10ms to 1m, such as 3s".to_owned(), |timeout| fits.contains(timeout))
+    let range = Duration::from_millis(10)..=Duration::from_secs(60);
+    duration(text, "expected 10ms to 1m, such as 3s".to_owned(), |timeout| range.contains(timeout))
 }
 
 pub(super) fn directory(text: &str) -> Parsed<PathBuf> {

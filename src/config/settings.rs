@@ -125,11 +125,11 @@ impl Settings {
     /// An authentication method in `upper` replaces any other method in this layer. The user and password may come from
     /// different layers.
     fn clear_overridden_logins(&mut self, upper: &Self) {
-        let whole = upper.nats_token.is_some() || upper.nats_creds.is_some() || upper.nats_nkey.is_some();
-        if whole {
+        let has_token_or_file = upper.nats_token.is_some() || upper.nats_creds.is_some() || upper.nats_nkey.is_some();
+        if has_token_or_file {
             (self.nats_user, self.nats_password) = (None, None);
         }
-        if whole || upper.nats_user.is_some() || upper.nats_password.is_some() {
+        if has_token_or_file || upper.nats_user.is_some() || upper.nats_password.is_some() {
             (self.nats_token, self.nats_creds, self.nats_nkey) = (None, None, None);
         }
     }

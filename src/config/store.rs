@@ -65,11 +65,14 @@ pub(crate) struct StoreConfig {
     pub(crate) prefix: String,
     pub(crate) lookup: Lookup,
     pub(crate) content_type: Option<String>,
+    /// TTL of loaded entries.
     pub(crate) ttl: Duration,
-    pub(crate) while_revalidate: Duration,
-    pub(crate) if_error: Duration,
+    pub(crate) stale_while_revalidate: Duration,
+    pub(crate) stale_if_error: Duration,
+    /// How long "not found" is cached.
     pub(crate) missing_for: Duration,
     pub(crate) timeout: Duration,
+    /// Maximum number of connections, and of concurrent loads.
     pub(crate) connections: usize,
     pub(crate) mode: StoreMode,
     /// PostgreSQL notification channel on which the database announces changed keys.
@@ -164,8 +167,8 @@ impl StoreSettings {
             lookup,
             content_type: self.content_type,
             ttl: parse::or_default("store.ttl", self.ttl, "10m", parse::store_ttl)?,
-            while_revalidate: span("store.stale-while-revalidate", self.stale_while_revalidate, "0s")?,
-            if_error: span("store.stale-if-error", self.stale_if_error, "0s")?,
+            stale_while_revalidate: span("store.stale-while-revalidate", self.stale_while_revalidate, "0s")?,
+            stale_if_error: span("store.stale-if-error", self.stale_if_error, "0s")?,
             missing_for: span("store.missing-for", self.missing_for, "1s")?,
             timeout: parse::or_default("store.timeout", self.timeout, "3s", parse::store_timeout)?,
             connections: connections as usize,

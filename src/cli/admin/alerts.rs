@@ -45,7 +45,7 @@ pub(in crate::cli) async fn alerts(args: AlertsArgs) -> CommandResult {
     match &health.alerts[..] {
         _ if output.json => output.document(&health),
         [] => output.line("no alerts in the last hour"),
-        alerts => alerts.iter().try_for_each(|alert| write(alert, &mut output)),
+        alerts => alerts.iter().try_for_each(|alert| write_alert(alert, &mut output)),
     }?;
     match health.alerts.iter().find(|alert| args.check && alert.is_active()) {
         Some(alert) => Err(CliError::new(Code::NotSafe, format!("{} is active: {}", alert.name, alert.hint)).into()),
@@ -53,7 +53,7 @@ pub(in crate::cli) async fn alerts(args: AlertsArgs) -> CommandResult {
     }
 }
 
-fn write(alert: &Alert, output: &mut Output) -> CommandResult {
+fn write_alert(alert: &Alert, output: &mut Output) -> CommandResult {
     if !alert.is_active() {
         return output.line(&output.paint(Style::new().dimmed(), &line(alert)));
     }
@@ -63,11 +63,11 @@ fn write(alert: &Alert, output: &mut Output) -> CommandResult {
 
 /// `hot-key, node-2, active for 1m 5s: 4100 requests a second for 'user:1'`.
 pub(super) fn line(alert: &Alert) -> String {
-    let span = |seconds| humantime::format_duration(Duration::from_secs(seconds));
+    let format_seconds = |seconds| humantime::format_duration(Duration::from_secs(seconds));
     let when = match alert.resolved_seconds_ago {
-        None => format!("active for {}", span(alert.raised_seconds_ago)),
-        Some(seconds) => format!("resolved {} ago", span(seconds)),
+        None => format!("active for {}", format_seconds(alert.raised_seconds_ago)),
+        Some(seconds) => format!("resolved {} ago", format_seconds(seconds)),
     };
-    let about = alert.node.as_ref().map_or("the ring", NodeName::as_str);
-    one_line(&format!("{}, {about}, {when}: {}", alert.name, alert.detail))
+    let subject = alert.node.as_ref().map_or("the ring", NodeName::as_str);
+    one_line(&format!("{}, {subject}, {when}: {}", alert.name, alert.detail))
 }

@@ -31,15 +31,19 @@ impl ChangeArgs {
     }
 
     /// Prints the result of a change. With `--wait`, first waits until the ring has settled.
-    pub(super) async fn report(&self, admin: &Admin, change: &ConfigChange, what: &str) -> CommandResult {
-        if let Some(limit) = self.wait {
-            admin.wait_for_convergence(limit).await?;
+    pub(super) async fn report(&self, admin: &Admin, change: &ConfigChange, description: &str) -> CommandResult {
+        if let Some(timeout) = self.wait {
+            admin.wait_for_convergence(timeout).await?;
         }
         let mut output = self.client.output();
         if output.json {
             return output.document(change);
         }
-        output.line(&if change.changed { what.to_owned() } else { format!("nothing to change: {what}") })?;
+        output.line(&if change.changed {
+            description.to_owned()
+        } else {
+            format!("nothing to change: {description}")
+        })?;
         for note in &change.notes {
             output.line(&format!("note: {note}"))?;
         }

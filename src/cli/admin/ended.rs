@@ -40,7 +40,7 @@ struct EndedReport {
 
 pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
     let path = args.life_file.display();
-    let unreadable = |error| CliError::new(Code::Usage, format!("cannot read life file '{path}': {error}"));
+    let read_error = |error| CliError::new(Code::Usage, format!("cannot read life file '{path}': {error}"));
     let mut report = EndedReport { node: None, ended: false };
     // A node that failed to start leaves no file.
     let incarnation = if args.life_file.exists() {
@@ -51,16 +51,16 @@ pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
             )
             .into());
         };
-        file.read().map_err(unreadable)?
+        file.read().map_err(read_error)?
     } else {
         None
     };
     if let Some(incarnation) = incarnation {
         let store = NatsStore::find(&args.client.connect().await?, &incarnation.ring).await.map_err(CliError::from)?;
         if let Some(store) = store {
-            let mut tried = false;
-            let revoked = revoke_lease(&store, &incarnation.node, args.client.timeout(), &mut tried).await;
-            report.ended = revoked.map_err(|error| match tried {
+            let mut maybe_applied = false;
+            let revoked = revoke_lease(&store, &incarnation.node, args.client.timeout(), &mut maybe_applied).await;
+            report.ended = revoked.map_err(|error| match maybe_applied {
                 true => CliError::new(
                     Code::Unknown,
                     format!("outcome unknown: the lease may have been revoked ({error}); safe to retry"),

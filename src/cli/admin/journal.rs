@@ -23,7 +23,7 @@ Examples:
   nats-ring journal --key user:1 --since 2h           # events for a key and its partition
   nats-ring journal --follow";
 
-const FOLLOW_EVERY: Duration = Duration::from_secs(1);
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
 pub(in crate::cli) struct JournalArgs {
@@ -69,8 +69,8 @@ impl JournalArgs {
             ("partition", partition),
             ("key", key),
         ];
-        let given = flags.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text.clone()?)));
-        JournalQuery::parse(given, |key| key_hash.partition(key.as_bytes(), partitions)).map_err(failure)
+        let filters = flags.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text.clone()?)));
+        JournalQuery::parse(filters, |key| key_hash.partition(key.as_bytes(), partitions)).map_err(to_cli_error)
     }
 }
 
@@ -78,7 +78,7 @@ pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
     let mut signals = Signals::listen()?;
     let (mut query, mut output) = (args.query().await?, args.client.output());
     let journal = Journal::of(&args.client.connect().await?, &args.client.platform);
-    let reads = async {
+    let print_entries = async {
         if write_all(&journal, &mut query, &mut output).await? == 0 && !output.json {
             eprintln!(
                 "nats-ring: no journal entry matches: use an earlier --since, or remove filters (--type, --node, \
@@ -89,16 +89,16 @@ pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
             return Ok(());
         }
         loop {
-            tokio::time::sleep(FOLLOW_EVERY).await;
+            tokio::time::sleep(FOLLOW_INTERVAL).await;
             match write_all(&journal, &mut query, &mut output).await {
                 // NATS may restart, or the stream may be recreated, while following.
                 Err(Stop::Failed(CliError { code: Code::Nats | Code::NotFound, .. })) => {}
-                written => _ = written?,
+                result => _ = result?,
             }
         }
     };
     tokio::select! {
-        done = reads => done,
+        result = print_entries => result,
         _ = signals.next() => Ok(()),
     }
 }
@@ -108,7 +108,7 @@ pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
 async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Output) -> CommandResult<usize> {
     let (mut next, mut written) = (query.clone(), 0);
     loop {
-        let page = journal.read(&next).await.map_err(failure)?;
+        let page = journal.read(&next).await.map_err(to_cli_error)?;
         for entry in &page.entries {
             if output.json { output.document(entry) } else { output.line(&one_line(&line(entry))) }?;
         }
@@ -121,7 +121,7 @@ async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Out
     }
 }
 
-fn failure(ServiceError { code, message }: ServiceError) -> CliError {
+fn to_cli_error(ServiceError { code, message }: ServiceError) -> CliError {
     match ErrorCode::named(&code) {
         Some(ErrorCode::BadRequest) => CliError::new(Code::Usage, format!("--{message}")),
         Some(ErrorCode::NotFound) => {
@@ -132,8 +132,8 @@ fn failure(ServiceError { code, message }: ServiceError) -> CliError {
 }
 
 fn line(JournalEntry { at, kind, node, fields }: &JournalEntry) -> String {
-    let more: Vec<String> = fields.iter().map(|(name, value)| field(kind, name, value)).collect();
-    format!("{at}  {kind:<20}  {node}  {}", more.join(", ")).trim_end().to_owned()
+    let details: Vec<String> = fields.iter().map(|(name, value)| field(kind, name, value)).collect();
+    format!("{at}  {kind:<20}  {node}  {}", details.join(", ")).trim_end().to_owned()
 }
 
 /// One field as text. The stored values are a stable format, so they are reworded only here.

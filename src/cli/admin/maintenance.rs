@@ -49,7 +49,7 @@ Examples:
   nats-ring safe-to-stop node-2 && nats-ring drain node-2";
 
 /// Interval for redrawing the elapsed time.
-const REDRAW_EVERY: Duration = Duration::from_millis(200);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Args)]
 pub(in crate::cli) struct NodeArgs {
@@ -127,7 +127,7 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> CommandResult {
     let steps =
         admin.drain(&args.node, DrainOptions { force: args.force, limit: args.limit, for_good: args.for_good }).await?;
     tokio::select! {
-        done = follow(steps, &args.node, &mut output) => done,
+        result = follow(steps, &args.node, &mut output) => result,
         _ = signals.next() => {
             let message = format!("stopped waiting; {} continues to drain", args.node);
             Err(CliError::new(Code::Interrupted, message).into())
@@ -138,8 +138,8 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> CommandResult {
 /// Prints each step as it arrives. On a terminal, also keeps the elapsed time up to date.
 async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> CommandResult {
     let started = BootClock.now();
-    let mut progress = DrainProgressLine { node, left: 0, total: 0 };
-    let mut redraw = tokio::time::interval(REDRAW_EVERY);
+    let mut progress = DrainProgressLine { node, remaining: 0, total: 0 };
+    let mut redraw = tokio::time::interval(REDRAW_INTERVAL);
     redraw.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let step = tokio::select! {
@@ -173,18 +173,20 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> 
 
 struct DrainProgressLine<'a> {
     node: &'a NodeName,
-    left: usize,
+    /// Partitions that the node still owns.
+    remaining: usize,
+    /// Partitions that it owned when the drain began.
     total: usize,
 }
 
 impl DrainProgressLine<'_> {
-    fn update(&mut self, left: usize, total: usize) {
-        (self.left, self.total) = (left, total);
+    fn update(&mut self, remaining: usize, total: usize) {
+        (self.remaining, self.total) = (remaining, total);
     }
 
     fn text(&self, elapsed: Duration) -> String {
-        let Self { node, left, total } = self;
-        format!("draining {node}: {left} of {total} partitions left, {}", format_elapsed(elapsed))
+        let Self { node, remaining, total } = self;
+        format!("draining {node}: {remaining} of {total} partitions left, {}", format_elapsed(elapsed))
     }
 }
 
@@ -193,20 +195,20 @@ impl DrainProgressLine<'_> {
 mod tests {
     use super::*;
     use crate::admin::AdminError;
-    use crate::cli::common::output::Stop;
     use crate::cli::common::output::tests::CapturedOutput;
+    use crate::cli::common::output::{OutputMode, Stop};
 
-    fn steps(end: Result<DrainStep, AdminError>) -> DrainSteps {
+    fn steps(last_step: Result<DrainStep, AdminError>) -> DrainSteps {
         let node = NodeName::new("a").unwrap();
-        let begin =
+        let first_steps =
             [Ok(DrainStep::Acknowledged { node, start: 3, partitions: 2 }), Ok(DrainStep::Progress { left: 1, of: 2 })];
-        futures::stream::iter(begin.into_iter().chain([end])).boxed()
+        futures::stream::iter(first_steps.into_iter().chain([last_step])).boxed()
     }
 
-    async fn followed(steps: DrainSteps, json: bool, redraw: bool) -> (CommandResult, String) {
-        let written = CapturedOutput::default();
-        let done = follow(steps, &NodeName::new("a").unwrap(), &mut written.output(json, false, redraw)).await;
-        (done, written.text())
+    async fn follow_and_capture(steps: DrainSteps, mode: OutputMode) -> (CommandResult, String) {
+        let captured = CapturedOutput::default();
+        let result = follow(steps, &NodeName::new("a").unwrap(), &mut captured.output(mode)).await;
+        (result, captured.text())
     }
 
     fn left() -> Result<DrainStep, AdminError> {
@@ -215,21 +217,21 @@ mod tests {
 
     #[tokio::test]
     async fn drain_progress_is_printed_as_lines_or_redrawn_in_place() {
-        let (done, lines) = followed(steps(left()), false, false).await;
-        assert!(done.is_ok());
+        let (result, lines) = follow_and_capture(steps(left()), OutputMode::default()).await;
+        assert!(result.is_ok());
         let lines: Vec<&str> = lines.lines().collect();
         assert_eq!(lines.len(), 3, "{lines:?}");
         assert!(lines[1].starts_with("draining a: 1 of 2 partitions left, 0."), "{lines:?}");
         assert!(lines[2].starts_with("a has left after 0."), "{lines:?}");
 
-        let (_, drawn) = followed(steps(left()), false, true).await;
+        let (_, drawn) = follow_and_capture(steps(left()), OutputMode { redraw: true, ..OutputMode::default() }).await;
         assert_eq!(drawn.lines().count(), 1, "{drawn:?}");
         assert!(drawn.contains("\u{1b}[2Kdraining a: 1 of 2"), "{drawn:?}");
     }
 
     #[tokio::test]
     async fn as_json_each_step_is_a_line_with_its_time() {
-        let (_, text) = followed(steps(left()), true, true).await;
+        let (_, text) = follow_and_capture(steps(left()), OutputMode { json: true, colour: false, redraw: true }).await;
         let lines: Vec<serde_json::Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(lines[1]["type"], "progress");
         assert_eq!((&lines[1]["left"], &lines[1]["of"]), (&1.into(), &2.into()));
@@ -240,7 +242,9 @@ mod tests {
     #[tokio::test]
     async fn an_aborted_drain_exits_with_drain_incomplete() {
         let node = NodeName::new("a").unwrap();
-        let (done, _) = followed(steps(Err(AdminError::DrainBroken { node, how: "evicted" })), false, false).await;
-        assert!(matches!(done, Err(Stop::Failed(CliError { code: Code::DrainIncomplete, .. }))), "{done:?}");
+        let (result, _) =
+            follow_and_capture(steps(Err(AdminError::DrainBroken { node, how: "evicted" })), OutputMode::default())
+                .await;
+        assert!(matches!(result, Err(Stop::Failed(CliError { code: Code::DrainIncomplete, .. }))), "{result:?}");
     }
 }

@@ -1,4 +1,7 @@
 //! The `status`, `nodes` and `ring` commands: the state of the ring as a summary, per node and per partition.
+//!
+//! `status` combines three sources: the [`Overview`] read from the ring's bucket, the nodes' own reports, and their
+//! alerts. `nodes` adds only the nodes' load to the overview, and `ring` nothing. Start at `status` and `StatusReport`.
 
 use std::time::Duration;
 
@@ -46,7 +49,7 @@ Examples:
   nats-ring ring --json | jq '.partitions[17].owner'";
 
 /// Maximum number of moves, and of full syncs in progress, that are listed individually.
-const MOVES_LISTED: usize = 8;
+const LISTED_MAX: usize = 8;
 
 #[derive(Args)]
 pub(in crate::cli) struct OverviewArgs {
@@ -89,9 +92,11 @@ pub(in crate::cli) struct RingArgs {
 struct StatusReport<'a> {
     ring: &'a str,
     healthy: bool,
+    /// Whether the plan is current and no partitions or replicas are moving.
     at_rest: bool,
     partitions: u16,
     unowned: usize,
+    /// Partitions whose owner is down.
     orphaned: usize,
     /// Partitions whose owner was not seen to renew its lease.
     suspect: usize,
@@ -103,8 +108,11 @@ struct StatusReport<'a> {
     /// Partitions with replicas being synced or dropped.
     copying: usize,
     /// Replica assignments reserved for offline nodes that may return.
-    places_kept: &'a [ReservationOverview],
-    copies_wanted: usize,
+    #[serde(rename = "places_kept")]
+    reservations: &'a [ReservationOverview],
+    /// Replicas per partition: the configured number, or fewer if there are too few nodes.
+    #[serde(rename = "copies_wanted")]
+    target_replicas: usize,
     plan_version: u64,
     coordinator: Option<&'a NodeName>,
     config: &'a ConfigView,
@@ -125,14 +133,14 @@ struct NodesReport<'a> {
 
 impl<'a> StatusReport<'a> {
     /// `nodes_respond` is false if a JetStream stream captures the ring's subjects and replies in place of the nodes.
-    fn of(overview: &'a Overview, reports: &'a NodeReports, nodes_respond: bool) -> Self {
+    fn new(overview: &'a Overview, reports: &'a NodeReports, nodes_respond: bool) -> Self {
         let (unowned, orphaned) = (overview.unowned.len(), overview.orphaned.len());
         let suspects: Vec<_> = overview.nodes.iter().filter(|node| node.state == NodeState::Suspect).collect();
         let serves = |node: &NodeName| {
-            !reports.suspended.iter().any(|one| one.node == *node && !one.suspended.serves_with_copies)
+            !reports.suspended.iter().any(|entry| entry.node == *node && !entry.suspended.serves_with_copies)
         };
-        let idle = overview.nodes.iter().filter(|node| !serves(&node.node) && node.state != NodeState::Suspect);
-        let not_served = idle.map(|node| node.owned).sum();
+        let not_serving = overview.nodes.iter().filter(|node| !serves(&node.node) && node.state != NodeState::Suspect);
+        let not_served = not_serving.map(|node| node.owned).sum();
         Self {
             ring: overview.ring.as_str(),
             healthy: nodes_respond && unowned + orphaned + not_served == 0 && suspects.is_empty(),
@@ -145,8 +153,8 @@ impl<'a> StatusReport<'a> {
             moving: overview.moves.len(),
             under_replicated: overview.under_replicated.len(),
             copying: overview.copying.len(),
-            places_kept: &overview.places_kept,
-            copies_wanted: overview.copies_wanted,
+            reservations: &overview.places_kept,
+            target_replicas: overview.copies_wanted,
             plan_version: overview.plan_version,
             coordinator: overview.coordinator.as_ref(),
             config: &overview.config,
@@ -174,7 +182,7 @@ pub(in crate::cli) async fn status(args: StatusArgs) -> CommandResult {
         let admin = client.admin().await?;
         let mut overview = admin.overview(*observe).await?;
         let operations: Vec<&str> = CacheService::commands().into_iter().chain(queries()).collect();
-        let (reports, stream, health) = tokio::join!(
+        let (reports, capturing_stream, health) = tokio::join!(
             admin.query_nodes(&overview),
             admin.answering_stream(&operations),
             alerts::health_or_default(client)
@@ -185,34 +193,35 @@ pub(in crate::cli) async fn status(args: StatusArgs) -> CommandResult {
             overview = admin.overview(UNRESPONSIVE_OBSERVE_TIME).await?;
         }
         overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
-        overview.warnings.extend(stream.iter().map(ToString::to_string));
-        Ok((overview, reports, stream))
+        overview.warnings.extend(capturing_stream.iter().map(ToString::to_string));
+        Ok((overview, reports, capturing_stream))
     };
-    let (overview, reports, stream) = match fetched.await {
+    let (overview, reports, capturing_stream) = match fetched.await {
         Ok(fetched) => fetched,
         Err(failure) => return Err(client.with_node_status(failure).await.into()),
     };
-    let summary = StatusReport::of(&overview, &reports, stream.is_none());
+    let summary = StatusReport::new(&overview, &reports, capturing_stream.is_none());
     if output.json { output.document(&summary) } else { write_status(&summary, &mut output) }?;
     if args.check && !summary.healthy {
-        let what = stream.map_or_else(|| partitions(&summary), |stream| stream.to_string());
-        let why = format!("ring '{}' is not healthy: {what}", summary.ring);
-        return Err(CliError::new(Code::NotSafe, why).into());
+        let problem = capturing_stream
+            .map_or_else(|| describe_partitions(&summary), |capturing_stream| capturing_stream.to_string());
+        let message = format!("ring '{}' is not healthy: {problem}", summary.ring);
+        return Err(CliError::new(Code::NotSafe, message).into());
     }
     Ok(())
 }
 
 fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResult {
-    let (style, word) = match (summary.healthy, summary.at_rest) {
+    let (style, verdict) = match (summary.healthy, summary.at_rest) {
         (true, true) => (AnsiColor::Green.on_default().bold(), "healthy"),
         (true, false) => (AnsiColor::Yellow.on_default().bold(), "healthy, rebalancing"),
         (false, _) => (partition_map::alarm(), "not healthy"),
     };
-    output.line(&format!("{}: {}", summary.ring, output.paint(style, word)))?;
+    output.line(&format!("{}: {}", summary.ring, output.paint(style, verdict)))?;
     let mut table = Table::default();
-    table.row(vec!["partitions".into(), partitions(summary).into()]);
+    table.row(vec!["partitions".into(), describe_partitions(summary).into()]);
     table.row(vec!["replicas".into(), describe_replicas(summary).into()]);
-    for reservation in summary.places_kept {
+    for reservation in summary.reservations {
         table.row(vec!["reserved".into(), describe_reservation(reservation).into()]);
     }
     if let Some(text) = status_text::sync_summary(&summary.reports.copies_under_way) {
@@ -228,7 +237,7 @@ fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResul
         table.row(vec![name.into(), text.into()]);
     }
     output.table(&table)?;
-    for line in status_text::sync_lines(&summary.reports.copies_under_way, MOVES_LISTED) {
+    for line in status_text::sync_lines(&summary.reports.copies_under_way, LISTED_MAX) {
         output.line(&format!("            {line}"))?;
     }
     for line in status_text::waiting_lines(summary.reports) {
@@ -247,10 +256,10 @@ fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResul
 }
 
 /// `60 of 64 have a live owner, 4 without an owner, 3 moving`.
-fn partitions(summary: &StatusReport<'_>) -> String {
+fn describe_partitions(summary: &StatusReport<'_>) -> String {
     let live = usize::from(summary.partitions).saturating_sub(summary.unowned + summary.orphaned + summary.suspect);
     let mut text = format!("{live} of {} have a live owner", summary.partitions);
-    for (count, what) in [
+    for (count, label) in [
         (summary.unowned, "without an owner"),
         (summary.orphaned, "whose owner is down"),
         (summary.suspect, "whose owner is not renewing its lease"),
@@ -258,7 +267,7 @@ fn partitions(summary: &StatusReport<'_>) -> String {
         (summary.moving, "moving"),
     ] {
         if count > 0 {
-            text.push_str(&format!(", {count} {what}"));
+            text.push_str(&format!(", {count} {label}"));
         }
     }
     text
@@ -267,15 +276,15 @@ fn partitions(summary: &StatusReport<'_>) -> String {
 /// `2 per partition (3 configured, too few nodes), 5 under-replicated, 7 syncing; consistency quorum, on-loss wait`.
 fn describe_replicas(summary: &StatusReport<'_>) -> String {
     let ConfigView { replicas, consistency, on_loss, .. } = summary.config;
-    let mut text = format!("{} per partition", summary.copies_wanted);
-    if summary.copies_wanted < replicas.get() {
+    let mut text = format!("{} per partition", summary.target_replicas);
+    if summary.target_replicas < replicas.get() {
         text.push_str(&format!(" ({replicas} configured, too few nodes)"));
     }
     // Without a live node, replicas are only planned.
     let syncing = if summary.nodes.iter().any(|node| node.state.is_live()) { summary.copying } else { 0 };
-    for (count, what) in [(summary.under_replicated, "under-replicated"), (syncing, "syncing")] {
+    for (count, label) in [(summary.under_replicated, "under-replicated"), (syncing, "syncing")] {
         if count > 0 {
-            text.push_str(&format!(", {count} {what}"));
+            text.push_str(&format!(", {count} {label}"));
         }
     }
     format!("{text}; consistency {consistency}, on-loss {on_loss}")
@@ -283,9 +292,9 @@ fn describe_replicas(summary: &StatusReport<'_>) -> String {
 
 /// `48 replicas stay assigned to node-3 for 30s after it went offline, in case it returns`.
 fn describe_reservation(reservation: &ReservationOverview) -> String {
-    let ReservationOverview { node, places, for_ms } = reservation;
-    let limit = humantime::format_duration(Duration::from_millis(*for_ms));
-    format!("{places} replicas stay assigned to {node} for {limit} after it went offline, in case it returns")
+    let ReservationOverview { node, places: replicas, for_ms } = reservation;
+    let duration = humantime::format_duration(Duration::from_millis(*for_ms));
+    format!("{replicas} replicas stay assigned to {node} for {duration} after it went offline, in case it returns")
 }
 
 /// `3 active, 1 draining in zones a, b`.
@@ -356,7 +365,7 @@ fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeOverview>, load: &[NodeLo
             (load.is_some_and(|load| load.degraded.is_some()), "degraded"),
             (!node.excluded.is_empty(), "could not start some partitions"),
         ];
-        let notes: Vec<&str> = notes.into_iter().filter_map(|(is, note)| is.then_some(note)).collect();
+        let notes: Vec<&str> = notes.into_iter().filter_map(|(applies, note)| applies.then_some(note)).collect();
         let owned = match node.planned == node.owned {
             true => node.owned.to_string(),
             false => format!("{} -> {}", node.owned, node.planned),
@@ -402,14 +411,14 @@ fn partitions_table(partitions: &[PartitionOverview]) -> Table {
         [] => "-".to_owned(),
         names => names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(" "),
     };
-    for one in partitions {
+    for partition in partitions {
         table.row(vec![
-            TableCell::number(one.partition),
-            one.owner.as_ref().map_or("-", NodeName::as_str).into(),
-            TableCell::number(one.epoch),
-            names(&one.replicas).into(),
-            names(&one.learners).into(),
-            if one.under_replicated { "under-replicated" } else { "" }.into(),
+            TableCell::number(partition.partition),
+            partition.owner.as_ref().map_or("-", NodeName::as_str).into(),
+            TableCell::number(partition.epoch),
+            names(&partition.replicas).into(),
+            names(&partition.learners).into(),
+            if partition.under_replicated { "under-replicated" } else { "" }.into(),
         ]);
     }
     table
@@ -418,9 +427,9 @@ fn partitions_table(partitions: &[PartitionOverview]) -> Table {
 fn write_ring(overview: &Overview, output: &mut Output) -> CommandResult {
     let shown: Vec<&NodeOverview> =
         overview.nodes.iter().filter(|node| node.state.is_live() || node.owned > 0).collect();
-    let number = |owner: &NodeName| shown.iter().position(|node| node.node == *owner);
+    let node_index = |owner: &NodeName| shown.iter().position(|node| node.node == *owner);
     let owners: Vec<Option<usize>> =
-        overview.partitions.iter().map(|partition| partition.owner.as_ref().and_then(number)).collect();
+        overview.partitions.iter().map(|partition| partition.owner.as_ref().and_then(node_index)).collect();
     for row in partition_map::rows(&owners, output) {
         output.line(&row)?;
     }
@@ -438,17 +447,17 @@ fn write_ring(overview: &Overview, output: &mut Output) -> CommandResult {
 }
 
 fn write_legend(nodes: &[&NodeOverview], output: &mut Output) -> CommandResult {
-    let most = nodes.iter().map(|node| node.owned).max().unwrap_or(0);
+    let max_owned = nodes.iter().map(|node| node.owned).max().unwrap_or(0);
     let mut table = Table::default();
-    for (number, node) in nodes.iter().enumerate() {
+    for (index, node) in nodes.iter().enumerate() {
         let state = if node.state == NodeState::Active { "" } else { node.state.as_str() };
         table.row(vec![
             "      ".into(),
-            TableCell::from(partition_map::symbol(number)).styled(partition_map::style(number)),
+            TableCell::from(partition_map::symbol(index)).styled(partition_map::style(index)),
             node.node.as_str().into(),
             node.zone.as_ref().map_or_else(String::new, |zone| format!("zone {zone}")).into(),
             TableCell::number(node.owned),
-            partition_map::bar(node.owned, most).into(),
+            partition_map::bar(node.owned, max_owned).into(),
             TableCell::from(state).styled(state_style(node.state)),
         ]);
     }
@@ -460,10 +469,15 @@ fn write_moves(moves: &[PartitionMove], output: &mut Output) -> CommandResult {
     if !moves.is_empty() {
         output.line("")?;
     }
-    for one in moves.iter().take(MOVES_LISTED) {
-        output.line(&format!("{:>6}  {} -> {}", one.partition.get(), name(&one.from), name(&one.to)))?;
+    for partition_move in moves.iter().take(LISTED_MAX) {
+        output.line(&format!(
+            "{:>6}  {} -> {}",
+            partition_move.partition.get(),
+            name(&partition_move.from),
+            name(&partition_move.to)
+        ))?;
     }
-    match moves.len().saturating_sub(MOVES_LISTED) {
+    match moves.len().saturating_sub(LISTED_MAX) {
         0 => Ok(()),
         more => output.line(&format!("        and {more} more moves")),
     }
@@ -552,12 +566,9 @@ mod tests {
 
     #[test]
     fn status_shows_problems_and_operator_overrides() {
-        let written = CapturedOutput::default();
-        write_status(
-            &StatusReport::of(&overview(), &NodeReports::default(), true),
-            &mut written.output(false, false, false),
-        )
-        .unwrap();
+        let captured = CapturedOutput::default();
+        write_status(&StatusReport::new(&overview(), &NodeReports::default(), true), &mut captured.plain_output())
+            .unwrap();
         let expected = "r: not healthy\n\
                         partitions  3 of 4 have a live owner, 1 without an owner, 1 moving\n\
                         replicas    2 per partition (3 configured, too few nodes), 2 under-replicated, 1 syncing; \
@@ -570,32 +581,32 @@ mod tests {
                         cordoned    b\n\
                         pinned      1 to a\n\
                         warning: a pin is not in force\n";
-        assert_eq!(written.text(), expected);
+        assert_eq!(captured.text(), expected);
     }
 
     #[test]
     fn a_suspect_or_a_move_shows_in_the_summary() {
         let (mut overview, reports) = (overview(), NodeReports::default());
         overview.unowned.clear();
-        let summary = StatusReport::of(&overview, &reports, true);
+        let summary = StatusReport::new(&overview, &reports, true);
         assert_eq!((summary.healthy, summary.at_rest), (true, false));
         overview.nodes[1].state = NodeState::Suspect;
-        let summary = StatusReport::of(&overview, &reports, true);
+        let summary = StatusReport::new(&overview, &reports, true);
         assert_eq!((summary.healthy, summary.suspect), (false, 1));
-        assert!(partitions(&summary).starts_with("3 of 4 have a live owner, 1 whose owner is not renewing"));
+        assert!(describe_partitions(&summary).starts_with("3 of 4 have a live owner, 1 whose owner is not renewing"));
         overview.moves.clear();
-        assert!(!StatusReport::of(&overview, &reports, true).at_rest, "a copy is still being made");
+        assert!(!StatusReport::new(&overview, &reports, true).at_rest, "a replica is still syncing");
         overview.copying.clear();
-        assert!(StatusReport::of(&overview, &reports, true).at_rest);
+        assert!(StatusReport::new(&overview, &reports, true).at_rest);
         overview.plan_current = false;
-        assert!(!StatusReport::of(&overview, &reports, true).at_rest);
+        assert!(!StatusReport::new(&overview, &reports, true).at_rest);
     }
 
     #[test]
     fn partitions_table_lists_replicas() {
-        let written = CapturedOutput::default();
-        written.output(false, false, false).table(&partitions_table(&overview().partitions)).unwrap();
-        let text = written.text();
+        let captured = CapturedOutput::default();
+        captured.plain_output().table(&partitions_table(&overview().partitions)).unwrap();
+        let text = captured.text();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "partition  owner  epoch  in sync  learners");
         assert_eq!(lines[1], "        0  a          1  a b      -");
@@ -607,9 +618,9 @@ mod tests {
     fn nodes_table_shows_owned_and_planned_counts() {
         let usage = crate::health::Usage { cpu: 0.97, memory: 0.5 };
         let load = [NodeLoad::new(NodeName::new("a").unwrap(), usage, Some("busy".to_owned()))];
-        let written = CapturedOutput::default();
-        written.output(false, false, false).table(&nodes_table(overview().nodes.iter(), &load)).unwrap();
-        let text = written.text();
+        let captured = CapturedOutput::default();
+        captured.plain_output().table(&nodes_table(overview().nodes.iter(), &load)).unwrap();
+        let text = captured.text();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "node  state   zone       weight  partitions  http  version  cpu  memory");
         assert_eq!(
@@ -621,14 +632,14 @@ mod tests {
 
     #[test]
     fn ring_map_shows_owners_moves_and_unowned_partitions_but_not_departed_nodes() {
-        let written = CapturedOutput::default();
-        write_ring(&overview(), &mut written.output(false, false, false)).unwrap();
+        let captured = CapturedOutput::default();
+        write_ring(&overview(), &mut captured.plain_output()).unwrap();
         let expected = "     0  A B A .\n\
                         \n        A  a  zone zone-a  2  ##\
                         \n        B  b  zone zone-b  1  #\
                         \n        .  1 without an owner\
                         \n        2 under-replicated: see --partitions\n\
                         \n     1  b -> a\n";
-        assert_eq!(written.text(), expected);
+        assert_eq!(captured.text(), expected);
     }
 }

@@ -31,11 +31,12 @@ pub(in crate::cli) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Comma
     if output.json {
         return output.line(response.get());
     }
-    let text = |name: &str| Ok::<_, CliError>(field(&response, name)?.map_or_else(|| "?".to_owned(), display_text));
-    let (partition, epoch) = (text("partition")?, text("epoch")?);
-    let waits = optional_field::<LossWait>(&response, "waits")?;
-    match text("owner")?.as_str() {
-        owner if waits.is_some() && owner != "null" => {
+    let field_text =
+        |name: &str| Ok::<_, CliError>(field(&response, name)?.map_or_else(|| "?".to_owned(), display_text));
+    let (partition, epoch) = (field_text("partition")?, field_text("epoch")?);
+    let loss_wait = optional_field::<LossWait>(&response, "waits")?;
+    match field_text("owner")?.as_str() {
+        owner if loss_wait.is_some() && owner != "null" => {
             output.line(&format!("{owner} owned partition {partition} at epoch {epoch}, but is down"))?;
         }
         "null" => output.line(&format!("partition {partition} currently has no owner"))?,
@@ -44,12 +45,12 @@ pub(in crate::cli) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Comma
             output.line(&format!("{owner} owns partition {partition} at epoch {epoch}{}", followers(&response)?))?;
         }
     }
-    if let Some(waits) = waits {
-        output.line(&status_text::waits(&waits))?;
+    if let Some(loss_wait) = loss_wait {
+        output.line(&status_text::loss_wait(&loss_wait))?;
     }
     match optional_field::<Suspended>(&response, "suspended")? {
         Some(suspended) => {
-            let node = text("node")?;
+            let node = field_text("node")?;
             output.line(&format!(
                 "the responding node {node} is suspended: it {}",
                 status_text::while_suspended(suspended)

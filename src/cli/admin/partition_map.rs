@@ -8,8 +8,8 @@ use crate::cli::common::output::Output;
 
 const SYMBOLS: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 /// Symbol for owners beyond the end of `SYMBOLS`.
-const OTHER: char = '*';
-const UNOWNED: char = '.';
+const OVERFLOW_SYMBOL: char = '*';
+const UNOWNED_SYMBOL: char = '.';
 /// Background colours on which black text is legible.
 const COLOURS: [AnsiColor; 12] = [
     AnsiColor::Green,
@@ -26,15 +26,17 @@ const COLOURS: [AnsiColor; 12] = [
     AnsiColor::BrightRed,
 ];
 /// Width of the longest bar.
-const BAR_MAX: usize = 32;
+const BAR_MAX_COLUMNS: usize = 32;
 
-pub(super) fn symbol(node: usize) -> char {
-    SYMBOLS.chars().nth(node).unwrap_or(OTHER)
+pub(super) fn symbol(node_index: usize) -> char {
+    SYMBOLS.chars().nth(node_index).unwrap_or(OVERFLOW_SYMBOL)
 }
 
 /// Style of a node's cells.
-pub(super) fn style(node: usize) -> Style {
-    Style::new().fg_color(Some(Color::Ansi(AnsiColor::Black))).bg_color(Some(COLOURS[node % COLOURS.len()].into()))
+pub(super) fn style(node_index: usize) -> Style {
+    Style::new()
+        .fg_color(Some(Color::Ansi(AnsiColor::Black)))
+        .bg_color(Some(COLOURS[node_index % COLOURS.len()].into()))
 }
 
 /// Style for errors and for partitions that are not served.
@@ -42,9 +44,9 @@ pub(super) fn alarm() -> Style {
     AnsiColor::Red.on_default().bold()
 }
 
-/// A bar whose length is proportional to `count / most`.
-pub(super) fn bar(count: usize, most: usize) -> String {
-    "#".repeat((count * BAR_MAX.min(most)).div_ceil(most.max(1)))
+/// A bar whose length is proportional to `count / max_count`.
+pub(super) fn bar(count: usize, max_count: usize) -> String {
+    "#".repeat((count * BAR_MAX_COLUMNS.min(max_count)).div_ceil(max_count.max(1)))
 }
 
 /// Partitions per row, chosen so that the map is neither very tall nor wider than a terminal.
@@ -56,12 +58,13 @@ fn columns(partitions: usize) -> usize {
     }
 }
 
-/// Renders the rows, each prefixed with the number of its first partition.
+/// Renders the rows, each prefixed with the number of its first partition. `owners` has the index of each partition's
+/// owner.
 pub(super) fn rows(owners: &[Option<usize>], output: &Output) -> Vec<String> {
     let columns = columns(owners.len());
     // Two characters per cell make the map roughly square. The widest layout uses one, to fit a terminal.
     let cell = |owner: &Option<usize>| {
-        let (symbol, style) = owner.map_or((UNOWNED, alarm()), |node| (symbol(node), style(node)));
+        let (symbol, style) = owner.map_or((UNOWNED_SYMBOL, alarm()), |node| (symbol(node), style(node)));
         output.paint(style, &if columns < 64 { format!("{symbol} ") } else { symbol.to_string() })
     };
     let row = |(number, row): (usize, &[Option<usize>])| {
@@ -74,30 +77,38 @@ pub(super) fn rows(owners: &[Option<usize>], output: &Output) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::common::output::OutputMode;
     use crate::cli::common::output::tests::CapturedOutput;
 
     #[test]
     fn each_cell_shows_its_owners_letter() {
         let mut owners: Vec<Option<usize>> = (0..20).map(|p| Some(p % 3)).collect();
         owners[17] = None;
-        let plain = CapturedOutput::default().output(false, false, false);
+        let plain = CapturedOutput::default().plain_output();
         assert_eq!(rows(&owners, &plain), ["     0  A B C A B C A B C A B C A B C A", "    16  B . A B"]);
     }
 
     #[test]
     fn colour_is_used_on_request_and_never_with_json() {
         let cell = "\u{1b}[30m\u{1b}[42mA \u{1b}[0m";
-        assert!(rows(&[Some(0)], &CapturedOutput::default().output(false, true, false))[0].contains(cell));
-        assert_eq!(rows(&[Some(0)], &CapturedOutput::default().output(true, true, false)), ["     0  A"]);
+        assert!(
+            rows(&[Some(0)], &CapturedOutput::default().output(OutputMode { colour: true, ..OutputMode::default() }))
+                [0]
+            .contains(cell)
+        );
+        assert_eq!(
+            rows(&[Some(0)], &CapturedOutput::default().output(OutputMode { json: true, colour: true, redraw: false })),
+            ["     0  A"]
+        );
     }
 
     #[test]
     fn largest_ring_fits_a_terminal_with_more_nodes_than_letters() {
         let owners: Vec<Option<usize>> = (0..4096).map(|p| Some(p % 100)).collect();
-        let plain = CapturedOutput::default().output(false, false, false);
+        let plain = CapturedOutput::default().plain_output();
         let lines = rows(&owners, &plain);
         assert_eq!((lines.len(), lines[0].len()), (64, 72));
-        assert!(lines[1].contains(OTHER));
+        assert!(lines[1].contains(OVERFLOW_SYMBOL));
     }
 
     #[test]

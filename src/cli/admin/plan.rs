@@ -53,10 +53,10 @@ pub(in crate::cli) async fn plan(args: PlanArgs) -> CommandResult {
         // Unreachable: clap requires one of the two flags.
         (None, None) => return Ok(()),
     };
-    if output.json { output.document(&preview) } else { write(&preview, &mut output) }
+    if output.json { output.document(&preview) } else { write_preview(&preview, &mut output) }
 }
 
-fn write(preview: &Preview, output: &mut Output) -> CommandResult {
+fn write_preview(preview: &Preview, output: &mut Output) -> CommandResult {
     let count = preview.moves.len();
     output.line(&format!("{count} partition{} would move", if count == 1 { "" } else { "s" }))?;
     if preview.paused {
@@ -68,8 +68,11 @@ fn write(preview: &Preview, output: &mut Output) -> CommandResult {
     }
     let mut by_route: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
     let name = |node: &Option<NodeName>| node.as_ref().map_or_else(|| "(none)".to_owned(), NodeName::to_string);
-    for one in &preview.moves {
-        by_route.entry((name(&one.from), name(&one.to))).or_default().push(one.partition.to_string());
+    for partition_move in &preview.moves {
+        by_route
+            .entry((name(&partition_move.from), name(&partition_move.to)))
+            .or_default()
+            .push(partition_move.partition.to_string());
     }
     let mut table = Table::titled(&["from", "to", "count", "partitions"]);
     for ((from, to), partitions) in &by_route {
@@ -111,19 +114,23 @@ mod tests {
     #[test]
     fn preview_groups_moves_by_route_and_shows_shares() {
         let node = |name: &str| NodeName::new(name).unwrap();
-        let one = |partition, from: Option<&str>, to: &str| PartitionMove {
+        let partition_move = |partition, from: Option<&str>, to: &str| PartitionMove {
             partition: PartitionId::new(partition),
             from: from.map(node),
             to: Some(node(to)),
         };
         let preview = Preview {
-            moves: vec![one(1, Some("a"), "b"), one(4, Some("a"), "b"), one(2, None, "b")],
+            moves: vec![
+                partition_move(1, Some("a"), "b"),
+                partition_move(4, Some("a"), "b"),
+                partition_move(2, None, "b"),
+            ],
             nodes: vec![NodeShare { node: node("a"), before: 2, after: 0 }],
             stranded: vec![],
             paused: false,
         };
-        let written = CapturedOutput::default();
-        write(&preview, &mut written.output(false, false, false)).unwrap();
+        let captured = CapturedOutput::default();
+        write_preview(&preview, &mut captured.plain_output()).unwrap();
         let expected = "3 partitions would move\n\
                         from    to  count  partitions\n\
                         (none)  b       1  2\n\
@@ -131,6 +138,6 @@ mod tests {
                         \n\
                         node  before  after\n\
             a          2      0\n";
-        assert_eq!(written.text(), expected);
+        assert_eq!(captured.text(), expected);
     }
 }

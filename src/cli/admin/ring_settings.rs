@@ -113,7 +113,7 @@ pub(in crate::cli) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
         Some(ttl) => format!("entries written without a TTL expire after {}", humantime::format_duration(ttl)),
         None => "entries written without a TTL never expire".to_owned(),
     };
-    let wanted = match args.ttl.as_deref() {
+    let new_ttl = match args.ttl.as_deref() {
         None => {
             let admin = args.change.admin().await?;
             let (ttl, sliding) = (admin.default_ttl().await?, admin.is_ttl_sliding().await?);
@@ -123,16 +123,16 @@ pub(in crate::cli) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
                 .show(&serde_json::json!({ "default_ttl": seconds, "sliding": sliding }), &describe(ttl, sliding));
         }
         Some("none") => None,
-        Some(text) => {
-            Some(parse_ttl(text).map_err(|why| CliError::new(Code::Usage, format!("invalid TTL '{text}': {why}")))?)
-        }
+        Some(text) => Some(
+            parse_ttl(text).map_err(|reason| CliError::new(Code::Usage, format!("invalid TTL '{text}': {reason}")))?,
+        ),
     };
     let admin = args.change.admin().await?;
-    let change = match wanted {
+    let change = match new_ttl {
         Some(ttl) if args.sliding => admin.set_sliding_ttl(ttl).await?,
-        _ => admin.set_default_ttl(wanted).await?,
+        _ => admin.set_default_ttl(new_ttl).await?,
     };
-    args.change.report(&admin, &change, &describe(wanted, args.sliding)).await
+    args.change.report(&admin, &change, &describe(new_ttl, args.sliding)).await
 }
 
 pub(in crate::cli) async fn read_from(args: ReadFromArgs) -> CommandResult {
@@ -149,26 +149,26 @@ pub(in crate::cli) async fn read_from(args: ReadFromArgs) -> CommandResult {
 pub(in crate::cli) async fn replicas(args: ReplicasArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.set_replicas(args.replicas).await?;
-    let what = match args.replicas.get() {
+    let description = match args.replicas.get() {
         1 => "1 replica per partition: the owner only".to_owned(),
         count => format!("{count} replicas per partition, including the owner"),
     };
-    args.change.report(&admin, &change, &what).await
+    args.change.report(&admin, &change, &description).await
 }
 
 pub(in crate::cli) async fn consistency(args: ConsistencyArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.set_consistency(args.consistency).await?;
-    let what = format!("default consistency level: {}", args.consistency);
-    args.change.report(&admin, &change, &what).await
+    let description = format!("default consistency level: {}", args.consistency);
+    args.change.report(&admin, &change, &description).await
 }
 
 pub(in crate::cli) async fn on_loss(args: OnLossArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.set_on_loss(args.on_loss).await?;
-    let what = match args.on_loss {
+    let description = match args.on_loss {
         OnLoss::Accept => "a partition that loses all its replicas restarts empty",
         OnLoss::Wait => "a partition that loses all its replicas is unavailable until you accept the loss",
     };
-    args.change.report(&admin, &change, what).await
+    args.change.report(&admin, &change, description).await
 }

@@ -16,7 +16,7 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell, printable, truncated_line};
 use crate::cli::common::response::{display_text, field, field_is};
 use crate::cli::data::batch;
-use crate::cli::serve::stores::{self, NamedStore};
+use crate::cli::serve::stores::{self, ResolvedStore};
 use crate::config::{StoreConfig, StoreMode, read_stores};
 use crate::sql::RefusedRow;
 
@@ -74,22 +74,22 @@ struct WarmArgs {
 }
 
 impl StoreSelectionArgs {
-    fn stores(&self, which: impl Fn(&StoreConfig) -> bool) -> Result<Vec<NamedStore>, CliError> {
-        let all = read_stores(&self.config)?;
-        let chosen =
-            |store: &&StoreConfig| self.prefix.as_ref().is_none_or(|prefix| *prefix == store.prefix) && which(store);
-        let chosen: Vec<_> = all.iter().filter(chosen).map(stores::resolve).collect::<Result<_, _>>()?;
-        if chosen.is_empty() {
+    fn stores(&self, include: impl Fn(&StoreConfig) -> bool) -> Result<Vec<ResolvedStore>, CliError> {
+        let configured = read_stores(&self.config)?;
+        let is_selected =
+            |store: &&StoreConfig| self.prefix.as_ref().is_none_or(|prefix| *prefix == store.prefix) && include(store);
+        let selected: Vec<_> = configured.iter().filter(is_selected).map(stores::resolve).collect::<Result<_, _>>()?;
+        if selected.is_empty() {
             let file = self.config.display();
             return Err(CliError::new(
                 Code::Usage,
                 format!("'{file}' defines no matching store: check its [store] section, the store's mode and --prefix"),
             ));
         }
-        Ok(chosen)
+        Ok(selected)
     }
 
-    fn writable_stores(&self) -> Result<Vec<NamedStore>, CliError> {
+    fn writable_stores(&self) -> Result<Vec<ResolvedStore>, CliError> {
         self.stores(|store| store.mode != StoreMode::Read)
     }
 }
@@ -100,14 +100,14 @@ fn database_error(error: impl std::fmt::Display) -> CliError {
 
 pub(in crate::cli) async fn store(args: StoreArgs) -> CommandResult {
     match args.command {
-        StoreCommand::Refused(selection) => refused(selection).await,
+        StoreCommand::Refused(selection) => list_rejected(selection).await,
         StoreCommand::Retry(selection) => retry(selection).await,
         StoreCommand::Warm(args) => warm(args).await,
         StoreCommand::Adopt(selection) => adopt(selection).await,
     }
 }
 
-async fn refused(selection: StoreSelectionArgs) -> CommandResult {
+async fn list_rejected(selection: StoreSelectionArgs) -> CommandResult {
     let mut output = selection.client.output();
     let mut table = Table::titled(&["key", "value", "rejected at", "reason"]);
     let mut count = 0;
@@ -137,11 +137,11 @@ async fn refused(selection: StoreSelectionArgs) -> CommandResult {
 
 async fn retry(selection: StoreSelectionArgs) -> CommandResult {
     let mut output = selection.client.output();
-    let (mut done, mut left) = (0, 0);
+    let (mut written, mut failed) = (0, 0);
     for store in selection.writable_stores()? {
         let writer = store.writer()?;
         for RefusedRow { key, value, .. } in writer.refused().await.map_err(database_error)? {
-            let request = match &value {
+            let (operation, body) = match &value {
                 Some(value) => {
                     let value = serde_json::from_str::<Box<RawValue>>(value)
                         .or_else(|_| serde_json::value::to_raw_value(value));
@@ -150,23 +150,23 @@ async fn retry(selection: StoreSelectionArgs) -> CommandResult {
                 }
                 None => ("delete", json!({ "key": key })),
             };
-            match selection.client.request(request.0, request.1.to_string()).await {
+            match selection.client.request(operation, body.to_string()).await {
                 Ok(_) => {
                     writer.forget_refused(&key).await.map_err(database_error)?;
-                    done += 1;
+                    written += 1;
                 }
                 Err(failure) => {
-                    left += 1;
+                    failed += 1;
                     output.line(&format!("'{}': {failure}", printable(&key)))?;
                 }
             }
         }
     }
     output.line(&format!(
-        "{done} written, {left} failed again; write-behind writes can still be rejected later: check with 'store \
+        "{written} written, {failed} failed again; write-behind writes can still be rejected later: check with 'store \
          refused'"
     ))?;
-    if left == 0 {
+    if failed == 0 {
         Ok(())
     } else {
         Err(CliError::new(Code::TryAgain, "some writes failed again: fix the errors listed, then retry").into())
@@ -180,22 +180,22 @@ async fn warm(WarmArgs { selection, query }: WarmArgs) -> CommandResult {
         return Err(CliError::new(Code::Usage, "several stores are configured: select one with --prefix").into());
     };
     let keys = store.database.first_column(&query).await.map_err(database_error)?;
-    let (started, mut last_progress, mut done, all) =
+    let (started, mut last_progress, mut stats, key_count) =
         (Instant::now(), Instant::now(), WarmStats::default(), keys.len());
-    let batch = |some: &[String]| {
+    let load_batch = |batch_keys: &[String]| {
         let get = |key: &String| json!({ "command": "get", "key": format!("{}{key}", store.prefix) });
-        warm_batch(&selection.client, some.iter().map(get).collect())
+        warm_batch(&selection.client, batch_keys.iter().map(get).collect())
     };
     let mut batches =
-        futures::stream::iter(keys.chunks(WARM_BATCH_SIZE).map(batch)).buffer_unordered(MAX_CONCURRENT_BATCHES);
-    while let Some(warmed) = batches.next().await {
-        done.add(warmed?);
+        futures::stream::iter(keys.chunks(WARM_BATCH_SIZE).map(load_batch)).buffer_unordered(MAX_CONCURRENT_BATCHES);
+    while let Some(batch_stats) = batches.next().await {
+        stats.add(batch_stats?);
         if last_progress.elapsed() > PROGRESS_INTERVAL && !output.json {
             last_progress = Instant::now();
-            output.progress(&format!("{} of {all} keys", done.requested))?;
+            output.progress(&format!("{} of {key_count} keys", stats.requested))?;
         }
     }
-    report_warm_stats(&mut output, &done, started.elapsed())
+    report_warm_stats(&mut output, &stats, started.elapsed())
 }
 
 /// Totals of a warm-up.
@@ -208,38 +208,40 @@ struct WarmStats {
 }
 
 impl WarmStats {
-    fn add(&mut self, more: Self) {
-        self.requested += more.requested;
-        self.found += more.found;
-        self.failed += more.failed;
-        self.first_error = self.first_error.take().or(more.first_error);
+    fn add(&mut self, other: Self) {
+        self.requested += other.requested;
+        self.found += other.found;
+        self.failed += other.failed;
+        self.first_error = self.first_error.take().or(other.first_error);
     }
 }
 
 async fn warm_batch(client: &ClientArgs, commands: Vec<serde_json::Value>) -> Result<WarmStats, CliError> {
     let responses = batch::send_batch(client, commands).await?;
-    let mut done = WarmStats { requested: responses.len(), ..WarmStats::default() };
+    let mut stats = WarmStats { requested: responses.len(), ..WarmStats::default() };
     for response in &responses {
-        done.found += usize::from(field_is(response, "found", "true")?);
+        stats.found += usize::from(field_is(response, "found", "true")?);
         if let Some(error) = field(response, "error")? {
-            done.failed += 1;
-            done.first_error = done.first_error.or(field(error, "message")?.map(display_text));
+            stats.failed += 1;
+            stats.first_error = stats.first_error.or(field(error, "message")?.map(display_text));
         }
     }
-    Ok(done)
+    Ok(stats)
 }
 
-fn report_warm_stats(output: &mut Output, done: &WarmStats, took: Duration) -> CommandResult {
-    let WarmStats { requested, found, failed, first_error } = done;
+fn report_warm_stats(output: &mut Output, stats: &WarmStats, elapsed: Duration) -> CommandResult {
+    let WarmStats { requested, found, failed, first_error } = stats;
     if output.json {
-        output
-            .document(&json!({ "found": found, "keys": requested, "failed": failed, "seconds": took.as_secs_f64() }))?;
+        output.document(
+            &json!({ "found": found, "keys": requested, "failed": failed, "seconds": elapsed.as_secs_f64() }),
+        )?;
     } else {
-        output.line(&format!("{found} of {requested} keys are in the cache, after {:.1} s", took.as_secs_f64()))?;
+        output.line(&format!("{found} of {requested} keys are in the cache, after {:.1} s", elapsed.as_secs_f64()))?;
     }
     match first_error {
-        Some(why) => {
-            Err(CliError::new(Code::TryAgain, format!("{failed} keys could not be loaded; first error: {why}")).into())
+        Some(error) => {
+            Err(CliError::new(Code::TryAgain, format!("{failed} keys could not be loaded; first error: {error}"))
+                .into())
         }
         None => Ok(()),
     }
@@ -249,13 +251,13 @@ async fn adopt(selection: StoreSelectionArgs) -> CommandResult {
     let (mut output, stores) = (selection.client.output(), selection.writable_stores()?);
     let ring = selection.client.admin().await?.ring_id().await?;
     for store in stores {
-        let taken = store.writer()?.adopt(ring).await.map_err(database_error)?;
-        let what = if taken == 0 {
+        let adopted = store.writer()?.adopt(ring).await.map_err(database_error)?;
+        let outcome = if adopted == 0 {
             "nothing to adopt: no other ring has written to it"
         } else {
             "adopted by this ring; pending writes resume within seconds"
         };
-        output.line(&format!("{} (key prefix '{}'): {what}", store.database, printable(&store.prefix)))?;
+        output.line(&format!("{} (key prefix '{}'): {outcome}", store.database, printable(&store.prefix)))?;
     }
     Ok(())
 }

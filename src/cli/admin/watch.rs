@@ -62,25 +62,25 @@ pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
     let mut output = args.client.output();
     let deadline = async {
         match args.at_most {
-            Some(at_most) => tokio::time::sleep(at_most).await,
+            Some(duration) => tokio::time::sleep(duration).await,
             None => std::future::pending().await,
         }
     };
     if args.key.is_some() || args.prefix.is_some() || args.tag.is_some() {
         let (key, prefix, tag) = (args.key, args.prefix.filter(|prefix| !prefix.is_empty()), args.tag);
-        let mut watched = WatchFilter::default();
-        (watched.key, watched.prefix, watched.tag) = (key, prefix, tag);
+        let mut filter = WatchFilter::default();
+        (filter.key, filter.prefix, filter.tag) = (key, prefix, tag);
         let watch = EntryWatch::open(args.client.bus().await?, &args.client.platform).await;
         let watch = watch.map_err(|error| CliError::new(Code::Nats, format!("{error}: try again")))?;
         return tokio::select! {
-            done = follow_entries(watch, &watched, args.count, &mut output) => done,
+            result = follow_entries(watch, &filter, args.count, &mut output) => result,
             () = deadline => Ok(()),
             _ = signals.next() => Ok(()),
         };
     }
     let events = args.client.admin().await?.watch().await?;
     tokio::select! {
-        done = follow(events, args.count, &mut output) => done,
+        result = follow_ring(events, args.count, &mut output) => result,
         () = deadline => Ok(()),
         _ = signals.next() => Ok(()),
     }
@@ -88,7 +88,7 @@ pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
 
 async fn follow_entries(
     mut watch: EntryWatch,
-    watched: &WatchFilter,
+    filter: &WatchFilter,
     count: Option<u64>,
     output: &mut Output,
 ) -> CommandResult {
@@ -96,7 +96,7 @@ async fn follow_entries(
     while let Some(event) = watch.next().await {
         let at = timestamp(OffsetDateTime::now_utc());
         let (name, change) = match event {
-            EntryEvent::Changed(change) if watched.covers(&change) => (change.event.clone(), Some(change)),
+            EntryEvent::Changed(change) if filter.covers(&change) => (change.event.clone(), Some(change)),
             EntryEvent::Changed(_) => continue,
             EntryEvent::Watching if !watch.is_answered() => {
                 let message =
@@ -127,17 +127,17 @@ async fn follow_entries(
 
 /// Formats a change, for example ` user:1 version 4.17`.
 fn describe_change(change: &EntryChange) -> String {
-    let what = match change {
+    let target = match change {
         EntryChange { key: Some(key), .. } => printable(key).to_string(),
         EntryChange { prefix: Some(prefix), .. } => format!("all keys with the prefix '{}'", printable(prefix)),
         EntryChange { tag: Some(tag), .. } => format!("all entries with the tag '{}'", printable(tag)),
         _ => "all entries".to_owned(),
     };
     let version = if change.key.is_some() { format!(" version {}", change.version) } else { String::new() };
-    format!(" {what}{version}")
+    format!(" {target}{version}")
 }
 
-async fn follow(mut events: RingEvents, count: Option<u64>, output: &mut Output) -> CommandResult {
+async fn follow_ring(mut events: RingEvents, count: Option<u64>, output: &mut Output) -> CommandResult {
     let mut printed = 0;
     while let Some(event) = events.next().await {
         let at = timestamp(OffsetDateTime::now_utc());
@@ -227,19 +227,19 @@ mod tests {
 
     #[tokio::test]
     async fn stops_after_count_events_excluding_the_initial_one() {
-        let written = CapturedOutput::default();
-        follow(events(), Some(1), &mut written.output(false, false, false)).await.unwrap();
-        let text = written.text();
+        let captured = CapturedOutput::default();
+        follow_ring(events(), Some(1), &mut captured.plain_output()).await.unwrap();
+        let text = captured.text();
         let lines: Vec<&str> = text.lines().map(|line| line.split_once("Z  ").unwrap().1).collect();
         assert_eq!(lines, ["watching: plan 3, members a", "a is draining"]);
     }
 
     #[tokio::test]
     async fn json_events_have_a_timestamp_and_a_type() {
-        let written = CapturedOutput::default();
-        follow(events(), Some(2), &mut written.output(true, false, false)).await.unwrap();
+        let captured = CapturedOutput::default();
+        follow_ring(events(), Some(2), &mut captured.json_output()).await.unwrap();
         let lines: Vec<serde_json::Value> =
-            written.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+            captured.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let types: Vec<&str> = lines.iter().map(|line| line["type"].as_str().unwrap()).collect();
         assert_eq!(types, ["watching", "member_draining", "member_left"]);
         assert_eq!(lines[0]["at"].as_str().unwrap().len(), "2026-01-02T03:04:05.670Z".len());
@@ -248,7 +248,7 @@ mod tests {
 
     #[tokio::test]
     async fn fails_when_the_event_stream_ends() {
-        let done = follow(events(), None, &mut CapturedOutput::default().output(true, false, false)).await;
-        assert!(matches!(done, Err(Stop::Failed(CliError { code: Code::Nats, .. }))), "{done:?}");
+        let result = follow_ring(events(), None, &mut CapturedOutput::default().json_output()).await;
+        assert!(matches!(result, Err(Stop::Failed(CliError { code: Code::Nats, .. }))), "{result:?}");
     }
 }

@@ -35,7 +35,7 @@ pub(in crate::cli) enum BenchClientKind {
 pub(super) enum BenchClient {
     Library(CacheClient),
     Nats { bus: Arc<dyn Bus>, ring: RingName, consistency: Option<Consistency> },
-    Http { http: NodeHttpClient, nodes: Vec<String>, next: AtomicUsize },
+    Http { http: NodeHttpClient, nodes: Vec<String>, next_node: AtomicUsize },
 }
 
 impl BenchClient {
@@ -65,7 +65,7 @@ impl BenchClient {
             }
             BenchClientKind::Http => {
                 let nodes = match addresses {
-                    [] => nodes_of_ring(client).await?,
+                    [] => advertised_addresses(client).await?,
                     addresses => addresses.to_vec(),
                 };
                 let token = token.map(|token| ("authorization", format!("Bearer {token}")));
@@ -76,7 +76,7 @@ impl BenchClient {
                 for node in &nodes {
                     check_address(&http, node, client).await?;
                 }
-                Self::Http { http, nodes, next: AtomicUsize::new(0) }
+                Self::Http { http, nodes, next_node: AtomicUsize::new(0) }
             }
         })
     }
@@ -91,21 +91,22 @@ impl BenchClient {
         match self {
             Self::Library(cache) => send_with_library(cache, request, value, ttl).await,
             Self::Nats { bus, ring, consistency } => {
-                let raw = || serde_json::from_slice::<&RawValue>(value).map_err(|error| error.to_string());
+                let raw_value = || serde_json::from_slice::<&RawValue>(value).map_err(|error| error.to_string());
                 let (operation, body) = match request {
                     BenchRequest::Read(key) => ("get", json!({ "key": key, "consistency": consistency })),
                     BenchRequest::Write(key) => {
+                        let value = raw_value()?;
                         let body =
-                            json!({ "key": key, "value": raw()?, "ttl": ttl.as_secs(), "consistency": consistency });
+                            json!({ "key": key, "value": value, "ttl": ttl.as_secs(), "consistency": consistency });
                         ("set", body)
                     }
                 };
                 let (subject, body) = (subject::entry(ring, operation), body.to_string().into());
                 let response = bus.request(&subject, Vec::new(), body, REQUEST_TIMEOUT).await;
-                read_json(&response.map_err(|error| error.to_string())?.payload)
+                parse_nats_response(&response.map_err(|error| error.to_string())?.payload)
             }
-            Self::Http { http, nodes, next } => {
-                let node = &nodes[next.fetch_add(1, Ordering::Relaxed) % nodes.len()];
+            Self::Http { http, nodes, next_node } => {
+                let node = &nodes[next_node.fetch_add(1, Ordering::Relaxed) % nodes.len()];
                 let response = match request {
                     BenchRequest::Read(key) => http.get(node, &format!("/v1/keys/{key}")).await,
                     BenchRequest::Write(key) => {
@@ -114,7 +115,7 @@ impl BenchClient {
                     }
                 }?;
                 match response.status {
-                    200..=299 => Ok(BenchOutcome::Done),
+                    200..=299 => Ok(BenchOutcome::Success),
                     404 => Ok(BenchOutcome::NotFound),
                     _ => Err(error_text(&response.body)),
                 }
@@ -124,7 +125,7 @@ impl BenchClient {
 }
 
 /// The HTTP addresses that the nodes advertise.
-async fn nodes_of_ring(client: &ClientArgs) -> Result<Vec<String>, CliError> {
+async fn advertised_addresses(client: &ClientArgs) -> Result<Vec<String>, CliError> {
     let overview = client.admin().await?.overview(Duration::ZERO).await?;
     let nodes: Vec<String> = overview.nodes.into_iter().filter_map(|node| node.http).collect();
     if nodes.is_empty() {
@@ -134,15 +135,15 @@ async fn nodes_of_ring(client: &ClientArgs) -> Result<Vec<String>, CliError> {
 }
 
 /// Checks that the address reaches this ring. From this host it may be unreachable, or belong to another ring.
-async fn check_address(http: &NodeHttpClient, node: &str, client: &ClientArgs) -> Result<(), CliError> {
-    let response = http.get(node, "/stats").await;
-    let ring = response.ok().and_then(|response| serde_json::from_slice::<Value>(&response.body).ok());
-    if ring.is_some_and(|stats| stats["ring"]["name"].as_str() == Some(client.platform.as_str())) {
+async fn check_address(http: &NodeHttpClient, address: &str, client: &ClientArgs) -> Result<(), CliError> {
+    let response = http.get(address, "/stats").await;
+    let stats = response.ok().and_then(|response| serde_json::from_slice::<Value>(&response.body).ok());
+    if stats.is_some_and(|stats| stats["ring"]["name"].as_str() == Some(client.platform.as_str())) {
         return Ok(());
     }
     let ring = &client.platform;
     let message = format!(
-        "no node of the ring '{ring}' responds at http://{node}: pass addresses that are reachable from here with \
+        "no node of the ring '{ring}' responds at http://{address}: pass addresses that are reachable from here with \
          --http-at, and the token with --http-token if the nodes require one"
     );
     Err(CliError::new(Code::NoRing, message))
@@ -157,27 +158,27 @@ async fn send_with_library(
     match request {
         BenchRequest::Read(key) => {
             let reply = cache.get(key.clone().into()).await.map_err(|error| error.to_string())?;
-            Ok(if reply.found.is_some() { BenchOutcome::Done } else { BenchOutcome::NotFound })
+            Ok(if reply.found.is_some() { BenchOutcome::Success } else { BenchOutcome::NotFound })
         }
         BenchRequest::Write(key) => {
             cache.set(key.clone().into(), value.clone(), Some(ttl)).await.map_err(|error| error.to_string())?;
-            Ok(BenchOutcome::Done)
+            Ok(BenchOutcome::Success)
         }
     }
 }
 
-fn read_json(payload: &[u8]) -> Result<BenchOutcome, String> {
+fn parse_nats_response(payload: &[u8]) -> Result<BenchOutcome, String> {
     let response: Value = serde_json::from_slice(payload).map_err(|error| error.to_string())?;
     match response.get("error") {
         Some(_) => Err(error_text(payload)),
         None if response["found"] == json!(false) => Ok(BenchOutcome::NotFound),
-        None => Ok(BenchOutcome::Done),
+        None => Ok(BenchOutcome::Success),
     }
 }
 
 /// Formats the message and code of a JSON error response.
 fn error_text(body: &[u8]) -> String {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
-    let of = |field: &str| body["error"][field].as_str().unwrap_or("not reported");
-    format!("{} ({})", of("message"), of("code"))
+    let error_field = |field: &str| body["error"][field].as_str().unwrap_or("not reported");
+    format!("{} ({})", error_field("message"), error_field("code"))
 }

@@ -9,25 +9,26 @@ use serde::Serialize;
 use super::workload::BenchRequest;
 
 /// Significant digits of the recorded latencies.
-const DIGITS: u8 = 3;
+const SIGNIFICANT_DIGITS: u8 = 3;
 /// Latencies are capped at one hour, in microseconds.
-const LONGEST_US: u64 = 3_600_000_000;
+const LATENCY_MAX_MICROS: u64 = 3_600_000_000;
 /// Maximum distinct error messages. Further errors are counted together.
-const ERRORS_MAX: usize = 20;
+const DISTINCT_ERRORS_MAX: usize = 20;
 
 /// The outcome of a successful request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BenchOutcome {
-    Done,
+    Success,
     NotFound,
 }
 
 /// The combined measurements of all clients.
 pub(super) struct Measurements {
-    /// Microseconds.
+    /// Latencies of successful reads, in microseconds, like those of `writes`.
     reads: Histogram<u64>,
     writes: Histogram<u64>,
     not_found: u64,
+    /// Number of failures with each error message.
     pub(super) errors: BTreeMap<String, u64>,
     pub(super) elapsed: Duration,
 }
@@ -56,19 +57,20 @@ pub(super) struct Latencies {
 
 impl Measurements {
     pub(super) fn new() -> Result<Self, String> {
-        let histogram = || Histogram::new_with_max(LONGEST_US, DIGITS).map_err(|error| error.to_string());
+        let histogram =
+            || Histogram::new_with_max(LATENCY_MAX_MICROS, SIGNIFICANT_DIGITS).map_err(|error| error.to_string());
         let (not_found, errors, elapsed) = (0, BTreeMap::new(), Duration::ZERO);
         Ok(Self { reads: histogram()?, writes: histogram()?, not_found, errors, elapsed })
     }
 
-    pub(super) fn record(&mut self, request: &BenchRequest, took: Duration, outcome: Result<BenchOutcome, String>) {
+    pub(super) fn record(&mut self, request: &BenchRequest, latency: Duration, outcome: Result<BenchOutcome, String>) {
         let histogram = match request {
             BenchRequest::Read(_) => &mut self.reads,
             BenchRequest::Write(_) => &mut self.writes,
         };
         match outcome {
             Ok(outcome) => {
-                histogram.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+                histogram.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
                 self.not_found += u64::from(outcome == BenchOutcome::NotFound);
             }
             Err(error) => self.record_error(error),
@@ -77,7 +79,7 @@ impl Measurements {
 
     fn record_error(&mut self, error: String) {
         let is_new = !self.errors.contains_key(&error);
-        let error = if is_new && self.errors.len() >= ERRORS_MAX { "other errors".to_owned() } else { error };
+        let error = if is_new && self.errors.len() >= DISTINCT_ERRORS_MAX { "other errors".to_owned() } else { error };
         *self.errors.entry(error).or_default() += 1;
     }
 
@@ -116,9 +118,9 @@ mod tests {
         let mut measurements = Measurements::new().unwrap();
         for client in 0..10 {
             for ms in 1..=100 {
-                measurements.record(&read, Duration::from_millis(ms), Ok(BenchOutcome::Done));
+                measurements.record(&read, Duration::from_millis(ms), Ok(BenchOutcome::Success));
             }
-            measurements.record(&write, Duration::from_secs(7), Ok(BenchOutcome::Done));
+            measurements.record(&write, Duration::from_secs(7), Ok(BenchOutcome::Success));
             measurements.record(&read, Duration::from_secs(9), Err(format!("error {client}")));
             measurements.record(&read, Duration::from_millis(1), Ok(BenchOutcome::NotFound));
         }
@@ -137,6 +139,6 @@ mod tests {
         for number in 0..100 {
             measurements.record(&BenchRequest::Read("k".to_owned()), Duration::ZERO, Err(format!("error {number}")));
         }
-        assert_eq!((measurements.errors.len(), measurements.errors["other errors"]), (ERRORS_MAX + 1, 80));
+        assert_eq!((measurements.errors.len(), measurements.errors["other errors"]), (DISTINCT_ERRORS_MAX + 1, 80));
     }
 }

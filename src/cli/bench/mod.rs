@@ -44,7 +44,7 @@ pub(in crate::cli) struct BenchArgs {
     #[arg(long, value_name = "CLIENT", value_enum, default_value = "library")]
     by: BenchClientKind,
     /// How long to measure, such as 10s or 1m
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_positive_duration)]
     duration: Duration,
     /// Number of concurrent requests
     #[arg(long, value_name = "COUNT", default_value = "64", value_parser = clap::value_parser!(u32).range(1..=10_000))]
@@ -70,7 +70,7 @@ pub(in crate::cli) struct BenchArgs {
     #[arg(long, value_name = "LEVEL")]
     consistency: Option<Consistency>,
     /// Node addresses for --by http, as comma-separated host:port [default: the advertised addresses]
-    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = address)]
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = parse_address)]
     http_at: Vec<String>,
     /// Bearer token for --by http
     #[arg(long, env = "NATS_RING_HTTP_TOKEN", value_name = "TOKEN", hide_env_values = true)]
@@ -79,13 +79,13 @@ pub(in crate::cli) struct BenchArgs {
     client: ClientArgs,
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_positive_duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     if duration.is_zero() { Err("expected a duration above zero, such as 10s".to_owned()) } else { Ok(duration) }
 }
 
 /// Parses an address as `dev` prints it or as `--http` accepts it.
-fn address(text: &str) -> Result<String, &'static str> {
+fn parse_address(text: &str) -> Result<String, &'static str> {
     match text.trim_start_matches("http://").trim_end_matches('/') {
         other if other.contains('/') => Err("expected host:port; bench does not support HTTPS"),
         port if port.starts_with(':') => Ok(format!("127.0.0.1{port}")),
@@ -107,12 +107,12 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
     }
     let pace = runner::BenchPace { in_flight: args.in_flight, rate: args.rate, duration: args.duration };
     let mut progress = |text: &str| if output.redraws() { output.progress(text) } else { Ok(()) };
-    let measured = async {
+    let benchmark = async {
         runner::fill(&client, &workload, args.duration, &mut progress).await?;
         runner::measure(&client, &workload, &pace, &mut progress).await
     };
     let measurements = tokio::select! {
-        measurements = measured => measurements?,
+        measurements = benchmark => measurements?,
         _ = signals.next() => {
             return Err(CliError::new(Code::Interrupted, "interrupted; the benchmark's keys will expire").into());
         }
@@ -125,10 +125,11 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
         return output.document(&results);
     }
     output.table(&table(&results))?;
-    let reached = measurements.succeeded() as f64 / results.seconds;
-    if let Some(rate) = args.rate.filter(|rate| reached < 0.95 * f64::from(*rate)) {
+    let achieved_rate = measurements.succeeded() as f64 / results.seconds;
+    // Warn if the run fell more than 5% short of the requested rate.
+    if let Some(rate) = args.rate.filter(|rate| achieved_rate < 0.95 * f64::from(*rate)) {
         output.line(&format!(
-            "reached only {reached:.0} of {rate} requests per second: latencies include the time that requests \
+            "reached only {achieved_rate:.0} of {rate} requests per second: latencies include the time that requests \
              waited to be sent"
         ))?;
     }
@@ -137,11 +138,11 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
 
 fn table(results: &BenchReport) -> Table {
     let mut table = Table::titled(&["", "requests/s", "p50", "p90", "p99", "p99.9", "max"]);
-    for (name, of) in [("reads", &results.reads), ("writes", &results.writes)] {
-        let Some(Latencies { per_second, p50_ms, p90_ms, p99_ms, p999_ms, max_ms, .. }) = of else { continue };
+    for (name, latencies) in [("reads", &results.reads), ("writes", &results.writes)] {
+        let Some(Latencies { per_second, p50_ms, p90_ms, p99_ms, p999_ms, max_ms, .. }) = latencies else { continue };
         let times = [p50_ms, p90_ms, p99_ms, p999_ms, max_ms].map(|ms| TableCell::number(format!("{ms:.2} ms")));
-        let begin = [name.into(), TableCell::number(format!("{per_second:.0}"))];
-        table.row(begin.into_iter().chain(times).collect());
+        let leading_cells = [name.into(), TableCell::number(format!("{per_second:.0}"))];
+        table.row(leading_cells.into_iter().chain(times).collect());
     }
     table
 }

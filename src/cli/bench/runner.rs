@@ -51,8 +51,8 @@ pub(super) async fn fill(
             Ok::<(), String>(())
         }
     });
-    let text = || format!("stored {} of {} keys", stored.load(Ordering::Relaxed), workload.keys);
-    let filled = with_progress(filling, progress, text).await?;
+    let progress_text = || format!("stored {} of {} keys", stored.load(Ordering::Relaxed), workload.keys);
+    let filled = with_progress(filling, progress, progress_text).await?;
     filled.map_err(|error| CliError::new(Code::TryAgain, format!("cannot store the benchmark's keys: {error}")).into())
 }
 
@@ -71,11 +71,11 @@ pub(super) async fn measure(
     let (started, sent) = (Instant::now(), AtomicU64::new(0));
     let clients = stream::iter(0..pace.in_flight)
         .for_each_concurrent(None, |_| send_until_end(client, workload, pace, started, &sent, &measurements));
-    let text = || {
+    let progress_text = || {
         let (seconds, succeeded) = (started.elapsed().as_secs_f64(), measurements.borrow().succeeded());
         format!("{seconds:.0} s  {:.0} requests/s", succeeded as f64 / seconds)
     };
-    with_progress(clients, progress, text).await?;
+    with_progress(clients, progress, progress_text).await?;
     measurements.borrow_mut().elapsed = started.elapsed();
     Ok(measurements.into_inner())
 }
@@ -114,15 +114,15 @@ async fn send_until_end(
 async fn with_progress<T>(
     work: impl Future<Output = T>,
     progress: ProgressFn<'_>,
-    text: impl Fn() -> String,
+    progress_text: impl Fn() -> String,
 ) -> CommandResult<T> {
     let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
     tokio::pin!(work);
     loop {
         tokio::select! {
             biased;
-            done = &mut work => return Ok(done),
-            _ = ticks.tick() => progress(&text())?,
+            result = &mut work => return Ok(result),
+            _ = ticks.tick() => progress(&progress_text())?,
         }
     }
 }

@@ -32,18 +32,18 @@ impl Workload {
     }
 
     /// The key with this index, from 0.
-    pub(super) fn key(&self, number: u64) -> String {
-        format!("{}{number}", self.prefix)
+    pub(super) fn key(&self, index: u64) -> String {
+        format!("{}{index}", self.prefix)
     }
 
     /// Generates a random request.
     pub(super) fn next_request(&self, rng: &mut impl Rng) -> BenchRequest {
-        let number = match &self.zipf {
+        let index = match &self.zipf {
             // Zipf ranks start at 1.
             Some(zipf) => zipf.sample(rng) as u64 - 1,
             None => rng.random_range(0..self.keys),
         };
-        let key = self.key(number.min(self.keys - 1));
+        let key = self.key(index.min(self.keys - 1));
         if rng.random_range(0..100) < self.write_percent { BenchRequest::Write(key) } else { BenchRequest::Read(key) }
     }
 }

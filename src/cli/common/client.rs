@@ -2,6 +2,9 @@
 //! ring.
 //!
 //! Start at `ClientArgs::request`. Every attempt of a request has the same request ID, so a write is executed once.
+//!
+//! The request goes to any node, which forwards it to the owner. An error message ends with a *verdict*, which says
+//! whether the request was executed, and *advice*, which says what to do next.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +29,7 @@ use crate::rpc::{Bus, BusError, Message, REQUEST_ID_HEADER, RequestError, cause,
 use crate::types::{ErrorCode, Executed, NodeName, RandomSource, RequestId, RingName};
 
 /// Default for `--timeout`.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Tells a node how long to wait for an owner, in milliseconds.
 const TIMEOUT_HEADER: &str = "Nats-Ring-Timeout-Ms";
 /// How long to wait for a response before sending a second attempt.
@@ -61,7 +64,7 @@ impl ClientArgs {
 
     /// The timeout for connecting to NATS and for each response.
     pub(in crate::cli) fn timeout(&self) -> Duration {
-        self.timeout.unwrap_or(TIMEOUT)
+        self.timeout.unwrap_or(DEFAULT_TIMEOUT)
     }
 
     pub(in crate::cli) fn connect_options(&self) -> Result<ConnectOptions, CliError> {
@@ -104,17 +107,17 @@ impl ClientArgs {
         let mut response = send_with_retries(&bus, request.clone(), timeout).await;
         if is_loading(&response) {
             // The owner waits only briefly for a load, so poll.
-            let loaded = async {
+            let poll_until_loaded = async {
                 while is_loading(&response) {
                     tokio::time::sleep(LOAD_POLL_INTERVAL).await;
                     response = send_with_retries(&bus, request.clone(), timeout).await;
                 }
             };
-            let _ = tokio::time::timeout(timeout, loaded).await;
+            let _ = tokio::time::timeout(timeout, poll_until_loaded).await;
         }
-        let reads =
+        let is_read_only =
             matches!(operation, "keys" | "count" | "hot" | "stats") || find(operation).is_ok_and(|spec| spec.reads);
-        parse_response(operation, response.map_err(|error| self.no_response_failure(&error, reads))?)
+        parse_response(operation, response.map_err(|error| self.no_response_failure(&error, is_read_only))?)
     }
 
     /// Adds a node's own status to a failure to read the ring's bucket, because nodes may still serve while JetStream
@@ -142,20 +145,20 @@ impl ClientArgs {
         )
     }
 
-    fn no_response_failure(&self, error: &RequestError, reads: bool) -> CliError {
+    fn no_response_failure(&self, error: &RequestError, is_read_only: bool) -> CliError {
         match error {
             RequestError::NoResponders(_) => CliError::new(
                 Code::NoRing,
                 format!("no node of ring '{}' responds: check --platform and --nats, or start a node", self.platform),
             ),
-            RequestError::Timeout(_, waited) if reads => {
-                CliError::new(Code::Unknown, format!("no response within {waited:?}: retry with a longer --timeout"))
+            RequestError::Timeout(_, timeout) if is_read_only => {
+                CliError::new(Code::Unknown, format!("no response within {timeout:?}: retry with a longer --timeout"))
             }
             // A frozen node forwards the request when it resumes, so reading the key now proves nothing.
-            RequestError::Timeout(_, waited) => CliError::new(
+            RequestError::Timeout(_, timeout) => CliError::new(
                 Code::Unknown,
                 format!(
-                    "no response within {waited:?}; the request may have been executed or may still be executed \
+                    "no response within {timeout:?}; the request may have been executed or may still be executed \
                      later: retry (with a longer --timeout) only if executing it twice is harmless"
                 ),
             ),
@@ -172,13 +175,13 @@ impl ClientArgs {
 /// Sends the request, and sends it again after one second, two more seconds and so on, because NATS may deliver it to a
 /// frozen or partitioned node.
 async fn send_with_retries(bus: &dyn Bus, request: Message, timeout: Duration) -> Result<Message, RequestError> {
-    let (mut attempts, mut wait, mut remaining) = (FuturesUnordered::new(), RESEND_AFTER, timeout);
+    let (mut attempts, mut resend_after, mut remaining) = (FuturesUnordered::new(), RESEND_AFTER, timeout);
     let mut best: Option<Result<Message, RequestError>> = None;
     loop {
         let Message { subject, headers, payload, .. } = request.clone();
         attempts.push(async move { bus.request(&subject, headers, payload, remaining).await });
-        let resend = tokio::time::sleep(wait.min(remaining));
-        tokio::pin!(resend);
+        let resend_timer = tokio::time::sleep(resend_after.min(remaining));
+        tokio::pin!(resend_timer);
         loop {
             tokio::select! {
                 Some(response) = attempts.next() => {
@@ -186,15 +189,16 @@ async fn send_with_retries(bus: &dyn Bus, request: Message, timeout: Duration) -
                         best = Some(response);
                     }
                     // While another attempt is in flight, only a definitive response ends the wait.
-                    if let Some(best) = best.take_if(|best| attempts.is_empty() || rank(best) == RANK_DEFINITIVE) {
+                    let is_definitive = best.as_ref().is_some_and(|best| rank(best) == AttemptRank::Definitive);
+                    if let Some(best) = best.take_if(|_| attempts.is_empty() || is_definitive) {
                         return best;
                     }
                 }
-                () = &mut resend, if remaining > wait => break,
+                () = &mut resend_timer, if remaining > resend_after => break,
             }
         }
-        remaining = remaining.saturating_sub(wait);
-        wait *= 2;
+        remaining = remaining.saturating_sub(resend_after);
+        resend_after *= 2;
     }
 }
 
@@ -204,18 +208,27 @@ fn is_loading(response: &Result<Message, RequestError>) -> bool {
     body.is_some_and(|ErrorBody { error }| error.code == ErrorCode::Loading.as_str())
 }
 
-const RANK_DEFINITIVE: u8 = 3;
+/// How much an attempt's result reveals about the request, from least to most. That a later attempt was not executed
+/// says nothing about earlier ones.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum AttemptRank {
+    /// The attempt reached no node.
+    NotDelivered,
+    TimedOut,
+    /// An earlier attempt was executed, and its response may still be in flight.
+    AlreadyExecuted,
+    Definitive,
+}
 
-/// Ranks an attempt's result by how much it reveals. That a later attempt was not executed says nothing about earlier
-/// ones.
-fn rank(response: &Result<Message, RequestError>) -> u8 {
-    let is_gone = |body: ErrorBody| body.error.code == ErrorCode::AnswerGone.as_str();
+fn rank(response: &Result<Message, RequestError>) -> AttemptRank {
+    let is_already_executed = |body: ErrorBody| body.error.code == ErrorCode::AnswerGone.as_str();
     match response {
-        // The original response may still be in flight.
-        Ok(response) if serde_json::from_slice(&response.payload).is_ok_and(is_gone) => 2,
-        Ok(_) => RANK_DEFINITIVE,
-        Err(RequestError::Timeout(..)) => 1,
-        Err(_) => 0,
+        Ok(response) if serde_json::from_slice(&response.payload).is_ok_and(is_already_executed) => {
+            AttemptRank::AlreadyExecuted
+        }
+        Ok(_) => AttemptRank::Definitive,
+        Err(RequestError::Timeout(..)) => AttemptRank::TimedOut,
+        Err(_) => AttemptRank::NotDelivered,
     }
 }
 
@@ -242,8 +255,8 @@ fn parse_response(operation: &str, response: Message) -> Result<Box<RawValue>, C
 
 /// The error's code decides the exit code. A verdict and advice are added only if the message has none.
 fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) -> CliError {
-    let known = ErrorCode::named(code).unwrap_or(ErrorCode::Internal);
-    let (exit, verdict, advice) = match (known, known.executed()) {
+    let error_code = ErrorCode::named(code).unwrap_or(ErrorCode::Internal);
+    let (exit_code, verdict, advice) = match (error_code, error_code.executed()) {
         (ErrorCode::NotFound, _) => (Code::NotFound, None, "check the name"),
         (ErrorCode::PreconditionFailed, _) => (Code::TryAgain, Some("not executed"), "read the entry again"),
         (ErrorCode::Internal, _) => (Code::Internal, None, "see the log of the node that responded"),
@@ -254,20 +267,20 @@ fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) 
             (Code::Unknown, Some("may have been executed"), "retry only if executing it twice is harmless")
         }
     };
-    let is_verdict =
+    let has_verdict =
         |text: &str| ["executed", "outcome unknown", "been applied"].iter().any(|word| text.contains(word));
     let has_advice = ["retry", "should be repeated"].iter().any(|word| message.contains(word))
-        || message.split("; ").skip(1).any(|clause| !is_verdict(clause));
-    let is_current = message.starts_with("not executed: ") || message.contains("been applied");
-    if operation == "invalidate" && exit == Code::TryAgain && !is_current {
+        || message.split("; ").skip(1).any(|clause| !has_verdict(clause));
+    let covers_all_partitions = message.starts_with("not executed: ") || message.contains("been applied");
+    if operation == "invalidate" && exit_code == Code::TryAgain && !covers_all_partitions {
         // Earlier releases report the verdict of one partition as that of the whole invalidation.
         let hint = "the invalidation may have been applied to some partitions and should be repeated";
-        return CliError::new(exit, format!("{} ({code}): {hint}", cause(message)));
+        return CliError::new(exit_code, format!("{} ({code}): {hint}", cause(message)));
     }
-    let hints = [verdict.filter(|_| !is_verdict(message)), Some(advice).filter(|_| !has_advice)];
+    let hints = [verdict.filter(|_| !has_verdict(message)), Some(advice).filter(|_| !has_advice)];
     let hint = hints.into_iter().flatten().collect::<Vec<_>>().join(", ");
     let separator = if hint.is_empty() { "" } else { ": " };
-    CliError::new(exit, format!("{message} ({code}){separator}{hint}"))
+    CliError::new(exit_code, format!("{message} ({code}){separator}{hint}"))
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ pub enum Code {
     RingDisagrees = 7,
     /// The drain did not finish.
     DrainIncomplete = 8,
-    /// The node left the ring because a hook hung or a task kept failing.
+    /// The node shut itself down because a hook hung or a task kept failing.
     GaveUp = 9,
     /// There is no such key, node or partition.
     NotFound = 10,
@@ -62,8 +62,8 @@ impl CliError {
     }
 
     /// Creates a `Code::Internal` error for an unexpected cause.
-    pub fn internal(what: &str, error: impl fmt::Display) -> Self {
-        Self::new(Code::Internal, format!("{what}: {error}; see the log for details"))
+    pub fn internal(context: &str, error: impl fmt::Display) -> Self {
+        Self::new(Code::Internal, format!("{context}: {error}; see the log for details"))
     }
 }
 

@@ -17,7 +17,7 @@ const RESPONSE_MAX_BYTES: usize = 4 << 20;
 #[derive(Debug, Clone)]
 pub(in crate::cli) struct NodeHttpClient {
     client: Client<HttpConnector, Full<Bytes>>,
-    limit: Duration,
+    timeout: Duration,
     headers: Vec<(&'static str, String)>,
 }
 
@@ -28,11 +28,11 @@ pub(in crate::cli) struct HttpResponse {
 }
 
 impl NodeHttpClient {
-    /// `limit` bounds each request, including connection setup.
-    pub(in crate::cli) fn new(limit: Duration) -> Self {
+    /// `timeout` bounds each request, including connection setup.
+    pub(in crate::cli) fn new(timeout: Duration) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
-        Self { client: Client::builder(TokioExecutor::new()).build(connector), limit, headers: Vec::new() }
+        Self { client: Client::builder(TokioExecutor::new()).build(connector), timeout, headers: Vec::new() }
     }
 
     /// Adds a header to every request.
@@ -80,7 +80,7 @@ impl NodeHttpClient {
             let body = Limited::new(response.into_body(), RESPONSE_MAX_BYTES).collect().await;
             Ok(HttpResponse { status, body: body.map_err(|error| error.to_string())?.to_bytes() })
         };
-        let result = tokio::time::timeout(self.limit, exchange).await;
-        result.unwrap_or_else(|_| Err(format!("no response within {:?}", self.limit)))
+        let result = tokio::time::timeout(self.timeout, exchange).await;
+        result.unwrap_or_else(|_| Err(format!("no response within {:?}", self.timeout)))
     }
 }

@@ -27,8 +27,8 @@ pub(in crate::cli) struct IncarnationRecord {
 /// The open file, exclusively locked.
 pub(in crate::cli) struct IncarnationFile(File);
 
-fn fail(path: &Path, what: impl std::fmt::Display) -> CliError {
-    CliError::new(Code::Usage, format!("cannot use life file '{}': {what}; check --life-file", path.display()))
+fn file_error(path: &Path, reason: impl std::fmt::Display) -> CliError {
+    CliError::new(Code::Usage, format!("cannot use life file '{}': {reason}; check --life-file", path.display()))
 }
 
 impl IncarnationFile {
@@ -39,8 +39,8 @@ impl IncarnationFile {
     /// Fails if the file cannot be opened for writing, or another running node keeps it locked.
     pub(in crate::cli) async fn acquire(path: &Path) -> Result<Self, CliError> {
         for _ in 0..LOCK_ATTEMPTS {
-            if let Some(own) = Self::try_open_locked(path, true)? {
-                return Ok(own);
+            if let Some(locked) = Self::try_open_locked(path, true)? {
+                return Ok(locked);
             }
             tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
         }
@@ -59,11 +59,11 @@ impl IncarnationFile {
 
     fn try_open_locked(path: &Path, create: bool) -> Result<Option<Self>, CliError> {
         let mut options = OpenOptions::new();
-        let file = options.read(true).write(true).create(create).open(path).map_err(|error| fail(path, error))?;
+        let file = options.read(true).write(true).create(create).open(path).map_err(|error| file_error(path, error))?;
         match file.try_lock() {
             Ok(()) => Ok(Some(Self(file))),
             Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(error)) => Err(fail(path, error)),
+            Err(TryLockError::Error(error)) => Err(file_error(path, error)),
         }
     }
 
@@ -96,16 +96,16 @@ mod tests {
     async fn incarnation_is_readable_only_after_the_lock_is_released() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("life");
-        assert!(IncarnationFile::open_if_exited(&path).is_err(), "there is none");
-        let mut own = IncarnationFile::acquire(&path).await.unwrap();
+        assert!(IncarnationFile::open_if_exited(&path).is_err(), "the file does not exist yet");
+        let mut locked = IncarnationFile::acquire(&path).await.unwrap();
         let incarnation = Incarnation { start: 7, id: Uuid::nil() };
         let node = NodeId { node: NodeName::new("a").unwrap(), incarnation };
         let record = IncarnationRecord { ring: RingName::new("r").unwrap(), node };
-        own.write(Some(&record)).unwrap();
+        locked.write(Some(&record)).unwrap();
         assert!(
             IncarnationFile::open_if_exited(&path).unwrap().is_none() && IncarnationFile::acquire(&path).await.is_err()
         );
-        drop(own);
+        drop(locked);
         assert_eq!(IncarnationFile::open_if_exited(&path).unwrap().unwrap().read().unwrap(), Some(record));
         IncarnationFile::acquire(&path).await.unwrap().write(None).unwrap();
         assert_eq!(IncarnationFile::open_if_exited(&path).unwrap().unwrap().read().unwrap(), None);

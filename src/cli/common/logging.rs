@@ -8,20 +8,20 @@ use tracing_subscriber::EnvFilter;
 use super::exit::{CliError, Code};
 use crate::config::LogFormat;
 
-const VARIABLE: &str = "RUST_LOG";
+const FILTER_VARIABLE: &str = "RUST_LOG";
 const DEFAULT_LEVEL: &str = "info";
 /// While disconnected, the NATS client logs every connection attempt, 20 times per second. `Connection` already logs
 /// disconnects and reconnects. Naming this target in `RUST_LOG` overrides the filter.
-const ATTEMPTS_FILTER: &str = "async_nats::connector=off";
+const CONNECT_ATTEMPTS_FILTER: &str = "async_nats::connector=off";
 /// The NATS client's other messages duplicate this crate's. `RUST_LOG` can override this too.
-const CLIENT_FILTER: &str = "async_nats=warn";
-/// Levels stricter than `CLIENT_FILTER`, which then apply to the NATS client too.
-const QUIETER: [&str; 2] = ["off", "error"];
+const NATS_CLIENT_FILTER: &str = "async_nats=warn";
+/// Levels stricter than `NATS_CLIENT_FILTER`, which then apply to the NATS client too.
+const QUIETER_LEVELS: [&str; 2] = ["off", "error"];
 
 /// Translates level names common in other programs, such as `warning`. `EnvFilter` would treat them as targets and log
 /// nothing.
 fn normalise_levels(directives: &str) -> String {
-    let known = |word: &str| {
+    let standard_level = |word: &str| {
         match word.trim().to_lowercase().as_str() {
             "warning" => "warn",
             "err" | "fatal" | "critical" => "error",
@@ -32,11 +32,11 @@ fn normalise_levels(directives: &str) -> String {
         }
         .to_owned()
     };
-    let one = |directive: &str| match directive.rsplit_once('=') {
-        Some((part, level)) => format!("{part}={}", known(level)),
-        None => known(directive),
+    let normalise_directive = |directive: &str| match directive.rsplit_once('=') {
+        Some((target, level)) => format!("{target}={}", standard_level(level)),
+        None => standard_level(directive),
     };
-    directives.split(',').map(one).collect::<Vec<_>>().join(",")
+    directives.split(',').map(normalise_directive).collect::<Vec<_>>().join(",")
 }
 
 /// Starts logging only if `RUST_LOG` is set. By default a client command prints only its output, or one error line.
@@ -44,7 +44,7 @@ fn normalise_levels(directives: &str) -> String {
 /// # Errors
 /// Returns a [`CliError`] if `RUST_LOG` is invalid.
 pub(in crate::cli) fn start_if_enabled() -> Result<(), CliError> {
-    if std::env::var_os(VARIABLE).is_some() { start(LogFormat::Text) } else { Ok(()) }
+    if std::env::var_os(FILTER_VARIABLE).is_some() { start(LogFormat::Text) } else { Ok(()) }
 }
 
 /// Starts logging. Call at most once per process.
@@ -52,24 +52,26 @@ pub(in crate::cli) fn start_if_enabled() -> Result<(), CliError> {
 /// # Errors
 /// Returns a [`CliError`] if `RUST_LOG` is invalid.
 pub(in crate::cli) fn start(format: LogFormat) -> Result<(), CliError> {
-    let directives = std::env::var(VARIABLE).ok().filter(|text| !text.trim().is_empty());
+    let directives = std::env::var(FILTER_VARIABLE).ok().filter(|text| !text.trim().is_empty());
     let directives = directives.as_deref().map_or_else(|| DEFAULT_LEVEL.to_owned(), normalise_levels);
-    let client = if QUIETER.contains(&directives.trim()) { &directives } else { CLIENT_FILTER };
-    let filter = EnvFilter::try_new(format!("{ATTEMPTS_FILTER},{client},{directives}")).map_err(|error| {
-        CliError::new(
-            Code::Usage,
-            format!("invalid {VARIABLE} ({error}): expected a filter such as info or nats_ring=debug"),
-        )
-    })?;
+    let nats_client_filter = if QUIETER_LEVELS.contains(&directives.trim()) { &directives } else { NATS_CLIENT_FILTER };
+    let filter = EnvFilter::try_new(format!("{CONNECT_ATTEMPTS_FILTER},{nats_client_filter},{directives}")).map_err(
+        |error| {
+            CliError::new(
+                Code::Usage,
+                format!("invalid {FILTER_VARIABLE} ({error}): expected a filter such as info or nats_ring=debug"),
+            )
+        },
+    )?;
     let colour = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).with_ansi(colour);
+    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).with_ansi(colour);
     // Otherwise a failed write would be reported on the same broken stream, ending the program.
-    let lines = lines.log_internal_errors(false);
-    let started = match format {
-        LogFormat::Text => lines.try_init(),
-        LogFormat::Json => lines.json().flatten_event(true).try_init(),
+    let subscriber = subscriber.log_internal_errors(false);
+    let result = match format {
+        LogFormat::Text => subscriber.try_init(),
+        LogFormat::Json => subscriber.json().flatten_event(true).try_init(),
     };
-    started.map_err(|error| CliError::internal("cannot start logging", error))
+    result.map_err(|error| CliError::internal("cannot start logging", error))
 }
 
 #[cfg(test)]

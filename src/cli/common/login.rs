@@ -13,6 +13,7 @@ use crate::host::text_file;
 /// Minimum length of an NKey seed.
 const SEED_CHARS_MIN: usize = 50;
 
+/// `wait` is how long to wait for an unreachable server.
 pub(in crate::cli) fn connect_options(nats: &NatsConfig, wait: Duration) -> Result<ConnectOptions, CliError> {
     let tls = Tls {
         required: false,
@@ -37,11 +38,11 @@ fn credentials(login: &NatsLogin) -> Result<Credentials, CliError> {
         }
         NatsLogin::Token(token) => Credentials::Token(token.clone()),
         NatsLogin::CredsFile(file) => Credentials::CredsFile(file.clone()),
-        NatsLogin::NkeySeedFile(file) => Credentials::NkeySeed(seed(file)?),
+        NatsLogin::NkeySeedFile(file) => Credentials::NkeySeed(read_seed(file)?),
     })
 }
 
-fn seed(file: &Path) -> Result<String, CliError> {
+fn read_seed(file: &Path) -> Result<String, CliError> {
     let text = text_file::read(file).map_err(|error| {
         let message = format!("cannot read NKey seed file '{}' ({error}): check --nats-nkey", file.display());
         CliError::new(Code::Usage, message)

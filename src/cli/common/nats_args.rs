@@ -92,14 +92,14 @@ mod tests {
     use crate::cli::common::exit::Code;
 
     #[derive(Parser)]
-    struct Any {
+    struct TestCli {
         #[command(flatten)]
         nats: NatsArgs,
     }
 
     fn options(arguments: &[&str]) -> Result<ConnectOptions, CliError> {
         let arguments = ["any"].iter().chain(arguments);
-        Any::try_parse_from(arguments).unwrap().nats.connect_options(Duration::from_secs(7))
+        TestCli::try_parse_from(arguments).unwrap().nats.connect_options(Duration::from_secs(7))
     }
 
     #[test]
@@ -111,8 +111,8 @@ mod tests {
 
     #[test]
     fn invalid_flags_are_a_usage_failure() {
-        for wrong in [&["--nats-key", "a.key"][..], &["--context", "a/b"], &["--nats-user", "a"]] {
-            assert_eq!(options(wrong).unwrap_err().code, Code::Usage, "{wrong:?}");
+        for invalid in [&["--nats-key", "a.key"][..], &["--context", "a/b"], &["--nats-user", "a"]] {
+            assert_eq!(options(invalid).unwrap_err().code, Code::Usage, "{invalid:?}");
         }
     }
 
@@ -120,7 +120,7 @@ mod tests {
     fn an_explicit_false_overrides_the_settings_file() {
         let file = Settings { nats_tls_first: Some("true".to_owned()), ..Settings::default() };
         for (value, first) in [("false", false), ("0", false), ("No", false), ("OFF", false), ("1", true)] {
-            let flags = Any::try_parse_from(["any", &format!("--nats-tls-first={value}")]).unwrap().nats.settings();
+            let flags = TestCli::try_parse_from(["any", &format!("--nats-tls-first={value}")]).unwrap().nats.settings();
             assert_eq!(NatsConfig::new(flags.or(file.clone())).unwrap().tls.first, first, "{value}");
         }
     }

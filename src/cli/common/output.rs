@@ -52,7 +52,7 @@ pub(in crate::cli) fn printable(text: &str) -> String {
     text.chars().map(|c| if is_harmless(c) { c.to_string() } else { c.escape_default().to_string() }).collect()
 }
 
-/// Maximum length of a key in a table cell.
+/// Maximum length of a key, value or other untrusted text in a table cell.
 const CELL_MAX_CHARS: usize = 80;
 
 /// Like `one_line`, but truncates long text.
@@ -69,8 +69,18 @@ pub(in crate::cli) fn one_line(text: &str) -> String {
     let is_bidi_control =
         |c: char| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let is_harmless = |c: char| !c.is_control() && !is_bidi_control(c) && !matches!(c, '\u{2028}' | '\u{2029}');
-    let shown = |c: char| if is_harmless(c) { c.to_string() } else { c.escape_default().to_string() };
-    text.chars().map(shown).collect()
+    let escape = |c: char| if is_harmless(c) { c.to_string() } else { c.escape_default().to_string() };
+    text.chars().map(escape).collect()
+}
+
+/// How an [`Output`] formats what it writes. The default is plain text.
+#[derive(Clone, Copy, Default)]
+pub(in crate::cli) struct OutputMode {
+    /// Print JSON. Overrides `colour` and `redraw`.
+    pub(in crate::cli) json: bool,
+    pub(in crate::cli) colour: bool,
+    /// The writer is a terminal: redraw progress in place, and escape control characters in values.
+    pub(in crate::cli) redraw: bool,
 }
 
 /// A command's output.
@@ -83,7 +93,7 @@ pub(in crate::cli) struct Output {
     /// Whether progress is redrawn in place.
     redraw: bool,
     /// The progress line currently on screen.
-    drawn: String,
+    progress_line: String,
 }
 
 impl Output {
@@ -98,18 +108,18 @@ impl Output {
                 terminal && !is_set("NO_COLOR") && std::env::var_os("TERM").is_none_or(|t| t != "dumb")
             }
         };
-        Self::new(Box::new(io::stdout()), json, colour, terminal)
+        Self::new(Box::new(io::stdout()), OutputMode { json, colour, redraw: terminal })
     }
 
     /// Writes to any writer.
-    pub(in crate::cli) fn new(writer: Box<dyn Write>, json: bool, colour: bool, redraw: bool) -> Self {
-        Self { writer, json, colour: colour && !json, redraw: redraw && !json, drawn: String::new() }
+    pub(in crate::cli) fn new(writer: Box<dyn Write>, OutputMode { json, colour, redraw }: OutputMode) -> Self {
+        Self { writer, json, colour: colour && !json, redraw: redraw && !json, progress_line: String::new() }
     }
 
     /// Prints one line.
     pub(in crate::cli) fn line(&mut self, text: &str) -> CommandResult {
-        if !self.drawn.is_empty() {
-            self.drawn.clear();
+        if !self.progress_line.is_empty() {
+            self.progress_line.clear();
             write!(self.writer, "{ERASE_LINE}")?;
         }
         writeln!(self.writer, "{text}")?;
@@ -139,8 +149,8 @@ impl Output {
         if !self.redraw {
             return self.line(text);
         }
-        if self.drawn != text {
-            text.clone_into(&mut self.drawn);
+        if self.progress_line != text {
+            text.clone_into(&mut self.progress_line);
             write!(self.writer, "{ERASE_LINE}{text}")?;
             self.writer.flush()?;
         }
@@ -169,7 +179,7 @@ impl Output {
 impl Drop for Output {
     /// Ends the progress line, so that later output such as an error starts on its own line.
     fn drop(&mut self) {
-        if !self.drawn.is_empty() {
+        if !self.progress_line.is_empty() {
             let _ = writeln!(self.writer).and_then(|()| self.writer.flush());
         }
     }
@@ -178,13 +188,13 @@ impl Drop for Output {
 pub(in crate::cli) struct TableCell {
     text: String,
     style: Style,
-    right: bool,
+    right_aligned: bool,
 }
 
 impl TableCell {
     /// A right-aligned number.
     pub(in crate::cli) fn number(number: impl std::fmt::Display) -> Self {
-        Self { text: number.to_string(), style: Style::new(), right: true }
+        Self { text: number.to_string(), style: Style::new(), right_aligned: true }
     }
 
     pub(in crate::cli) fn styled(self, style: Style) -> Self {
@@ -194,7 +204,7 @@ impl TableCell {
 
 impl<T: Into<String>> From<T> for TableCell {
     fn from(text: T) -> Self {
-        Self { text: text.into(), style: Style::new(), right: false }
+        Self { text: text.into(), style: Style::new(), right_aligned: false }
     }
 }
 
@@ -222,14 +232,14 @@ impl Table {
         let cells = |column: usize| self.rows.iter().filter_map(move |row| row.get(column));
         let widths: Vec<usize> =
             (0..columns).map(|c| cells(c).map(|cell| cell.text.chars().count()).max().unwrap_or(0)).collect();
-        let right: Vec<bool> = (0..columns).map(|c| cells(c).any(|cell| cell.right)).collect();
+        let right_aligned: Vec<bool> = (0..columns).map(|c| cells(c).any(|cell| cell.right_aligned)).collect();
         let line = |row: &Vec<TableCell>| {
             let mut line = String::new();
             for (column, cell) in row.iter().enumerate() {
-                let gap = widths[column] - cell.text.chars().count();
+                let padding = widths[column] - cell.text.chars().count();
                 let style = cell.style;
                 let text = if colour { format!("{style}{}{style:#}", cell.text) } else { cell.text.clone() };
-                let (before, after) = if right[column] { (gap, 0) } else { (0, gap) };
+                let (before, after) = if right_aligned[column] { (padding, 0) } else { (0, padding) };
                 line.push_str(&format!("{:before$}{text}{:after$}  ", "", ""));
             }
             line.trim_end().to_owned()
@@ -257,8 +267,16 @@ pub(in crate::cli) mod tests {
         }
 
         /// An output that writes here.
-        pub(in crate::cli) fn output(&self, json: bool, colour: bool, redraw: bool) -> Output {
-            Output::new(Box::new(self.clone()), json, colour, redraw)
+        pub(in crate::cli) fn output(&self, mode: OutputMode) -> Output {
+            Output::new(Box::new(self.clone()), mode)
+        }
+
+        pub(in crate::cli) fn plain_output(&self) -> Output {
+            self.output(OutputMode::default())
+        }
+
+        pub(in crate::cli) fn json_output(&self) -> Output {
+            self.output(OutputMode { json: true, ..OutputMode::default() })
         }
     }
 
@@ -323,8 +341,8 @@ pub(in crate::cli) mod tests {
     #[test]
     fn progress_is_one_line_per_change_or_redrawn_in_place() {
         let (lines, redrawn) = (CapturedOutput::default(), CapturedOutput::default());
-        for (written, redraw) in [(&lines, false), (&redrawn, true)] {
-            let mut output = written.output(false, false, redraw);
+        for (captured, redraw) in [(&lines, false), (&redrawn, true)] {
+            let mut output = captured.output(OutputMode { redraw, ..OutputMode::default() });
             output.progress("2 left").unwrap();
             output.progress("1 left").unwrap();
             output.line("done").unwrap();
@@ -335,14 +353,14 @@ pub(in crate::cli) mod tests {
 
     #[test]
     fn the_last_progress_line_ends_with_a_newline() {
-        let written = CapturedOutput::default();
-        written.output(false, false, true).progress("2 left").unwrap();
-        assert_eq!(written.text(), "\r\u{1b}[2K2 left\n");
+        let captured = CapturedOutput::default();
+        captured.output(OutputMode { redraw: true, ..OutputMode::default() }).progress("2 left").unwrap();
+        assert_eq!(captured.text(), "\r\u{1b}[2K2 left\n");
     }
 
     #[test]
     fn a_closed_pipe_is_not_a_failure() {
-        let mut output = Output::new(Box::new(ClosedPipe), false, false, false);
+        let mut output = Output::new(Box::new(ClosedPipe), OutputMode::default());
         assert!(matches!(output.line("x"), Err(Stop::PipeClosed)));
         let full: Stop = io::Error::from(io::ErrorKind::StorageFull).into();
         assert!(matches!(full, Stop::Failed(_)));

@@ -14,8 +14,9 @@ pub(in crate::cli) fn field<'a>(response: &'a RawValue, name: &str) -> Result<Op
     Ok(fields.get(name).copied())
 }
 
-pub(in crate::cli) fn field_is(response: &RawValue, name: &str, text: &str) -> Result<bool, CliError> {
-    Ok(field(response, name)?.is_some_and(|value| value.get() == text))
+/// Whether the field's raw JSON is exactly `json`, such as `true` or `"base64"` with its quotes.
+pub(in crate::cli) fn field_is(response: &RawValue, name: &str, json: &str) -> Result<bool, CliError> {
+    Ok(field(response, name)?.is_some_and(|value| value.get() == json))
 }
 
 /// Formats a JSON value for display, with strings unquoted.

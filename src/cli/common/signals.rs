@@ -11,10 +11,11 @@ use super::exit::CliError;
 /// Signals this soon after the last are ignored as duplicates, because a terminal and a wrapper process may both
 /// deliver the same one.
 const DEBOUNCE: Duration = Duration::from_secs(1);
+const SIGHUP: u32 = 1;
 
 /// All shutdown signals, as one stream.
 pub(in crate::cli) struct Signals {
-    last: Option<Instant>,
+    last_signal_at: Option<Instant>,
     interrupt: Signal,
     terminate: Signal,
     /// `None` if the process was started with SIGHUP ignored, as by `nohup`.
@@ -24,10 +25,10 @@ pub(in crate::cli) struct Signals {
 impl Signals {
     /// Installs the handlers. From then on, these signals no longer terminate the process.
     pub(in crate::cli) fn listen() -> Result<Self, CliError> {
-        let open = |kind| signal(kind).map_err(|error| CliError::internal("cannot install signal handlers", error));
-        let hang_up = if ignores_hang_up() { None } else { Some(open(SignalKind::hangup())?) };
-        let (interrupt, terminate) = (open(SignalKind::interrupt())?, open(SignalKind::terminate())?);
-        Ok(Self { last: None, interrupt, terminate, hang_up })
+        let install = |kind| signal(kind).map_err(|error| CliError::internal("cannot install signal handlers", error));
+        let hang_up = if ignores_hang_up() { None } else { Some(install(SignalKind::hangup())?) };
+        let (interrupt, terminate) = (install(SignalKind::interrupt())?, install(SignalKind::terminate())?);
+        Ok(Self { last_signal_at: None, interrupt, terminate, hang_up })
     }
 
     /// Waits for the next signal and returns its name.
@@ -36,18 +37,19 @@ impl Signals {
             let name = tokio::select! {
                 _ = self.interrupt.recv() => "INT",
                 _ = self.terminate.recv() => "TERM",
-                Some(()) = next(&mut self.hang_up) => "HUP",
+                Some(()) = recv_optional(&mut self.hang_up) => "HUP",
             };
             let now = Instant::now();
-            if self.last.is_none_or(|last| now - last >= DEBOUNCE) {
-                self.last = Some(now);
+            if self.last_signal_at.is_none_or(|last_signal_at| now - last_signal_at >= DEBOUNCE) {
+                self.last_signal_at = Some(now);
                 return name;
             }
         }
     }
 }
 
-async fn next(signal: &mut Option<Signal>) -> Option<()> {
+/// Never completes if there is no handler.
+async fn recv_optional(signal: &mut Option<Signal>) -> Option<()> {
     match signal {
         Some(signal) => signal.recv().await,
         None => std::future::pending().await,
@@ -58,7 +60,7 @@ async fn next(signal: &mut Option<Signal>) -> Option<()> {
 /// is installed and the inherited behaviour stays.
 fn ignores_hang_up() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    is_ignored(&status, 1).unwrap_or(true)
+    is_ignored(&status, SIGHUP).unwrap_or(true)
 }
 
 /// Parses the `SigIgn` mask in `/proc/self/status`, in which bit `n - 1` stands for signal `n`.

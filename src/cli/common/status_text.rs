@@ -11,7 +11,7 @@ use crate::rpc::status::{
 use crate::types::NodeName;
 
 /// Maximum number of partitions listed on one line.
-const PARTITIONS_NAMED: usize = 8;
+const PARTITIONS_LISTED_MAX: usize = 8;
 
 /// Waiting partitions share a line if they wait for the same thing and lost the same nodes.
 type WaitGroupKey<'a> = (LossWaitKind, Vec<&'a NodeName>);
@@ -25,11 +25,16 @@ pub(in crate::cli) fn progress(learner: &LearnerStatus) -> String {
     }
 }
 
-fn format_progress(copied: u64, total: Option<u64>, per_second: Option<u64>, remaining_seconds: Option<f64>) -> String {
-    let mut text = bytes(copied);
+fn format_progress(
+    copied_bytes: u64,
+    total_bytes: Option<u64>,
+    bytes_per_second: Option<u64>,
+    remaining_seconds: Option<f64>,
+) -> String {
+    let mut text = format_bytes(copied_bytes);
     for part in [
-        total.map(|total| format!(" of {}", bytes(total))),
-        per_second.map(|rate| format!(", {}/s", bytes(rate))),
+        total_bytes.map(|total| format!(" of {}", format_bytes(total))),
+        bytes_per_second.map(|rate| format!(", {}/s", format_bytes(rate))),
         remaining_seconds.map(|seconds| format!(", {} left", format_seconds(seconds))),
     ] {
         text.push_str(&part.unwrap_or_default());
@@ -42,9 +47,9 @@ pub(in crate::cli) fn sync_summary(syncs: &CatchUpProgress) -> Option<String> {
     let CatchUpProgress { learners, copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *syncs;
     let rate = Some(bytes_per_second).filter(|rate| *rate > 0);
     // The size of a sync is unknown until it starts.
-    let of =
-        if syncs.listed.iter().any(|copy| copy.learner.total_bytes.is_none()) { " (started syncs only)" } else { "" };
-    let details = || format!(": {}{of}", format_progress(copied_bytes, Some(total_bytes), rate, remaining_seconds));
+    let caveat =
+        if syncs.listed.iter().any(|sync| sync.learner.total_bytes.is_none()) { " (started syncs only)" } else { "" };
+    let details = || format!(": {}{caveat}", format_progress(copied_bytes, Some(total_bytes), rate, remaining_seconds));
     (learners > 0).then(|| format!("{learners} in progress{}", if total_bytes > 0 { details() } else { String::new() }))
 }
 
@@ -73,42 +78,43 @@ pub(in crate::cli) fn while_suspended(suspended: Suspended) -> String {
 
 /// Lists the suspended nodes and whether each is serving.
 pub(in crate::cli) fn suspended_nodes(nodes: &[SuspendedNode]) -> Option<String> {
-    let of = |one: &SuspendedNode| format!("{} ({})", one.node, while_suspended(one.suspended));
-    (!nodes.is_empty()).then(|| nodes.iter().map(of).collect::<Vec<_>>().join(", "))
+    let describe = |node: &SuspendedNode| format!("{} ({})", node.node, while_suspended(node.suspended));
+    (!nodes.is_empty()).then(|| nodes.iter().map(describe).collect::<Vec<_>>().join(", "))
 }
 
 /// `all replicas lost (node-1, node-2); waiting another 21 s; …`.
-pub(in crate::cli) fn waits(waits: &LossWait) -> String {
-    let lost = names(&waits.lost);
-    let until = match (waits.what, waits.remaining_seconds) {
+pub(in crate::cli) fn loss_wait(wait: &LossWait) -> String {
+    let lost_nodes = names(&wait.lost);
+    let until = match (wait.what, wait.remaining_seconds) {
         (LossWaitKind::EmptyStart, Some(seconds)) => format!("waiting another {}", format_seconds(seconds)),
         _ => "waiting until the loss is accepted".to_owned(),
     };
-    format!("all replicas lost ({lost}); {until}; {}", waits.hint)
+    format!("all replicas lost ({lost_nodes}); {until}; {}", wait.hint)
 }
 
 /// One line per group of waiting partitions, then a count of those not listed.
 pub(in crate::cli) fn waiting_lines(reports: &NodeReports) -> Vec<String> {
     let mut groups: Vec<(WaitGroupKey<'_>, Vec<&WaitingPartition>)> = Vec::new();
-    for one in &reports.waiting {
-        let mut lost: Vec<&NodeName> = one.waits.lost.iter().collect();
+    for waiting in &reports.waiting {
+        let mut lost: Vec<&NodeName> = waiting.waits.lost.iter().collect();
         lost.sort_unstable();
-        let key = (one.waits.what, lost);
-        match groups.iter_mut().find(|(of, _)| *of == key) {
-            Some((_, members)) => members.push(one),
-            None => groups.push((key, vec![one])),
+        let key = (waiting.waits.what, lost);
+        match groups.iter_mut().find(|(group_key, _)| *group_key == key) {
+            Some((_, partitions)) => partitions.push(waiting),
+            None => groups.push((key, vec![waiting])),
         }
     }
-    let line = |(_, members): &(_, Vec<&WaitingPartition>)| {
+    let line = |(_, partitions): &(_, Vec<&WaitingPartition>)| {
         // Partitions in a group started waiting at almost the same time, so show only the longest remaining wait.
-        let remaining = |one: &WaitingPartition| one.waits.remaining_seconds.unwrap_or_default();
-        let longest = members.iter().max_by(|a, b| remaining(a).total_cmp(&remaining(b)));
-        let text = longest.map(|one| self::waits(&one.waits)).unwrap_or_default();
-        let numbers: Vec<String> = members.iter().take(PARTITIONS_NAMED).map(|one| one.partition.to_string()).collect();
-        let more = members.len().saturating_sub(PARTITIONS_NAMED);
+        let remaining = |waiting: &WaitingPartition| waiting.waits.remaining_seconds.unwrap_or_default();
+        let longest = partitions.iter().max_by(|a, b| remaining(a).total_cmp(&remaining(b)));
+        let text = longest.map(|waiting| loss_wait(&waiting.waits)).unwrap_or_default();
+        let numbers: Vec<String> =
+            partitions.iter().take(PARTITIONS_LISTED_MAX).map(|waiting| waiting.partition.to_string()).collect();
+        let more = partitions.len().saturating_sub(PARTITIONS_LISTED_MAX);
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        let word = if members.len() == 1 { "partition" } else { "partitions" };
-        format!("{word} {}{more}: {text}", numbers.join(" "))
+        let noun = if partitions.len() == 1 { "partition" } else { "partitions" };
+        format!("{noun} {}{more}: {text}", numbers.join(" "))
     };
     let more = reports.waiting_partitions.saturating_sub(reports.waiting.len());
     groups.iter().map(line).chain((more > 0).then(|| format!("and {more} more partitions"))).collect()
@@ -119,7 +125,7 @@ pub(in crate::cli) fn names(names: &[NodeName]) -> String {
     names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
 }
 
-fn bytes(count: u64) -> String {
+fn format_bytes(count: u64) -> String {
     ByteSize::b(count).display().si().to_string()
 }
 
@@ -143,7 +149,7 @@ mod tests {
         NodeName::new(text).unwrap()
     }
 
-    fn copy(partition: u16, copied_bytes: u64, total_bytes: Option<u64>) -> PartitionLearner {
+    fn sync(partition: u16, copied_bytes: u64, total_bytes: Option<u64>) -> PartitionLearner {
         let learner = LearnerStatus {
             node: name("node-3"),
             caught_up: false,
@@ -158,7 +164,7 @@ mod tests {
     #[test]
     fn syncs_have_a_summary_and_a_bounded_list() {
         let syncs =
-            CatchUpProgress::of([copy(17, 1_200_000, Some(4_500_000)), copy(18, 0, None), copy(19, 0, None)], 64);
+            CatchUpProgress::of([sync(17, 1_200_000, Some(4_500_000)), sync(18, 0, None), sync(19, 0, None)], 64);
         assert_eq!(
             sync_summary(&syncs).unwrap(),
             "3 in progress: 1.2 MB of 4.5 MB, 900.0 kB/s, 3.7 s left (started syncs only)"

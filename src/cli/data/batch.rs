@@ -52,7 +52,8 @@ pub(in crate::cli) struct PairsArgs {
 
 #[derive(Deserialize)]
 struct BatchResponseBody {
-    answers: Vec<Box<RawValue>>,
+    #[serde(rename = "answers")]
+    responses: Vec<Box<RawValue>>,
 }
 
 /// Sends the commands in one batch and returns their responses in order.
@@ -63,7 +64,7 @@ pub(in crate::cli) async fn send_batch(
     let response = client.request("batch", json!({ "commands": commands }).to_string()).await?;
     let body: BatchResponseBody = serde_json::from_str(response.get())
         .map_err(|error| CliError::internal("unexpected response format", error))?;
-    Ok(body.answers)
+    Ok(body.responses)
 }
 
 /// Prints each response, and fails if any of them is an error.
@@ -87,7 +88,7 @@ fn show(
 
 /// The error to exit with. An unknown outcome takes precedence, because scripts retry after [`Code::TryAgain`].
 fn batch_failure(keys: &[&str], responses: &[Box<RawValue>]) -> Result<Option<CliError>, CliError> {
-    let mut first = None;
+    let mut first_failure = None;
     for (key, response) in keys.iter().zip(responses) {
         let Some(error) = field(response, "error")? else { continue };
         let text = |name| field(error, name).map(|value| value.map(display_text).unwrap_or_default());
@@ -96,9 +97,9 @@ fn batch_failure(keys: &[&str], responses: &[Box<RawValue>]) -> Result<Option<Cl
         if matches!(executed, Executed::Perhaps | Executed::Before) {
             return Ok(Some(CliError::new(Code::Unknown, message)));
         }
-        first.get_or_insert(CliError::new(Code::TryAgain, message));
+        first_failure.get_or_insert(CliError::new(Code::TryAgain, message));
     }
-    Ok(first)
+    Ok(first_failure)
 }
 
 pub(in crate::cli) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
@@ -127,7 +128,8 @@ pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> 
     }
     let mut commands = Vec::new();
     for [key, value] in pairs {
-        let value = parse_value(value, std::io::empty(), false)?;
+        let must_be_json = false;
+        let value = parse_value(value, std::io::empty(), must_be_json)?;
         commands.push(json!({ "command": "set", "key": key, "value": value, "ttl": ttl.map(|ttl| ttl.as_secs_f64()) }));
     }
     let responses = send_batch(&client, commands).await?;

@@ -42,9 +42,12 @@ pub(in crate::cli) struct EntryCommand {
     key: String,
     value: Option<String>,
     must_be_json: bool,
+    /// The amount that `incr` adds; already negated for `decr`.
     by: Option<Decimal>,
     ttl: Option<Duration>,
+    /// TTL to set only if the command creates the key.
     new_ttl: Option<Duration>,
+    /// Within this time of expiry, one caller gets a load permit along with the value.
     refresh: Option<Duration>,
     if_version: Option<String>,
     if_absent: bool,
@@ -53,6 +56,7 @@ pub(in crate::cli) struct EntryCommand {
     client: ClientArgs,
 }
 
+/// The JSON request. Durations are in seconds.
 #[derive(Serialize)]
 struct EntryRequestBody<'a> {
     key: &'a str,
@@ -93,12 +97,12 @@ impl Subcommand for EntryCommand {
 impl FromArgMatches for EntryCommand {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let missing = || clap::Error::new(clap::error::ErrorKind::MissingSubcommand);
-        let (name, given) = matches.subcommand().ok_or_else(missing)?;
+        let (name, arguments) = matches.subcommand().ok_or_else(missing)?;
         let (spec, shorthand) = entry_args::find(name).ok_or_else(missing)?;
         // Arguments that the command does not define are read as absent.
-        let text = |name: &str| given.try_get_one::<String>(name).ok().flatten().cloned();
-        let duration = |name: &str| given.try_get_one::<Duration>(name).ok().flatten().copied();
-        let is_set = |name: &str| given.try_get_one::<bool>(name).ok().flatten().copied().unwrap_or(false);
+        let text = |name: &str| arguments.try_get_one::<String>(name).ok().flatten().cloned();
+        let duration = |name: &str| arguments.try_get_one::<Duration>(name).ok().flatten().copied();
+        let is_set = |name: &str| arguments.try_get_one::<bool>(name).ok().flatten().copied().unwrap_or(false);
         let default_by = (shorthand == Some(Shorthand::Decr)).then(|| Decimal::from(-1));
         Ok(Self {
             spec,
@@ -106,15 +110,15 @@ impl FromArgMatches for EntryCommand {
             key: text("key").ok_or_else(missing)?,
             value: text("value"),
             must_be_json: is_set("value-json"),
-            by: given.try_get_one::<Decimal>("by").ok().flatten().copied().or(default_by),
+            by: arguments.try_get_one::<Decimal>("by").ok().flatten().copied().or(default_by),
             ttl: duration("ttl").or(duration("expiry")),
             new_ttl: duration("new-ttl"),
             refresh: duration("refresh"),
             if_version: text("if-version"),
             if_absent: is_set("if-absent"),
-            tags: given.try_get_many::<String>("tag").ok().flatten().into_iter().flatten().cloned().collect(),
-            consistency: given.get_one::<Consistency>("consistency").copied(),
-            client: ClientArgs::from_arg_matches(given)?,
+            tags: arguments.try_get_many::<String>("tag").ok().flatten().into_iter().flatten().cloned().collect(),
+            consistency: arguments.get_one::<Consistency>("consistency").copied(),
+            client: ClientArgs::from_arg_matches(arguments)?,
         })
     }
 
@@ -126,15 +130,14 @@ impl FromArgMatches for EntryCommand {
 
 pub(in crate::cli) async fn run(args: EntryCommand) -> CommandResult {
     let mut output = args.client.output();
-    let value =
-        args.value.as_deref().map(|given| parse_value(given, std::io::stdin(), args.must_be_json)).transpose()?;
+    let value = args.value.as_deref().map(|text| parse_value(text, std::io::stdin(), args.must_be_json)).transpose()?;
     let by = args.by.map(|by| RawValue::from_string(by.to_string())).transpose();
     let body = EntryRequestBody {
         key: &args.key,
         consistency: args.consistency,
         by: by.map_err(encode_failure)?,
         ttl: args.ttl.map(|ttl| ttl.as_secs_f64()),
-        refresh: args.refresh.map(|before| before.as_secs_f64()),
+        refresh: args.refresh.map(|window| window.as_secs_f64()),
         new_ttl: args.new_ttl.map(|ttl| ttl.as_secs_f64()),
         if_version: args.if_version.as_deref(),
         if_absent: args.if_absent,
@@ -152,10 +155,10 @@ fn encode_failure(error: serde_json::Error) -> CliError {
 /// Prints a response according to the fields that it contains.
 fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> CommandResult {
     let key = printable(&args.key);
-    let absent = ["found", "exists", "touched", "persisted"];
-    let is_absent = absent
+    let presence_fields = ["found", "exists", "touched", "persisted"];
+    let is_absent = presence_fields
         .iter()
-        .try_fold(false, |so_far, name| Ok::<_, CliError>(so_far || field_is(response, name, "false")?))?;
+        .try_fold(false, |any_false, name| Ok::<_, CliError>(any_false || field_is(response, name, "false")?))?;
     // A command that stores a value succeeds without a previous entry.
     let is_absent = is_absent && args.spec.takes != Takes::Value;
     if output.json {
@@ -181,7 +184,7 @@ fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> Comman
         return Ok(());
     }
     if args.shorthand == Some(Shorthand::Ttl) {
-        return output.line(&remaining(optional_field(response, "ttl")?));
+        return output.line(&format_ttl(optional_field(response, "ttl")?));
     }
     match field(response, "value")? {
         Some(value) if field_is(response, "encoding", "\"base64\"")? => return output.bytes(&decode_base64(value)?),
@@ -191,11 +194,11 @@ fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> Comman
     if field_is(response, "success", "true")? {
         return output.line(&format!("stored '{key}'{}", node_and_version(response)?));
     }
-    for (name, done) in
+    for (name, verb) in
         [("deleted", "deleted"), ("evicted", "evicted"), ("touched", "touched"), ("persisted", "persisted")]
     {
         if field_is(response, name, "true")? {
-            return output.line(&format!("{done} '{key}'"));
+            return output.line(&format!("{verb} '{key}'"));
         }
     }
     if field_is(response, "exists", "true")? {
@@ -217,7 +220,7 @@ fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> Comman
 }
 
 /// Whole seconds, rounded up so that a key that exists never shows 0.
-fn remaining(ttl_seconds: Option<f64>) -> String {
+fn format_ttl(ttl_seconds: Option<f64>) -> String {
     ttl_seconds.map_or_else(|| "none".to_owned(), |seconds| seconds.ceil().max(1.0).to_string())
 }
 
@@ -257,15 +260,15 @@ mod tests {
 
     #[test]
     fn the_remaining_ttl_is_rounded_up_to_whole_seconds() {
-        let texts = [Some(59.001), Some(60.0), Some(0.0), Some(315_360_000.0), None].map(remaining);
+        let texts = [Some(59.001), Some(60.0), Some(0.0), Some(315_360_000.0), None].map(format_ttl);
         assert_eq!(texts, ["60", "60", "1", "315360000", "none"]);
     }
 
     #[test]
     fn inspect_shows_known_fields_first_and_omits_none() {
         let fields = serde_json::json!({ "zeal": [1], "ttl": null, "age": 2.5, "node": "a", "found": true });
-        let written = CapturedOutput::default();
-        written.output(false, false, false).table(&details(fields.as_object().unwrap())).unwrap();
-        assert_eq!(written.text(), "found  true\nnode   a\nage    2.5 s\nttl    none\nzeal   [1]\n");
+        let captured = CapturedOutput::default();
+        captured.plain_output().table(&details(fields.as_object().unwrap())).unwrap();
+        assert_eq!(captured.text(), "found  true\nnode   a\nage    2.5 s\nttl    none\nzeal   [1]\n");
     }
 }

@@ -45,16 +45,16 @@ Examples:
 
 /// The table row that the command `name` sends.
 pub(super) fn find(name: &str) -> Option<(&'static Spec, Option<Shorthand>)> {
-    match SHORTHANDS.into_iter().find(|(_, own, _)| *own == name) {
-        Some((shorthand, _, sends)) => Some((table::find(sends).ok()?, Some(shorthand))),
+    match SHORTHANDS.into_iter().find(|(_, shorthand_name, _)| *shorthand_name == name) {
+        Some((shorthand, _, target_command)) => Some((table::find(target_command).ok()?, Some(shorthand))),
         None => Some((table::find(name).ok()?, None)),
     }
 }
 
 /// All single-key commands.
 pub(super) fn commands() -> impl Iterator<Item = Command> {
-    let shorthands = SHORTHANDS.into_iter().filter_map(|(shorthand, name, sends)| {
-        Some(adapt(shorthand, table_command(table::find(sends).ok()?).name(name)))
+    let shorthands = SHORTHANDS.into_iter().filter_map(|(shorthand, name, target_command)| {
+        Some(adapt(shorthand, table_command(table::find(target_command).ok()?).name(name)))
     });
     COMMANDS.iter().map(table_command).chain(shorthands)
 }
@@ -103,7 +103,7 @@ fn operands(takes: Takes) -> Vec<Arg> {
             operand("value", "VALUE")
                 .required(true)
                 .help("JSON or plain text; - reads stdin and removes one trailing newline"),
-            switch("value-json", "Reject a value that is not valid JSON"),
+            boolean_flag("value-json", "Reject a value that is not valid JSON"),
         ],
         Takes::Number => vec![
             operand("by", "N").value_parser(number).help("Amount to add; may be negative or a decimal [default: 1]"),
@@ -136,7 +136,7 @@ fn flags(spec: &Spec) -> Vec<Arg> {
         });
     }
     if spec.condition && spec.takes == Takes::Value {
-        flags.push(switch("if-absent", "Execute only if the key does not exist"));
+        flags.push(boolean_flag("if-absent", "Execute only if the key does not exist"));
     }
     if spec.takes == Takes::Value {
         let help = "Tag the entry for listing and invalidation; repeat for up to 16 tags";
@@ -149,7 +149,7 @@ fn flag(name: &'static str, value_name: &'static str, help: &'static str) -> Arg
     Arg::new(name).long(name).value_name(value_name).help(help)
 }
 
-fn switch(name: &'static str, help: &'static str) -> Arg {
+fn boolean_flag(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
 }
 
@@ -203,9 +203,9 @@ mod tests {
 
     #[test]
     fn every_shorthand_sends_a_command_of_the_table_and_hides_none() {
-        for (shorthand, name, sends) in SHORTHANDS {
+        for (shorthand, name, target_command) in SHORTHANDS {
             let (spec, found) = find(name).unwrap();
-            assert_eq!((spec.name, found), (sends, Some(shorthand)));
+            assert_eq!((spec.name, found), (target_command, Some(shorthand)));
             assert!(table::find(name).is_err(), "{name}");
         }
     }

@@ -22,16 +22,17 @@ pub(in crate::cli) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = seconds.or_else(|| humantime::parse_duration(text).ok()).filter(|ttl| !ttl.is_zero());
     let ttl =
         ttl.ok_or_else(|| "expected a duration above 0, such as 90s, 5m or 1h30m, or a number of seconds".to_owned())?;
-    let longest = Duration::from_secs(MAX_TTL_SECONDS);
-    if ttl >= longest + Duration::from_secs(3 * 24 * 3600) {
+    let max_ttl = Duration::from_secs(MAX_TTL_SECONDS);
+    // Three days of tolerance admit `10y`, which is 3652.5 days.
+    if ttl >= max_ttl + Duration::from_secs(3 * 24 * 3600) {
         return Err("expected at most 10 years (3650d)".to_owned());
     }
-    Ok(ttl.min(longest))
+    Ok(ttl.min(max_ttl))
 }
 
 /// Returns the value as JSON: unchanged if it is valid JSON, otherwise as a JSON string. `-` reads stdin.
-pub(super) fn parse_value(given: &str, stdin: impl Read, must_be_json: bool) -> Result<Box<RawValue>, CliError> {
-    let text = if given == "-" { read_stdin(stdin)? } else { given.to_owned() };
+pub(super) fn parse_value(argument: &str, stdin: impl Read, must_be_json: bool) -> Result<Box<RawValue>, CliError> {
+    let text = if argument == "-" { read_stdin(stdin)? } else { argument.to_owned() };
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     let error = match serde_json::from_str(text) {
         Ok(value) => return Ok(value),
@@ -51,20 +52,21 @@ pub(super) fn parse_value(given: &str, stdin: impl Read, must_be_json: bool) -> 
 
 /// Reads all of stdin and removes one trailing newline.
 fn read_stdin(stdin: impl Read) -> Result<String, CliError> {
-    let unreadable = |why: String| CliError::new(Code::Usage, format!("cannot read the value from stdin: {why}"));
+    let stdin_error =
+        |reason: String| CliError::new(Code::Usage, format!("cannot read the value from stdin: {reason}"));
     let mut bytes = Vec::new();
-    let read = stdin.take(STDIN_MAX_BYTES).read_to_end(&mut bytes).map_err(|error| unreadable(error.to_string()))?;
+    let read = stdin.take(STDIN_MAX_BYTES).read_to_end(&mut bytes).map_err(|error| stdin_error(error.to_string()))?;
     if u64::try_from(read).is_ok_and(|read| read == STDIN_MAX_BYTES) {
-        return Err(unreadable(format!("the input must be smaller than {STDIN_MAX_BYTES} bytes")));
+        return Err(stdin_error(format!("the input must be smaller than {STDIN_MAX_BYTES} bytes")));
     }
     let mut text = String::from_utf8(bytes).map_err(|error| {
         let encoding = crate::cache::json::wrong_encoding_hint(error.as_bytes());
-        unreadable(
+        stdin_error(
             encoding.map_or_else(|| "the input is not UTF-8; store binary values over HTTP".to_owned(), str::to_owned),
         )
     })?;
-    let line_end = if text.ends_with("\r\n") { 2 } else { usize::from(text.ends_with('\n')) };
-    text.truncate(text.len() - line_end);
+    let newline_len = if text.ends_with("\r\n") { 2 } else { usize::from(text.ends_with('\n')) };
+    text.truncate(text.len() - newline_len);
     Ok(text)
 }
 
@@ -73,13 +75,13 @@ fn read_stdin(stdin: impl Read) -> Result<String, CliError> {
 mod tests {
     use super::*;
 
-    fn value_of(given: &str, stdin: &str) -> String {
-        parse_value(given, stdin.as_bytes(), false).unwrap().get().to_owned()
+    fn value_of(argument: &str, stdin: &str) -> String {
+        parse_value(argument, stdin.as_bytes(), false).unwrap().get().to_owned()
     }
 
     #[test]
     fn a_value_is_json_where_it_is_json_and_else_text() {
-        for (given, json) in [
+        for (argument, json) in [
             ("42", "42"),
             ("12345678901234567890.10", "12345678901234567890.10"),
             ("{\"a\":1}", "{\"a\":1}"),
@@ -90,7 +92,7 @@ mod tests {
             ("{oops", "\"{oops\""),
             ("", "\"\""),
         ] {
-            assert_eq!(value_of(given, ""), json);
+            assert_eq!(value_of(argument, ""), json);
         }
         assert!(parse_value("[1,]", &b""[..], true).unwrap_err().message.contains("column 4"));
     }

@@ -41,6 +41,9 @@ Examples:
   watch nats-ring top --limit 40
   nats-ring top --json | jq '.keys[0]'";
 
+/// Maximum number of keys that `keys` fetches with one request.
+const KEYS_PAGE_SIZE: usize = 10_000;
+
 /// Which entries.
 #[derive(Args)]
 struct SelectionArgs {
@@ -123,7 +126,7 @@ pub(in crate::cli) async fn keys(ListKeysArgs { selection, limit, client }: List
     let mut output = client.output();
     let (mut remaining, mut cursor) = (limit.unwrap_or(usize::MAX), None);
     while remaining > 0 {
-        let page_size = remaining.min(10_000);
+        let page_size = remaining.min(KEYS_PAGE_SIZE);
         let body = json!({ "prefix": selection.prefix, "tag": selection.tag, "limit": page_size, "cursor": cursor });
         let page = client.request("keys", body.to_string()).await?;
         let keys = optional_field::<Vec<String>>(&page, "keys")?.unwrap_or_default();

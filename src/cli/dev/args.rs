@@ -9,7 +9,7 @@ use crate::types::{Consistency, Factor, OnLoss};
 /// `dev` is for watching a ring, not for benchmarking a large one.
 const NODES_MAX: i64 = 32;
 
-const AFTER_DEV: &str = "\
+const DEV_AFTER_HELP: &str = "\
 Keys in the live view:
   arrows or 1-9 select a node, a add, s stop, k kill -9, r restart, f freeze or thaw,
   t show commands to try, q quit
@@ -37,7 +37,7 @@ Exit codes:
   14  the command timed out
   2, 4, 5 and 13 have the same meaning as for other commands";
 
-const AFTER_DEMO: &str = "\
+const DEMO_AFTER_HELP: &str = "\
 The demo needs only a nats-server (in PATH, nats/.bin or ~/go/bin, or set NATS_SERVER). It runs
 its own ring on free ports, in a temporary directory that it removes afterwards.
 
@@ -50,7 +50,7 @@ Exit codes:
 
 /// `nats-ring dev`.
 #[derive(Args)]
-#[command(after_help = AFTER_DEV, args_conflicts_with_subcommands = true)]
+#[command(after_help = DEV_AFTER_HELP, args_conflicts_with_subcommands = true)]
 pub(in crate::cli) struct DevArgs {
     #[command(subcommand)]
     pub(super) command: Option<DevCommand>,
@@ -98,13 +98,14 @@ pub(super) struct RunArgs {
 impl RunArgs {
     /// Flags passed to every node.
     pub(super) fn flags(&self) -> Vec<String> {
-        let given = [
-            ("--replicas", self.replicas.map(|copies| copies.to_string())),
+        let ring_settings = [
+            ("--replicas", self.replicas.map(|count| count.to_string())),
             ("--consistency", self.consistency.map(|level| level.to_string())),
-            ("--on-loss", self.on_loss.map(|choice| choice.to_string())),
+            ("--on-loss", self.on_loss.map(|policy| policy.to_string())),
         ];
-        let ours = given.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
-        ours.chain(self.node_flags.iter().cloned()).collect()
+        let ring_flags =
+            ring_settings.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
+        ring_flags.chain(self.node_flags.iter().cloned()).collect()
     }
 }
 
@@ -167,7 +168,7 @@ pub(super) struct ControlArgs {
 
 /// `nats-ring demo`.
 #[derive(Args)]
-#[command(after_help = AFTER_DEMO)]
+#[command(after_help = DEMO_AFTER_HELP)]
 pub(in crate::cli) struct DemoArgs {
     /// Write logs to this directory [default: a temporary directory, removed on exit]
     #[arg(long, value_name = "DIR")]

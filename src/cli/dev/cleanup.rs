@@ -40,19 +40,19 @@ impl CleanupProcess {
         Ok(Self { process })
     }
 
-    pub(super) fn node(&mut self, pid: u32) {
+    pub(super) fn register_node(&mut self, pid: u32) {
         self.send(&format!("node {pid}"));
     }
 
-    pub(super) fn server(&mut self, pid: u32) {
+    pub(super) fn register_server(&mut self, pid: u32) {
         self.send(&format!("server {pid}"));
     }
 
-    pub(super) fn ended(&mut self, pid: u32) {
+    pub(super) fn unregister(&mut self, pid: u32) {
         self.send(&format!("ended {pid}"));
     }
 
-    pub(super) fn folder(&mut self, path: &Path) {
+    pub(super) fn register_folder(&mut self, path: &Path) {
         self.send(&format!("folder {}", path.display()));
     }
 
@@ -84,15 +84,15 @@ struct CleanupState {
 
 impl CleanupState {
     fn apply(&mut self, line: &str) {
-        let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
-        match (word, rest.parse::<i32>()) {
+        let (keyword, argument) = line.split_once(' ').unwrap_or((line, ""));
+        match (keyword, argument.parse::<i32>()) {
             ("node", Ok(pid)) => drop(self.nodes.insert(pid)),
             ("server", Ok(pid)) => drop(self.servers.insert(pid)),
             ("ended", Ok(pid)) => {
                 self.nodes.remove(&pid);
                 self.servers.remove(&pid);
             }
-            ("folder", _) => self.folder = Some(rest.into()),
+            ("folder", _) => self.folder = Some(argument.into()),
             ("done", _) => self.done = true,
             _ => {}
         }
@@ -117,14 +117,14 @@ pub(super) fn run() {
 
 /// Sends SIGTERM first, so that nodes leave a ring on a shared NATS cleanly, then SIGKILL after the timeout.
 fn terminate(pids: &BTreeSet<i32>) {
-    for (signal, limit) in [(Signal::TERM, TERM_TIMEOUT), (Signal::KILL, KILL_TIMEOUT)] {
+    for (signal, timeout) in [(Signal::TERM, TERM_TIMEOUT), (Signal::KILL, KILL_TIMEOUT)] {
         for pid in pids.iter().filter_map(|pid| Pid::from_raw(*pid)) {
             let _ = kill_process(pid, signal);
             // A stopped process does not handle SIGTERM until it is resumed.
             let _ = kill_process(pid, Signal::CONT);
         }
-        let begin = BootClock.now();
-        while pids.iter().any(|pid| is_alive(*pid)) && BootClock.now().since(begin) < limit {
+        let started = BootClock.now();
+        while pids.iter().any(|pid| is_alive(*pid)) && BootClock.now().since(started) < timeout {
             // Blocking is fine: the helper has no async runtime.
             #[allow(clippy::disallowed_methods)]
             std::thread::sleep(POLL_INTERVAL);

@@ -1,6 +1,6 @@
 //! Controls a running `dev` from a second terminal, through NATS requests to `<ring>.dev.<command>`.
 //!
-//! `Control` is the server side; it responds once a command has taken effect. `send_command` is the client side.
+//! `ControlServer` is the server side; it responds once a command has taken effect. `send_command` is the client side.
 
 use std::io::ErrorKind::BrokenPipe;
 use std::io::Write;
@@ -38,19 +38,19 @@ pub(super) struct ControlRequest {
 }
 
 /// Server side, owned by `dev`.
-pub(super) struct Control {
+pub(super) struct ControlServer {
     bus: NatsBus,
     requests: Subscription,
 }
 
-impl Control {
+impl ControlServer {
     /// Subscribes to this ring's commands. Fails if another `dev` already serves them.
     pub(super) async fn open(connection: Connection, ring: &str) -> Result<Self, CliError> {
         let bus = NatsBus::new(connection);
-        let fail = |error: &dyn std::fmt::Display| {
+        let subscribe_error = |error: &dyn std::fmt::Display| {
             CliError::new(Code::Nats, format!("cannot subscribe to dev commands: {error}"))
         };
-        let probe = bus.request(&topic(ring, "status"), Vec::new(), Bytes::new(), CONNECT_TIMEOUT).await;
+        let probe = bus.request(&command_subject(ring, "status"), Vec::new(), Bytes::new(), CONNECT_TIMEOUT).await;
         if probe.is_ok() {
             let message = format!(
                 "'nats-ring dev' is already running for ring '{ring}' on this NATS: use that one, or choose another \
@@ -58,16 +58,19 @@ impl Control {
             );
             return Err(CliError::new(Code::NameLive, message));
         }
-        let requests = bus.subscribe(&topic(ring, "*"), None, REQUESTS_MAX).await.map_err(|error| fail(&error))?;
-        bus.flush().await.map_err(|error| fail(&error))?;
+        let requests = bus
+            .subscribe(&command_subject(ring, "*"), None, REQUESTS_MAX)
+            .await
+            .map_err(|error| subscribe_error(&error))?;
+        bus.flush().await.map_err(|error| subscribe_error(&error))?;
         Ok(Self { bus, requests })
     }
 
     /// Returns the next request. Cancel-safe. Never completes once the connection is permanently closed.
     pub(super) async fn next(&mut self) -> ControlRequest {
         let Some(message) = self.requests.next().await else { return std::future::pending().await };
-        let word = message.subject.rsplit('.').next().unwrap_or_default();
-        ControlRequest { command: ControlCommand::parse(word, &message.payload), reply: message.reply }
+        let command_name = message.subject.rsplit('.').next().unwrap_or_default();
+        ControlRequest { command: ControlCommand::parse(command_name, &message.payload), reply: message.reply }
     }
 
     pub(super) async fn respond(&self, reply: Option<String>, response: &Value) {
@@ -78,8 +81,8 @@ impl Control {
     }
 }
 
-fn topic(ring: &str, word: &str) -> String {
-    format!("{}.{word}", protocol::subject(ring))
+fn command_subject(ring: &str, command_name: &str) -> String {
+    format!("{}.{command_name}", protocol::subject_prefix(ring))
 }
 
 /// Reads credentials for an existing NATS deployment from the same environment variables as the nodes.
@@ -90,8 +93,8 @@ struct FromEnvironment {
 }
 
 fn credentials() -> Result<Settings, CliError> {
-    let read = FromEnvironment::try_parse_from(["nats-ring"]);
-    let nats = read.map_err(|error| CliError::internal("invalid NATS settings in the environment", error))?.nats;
+    let parsed = FromEnvironment::try_parse_from(["nats-ring"]);
+    let nats = parsed.map_err(|error| CliError::internal("invalid NATS settings in the environment", error))?.nats;
     // Ignore the servers and context, so that a development ring cannot end up on a deployment configured for something
     // else.
     Ok(Settings { nats: None, context: None, ..nats.settings() })
@@ -113,30 +116,30 @@ pub(super) async fn send_command(
 ) -> Result<(), CliError> {
     let (ring, options) = target(&args.target)?;
     let servers = options.servers_without_users();
-    let absent = |why: &str| {
+    let unreachable_error = |reason: &str| {
         let message = format!(
-            "cannot reach 'nats-ring dev' for ring '{ring}' at {servers} ({why}): start it, or pass the --nats and \
+            "cannot reach 'nats-ring dev' for ring '{ring}' at {servers} ({reason}): start it, or pass the --nats and \
              --platform values that it printed"
         );
         CliError::new(Code::Nats, message)
     };
     let connection = Connection::open(&ConnectOptions { wait: CONNECT_TIMEOUT, ..options }).await;
     let connection = connection.map_err(|error| match error {
-        crate::connect::ConnectError::Unreachable { reason, .. } => absent(&reason),
+        crate::connect::ConnectError::Unreachable { reason, .. } => unreachable_error(&reason),
         other => other.into(),
     })?;
     let bus = NatsBus::new(connection);
     let response =
-        bus.request(&topic(&ring, command.name()), Vec::new(), command.body().into(), RESPONSE_TIMEOUT).await;
+        bus.request(&command_subject(&ring, command.name()), Vec::new(), command.body().into(), RESPONSE_TIMEOUT).await;
     let response = response.map_err(|error| match error {
-        RequestError::NoResponders(_) => absent("no responders"),
+        RequestError::NoResponders(_) => unreachable_error("no responders"),
         RequestError::Timeout(..) => CliError::new(
             Code::Unknown,
             format!(
                 "'dev' did not respond within {RESPONSE_TIMEOUT:?}; the command may have run: check with 'dev status'"
             ),
         ),
-        RequestError::NotSent(error) => absent(&error.to_string()),
+        RequestError::NotSent(error) => unreachable_error(&error.to_string()),
     })?;
     let response: Value = serde_json::from_slice(&response.payload)
         .map_err(|error| CliError::internal("cannot parse the response from 'dev'", error))?;

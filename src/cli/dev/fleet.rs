@@ -1,6 +1,9 @@
 //! Manages the node processes of `dev` and `demo`.
 //!
 //! Commands and [`NodeEvent`]s update the members' state, and return lines describing what happened.
+//!
+//! Commands address a node by its index in `Fleet::members`, which never changes: a node that exits stays in the list,
+//! so that it can be restarted. Start at `Fleet::add` and `Fleet::handle_event`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -59,6 +62,7 @@ impl FleetError {
 pub(super) struct Fleet {
     pub(super) members: Vec<DevNode>,
     zones: usize,
+    /// Lowest HTTP port to assign; 0 lets each node pick a free port.
     http_from: u16,
     launch: LaunchConfig,
     logs: PathBuf,
@@ -117,7 +121,7 @@ impl Fleet {
     pub(super) fn stop(&mut self, index: usize) -> Result<String, FleetError> {
         self.signal(index, &[Signal::TERM, Signal::CONT])?;
         let member = &mut self.members[index];
-        member.on_stop_requested(true);
+        member.on_drain_requested();
         Ok(format!("{} stopping (SIGTERM): handing off its partitions", member.name))
     }
 
@@ -125,7 +129,7 @@ impl Fleet {
     pub(super) fn kill(&mut self, index: usize) -> Result<String, FleetError> {
         self.signal(index, &[Signal::KILL])?;
         let member = &mut self.members[index];
-        member.on_stop_requested(false);
+        member.on_kill_requested();
         Ok(format!("{} killed (kill -9): other nodes take over when its lease expires", member.name))
     }
 
@@ -184,7 +188,7 @@ impl Fleet {
             DevNodeProcess::spawn(&self.launch, &member.zone, member.port, &member.log, self.http.clone(), sender);
         let process =
             process.map_err(|error| FleetError::NotStarted { node: member.name.clone(), reason: error.to_string() })?;
-        self.cleanup.node(process.pid);
+        self.cleanup.register_node(process.pid);
         Ok(member.on_started(process, BootClock.now()))
     }
 
@@ -195,13 +199,14 @@ impl Fleet {
 
     /// Applies an event and returns lines describing it. Events from a node's earlier processes are ignored.
     pub(super) fn handle_event(&mut self, event: NodeEvent) -> Vec<String> {
-        let Some(index) = self.members.iter().position(|m| m.name == event.node && m.incarnation == event.incarnation)
+        let Some(index) =
+            self.members.iter().position(|member| member.name == event.node && member.incarnation == event.incarnation)
         else {
             return Vec::new();
         };
         let member = &mut self.members[index];
         if let (NodeEventKind::Exited(_), Some(process)) = (&event.kind, &member.process) {
-            self.cleanup.ended(process.pid);
+            self.cleanup.unregister(process.pid);
         }
         let log = member.log.clone();
         let mut lines: Vec<String> =
@@ -218,15 +223,15 @@ impl Fleet {
         self.members.iter().any(|member| member.process.is_some())
     }
 
-    /// Drains all nodes, then kills any that remain after the timeout or once `hurry` completes. Passes event lines to
-    /// `report`.
+    /// Drains all nodes, then kills any that remain after the timeout or once `force_kill` completes. Passes event
+    /// lines to `report`.
     pub(super) async fn shut_down(&mut self, force_kill: impl Future<Output = ()>, mut report: impl FnMut(String)) {
         for index in 0..self.members.len() {
             self.members[index].restart_pending = false;
             let _ = self.stop(index);
         }
         tokio::select! {
-            _ = tokio::time::timeout(DRAIN_TIMEOUT, self.until_all_ended(&mut report)) => {}
+            _ = tokio::time::timeout(DRAIN_TIMEOUT, self.wait_until_all_exited(&mut report)) => {}
             () = force_kill => {}
         }
         for index in 0..self.members.len() {
@@ -234,10 +239,10 @@ impl Fleet {
                 report(format!("{} did not drain in time and was killed", self.members[index].name));
             }
         }
-        let _ = tokio::time::timeout(KILL_TIMEOUT, self.until_all_ended(&mut report)).await;
+        let _ = tokio::time::timeout(KILL_TIMEOUT, self.wait_until_all_exited(&mut report)).await;
     }
 
-    async fn until_all_ended(&mut self, report: &mut impl FnMut(String)) {
+    async fn wait_until_all_exited(&mut self, report: &mut impl FnMut(String)) {
         while self.any_running() {
             let Some(event) = self.next().await else { return };
             self.handle_event(event).into_iter().for_each(&mut *report);
@@ -245,17 +250,17 @@ impl Fleet {
     }
 
     fn next_name(&self) -> String {
-        let free = |name: &String| self.members.iter().all(|member| member.name != *name);
-        (1..).map(|number: usize| format!("node-{number}")).find(free).unwrap_or_default()
+        let is_unused = |name: &String| self.members.iter().all(|member| member.name != *name);
+        (1..).map(|number: usize| format!("node-{number}")).find(is_unused).unwrap_or_default()
     }
 
     /// The first zone with the fewest running nodes.
     fn next_zone(&self) -> String {
-        let mut count: BTreeMap<String, usize> = zone_names(self.zones).map(|zone| (zone, 0)).collect();
-        for member in self.members.iter().filter(|member| !matches!(member.state, DevNodeState::Ended(_))) {
-            *count.entry(member.zone.clone()).or_default() += 1;
+        let mut nodes_per_zone: BTreeMap<String, usize> = zone_names(self.zones).map(|zone| (zone, 0)).collect();
+        for member in self.members.iter().filter(|member| !matches!(member.state, DevNodeState::Exited(_))) {
+            *nodes_per_zone.entry(member.zone.clone()).or_default() += 1;
         }
-        count.into_iter().min_by_key(|(_, nodes)| *nodes).map(|(zone, _)| zone).unwrap_or_default()
+        nodes_per_zone.into_iter().min_by_key(|(_, nodes)| *nodes).map(|(zone, _)| zone).unwrap_or_default()
     }
 
     fn next_port(&self) -> u16 {

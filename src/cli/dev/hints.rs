@@ -16,30 +16,37 @@ pub(super) struct HintContext<'a> {
 
 const DEFAULT_PORT: &str = ":4222";
 const DEFAULT_RING: &str = "cache-platform";
-const ENTRY: &str = r#"{"key":"user:1","value":"Alice"}"#;
+const EXAMPLE_ENTRY: &str = r#"{"key":"user:1","value":"Alice"}"#;
 /// Commands are padded to this width so that their comments line up.
 const COMMAND_COLUMNS: usize = 38;
 
 /// Returns the suggested commands, or none if no node's address is known yet.
 pub(super) fn lines(context: &HintContext<'_>) -> Vec<String> {
-    let Some((first, _)) = context.nodes.first() else { return Vec::new() };
-    let port = |n: usize| context.nodes[n.min(context.nodes.len() - 1)].1.port();
+    let Some((first_node, _)) = context.nodes.first() else { return Vec::new() };
+    // The examples use different nodes, as far as there are enough.
+    let port = |index: usize| {
+        let (_, address) = context.nodes[index.min(context.nodes.len() - 1)];
+        address.port()
+    };
     let (ring, ring_flags) = (context.ring, flags(context));
-    let server = if is_default(context.nats) { String::new() } else { format!(" -s {}", context.nats) };
+    let server = if is_default_url(context.nats) { String::new() } else { format!(" -s {}", context.nats) };
     let program = quoted(context.program);
-    let explained = |command: String, comment: &str| format!("{command:<COMMAND_COLUMNS$}  # {comment}");
+    let with_comment = |command: String, comment: &str| format!("{command:<COMMAND_COLUMNS$}  # {comment}");
     let mut lines = vec![
-        format!("curl localhost:{}/set -H 'content-type: application/json' -d '{ENTRY}'", port(0)),
-        explained(format!("curl 'localhost:{}/get?key=user:1'", port(1)), "read from any node"),
-        explained(format!("curl 'localhost:{}/owner?key=user:1'", port(2)), "find the key's owner"),
-        explained(format!("{program} status{ring_flags}"), "check the ring's health"),
+        format!("curl localhost:{}/set -H 'content-type: application/json' -d '{EXAMPLE_ENTRY}'", port(0)),
+        with_comment(format!("curl 'localhost:{}/get?key=user:1'", port(1)), "read from any node"),
+        with_comment(format!("curl 'localhost:{}/owner?key=user:1'", port(2)), "find the key's owner"),
+        with_comment(format!("{program} status{ring_flags}"), "check the ring's health"),
     ];
     if let Some(nats) = context.nats_cli {
         lines.push(format!("{nats}{server} req {ring}.get '{{\"key\":\"user:1\"}}'"));
         lines.push(format!("{nats}{server} micro ls"));
     }
-    lines.push(explained(format!("{program} dev kill {first}{ring_flags}"), "crash a node and watch the failover"));
-    lines.push(explained(format!("{program} dev add{ring_flags}"), "add a node; see 'dev --help' for more"));
+    lines.push(with_comment(
+        format!("{program} dev kill {first_node}{ring_flags}"),
+        "crash a node and watch the failover",
+    ));
+    lines.push(with_comment(format!("{program} dev add{ring_flags}"), "add a node; see 'dev --help' for more"));
     lines
 }
 
@@ -51,12 +58,12 @@ fn quoted(path: &str) -> String {
 
 /// Flags that a second terminal needs to reach this ring.
 fn flags(context: &HintContext<'_>) -> String {
-    let nats = if is_default(context.nats) { String::new() } else { format!(" --nats {}", context.nats) };
+    let nats = if is_default_url(context.nats) { String::new() } else { format!(" --nats {}", context.nats) };
     let ring = if context.ring == DEFAULT_RING { String::new() } else { format!(" --platform {}", context.ring) };
     nats + &ring
 }
 
-fn is_default(nats: &str) -> bool {
+fn is_default_url(nats: &str) -> bool {
     let local = ["127.0.0.1", "localhost"].map(|host| format!("nats://{host}{DEFAULT_PORT}"));
     local.iter().any(|url| url == nats)
 }

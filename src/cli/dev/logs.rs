@@ -7,20 +7,20 @@ use std::path::Path;
 
 /// Enough for the startup messages or the last line.
 const READ_MAX_BYTES: u64 = 256 * 1024;
-const LAST_BYTES: u64 = 4096;
+const TAIL_BYTES: u64 = 4096;
 
 /// Current size of the file in bytes, or 0 if it is missing.
-pub(super) fn length(file: &Path) -> u64 {
-    std::fs::metadata(file).map_or(0, |about| about.len())
+pub(super) fn size_bytes(file: &Path) -> u64 {
+    std::fs::metadata(file).map_or(0, |metadata| metadata.len())
 }
 
-/// Reads up to `READ_MAX_BYTES` from offset `from`. Returns an empty string on error.
-pub(super) fn since(file: &Path, from: u64) -> String {
+/// Reads up to `READ_MAX_BYTES` starting at `offset`. Returns an empty string on error.
+pub(super) fn read_from(file: &Path, offset: u64) -> String {
     let read = || {
-        let mut open = File::open(file)?;
-        open.seek(SeekFrom::Start(from))?;
+        let mut reader = File::open(file)?;
+        reader.seek(SeekFrom::Start(offset))?;
         let mut bytes = Vec::new();
-        open.take(READ_MAX_BYTES).read_to_end(&mut bytes)?;
+        reader.take(READ_MAX_BYTES).read_to_end(&mut bytes)?;
         Ok::<_, std::io::Error>(String::from_utf8_lossy(&bytes).into_owned())
     };
     read().unwrap_or_default()
@@ -28,7 +28,7 @@ pub(super) fn since(file: &Path, from: u64) -> String {
 
 /// The last non-blank line, or a note that the log is empty.
 pub(super) fn last_line(file: &Path) -> String {
-    let tail = since(file, length(file).saturating_sub(LAST_BYTES));
+    let tail = read_from(file, size_bytes(file).saturating_sub(TAIL_BYTES));
     let last = tail.lines().rev().map(str::trim).find(|line| !line.is_empty());
     last.map_or_else(
         || format!("its log {} is empty", file.display()),
@@ -39,8 +39,8 @@ pub(super) fn last_line(file: &Path) -> String {
 /// The address in a node's line `… http listening address=127.0.0.1:40123 …`.
 pub(super) fn listening_address(log: &str) -> Option<SocketAddr> {
     let (_, after) = log.split_once("http listening")?;
-    let of_address = |c: char| c.is_ascii_hexdigit() || matches!(c, '.' | ':' | '[' | ']');
-    after.lines().next()?.split(|c| !of_address(c)).find_map(|word| word.parse().ok())
+    let is_address_char = |c: char| c.is_ascii_hexdigit() || matches!(c, '.' | ':' | '[' | ']');
+    after.lines().next()?.split(|c| !is_address_char(c)).find_map(|word| word.parse().ok())
 }
 
 #[cfg(test)]
@@ -55,7 +55,7 @@ mod tests {
         assert!(last_line(&file).contains("is empty"));
         std::fs::write(&file, "first\nnats-ring: port taken\n\n").unwrap();
         assert_eq!(last_line(&file), "port taken");
-        assert_eq!(since(&file, 6), "nats-ring: port taken\n\n");
+        assert_eq!(read_from(&file, 6), "nats-ring: port taken\n\n");
     }
 
     #[test]

@@ -48,19 +48,19 @@ pub(super) fn dev(args: DevArgs) -> Result<(), CliError> {
         }
         Some(DevCommand::Add { name, control }) => send_command(&ControlCommand::Add(name), &control),
         Some(DevCommand::Stop(target)) => {
-            send_command(&ControlCommand::Do(NodeOperation::Stop, target.node), &target.control)
+            send_command(&ControlCommand::OnNode(NodeOperation::Stop, target.node), &target.control)
         }
         Some(DevCommand::Kill(target)) => {
-            send_command(&ControlCommand::Do(NodeOperation::Kill, target.node), &target.control)
+            send_command(&ControlCommand::OnNode(NodeOperation::Kill, target.node), &target.control)
         }
         Some(DevCommand::Restart(target)) => {
-            send_command(&ControlCommand::Do(NodeOperation::Restart, target.node), &target.control)
+            send_command(&ControlCommand::OnNode(NodeOperation::Restart, target.node), &target.control)
         }
         Some(DevCommand::Freeze(target)) => {
-            send_command(&ControlCommand::Do(NodeOperation::Freeze, target.node), &target.control)
+            send_command(&ControlCommand::OnNode(NodeOperation::Freeze, target.node), &target.control)
         }
         Some(DevCommand::Thaw(target)) => {
-            send_command(&ControlCommand::Do(NodeOperation::Thaw, target.node), &target.control)
+            send_command(&ControlCommand::OnNode(NodeOperation::Thaw, target.node), &target.control)
         }
         Some(DevCommand::Status(control)) => send_command(&ControlCommand::Status, &control),
     }

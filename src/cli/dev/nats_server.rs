@@ -1,4 +1,7 @@
 //! The private NATS server: finds a binary, checks its version, starts it on a free port and stops it.
+//!
+//! Start at `find`, then `PrivateServer`. The server listens only on loopback, and stores its data in the run's
+//! temporary directory.
 
 use std::env;
 use std::fmt::Write as _;
@@ -17,10 +20,10 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::connect::check_version;
 
 /// Environment variable with the path of the server binary.
-const VARIABLE: &str = "NATS_SERVER";
+const PATH_VARIABLE: &str = "NATS_SERVER";
 const PROGRAM: &str = "nats-server";
-/// Where `nats/install.sh` puts one.
-const INSTALLED: &str = "nats/.bin";
+/// Where `nats/install.sh` installs the server, relative to a checkout.
+const INSTALL_FOLDER: &str = "nats/.bin";
 const INSTALLER: &str = "nats/install.sh";
 /// Target of `go install`, relative to the home directory. It is often not in PATH.
 const GO_FOLDER: &str = "go/bin";
@@ -56,7 +59,7 @@ pub(super) async fn find() -> Result<ServerBinary, CliError> {
         }
     }
     // In a checkout, the install script is the simplest option.
-    let how = if Path::new(INSTALLER).is_file() {
+    let advice = if Path::new(INSTALLER).is_file() {
         format!("run {INSTALLER}")
     } else {
         "get it from https://nats.io/download, with 'brew install nats-server', or with 'go install \
@@ -64,19 +67,19 @@ pub(super) async fn find() -> Result<ServerBinary, CliError> {
             .to_owned()
     };
     let message = format!(
-        "no usable {PROGRAM} on PATH, in ~/{GO_FOLDER} or in {INSTALLED}{rejected}: {how}; or set {VARIABLE} to its \
-         path, or use an existing server with --nats"
+        "no usable {PROGRAM} on PATH, in ~/{GO_FOLDER} or in {INSTALL_FOLDER}{rejected}: {advice}; or set \
+         {PATH_VARIABLE} to its path, or use an existing server with --nats"
     );
     Err(CliError::new(Code::Nats, message))
 }
 
 fn candidates() -> Vec<PathBuf> {
-    if let Some(named) = env::var_os(VARIABLE).filter(|named| !named.is_empty()) {
-        return vec![named.into()];
+    if let Some(configured) = env::var_os(PATH_VARIABLE).filter(|configured| !configured.is_empty()) {
+        return vec![configured.into()];
     }
     let path = env::var_os("PATH").unwrap_or_default();
-    let of_go = env::home_dir().map(|home| home.join(GO_FOLDER));
-    let folders = env::split_paths(&path).chain([PathBuf::from(INSTALLED)]).chain(of_go);
+    let go_folder = env::home_dir().map(|home| home.join(GO_FOLDER));
+    let folders = env::split_paths(&path).chain([PathBuf::from(INSTALL_FOLDER)]).chain(go_folder);
     folders.map(|folder| folder.join(PROGRAM)).filter(|program| program.is_file()).collect()
 }
 
@@ -118,6 +121,7 @@ pub(super) fn is_free(port: u16) -> bool {
 /// A frozen node keeps its subscriptions until the server disconnects it. These ping settings make that 6 s, as in the
 /// files in `nats/`. The store is temporary, so it needs no disk sync.
 fn configuration(port: u16, store: &Path) -> String {
+    // nats-server picks a free port for -1; 0 would mean its default.
     let port = if port == 0 { "-1".to_owned() } else { port.to_string() };
     format!(
         "server_name: \"nats-ring-dev\"\nlisten: \"127.0.0.1:{port}\"\nping_interval: \"2s\"\nping_max: 2\n\
@@ -127,15 +131,20 @@ fn configuration(port: u16, store: &Path) -> String {
 
 impl PrivateServer {
     /// Spawns the server without waiting for it, so that its PID can be registered with the `CleanupProcess` first.
-    pub(super) fn spawn(found: &ServerBinary, port: u16, folder: &Path, log: PathBuf) -> Result<Self, CliError> {
-        let fail = |error: std::io::Error| CliError::internal("cannot start nats-server", error);
+    pub(super) fn spawn(binary: &ServerBinary, port: u16, folder: &Path, log: PathBuf) -> Result<Self, CliError> {
+        let start_error = |error: std::io::Error| CliError::internal("cannot start nats-server", error);
         let file = folder.join("nats.conf");
-        fs::write(&file, configuration(port, &folder.join("jetstream"))).map_err(fail)?;
-        let output = File::create(&log).map_err(fail)?;
-        let mut command = Command::new(&found.program);
-        command.arg("-c").arg(&file).stdin(Stdio::null()).stdout(output.try_clone().map_err(fail)?).stderr(output);
+        fs::write(&file, configuration(port, &folder.join("jetstream"))).map_err(start_error)?;
+        let output = File::create(&log).map_err(start_error)?;
+        let mut command = Command::new(&binary.program);
+        command
+            .arg("-c")
+            .arg(&file)
+            .stdin(Stdio::null())
+            .stdout(output.try_clone().map_err(start_error)?)
+            .stderr(output);
         // In its own process group, the server does not receive Ctrl-C, and keeps running while the nodes drain.
-        let child = command.process_group(0).kill_on_drop(true).spawn().map_err(fail)?;
+        let child = command.process_group(0).kill_on_drop(true).spawn().map_err(start_error)?;
         let pid = child.id().unwrap_or_default();
         Ok(Self { child, pid, url: String::new(), log })
     }
@@ -145,7 +154,7 @@ impl PrivateServer {
         let log = self.log.clone();
         let ready = async {
             loop {
-                let text = logs::since(&log, 0);
+                let text = logs::read_from(&log, 0);
                 if let (Some(port), true) = (listening_port(&text), text.contains("Server is ready")) {
                     return port;
                 }
@@ -153,7 +162,7 @@ impl PrivateServer {
             }
         };
         tokio::select! {
-            ended = self.child.wait() => Err(CliError::new(Code::Nats, self.describe_exit(&ended))),
+            exit = self.child.wait() => Err(CliError::new(Code::Nats, self.describe_exit(&exit))),
             port = timeout(READY_TIMEOUT, ready) => match port {
                 Ok(port) => {
                     self.url = format!("nats://127.0.0.1:{port}");
@@ -169,14 +178,14 @@ impl PrivateServer {
     }
 
     /// Waits for the server to exit unexpectedly, and describes the exit.
-    pub(super) async fn ended(&mut self) -> String {
-        let ended = self.child.wait().await;
-        self.describe_exit(&ended)
+    pub(super) async fn wait_for_exit(&mut self) -> String {
+        let exit = self.child.wait().await;
+        self.describe_exit(&exit)
     }
 
-    fn describe_exit(&self, ended: &std::io::Result<ExitStatus>) -> String {
-        let how = ended.as_ref().map_or_else(ToString::to_string, ToString::to_string);
-        format!("nats-server exited ({how}): {}", logs::last_line(&self.log))
+    fn describe_exit(&self, exit: &std::io::Result<ExitStatus>) -> String {
+        let status = exit.as_ref().map_or_else(ToString::to_string, ToString::to_string);
+        format!("nats-server exited ({status}): {}", logs::last_line(&self.log))
     }
 
     /// Sends SIGTERM, then SIGKILL after a timeout.

@@ -14,7 +14,7 @@ use crate::types::Time;
 
 /// Consecutive failed polls after which a node counts as unresponsive. One failure may only mean that the node was
 /// busy.
-const UNRESPONSIVE_AFTER: u32 = 2;
+const UNRESPONSIVE_AFTER_FAILURES: u32 = 2;
 
 /// A node's state, as displayed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub(super) enum DevNodeState {
     /// The node responded earlier but no longer does.
     Unresponsive,
     /// Holds the exit status and, if the exit was unexpected, the last log line.
-    Ended(String),
+    Exited(String),
 }
 
 impl DevNodeState {
@@ -42,14 +42,14 @@ impl DevNodeState {
             Self::Draining => "draining",
             Self::Frozen => "frozen",
             Self::Unresponsive => "silent",
-            Self::Ended(_) => "ended",
+            Self::Exited(_) => "ended",
         }
     }
 
     /// Detail to show next to the label.
     pub(super) fn detail(&self) -> Option<&str> {
         match self {
-            Self::NotReady(text) | Self::Ended(text) => Some(text),
+            Self::NotReady(text) | Self::Exited(text) => Some(text),
             _ => None,
         }
     }
@@ -62,21 +62,21 @@ pub(super) struct DevNode {
     /// Configured HTTP port; 0 means any free port.
     pub(super) port: u16,
     pub(super) log: PathBuf,
-    /// Incremented each time a process is started for this node.
+    /// Incremented each time a process is started for this node. Local to `dev`: not the ring's incarnation.
     pub(super) incarnation: u64,
     pub(super) process: Option<DevNodeProcess>,
     pub(super) state: DevNodeState,
     pub(super) address: Option<SocketAddr>,
     pub(super) polled: Option<PolledStatus>,
     /// Requests per second between the last two polls.
-    pub(super) rate: f64,
+    pub(super) requests_per_second: f64,
     /// Whether the last process exited unexpectedly.
     pub(super) failed: bool,
     /// Whether to restart the node as soon as it exits.
     pub(super) restart_pending: bool,
     started: Time,
     last_poll: Time,
-    failures: u32,
+    consecutive_poll_failures: u32,
     stop_requested: bool,
 }
 
@@ -92,12 +92,12 @@ impl DevNode {
             state: DevNodeState::Starting,
             address: None,
             polled: None,
-            rate: 0.0,
+            requests_per_second: 0.0,
             failed: false,
             restart_pending: false,
             started: Time::ZERO,
             last_poll: Time::ZERO,
-            failures: 0,
+            consecutive_poll_failures: 0,
             stop_requested: false,
         }
     }
@@ -107,25 +107,28 @@ impl DevNode {
         let line = format!("{} started in zone {} (pid {})", self.name, self.zone, process.pid);
         self.process = Some(process);
         (self.state, self.address, self.polled) = (DevNodeState::Starting, None, None);
-        (self.rate, self.failures) = (0.0, 0);
+        (self.requests_per_second, self.consecutive_poll_failures) = (0.0, 0);
         (self.restart_pending, self.stop_requested, self.failed) = (false, false, false);
         (self.started, self.last_poll) = (now, now);
         line
     }
 
-    /// Records that the node was sent SIGTERM (`graceful`) or SIGKILL.
-    pub(super) fn on_stop_requested(&mut self, graceful: bool) {
+    /// Records that the node was sent SIGTERM.
+    pub(super) fn on_drain_requested(&mut self) {
         self.stop_requested = true;
-        if graceful {
-            self.state = DevNodeState::Draining;
-        }
+        self.state = DevNodeState::Draining;
+    }
+
+    /// Records that the node was sent SIGKILL.
+    pub(super) fn on_kill_requested(&mut self) {
+        self.stop_requested = true;
     }
 
     /// Applies an event from the current process. Returns a line if there is a change to report.
     pub(super) fn handle_event(
         &mut self,
         kind: NodeEventKind,
-        last_line: impl FnOnce() -> String,
+        last_log_line: impl FnOnce() -> String,
         now: Time,
     ) -> Option<String> {
         match kind {
@@ -134,7 +137,7 @@ impl DevNode {
                 None
             }
             NodeEventKind::Polled(polled) => self.on_poll(*polled, now),
-            NodeEventKind::Exited(status) => Some(self.on_exit(status, last_line)),
+            NodeEventKind::Exited(status) => Some(self.on_exit(status, last_log_line)),
         }
     }
 
@@ -149,23 +152,23 @@ impl DevNode {
 
     fn on_poll(&mut self, polled: Result<PolledStatus, String>, now: Time) -> Option<String> {
         let Ok(polled) = polled else {
-            self.failures += 1;
+            self.consecutive_poll_failures += 1;
             let has_responded = self.polled.is_some();
-            if has_responded && self.failures >= UNRESPONSIVE_AFTER {
-                self.rate = 0.0;
+            if has_responded && self.consecutive_poll_failures >= UNRESPONSIVE_AFTER_FAILURES {
+                self.requests_per_second = 0.0;
             }
             let became_unresponsive = has_responded
-                && self.failures == UNRESPONSIVE_AFTER
+                && self.consecutive_poll_failures == UNRESPONSIVE_AFTER_FAILURES
                 && matches!(self.state, DevNodeState::Ready | DevNodeState::NotReady(_));
             return became_unresponsive.then(|| {
                 self.state = DevNodeState::Unresponsive;
                 format!("{} is not responding", self.name)
             });
         };
-        self.failures = 0;
-        if let Some(before) = &self.polled {
+        self.consecutive_poll_failures = 0;
+        if let Some(previous) = &self.polled {
             let seconds = now.since(self.last_poll).as_secs_f64().max(0.001);
-            self.rate = polled.requests.saturating_sub(before.requests) as f64 / seconds;
+            self.requests_per_second = polled.requests.saturating_sub(previous.requests) as f64 / seconds;
         }
         self.last_poll = now;
         let next = self.next_state(&polled);
@@ -205,9 +208,10 @@ impl DevNode {
         line
     }
 
-    fn on_exit(&mut self, status: Option<ExitStatus>, last_line: impl FnOnce() -> String) -> String {
+    fn on_exit(&mut self, status: Option<ExitStatus>, last_log_line: impl FnOnce() -> String) -> String {
         let cause = match status.map(|status| (status.code(), status.signal())) {
             Some((Some(code), _)) => format!("exit code {code}"),
+            // SIGKILL.
             Some((None, Some(9))) => "killed".to_owned(),
             Some((None, Some(signal))) => format!("signal {signal}"),
             _ => "exit status unknown".to_owned(),
@@ -216,10 +220,10 @@ impl DevNode {
         // by `dev`.
         let expected = cause == "exit code 0" || (self.stop_requested && cause == "killed");
         self.failed = !expected;
-        let cause = if expected { cause } else { format!("{cause}: {}", last_line()) };
+        let cause = if expected { cause } else { format!("{cause}: {}", last_log_line()) };
         let line = format!("{} ended ({cause})", self.name);
-        (self.process, self.address, self.polled, self.rate) = (None, None, None, 0.0);
-        self.state = DevNodeState::Ended(cause);
+        (self.process, self.address, self.polled, self.requests_per_second) = (None, None, None, 0.0);
+        self.state = DevNodeState::Exited(cause);
         line
     }
 }
@@ -233,7 +237,7 @@ mod tests {
         Time::from_nanos(milliseconds * 1_000_000)
     }
 
-    fn seen(phase: &str, not_ready: Option<&str>, requests: u64) -> NodeEventKind {
+    fn successful_poll(phase: &str, not_ready: Option<&str>, requests: u64) -> NodeEventKind {
         let not_ready = not_ready.map(str::to_owned);
         NodeEventKind::Polled(Box::new(Ok(PolledStatus {
             not_ready,
@@ -243,7 +247,7 @@ mod tests {
         })))
     }
 
-    fn silent() -> NodeEventKind {
+    fn failed_poll() -> NodeEventKind {
         NodeEventKind::Polled(Box::new(Err("no answer within 1s".to_owned())))
     }
 
@@ -259,26 +263,26 @@ mod tests {
     fn a_node_is_starting_until_it_is_ready_and_its_requests_become_a_rate() {
         let mut node = member();
         assert_eq!(handle_event(&mut node, NodeEventKind::Listening(([127, 0, 0, 1], 8081).into()), 10), None);
-        assert_eq!(handle_event(&mut node, seen("joining", Some("joining"), 0), 100), None);
+        assert_eq!(handle_event(&mut node, successful_poll("joining", Some("joining"), 0), 100), None);
         assert_eq!(node.state, DevNodeState::Starting);
-        let line = handle_event(&mut node, seen("active", None, 10), 1500).unwrap();
+        let line = handle_event(&mut node, successful_poll("active", None, 10), 1500).unwrap();
         assert_eq!(line, "node-1 ready on http://127.0.0.1:8081 after 1.5 s");
-        assert_eq!(handle_event(&mut node, seen("active", None, 60), 2000), None);
-        assert!((node.rate - 100.0).abs() < 0.1, "{}", node.rate);
+        assert_eq!(handle_event(&mut node, successful_poll("active", None, 60), 2000), None);
+        assert!((node.requests_per_second - 100.0).abs() < 0.1, "{}", node.requests_per_second);
     }
 
     #[test]
     fn node_is_unresponsive_after_two_failed_polls() {
         let mut node = member();
-        handle_event(&mut node, seen("active", None, 0), 0);
-        assert_eq!(handle_event(&mut node, silent(), 300), None);
-        assert_eq!(handle_event(&mut node, silent(), 600).unwrap(), "node-1 is not responding");
-        assert_eq!(handle_event(&mut node, silent(), 900), None);
+        handle_event(&mut node, successful_poll("active", None, 0), 0);
+        assert_eq!(handle_event(&mut node, failed_poll(), 300), None);
+        assert_eq!(handle_event(&mut node, failed_poll(), 600).unwrap(), "node-1 is not responding");
+        assert_eq!(handle_event(&mut node, failed_poll(), 900), None);
         assert_eq!(
-            handle_event(&mut node, seen("suspended", Some("suspended"), 0), 1200).unwrap(),
+            handle_event(&mut node, successful_poll("suspended", Some("suspended"), 0), 1200).unwrap(),
             "node-1 not ready: suspended"
         );
-        assert_eq!(handle_event(&mut node, seen("active", None, 0), 1500).unwrap(), "node-1 ready again");
+        assert_eq!(handle_event(&mut node, successful_poll("active", None, 0), 1500).unwrap(), "node-1 ready again");
     }
 
     #[test]
@@ -287,7 +291,7 @@ mod tests {
         let line = handle_event(&mut node, NodeEventKind::Exited(Some(ExitStatus::from_raw(5 << 8))), 0).unwrap();
         assert_eq!(line, "node-1 ended (exit code 5: HTTP address 127.0.0.1:8081 is taken)");
         let mut node = member();
-        node.on_stop_requested(true);
+        node.on_drain_requested();
         assert_eq!(node.state, DevNodeState::Draining);
         let line = handle_event(&mut node, NodeEventKind::Exited(Some(ExitStatus::from_raw(0))), 0).unwrap();
         assert_eq!(line, "node-1 ended (exit code 0)");
@@ -295,14 +299,14 @@ mod tests {
         let line = handle_event(&mut node, NodeEventKind::Exited(Some(ExitStatus::from_raw(0))), 0).unwrap();
         assert_eq!((line.as_str(), node.failed), ("node-1 ended (exit code 0)", false), "drained from elsewhere");
         let mut node = member();
-        node.on_stop_requested(false);
+        node.on_kill_requested();
         assert_eq!(
             handle_event(&mut node, NodeEventKind::Exited(Some(ExitStatus::from_raw(9))), 0).unwrap(),
             "node-1 ended (killed)"
         );
         let mut node = member();
-        node.on_stop_requested(true);
+        node.on_drain_requested();
         let line = handle_event(&mut node, NodeEventKind::Exited(Some(ExitStatus::from_raw(8 << 8))), 0).unwrap();
-        assert!(line.contains("exit code 8: HTTP address"), "a drain that did not finish says why: {line}");
+        assert!(line.contains("exit code 8: HTTP address"), "an incomplete drain reports its cause: {line}");
     }
 }

@@ -10,18 +10,18 @@ use crate::types::Time;
 pub(super) struct PendingCommand {
     pub(super) reply: Option<String>,
     pub(super) node: String,
-    /// The incarnation that the command applies to; for `Until::Ready`, the earliest that satisfies it.
+    /// The incarnation that the command applies to; for `CompleteWhen::Ready`, the earliest that satisfies it.
     pub(super) incarnation: u64,
-    pub(super) until: Until,
-    pub(super) since: Time,
+    pub(super) until: CompleteWhen,
+    pub(super) started: Time,
 }
 
 /// Condition that completes the command.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Until {
-    Now,
+pub(super) enum CompleteWhen {
+    Immediately,
     Ready,
-    Ended,
+    Exited,
 }
 
 impl PendingCommand {
@@ -29,29 +29,29 @@ impl PendingCommand {
     pub(super) fn outcome(&self, members: &[DevNode], now: Time) -> Option<Value> {
         let name = &self.node;
         let member = members.iter().find(|member| member.name == *name)?;
-        let waited = now.since(self.since);
-        let done = |text: String| Some(protocol::success(name, &text, waited.as_secs_f64()));
+        let elapsed = now.since(self.started);
+        let succeed = |text: String| Some(protocol::success(name, &text, elapsed.as_secs_f64()));
         let detail = member.state.detail().unwrap_or_default();
         match (self.until, &member.state) {
             // Just thawed: the actual state is unknown until the next poll.
-            (Until::Now, DevNodeState::Unresponsive) => done(format!("{name} thawed")),
-            (Until::Now, state) => done(format!("{name} is {}", state.label())),
-            (Until::Ready, DevNodeState::Ready) if member.incarnation >= self.incarnation => {
+            (CompleteWhen::Immediately, DevNodeState::Unresponsive) => succeed(format!("{name} thawed")),
+            (CompleteWhen::Immediately, state) => succeed(format!("{name} is {}", state.label())),
+            (CompleteWhen::Ready, DevNodeState::Ready) if member.incarnation >= self.incarnation => {
                 let address = member.address.map(|address| format!(" on http://{address}")).unwrap_or_default();
-                done(format!("{name} is ready{address}"))
+                succeed(format!("{name} is ready{address}"))
             }
-            (Until::Ready, DevNodeState::Ended(_))
+            (CompleteWhen::Ready, DevNodeState::Exited(_))
                 if member.incarnation >= self.incarnation && !member.restart_pending =>
             {
                 Some(protocol::error_response("internal", &format!("{name} ended: {detail}")))
             }
-            (Until::Ended, DevNodeState::Ended(_)) => done(format!("{name} ended ({detail})")),
-            (Until::Ended, _) if member.incarnation > self.incarnation => {
-                done(format!("{name} ended and was restarted"))
+            (CompleteWhen::Exited, DevNodeState::Exited(_)) => succeed(format!("{name} ended ({detail})")),
+            (CompleteWhen::Exited, _) if member.incarnation > self.incarnation => {
+                succeed(format!("{name} ended and was restarted"))
             }
-            _ if waited > COMMAND_TIMEOUT => {
+            _ if elapsed > COMMAND_TIMEOUT => {
                 let text = format!(
-                    "timed out: {name} is still {} after {waited:.0?}: see {}",
+                    "timed out: {name} is still {} after {elapsed:.0?}: see {}",
                     member.state.label(),
                     member.log.display()
                 );
@@ -67,8 +67,8 @@ impl PendingCommand {
 mod tests {
     use super::*;
 
-    fn pending(until: Until, incarnation: u64) -> PendingCommand {
-        PendingCommand { reply: None, node: "node-1".to_owned(), incarnation, until, since: Time::ZERO }
+    fn pending(until: CompleteWhen, incarnation: u64) -> PendingCommand {
+        PendingCommand { reply: None, node: "node-1".to_owned(), incarnation, until, started: Time::ZERO }
     }
 
     fn member(incarnation: u64, state: DevNodeState) -> [DevNode; 1] {
@@ -83,26 +83,26 @@ mod tests {
 
     #[test]
     fn restart_completes_only_with_the_next_process() {
-        let restart = pending(Until::Ready, 2);
+        let restart = pending(CompleteWhen::Ready, 2);
         assert_eq!(restart.outcome(&member(1, DevNodeState::Ready), Time::ZERO), None);
-        assert_eq!(restart.outcome(&member(1, DevNodeState::Ended("exit code 0".into())), Time::ZERO), None);
+        assert_eq!(restart.outcome(&member(1, DevNodeState::Exited("exit code 0".into())), Time::ZERO), None);
         let response = restart.outcome(&member(2, DevNodeState::Ready), Time::ZERO).unwrap();
         assert_eq!(message(&response), "node-1 is ready");
         let response =
-            restart.outcome(&member(2, DevNodeState::Ended("exit code 5: taken".into())), Time::ZERO).unwrap();
+            restart.outcome(&member(2, DevNodeState::Exited("exit code 5: taken".into())), Time::ZERO).unwrap();
         assert_eq!(protocol::error_of(&response), Some(("internal", "node-1 ended: exit code 5: taken")));
     }
 
     #[test]
     fn timeout_response_includes_the_current_state() {
-        let stop = pending(Until::Ended, 1);
+        let stop = pending(CompleteWhen::Exited, 1);
         let limit = Time::ZERO + COMMAND_TIMEOUT;
         assert_eq!(stop.outcome(&member(1, DevNodeState::Draining), limit), None);
         let late = Time::from_nanos(limit.as_nanos() + 1);
         let response = stop.outcome(&member(1, DevNodeState::Draining), late).unwrap();
         let (code, text) = protocol::error_of(&response).unwrap();
         assert!(code == "timeout" && text.contains("draining") && text.contains("node-1.log"), "{text}");
-        let ended = stop.outcome(&member(1, DevNodeState::Ended("exit code 0".into())), late).unwrap();
+        let ended = stop.outcome(&member(1, DevNodeState::Exited("exit code 0".into())), late).unwrap();
         assert_eq!(message(&ended), "node-1 ended (exit code 0)");
     }
 }

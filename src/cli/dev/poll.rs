@@ -68,11 +68,11 @@ struct PolledRing {
 
 /// Polls a node once.
 pub(super) async fn poll(http: &NodeHttpClient, node: SocketAddr) -> Result<PolledStatus, String> {
-    let PolledStats { node: about, ring } = parse(&http.get(node, "/stats").await?)?;
+    let PolledStats { node: node_stats, ring } = parse(&http.get(node, "/stats").await?)?;
     let PolledRing { partitions } = parse(&http.get(node, "/ring").await?)?;
     let metrics = http.get(node, "/metrics").await?;
     let requests = str::from_utf8(&metrics.body).map_or(0, count_requests);
-    let PolledNodeStats { phase, not_ready, suspended } = about;
+    let PolledNodeStats { phase, not_ready, suspended } = node_stats;
     Ok(PolledStatus { not_ready, phase, partitions, moves: ring.moves, suspended, requests })
 }
 

@@ -56,7 +56,7 @@ pub(super) struct LaunchConfig {
 pub(super) struct DevNodeProcess {
     pub(super) pid: u32,
     signals: mpsc::Sender<Signal>,
-    _owner: AbortOnDropHandle<()>,
+    _reaper: AbortOnDropHandle<()>,
     _poller: AbortOnDropHandle<()>,
 }
 
@@ -85,18 +85,18 @@ impl DevNodeProcess {
         http: NodeHttpClient,
         sender: NodeEventSender,
     ) -> std::io::Result<Self> {
-        let from = logs::length(log);
+        let log_offset = logs::size_bytes(log);
         let mut child = command(launch, &sender.node, zone, port, log)?.spawn()?;
         let pid = child.id().unwrap_or_default();
         let (signals, mut signal_receiver) = mpsc::channel(SIGNALS_MAX);
         let exit_sender = sender.clone();
-        let owner = tokio::spawn(async move {
+        let reaper = tokio::spawn(async move {
             let status = wait_for_exit(&mut child, pid, &mut signal_receiver).await;
             exit_sender.send(NodeEventKind::Exited(status)).await;
         });
-        let known = (port != 0).then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-        let poller = tokio::spawn(poll_node(http, known, log.to_owned(), from, sender));
-        Ok(Self { pid, signals, _owner: AbortOnDropHandle::new(owner), _poller: AbortOnDropHandle::new(poller) })
+        let known_address = (port != 0).then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        let poller = tokio::spawn(poll_node(http, known_address, log.to_owned(), log_offset, sender));
+        Ok(Self { pid, signals, _reaper: AbortOnDropHandle::new(reaper), _poller: AbortOnDropHandle::new(poller) })
     }
 
     /// Sends a signal, unless the process has exited.
@@ -145,9 +145,15 @@ async fn wait_for_exit(
 }
 
 /// Determines the node's HTTP address, then polls it until aborted.
-async fn poll_node(http: NodeHttpClient, known: Option<SocketAddr>, log: PathBuf, from: u64, sender: NodeEventSender) {
+async fn poll_node(
+    http: NodeHttpClient,
+    known_address: Option<SocketAddr>,
+    log: PathBuf,
+    log_offset: u64,
+    sender: NodeEventSender,
+) {
     let address = loop {
-        if let Some(address) = known.or_else(|| logs::listening_address(&logs::since(&log, from))) {
+        if let Some(address) = known_address.or_else(|| logs::listening_address(&logs::read_from(&log, log_offset))) {
             break address;
         }
         sleep(ADDRESS_POLL_INTERVAL).await;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ControlCommand {
     Add(Option<String>),
-    Do(NodeOperation, String),
+    OnNode(NodeOperation, String),
     Status,
 }
 
@@ -21,7 +21,7 @@ pub(super) enum NodeOperation {
     Thaw,
 }
 
-const VERBS: [(NodeOperation, &str); 5] = [
+const OPERATION_NAMES: [(NodeOperation, &str); 5] = [
     (NodeOperation::Stop, "stop"),
     (NodeOperation::Kill, "kill"),
     (NodeOperation::Restart, "restart"),
@@ -42,7 +42,9 @@ impl ControlCommand {
         match self {
             Self::Add(_) => "add",
             Self::Status => "status",
-            Self::Do(verb, _) => VERBS.iter().find(|(known, _)| known == verb).map_or("", |(_, word)| word),
+            Self::OnNode(operation, _) => {
+                OPERATION_NAMES.iter().find(|(candidate, _)| candidate == operation).map_or("", |(_, name)| name)
+            }
         }
     }
 
@@ -50,35 +52,35 @@ impl ControlCommand {
     pub(super) fn body(&self) -> String {
         let node = match self {
             Self::Add(node) => node.clone(),
-            Self::Do(_, node) => Some(node.clone()),
+            Self::OnNode(_, node) => Some(node.clone()),
             Self::Status => None,
         };
         serde_json::to_string(&ControlPayload { node }).unwrap_or_default()
     }
 
     /// Parses a command from the last subject token and the payload. The error is a message for the user.
-    pub(super) fn parse(word: &str, payload: &[u8]) -> Result<Self, String> {
+    pub(super) fn parse(name: &str, payload: &[u8]) -> Result<Self, String> {
         let blank = payload.iter().all(u8::is_ascii_whitespace);
         let body =
             if blank { Ok(ControlPayload::default()) } else { serde_json::from_slice::<ControlPayload>(payload) };
         let node =
             body.map_err(|error| format!("the payload must be JSON such as {{\"node\":\"node-2\"}}: {error}"))?.node;
-        match word {
+        match name {
             "add" => return Ok(Self::Add(node)),
             "status" => return Ok(Self::Status),
             _ => {}
         }
-        let Some((verb, _)) = VERBS.iter().find(|(_, known)| *known == word) else {
-            let verbs: Vec<&str> = VERBS.iter().map(|(_, word)| *word).collect();
-            return Err(format!("unknown command '{word}': expected add, {} or status", verbs.join(", ")));
+        let Some((operation, _)) = OPERATION_NAMES.iter().find(|(_, candidate)| *candidate == name) else {
+            let operations: Vec<&str> = OPERATION_NAMES.iter().map(|(_, name)| *name).collect();
+            return Err(format!("unknown command '{name}': expected add, {} or status", operations.join(", ")));
         };
-        let node = node.ok_or_else(|| format!("'{word}' needs a node name, such as {{\"node\":\"node-2\"}}"))?;
-        Ok(Self::Do(*verb, node))
+        let node = node.ok_or_else(|| format!("'{name}' needs a node name, such as {{\"node\":\"node-2\"}}"))?;
+        Ok(Self::OnNode(*operation, node))
     }
 }
 
 /// Subject prefix for commands, which are sent to `<ring>.dev.<command>`.
-pub(super) fn subject(ring: &str) -> String {
+pub(super) fn subject_prefix(ring: &str) -> String {
     format!("{ring}.dev")
 }
 
@@ -105,9 +107,9 @@ mod tests {
 
     #[test]
     fn commands_round_trip() {
-        let verbs = VERBS.map(|(verb, _)| ControlCommand::Do(verb, "node-2".to_owned()));
+        let operations = OPERATION_NAMES.map(|(operation, _)| ControlCommand::OnNode(operation, "node-2".to_owned()));
         let others = [ControlCommand::Add(None), ControlCommand::Add(Some("spare".to_owned())), ControlCommand::Status];
-        for command in verbs.into_iter().chain(others) {
+        for command in operations.into_iter().chain(others) {
             assert_eq!(ControlCommand::parse(command.name(), command.body().as_bytes()), Ok(command));
         }
         assert_eq!(ControlCommand::parse("status", b" "), Ok(ControlCommand::Status));

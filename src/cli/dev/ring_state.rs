@@ -15,7 +15,8 @@ use crate::types::{NodeName, PartitionId, Time};
 /// Maximum number of events retained for display.
 const EVENTS_MAX: usize = 200;
 
-/// Latest status of each running node, or `None` if it has not responded yet. Exited and frozen nodes are excluded.
+/// Latest status of each running node, or `None` if it has not responded yet. The caller leaves out nodes that cannot
+/// serve: a partition whose owner is absent counts as not served.
 pub(super) type PolledStatuses<'a> = BTreeMap<&'a str, Option<&'a PolledStatus>>;
 
 /// Merged state of one partition.
@@ -31,7 +32,7 @@ pub(super) struct PartitionCell {
 /// An event, with its time since the start of the run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TimedEvent {
-    pub(super) after: Duration,
+    pub(super) elapsed: Duration,
     pub(super) text: String,
 }
 
@@ -46,16 +47,17 @@ pub(super) struct MergedRingState {
     pub(super) events: VecDeque<TimedEvent>,
     /// Start of the current period in which some partition is not served. Startup does not count.
     outage_since: Option<Time>,
+    /// Whether all partitions have ever been served at the same time.
     was_complete: bool,
 }
 
 impl MergedRingState {
     /// Records an event for display.
-    pub(super) fn record_event(&mut self, after: Duration, text: String) {
+    pub(super) fn record_event(&mut self, elapsed: Duration, text: String) {
         if self.events.len() == EVENTS_MAX {
             self.events.pop_front();
         }
-        self.events.push_back(TimedEvent { after, text });
+        self.events.push_back(TimedEvent { elapsed, text });
     }
 
     /// Number of partitions that `node` owns.
@@ -117,7 +119,7 @@ impl MergedRingState {
 /// state.
 fn merge(statuses: &PolledStatuses<'_>) -> Vec<PartitionCell> {
     let count = available_statuses(statuses).map(|(_, polled)| polled.partitions.len()).max().unwrap_or(0);
-    let best = |index: usize| {
+    let newest_view = |index: usize| {
         let views =
             available_statuses(statuses).filter_map(|(node, polled)| Some((node, polled.partitions.get(index)?)));
         views.max_by_key(|(node, polled_partition)| {
@@ -126,7 +128,8 @@ fn merge(statuses: &PolledStatuses<'_>) -> Vec<PartitionCell> {
     };
     (0..count)
         .map(|index| {
-            best(index).map_or_else(PartitionCell::default, |(_, polled_partition)| cell(polled_partition, statuses))
+            newest_view(index)
+                .map_or_else(PartitionCell::default, |(_, polled_partition)| cell(polled_partition, statuses))
         })
         .collect()
 }
@@ -139,41 +142,41 @@ fn cell(polled_partition: &PolledPartition, statuses: &PolledStatuses<'_>) -> Pa
     // An exited owner serves nothing, even if other nodes still list it. A suspended owner reports whether it is
     // serving.
     let owner = polled_partition.owner.as_deref().and_then(|owner| statuses.get(owner));
-    let serves = |polled: &PolledStatus| polled.phase != "suspended" || does_serve(polled.suspended);
-    let is_running = owner.is_some_and(|latest| latest.is_none_or(serves));
+    let serves = |polled: &PolledStatus| polled.phase != "suspended" || serves_while_suspended(polled.suspended);
+    let owner_can_serve = owner.is_some_and(|latest| latest.is_none_or(serves));
     let moving = polled_partition.state == "moving";
     PartitionCell {
         owner: polled_partition.owner.clone(),
         epoch: polled_partition.epoch,
         moving,
-        served: is_running && (moving || polled_partition.state == "serving"),
+        served: owner_can_serve && (moving || polled_partition.state == "serving"),
     }
 }
 
-fn does_serve(suspended: Option<Suspended>) -> bool {
+fn serves_while_suspended(suspended: Option<Suspended>) -> bool {
     suspended.is_some_and(|suspended| suspended.serves_with_copies)
 }
 
 /// Replica syncs in progress, as reported by the owners.
 fn syncs_in_progress(statuses: &PolledStatuses<'_>) -> CatchUpProgress {
-    let of = |node: &str, polled: &PolledStatus| {
+    let syncs_of_node = |node: &str, polled: &PolledStatus| {
         let from = NodeName::new(node).ok();
         let numbered = polled.partitions.iter().zip(0_u16..);
         let syncs = numbered.flat_map(|(polled_partition, number)| {
             let (from, partition) = (from.clone(), PartitionId::new(number));
-            let copy = move |learner: &LearnerStatus| {
+            let to_sync = move |learner: &LearnerStatus| {
                 Some(PartitionLearner { partition, from: from.clone()?, learner: learner.clone() })
             };
-            polled_partition.learners.iter().filter_map(copy)
+            polled_partition.learners.iter().filter_map(to_sync)
         });
         CatchUpProgress::of(syncs, LISTED_MAX)
     };
-    CatchUpProgress::merge(available_statuses(statuses).map(|(node, polled)| of(node, polled)), LISTED_MAX)
+    CatchUpProgress::merge(available_statuses(statuses).map(|(node, polled)| syncs_of_node(node, polled)), LISTED_MAX)
 }
 
 /// Waiting partitions, from the node that reports the most.
 fn waiting(statuses: &PolledStatuses<'_>) -> NodeReports {
-    let of = |polled: &PolledStatus| {
+    let waiting_partitions = |polled: &PolledStatus| {
         let numbered = polled.partitions.iter().zip(0_u16..);
         numbered
             .filter_map(|(polled_partition, number)| {
@@ -181,21 +184,25 @@ fn waiting(statuses: &PolledStatuses<'_>) -> NodeReports {
             })
             .collect::<Vec<_>>()
     };
-    let waiting = available_statuses(statuses).map(|(_, polled)| of(polled)).max_by_key(Vec::len).unwrap_or_default();
+    let waiting = available_statuses(statuses)
+        .map(|(_, polled)| waiting_partitions(polled))
+        .max_by_key(Vec::len)
+        .unwrap_or_default();
     NodeReports { waiting_partitions: waiting.len(), waiting, ..NodeReports::default() }
 }
 
 /// Moves in progress, formatted as `17: node-1 → node-3`.
 fn moves_in_progress(statuses: &PolledStatuses<'_>) -> Vec<String> {
-    let moves = available_statuses(statuses).flat_map(|(node, polled)| polled.moves.iter().map(move |one| (node, one)));
-    moves.map(|(node, one)| format!("{}: {node} → {}", one.partition, one.to)).collect()
+    let moves =
+        available_statuses(statuses).flat_map(|(node, polled)| polled.moves.iter().map(move |handoff| (node, handoff)));
+    moves.map(|(node, handoff)| format!("{}: {node} → {}", handoff.partition, handoff.to)).collect()
 }
 
 /// Summarises ownership changes, one line per pair of old and new owner.
-fn changes(before: &[PartitionCell], now: &[PartitionCell]) -> Vec<String> {
+fn changes(before: &[PartitionCell], after: &[PartitionCell]) -> Vec<String> {
     let unowned = PartitionCell::default();
     let mut moved: BTreeMap<(Option<&str>, &str), usize> = BTreeMap::new();
-    for (index, cell) in now.iter().enumerate() {
+    for (index, cell) in after.iter().enumerate() {
         let old = before.get(index).unwrap_or(&unowned);
         if let Some(owner) = cell.owner.as_deref().filter(|owner| old.owner.as_deref() != Some(*owner)) {
             *moved.entry((old.owner.as_deref(), owner)).or_default() += 1;
@@ -248,10 +255,10 @@ mod tests {
     #[test]
     fn crash_is_an_outage_until_failover_completes() {
         let mut ring_state = MergedRingState::default();
-        let whole = || polled(&["a:1:serving", "b:1:serving", "b:1:serving"]);
-        let lines = update(&mut ring_state, &[("a", whole()), ("b", whole())], at(1));
+        let all_serving = || polled(&["a:1:serving", "b:1:serving", "b:1:serving"]);
+        let lines = update(&mut ring_state, &[("a", all_serving()), ("b", all_serving())], at(1));
         assert_eq!(lines, ["a owns 1 partition", "b owns 2 partitions", "all 3 partitions are served"]);
-        let lines = update(&mut ring_state, &[("a", whole())], at(2));
+        let lines = update(&mut ring_state, &[("a", all_serving())], at(2));
         assert_eq!(lines, ["2 of 3 partitions have no serving owner"]);
         assert_eq!((ring_state.served(), ring_state.owned_count("b")), (1, 2));
         let lines = update(&mut ring_state, &[("a", polled(&["a:1:serving", "a:2:serving", "a:2:serving"]))], at(5));
@@ -274,9 +281,9 @@ mod tests {
         a.phase = "suspended".to_owned();
         let mut ring_state = MergedRingState::default();
         update(&mut ring_state, &[("a", a.clone()), ("b", polled(&["b:1:serving", "a:1:serving"]))], at(0));
-        let copies = &ring_state.syncs;
-        let listed: Vec<_> = copies.listed.iter().map(|copy| (copy.partition.get(), copy.from.as_str())).collect();
-        assert_eq!((copies.learners, copies.copied_bytes, listed), (1, 5, vec![(1, "a")]));
+        let syncs = &ring_state.syncs;
+        let listed: Vec<_> = syncs.listed.iter().map(|sync| (sync.partition.get(), sync.from.as_str())).collect();
+        assert_eq!((syncs.learners, syncs.copied_bytes, listed), (1, 5, vec![(1, "a")]));
         assert_eq!((ring_state.waiting.waiting.len(), ring_state.served()), (1, 1));
         a.suspended = Some(Suspended { serves_with_copies: true, remaining_seconds: 3.0 });
         update(&mut ring_state, &[("a", a), ("b", polled(&["b:1:serving", "a:1:serving"]))], at(1));

@@ -11,12 +11,12 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::args::RunArgs;
 use super::cleanup::CleanupProcess;
-use super::control::{self, Control, ControlRequest};
+use super::control::{self, ControlRequest, ControlServer};
 use super::fleet::{Fleet, FleetConfig, FleetError};
 use super::hints;
 use super::nats_server::{PrivateServer, is_free};
 use super::node::{DevNode, DevNodeState};
-use super::pending::{PendingCommand, Until};
+use super::pending::{CompleteWhen, PendingCommand};
 use super::process::{LaunchConfig, NodeEvent};
 use super::protocol::{self, ControlCommand, NodeOperation};
 use super::ring_state::{MergedRingState, PolledStatuses};
@@ -45,14 +45,18 @@ struct Dev {
     logs: String,
     fleet: Fleet,
     ring_state: MergedRingState,
-    control: Control,
+    control: ControlServer,
+    /// `None` with `--nats`.
     server: Option<PrivateServer>,
+    /// `None` if events are printed as lines.
     screen: Option<Screen>,
     pending: Vec<PendingCommand>,
     started: Time,
-    running: bool,
+    /// Whether the initial nodes have all been ready, with every partition served.
+    startup_complete: bool,
+    /// Index of the node that key presses apply to.
     selected: usize,
-    show_hints: bool,
+    hints_only: bool,
 }
 
 /// Runs `dev` until the user stops it or a fatal error occurs.
@@ -88,9 +92,9 @@ pub(super) async fn run(args: RunArgs) -> Result<(), CliError> {
 fn check_ports(args: &RunArgs) -> Result<(), CliError> {
     let first = args.http_from;
     let mut ports = (0..args.nodes).filter_map(|index| first.checked_add(index));
-    let Some(taken) = ports.find(|port| first != 0 && !is_free(*port)) else { return Ok(()) };
+    let Some(used_port) = ports.find(|port| first != 0 && !is_free(*port)) else { return Ok(()) };
     let message = format!(
-        "port {taken} is in use: stop the process that uses it, or choose other ports, such as --http-from 18081"
+        "port {used_port} is in use: stop the process that uses it, or choose other ports, such as --http-from 18081"
     );
     Err(CliError::new(Code::Http, message))
 }
@@ -102,22 +106,22 @@ async fn prepare(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: CleanupP
             format!("dev does not support {flag}, because it monitors its nodes over plain HTTP: remove the flag");
         return Err(CliError::new(Code::Usage, message));
     }
-    let (ring, existing) = control::target(&args.target)?;
+    let (ring, external_options) = control::target(&args.target)?;
     let (server, options) = if args.target.nats.is_some() {
-        (None, existing)
+        (None, external_options)
     } else {
-        let (found, port) = find_server(args.nats_port).await?;
+        let (binary, port) = find_server(args.nats_port).await?;
         if port != args.nats_port {
             let requested = args.nats_port;
             print(&format!("port {requested} is in use; starting NATS on port {port} instead"));
         }
-        let server = workspace.start_server(&found, port, &mut cleanup).await?;
-        print(&format!("NATS {} on {} (pid {}, {})", found.version, server.url, server.pid, found.program.display()));
+        let server = workspace.start_server(&binary, port, &mut cleanup).await?;
+        print(&format!("NATS {} on {} (pid {}, {})", binary.version, server.url, server.pid, binary.program.display()));
         let options = ConnectOptions::new([server.url.clone()]);
         (Some(server), options)
     };
     let nats = options.servers_without_users();
-    let control = Control::open(Connection::open(&options).await?, &ring).await?;
+    let control = ControlServer::open(Connection::open(&options).await?, &ring).await?;
     let env_to_remove = DevWorkspace::env_to_remove(server.is_some());
     let launch = LaunchConfig {
         program: workspace.program.clone(),
@@ -139,9 +143,9 @@ async fn prepare(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: CleanupP
         screen: None,
         pending: Vec::new(),
         started: BootClock.now(),
-        running: false,
+        startup_complete: false,
         selected: 0,
-        show_hints: false,
+        hints_only: false,
     })
 }
 
@@ -177,10 +181,10 @@ impl Dev {
                     if action == KeyAction::Quit {
                         return Ok(());
                     }
-                    self.act(action);
+                    self.handle_key_action(action);
                     self.draw()?;
                 }
-                reason = server_ended(&mut self.server) => return Err(CliError::new(Code::Nats, reason)),
+                reason = wait_for_server_exit(&mut self.server) => return Err(CliError::new(Code::Nats, reason)),
                 _ = ticks.tick() => self.draw()?,
             }
             self.check_start()?;
@@ -191,8 +195,9 @@ impl Dev {
     fn handle_event(&mut self, event: NodeEvent) {
         let mut lines = self.fleet.handle_event(event);
         let members = self.fleet.members.iter();
-        let running = members
-            .filter(|m| m.process.is_some() && !matches!(m.state, DevNodeState::Frozen | DevNodeState::Unresponsive));
+        let running = members.filter(|member| {
+            member.process.is_some() && !matches!(member.state, DevNodeState::Frozen | DevNodeState::Unresponsive)
+        });
         let statuses: PolledStatuses<'_> =
             running.map(|member| (member.name.as_str(), member.polled.as_ref())).collect();
         lines.extend(self.ring_state.update(&statuses, BootClock.now()));
@@ -201,19 +206,20 @@ impl Dev {
 
     /// Tracks startup: fails if a node exits unexpectedly, or time runs out, before all nodes are first ready.
     fn check_start(&mut self) -> Result<(), CliError> {
-        if self.running {
+        if self.startup_complete {
             return Ok(());
         }
         let members = &self.fleet.members;
         if let Some(failed) = members.iter().find(|member| member.failed) {
-            let why = failed.state.detail().unwrap_or_default();
-            return Err(CliError::new(Code::Internal, format!("{} did not start ({why})", failed.name)));
+            let reason = failed.state.detail().unwrap_or_default();
+            return Err(CliError::new(Code::Internal, format!("{} did not start ({reason})", failed.name)));
         }
         if members.iter().all(|member| member.state == DevNodeState::Ready) && self.ring_state.is_complete() {
-            self.running = true;
+            self.startup_complete = true;
             self.print_hints();
         } else if self.uptime() > START_TIMEOUT {
-            let states: Vec<String> = members.iter().map(|m| format!("{} {}", m.name, m.state.label())).collect();
+            let states: Vec<String> =
+                members.iter().map(|member| format!("{} {}", member.name, member.state.label())).collect();
             let message =
                 format!("the ring was not ready within {START_TIMEOUT:?}: {}; see {}", states.join(", "), self.logs);
             return Err(CliError::new(Code::Internal, message));
@@ -235,9 +241,9 @@ impl Dev {
     }
 
     fn hints(&self) -> Vec<String> {
-        let address = |m: &DevNode| m.process.as_ref().and(m.address);
+        let address = |member: &DevNode| member.process.as_ref().and(member.address);
         let nodes: Vec<(&str, SocketAddr)> =
-            self.fleet.members.iter().filter_map(|m| Some((m.name.as_str(), address(m)?))).collect();
+            self.fleet.members.iter().filter_map(|member| Some((member.name.as_str(), address(member)?))).collect();
         let nats_cli = find_nats_cli();
         let program = std::env::args().next().unwrap_or_else(|| "nats-ring".to_owned());
         hints::lines(&hints::HintContext {
@@ -250,34 +256,36 @@ impl Dev {
     }
 
     fn draw(&mut self) -> Result<(), CliError> {
-        let (up, hints) = (self.uptime(), self.hints());
+        let (uptime, hints) = (self.uptime(), self.hints());
         let Some(screen) = &mut self.screen else { return Ok(()) };
-        let title = format!(" nats-ring dev · ring {} · NATS {} · {:.0} s", self.ring, self.nats, up.as_secs_f64());
+        let seconds = uptime.as_secs_f64();
+        let title = format!(" nats-ring dev · ring {} · NATS {} · {:.0} s", self.ring, self.nats, seconds);
         let view = ViewState {
             title,
             notice: BUILD_NOTICE,
             members: &self.fleet.members,
             ring_state: &self.ring_state,
             selected: self.selected,
-            show_hints: self.show_hints,
+            hints_only: self.hints_only,
             hints: &hints,
         };
         screen.draw(&view).map_err(|error| CliError::internal("cannot draw the live view", error))
     }
 
-    fn act(&mut self, action: KeyAction) {
+    fn handle_key_action(&mut self, action: KeyAction) {
         let count = self.fleet.members.len();
         let command = match action {
             KeyAction::Up => return self.selected = self.selected.saturating_sub(1),
             KeyAction::Down => return self.selected = (self.selected + 1).min(count.saturating_sub(1)),
             KeyAction::Select(index) => return self.selected = if index < count { index } else { self.selected },
-            KeyAction::ToggleHints => return self.show_hints = !self.show_hints,
+            KeyAction::ToggleHints => return self.hints_only = !self.hints_only,
             KeyAction::Quit | KeyAction::Redraw => return,
             KeyAction::Add => ControlCommand::Add(None),
-            KeyAction::Do(verb) => ControlCommand::Do(verb, self.selected_name()),
+            KeyAction::OnNode(operation) => ControlCommand::OnNode(operation, self.selected_name()),
             KeyAction::FreezeOrThaw => {
-                let frozen = self.fleet.members.get(self.selected).is_some_and(|m| m.state == DevNodeState::Frozen);
-                ControlCommand::Do(
+                let frozen =
+                    self.fleet.members.get(self.selected).is_some_and(|member| member.state == DevNodeState::Frozen);
+                ControlCommand::OnNode(
                     if frozen { NodeOperation::Thaw } else { NodeOperation::Freeze },
                     self.selected_name(),
                 )
@@ -314,16 +322,16 @@ impl Dev {
             ControlCommand::Status => return Ok(()),
             ControlCommand::Add(name) => {
                 let (index, line) = self.fleet.add(name)?;
-                (index, line, Until::Ready)
+                (index, line, CompleteWhen::Ready)
             }
-            ControlCommand::Do(verb, node) => {
+            ControlCommand::OnNode(operation, node) => {
                 let index = self.fleet.find(&node)?;
-                let (line, until) = match verb {
-                    NodeOperation::Stop => (self.fleet.stop(index)?, Until::Ended),
-                    NodeOperation::Kill => (self.fleet.kill(index)?, Until::Ended),
-                    NodeOperation::Restart => (self.fleet.restart(index)?, Until::Ready),
-                    NodeOperation::Freeze => (self.fleet.freeze(index)?, Until::Now),
-                    NodeOperation::Thaw => (self.fleet.thaw(index)?, Until::Now),
+                let (line, until) = match operation {
+                    NodeOperation::Stop => (self.fleet.stop(index)?, CompleteWhen::Exited),
+                    NodeOperation::Kill => (self.fleet.kill(index)?, CompleteWhen::Exited),
+                    NodeOperation::Restart => (self.fleet.restart(index)?, CompleteWhen::Ready),
+                    NodeOperation::Freeze => (self.fleet.freeze(index)?, CompleteWhen::Immediately),
+                    NodeOperation::Thaw => (self.fleet.thaw(index)?, CompleteWhen::Immediately),
                 };
                 (index, line, until)
             }
@@ -331,7 +339,7 @@ impl Dev {
         let member = &self.fleet.members[index];
         // A restart completes with the next incarnation, not the one that is still stopping.
         let incarnation = member.incarnation + u64::from(member.restart_pending);
-        let pending = PendingCommand { reply, node: member.name.clone(), incarnation, until, since: BootClock.now() };
+        let pending = PendingCommand { reply, node: member.name.clone(), incarnation, until, started: BootClock.now() };
         self.log(line);
         if pending.reply.is_some() {
             self.pending.push(pending);
@@ -342,14 +350,14 @@ impl Dev {
     /// Responds to the pending commands that have succeeded, failed or timed out.
     async fn complete_pending(&mut self) {
         let now = BootClock.now();
-        let mut open = Vec::new();
+        let mut still_pending = Vec::new();
         for pending in std::mem::take(&mut self.pending) {
             match pending.outcome(&self.fleet.members, now) {
                 Some(response) => self.control.respond(pending.reply, &response).await,
-                None => open.push(pending),
+                None => still_pending.push(pending),
             }
         }
-        self.pending = open;
+        self.pending = still_pending;
     }
 
     fn status(&self) -> Value {
@@ -357,7 +365,7 @@ impl Dev {
         status::json(&DevStatus {
             ring: &self.ring,
             nats: &self.nats,
-            up: self.uptime(),
+            uptime: self.uptime(),
             members,
             ring_state: &self.ring_state,
         })
@@ -399,9 +407,9 @@ async fn next_action(screen: &mut Option<Screen>) -> KeyAction {
     }
 }
 
-async fn server_ended(server: &mut Option<PrivateServer>) -> String {
+async fn wait_for_server_exit(server: &mut Option<PrivateServer>) -> String {
     match server {
-        Some(server) => server.ended().await,
+        Some(server) => server.wait_for_exit().await,
         None => std::future::pending().await,
     }
 }

@@ -18,7 +18,7 @@ pub(super) enum KeyAction {
     Select(usize),
     Add,
     /// Applies to the selected node.
-    Do(NodeOperation),
+    OnNode(NodeOperation),
     FreezeOrThaw,
     ToggleHints,
     Quit,
@@ -77,9 +77,9 @@ fn action(key: KeyEvent) -> KeyAction {
         KeyCode::Up => KeyAction::Up,
         KeyCode::Down => KeyAction::Down,
         KeyCode::Char('a') => KeyAction::Add,
-        KeyCode::Char('s') => KeyAction::Do(NodeOperation::Stop),
-        KeyCode::Char('k') => KeyAction::Do(NodeOperation::Kill),
-        KeyCode::Char('r') => KeyAction::Do(NodeOperation::Restart),
+        KeyCode::Char('s') => KeyAction::OnNode(NodeOperation::Stop),
+        KeyCode::Char('k') => KeyAction::OnNode(NodeOperation::Kill),
+        KeyCode::Char('r') => KeyAction::OnNode(NodeOperation::Restart),
         KeyCode::Char('f') => KeyAction::FreezeOrThaw,
         KeyCode::Char('t' | '?' | 'h') => KeyAction::ToggleHints,
         KeyCode::Char(digit @ '1'..='9') => KeyAction::Select(digit as usize - '1' as usize),
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn keys_map_to_actions_and_ctrl_c_quits() {
         let plain = |code| action(KeyEvent::new(code, KeyModifiers::NONE));
-        assert_eq!(plain(KeyCode::Char('k')), KeyAction::Do(NodeOperation::Kill));
+        assert_eq!(plain(KeyCode::Char('k')), KeyAction::OnNode(NodeOperation::Kill));
         assert_eq!(plain(KeyCode::Char('3')), KeyAction::Select(2));
         assert_eq!(plain(KeyCode::Char('q')), KeyAction::Quit);
         assert_eq!(plain(KeyCode::Char('x')), KeyAction::Redraw);

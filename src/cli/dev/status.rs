@@ -18,7 +18,7 @@ const SYNCS_SHOWN: usize = 8;
 pub(super) struct DevStatus<'a> {
     pub(super) ring: &'a str,
     pub(super) nats: &'a str,
-    pub(super) up: Duration,
+    pub(super) uptime: Duration,
     pub(super) members: &'a [DevNode],
     pub(super) ring_state: &'a MergedRingState,
 }
@@ -28,12 +28,13 @@ pub(super) fn json(status: &DevStatus<'_>) -> Value {
     let ring_state = status.ring_state;
     let nodes: Vec<Value> = status.members.iter().map(|member| node(member, ring_state)).collect();
     let skipped = ring_state.events.len().saturating_sub(EVENTS_SHOWN);
-    let event = |e: &TimedEvent| json!({ "seconds": rounded(e.after.as_secs_f64()), "text": e.text });
+    let event =
+        |event: &TimedEvent| json!({ "seconds": round_to_tenths(event.elapsed.as_secs_f64()), "text": event.text });
     json!({
         "ring": status.ring,
         "nats": status.nats,
         "pid": std::process::id(),
-        "uptime_seconds": rounded(status.up.as_secs_f64()),
+        "uptime_seconds": round_to_tenths(status.uptime.as_secs_f64()),
         "nodes": nodes,
         "partitions": { "total": ring_state.cells.len(), "served": ring_state.served() },
         "moves": ring_state.moves,
@@ -61,12 +62,12 @@ fn node(member: &DevNode, ring_state: &MergedRingState) -> Value {
         "http": member.address.map(|address| format!("http://{address}")),
         "pid": member.process.as_ref().map(|process| process.pid),
         "partitions": ring_state.owned_count(&member.name),
-        "requests_per_second": rounded(member.rate),
+        "requests_per_second": round_to_tenths(member.requests_per_second),
         "log": member.log.display().to_string(),
     })
 }
 
-fn rounded(number: f64) -> f64 {
+fn round_to_tenths(number: f64) -> f64 {
     (number * 10.0).round() / 10.0
 }
 
@@ -88,10 +89,23 @@ fn table(response: &Value, nodes: &[Value]) -> String {
         "node", "zone", "state", "http", "pid", "partitions", "req/s"
     );
     for node in nodes {
-        let of = |field: &str| display_value(&node[field]);
-        let _ = write!(out, "{:<12} {:<5} {:<10} {:<23} ", of("node"), of("zone"), of("state"), of("http"));
-        let _ = write!(out, "{:>8} {:>10} {:>7}", of("pid"), of("partitions"), of("requests_per_second"));
-        let detail = of("detail");
+        let field_text = |field: &str| display_value(&node[field]);
+        let _ = write!(
+            out,
+            "{:<12} {:<5} {:<10} {:<23} ",
+            field_text("node"),
+            field_text("zone"),
+            field_text("state"),
+            field_text("http")
+        );
+        let _ = write!(
+            out,
+            "{:>8} {:>10} {:>7}",
+            field_text("pid"),
+            field_text("partitions"),
+            field_text("requests_per_second")
+        );
+        let detail = field_text("detail");
         let _ = if detail == "-" { writeln!(out) } else { writeln!(out, "  {detail}") };
     }
     let partitions = &response["partitions"];
@@ -126,15 +140,15 @@ mod tests {
     fn a_status_is_a_table_and_anything_else_one_line() {
         let ring_state = MergedRingState::default();
         let mut member = DevNode::new("node-1".to_owned(), "a".to_owned(), 8081, "node-1.log".into());
-        member.state = crate::cli::dev::node::DevNodeState::Ended("exit code 5: taken".to_owned());
-        let whole = DevStatus {
+        member.state = crate::cli::dev::node::DevNodeState::Exited("exit code 5: taken".to_owned());
+        let status = DevStatus {
             ring: "r",
             nats: "nats://x:1",
-            up: Duration::ZERO,
+            uptime: Duration::ZERO,
             members: &[member],
             ring_state: &ring_state,
         };
-        let text = text(&json(&whole));
+        let text = text(&json(&status));
         assert!(text.starts_with("ring r on nats://x:1\nnode "), "{text}");
         assert!(text.contains("ended") && text.contains("exit code 5: taken"), "{text}");
         assert!(text.contains("0 of 0 partitions served"), "{text}");

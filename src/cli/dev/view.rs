@@ -1,4 +1,6 @@
 //! Renders a [`ViewState`] as the live view: nodes, partitions coloured by owner, moves and events. Does no I/O.
+//!
+//! Start at `draw`, which stacks the title, the node table, the partition map, the events and the key bindings.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -32,7 +34,7 @@ const CELL_ROWS_MAX: usize = 8;
 const LABEL_COLUMNS: u16 = 5;
 /// Minimum height of the event list when the hints are shown too.
 const EVENT_LINES_MIN: u16 = 8;
-const KEYS: &str = " ↑↓ 1-9 node · a add · s stop · k kill · r restart · f freeze · t try · q quit";
+const KEY_BINDINGS: &str = " ↑↓ 1-9 node · a add · s stop · k kill · r restart · f freeze · t try · q quit";
 
 /// State to render in one frame.
 pub(super) struct ViewState<'a> {
@@ -43,15 +45,16 @@ pub(super) struct ViewState<'a> {
     pub(super) ring_state: &'a MergedRingState,
     pub(super) selected: usize,
     /// Whether to show only the hints.
-    pub(super) show_hints: bool,
+    pub(super) hints_only: bool,
     pub(super) hints: &'a [String],
 }
 
 pub(super) fn draw(frame: &mut Frame<'_>, view: &ViewState<'_>) {
+    // Each box has two border lines, and the node table also has a header.
     let node_lines = to_u16(view.members.len()).saturating_add(3);
-    let cell_lines = to_u16(rows_of(&view.ring_state.cells)).saturating_add(2);
-    let notice_lines = wrapped(view.notice.unwrap_or_default(), frame.area().width.into());
-    let parts = [
+    let cell_lines = to_u16(row_count(&view.ring_state.cells)).saturating_add(2);
+    let notice_lines = wrap_words(view.notice.unwrap_or_default(), frame.area().width.into());
+    let sections = [
         Constraint::Length(1),
         Constraint::Length(to_u16(notice_lines.len())),
         Constraint::Length(node_lines),
@@ -59,21 +62,21 @@ pub(super) fn draw(frame: &mut Frame<'_>, view: &ViewState<'_>) {
         Constraint::Min(3),
         Constraint::Length(1),
     ];
-    let [title, notice, nodes, partitions, rest, keys] = Layout::vertical(parts).areas(frame.area());
+    let [title, notice, nodes, partitions, rest, keys] = Layout::vertical(sections).areas(frame.area());
     frame.render_widget(Line::from(view.title.as_str()).bold(), title);
     frame.render_widget(Paragraph::new(notice_lines.join("\n")).fg(Color::Yellow), notice);
-    if view.show_hints {
+    if view.hints_only {
         draw_hints(frame, nodes.union(rest), view);
     } else {
         draw_nodes(frame, nodes, view);
         draw_partitions(frame, partitions, view);
-        draw_rest(frame, rest, view);
+        draw_events_and_hints(frame, rest, view);
     }
-    frame.render_widget(Line::from(KEYS).fg(Color::DarkGray), keys);
+    frame.render_widget(Line::from(KEY_BINDINGS).fg(Color::DarkGray), keys);
 }
 
 /// Breaks a text between words into lines of at most `width` columns. An empty text has no lines.
-fn wrapped(text: &str, width: usize) -> Vec<String> {
+fn wrap_words(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
         match lines.last_mut() {
@@ -84,7 +87,7 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-fn framed(title: impl Into<Line<'static>>) -> Block<'static> {
+fn bordered_block(title: impl Into<Line<'static>>) -> Block<'static> {
     Block::bordered().border_type(BorderType::Rounded).border_style(Color::DarkGray).title(title)
 }
 
@@ -98,10 +101,10 @@ fn colour(index: usize) -> Color {
 
 fn draw_nodes(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
     let owned: Vec<usize> = view.members.iter().map(|member| view.ring_state.owned_count(&member.name)).collect();
-    let most = owned.iter().copied().max().unwrap_or(0).max(1);
+    let max_owned = owned.iter().copied().max().unwrap_or(0).max(1);
     let header = Row::new(["", "#", "node", "zone", "state", "http", "pid", "partitions", "req/s"]).fg(Color::DarkGray);
     let rows = view.members.iter().zip(&owned).enumerate();
-    let rows = rows.map(|(index, (member, owned))| node_row(index, member, *owned, most, index == view.selected));
+    let rows = rows.map(|(index, (member, owned))| node_row(index, member, *owned, max_owned, index == view.selected));
     let widths = [
         Constraint::Length(1),
         Constraint::Length(2),
@@ -113,22 +116,22 @@ fn draw_nodes(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
         Constraint::Length(to_u16(BAR_COLUMNS) + 5),
         Constraint::Min(5),
     ];
-    frame.render_widget(Table::new(rows, widths).header(header).block(framed(" nodes ")), area);
+    frame.render_widget(Table::new(rows, widths).header(header).block(bordered_block(" nodes ")), area);
 }
 
-/// `owned` is this node's partition count and `most` the highest count, which scales the bar.
-fn node_row(index: usize, member: &DevNode, owned: usize, most: usize, selected: bool) -> Row<'_> {
+/// `owned` is this node's partition count and `max_owned` the highest count, which scales the bar.
+fn node_row(index: usize, member: &DevNode, owned: usize, max_owned: usize, selected: bool) -> Row<'_> {
     let state_colour = match member.state {
         DevNodeState::Ready => Color::Green,
         DevNodeState::Starting | DevNodeState::Draining | DevNodeState::NotReady(_) => Color::Yellow,
         DevNodeState::Frozen => Color::LightBlue,
-        DevNodeState::Unresponsive | DevNodeState::Ended(_) => Color::Red,
+        DevNodeState::Unresponsive | DevNodeState::Exited(_) => Color::Red,
     };
     let http = member.address.map_or_else(String::new, |address| format!(":{}", address.port()));
     let pid = member.process.as_ref().map_or_else(String::new, |process| process.pid.to_string());
-    let bar = "█".repeat((owned * BAR_COLUMNS).div_ceil(most));
+    let bar = "█".repeat((owned * BAR_COLUMNS).div_ceil(max_owned));
     let share = Line::from(vec![Span::raw(format!("{owned:>4} ")), Span::raw(bar).fg(colour(index))]);
-    let rate = if member.process.is_some() { format!("{:.0}", member.rate) } else { String::new() };
+    let rate = if member.process.is_some() { format!("{:.0}", member.requests_per_second) } else { String::new() };
     let cells = [
         TableCell::from(if selected { "▸" } else { " " }),
         TableCell::from((index + 1).to_string()).style(colour(index)),
@@ -143,12 +146,12 @@ fn node_row(index: usize, member: &DevNode, owned: usize, most: usize, selected:
     Row::new(cells).style(if selected { Style::new().add_modifier(Modifier::BOLD) } else { Style::new() })
 }
 
-fn per_row(cells: &[PartitionCell]) -> usize {
+fn cells_per_row(cells: &[PartitionCell]) -> usize {
     CELLS_PER_ROW.max(cells.len().div_ceil(CELL_ROWS_MAX))
 }
 
-fn rows_of(cells: &[PartitionCell]) -> usize {
-    cells.len().div_ceil(per_row(cells)).max(1)
+fn row_count(cells: &[PartitionCell]) -> usize {
+    cells.len().div_ceil(cells_per_row(cells)).max(1)
 }
 
 fn draw_partitions(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
@@ -159,44 +162,44 @@ fn draw_partitions(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
         (_, 0) => Line::from(format!(" {total} partitions, all served ")),
         (_, missing) => Line::from(format!(" {total} partitions, {missing} not served ")).fg(Color::Red),
     };
-    let block = framed(title);
+    let block = bordered_block(title);
     let inner = block.inner(area);
     frame.render_widget(block, area);
-    let wide = LABEL_COLUMNS + CELL_COLUMNS * to_u16(CELLS_PER_ROW) + 2;
-    let [left, right] = Layout::horizontal([Constraint::Length(wide), Constraint::Min(0)]).areas(inner);
-    let fits = per_row(cells) == CELLS_PER_ROW;
-    frame.render_widget(Paragraph::new(map_lines(view, fits)), if fits { left } else { inner });
-    if fits {
+    let map_columns = LABEL_COLUMNS + CELL_COLUMNS * to_u16(CELLS_PER_ROW) + 2;
+    let [left, right] = Layout::horizontal([Constraint::Length(map_columns), Constraint::Min(0)]).areas(inner);
+    let wide_cells = cells_per_row(cells) == CELLS_PER_ROW;
+    frame.render_widget(Paragraph::new(map_lines(view, wide_cells)), if wide_cells { left } else { inner });
+    if wide_cells {
         frame.render_widget(Paragraph::new(move_lines(view, inner.height)), right);
     }
 }
 
-fn map_lines<'a>(view: &ViewState<'a>, numbered: bool) -> Vec<Line<'a>> {
+fn map_lines<'a>(view: &ViewState<'a>, wide_cells: bool) -> Vec<Line<'a>> {
     let cells = &view.ring_state.cells;
     if cells.is_empty() {
         return vec![Line::from(" waiting for the first node").fg(Color::DarkGray)];
     }
-    let row = per_row(cells);
-    let line = |(index, part): (usize, &[PartitionCell])| {
-        let label = Span::raw(format!("{:>4} ", index * row)).fg(Color::DarkGray);
-        let cells = part.iter().map(|cell| cell_span(view.members, cell, numbered));
+    let row_length = cells_per_row(cells);
+    let line = |(index, row_cells): (usize, &[PartitionCell])| {
+        let label = Span::raw(format!("{:>4} ", index * row_length)).fg(Color::DarkGray);
+        let cells = row_cells.iter().map(|cell| cell_span(view.members, cell, wide_cells));
         Line::from_iter(std::iter::once(label).chain(cells))
     };
-    cells.chunks(row).enumerate().map(line).collect()
+    cells.chunks(row_length).enumerate().map(line).collect()
 }
 
 /// The owner's number on its colour, or `·` if the partition is not served, or `>` if it is moving.
-fn cell_span(members: &[DevNode], cell: &PartitionCell, numbered: bool) -> Span<'static> {
+fn cell_span(members: &[DevNode], cell: &PartitionCell, wide_cells: bool) -> Span<'static> {
     let owner = members.iter().position(|member| Some(&member.name) == cell.owner.as_ref());
     let number = owner.map_or_else(|| "?".to_owned(), |index| (index + 1).to_string());
-    let sign = if !cell.served {
+    let symbol = if !cell.served {
         "·".to_owned()
     } else if cell.moving {
         ">".to_owned()
     } else {
         number
     };
-    let text = if numbered { format!("{sign:^3}") } else { sign.chars().last().unwrap_or('?').to_string() };
+    let text = if wide_cells { format!("{symbol:^3}") } else { symbol.chars().last().unwrap_or('?').to_string() };
     let background = owner.map_or(Color::Gray, colour);
     let style = if cell.served { Style::new().fg(Color::Black).bg(background) } else { Style::new().fg(Color::Red) };
     Span::styled(text, style)
@@ -204,25 +207,25 @@ fn cell_span(members: &[DevNode], cell: &PartitionCell, numbered: bool) -> Span<
 
 fn move_lines(view: &ViewState<'_>, height: u16) -> Vec<Line<'static>> {
     let moves = &view.ring_state.moves;
-    let room = usize::from(height).saturating_sub(1).max(1);
+    let free_lines = usize::from(height).saturating_sub(1).max(1);
     let mut lines = vec![Line::from(format!("moves in progress: {}", moves.len())).fg(Color::DarkGray)];
     let syncs = &view.ring_state.syncs;
     // Leave half the space for replica syncs, if there are any.
-    let moves_shown = if syncs.learners > 0 { room / 2 } else { room };
+    let moves_shown = if syncs.learners > 0 { free_lines / 2 } else { free_lines };
     lines.extend(moves.iter().take(moves_shown).map(|text| Line::from(text.clone())));
     if let Some(text) = status_text::sync_summary(syncs) {
         lines.push(Line::from(format!("replica syncs: {text}")).fg(Color::DarkGray));
-        let room = usize::from(height).saturating_sub(lines.len() + 1);
-        lines.extend(status_text::sync_lines(syncs, room).into_iter().map(Line::from));
+        let free_lines = usize::from(height).saturating_sub(lines.len() + 1);
+        lines.extend(status_text::sync_lines(syncs, free_lines).into_iter().map(Line::from));
     }
     lines
 }
 
 /// Draws the events, with the hints below them if both fit.
-fn draw_rest(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
+fn draw_events_and_hints(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
     // Wrapping at word boundaries can take one extra row.
     let rows = |line: &String| match line.chars().count().div_ceil(usize::from(area.width).max(1)) {
-        broken @ 2.. => broken + 1,
+        wrapped_rows @ 2.. => wrapped_rows + 1,
         _ => 1,
     };
     let hint_lines = to_u16(view.hints.iter().map(rows).sum::<usize>()).saturating_add(1);
@@ -238,19 +241,22 @@ fn draw_rest(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
 fn draw_events(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
     let events = &view.ring_state.events;
     let waiting = status_text::waiting_lines(&view.ring_state.waiting);
-    let room = usize::from(area.height.saturating_sub(2)).saturating_sub(waiting.len());
-    let shown = events.iter().skip(events.len().saturating_sub(room)).map(|event| {
-        let when = Span::raw(format!("{:>8.1} s  ", event.after.as_secs_f64())).fg(Color::DarkGray);
+    let free_lines = usize::from(area.height.saturating_sub(2)).saturating_sub(waiting.len());
+    let shown = events.iter().skip(events.len().saturating_sub(free_lines)).map(|event| {
+        let when = Span::raw(format!("{:>8.1} s  ", event.elapsed.as_secs_f64())).fg(Color::DarkGray);
         Line::from(vec![when, Span::raw(event.text.as_str())])
     });
     let waiting = waiting.iter().map(|text| Line::from(text.as_str()).fg(Color::Red));
-    frame.render_widget(Paragraph::new(waiting.chain(shown).collect::<Vec<_>>()).block(framed(" events ")), area);
+    frame.render_widget(
+        Paragraph::new(waiting.chain(shown).collect::<Vec<_>>()).block(bordered_block(" events ")),
+        area,
+    );
 }
 
 /// Draws the hints without side borders, so that they can be copied.
 fn draw_hints(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
     let lines: Vec<Line<'_>> = view.hints.iter().map(|line| Line::from(line.as_str())).collect();
-    let block = framed(" try in another terminal, in this directory ").borders(Borders::TOP);
+    let block = bordered_block(" try in another terminal, in this directory ").borders(Borders::TOP);
     frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(block), area);
 }
 
@@ -284,14 +290,14 @@ mod tests {
 
     /// A ring state with `count` partitions assigned round-robin to `nodes`, of which only `running` are up.
     fn ring_state(count: usize, nodes: &[&str], running: &[&str]) -> MergedRingState {
-        let seen = |index: usize| PolledPartition {
+        let partition = |index: usize| PolledPartition {
             owner: Some(nodes[index % nodes.len()].to_owned()),
             epoch: 1,
             state: if index == 0 { "moving" } else { "serving" }.to_owned(),
             ..PolledPartition::default()
         };
         let moves = vec![PolledMove { partition: 0, to: "node-2".to_owned() }];
-        let partitions = (0..count).map(seen).collect();
+        let partitions = (0..count).map(partition).collect();
         let polled = PolledStatus { phase: "active".to_owned(), partitions, moves, ..PolledStatus::default() };
         let mut ring_state = MergedRingState::default();
         let statuses: BTreeMap<_, _> =
@@ -300,16 +306,16 @@ mod tests {
         ring_state
     }
 
-    fn drawn(
+    fn render(
         members: &[DevNode],
         ring_state: &MergedRingState,
         hints: &[String],
-        show_hints: bool,
+        hints_only: bool,
         height: u16,
     ) -> Buffer {
         let mut terminal = Terminal::new(TestBackend::new(WIDTH, height)).unwrap();
         let title = "nats-ring dev".to_owned();
-        let view = ViewState { title, notice: None, members, ring_state, selected: 1, show_hints, hints };
+        let view = ViewState { title, notice: None, members, ring_state, selected: 1, hints_only, hints };
         terminal.draw(|frame| draw(frame, &view)).unwrap();
         terminal.backend().buffer().clone()
     }
@@ -327,7 +333,7 @@ mod tests {
     #[test]
     fn node_rows_show_partition_counts_and_the_selection() {
         let names = ["node-1", "node-2"];
-        let buffer = drawn(&members(&names), &ring_state(64, &names, &names), &[], false, HEIGHT);
+        let buffer = render(&members(&names), &ring_state(64, &names, &names), &[], false, HEIGHT);
         assert!(line_with(&buffer, "node-1").contains("ready      :8081            32 ████████████████ "));
         assert!(line_with(&buffer, "node-2").starts_with("│▸ 2  node-2     a    ready"), "{:#?}", lines(&buffer));
         assert!(line_with(&buffer, "q quit").contains("a add"));
@@ -336,7 +342,7 @@ mod tests {
     #[test]
     fn map_has_sixteen_partitions_per_row_coloured_by_owner_and_shows_moves() {
         let names = ["node-1", "node-2"];
-        let buffer = drawn(&members(&names), &ring_state(64, &names, &names), &[], false, HEIGHT);
+        let buffer = render(&members(&names), &ring_state(64, &names, &names), &[], false, HEIGHT);
         line_with(&buffer, " 64 partitions, all served ");
         assert!(line_with(&buffer, "moves in progress: 1").starts_with("│   0  >  2  1  2  1  2  1  2"));
         line_with(&buffer, "0: node-1 → node-2 ");
@@ -349,7 +355,7 @@ mod tests {
     #[test]
     fn unserved_partitions_are_dots_and_are_counted() {
         let names = ["node-1", "node-2"];
-        let buffer = drawn(&members(&names), &ring_state(64, &names, &["node-1"]), &[], false, HEIGHT);
+        let buffer = render(&members(&names), &ring_state(64, &names, &["node-1"]), &[], false, HEIGHT);
         line_with(&buffer, " 64 partitions, 32 not served ");
         assert!(line_with(&buffer, "│  16 ").starts_with("│  16  1  ·  1  ·"));
     }
@@ -357,7 +363,7 @@ mod tests {
     #[test]
     fn many_partitions_still_fit_one_column_each() {
         let names = ["node-1", "node-2"];
-        let buffer = drawn(&members(&names), &ring_state(512, &names, &names), &[], false, 30);
+        let buffer = render(&members(&names), &ring_state(512, &names, &names), &[], false, 30);
         assert!(line_with(&buffer, "│   0 ").starts_with("│   0 >2121212"), "{:#?}", lines(&buffer));
         assert!(line_with(&buffer, "│ 448 ").contains(&"12".repeat(32)));
     }
@@ -369,14 +375,14 @@ mod tests {
         (0..50).for_each(|n| ring_state.record_event(Duration::from_secs(n), format!("event {n}.")));
         let long = format!("curl {} end", "x".repeat(100));
         let hints = ["curl localhost:8081/ring".to_owned(), long];
-        let small = drawn(&members, &ring_state, &hints, false, HEIGHT);
+        let small = render(&members, &ring_state, &hints, false, HEIGHT);
         assert!(line_with(&small, "event 49.").starts_with("│    49.0 s  event 49."));
         assert!(!lines(&small).join("").contains("event 1."));
-        let instead = drawn(&members, &ring_state, &hints, true, 20);
+        let instead = render(&members, &ring_state, &hints, true, 20);
         line_with(&instead, "curl localhost:8081/ring");
-        assert!(line_with(&instead, "x end").starts_with('x'), "a long line goes on in the next");
+        assert!(line_with(&instead, "x end").starts_with('x'), "a long line wraps");
         assert!(!lines(&instead).join("").contains("event 49."));
-        let tall = drawn(&members, &ring_state, &hints, false, 40);
+        let tall = render(&members, &ring_state, &hints, false, 40);
         line_with(&tall, "event 49.");
         line_with(&tall, "curl localhost:8081/ring");
         line_with(&tall, "x end");
@@ -392,7 +398,7 @@ mod tests {
             members: &[],
             ring_state: &ring_state,
             selected: 0,
-            show_hints: false,
+            hints_only: false,
             hints: &[],
         };
         for width in [40, WIDTH, 200] {
@@ -408,7 +414,7 @@ mod tests {
     #[test]
     fn renders_on_a_tiny_terminal_without_nodes() {
         for height in [1, 5, 10] {
-            drawn(&[], &MergedRingState::default(), &[], false, height);
+            render(&[], &MergedRingState::default(), &[], false, height);
         }
     }
 }

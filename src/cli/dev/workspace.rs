@@ -31,27 +31,28 @@ pub(super) struct DevWorkspace {
 impl DevWorkspace {
     /// Creates the directory and starts a `CleanupProcess`, which removes it if this process cannot.
     pub(super) fn open(logs: Option<PathBuf>) -> Result<(Self, CleanupProcess), CliError> {
-        let fail = |error: std::io::Error| CliError::internal("cannot create the directory for logs and data", error);
+        let directory_error =
+            |error: std::io::Error| CliError::internal("cannot create the directory for logs and data", error);
         let program = std::env::current_exe()
             .map_err(|error| CliError::internal("cannot find the path of this executable", error))?;
-        let folder = tempfile::Builder::new().prefix("nats-ring-dev-").tempdir().map_err(fail)?;
+        let folder = tempfile::Builder::new().prefix("nats-ring-dev-").tempdir().map_err(directory_error)?;
         let keeps_logs = logs.is_some();
         let logs = logs.unwrap_or_else(|| folder.path().join("logs"));
-        std::fs::create_dir_all(&logs).map_err(fail)?;
+        std::fs::create_dir_all(&logs).map_err(directory_error)?;
         let mut cleanup = CleanupProcess::start(&program)?;
-        cleanup.folder(folder.path());
+        cleanup.register_folder(folder.path());
         Ok((Self { folder, logs, keeps_logs, program }, cleanup))
     }
 
     /// Starts a server and waits until it is ready.
     pub(super) async fn start_server(
         &self,
-        found: &ServerBinary,
+        binary: &ServerBinary,
         port: u16,
         cleanup: &mut CleanupProcess,
     ) -> Result<PrivateServer, CliError> {
-        let mut server = PrivateServer::spawn(found, port, self.folder.path(), self.logs.join("nats-server.log"))?;
-        cleanup.server(server.pid);
+        let mut server = PrivateServer::spawn(binary, port, self.folder.path(), self.logs.join("nats-server.log"))?;
+        cleanup.register_server(server.pid);
         match server.wait_ready().await {
             Ok(()) => Ok(server),
             Err(failure) => {
@@ -69,7 +70,7 @@ impl DevWorkspace {
         // `dev` polls the nodes over plain HTTP, without credentials or certificates.
         let is_removed = |name: &OsString| {
             let name = name.to_string_lossy();
-            name.starts_with(HTTP_ENV_PREFIX) || prefixes.iter().any(|begin| name.starts_with(begin))
+            name.starts_with(HTTP_ENV_PREFIX) || prefixes.iter().any(|prefix| name.starts_with(prefix))
         };
         names.filter(is_removed).collect()
     }

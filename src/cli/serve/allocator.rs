@@ -1,4 +1,8 @@
 //! Configures the allocator at run time, so that the settings do not depend on how the program was built.
+//!
+//! jemalloc's *decay* is how long it retains freed pages before releasing them to the system. Retention is faster, but
+//! counts towards the memory limit. So the decay starts at zero, and `tune_page_retention` raises it only while that is
+//! safe.
 
 use std::time::Duration;
 
@@ -10,7 +14,7 @@ use crate::host::container::resident_bytes;
 /// The jemalloc options for freed pages. By default, the process retains them for ten seconds, and then until the
 /// system needs them.
 #[cfg(feature = "jemalloc")]
-const DECAYS: [&str; 2] = ["dirty_decay_ms", "muzzy_decay_ms"];
+const DECAY_OPTIONS: [&str; 2] = ["dirty_decay_ms", "muzzy_decay_ms"];
 /// How long freed pages are retained while there is headroom. Releasing them at once accounted for 40% of the
 /// cost of a batch of reads.
 const RETAIN_MS: isize = 1000;
@@ -40,11 +44,13 @@ pub fn configure_allocator() {
 pub(super) async fn tune_page_retention(memory_bytes: u64, entries_bytes: impl Fn() -> u64) {
     let (mut is_retaining, mut last_bytes) = (false, 0);
     for check in (0..PURGE_EVERY_CHECKS).cycle() {
-        let is_filling = std::mem::replace(&mut last_bytes, entries_bytes()) + FILLING_BYTES < last_bytes;
-        let has_room = resident_bytes().is_some_and(|resident| resident + HEADROOM_BYTES < memory_bytes);
-        let retains = has_room && !is_filling && check > 0;
-        if std::mem::replace(&mut is_retaining, retains) != retains {
-            let _ = set_decays(if retains { RETAIN_MS } else { 0 });
+        let previous_bytes = std::mem::replace(&mut last_bytes, entries_bytes());
+        let is_filling = previous_bytes + FILLING_BYTES < last_bytes;
+        let has_headroom = resident_bytes().is_some_and(|resident| resident + HEADROOM_BYTES < memory_bytes);
+        // The first check of each cycle turns retention off, which purges the freed pages.
+        let should_retain = has_headroom && !is_filling && check > 0;
+        if std::mem::replace(&mut is_retaining, should_retain) != should_retain {
+            let _ = set_decays(if should_retain { RETAIN_MS } else { 0 });
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -60,9 +66,9 @@ fn set_decays(_dirty_ms: isize) -> Result<(), std::convert::Infallible> {
 fn set_decays(dirty_ms: isize) -> Result<()> {
     let set = |name: String| name.name().write(if name.contains("dirty") { dirty_ms } else { 0 });
     // Set the default for future arenas, then each existing arena. Errors for arenas that do not exist yet are ignored.
-    DECAYS.iter().try_for_each(|decay| set(format!("arenas.{decay}\0")))?;
+    DECAY_OPTIONS.iter().try_for_each(|decay| set(format!("arenas.{decay}\0")))?;
     for arena in 0..arenas::narenas::read()? {
-        DECAYS.iter().for_each(|decay| _ = set(format!("arena.{arena}.{decay}\0")));
+        DECAY_OPTIONS.iter().for_each(|decay| _ = set(format!("arena.{arena}.{decay}\0")));
     }
     Ok(())
 }
@@ -82,7 +88,7 @@ mod tests {
     #[test]
     fn jemalloc_accepts_the_decay_options() {
         set_decays(0).unwrap();
-        for decay in DECAYS {
+        for decay in DECAY_OPTIONS {
             let read: isize = format!("arenas.{decay}\0").name().read().unwrap();
             assert_eq!(read, 0, "{decay}");
         }

@@ -133,8 +133,8 @@ impl ServeArgs {
     /// # Errors
     /// [`CliError`] if a setting is invalid.
     pub(super) fn into_config(self) -> Result<(Config, ExtendedConfig), CliError> {
-        let none = || Ok((Settings::default(), ExtendedSettings::default()));
-        let (file, extended_in_file) = self.config.as_deref().map_or_else(none, Settings::read_file)?;
+        let no_file = || Ok((Settings::default(), ExtendedSettings::default()));
+        let (from_file, extended_from_file) = self.config.as_deref().map_or_else(no_file, Settings::read_file)?;
         let extended = ExtendedSettings {
             snapshot_interval: self.renamed.snapshot_interval?,
             supervise: self.renamed.supervise?,
@@ -152,7 +152,7 @@ impl ServeArgs {
             otlp: self.otlp,
             stores: Vec::new(),
         }
-        .or(extended_in_file);
+        .or(extended_from_file);
         let from_flags = Settings {
             node: self.node,
             http: self.http,
@@ -176,7 +176,7 @@ impl ServeArgs {
             log_format: self.log_format,
             ..self.nats.settings()
         };
-        let mut settings = from_flags.or(file);
+        let mut settings = from_flags.or(from_file);
         settings.memory = settings.memory.or_else(|| memory_limit::container_default(extended.near_cache_bytes()));
         let config = Config::new(settings)?;
         let extended = extended.check(&config)?;

@@ -42,12 +42,13 @@ const ORPHAN_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The HTTP server. It listens from startup, and reports the node as unavailable until `app` is set.
 struct HttpFrontEnd {
-    serving: JoinHandle<ServeEnd>,
+    server_task: JoinHandle<ServeEnd>,
     app: watch::Sender<Option<App>>,
     /// Credentials required from clients.
     login: HttpLogin,
     /// Cancelled when shutdown begins, to steer clients to other nodes.
     leaving: CancellationToken,
+    /// Cancelled after the node has left, to stop the server.
     stop: CancellationToken,
     /// How long to keep serving after a shutdown signal before draining (`--drain-delay`).
     drain_delay: Duration,
@@ -58,13 +59,13 @@ struct HttpFrontEnd {
 impl HttpFrontEnd {
     fn open(listener: TcpListener, extended: &ExtendedConfig) -> Result<Self, CliError> {
         let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
-        let (app, apps) = AppSlot::pending();
+        let (app, app_slot) = AppSlot::pending();
         let limits = ConnectionLimits { drain_timeout: HTTP_STOP_TIMEOUT, ..ConnectionLimits::default() };
         let shutdown = stop.clone().cancelled_owned();
-        let serving =
-            tokio::spawn(http::serve_with(listener, apps, http_tls(extended)?, limits, leaving.clone(), shutdown));
-        let (login, delay, near_cache) = (extended.http_login.clone(), extended.drain_delay, extended.near_cache);
-        Ok(Self { serving, app, login, leaving, stop, drain_delay: delay, near_cache })
+        let server_task =
+            tokio::spawn(http::serve_with(listener, app_slot, http_tls(extended)?, limits, leaving.clone(), shutdown));
+        let (login, drain_delay, near_cache) = (extended.http_login.clone(), extended.drain_delay, extended.near_cache);
+        Ok(Self { server_task, app, login, leaving, stop, drain_delay, near_cache })
     }
 }
 
@@ -72,10 +73,10 @@ impl HttpFrontEnd {
 pub(super) async fn serve(config: Config, extended: ExtendedConfig) -> Result<(), CliError> {
     let mut signals = Signals::listen()?;
     memory_limit::log_limit(config.memory_bytes + extended.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
-    let (mut parent, parent_exited) = Parent::split(Parent::find());
+    let (mut reporter, parent_exited) = Parent::split(Parent::find());
     let mut parent_exited = pin!(parent_exited);
     if let Some(file) = &extended.life_file {
-        parent.write_to(file, &config.platform).await?;
+        reporter.write_to(file, &config.platform).await?;
     }
     let listener = startup::bind(config.http).await?;
     let address =
@@ -93,7 +94,7 @@ pub(super) async fn serve(config: Config, extended: ExtendedConfig) -> Result<()
     let (cache, measured_cache) = (Arc::clone(&started.cache), Arc::clone(&started.cache));
     let tuning = allocator::tune_page_retention(config.memory_bytes, move || measured_cache.stats().bytes);
     let _tuner = AbortOnDropHandle::new(tokio::spawn(tuning));
-    let result = run_until_left(started, front_end, address, signals, &mut parent, parent_exited).await;
+    let result = run_until_left(started, front_end, address, signals, &mut reporter, parent_exited).await;
     let result = result.and_then(|()| match cache.abandoned_writes() {
         0 => Ok(()),
         // The pending writes are persisted with the replicas, for the next process.
@@ -102,7 +103,7 @@ pub(super) async fn serve(config: Config, extended: ExtendedConfig) -> Result<()
     });
     // An interrupted node still holds its lease, which the parent must end.
     if !result.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
-        parent.report(None).await;
+        reporter.report(None).await;
     }
     result
 }
@@ -143,6 +144,7 @@ fn request_limits(node: &StartedNode) -> RequestLimits {
     let (defaults, bound_bytes) =
         (RequestLimits::default(), node.cache.memory().map_or(u64::MAX, |memory| memory.bound_bytes));
     RequestLimits {
+        // 1/32 of the cache's memory limit, but at least 8 MiB.
         all_bodies_bytes: (bound_bytes / 32).clamp(8 << 20, defaults.all_bodies_bytes as u64) as usize,
         ..defaults
     }
@@ -150,10 +152,10 @@ fn request_limits(node: &StartedNode) -> RequestLimits {
 
 fn http_tls(extended: &ExtendedConfig) -> Result<Option<Arc<TlsFiles>>, CliError> {
     let Some((certificate, key)) = extended.http_tls.clone() else { return Ok(None) };
-    let unusable = |reason| {
+    let tls_error = |reason| {
         CliError::new(Code::Usage, format!("cannot set up TLS for HTTP: {reason}; check --http-cert and --http-key"))
     };
-    TlsFiles::open(certificate, key).map(Arc::new).map(Some).map_err(unusable)
+    TlsFiles::open(certificate, key).map(Arc::new).map(Some).map_err(tls_error)
 }
 
 /// Starts the background tasks and serves until the node has left. HTTP keeps forwarding requests during the drain.
@@ -162,7 +164,7 @@ async fn run_until_left(
     mut front_end: HttpFrontEnd,
     address: SocketAddr,
     mut signals: Signals,
-    parent: &mut IncarnationReporter,
+    reporter: &mut IncarnationReporter,
     parent_exited: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
     front_end.app.send_replace(Some(app(&front_end, &node)));
@@ -172,30 +174,30 @@ async fn run_until_left(
     let publisher = Arc::clone(&node.cache).run_change_feed(node.ring.bus(), node.ring.status().ring);
     let _publisher = AbortOnDropHandle::new(tokio::spawn(publisher));
     let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
-    let _loader = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&node.cache).run_backing_stores(client.clone())));
-    let _listening = stores::listen(&node.stores, &client)?;
+    let _backing_stores =
+        AbortOnDropHandle::new(tokio::spawn(Arc::clone(&node.cache).run_backing_stores(client.clone())));
+    let _notification_listeners = stores::listen(&node.stores, &client)?;
     let ring = node.ring.downgrade();
     node.cache.set_others_remain(move || ring.upgrade().is_none_or(|ring| ring.others_remain()));
     let status = node.ring.status();
     let agreement = stores::check_agreement(node.ring.bus(), status.ring, status.node, node.stores.clone());
     let _agreement = AbortOnDropHandle::new(tokio::spawn(agreement));
     let ring = node.ring.clone();
-    let comparing = Arc::clone(&node.cache).run_repair(client, move || ring.copies_held());
-    let _comparer = AbortOnDropHandle::new(tokio::spawn(comparing));
+    let repair = Arc::clone(&node.cache).run_repair(client, move || ring.copies_held());
+    let _repair = AbortOnDropHandle::new(tokio::spawn(repair));
+    let (leaving, drain_delay) = (&front_end.leaving, front_end.drain_delay);
     let result = tokio::select! {
-        left = wait_until_left(&node.ring, &mut signals, parent_exited, &front_end.leaving, front_end.drain_delay) => {
-            left
-        }
-        () = report_incarnations(&node.ring, parent) => Ok(()),
-        stopped = &mut front_end.serving => {
+        result = wait_until_left(&node.ring, &mut signals, parent_exited, leaving, drain_delay) => result,
+        () = report_incarnations(&node.ring, reporter) => Ok(()),
+        server_result = &mut front_end.server_task => {
             sweeper.abort();
-            let left = node.ring.shutdown().await;
-            return Err(http_stopped(stopped, left.is_ok()));
+            let result = node.ring.shutdown().await;
+            return Err(http_stopped_error(server_result, result.is_ok()));
         }
     };
     front_end.stop.cancel();
     tokio::select! {
-        finished = tokio::time::timeout(HTTP_STOP_TIMEOUT, &mut front_end.serving) => {
+        finished = tokio::time::timeout(HTTP_STOP_TIMEOUT, &mut front_end.server_task) => {
             if finished.is_err() {
                 tracing::warn!(limit = ?HTTP_STOP_TIMEOUT, "stopping with HTTP requests still in flight");
             }
@@ -207,13 +209,13 @@ async fn run_until_left(
     result
 }
 
-/// Reports each new incarnation to the parent. Never returns.
-async fn report_incarnations(ring: &Ring, parent: &mut IncarnationReporter) {
+/// Reports each new incarnation to the parent and the `--life-file`. Never returns.
+async fn report_incarnations(ring: &Ring, reporter: &mut IncarnationReporter) {
     let (mut events, mut reported) = (ring.events(), None);
     loop {
         let incarnation = ring.node_id();
         if incarnation != reported {
-            parent.report(incarnation.as_ref()).await;
+            reporter.report(incarnation.as_ref()).await;
             reported = incarnation;
         }
         if matches!(events.recv().await, Err(RecvError::Closed)) {
@@ -228,9 +230,9 @@ async fn wait_until_left(
     signals: &mut Signals,
     parent_exited: impl Future<Output = ()>,
     leaving: &CancellationToken,
-    delay: Duration,
+    drain_delay: Duration,
 ) -> Result<(), CliError> {
-    let limit = tokio::select! {
+    let drain_timeout = tokio::select! {
         result = ring.wait() => return Ok(result?),
         signal = signals.next() => {
             tracing::info!(signal, "draining; to stop immediately, send another signal after one second");
@@ -242,9 +244,10 @@ async fn wait_until_left(
         }
     };
     leaving.cancel();
-    if limit == Duration::MAX {
+    // The delay applies only after a signal, not after the parent's exit.
+    if drain_timeout == Duration::MAX {
         tokio::select! {
-            () = tokio::time::sleep(delay) => {}
+            () = tokio::time::sleep(drain_delay) => {}
             result = ring.wait() => return Ok(result?),
             _ = signals.next() => {}
         }
@@ -260,15 +263,16 @@ async fn wait_until_left(
             let message = format!("drain interrupted by a second {signal}; other nodes will take over");
             Err(CliError::new(Code::Interrupted, message))
         }
-        () = tokio::time::sleep(limit) => {
-            let message = format!("drain timed out {limit:?} after the parent exited; other nodes will take over");
+        () = tokio::time::sleep(drain_timeout) => {
+            let message =
+                format!("drain timed out {drain_timeout:?} after the parent exited; other nodes will take over");
             Err(CliError::new(Code::Interrupted, message))
         }
     }
 }
 
 /// Cancels `leaving` when the node starts to drain, whatever triggered the drain.
-async fn until_draining(mut events: Receiver<Arc<Event>>, leaving: CancellationToken) {
+async fn cancel_on_drain(mut events: Receiver<Arc<Event>>, leaving: CancellationToken) {
     loop {
         match events.recv().await {
             Ok(event) if *event == Event::Draining => return leaving.cancel(),
@@ -278,9 +282,9 @@ async fn until_draining(mut events: Receiver<Arc<Event>>, leaving: CancellationT
     }
 }
 
-fn http_stopped(stopped: Result<ServeEnd, JoinError>, left: bool) -> CliError {
-    let reason = stopped.map_or_else(|error| error.to_string(), |_| "the server task exited".to_owned());
-    let node = if left { "the node left the ring" } else { "the node did not leave cleanly" };
+fn http_stopped_error(server_result: Result<ServeEnd, JoinError>, left_cleanly: bool) -> CliError {
+    let reason = server_result.map_or_else(|error| error.to_string(), |_| "the server task exited".to_owned());
+    let node = if left_cleanly { "the node left the ring" } else { "the node did not leave cleanly" };
     CliError::internal("the HTTP server stopped unexpectedly", format!("{reason}; {node}"))
 }
 
@@ -301,10 +305,10 @@ fn app(HttpFrontEnd { login, leaving, near_cache, .. }: &HttpFrontEnd, node: &St
     node.cache.register_near_cache(&client);
     let (cache, metrics) = (Arc::clone(&node.cache), Arc::clone(&node.metrics));
     node.ring.answer_queries(Arc::new(CacheQueries { cache: Arc::clone(&cache), metrics: Arc::clone(&metrics) }));
-    let front = CacheNodeView { ring: node.ring.clone(), cache, metrics };
+    let node_view = CacheNodeView { ring: node.ring.clone(), cache, metrics };
     let hub = WatchHub::new(node.ring.bus(), node.ring.status().ring);
-    let state = AppState::new(client, Arc::new(front), request_limits(node)).with_watch_hub(hub);
-    tokio::spawn(until_draining(node.ring.events(), leaving.clone()));
+    let state = AppState::new(client, Arc::new(node_view), request_limits(node)).with_watch_hub(hub);
+    tokio::spawn(cancel_on_drain(node.ring.events(), leaving.clone()));
     let access = match login.clone() {
         HttpLogin::None => None,
         HttpLogin::Token(token) => Some(Access::Token(token)),

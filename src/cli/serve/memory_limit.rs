@@ -8,14 +8,14 @@ const MIB: u64 = 1024 * 1024;
 const DEFAULT_MIB: u64 = 1024;
 const MIN_MIB: u64 = 16;
 
-/// Returns a `--memory` value that fits the container alongside a near cache of `near_bytes`, or `None` if the default
-/// fits or there is no limit.
-pub(super) fn container_default(near_bytes: u64) -> Option<String> {
-    default_for_limit(memory_limit()?, near_bytes)
+/// Returns a `--memory` value that fits the container alongside a near cache of `near_cache_bytes`, or `None` if the
+/// default fits or there is no limit.
+pub(super) fn container_default(near_cache_bytes: u64) -> Option<String> {
+    default_for_limit(memory_limit()?, near_cache_bytes)
 }
 
-fn default_for_limit(limit_bytes: u64, near_bytes: u64) -> Option<String> {
-    let fits_mib = (memory_within(limit_bytes).saturating_sub(near_bytes) / MIB).max(MIN_MIB);
+fn default_for_limit(limit_bytes: u64, near_cache_bytes: u64) -> Option<String> {
+    let fits_mib = (memory_within(limit_bytes).saturating_sub(near_cache_bytes) / MIB).max(MIN_MIB);
     (fits_mib < DEFAULT_MIB).then(|| format!("{fits_mib}MiB"))
 }
 
@@ -23,7 +23,7 @@ fn default_for_limit(limit_bytes: u64, near_bytes: u64) -> Option<String> {
 pub(super) fn log_limit(memory_bytes: u64) {
     let Some(limit_bytes) = memory_limit() else { return };
     match limit_warning(memory_bytes, limit_bytes) {
-        Some(what) => tracing::warn!("{what}"),
+        Some(warning) => tracing::warn!("{warning}"),
         None => {
             tracing::info!("--memory is {} MiB; the container's limit is {} MiB", memory_bytes / MIB, limit_bytes / MIB)
         }
@@ -35,12 +35,12 @@ fn limit_warning(memory_bytes: u64, limit_bytes: u64) -> Option<String> {
     if needed_bytes <= limit_bytes {
         return None;
     }
-    let (memory, limit, needed) = (memory_bytes / MIB, limit_bytes / MIB, needed_bytes.div_ceil(MIB));
-    let fits = memory_within(limit_bytes) / MIB;
-    let instead = if fits < MIN_MIB { String::new() } else { format!("use --memory {fits}MiB, or ") };
+    let (memory_mib, limit_mib, needed_mib) = (memory_bytes / MIB, limit_bytes / MIB, needed_bytes.div_ceil(MIB));
+    let fits_mib = memory_within(limit_bytes) / MIB;
+    let alternative = if fits_mib < MIN_MIB { String::new() } else { format!("use --memory {fits_mib}MiB, or ") };
     Some(format!(
-        "--memory of {memory} MiB does not fit the container's limit of {limit} MiB and risks an out-of-memory \
-         kill: {instead}give the container {needed} MiB"
+        "--memory of {memory_mib} MiB does not fit the container's limit of {limit_mib} MiB and risks an out-of-memory \
+         kill: {alternative}give the container {needed_mib} MiB"
     ))
 }
 
@@ -57,10 +57,10 @@ mod tests {
         assert!(
             limit_warning(16 * MIB, 70 * MIB).is_some_and(|warning| warning.ends_with(": give the container 80 MiB"))
         );
-        let fitting = |limit_mib: u64| default_for_limit(limit_mib * MIB, 0);
+        let default_for = |limit_mib: u64| default_for_limit(limit_mib * MIB, 0);
         assert_eq!(default_for_limit(256 * MIB, 64 * MIB).as_deref(), Some("128MiB"));
-        assert_eq!((fitting(1229), fitting(4096)), (None, None), "the default fits");
-        assert_eq!((fitting(512).as_deref(), fitting(256).as_deref()), (Some("426MiB"), Some("192MiB")));
-        assert_eq!(fitting(50).as_deref(), Some("16MiB"));
+        assert_eq!((default_for(1229), default_for(4096)), (None, None), "the default fits");
+        assert_eq!((default_for(512).as_deref(), default_for(256).as_deref()), (Some("426MiB"), Some("192MiB")));
+        assert_eq!(default_for(50).as_deref(), Some("16MiB"));
     }
 }

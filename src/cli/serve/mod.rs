@@ -36,13 +36,13 @@ pub(super) fn run(
 ) -> Result<ExitCode, CliError> {
     let (config, extended) = args.into_config()?;
     logging::start(config.log_format)?;
-    let no_runtime = |error| CliError::internal("cannot start the async runtime", error);
+    let runtime_error = |error| CliError::internal("cannot start the async runtime", error);
     if extended.supervise && !supervisor::is_supervised() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(no_runtime)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(runtime_error)?;
         return runtime.block_on(supervisor::run(arguments, &config));
     }
     typo_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
-    let runtime = tokio::runtime::Runtime::new().map_err(no_runtime)?;
+    let runtime = tokio::runtime::Runtime::new().map_err(runtime_error)?;
     let result = {
         #[cfg(feature = "otlp")]
         let _export =

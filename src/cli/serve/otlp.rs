@@ -29,19 +29,19 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time by which flushing the last spans can delay the exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_MAX_BYTES: usize = 64 * 1024;
-const WARN_EVERY: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Exports spans until dropped. Must be dropped outside the runtime, and before the runtime shuts down.
 pub(super) struct SpanExport(SdkTracerProvider);
 
 impl SpanExport {
     pub(super) fn start(url: &str, config: &Config, runtime: &Handle) -> Result<Self, CliError> {
-        let unusable = |reason: String| {
+        let export_error = |reason: String| {
             CliError::new(Code::Usage, format!("cannot export traces: {reason}: check --otlp and the OTEL_* variables"))
         };
-        let client = CollectorClient::new(runtime.clone()).map_err(unusable)?;
+        let client = CollectorClient::new(runtime.clone()).map_err(export_error)?;
         let exporter = SpanExporter::builder().with_http().with_protocol(Protocol::HttpBinary).with_endpoint(url);
-        let exporter = exporter.with_http_client(client).build().map_err(|error| unusable(error.to_string()))?;
+        let exporter = exporter.with_http_client(client).build().map_err(|error| export_error(error.to_string()))?;
         let provider =
             SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource(config)).build();
         opentelemetry::global::set_tracer_provider(provider.clone());
@@ -64,13 +64,13 @@ fn variable(name: &str) -> Option<String> {
 
 /// Later attributes win, so the OpenTelemetry variables override the node's own values.
 fn resource(config: &Config) -> Resource {
-    let own = [
+    let node_attributes = [
         KeyValue::new("service.name", config.platform.to_string()),
         KeyValue::new("service.instance.id", config.node.to_string()),
         KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
     ];
     Resource::builder_empty()
-        .with_attributes(own)
+        .with_attributes(node_attributes)
         .with_detectors(&[Box::new(TelemetryResourceDetector), Box::new(EnvResourceDetector::new())])
         .with_attributes(variable("OTEL_SERVICE_NAME").map(|name| KeyValue::new("service.name", name)))
         .build()
@@ -95,7 +95,7 @@ impl CollectorClient {
         Ok(Self {
             client: Client::builder(TokioExecutor::new()).build(connector),
             runtime,
-            warnings: Throttle::new(WARN_EVERY),
+            warnings: Throttle::new(WARNING_INTERVAL),
         })
     }
 

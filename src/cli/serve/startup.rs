@@ -41,14 +41,14 @@ pub(super) struct StartedNode {
 /// Binds the HTTP address. Call this first, so that an unreachable node never joins the ring.
 pub(super) async fn bind(address: SocketAddr) -> Result<TcpListener, CliError> {
     let deadline = Instant::now() + PORT_WAIT;
-    let bound = loop {
+    let result = loop {
         match http::bind(address).await {
             // A process that was just killed may still hold the port.
             Err(BindError::Taken { .. }) if Instant::now() < deadline => sleep(PORT_RETRY_INTERVAL).await,
-            bound => break bound,
+            result => break result,
         }
     };
-    bound.map_err(|error| {
+    result.map_err(|error| {
         let message = format!("{error}: choose another address with --http, or stop the process that uses this one");
         CliError::new(Code::Http, message)
     })
@@ -68,13 +68,13 @@ pub(super) async fn start(
         ..login::connect_options(&config.nats, config.wait)?
     };
     let nats = Connections::open(&options).await?;
-    let cache = CacheConfig {
+    let cache_config = CacheConfig {
         memory_bytes: config.memory_bytes - config.memory_bytes / OVERHEAD_DIVISOR,
         max_value_bytes: Limits::within_payload(nats.max_payload()).max_value_bytes,
         node: config.node.clone(),
     };
     let backing = stores::open(&extended.stores).await?;
-    let cache = Arc::new(CacheService::new(cache, Arc::new(BootClock)).backed_by(backing));
+    let cache = Arc::new(CacheService::new(cache_config, Arc::new(BootClock)).backed_by(backing));
     let ring = NodeBuilder::new(nats, config.platform.clone(), config.node.clone())
         .zone(config.zone.clone())
         .weight(config.weight)

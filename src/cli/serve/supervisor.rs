@@ -31,7 +31,7 @@ use crate::coord::nats::NatsStore;
 use crate::types::{NodeId, RingName};
 
 /// Set in the child's environment to mark it as the supervised node.
-const VARIABLE: &str = "NATS_RING_HAS_PARENT";
+const SUPERVISED_VARIABLE: &str = "NATS_RING_HAS_PARENT";
 /// Time allowed for ending the lease. After that, the default lease has expired anyway.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for reading the remaining lines after the node has exited.
@@ -41,7 +41,7 @@ const SIGNAL_EXIT_BASE: i32 = 128;
 
 /// Whether this process is a supervised child.
 pub(super) fn is_supervised() -> bool {
-    std::env::var_os(VARIABLE).is_some()
+    std::env::var_os(SUPERVISED_VARIABLE).is_some()
 }
 
 /// Runs the node as a child process with the same arguments, forwards signals to it, and returns its exit code.
@@ -49,17 +49,19 @@ pub(super) fn is_supervised() -> bool {
 /// # Errors
 /// Fails if the child cannot be started.
 pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitCode, CliError> {
-    let fail = |error: io::Error| CliError::internal("cannot run the node as a child process", error);
+    let spawn_error = |error: io::Error| CliError::internal("cannot run the node as a child process", error);
     let mut signals = Signals::listen()?;
-    let (parent_end, child_end) = StdStream::pair().map_err(fail)?;
-    parent_end.set_nonblocking(true).map_err(fail)?;
-    let mut command = Command::new(std::env::current_exe().map_err(fail)?);
-    command.args(arguments.iter().skip(1)).env(VARIABLE, "1").stdin(Stdio::from(OwnedFd::from(child_end)));
-    let child = command.spawn().map_err(fail)?;
+    let (parent_end, child_end) = StdStream::pair().map_err(spawn_error)?;
+    parent_end.set_nonblocking(true).map_err(spawn_error)?;
+    let mut command = Command::new(std::env::current_exe().map_err(spawn_error)?);
+    command.args(arguments.iter().skip(1)).env(SUPERVISED_VARIABLE, "1").stdin(Stdio::from(OwnedFd::from(child_end)));
+    let child = command.spawn().map_err(spawn_error)?;
     // `command` holds the child's end of the socket, which must close when the child exits.
     drop(command);
     let (status, incarnation) =
-        wait_for_child(child, UnixStream::from_std(parent_end).map_err(fail)?, &mut signals).await.map_err(fail)?;
+        wait_for_child(child, UnixStream::from_std(parent_end).map_err(spawn_error)?, &mut signals)
+            .await
+            .map_err(spawn_error)?;
     if let Some(incarnation) = incarnation {
         match timeout(NOTIFY_TIMEOUT, end_node_lease(config, &incarnation)).await {
             Ok(Ok(true)) => {
@@ -87,7 +89,7 @@ async fn wait_for_child(
     signals: &mut Signals,
 ) -> io::Result<(ExitStatus, Option<NodeId>)> {
     let mut lines = BufReader::new(from_node).lines();
-    let (mut incarnation, mut open) = (None, true);
+    let (mut incarnation, mut socket_open) = (None, true);
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
@@ -98,9 +100,9 @@ async fn wait_for_child(
                     let _ = kill_process(pid, signal);
                 }
             }
-            line = lines.next_line(), if open => match line {
+            line = lines.next_line(), if socket_open => match line {
                 Ok(Some(line)) => incarnation = serde_json::from_str(&line).unwrap_or_default(),
-                _ => open = false,
+                _ => socket_open = false,
             },
         }
     };
@@ -110,6 +112,7 @@ async fn wait_for_child(
     Ok((status, incarnation))
 }
 
+/// Returns whether this call ended the lease; `false` if it had already ended or the ring does not exist.
 async fn end_node_lease(config: &Config, incarnation: &NodeId) -> Result<bool, CliError> {
     let name = format!("{} {} parent", config.platform, config.node);
     let options = ConnectOptions { name, ..login::connect_options(&config.nats, NOTIFY_TIMEOUT)? };

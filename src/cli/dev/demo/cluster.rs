@@ -42,8 +42,8 @@ impl DemoCluster {
     pub(super) async fn start(logs: Option<PathBuf>) -> Result<Self, CliError> {
         let started = BootClock.now();
         let (workspace, mut cleanup) = DevWorkspace::open(logs)?;
-        let (found, port) = find_server(0).await?;
-        let server = workspace.start_server(&found, port, &mut cleanup).await?;
+        let (binary, port) = find_server(0).await?;
+        let server = workspace.start_server(&binary, port, &mut cleanup).await?;
         let connection = Connection::open(&ConnectOptions::new([server.url.clone()])).await?;
         let launch = LaunchConfig {
             program: workspace.program.clone(),
@@ -62,7 +62,7 @@ impl DemoCluster {
             workspace,
             started,
         };
-        cluster.log(&format!("NATS {} started ({})", found.version, found.program.display()));
+        cluster.log(&format!("NATS {} started ({})", binary.version, binary.program.display()));
         Ok(cluster)
     }
 
@@ -76,32 +76,32 @@ impl DemoCluster {
     /// Fails if a node exits unexpectedly, or on timeout, with a description of the cluster's state.
     pub(super) async fn wait_until(
         &mut self,
-        what: &str,
+        description: &str,
         condition: impl Fn(&Fleet, &MergedRingState) -> bool,
     ) -> Result<Duration, CliError> {
-        let since = BootClock.now();
+        let wait_started = BootClock.now();
         while !condition(&self.fleet, &self.ring_state) {
-            if let Some(ended) = self.unexpected_exit() {
-                return Err(self.failed(&format!("{what}: {ended}")));
+            if let Some(exit) = self.unexpected_exit() {
+                return Err(self.failure(&format!("{description}: {exit}")));
             }
-            let left = STEP_TIMEOUT.saturating_sub(BootClock.now().since(since));
-            let Ok(Some(event)) = tokio::time::timeout(left, self.fleet.next()).await else {
-                return Err(
-                    self.failed(&format!("{what}: timed out after {STEP_TIMEOUT:?}; {}", self.describe_state()))
-                );
+            let remaining = STEP_TIMEOUT.saturating_sub(BootClock.now().since(wait_started));
+            let Ok(Some(event)) = tokio::time::timeout(remaining, self.fleet.next()).await else {
+                return Err(self
+                    .failure(&format!("{description}: timed out after {STEP_TIMEOUT:?}; {}", self.describe_state())));
             };
             self.fleet.handle_event(event);
             let members = self.fleet.members.iter().filter(|member| member.process.is_some());
-            let statuses: PolledStatuses<'_> = members.map(|m| (m.name.as_str(), m.polled.as_ref())).collect();
+            let statuses: PolledStatuses<'_> =
+                members.map(|member| (member.name.as_str(), member.polled.as_ref())).collect();
             self.ring_state.update(&statuses, BootClock.now());
         }
-        Ok(BootClock.now().since(since))
+        Ok(BootClock.now().since(wait_started))
     }
 
     /// Describes the first node that exited unexpectedly, if any.
     fn unexpected_exit(&self) -> Option<String> {
-        let ended = self.fleet.members.iter().find(|member| member.failed)?;
-        Some(format!("{} ended ({})", ended.name, ended.state.detail().unwrap_or_default()))
+        let exit = self.fleet.members.iter().find(|member| member.failed)?;
+        Some(format!("{} ended ({})", exit.name, exit.state.detail().unwrap_or_default()))
     }
 
     /// Adds an unexpected node exit to `failure` as its likely cause. Waits briefly, because requests can fail before
@@ -117,8 +117,8 @@ impl DemoCluster {
         // A timeout means that no node crashed.
         let _ = tokio::time::timeout(EXIT_DETECTION_TIMEOUT, exit_detected).await;
         match self.unexpected_exit() {
-            Some(ended) if !failure.message.contains(&ended) => {
-                CliError::new(failure.code, format!("{}; before this failure, {ended}", failure.message))
+            Some(exit) if !failure.message.contains(&exit) => {
+                CliError::new(failure.code, format!("{}; before this failure, {exit}", failure.message))
             }
             _ => failure,
         }
@@ -126,10 +126,15 @@ impl DemoCluster {
 
     /// Describes each node's state and partition count.
     fn describe_state(&self) -> String {
-        let one = |m: &DevNode| {
-            format!("{} is {} with {} partitions", m.name, m.state.label(), self.ring_state.owned_count(&m.name))
+        let describe_node = |member: &DevNode| {
+            format!(
+                "{} is {} with {} partitions",
+                member.name,
+                member.state.label(),
+                self.ring_state.owned_count(&member.name)
+            )
         };
-        let nodes: Vec<String> = self.fleet.members.iter().map(one).collect();
+        let nodes: Vec<String> = self.fleet.members.iter().map(describe_node).collect();
         format!(
             "{}; {} of {} partitions served",
             nodes.join(", "),
@@ -139,24 +144,24 @@ impl DemoCluster {
     }
 
     /// Builds the failure that ends the demo.
-    pub(super) fn failed(&self, what: &str) -> CliError {
+    pub(super) fn failure(&self, description: &str) -> CliError {
         let logs = if self.workspace.keeps_logs {
             format!("see {}", self.workspace.logs.display())
         } else {
             "run it again with --logs DIR to keep the logs".to_owned()
         };
-        CliError::new(Code::Internal, format!("the demo failed: {what}; {logs}"))
+        CliError::new(Code::Internal, format!("the demo failed: {description}; {logs}"))
     }
 
-    /// Addresses of the ready nodes, excluding the one at index `without`.
-    pub(super) fn addresses(&self, without: Option<usize>) -> Vec<SocketAddr> {
+    /// Addresses of the ready nodes, excluding the one at index `excluded`.
+    pub(super) fn addresses(&self, excluded: Option<usize>) -> Vec<SocketAddr> {
         let members = self.fleet.members.iter().enumerate();
-        let running = members.filter(|(index, member)| member.state == DevNodeState::Ready && Some(*index) != without);
-        running.filter_map(|(_, member)| member.address).collect()
+        let ready = members.filter(|(index, member)| member.state == DevNodeState::Ready && Some(*index) != excluded);
+        ready.filter_map(|(_, member)| member.address).collect()
     }
 
     /// Number of partitions owned by each running node.
-    pub(super) fn shares(&self) -> Vec<usize> {
+    pub(super) fn owned_counts(&self) -> Vec<usize> {
         let running = self.fleet.members.iter().filter(|member| member.process.is_some());
         running.map(|member| self.ring_state.owned_count(&member.name)).collect()
     }
@@ -167,16 +172,16 @@ impl DemoCluster {
             signals.next().await;
         };
         self.fleet.shut_down(force_kill, |_| ()).await;
-        let ended = self.unexpected_exit().map(|ended| self.failed(&format!("unclean shutdown: {ended}")));
+        let exit = self.unexpected_exit().map(|exit| self.failure(&format!("unclean shutdown: {exit}")));
         let Self { server, workspace, started, .. } = self;
         server.stop().await;
         drop(workspace);
         let seconds = BootClock.now().since(started).as_secs_f64();
-        if ended.is_none() {
+        if exit.is_none() {
             let text = "all nodes drained and exited with code 0; NATS stopped and temporary files removed";
             print(&format!("{seconds:>6.1} s  {text}"));
         }
-        ended.map_or(Ok(seconds), Err)
+        exit.map_or(Ok(seconds), Err)
     }
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::cli::common::http_client::NodeHttpClient;
 use crate::types::{KeyHash, PartitionCount};
 
-const PER_PARTITION: usize = 5;
+const KEYS_PER_PARTITION: usize = 5;
 /// Maximum number of requests in flight.
 const CONCURRENCY: usize = 16;
 
@@ -29,16 +29,16 @@ pub(super) struct ReadResults {
 }
 
 impl DemoEntries {
-    /// Picks the first `PER_PARTITION` keys of the form `user:N` that hash to each partition.
+    /// Picks the first `KEYS_PER_PARTITION` keys of the form `user:N` that hash to each partition.
     pub(super) fn new() -> Self {
         let count = PartitionCount::DEFAULT;
         let mut keys = vec![Vec::new(); count.ids().len()];
         let mut unfilled = keys.len();
         for key in (1..).map(|number: u32| format!("user:{number}")) {
-            let of_partition = &mut keys[KeyHash::Xxh3.partition(key.as_bytes(), count).index()];
-            if of_partition.len() < PER_PARTITION {
-                of_partition.push(key);
-                unfilled -= usize::from(of_partition.len() == PER_PARTITION);
+            let partition_keys = &mut keys[KeyHash::Xxh3.partition(key.as_bytes(), count).index()];
+            if partition_keys.len() < KEYS_PER_PARTITION {
+                partition_keys.push(key);
+                unfilled -= usize::from(partition_keys.len() == KEYS_PER_PARTITION);
             }
             if unfilled == 0 {
                 break;
@@ -51,14 +51,14 @@ impl DemoEntries {
         self.keys.iter().flatten().map(String::as_str).collect()
     }
 
-    /// Keys in the partitions that satisfy `of`.
-    pub(super) fn of_partitions(&self, of: impl Fn(usize) -> bool) -> Vec<&str> {
-        let chosen = self.keys.iter().enumerate().filter(|(partition, _)| of(*partition));
+    /// Keys in the partitions that satisfy `include`.
+    pub(super) fn in_partitions(&self, include: impl Fn(usize) -> bool) -> Vec<&str> {
+        let chosen = self.keys.iter().enumerate().filter(|(partition, _)| include(*partition));
         chosen.flat_map(|(_, keys)| keys).map(String::as_str).collect()
     }
 
     /// One key of each partition.
-    pub(super) fn one_each(&self) -> Vec<&str> {
+    pub(super) fn one_per_partition(&self) -> Vec<&str> {
         self.keys.iter().filter_map(|keys| keys.first()).map(String::as_str).collect()
     }
 }
@@ -85,16 +85,16 @@ pub(super) async fn get(http: &NodeHttpClient, nodes: &[SocketAddr], keys: &[&st
     let pairs = nodes.iter().flat_map(|node| keys.iter().map(move |key| (*node, *key)));
     let requests = pairs.map(|(node, key)| async move { (key, get_one(http, node, key).await) });
     let mut responses = futures::stream::iter(requests).buffer_unordered(CONCURRENCY);
-    let mut found = ReadResults::default();
+    let mut results = ReadResults::default();
     while let Some((key, response)) = responses.next().await {
         match response {
-            Ok(Some(actual)) if actual == value(key) => found.correct += 1,
-            Ok(Some(other)) => found.wrong.push(format!("{key} is {other}")),
-            Ok(None) => found.missing.push(key.to_owned()),
-            Err(reason) => found.wrong.push(format!("{key}: {reason}")),
+            Ok(Some(actual)) if actual == value(key) => results.correct += 1,
+            Ok(Some(other)) => results.wrong.push(format!("{key} is {other}")),
+            Ok(None) => results.missing.push(key.to_owned()),
+            Err(reason) => results.wrong.push(format!("{key}: {reason}")),
         }
     }
-    found
+    results
 }
 
 /// Returns `None` if the key is not found.
@@ -115,10 +115,13 @@ mod tests {
     #[test]
     fn every_partition_has_the_same_number_of_entries() {
         let entries = DemoEntries::new();
-        assert_eq!(entries.all().len(), 64 * PER_PARTITION);
-        assert_eq!(entries.one_each().len(), 64);
-        let of_three = entries.of_partitions(|partition| partition == 3);
+        assert_eq!(entries.all().len(), 64 * KEYS_PER_PARTITION);
+        assert_eq!(entries.one_per_partition().len(), 64);
+        let partition_3_keys = entries.in_partitions(|partition| partition == 3);
         let hashed = |key: &&str| KeyHash::Xxh3.partition(key.as_bytes(), PartitionCount::DEFAULT).index() == 3;
-        assert!(of_three.len() == PER_PARTITION && of_three.iter().all(hashed), "{of_three:?}");
+        assert!(
+            partition_3_keys.len() == KEYS_PER_PARTITION && partition_3_keys.iter().all(hashed),
+            "{partition_3_keys:?}"
+        );
     }
 }

@@ -16,9 +16,9 @@ use crate::rpc::nats::NatsBus;
 use crate::types::{BootClock, Clock};
 
 /// Number of clients per transport.
-const CLIENTS: usize = 4;
+const CLIENTS_PER_TRANSPORT: usize = 4;
 /// Number of distinct keys per client.
-const KEYS: usize = 50;
+const KEYS_PER_CLIENT: usize = 50;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Request statistics.
@@ -47,7 +47,8 @@ impl BackgroundLoad {
         let stop = CancellationToken::new();
         let mut clients = JoinSet::new();
         let over_http = nodes.iter().cycle().map(|node| LoadTransport::Http(http.clone(), *node));
-        let transports = std::iter::repeat_n(LoadTransport::Nats(bus.clone()), CLIENTS).chain(over_http.take(CLIENTS));
+        let transports = std::iter::repeat_n(LoadTransport::Nats(bus.clone()), CLIENTS_PER_TRANSPORT)
+            .chain(over_http.take(CLIENTS_PER_TRANSPORT));
         for (number, transport) in transports.enumerate() {
             clients.spawn(client(number, transport, stop.clone()));
         }
@@ -57,13 +58,13 @@ impl BackgroundLoad {
     /// Waits for each client to finish its current round, and returns the totals.
     pub(super) async fn stop(self) -> DemoLoadStats {
         self.stop.cancel();
-        let mut sum = DemoLoadStats::default();
+        let mut totals = DemoLoadStats::default();
         for stats in self.clients.join_all().await {
-            sum.requests += stats.requests;
-            sum.failures.extend(stats.failures);
-            sum.slowest = sum.slowest.max(stats.slowest);
+            totals.requests += stats.requests;
+            totals.failures.extend(stats.failures);
+            totals.slowest = totals.slowest.max(stats.slowest);
         }
-        sum
+        totals
     }
 }
 
@@ -73,10 +74,10 @@ async fn client(number: usize, transport: LoadTransport, stop: CancellationToken
         if stop.is_cancelled() {
             break;
         }
-        let key = format!("load:{number}:{}", round % KEYS as u64);
-        let begin = BootClock.now();
+        let key = format!("load:{number}:{}", round % KEYS_PER_CLIENT as u64);
+        let started = BootClock.now();
         let outcome = transport.set_and_get(&key, &json!(round)).await;
-        stats.slowest = stats.slowest.max(BootClock.now().since(begin));
+        stats.slowest = stats.slowest.max(BootClock.now().since(started));
         stats.requests += 2;
         stats.failures.extend(outcome.err().map(|reason| format!("{key}: {reason}")));
         // All clients share one thread with the task that monitors the ring.
@@ -87,21 +88,21 @@ async fn client(number: usize, transport: LoadTransport, stop: CancellationToken
 
 impl LoadTransport {
     async fn set_and_get(&self, key: &str, value: &Value) -> Result<(), String> {
-        let set = json!({ "key": key, "value": value }).to_string();
-        let found = match self {
+        let set_body = json!({ "key": key, "value": value }).to_string();
+        let read_back = match self {
             Self::Nats(bus) => {
-                request(bus, "set", set).await?;
+                request(bus, "set", set_body).await?;
                 request(bus, "get", json!({ "key": key }).to_string()).await?["value"].clone()
             }
             Self::Http(http, node) => {
-                let response = http.post(*node, "/set", set).await?;
+                let response = http.post(*node, "/set", set_body).await?;
                 if response.status != 200 {
                     return Err(format!("HTTP {} {}", response.status, String::from_utf8_lossy(&response.body)));
                 }
                 entries::get_one(http, *node, key).await?.unwrap_or_default()
             }
         };
-        if found == *value { Ok(()) } else { Err(format!("wrote {value}, read {found}")) }
+        if read_back == *value { Ok(()) } else { Err(format!("wrote {value}, read {read_back}")) }
     }
 }
 

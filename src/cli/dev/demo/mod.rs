@@ -31,8 +31,8 @@ pub(super) async fn run(args: DemoArgs) -> Result<(), CliError> {
         Err(failure) if failure.code == Code::Internal => Err(cluster.with_cause(failure).await),
         result => result,
     };
-    let ended = cluster.shut_down(&mut signals).await;
-    let summary = result.and_then(|summary| ended.map(|seconds| (summary, seconds)));
+    let shutdown_result = cluster.shut_down(&mut signals).await;
+    let summary = result.and_then(|summary| shutdown_result.map(|seconds| (summary, seconds)));
     let (summary, seconds) = summary?;
     print(&format!("\nAll steps passed in {seconds:.1} s. {summary}"));
     Ok(())

@@ -28,77 +28,77 @@ pub(super) async fn run_steps(cluster: &mut DemoCluster) -> Result<String, CliEr
     let entries = DemoEntries::new();
     start_nodes(cluster).await?;
     fill(cluster, &entries).await?;
-    let joined = join(cluster, &entries).await?;
-    let drained = drain(cluster, &entries).await?;
-    let gap = kill(cluster, &entries).await?;
+    let join_stats = join(cluster, &entries).await?;
+    let drain_stats = drain(cluster, &entries).await?;
+    let outage = kill(cluster, &entries).await?;
     read_all(cluster, &entries).await?;
     freeze(cluster, &entries).await?;
     read_all(cluster, &entries).await?;
     Ok(format!(
         "{} requests while nodes joined and drained, 0 failed. kill -9 lost 0 of {} entries, and all 64 partitions \
          were available again after {}.",
-        joined.requests + drained.requests,
+        join_stats.requests + drain_stats.requests,
         entries.all().len(),
-        format_elapsed(gap)
+        format_elapsed(outage)
     ))
 }
 
 async fn start_nodes(cluster: &mut DemoCluster) -> Result<(), CliError> {
     for _ in 0..NODES {
-        cluster.fleet.add(None).map_err(|error| cluster.failed(&error.to_string()))?;
+        cluster.fleet.add(None).map_err(|error| cluster.failure(&error.to_string()))?;
     }
-    let took = cluster.wait_until("waiting for five ready, balanced nodes", |fleet, ring_state| {
+    let elapsed = cluster.wait_until("waiting for five ready, balanced nodes", |fleet, ring_state| {
         let ready = fleet.members.iter().all(|member| member.state == DevNodeState::Ready);
-        let shares = fleet.members.iter().map(|member| ring_state.owned_count(&member.name));
-        ready && ring_state.is_complete() && balanced(shares)
+        let owned_counts = fleet.members.iter().map(|member| ring_state.owned_count(&member.name));
+        ready && ring_state.is_complete() && is_balanced(owned_counts)
     });
-    let took = took.await?;
-    let shares: Vec<String> = cluster.shares().iter().map(ToString::to_string).collect();
+    let elapsed = elapsed.await?;
+    let owned_counts: Vec<String> = cluster.owned_counts().iter().map(ToString::to_string).collect();
     cluster.log(&format!(
         "{NODES} nodes in zones a and b are ready after {}; they own {} partitions",
-        format_elapsed(took),
-        shares.join(", ")
+        format_elapsed(elapsed),
+        owned_counts.join(", ")
     ));
     Ok(())
 }
 
-fn balanced(shares: impl Iterator<Item = usize> + Clone) -> bool {
-    shares.clone().max().unwrap_or(0) <= shares.min().unwrap_or(0) + 1
+fn is_balanced(owned_counts: impl Iterator<Item = usize> + Clone) -> bool {
+    owned_counts.clone().max().unwrap_or(0) <= owned_counts.min().unwrap_or(0) + 1
 }
 
 async fn fill(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<(), CliError> {
-    let (all, nodes) = (entries.all(), cluster.addresses(None));
-    entries::set(&cluster.http, &nodes, &all).await.map_err(|reason| cluster.failed(&reason))?;
-    cluster.log(&format!("{} entries written, through all nodes in turn", all.len()));
+    let (keys, nodes) = (entries.all(), cluster.addresses(None));
+    entries::set(&cluster.http, &nodes, &keys).await.map_err(|reason| cluster.failure(&reason))?;
+    cluster.log(&format!("{} entries written, through all nodes in turn", keys.len()));
     read_all(cluster, entries).await
 }
 
 /// Reads and verifies every entry through every node.
 async fn read_all(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<(), CliError> {
-    let (all, nodes) = (entries.all(), cluster.addresses(None));
-    let found = entries::get(&cluster.http, &nodes, &all).await;
-    expect_all_correct(cluster, &found, all.len() * nodes.len())?;
-    cluster.log(&format!("{} reads, all correct: every entry through each of {} nodes", found.correct, nodes.len()));
+    let (keys, nodes) = (entries.all(), cluster.addresses(None));
+    let results = entries::get(&cluster.http, &nodes, &keys).await;
+    expect_all_correct(cluster, &results, keys.len() * nodes.len())?;
+    cluster.log(&format!("{} reads, all correct: every entry through each of {} nodes", results.correct, nodes.len()));
     Ok(())
 }
 
-fn expect_all_correct(cluster: &DemoCluster, found: &ReadResults, wanted: usize) -> Result<(), CliError> {
-    if found.correct == wanted {
+fn expect_all_correct(cluster: &DemoCluster, results: &ReadResults, expected: usize) -> Result<(), CliError> {
+    if results.correct == expected {
         return Ok(());
     }
-    let first = found.wrong.first().or(found.missing.first()).map_or("", String::as_str);
-    let (missing, wrong) = (found.missing.len(), found.wrong.len());
-    Err(cluster.failed(&format!("of {wanted} reads, {missing} missed and {wrong} failed (first: {first})")))
+    let first = results.wrong.first().or(results.missing.first()).map_or("", String::as_str);
+    let (missing, wrong) = (results.missing.len(), results.wrong.len());
+    Err(cluster.failure(&format!("of {expected} reads, {missing} missed and {wrong} failed (first: {first})")))
 }
 
 /// No request may fail during a planned change.
-fn expect_none_failed(cluster: &DemoCluster, what: &str, stats: &DemoLoadStats) -> Result<(), CliError> {
+fn expect_none_failed(cluster: &DemoCluster, phase: &str, stats: &DemoLoadStats) -> Result<(), CliError> {
     match stats.failures.first() {
         None => Ok(()),
         Some(first) => {
             let text =
-                format!("{what}: {} of {} requests failed (first: {first})", stats.failures.len(), stats.requests);
-            Err(cluster.failed(&text))
+                format!("{phase}: {} of {} requests failed (first: {first})", stats.failures.len(), stats.requests);
+            Err(cluster.failure(&text))
         }
     }
 }
@@ -106,27 +106,27 @@ fn expect_none_failed(cluster: &DemoCluster, what: &str, stats: &DemoLoadStats) 
 async fn join(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<DemoLoadStats, CliError> {
     let before: Vec<Option<String>> = cluster.ring_state.cells.iter().map(|cell| cell.owner.clone()).collect();
     let load = BackgroundLoad::start(&cluster.bus, &cluster.http, &cluster.addresses(None));
-    let (index, _) = cluster.fleet.add(None).map_err(|error| cluster.failed(&error.to_string()))?;
-    let took = cluster.wait_until("waiting for a sixth node to join and receive partitions", |fleet, ring_state| {
-        let shares = fleet.members.iter().map(|member| ring_state.owned_count(&member.name));
+    let (index, _) = cluster.fleet.add(None).map_err(|error| cluster.failure(&error.to_string()))?;
+    let elapsed = cluster.wait_until("waiting for a sixth node to join and receive partitions", |fleet, ring_state| {
+        let owned_counts = fleet.members.iter().map(|member| ring_state.owned_count(&member.name));
         fleet.members[index].state == DevNodeState::Ready
             && ring_state.is_complete()
             && ring_state.moves.is_empty()
-            && balanced(shares)
+            && is_balanced(owned_counts)
     });
-    let took = took.await;
+    let elapsed = elapsed.await;
     let stats = load.stop().await;
-    let took = took?;
+    let elapsed = elapsed?;
     expect_none_failed(cluster, "while a node joined", &stats)?;
     let name = cluster.fleet.members[index].name.clone();
     let moved = cluster.ring_state.cells.iter().zip(&before).filter(|(cell, owner)| cell.owner != **owner).count();
     if moved != cluster.ring_state.owned_count(&name) {
         let owned = cluster.ring_state.owned_count(&name);
-        return Err(cluster.failed(&format!("{moved} partitions changed owner, but {name} received {owned}")));
+        return Err(cluster.failure(&format!("{moved} partitions changed owner, but {name} received {owned}")));
     }
     cluster.log(&format!(
         "{name} joined under load after {}: {moved} partitions moved, all to the new node",
-        format_elapsed(took)
+        format_elapsed(elapsed)
     ));
     report_load(cluster, &stats);
     read_all(cluster, entries).await?;
@@ -146,21 +146,21 @@ async fn drain(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<DemoL
     // NATS requests also reach the draining node. HTTP clients use only the remaining nodes.
     let load = BackgroundLoad::start(&cluster.bus, &cluster.http, &cluster.addresses(Some(DRAINED)));
     let name = cluster.fleet.members[DRAINED].name.clone();
-    cluster.fleet.stop(DRAINED).map_err(|error| cluster.failed(&error.to_string()))?;
-    let took = cluster.wait_until("waiting for a node to drain and exit", |fleet, ring_state| {
-        matches!(fleet.members[DRAINED].state, DevNodeState::Ended(_)) && ring_state.is_complete()
+    cluster.fleet.stop(DRAINED).map_err(|error| cluster.failure(&error.to_string()))?;
+    let elapsed = cluster.wait_until("waiting for a node to drain and exit", |fleet, ring_state| {
+        matches!(fleet.members[DRAINED].state, DevNodeState::Exited(_)) && ring_state.is_complete()
     });
-    let took = took.await;
+    let elapsed = elapsed.await;
     let stats = load.stop().await;
-    let took = took?;
+    let elapsed = elapsed?;
     expect_none_failed(cluster, "while a node drained", &stats)?;
     if cluster.fleet.members[DRAINED].failed {
         let detail = cluster.fleet.members[DRAINED].state.detail().unwrap_or_default().to_owned();
-        return Err(cluster.failed(&format!("{name} did not drain: {detail}")));
+        return Err(cluster.failure(&format!("{name} did not drain: {detail}")));
     }
     cluster.log(&format!(
         "{name} drained under load (SIGTERM): it handed off all partitions and exited with code 0 after {}",
-        format_elapsed(took)
+        format_elapsed(elapsed)
     ));
     report_load(cluster, &stats);
     read_all(cluster, entries).await?;
@@ -171,69 +171,68 @@ async fn drain(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<DemoL
 async fn kill(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<Duration, CliError> {
     let name = cluster.fleet.members[KILLED].name.clone();
     let owners: Vec<Option<String>> = cluster.ring_state.cells.iter().map(|cell| cell.owner.clone()).collect();
-    let of_killed = |partition: usize| owners[partition].as_deref() == Some(name.as_str());
-    let owned_keys = entries.of_partitions(of_killed);
-    let begin = BootClock.now();
-    cluster.fleet.kill(KILLED).map_err(|error| cluster.failed(&error.to_string()))?;
+    let owned_by_killed = |partition: usize| owners[partition].as_deref() == Some(name.as_str());
+    let owned_keys = entries.in_partitions(owned_by_killed);
+    let started = BootClock.now();
+    cluster.fleet.kill(KILLED).map_err(|error| cluster.failure(&error.to_string()))?;
     let owned = owners.iter().filter(|owner| owner.as_deref() == Some(name.as_str())).count();
     cluster.log(&format!("{name} killed (kill -9) with {owned} partitions and {} entries", owned_keys.len()));
     let nodes = cluster.addresses(Some(KILLED));
     // Wait for the exit first, or the killed node itself might still respond.
     cluster
         .wait_until("waiting for the killed node to exit", |fleet, _| {
-            matches!(fleet.members[KILLED].state, DevNodeState::Ended(_))
+            matches!(fleet.members[KILLED].state, DevNodeState::Exited(_))
         })
         .await?;
-    wait_for_responses(cluster, &nodes, &entries.one_each()).await?;
-    let gap = BootClock.now().since(begin);
+    wait_for_responses(cluster, &nodes, &entries.one_per_partition()).await?;
+    let outage = BootClock.now().since(started);
     cluster.wait_until("waiting for failover from the killed node", |_, ring_state| ring_state.is_complete()).await?;
-    cluster.log(&format!("all {} partitions were available again after {}", owners.len(), format_elapsed(gap)));
+    cluster.log(&format!("all {} partitions were available again after {}", owners.len(), format_elapsed(outage)));
 
-    let found = entries::get(&cluster.http, &nodes[..1], &entries.all()).await;
-    expect_all_correct(cluster, &found, entries.all().len())?;
+    let results = entries::get(&cluster.http, &nodes[..1], &entries.all()).await;
+    expect_all_correct(cluster, &results, entries.all().len())?;
     cluster.log(&format!("no data lost: the {} entries that {name} owned were served from replicas", owned_keys.len()));
-    Ok(gap)
+    Ok(outage)
 }
 
 /// Freezes a node beyond its lease. The others must take over, and the node must detect its eviction when thawed.
 async fn freeze(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<(), CliError> {
     let name = cluster.fleet.members[FROZEN].name.clone();
-    let before: Vec<(Option<String>, u64)> =
-        cluster.ring_state.cells.iter().map(|cell| (cell.owner.clone(), cell.epoch)).collect();
-    let had = |partition: usize| before[partition].0.as_deref() == Some(name.as_str());
+    let before = cluster.ring_state.cells.clone();
+    let was_owned_by_frozen = |partition: usize| before[partition].owner.as_deref() == Some(name.as_str());
     let owned = cluster.ring_state.owned_count(&name);
-    cluster.fleet.freeze(FROZEN).map_err(|error| cluster.failed(&error.to_string()))?;
-    let taken_over = cluster.wait_until("waiting for failover from the frozen node", |_, ring_state| {
+    cluster.fleet.freeze(FROZEN).map_err(|error| cluster.failure(&error.to_string()))?;
+    let failover_time = cluster.wait_until("waiting for failover from the frozen node", |_, ring_state| {
         ring_state.owned_count(&name) == 0 && ring_state.is_complete()
     });
-    let taken_over = taken_over.await?;
-    if let Some(index) =
-        (0..before.len()).find(|index| had(*index) && cluster.ring_state.cells[*index].epoch <= before[*index].1)
+    let failover_time = failover_time.await?;
+    if let Some(index) = (0..before.len())
+        .find(|index| was_owned_by_frozen(*index) && cluster.ring_state.cells[*index].epoch <= before[*index].epoch)
     {
-        return Err(cluster.failed(&format!("partition {index} changed owner without a higher epoch")));
+        return Err(cluster.failure(&format!("partition {index} changed owner without a higher epoch")));
     }
     cluster.log(&format!(
         "{name} frozen (SIGSTOP): after {} other nodes owned its {owned} partitions, each at a higher epoch",
-        format_elapsed(taken_over)
+        format_elapsed(failover_time)
     ));
-    cluster.fleet.thaw(FROZEN).map_err(|error| cluster.failed(&error.to_string()))?;
-    let rejoined = cluster.wait_until("waiting for the thawed node to rejoin", |fleet, ring_state| {
-        let shares = fleet.members.iter().filter(|member| member.process.is_some());
-        let shares = shares.map(|member| ring_state.owned_count(&member.name));
+    cluster.fleet.thaw(FROZEN).map_err(|error| cluster.failure(&error.to_string()))?;
+    let rejoin_time = cluster.wait_until("waiting for the thawed node to rejoin", |fleet, ring_state| {
+        let owned_counts = fleet.members.iter().filter(|member| member.process.is_some());
+        let owned_counts = owned_counts.map(|member| ring_state.owned_count(&member.name));
         fleet.members[FROZEN].state == DevNodeState::Ready
             && ring_state.is_complete()
             && ring_state.moves.is_empty()
-            && balanced(shares)
+            && is_balanced(owned_counts)
     });
-    let rejoined = rejoined.await?;
+    let rejoin_time = rejoin_time.await?;
     // Read through the thawed node, which must return the ring's data rather than its own stale state.
-    let owned_keys = entries.of_partitions(had);
-    let itself = cluster.fleet.members[FROZEN].address.map_or_else(Vec::new, |address| vec![address]);
-    let found = entries::get(&cluster.http, &itself, &owned_keys).await;
-    expect_all_correct(cluster, &found, owned_keys.len())?;
+    let owned_keys = entries.in_partitions(was_owned_by_frozen);
+    let thawed_address = cluster.fleet.members[FROZEN].address.map_or_else(Vec::new, |address| vec![address]);
+    let results = entries::get(&cluster.http, &thawed_address, &owned_keys).await;
+    expect_all_correct(cluster, &results, owned_keys.len())?;
     cluster.log(&format!(
         "{name} thawed (SIGCONT): it detected its eviction and rejoined after {}; no data lost",
-        format_elapsed(rejoined)
+        format_elapsed(rejoin_time)
     ));
     Ok(())
 }
@@ -247,11 +246,11 @@ async fn wait_for_responses(
     let requests = keys.iter().zip(nodes.iter().cycle()).map(|(key, node)| {
         let http = cluster.http.clone();
         async move {
-            let begin = BootClock.now();
+            let started = BootClock.now();
             loop {
                 match entries::get_one(&http, *node, key).await {
                     Ok(_) => return Ok(()),
-                    Err(reason) if BootClock.now().since(begin) > FAILOVER_TIMEOUT => {
+                    Err(reason) if BootClock.now().since(started) > FAILOVER_TIMEOUT => {
                         return Err(format!("{key}: {reason}"));
                     }
                     Err(_) => sleep(RETRY_INTERVAL).await,
@@ -260,8 +259,8 @@ async fn wait_for_responses(
         }
     });
     let results: Vec<Result<(), String>> = futures::stream::iter(requests).buffer_unordered(keys.len()).collect().await;
-    let unanswered = results.into_iter().find_map(Result::err);
-    unanswered.map_or(Ok(()), |what| {
-        Err(cluster.failed(&format!("no response within {FAILOVER_TIMEOUT:?} after kill -9: {what}")))
+    let first_error = results.into_iter().find_map(Result::err);
+    first_error.map_or(Ok(()), |error| {
+        Err(cluster.failure(&format!("no response within {FAILOVER_TIMEOUT:?} after kill -9: {error}")))
     })
 }

@@ -18,9 +18,9 @@ use crate::types::{NodeName, RingName};
 const BROADCAST_INTERVAL: Duration = Duration::from_secs(60);
 const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(5);
 /// Enough for a hundred nodes starting at once.
-const UNREAD_MAX: usize = 1024;
+const SUBSCRIPTION_CAPACITY: usize = 1024;
 /// Maximum number of nodes remembered, more than any ring has. The map is cleared when it is full.
-const KNOWN_MAX: usize = 4096;
+const KNOWN_NODES_MAX: usize = 4096;
 
 /// A node's broadcast.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,8 +33,8 @@ struct StoreAnnouncement {
 /// between nodes.
 type StoreFingerprints = BTreeMap<String, u64>;
 
-fn fingerprints(of: &[StoreConfig]) -> StoreFingerprints {
-    let summary = |store: &StoreConfig| {
+fn fingerprints(stores: &[StoreConfig]) -> StoreFingerprints {
+    let fingerprint = |store: &StoreConfig| {
         let mode = match store.mode {
             StoreMode::Read => "read",
             StoreMode::WriteThrough => "through",
@@ -42,7 +42,7 @@ fn fingerprints(of: &[StoreConfig]) -> StoreFingerprints {
         };
         xxh3_64(format!("{:?} {mode}", store.lookup).as_bytes())
     };
-    of.iter().map(|store| (store.prefix.clone(), summary(store))).collect()
+    stores.iter().map(|store| (store.prefix.clone(), fingerprint(store))).collect()
 }
 
 /// The first prefix whose settings differ between two nodes.
@@ -58,21 +58,22 @@ pub(in crate::cli::serve) async fn check_agreement(
     node: NodeName,
     configured: Vec<StoreConfig>,
 ) {
-    let (subject, own) = (format!("{ring}.node.stores"), StoreAnnouncement { node, stores: fingerprints(&configured) });
+    let (subject, local) =
+        (format!("{ring}.node.stores"), StoreAnnouncement { node, stores: fingerprints(&configured) });
     // Plain data with string keys: serialising it cannot fail.
     let message = Message {
         subject: subject.clone(),
-        payload: serde_json::to_vec(&own).unwrap_or_default().into(),
+        payload: serde_json::to_vec(&local).unwrap_or_default().into(),
         ..Message::default()
     };
     let mut known: BTreeMap<NodeName, StoreFingerprints> = BTreeMap::new();
     loop {
-        if let Ok(mut others) = bus.subscribe(&subject, None, UNREAD_MAX).await {
+        if let Ok(mut announcements) = bus.subscribe(&subject, None, SUBSCRIPTION_CAPACITY).await {
             let mut ticks = tokio::time::interval(BROADCAST_INTERVAL);
             loop {
                 let received = tokio::select! {
                     _ = ticks.tick() => None,
-                    received = others.next() => match received {
+                    received = announcements.next() => match received {
                         Some(received) => Some(received),
                         None => break,
                     },
@@ -83,13 +84,13 @@ pub(in crate::cli::serve) async fn check_agreement(
                     continue;
                 };
                 let Ok(received) = serde_json::from_slice::<StoreAnnouncement>(&received.payload) else { continue };
-                if known.len() >= KNOWN_MAX {
+                if known.len() >= KNOWN_NODES_MAX {
                     known.clear();
                 }
-                if received.node != own.node
+                if received.node != local.node
                     && known.insert(received.node.clone(), received.stores.clone()).as_ref() != Some(&received.stores)
                 {
-                    report(&own.stores, &received);
+                    report(&local.stores, &received);
                     // Reply at once, because the other node may have just started and missed earlier broadcasts.
                     let _ = bus.publish(message.clone()).await;
                 }
@@ -117,7 +118,7 @@ mod tests {
     #[test]
     fn missing_or_changed_prefix_is_a_difference() {
         let stores = |pairs: &[(&str, u64)]| {
-            pairs.iter().map(|(prefix, of)| ((*prefix).to_owned(), *of)).collect::<StoreFingerprints>()
+            pairs.iter().map(|(prefix, hash)| ((*prefix).to_owned(), *hash)).collect::<StoreFingerprints>()
         };
         let local = stores(&[("a:", 1), ("b:", 2)]);
         assert_eq!(difference(&local, &local), None);

@@ -18,34 +18,34 @@ pub(super) use agreement::check_agreement;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A database and the mapping of its rows to entries.
-pub(in crate::cli) struct NamedStore {
+pub(in crate::cli) struct ResolvedStore {
     pub(in crate::cli) database: Database,
     pub(in crate::cli) prefix: String,
     rows: Rows,
 }
 
-impl NamedStore {
-    fn unusable(&self, error: &DatabaseError) -> CliError {
-        not_usable(&self.prefix, error)
+impl ResolvedStore {
+    fn database_error(&self, error: &DatabaseError) -> CliError {
+        store_error(&self.prefix, error)
     }
 
     fn loader(&self) -> Result<RowLoader, CliError> {
-        self.database.load(&self.rows).map_err(|error| self.unusable(&error))
+        self.database.load(&self.rows).map_err(|error| self.database_error(&error))
     }
 
     pub(in crate::cli) fn writer(&self) -> Result<RowWriter, CliError> {
-        self.database.write(&self.rows).map_err(|error| self.unusable(&error))
+        self.database.write(&self.rows).map_err(|error| self.database_error(&error))
     }
 }
 
-fn not_usable(prefix: &str, reason: impl std::fmt::Display) -> CliError {
+fn store_error(prefix: &str, reason: impl std::fmt::Display) -> CliError {
     CliError::new(Code::Usage, format!("cannot use store '{prefix}': {reason}"))
 }
 
 /// Resolves a store's settings into a database handle and a row mapping.
-pub(in crate::cli) fn resolve(store: &StoreConfig) -> Result<NamedStore, CliError> {
+pub(in crate::cli) fn resolve(store: &StoreConfig) -> Result<ResolvedStore, CliError> {
     let prefix = store.prefix.clone();
-    let database = Database::at(&store.url, store.connections).map_err(|error| not_usable(&prefix, error))?;
+    let database = Database::at(&store.url, store.connections).map_err(|error| store_error(&prefix, error))?;
     let rows = match &store.lookup {
         Lookup::Table { table, key, value: None } => Rows::of_table(table, key),
         Lookup::Table { table, key, value: Some(value) } => Rows::of_table(table, key).value(value),
@@ -53,11 +53,11 @@ pub(in crate::cli) fn resolve(store: &StoreConfig) -> Result<NamedStore, CliErro
     };
     let rows = match &store.content_type {
         Some(text) => {
-            rows.with_content_type(ContentType::new(text).map_err(|error| not_usable(&prefix, error.message))?)
+            rows.with_content_type(ContentType::new(text).map_err(|error| store_error(&prefix, error.message))?)
         }
         None => rows,
     };
-    Ok(NamedStore { database, rows: rows.with_prefix(&prefix), prefix })
+    Ok(ResolvedStore { database, rows: rows.with_prefix(&prefix), prefix })
 }
 
 /// Opens the backing stores. An unreachable database only logs a warning, but a wrong table or query is an error.
@@ -69,17 +69,17 @@ async fn open_one(store: &StoreConfig) -> Result<BackingStore, CliError> {
     let resolved = resolve(store)?;
     let loader = resolved.loader()?;
     let writer = if store.mode == StoreMode::Read { None } else { Some(resolved.writer()?) };
-    let checked = async {
+    let check = async {
         loader.check().await?;
         match &writer {
             Some(writer) => writer.check().await,
             None => Ok(()),
         }
     };
-    let NamedStore { database, prefix, .. } = &resolved;
-    match tokio::time::timeout(CHECK_TIMEOUT, checked).await {
+    let ResolvedStore { database, prefix, .. } = &resolved;
+    match tokio::time::timeout(CHECK_TIMEOUT, check).await {
         Ok(Ok(())) => tracing::info!(%database, prefix, "cache misses are loaded from this database"),
-        Ok(Err(CheckError::Wrong(reason))) => return Err(not_usable(prefix, format!("{database} reports: {reason}"))),
+        Ok(Err(CheckError::Wrong(reason))) => return Err(store_error(prefix, format!("{database} reports: {reason}"))),
         Ok(Err(CheckError::Away(reason))) => {
             tracing::warn!(%database, prefix, reason, "the backing database is unavailable; starting anyway")
         }
@@ -94,8 +94,8 @@ async fn open_one(store: &StoreConfig) -> Result<BackingStore, CliError> {
     Ok(backing
         .for_keys(store.prefix.clone())
         .ttl(store.ttl)
-        .stale_while_revalidate(store.while_revalidate)
-        .stale_if_error(store.if_error)
+        .stale_while_revalidate(store.stale_while_revalidate)
+        .stale_if_error(store.stale_if_error)
         .missing_for(store.missing_for)
         .timeout(store.timeout)
         .loads_at_once(store.connections))
@@ -105,7 +105,7 @@ async fn open_one(store: &StoreConfig) -> Result<BackingStore, CliError> {
 pub(super) fn listen(stores: &[StoreConfig], cache: &CacheClient) -> Result<Vec<AbortOnDropHandle<()>>, CliError> {
     let channels = stores.iter().filter_map(|store| Some((store, store.notify.clone()?)));
     let listening = channels.map(|(store, channel)| {
-        let NamedStore { database, prefix, .. } = resolve(store)?;
+        let ResolvedStore { database, prefix, .. } = resolve(store)?;
         Ok(AbortOnDropHandle::new(tokio::spawn(database.evict_on_notify(channel, prefix, cache.clone()))))
     });
     listening.collect()

@@ -6,6 +6,19 @@ use crate::coord::nats::bucket_name;
 use crate::types::RingName;
 
 /// Error from creating a client.
+///
+/// ```no_run
+/// use nats_ring::{ClientError, ConnectOptions, RingClient, RingName};
+///
+/// # async fn example() -> Result<(), nats_ring::BoxError> {
+/// let nats = ConnectOptions::new(["nats://localhost:4222"]);
+/// match RingClient::connect(nats, RingName::new("counters")?).await {
+///     Ok(client) => println!("{} partitions", client.partitions().get()),
+///     Err(ClientError::NoSuchRing { ring, .. }) => println!("start a node of {ring} first"),
+///     Err(error) => return Err(error.into()),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
     /// NATS is unreachable, rejected the connection, or is unsuitable.

@@ -9,6 +9,7 @@ use crate::types::{Clock, RandomSource, RingName};
 
 /// A client's dependencies, injected so that tests can use in-memory fakes.
 #[derive(Clone)]
+#[doc(hidden)]
 pub struct ClientParts {
     /// Name of the ring.
     pub ring: RingName,
@@ -31,8 +32,8 @@ pub(super) struct FoundRing {
 impl ClientParts {
     /// Reads the ring's metadata. Returns `None` if the ring does not exist.
     pub(super) async fn find_ring(&self) -> Result<Option<FoundRing>, ClientError> {
-        let unusable = |reason: String| ClientError::Store { ring: self.ring.clone(), reason };
-        let identity = self.store.identity().await.map_err(|error| unusable(error.to_string()))?;
+        let store_error = |reason: String| ClientError::Store { ring: self.ring.clone(), reason };
+        let identity = self.store.identity().await.map_err(|error| store_error(error.to_string()))?;
         let found = read_meta(&*self.store).await.map_err(|error| ClientError::from_read_meta(&self.ring, error))?;
         Ok(found.map(|(_, meta)| FoundRing { meta, identity }))
     }

@@ -28,6 +28,18 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// partition moves and recreation of the ring.
 ///
 /// Cheap to clone. The background task stops when the last clone is dropped, or on [`RingClient::close`].
+///
+/// ```no_run
+/// use nats_ring::{ConnectOptions, RingClient, RingName};
+///
+/// # async fn example() -> Result<(), nats_ring::BoxError> {
+/// let nats = ConnectOptions::new(["nats://localhost:4222"]);
+/// let client = RingClient::connect(nats, RingName::new("counters")?).await?;
+/// let reply = client.call("user:1", "add", "1").await?;
+/// println!("{} responded with {:?}", reply.node, reply.payload);
+/// client.close().await;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct RingClient {
     inner: Arc<RingClientInner>,
@@ -72,13 +84,14 @@ impl RingClient {
     ///
     /// # Errors
     /// As [`RingClient::connect`].
+    #[doc(hidden)]
     pub async fn start(parts: ClientParts) -> Result<Self, ClientError> {
         let ring = parts.ring.clone();
         let found = parts.find_ring().await?.ok_or_else(|| ClientError::no_such_ring(&ring))?;
         let routing = Routing::new(parts, &found.meta);
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let (following, stopped) = (Arc::clone(&routing).keep_following(found), stop.clone());
-        tasks.spawn(async move { stopped.run_until_cancelled(following).await });
+        let (follow_ring, task_stop) = (Arc::clone(&routing).keep_following(found), stop.clone());
+        tasks.spawn(async move { task_stop.run_until_cancelled(follow_ring).await });
         tasks.close();
         let client = Self {
             inner: Arc::new(RingClientInner { ring, routing, _stop_on_drop: stop.clone().drop_guard(), stop, tasks }),
@@ -113,12 +126,13 @@ impl RingClient {
         router.table().route(router.partition(key.as_ref())).map(|route| route.owner)
     }
 
-    /// The partition's owner and epoch.
+    /// The last known owner and epoch of a partition, or `None` if it has no owner.
     pub fn route(&self, partition: PartitionId) -> Option<Route> {
         self.inner.routing.router().table().route(partition)
     }
 
-    /// Calls the key's owner, in the service's native form. See [`RoutedCall`] for how long it waits.
+    /// Calls the key's owner, with a payload in [`Form::Native`](crate::Form::Native). See [`RoutedCall`] for the
+    /// timeout and retries.
     ///
     /// ```no_run
     /// # async fn example(client: nats_ring::client::RingClient) -> Result<(), nats_ring::rpc::CallError> {
@@ -135,7 +149,7 @@ impl RingClient {
         self.inner.routing.router().resends()
     }
 
-    fn closed(&self, partition: PartitionId) -> CallError {
+    fn closed_error(&self, partition: PartitionId) -> CallError {
         CallError::Unavailable { partition, waited: Duration::ZERO, reason: "this client was closed".to_owned() }
     }
 
@@ -161,7 +175,7 @@ impl Caller for RingClient {
     ) -> Result<Reply, CallError> {
         let router = self.inner.routing.router();
         if self.inner.stop.is_cancelled() {
-            return Err(self.closed(router.partition(&key)));
+            return Err(self.closed_error(router.partition(&key)));
         }
         router.call_owner(key, operation, payload, options).await
     }
@@ -175,7 +189,7 @@ impl Caller for RingClient {
     ) -> Result<(Reply, Option<Duration>), CallError> {
         let router = self.inner.routing.router();
         if self.inner.stop.is_cancelled() {
-            return Err(self.closed(router.partition(&key)));
+            return Err(self.closed_error(router.partition(&key)));
         }
         router.read_from(key, operation, payload, options).await
     }
@@ -191,7 +205,7 @@ impl Caller for RingClient {
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
         let router = self.inner.routing.router();
         if self.inner.stop.is_cancelled() {
-            return calls.iter().map(|call| Err(self.closed(router.partition(&call.key)))).collect();
+            return calls.iter().map(|call| Err(self.closed_error(router.partition(&call.key)))).collect();
         }
         router.call_many(calls, timeout).await
     }

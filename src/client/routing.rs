@@ -21,6 +21,7 @@ use crate::types::{Epoch, KeyHash, NodeId, PartitionCount, PartitionId};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
+/// A partition's owner and epoch; `None` if it has no owner.
 type RouteOwner = Option<(NodeId, Epoch)>;
 
 /// State shared between calls and the background task.
@@ -41,7 +42,9 @@ struct ConfiguredRouter {
 
 /// Reason why the ring's metadata must be read again.
 enum FollowEnd {
+    /// The store was lost or rolled back, or the watch ended.
     Reset(String),
+    /// The `meta` record has changed to this value.
     Meta(Box<Meta>),
 }
 
@@ -51,7 +54,7 @@ type InSyncSets = Arc<RwLock<HashMap<PartitionId, Vec<NodeId>>>>;
 /// Latest revision seen of each claim, used to discard stale updates.
 #[derive(Default)]
 struct ClaimTracker {
-    replicas: InSyncSets,
+    in_sync_sets: InSyncSets,
     revisions: HashMap<PartitionId, Revision>,
     snapshot_seen: bool,
 }
@@ -59,23 +62,24 @@ struct ClaimTracker {
 impl ClaimTracker {
     /// Returns the route changes for a snapshot. In the first snapshot, a missing claim means that the partition has no
     /// owner. A later one may come from a lagging server, so missing claims are ignored.
-    fn snapshot(&mut self, partitions: PartitionCount, updates: Vec<Update>) -> Vec<(PartitionId, RouteOwner)> {
+    fn apply_snapshot(&mut self, partitions: PartitionCount, updates: Vec<Update>) -> Vec<(PartitionId, RouteOwner)> {
         let mut changes: Vec<(PartitionId, RouteOwner)> = Vec::new();
         if !std::mem::replace(&mut self.snapshot_seen, true) {
             changes.extend(partitions.ids().map(|partition| (partition, None)));
         }
-        changes.extend(updates.into_iter().filter_map(|update| self.change(update)));
+        changes.extend(updates.into_iter().filter_map(|update| self.apply_change(update)));
         changes
     }
 
-    fn change(&mut self, update: Update) -> Option<(PartitionId, RouteOwner)> {
+    /// Returns the route change for an update, or `None` if it is not a claim or is stale.
+    fn apply_change(&mut self, update: Update) -> Option<(PartitionId, RouteOwner)> {
         let (Key::Own(partition), Record::Own(claim)) = (update.key, update.record) else { return None };
         if self.revisions.get(&partition).is_some_and(|known| *known >= update.revision) {
             return None;
         }
         self.revisions.insert(partition, update.revision);
-        let mut replicas = self.replicas.write().unwrap_or_else(PoisonError::into_inner);
-        replicas.insert(partition, claim.replicas.clone());
+        let mut in_sync_sets = self.in_sync_sets.write().unwrap_or_else(PoisonError::into_inner);
+        in_sync_sets.insert(partition, claim.replicas.clone());
         Some((partition, claim.holder().map(|owner| (owner.clone(), claim.epoch))))
     }
 }
@@ -97,7 +101,7 @@ impl Routing {
     /// Waits until the owners have been loaded.
     pub(super) async fn wait_until_loaded(&self) {
         // Cannot fail: `self` owns the sender.
-        let _ = self.loaded.subscribe().wait_for(|seen| *seen).await;
+        let _ = self.loaded.subscribe().wait_for(|loaded| *loaded).await;
     }
 
     /// Follows the ring until the future is dropped. Catches panics, because nothing else would restart this task.
@@ -123,18 +127,18 @@ impl Routing {
             if self.parts.clock.now().since(started) > MAX_BACKOFF {
                 backoff = INITIAL_BACKOFF;
             }
-            found = self.find_again(&mut backoff).await;
+            found = self.wait_for_ring(&mut backoff).await;
         }
     }
 
     /// Retries with backoff until the ring's metadata can be read.
-    async fn find_again(&self, backoff: &mut Duration) -> FoundRing {
+    async fn wait_for_ring(&self, backoff: &mut Duration) -> FoundRing {
         loop {
             tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
             *backoff = (*backoff * 2).min(MAX_BACKOFF);
             match self.parts.find_ring().await {
                 Ok(Some(found)) => {
-                    self.adopt(&found.meta);
+                    self.reconfigure_router(&found.meta);
                     return found;
                 }
                 Ok(None) => tracing::debug!(ring = %self.parts.ring, "the ring has no 'meta' record"),
@@ -144,7 +148,7 @@ impl Routing {
     }
 
     /// Replaces the router if the partition count or key hash changed. In-flight calls finish on the old router.
-    fn adopt(&self, meta: &Meta) {
+    fn reconfigure_router(&self, meta: &Meta) {
         let mut current = self.router.write().unwrap_or_else(PoisonError::into_inner);
         if (current.partitions, current.key_hash) != (meta.partitions, meta.key_hash) {
             *current = build_router(&self.parts, meta);
@@ -153,17 +157,16 @@ impl Routing {
 
     /// Applies claim updates until the store is reset or the ring's metadata changes.
     async fn follow(&self, found: &FoundRing) -> FollowEnd {
-        let mut follower =
-            RecordWatcher::new(Arc::clone(&self.parts.store), WatchScope::Routes, found.identity.clone())
-                .with_rng(self.parts.chance.clone());
+        let mut watcher = RecordWatcher::new(Arc::clone(&self.parts.store), WatchScope::Routes, found.identity.clone())
+            .with_rng(self.parts.chance.clone());
         let router = self.router();
         let mut claims = ClaimTracker::default();
-        let replicas = Arc::clone(&claims.replicas);
+        let in_sync_sets = Arc::clone(&claims.in_sync_sets);
         router.set_in_sync_lookup(Arc::new(move |partition| {
-            replicas.read().unwrap_or_else(PoisonError::into_inner).get(&partition).cloned().unwrap_or_default()
+            in_sync_sets.read().unwrap_or_else(PoisonError::into_inner).get(&partition).cloned().unwrap_or_default()
         }));
-        while let Some(followed) = follower.next().await {
-            let updates = match &followed {
+        while let Some(event) = watcher.next().await {
+            let updates = match &event {
                 RecordEvent::Snapshot(updates) => updates.as_slice(),
                 RecordEvent::Change(update) => std::slice::from_ref(update.as_ref()),
                 RecordEvent::Reset(reason) => return FollowEnd::Reset(reason.clone()),
@@ -171,12 +174,12 @@ impl Routing {
             if let Some(meta) = changed_meta(updates, &found.meta) {
                 return FollowEnd::Meta(Box::new(meta));
             }
-            match followed {
+            match event {
                 RecordEvent::Snapshot(updates) => {
-                    router.table().update(claims.snapshot(found.meta.partitions, updates));
+                    router.table().update(claims.apply_snapshot(found.meta.partitions, updates));
                     self.loaded.send_replace(true);
                 }
-                RecordEvent::Change(update) => router.table().update(claims.change(*update)),
+                RecordEvent::Change(update) => router.table().update(claims.apply_change(*update)),
                 RecordEvent::Reset(_) => {}
             }
         }
@@ -225,10 +228,10 @@ mod tests {
     fn later_snapshots_apply_only_newer_claims_and_ignore_missing_ones() {
         let two = PartitionCount::new(2).unwrap();
         let mut claims = ClaimTracker::default();
-        let first = claims.snapshot(two, vec![update(1, 5, 5)]);
+        let first = claims.apply_snapshot(two, vec![update(1, 5, 5)]);
         assert_eq!(epochs(&first), [(0, None), (1, None), (1, Some(5))]);
-        assert!(claims.change(update(0, 7, 7)).is_some());
-        assert_eq!(claims.snapshot(two, vec![update(0, 6, 6)]), []);
-        assert_eq!(epochs(&claims.snapshot(two, vec![update(1, 8, 8)])), [(1, Some(8))]);
+        assert!(claims.apply_change(update(0, 7, 7)).is_some());
+        assert_eq!(claims.apply_snapshot(two, vec![update(0, 6, 6)]), []);
+        assert_eq!(epochs(&claims.apply_snapshot(two, vec![update(1, 8, 8)])), [(1, Some(8))]);
     }
 }

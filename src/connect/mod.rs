@@ -1,7 +1,10 @@
 //! Opens NATS connections, and checks in one place that the server is suitable.
 //!
-//! [`ConnectOptions`] produce a [`Connection`], on which the `coord::nats` and `rpc::nats` adapters are built.
-//! [`Connections`] is the pair that a node needs, and can be shared within a process. Start at `Connection::open`.
+//! [`ConnectOptions`] produce a [`Connection`], on which the ring's store and message bus are built.
+//! [`Connections`] is the pair that a node needs, and can be shared within a process.
+//!
+//! # Internals
+//! Start at `Connection::open`.
 //!
 //! The sub-layers, lowest first. Each uses only earlier ones.
 //!

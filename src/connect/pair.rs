@@ -15,9 +15,19 @@ pub const SUBSCRIPTION_CAPACITY: usize = 65_536;
 
 /// Number of unanswered heartbeats after which another server is tried. Heartbeats are a sixth of a lease apart, and
 /// `reconnect_delay_max` stands in for that interval.
-const UNANSWERED_MAX: u32 = 2;
+const MISSED_HEARTBEATS_MAX: u32 = 2;
 
 /// Two connections to the same servers. Cheap to clone; closed when the last clone is dropped.
+///
+/// ```no_run
+/// use nats_ring::{ConnectOptions, Connections, RingClient, RingName};
+///
+/// # async fn example() -> Result<(), nats_ring::BoxError> {
+/// let connections = Connections::open(&ConnectOptions::new(["nats://localhost:4222"])).await?;
+/// let orders = RingClient::connect(&connections, RingName::new("orders")?).await?;
+/// let sessions = RingClient::connect(&connections, RingName::new("sessions")?).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone)]
 pub struct Connections {
     data: Connection,
@@ -35,11 +45,12 @@ impl Connections {
     /// # Errors
     /// [`ConnectError`] if either connection fails. The message suggests a remedy.
     pub async fn open(options: &ConnectOptions) -> Result<Self, ConnectError> {
-        let named = |what: &str| ConnectOptions { name: format!("{} {what}", options.name), ..options.clone() };
-        let data_options = ConnectOptions { subscription_capacity: SUBSCRIPTION_CAPACITY, ..named("data") };
-        let (data, heartbeat) = (Connection::open(&data_options).await?, Connection::open(&named("heartbeat")).await?);
-        spawn_failover_monitor(&heartbeat, &data, options.reconnect_delay_max.saturating_mul(UNANSWERED_MAX));
-        let listener = Some(Listener::new(data.clone(), named("requests")));
+        let options_for = |role: &str| ConnectOptions { name: format!("{} {role}", options.name), ..options.clone() };
+        let data_options = ConnectOptions { subscription_capacity: SUBSCRIPTION_CAPACITY, ..options_for("data") };
+        let (data, heartbeat) =
+            (Connection::open(&data_options).await?, Connection::open(&options_for("heartbeat")).await?);
+        spawn_failover_monitor(&heartbeat, &data, options.reconnect_delay_max.saturating_mul(MISSED_HEARTBEATS_MAX));
+        let listener = Some(Listener::new(data.clone(), options_for("requests")));
         Ok(Self { data, heartbeat, listener, reconnect_delay_max: options.reconnect_delay_max })
     }
 
@@ -61,7 +72,7 @@ impl Connections {
             Connection::from_client(heartbeat, "its own client").await?,
         );
         let reconnect_delay_max = ConnectOptions::new([""]).reconnect_delay_max;
-        spawn_failover_monitor(&heartbeat, &data, reconnect_delay_max.saturating_mul(UNANSWERED_MAX));
+        spawn_failover_monitor(&heartbeat, &data, reconnect_delay_max.saturating_mul(MISSED_HEARTBEATS_MAX));
         Ok(Self { data, heartbeat, listener: None, reconnect_delay_max })
     }
 
@@ -92,6 +103,8 @@ impl Connections {
 }
 
 /// How a node or client obtains its connections.
+///
+/// Functions take `impl Into<Nats>`, so pass [`ConnectOptions`] or [`Connections`] directly, as in the example there.
 #[derive(Debug, Clone)]
 pub enum Nats {
     /// Opens dedicated connections.

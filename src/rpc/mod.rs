@@ -1,9 +1,16 @@
-//! Requests between clients and nodes, over core NATS. Start at `router` (the caller's side) and `server` (the owner's
-//! side).
+//! Requests between clients and nodes, over core NATS.
+//!
+//! An application makes a [`RoutedCall`] and gets a [`Reply`] or a [`CallError`]. [`traced`] and [`current_trace`]
+//! carry a W3C trace context along with its calls.
+//!
+//! # Internals
+//! Start at `router` (the caller's side) and `server` (the owner's side). Two kinds of caller exist. A *native* caller
+//! is a router, in a node or Rust client, and wraps its requests in an envelope. A *plain client* is any other NATS
+//! client: it publishes a bare payload on one of the ring's subjects, and nothing retries on its behalf.
 //!
 //! The sub-layers, lowest first. Each uses only earlier ones.
 //!
-//! 1. `wire`: subjects, message formats, and the [`Bus`] and [`Caller`] traits.
+//! 1. `wire`: subjects, message formats, and the `Bus` and [`Caller`] traits.
 //! 2. `trace`: propagates trace contexts and records spans.
 //! 3. `transport`: the bus over NATS, its in-memory fake, and micro-service discovery.
 //! 4. `routes`: the routing table, and latency estimates for each node.
@@ -17,20 +24,30 @@ pub(crate) mod trace;
 mod transport;
 mod wire;
 
+pub use router::RoutedCall;
 pub(crate) use router::{InSyncLookup, LocalReplicaReader, cause};
-pub use router::{RoutedCall, Router, RouterParts};
+#[doc(hidden)]
+pub use router::{Router, RouterParts};
 pub(crate) use routes::Loss;
-pub use routes::{Route, RouteChanges, RouteTable};
+pub use routes::Route;
+#[doc(hidden)]
+pub use routes::{RouteChanges, RouteTable};
 #[cfg(feature = "opentelemetry")]
 pub use trace::record_spans;
-pub use trace::{TRACE_HEADER, current_trace, parse_traceparent, traced};
+#[doc(hidden)]
+pub use trace::{TRACE_HEADER, parse_traceparent};
+pub use trace::{current_trace, traced};
+#[doc(hidden)]
 pub use transport::{mem, micro, nats};
+pub use wire::status;
 pub(crate) use wire::{
     BATCH_OPERATION, REPLICA_READ_PREFIX, REQUEST_ID_HEADER, ReplicaResponse, stale_seconds, with_stale,
 };
+#[doc(hidden)]
 pub use wire::{Bus, BusError, Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
 pub use wire::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
-pub use wire::{drain, envelope, status, subject};
+#[doc(hidden)]
+pub use wire::{drain, envelope, subject};
 
 pub(crate) use server::relayed_response;
 pub(crate) use wire::reply_relay::parse_relay_token;

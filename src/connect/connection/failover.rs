@@ -28,8 +28,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Consecutive missed probes, each after a JetStream response, before the data connection changes server.
 const MISSED_PROBES_MAX: usize = 2;
-/// The client picks a server at random, and may pick the same one again.
-const CHANGES_MAX: usize = 4;
+/// Reconnects per server change. The client picks a server at random, and may pick the same one again.
+const RECONNECTS_MAX: usize = 4;
 /// Timeout for one server change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -55,11 +55,13 @@ fn upgrade_both(heartbeat: &Weak<ConnectionInner>, data: &Weak<ConnectionInner>)
 
 struct FailoverMonitor {
     silence: SilenceTimer,
-    /// Initial wait before trying another server, and the number of servers tried since JetStream last responded.
+    /// Initial wait before trying another server.
     silence_limit: Duration,
+    /// Number of servers tried since JetStream last responded.
     tries: u32,
-    /// When the data connection was last considered healthy, and the number of probes it has missed since.
+    /// When the data connection was last considered healthy.
     healthy_at: Instant,
+    /// Number of probes that it has missed since.
     missed_probes: usize,
 }
 
@@ -68,24 +70,25 @@ impl FailoverMonitor {
         let (requests, responses) = heartbeat.inbox().counts();
         if !heartbeat.is_connected() {
             // The client is already reconnecting.
-            self.silence = SilenceTimer { requests, responses, since: None };
+            self.silence = SilenceTimer { requests, responses, silent_since: None };
             return;
         }
         let has_responded = responses != self.silence.responses;
-        let silent = self.silence.update(Instant::now(), requests, responses);
+        let silent_for = self.silence.update(Instant::now(), requests, responses);
         let events = &heartbeat.inner.events;
         if has_responded {
             events.clear_last_error();
-            let changed = std::mem::take(&mut self.tries) > 0;
-            if changed || self.missed_probes > 0 || self.healthy_at.elapsed() >= PROBE_INTERVAL {
+            let has_changed_server = std::mem::take(&mut self.tries) > 0;
+            if has_changed_server || self.missed_probes > 0 || self.healthy_at.elapsed() >= PROBE_INTERVAL {
                 self.probe_data_connection(heartbeat, data).await;
             }
-        } else if silent >= self.current_silence_limit() && events.permissions_violation().is_none() {
-            let why = (self.tries == 0).then_some("JetStream is not responding through this server");
+        } else if silent_for >= self.current_silence_limit() && events.permissions_violation().is_none() {
+            let reason = (self.tries == 0).then_some("JetStream is not responding through this server");
             self.tries += 1;
-            heartbeat.change_server(why).await;
+            heartbeat.change_server(reason).await;
             // Only new requests count against the new server.
-            self.silence = SilenceTimer { requests: heartbeat.inbox().counts().0, responses, since: None };
+            let (requests, _) = heartbeat.inbox().counts();
+            self.silence = SilenceTimer { requests, responses, silent_since: None };
         }
     }
 
@@ -121,46 +124,47 @@ struct SilenceTimer {
     /// Request and response counts at the time of the last response.
     requests: u64,
     responses: u64,
-    since: Option<Instant>,
+    silent_since: Option<Instant>,
 }
 
 impl SilenceTimer {
+    /// Takes the current request and response counts, and returns the length of the silence.
     fn update(&mut self, now: Instant, requests: u64, responses: u64) -> Duration {
         if responses != self.responses {
-            *self = Self { requests, responses, since: None };
+            *self = Self { requests, responses, silent_since: None };
         } else if requests > self.requests {
-            self.since.get_or_insert(now);
+            self.silent_since.get_or_insert(now);
         }
-        self.since.map_or(Duration::ZERO, |since| now - since)
+        self.silent_since.map_or(Duration::ZERO, |silent_since| now - silent_since)
     }
 }
 
 impl Connection {
-    /// Reconnects, to another server of the cluster if there is one. Logs `why` if given.
-    async fn change_server(&self, why: Option<&str>) {
+    /// Reconnects, to another server of the cluster if there is one. Logs `reason` if given.
+    async fn change_server(&self, reason: Option<&str>) {
         let Ok(Ok(pool)) = tokio::time::timeout(CHANGE_TIMEOUT, self.client().server_pool()).await else { return };
         let (events, previous) = (&self.inner.events, self.client().server_info());
         // One address may front a whole cluster, as a Kubernetes service or load balancer does.
-        let is_alone = pool.len() < 2;
-        if is_alone && previous.cluster.is_none() {
+        let has_one_address = pool.len() < 2;
+        if has_one_address && previous.cluster.is_none() {
             return;
         }
-        if let Some(why) = why.filter(|_| !is_alone) {
+        if let Some(reason) = reason.filter(|_| !has_one_address) {
             tracing::warn!(
                 connection = events.connection(),
                 server = previous.server_name,
-                "{why}: trying another server"
+                "{reason}: trying another server"
             );
         }
         events.set_failing_over(true);
-        for _ in 0..CHANGES_MAX {
+        for _ in 0..RECONNECTS_MAX {
             let changed = tokio::time::timeout(CHANGE_TIMEOUT, self.reconnect()).await;
             if !matches!(changed, Ok(Some(()))) || self.client().server_info().server_id != previous.server_id {
                 break;
             }
         }
-        if is_alone && self.client().server_info().server_id == previous.server_id {
-            why.iter().for_each(|why| events.warn_no_other_server(&previous.server_name, why));
+        if has_one_address && self.client().server_info().server_id == previous.server_id {
+            reason.iter().for_each(|reason| events.warn_no_other_server(&previous.server_name, reason));
         }
         events.set_failing_over(false);
     }
@@ -199,9 +203,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silence_starts_at_the_first_unanswered_request_and_ends_at_any_response() {
-        let (mut silence, began) = (SilenceTimer::default(), Instant::now());
+        let (mut silence, started) = (SilenceTimer::default(), Instant::now());
         let mut silence_at = |ms: u64, requests, responses| {
-            silence.update(began + Duration::from_millis(ms), requests, responses).as_millis()
+            silence.update(started + Duration::from_millis(ms), requests, responses).as_millis()
         };
         assert_eq!(silence_at(0, 1, 1), 0);
         assert_eq!(silence_at(5000, 1, 1), 0, "nothing was requested");

@@ -25,6 +25,16 @@ const SUPPLIED_CLIENT_WAIT: Duration = Duration::from_secs(30);
 const DENIAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A connection to a supported NATS server. Cheap to clone; closed when the last clone is dropped.
+///
+/// ```no_run
+/// use nats_ring::ConnectOptions;
+/// use nats_ring::connect::Connection;
+///
+/// # async fn example() -> Result<(), nats_ring::BoxError> {
+/// let connection = Connection::open(&ConnectOptions::new(["nats://localhost:4222"])).await?;
+/// println!("NATS {} accepts {} bytes", connection.server_version(), connection.max_payload());
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Connection {
     inner: Arc<ConnectionInner>,
@@ -35,7 +45,7 @@ struct ConnectionInner {
     inbox: Inbox,
     link: LinkMonitor,
     events: Arc<ConnectionEvents>,
-    wait: Duration,
+    startup_timeout: Duration,
     clustered: bool,
 }
 
@@ -47,7 +57,8 @@ impl Connection {
     pub async fn open(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let started = Instant::now();
         let connection = Self::open_core(options).await?;
-        let servers = format_addresses(&options.resolve()?.0);
+        let (addresses, _) = options.resolve()?;
+        let servers = format_addresses(&addresses);
         check_jetstream(connection.client(), &connection.inner.events, &servers, options.wait, started).await?;
         Ok(connection)
     }
@@ -81,7 +92,7 @@ impl Connection {
         let inbox = inbox.map_err(|error| ConnectError::Client(format!("NATS client: {error}")))?;
         let link = LinkMonitor::start(client.clone(), Arc::clone(&events));
         let clustered = client.server_info().cluster.is_some();
-        Ok(Self { inner: Arc::new(ConnectionInner { client, inbox, link, events, wait, clustered }) })
+        Ok(Self { inner: Arc::new(ConnectionInner { client, inbox, link, events, startup_timeout: wait, clustered }) })
     }
 
     /// Version of the connected server.
@@ -116,7 +127,7 @@ impl Connection {
 
     /// How long the caller allowed for the server to become available at startup.
     pub(crate) fn wait(&self) -> Duration {
-        self.inner.wait
+        self.inner.startup_timeout
     }
 
     pub(crate) fn client(&self) -> &Client {
@@ -127,10 +138,10 @@ impl Connection {
         &self.inner.inbox
     }
 
-    /// Completes once the server has reported a permission violation that mentions `what`. A denied request itself gets
-    /// no response.
-    pub(crate) async fn wait_for_denial(&self, what: &str) {
-        while !self.inner.events.permissions_violation().is_some_and(|message| message.contains(what)) {
+    /// Completes once the server has reported a permission violation that mentions `subject`. A denied request itself
+    /// gets no response.
+    pub(crate) async fn wait_for_denial(&self, subject: &str) {
+        while !self.inner.events.permissions_violation().is_some_and(|message| message.contains(subject)) {
             tokio::time::sleep(DENIAL_POLL_INTERVAL).await;
         }
     }

@@ -1,5 +1,5 @@
-//! Waits for the server and for JetStream when a connection is first opened, and tells permanent failures from those
-//! that are worth retrying.
+//! Waits for the server and for JetStream when a connection is first opened, and distinguishes permanent failures from
+//! those that are worth retrying.
 
 use std::error::Error;
 use std::time::Duration;
@@ -18,9 +18,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout for one JetStream request at startup.
 const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Retries until a server accepts the connection, rejects it permanently, or `wait` elapses.
+/// Retries until a server accepts the connection, rejects it permanently, or `max_wait` elapses.
 pub(super) async fn connect_with_retry(
-    wait: Duration,
+    max_wait: Duration,
     credentials: &Credentials,
     addresses: &[ServerAddr],
     client_options: async_nats::ConnectOptions,
@@ -47,11 +47,11 @@ pub(super) async fn connect_with_retry(
             // connection.
             reason.push_str("; a server with handshake_first needs --nats-tls-first");
         }
-        if started.elapsed() >= wait {
-            return Err(ConnectError::Unreachable { servers, waited: wait, reason });
+        if started.elapsed() >= max_wait {
+            return Err(ConnectError::Unreachable { servers, waited: max_wait, reason });
         }
         log.progress(&reason);
-        pause(started + wait).await;
+        pause(started + max_wait).await;
     }
 }
 
@@ -73,7 +73,7 @@ pub(super) async fn check_jetstream(
     client: &Client,
     events: &ConnectionEvents,
     servers: &str,
-    wait: Duration,
+    max_wait: Duration,
     started: Instant,
 ) -> Result<(), ConnectError> {
     let jetstream = ContextBuilder::new().timeout(JETSTREAM_TIMEOUT).build(client.clone());
@@ -90,20 +90,22 @@ pub(super) async fn check_jetstream(
         }
         // In a cluster, the request may arrive before the servers have found each other.
         let server = client.server_info();
-        let starting = server.jetstream || server.cluster.is_some();
+        let may_be_starting = server.jetstream || server.cluster.is_some();
         match error.kind() {
-            AccountErrorKind::JetStreamUnavailable if !starting => return Err(ConnectError::NoJetStream { servers }),
+            AccountErrorKind::JetStreamUnavailable if !may_be_starting => {
+                return Err(ConnectError::NoJetStream { servers });
+            }
             AccountErrorKind::JetStream(error)
                 if error.error_code() == async_nats::jetstream::ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT =>
             {
                 return Err(ConnectError::NoJetStream { servers });
             }
-            _ if started.elapsed() >= wait => {
-                return Err(ConnectError::JetStreamNotReady { servers, waited: wait, reason: error.to_string() });
+            _ if started.elapsed() >= max_wait => {
+                return Err(ConnectError::JetStreamNotReady { servers, waited: max_wait, reason: error.to_string() });
             }
             _ => log.progress(&error.to_string()),
         }
-        pause(started + wait).await;
+        pause(started + max_wait).await;
     }
 }
 
@@ -114,19 +116,19 @@ async fn pause(deadline: Instant) {
 
 /// Logs progress while waiting: immediately, then every `REPORT_INTERVAL`.
 struct WaitLog {
-    what: String,
-    last: Option<Instant>,
+    message: String,
+    last_logged: Option<Instant>,
 }
 
 impl WaitLog {
-    fn new(what: String) -> Self {
-        Self { what, last: None }
+    fn new(message: String) -> Self {
+        Self { message, last_logged: None }
     }
 
     fn progress(&mut self, reason: &str) {
-        if self.last.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
-            self.last = Some(Instant::now());
-            tracing::info!(reason, "{}", self.what);
+        if self.last_logged.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
+            self.last_logged = Some(Instant::now());
+            tracing::info!(reason, "{}", self.message);
         }
     }
 }

@@ -62,8 +62,11 @@ impl ConnectionEvents {
                 return;
             }
             Event::ServerError(error) => {
-                if let Some(held_back) = self.server_error_log.pass(BootClock.now()) {
-                    tracing::warn!(connection = self.connection, %error, held_back, "NATS reported an error");
+                if let Some(suppressed) = self.server_error_log.pass(BootClock.now()) {
+                    tracing::warn!(
+                        connection = self.connection, %error, held_back = suppressed,
+                        "NATS reported an error"
+                    );
                 }
                 self.set_last_error(error.to_string());
             }
@@ -100,23 +103,23 @@ impl ConnectionEvents {
     }
 
     /// Warns that the server should be left but no other is known.
-    pub(in crate::connect) fn warn_no_other_server(&self, server: &str, why: &str) {
+    pub(in crate::connect) fn warn_no_other_server(&self, server: &str, reason: &str) {
         if self.no_other_server_log.pass(BootClock.now()).is_some() {
             tracing::warn!(
                 connection = self.connection,
                 server,
-                "{why}, and no other server is known: list all servers of the cluster in the NATS URL"
+                "{reason}, and no other server is known: list all servers of the cluster in the NATS URL"
             );
         }
     }
 
     /// Logs that a stream replied to a request meant for a node.
     pub(in crate::connect) fn log_stream_capture(&self, stream: &str) {
-        if let Some(held_back) = self.stream_capture_log.pass(BootClock.now()) {
+        if let Some(suppressed) = self.stream_capture_log.pass(BootClock.now()) {
             tracing::error!(
                 connection = self.connection,
                 stream,
-                held_back,
+                held_back = suppressed,
                 "a JetStream stream captures the ring's subjects, so clients receive its acknowledgements instead of \
                  the ring's responses: change the stream's subjects ('nats stream edit') or rename the ring"
             );

@@ -57,16 +57,16 @@ async fn run(client: Client, events: Arc<ConnectionEvents>, tx: watch::Sender<bo
             () = events.changed() => {}
             _ = poll.tick() => {}
         }
-        let (now, count) = (is_connected(&client), statistics.connects.load(Ordering::Relaxed));
+        let (connected, current_connects) = (is_connected(&client), statistics.connects.load(Ordering::Relaxed));
         // Notify even if the connection dropped and recovered between two checks, because watchers must verify the
         // store after a reconnect.
-        let changed = now != *tx.borrow() || count != connects;
+        let changed = connected != *tx.borrow() || current_connects != connects;
         if !events.is_failing_over() {
-            log.update(now, changed);
+            log.update(connected, changed);
         }
         if changed {
-            connects = count;
-            tx.send_replace(now);
+            connects = current_connects;
+            tx.send_replace(connected);
         }
     }
 }
@@ -87,10 +87,10 @@ impl OutageLog {
                 tracing::warn!(connection, "connection to NATS lost; reconnecting");
                 self.outage = Some((Instant::now(), OUTAGE_REPORT_FIRST));
             }
-            (false, Some((since, again_after))) if since.elapsed() >= again_after => {
+            (false, Some((since, next_report))) if since.elapsed() >= next_report => {
                 let reason = self.events.last_error().unwrap_or_default();
                 tracing::warn!(connection, away = ?since.elapsed(), reason, "no connection to NATS");
-                self.outage = Some((since, again_after + again_after.min(OUTAGE_REPORT_MAX)));
+                self.outage = Some((since, next_report + next_report.min(OUTAGE_REPORT_MAX)));
             }
             (true, Some((since, _))) => {
                 tracing::info!(connection, away = ?since.elapsed(), "connection to NATS restored");

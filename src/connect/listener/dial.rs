@@ -64,11 +64,12 @@ pub(super) async fn dial(data: &Connection, settings: &DialSettings<'_>) -> Resu
     let data_server_id = server_of(data);
     let mut reason = "no server address is known".to_owned();
     for round in 0..=ROUNDS {
-        let wanted = (round < ROUNDS).then_some(data_server_id.as_str());
+        // The extra, last round accepts any server.
+        let wanted_server_id = (round < ROUNDS).then_some(data_server_id.as_str());
         // Dial concurrently, because many servers discovered long ago may be gone.
-        let handshakes = addresses
-            .iter()
-            .map(|address| timeout(settings.options.connection_timeout, handshake(address, settings, wanted)));
+        let handshakes = addresses.iter().map(|address| {
+            timeout(settings.options.connection_timeout, handshake(address, settings, wanted_server_id))
+        });
         let mut handshakes: FuturesUnordered<_> = handshakes.collect();
         while let Some(result) = handshakes.next().await {
             match result {
@@ -88,12 +89,12 @@ pub(super) async fn dial(data: &Connection, settings: &DialSettings<'_>) -> Resu
 async fn handshake(
     address: &ServerAddr,
     settings: &DialSettings<'_>,
-    wanted: Option<&str>,
+    wanted_server_id: Option<&str>,
 ) -> Result<Option<(Socket, BytesMut)>, String> {
     let options = settings.options;
-    let plain = TcpStream::connect((address.host(), address.port())).await.map_err(|error| error.to_string())?;
-    plain.set_nodelay(true).map_err(|error| error.to_string())?;
-    let (mut socket, mut buffer): (Socket, _) = (Box::new(plain), BytesMut::new());
+    let tcp = TcpStream::connect((address.host(), address.port())).await.map_err(|error| error.to_string())?;
+    tcp.set_nodelay(true).map_err(|error| error.to_string())?;
+    let (mut socket, mut buffer): (Socket, _) = (Box::new(tcp), BytesMut::new());
     if options.tls.first {
         socket = start_tls(socket, address, options).await?;
     }
@@ -101,7 +102,7 @@ async fn handshake(
         ServerOp::Info(info) => serde_json::from_slice::<ServerInfo>(&info).map_err(|error| error.to_string())?,
         op => return Err(format!("expected INFO from the server, got {op:?}")),
     };
-    if wanted.is_some_and(|wanted| wanted != server.server_id) {
+    if wanted_server_id.is_some_and(|wanted_server_id| wanted_server_id != server.server_id) {
         return Ok(None);
     }
     let encrypt =

@@ -62,7 +62,10 @@ fn auth_fields(login: &Login, nonce: &str) -> Result<Vec<(&'static str, String)>
     let credentials = match login {
         Login::Direct(credentials) => credentials,
         #[cfg(feature = "nkeys")]
-        Login::Jwt { jwt, seed } => return Ok(vec![("jwt", jwt.clone()), ("sig", sign_nonce(seed, nonce)?.1)]),
+        Login::Jwt { jwt, seed } => {
+            let (_, signature) = sign_nonce(seed, nonce)?;
+            return Ok(vec![("jwt", jwt.clone()), ("sig", signature)]);
+        }
     };
     Ok(match credentials {
         Credentials::None => Vec::new(),
@@ -90,9 +93,10 @@ fn sign_nonce(seed: &str, nonce: &str) -> Result<(String, String), String> {
 #[cfg(feature = "nkeys")]
 fn jwt_and_seed(text: &str) -> Option<(&str, &str)> {
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
-    let is_frame = |line: &str| line.starts_with("---");
-    let mut framed = lines.windows(2).filter(|pair| is_frame(pair[0]) && !is_frame(pair[1]) && !pair[1].is_empty());
-    Some((framed.next()?[1], framed.next()?[1]))
+    let is_delimiter = |line: &str| line.starts_with("---");
+    let mut blocks =
+        lines.windows(2).filter(|pair| is_delimiter(pair[0]) && !is_delimiter(pair[1]) && !pair[1].is_empty());
+    Some((blocks.next()?[1], blocks.next()?[1]))
 }
 
 #[cfg(test)]

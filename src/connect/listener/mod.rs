@@ -53,12 +53,12 @@ struct ListenerShared {
     data: Connection,
     subscriptions: Mutex<ListenerSubscriptions>,
     /// Signalled when there are bytes to send.
-    unsent: Notify,
+    wake_writer: Notify,
     dropped: AtomicU64,
     /// Whether the last dial failed while the data connection was up.
     is_rejected: AtomicBool,
-    dial_errors: Throttle,
-    server_errors: Throttle,
+    dial_error_log: Throttle,
+    server_error_log: Throttle,
 }
 
 /// The messages of one subscription. Dropping it unsubscribes.
@@ -77,18 +77,18 @@ impl std::fmt::Debug for Listener {
 impl Listener {
     /// Creates a listener that follows `data`. `options` must be those of `data`.
     pub(super) fn new(data: Connection, options: ConnectOptions) -> Self {
-        let (subscriptions, unsent, dropped) = (Mutex::default(), Notify::new(), AtomicU64::new(0));
-        let [dial_errors, server_errors] = [(); 2].map(|()| Throttle::new(REPORT_INTERVAL));
+        let (subscriptions, wake_writer, dropped) = (Mutex::default(), Notify::new(), AtomicU64::new(0));
+        let [dial_error_log, server_error_log] = [(); 2].map(|()| Throttle::new(REPORT_INTERVAL));
         let is_rejected = AtomicBool::new(false);
         let shared = Arc::new(ListenerShared {
             options,
             data,
             subscriptions,
-            unsent,
+            wake_writer,
             dropped,
             is_rejected,
-            dial_errors,
-            server_errors,
+            dial_error_log,
+            server_error_log,
         });
         Self { shared, task: Arc::default() }
     }
@@ -114,7 +114,7 @@ impl Listener {
     pub(crate) fn publish(&self, subject: &str, headers: &[(String, String)], payload: &[u8]) -> bool {
         let head = protocol::encode_publish_head(subject, headers, payload.len());
         let is_queued = head.is_some_and(|head| self.shared.subscriptions().publish(&head, payload));
-        self.shared.unsent.notify_one();
+        self.shared.wake_writer.notify_one();
         is_queued
     }
 
@@ -139,9 +139,9 @@ impl ListenerSubscription {
         self.messages.poll_recv(cx)
     }
 
-    /// Unsubscribes after `more` further messages, all of which are still delivered.
-    pub(crate) fn end_after(&self, more: u64) {
-        self.listener.shared.update(|subscriptions| subscriptions.end_after(self.sid, more));
+    /// Unsubscribes after `extra_messages` more, all of which are still delivered.
+    pub(crate) fn end_after(&self, extra_messages: u64) {
+        self.listener.shared.update(|subscriptions| subscriptions.end_after(self.sid, extra_messages));
     }
 }
 
@@ -158,14 +158,14 @@ impl ListenerShared {
 
     fn update<T>(&self, update: impl FnOnce(&mut ListenerSubscriptions) -> T) -> T {
         let result = update(&mut self.subscriptions());
-        self.unsent.notify_one();
+        self.wake_writer.notify_one();
         result
     }
 
     /// Logs a server error, such as a denied subscription. Other subscriptions are unaffected.
     fn log_server_error(&self, error: &str) {
-        if let Some(held_back) = self.server_errors.pass(BootClock.now()) {
-            tracing::warn!(connection = self.options.name, error, held_back, "NATS reported an error");
+        if let Some(suppressed) = self.server_error_log.pass(BootClock.now()) {
+            tracing::warn!(connection = self.options.name, error, held_back = suppressed, "NATS reported an error");
         }
     }
 
@@ -180,7 +180,7 @@ impl ListenerShared {
     }
 
     fn log_dial_error(&self, reason: &str) {
-        if self.dial_errors.pass(BootClock.now()).is_some() {
+        if self.dial_error_log.pass(BootClock.now()).is_some() {
             let connection = &self.options.name;
             tracing::warn!(connection, reason, "cannot receive requests from plain NATS clients; retrying");
         }
@@ -189,10 +189,10 @@ impl ListenerShared {
 
 /// Keeps the listener connected for as long as the data connection is up.
 async fn run(shared: Arc<ListenerShared>) {
-    let mut data = shared.data.connected();
+    let mut data_connected = shared.data.connected();
     let (mut attempt, mut login) = (0, None);
     loop {
-        if data.wait_for(|connected| *connected).await.is_err() {
+        if data_connected.wait_for(|connected| *connected).await.is_err() {
             return;
         }
         let dialled = shared.dial(&mut login).await;
@@ -201,9 +201,9 @@ async fn run(shared: Arc<ListenerShared>) {
             Ok(dialled) => {
                 let connected_at = Instant::now();
                 shared.subscriptions().connected();
-                let ended = listen(&shared, dialled).await;
+                let reason = listen(&shared, dialled).await;
                 shared.subscriptions().disconnected();
-                tracing::debug!(connection = shared.options.name, ended, "listener connection closed");
+                tracing::debug!(connection = shared.options.name, ended = reason, "listener connection closed");
                 // Back off if the server closes the connection soon after accepting it.
                 attempt = if connected_at.elapsed() > shared.options.reconnect_delay_max { 0 } else { attempt + 1 };
             }
@@ -220,7 +220,7 @@ async fn run(shared: Arc<ListenerShared>) {
 
 /// Serves one connection until it fails or must be replaced. Returns the reason.
 async fn listen(shared: &ListenerShared, Dialled { mut socket, mut buffer, data_server_id }: Dialled) -> String {
-    let mut data = shared.data.connected();
+    let mut data_connected = shared.data.connected();
     let mut keepalives = tokio::time::interval(shared.options.ping_interval);
     // After this process is paused, a burst of ticks would give the server no time to respond.
     keepalives.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -236,13 +236,13 @@ async fn listen(shared: &ListenerShared, Dialled { mut socket, mut buffer, data_
         }
         buffer.reserve(READ_BYTES);
         tokio::select! {
-            got = socket.read_buf(&mut buffer) => match got {
+            read = socket.read_buf(&mut buffer) => match read {
                 Ok(0) => return "the server closed the connection".to_owned(),
                 // Any received data shows that the server is alive.
                 Ok(_) => keepalives.reset(),
                 Err(error) => return error.to_string(),
             },
-            () = shared.unsent.notified() => {}
+            () = shared.wake_writer.notified() => {}
             _ = keepalives.tick() => {
                 let mut subscriptions = shared.subscriptions();
                 if subscriptions.pending_keepalives() >= PENDING_PINGS_MAX {
@@ -250,8 +250,9 @@ async fn listen(shared: &ListenerShared, Dialled { mut socket, mut buffer, data_
                 }
                 subscriptions.send_keepalive();
             }
-            changed = data.changed() => {
-                if changed.is_err() || !*data.borrow_and_update() || dial::server_of(&shared.data) != data_server_id {
+            changed = data_connected.changed() => {
+                let is_down = changed.is_err() || !*data_connected.borrow_and_update();
+                if is_down || dial::server_of(&shared.data) != data_server_id {
                     return "the data connection is down or has moved to another server".to_owned();
                 }
             }

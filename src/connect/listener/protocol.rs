@@ -37,21 +37,21 @@ pub(crate) struct RawMessage {
     pub(crate) payload: Bytes,
 }
 
-/// Consumes the next operation from `read`. Returns `None` if it is incomplete.
+/// Consumes the next operation from `buffer`. Returns `None` if it is incomplete.
 ///
 /// # Errors
 /// Fails on a protocol violation, after which the connection is unusable.
-pub(super) fn next(read: &mut BytesMut) -> Result<Option<ServerOp>, String> {
-    let Some(end) = memchr::memmem::find(read, LINE_END) else {
-        return if read.len() > LINE_BYTES_MAX { Err("protocol line is too long".to_owned()) } else { Ok(None) };
+pub(super) fn next(buffer: &mut BytesMut) -> Result<Option<ServerOp>, String> {
+    let Some(line_end) = memchr::memmem::find(buffer, LINE_END) else {
+        return if buffer.len() > LINE_BYTES_MAX { Err("protocol line is too long".to_owned()) } else { Ok(None) };
     };
-    let with_headers = read.starts_with(b"HMSG ");
-    if with_headers || read.starts_with(b"MSG ") {
-        return message(read, end, with_headers);
+    let with_headers = buffer.starts_with(b"HMSG ");
+    if with_headers || buffer.starts_with(b"MSG ") {
+        return parse_message(buffer, line_end, with_headers);
     }
-    let line = read.split_to(end + LINE_END.len()).freeze().slice(..end);
+    let line = buffer.split_to(line_end + LINE_END.len()).freeze().slice(..line_end);
     let word = line.split(|byte| *byte == b' ').next().unwrap_or_default();
-    let rest = line.slice((word.len() + 1).min(end)..);
+    let rest = line.slice((word.len() + 1).min(line_end)..);
     Ok(Some(match word {
         b"INFO" => ServerOp::Info(rest),
         b"PING" => ServerOp::Ping,
@@ -69,17 +69,18 @@ struct MessageLine {
     reply: Option<Range<usize>>,
     header_bytes: usize,
     /// Combined length of headers and payload.
-    bytes: usize,
+    total_bytes: usize,
 }
 
 impl MessageLine {
-    /// `MSG <subject> <number> [reply] <bytes>`, or `HMSG <subject> <number> [reply] <bytes of headers> <bytes>`.
-    fn read(line: &[u8], with_headers: bool) -> Option<Self> {
-        let (words, count) = words(line)?;
+    /// `MSG <subject> <sid> [reply] <bytes>`, or `HMSG <subject> <sid> [reply] <header bytes> <total bytes>`.
+    fn parse(line: &[u8], with_headers: bool) -> Option<Self> {
+        let (words, count) = split_words(line)?;
         let number = |word: &Range<usize>| std::str::from_utf8(&line[word.clone()]).ok()?.parse::<u64>().ok();
-        let bytes = |word: &Range<usize>| usize::try_from(number(word)?).ok().filter(|n| *n <= MESSAGE_BYTES_MAX);
-        let sizes = if with_headers { 2 } else { 1 };
-        let reply = match count.checked_sub(3 + sizes)? {
+        let size = |word: &Range<usize>| usize::try_from(number(word)?).ok().filter(|n| *n <= MESSAGE_BYTES_MAX);
+        let size_words = if with_headers { 2 } else { 1 };
+        // Three words precede the optional reply subject: the operation, the subject and the subscription ID.
+        let reply = match count.checked_sub(3 + size_words)? {
             0 => None,
             1 => Some(words[3].clone()),
             _ => return None,
@@ -88,44 +89,44 @@ impl MessageLine {
             subject: words[1].clone(),
             subscription: number(&words[2])?,
             reply,
-            header_bytes: if with_headers { bytes(&words[count - 2])? } else { 0 },
-            bytes: bytes(&words[count - 1])?,
+            header_bytes: if with_headers { size(&words[count - 2])? } else { 0 },
+            total_bytes: size(&words[count - 1])?,
         };
-        (head.header_bytes <= head.bytes).then_some(head)
+        (head.header_bytes <= head.total_bytes).then_some(head)
     }
 }
 
 /// Returns the ranges of a line's words and their count, or `None` if there are too many.
-fn words(line: &[u8]) -> Option<([Range<usize>; WORDS_MAX], usize)> {
-    let (mut words, mut count, mut at) = ([const { 0..0 }; WORDS_MAX], 0, 0);
+fn split_words(line: &[u8]) -> Option<([Range<usize>; WORDS_MAX], usize)> {
+    let (mut words, mut count, mut offset) = ([const { 0..0 }; WORDS_MAX], 0, 0);
     for word in line.split(|byte| *byte == b' ' || *byte == b'\t') {
         if !word.is_empty() {
-            *words.get_mut(count)? = at..at + word.len();
+            *words.get_mut(count)? = offset..offset + word.len();
             count += 1;
         }
-        at += word.len() + 1;
+        offset += word.len() + 1;
     }
     Some((words, count))
 }
 
-fn message(read: &mut BytesMut, end: usize, with_headers: bool) -> Result<Option<ServerOp>, String> {
-    let Some(head) = MessageLine::read(&read[..end], with_headers) else {
-        return Err(format!("cannot parse protocol line '{}'", read[..end].escape_ascii()));
+fn parse_message(buffer: &mut BytesMut, line_end: usize, with_headers: bool) -> Result<Option<ServerOp>, String> {
+    let Some(head) = MessageLine::parse(&buffer[..line_end], with_headers) else {
+        return Err(format!("cannot parse protocol line '{}'", buffer[..line_end].escape_ascii()));
     };
-    let start = end + LINE_END.len();
-    let whole = start + head.bytes + LINE_END.len();
-    if read.len() < whole {
+    let start = line_end + LINE_END.len();
+    let frame_bytes = start + head.total_bytes + LINE_END.len();
+    if buffer.len() < frame_bytes {
         // Reserve the whole message at once, to avoid repeated reallocation.
-        read.reserve(whole - read.len());
+        buffer.reserve(frame_bytes - buffer.len());
         return Ok(None);
     }
-    let all = read.split_to(whole).freeze();
-    let payload_at = start + head.header_bytes;
+    let frame = buffer.split_to(frame_bytes).freeze();
+    let payload_start = start + head.header_bytes;
     let message = RawMessage {
-        subject: all.slice(head.subject),
-        reply: head.reply.map(|reply| all.slice(reply)),
-        headers: all.slice(start..payload_at),
-        payload: all.slice(payload_at..start + head.bytes),
+        subject: frame.slice(head.subject),
+        reply: head.reply.map(|reply| frame.slice(reply)),
+        headers: frame.slice(start..payload_start),
+        payload: frame.slice(payload_start..start + head.total_bytes),
     };
     Ok(Some(ServerOp::Message(head.subscription, message)))
 }
@@ -133,10 +134,10 @@ fn message(read: &mut BytesMut, end: usize, with_headers: bool) -> Result<Option
 /// Encodes everything before the payload of a `PUB` or `HPUB`. Returns `None` if the subject or a header would break
 /// the framing.
 pub(super) fn encode_publish_head(subject: &str, headers: &[(String, String)], payload_bytes: usize) -> Option<String> {
-    let breaks = |text: &str| text.contains(['\r', '\n']);
+    let has_line_break = |text: &str| text.contains(['\r', '\n']);
     if subject.is_empty()
         || subject.contains(char::is_whitespace)
-        || headers.iter().any(|(name, value)| breaks(name) || breaks(value))
+        || headers.iter().any(|(name, value)| has_line_break(name) || has_line_break(value))
     {
         return None;
     }
@@ -156,7 +157,7 @@ mod tests {
     use super::*;
 
     /// Parses input that arrives in these pieces.
-    fn read(pieces: &[&[u8]]) -> Result<Vec<ServerOp>, String> {
+    fn parse_pieces(pieces: &[&[u8]]) -> Result<Vec<ServerOp>, String> {
         let (mut buffer, mut ops) = (BytesMut::new(), Vec::new());
         for piece in pieces {
             buffer.extend_from_slice(piece);
@@ -168,7 +169,7 @@ mod tests {
     }
 
     /// Encodes a message as a server would.
-    fn written(subscription: u64, message: &RawMessage) -> Vec<u8> {
+    fn encode_message(subscription: u64, message: &RawMessage) -> Vec<u8> {
         let RawMessage { subject, reply, headers, payload } = message;
         let mut line = if headers.is_empty() { b"MSG ".to_vec() } else { b"HMSG ".to_vec() };
         line.extend_from_slice(subject);
@@ -183,7 +184,7 @@ mod tests {
 
     #[test]
     fn server_operations_are_parsed_in_order() {
-        let ops = read(&[b"INFO {\"a\": 1}\r\nPING\r\n+OK\r\nPONG\r\n-ERR 'Slow Consumer'\r\nPI"]).unwrap();
+        let ops = parse_pieces(&[b"INFO {\"a\": 1}\r\nPING\r\n+OK\r\nPONG\r\n-ERR 'Slow Consumer'\r\nPI"]).unwrap();
         let info = ServerOp::Info(Bytes::from_static(b"{\"a\": 1}"));
         let error = ServerOp::Error("Slow Consumer".to_owned());
         assert_eq!(ops, [info, ServerOp::Ping, ServerOp::Ok, ServerOp::Pong, error]);
@@ -194,11 +195,11 @@ mod tests {
         for garbage in
             ["HTTP/1.1 400 Bad Request\r\n", "MSG a 1\r\n", "MSG a x 1\r\n", "MSG a 1 r s 1\r\n", "MSG a 1 -1\r\n"]
         {
-            assert!(read(&[garbage.as_bytes()]).is_err(), "{garbage}");
+            assert!(parse_pieces(&[garbage.as_bytes()]).is_err(), "{garbage}");
         }
-        assert!(read(&[b"MSG a 1 99999999999\r\n"]).is_err());
-        assert!(read(&[b"HMSG a 1 3 2\r\nab\r\n"]).is_err(), "more headers than message");
-        assert!(read(&[&vec![b'a'; LINE_BYTES_MAX + 1]]).is_err());
+        assert!(parse_pieces(&[b"MSG a 1 99999999999\r\n"]).is_err());
+        assert!(parse_pieces(&[b"HMSG a 1 3 2\r\nab\r\n"]).is_err(), "more headers than message");
+        assert!(parse_pieces(&[&vec![b'a'; LINE_BYTES_MAX + 1]]).is_err());
     }
 
     fn word() -> impl Strategy<Value = Bytes> {
@@ -220,19 +221,19 @@ mod tests {
                 .into_iter()
                 .map(|(number, subject, reply, headers, payload)| (number, RawMessage { subject, reply, headers, payload }))
                 .collect();
-            let all: Vec<u8> = messages.iter().flat_map(|(number, message)| written(*number, message)).collect();
+            let all: Vec<u8> = messages.iter().flat_map(|(number, message)| encode_message(*number, message)).collect();
             let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut.index(all.len())).chain([0, all.len()]).collect();
             cuts.sort_unstable();
             let pieces: Vec<&[u8]> = cuts.windows(2).map(|cut| &all[cut[0]..cut[1]]).collect();
             let expected: Vec<ServerOp> =
                 messages.into_iter().map(|(number, message)| ServerOp::Message(number, message)).collect();
-            prop_assert_eq!(read(&pieces), Ok(expected));
+            prop_assert_eq!(parse_pieces(&pieces), Ok(expected));
         }
 
         #[test]
         fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..200), word in 0..3_usize) {
-            let begin: &[u8] = [&b"MSG "[..], b"HMSG ", b""][word];
-            let _ = read(&[begin, &bytes, LINE_END]);
+            let prefix: &[u8] = [&b"MSG "[..], b"HMSG ", b""][word];
+            let _ = parse_pieces(&[prefix, &bytes, LINE_END]);
         }
     }
 }

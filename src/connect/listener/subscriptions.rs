@@ -2,6 +2,8 @@
 //!
 //! The server replies to PINGs in order, so each PONG confirms everything sent before the matching PING. Subscriptions
 //! are restored on reconnect.
+//!
+//! A *sid* is a subscription's ID in the NATS protocol.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -45,13 +47,13 @@ struct SubscriptionState {
     sender: mpsc::Sender<RawMessage>,
     /// Messages received on the current connection. The server's count also restarts on each connection.
     received: u64,
-    end: Option<AutoUnsubscribe>,
+    auto_unsubscribe: Option<AutoUnsubscribe>,
 }
 
-/// A pending auto-unsubscribe. The subscription ends at message number `last`, or later if more messages were already
-/// in flight.
+/// A pending auto-unsubscribe. The subscription ends after `final_count` messages, or later if more were already in
+/// flight.
 struct AutoUnsubscribe {
-    last: u64,
+    final_count: u64,
     /// Whether the server has confirmed the `UNSUB`.
     is_confirmed: bool,
 }
@@ -76,7 +78,7 @@ impl ListenerSubscriptions {
         self.last_sid += 1;
         let (sender, messages) = mpsc::channel(capacity);
         let (subject, queue) = (subject.to_owned(), queue.map(str::to_owned));
-        let subscription = SubscriptionState { subject, queue, sender, received: 0, end: None };
+        let subscription = SubscriptionState { subject, queue, sender, received: 0, auto_unsubscribe: None };
         self.queue_line(&subscription.sub_line(self.last_sid));
         self.by_sid.insert(self.last_sid, subscription);
         (self.last_sid, messages)
@@ -98,17 +100,17 @@ impl ListenerSubscriptions {
         }
     }
 
-    /// Unsubscribes after `more` further messages. The server and `received` count from the same start, so both sides
+    /// Unsubscribes after `extra_messages` more. The server and `received` count from the same start, so both sides
     /// agree on the last one.
-    pub(super) fn end_after(&mut self, sid: u64, more: u64) {
+    pub(super) fn end_after(&mut self, sid: u64, extra_messages: u64) {
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return };
-        let last = subscription.received + more;
-        let (last, line) = match last <= UNSUB_COUNT_MAX {
-            true => (last, format!("UNSUB {sid} {last}\r\n")),
+        let final_count = subscription.received + extra_messages;
+        let (final_count, line) = match final_count <= UNSUB_COUNT_MAX {
+            true => (final_count, format!("UNSUB {sid} {final_count}\r\n")),
             // In-flight messages still arrive before the PONG.
             false => (subscription.received, format!("UNSUB {sid}\r\n")),
         };
-        subscription.end = Some(AutoUnsubscribe { last, is_confirmed: false });
+        subscription.auto_unsubscribe = Some(AutoUnsubscribe { final_count, is_confirmed: false });
         self.queue_line(&line);
         self.round_trip(PingPurpose::Unsubscribe(sid));
     }
@@ -119,15 +121,17 @@ impl ListenerSubscriptions {
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return true };
         subscription.received += 1;
         let delivered = !matches!(subscription.sender.try_send(message), Err(TrySendError::Full(_)));
-        self.end_if_over(sid);
+        self.remove_if_ended(sid);
         delivered
     }
 
-    fn end_if_over(&mut self, sid: u64) {
-        let is_over = |subscription: &SubscriptionState| {
-            subscription.end.as_ref().is_some_and(|end| end.is_confirmed && subscription.received >= end.last)
+    fn remove_if_ended(&mut self, sid: u64) {
+        let has_ended = |subscription: &SubscriptionState| {
+            subscription.auto_unsubscribe.as_ref().is_some_and(|auto_unsubscribe| {
+                auto_unsubscribe.is_confirmed && subscription.received >= auto_unsubscribe.final_count
+            })
         };
-        if self.by_sid.get(&sid).is_some_and(is_over) {
+        if self.by_sid.get(&sid).is_some_and(has_ended) {
             self.by_sid.remove(&sid);
         }
     }
@@ -135,17 +139,24 @@ impl ListenerSubscriptions {
     /// Restores all subscriptions and deferred flushes on a new connection.
     pub(super) fn connected(&mut self) {
         self.connected = true;
-        self.by_sid
-            .retain(|_, subscription| subscription.end.as_ref().is_none_or(|end| subscription.received < end.last));
+        self.by_sid.retain(|_, subscription| {
+            subscription
+                .auto_unsubscribe
+                .as_ref()
+                .is_none_or(|auto_unsubscribe| subscription.received < auto_unsubscribe.final_count)
+        });
         let mut sids: Vec<u64> = self.by_sid.keys().copied().collect();
         sids.sort_unstable();
         for sid in sids {
             let Some(subscription) = self.by_sid.get_mut(&sid) else { continue };
             let received = std::mem::take(&mut subscription.received);
-            let (line, more) = (subscription.sub_line(sid), subscription.end.take().map(|end| end.last - received));
+            let (line, extra_messages) = (
+                subscription.sub_line(sid),
+                subscription.auto_unsubscribe.take().map(|auto_unsubscribe| auto_unsubscribe.final_count - received),
+            );
             self.queue_line(&line);
-            if let Some(more) = more {
-                self.end_after(sid, more);
+            if let Some(extra_messages) = extra_messages {
+                self.end_after(sid, extra_messages);
             }
         }
         for waiter in std::mem::take(&mut self.deferred_flushes) {
@@ -196,10 +207,12 @@ impl ListenerSubscriptions {
             // The caller may have stopped waiting.
             Some(PingPurpose::Flush(waiter)) => _ = waiter.send(()),
             Some(PingPurpose::Unsubscribe(sid)) => {
-                if let Some(end) = self.by_sid.get_mut(&sid).and_then(|subscription| subscription.end.as_mut()) {
-                    end.is_confirmed = true;
+                if let Some(auto_unsubscribe) =
+                    self.by_sid.get_mut(&sid).and_then(|subscription| subscription.auto_unsubscribe.as_mut())
+                {
+                    auto_unsubscribe.is_confirmed = true;
                 }
-                self.end_if_over(sid);
+                self.remove_if_ended(sid);
             }
             Some(PingPurpose::Keepalive) | None => {}
         }

@@ -2,10 +2,23 @@
 
 use std::time::Duration;
 
-/// Oldest supported server version. In older clusters, compare-and-set was observed to accept two concurrent writers.
+/// Oldest supported server version, as (major, minor, patch). In older clusters, compare-and-set was observed to accept
+/// two concurrent writers.
 pub const SERVER_VERSION_MIN: (u64, u64, u64) = (2, 11, 0);
 
 /// Failure to establish a usable connection.
+///
+/// ```no_run
+/// use nats_ring::{ConnectError, ConnectOptions, Connections};
+///
+/// # async fn example() -> Result<(), nats_ring::BoxError> {
+/// match Connections::open(&ConnectOptions::new(["nats://localhost:4222"])).await {
+///     Ok(connections) => println!("max_payload is {}", connections.max_payload()),
+///     Err(ConnectError::Unreachable { servers, .. }) => println!("{servers} is down: try again later"),
+///     Err(error) => return Err(error.into()),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
     /// A server's URL cannot be used.

@@ -20,6 +20,14 @@ pub(super) use tls::tls_failure;
 pub(crate) use version::{check_version, loses_keys};
 
 /// Credentials for authenticating to NATS.
+///
+/// ```
+/// use nats_ring::{ConnectOptions, Credentials};
+///
+/// let mut options = ConnectOptions::new(["nats://localhost:4222"]);
+/// options.credentials = Credentials::UserPassword { user: "ring".into(), password: "secret".into() };
+/// assert_eq!(format!("{:?}", options.credentials), "user and password"); // never the secret
+/// ```
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum Credentials {
     /// No authentication.
@@ -34,9 +42,9 @@ pub enum Credentials {
     },
     /// A token.
     Token(String),
-    /// A `.creds` file: JWT and seed.
+    /// A `.creds` file: JWT and seed. Needs the `nkeys` feature.
     CredsFile(PathBuf),
-    /// An nkey seed.
+    /// An nkey seed. Needs the `nkeys` feature.
     NkeySeed(String),
 }
 
@@ -54,6 +62,19 @@ impl std::fmt::Debug for Credentials {
 }
 
 /// Options for connecting to NATS.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use nats_ring::ConnectOptions;
+///
+/// let options = ConnectOptions {
+///     name: "checkout".to_owned(),
+///     wait: Duration::from_secs(5),
+///     ..ConnectOptions::new(["nats://localhost:4222", "nats://localhost:4223"])
+/// };
+/// assert_eq!(options.servers.len(), 2);
+/// ```
 #[derive(Clone)]
 pub struct ConnectOptions {
     /// Servers of one cluster; each entry may hold several, comma-separated.
@@ -108,20 +129,20 @@ impl ConnectOptions {
 
     /// Returns the server URLs as given but without credentials, for display and for reuse in suggested commands.
     pub(crate) fn servers_without_users(&self) -> String {
-        let texts = self.servers.iter().flat_map(|entry| entry.split(','));
-        let shown = texts.map(|text| match (text.split_once("://"), text.rsplit_once('@')) {
+        let urls = self.servers.iter().flat_map(|entry| entry.split(','));
+        let stripped = urls.map(|text| match (text.split_once("://"), text.rsplit_once('@')) {
             (Some((scheme, _)), Some((_, host))) => format!("{scheme}://{host}"),
             (None, Some((_, host))) => host.to_owned(),
             (_, None) => text.to_owned(),
         });
-        shown.collect::<Vec<_>>().join(",")
+        stripped.collect::<Vec<_>>().join(",")
     }
 
     /// Parses the server list into one address per server.
     fn addresses(&self) -> Result<Vec<ServerAddr>, ConnectError> {
-        let texts =
+        let urls =
             self.servers.iter().flat_map(|entry| entry.split(',')).map(str::trim).filter(|text| !text.is_empty());
-        let addresses = texts
+        let addresses = urls
             .map(|text| {
                 text.parse::<ServerAddr>()
                     .map_err(|error| ConnectError::BadUrl { url: redacted(text), reason: error.to_string() })
@@ -147,7 +168,7 @@ impl ConnectOptions {
         }
         let credentials = match (&self.credentials, from_urls.pop()) {
             (Credentials::None, Some(from_urls)) => from_urls,
-            (given, _) => given.clone(),
+            (explicit, _) => explicit.clone(),
         };
         let addresses = addresses.iter().map(without_user).collect::<Result<_, _>>()?;
         Ok((addresses, credentials))
@@ -205,8 +226,8 @@ async fn with_credentials(
 
 /// Formats addresses for messages: host and port, never a password.
 pub(super) fn format_addresses(addresses: &[ServerAddr]) -> String {
-    let texts: Vec<_> = addresses.iter().map(|a| format!("{}:{}", a.host(), a.port())).collect();
-    texts.join(", ")
+    let urls: Vec<_> = addresses.iter().map(|address| format!("{}:{}", address.host(), address.port())).collect();
+    urls.join(", ")
 }
 
 /// Extracts credentials from the `user:password@` or `token@` part of a URL.
@@ -236,13 +257,14 @@ fn redacted(text: &str) -> String {
     }
 }
 
-/// Exponential backoff from 10 ms to `longest`, with jitter so that the nodes of a ring do not all reconnect at once.
-pub(super) fn reconnect_delay(attempt: usize, longest: Duration) -> Duration {
+/// No delay for the first attempt, then exponential backoff from 10 ms to `max_delay`, with jitter so that the nodes of
+/// a ring do not all reconnect at once.
+pub(super) fn reconnect_delay(attempt: usize, max_delay: Duration) -> Duration {
     if attempt <= 1 {
         return Duration::ZERO;
     }
     let doublings = u32::try_from(attempt - 2).unwrap_or(u32::MAX).min(10);
-    let delay = Duration::from_millis(10 << doublings).min(longest);
+    let delay = Duration::from_millis(10 << doublings).min(max_delay);
     delay.mul_f64(rand::random_range(0.5..=1.0))
 }
 
@@ -259,8 +281,9 @@ mod tests {
 
     #[test]
     fn servers_are_displayed_without_credentials() {
-        let shown = ConnectOptions::new(["nats://me:s/e@c@a:1,tls://token@b", "c:2,nats://d"]).servers_without_users();
-        assert_eq!(shown, "nats://a:1,tls://b,c:2,nats://d");
+        let stripped =
+            ConnectOptions::new(["nats://me:s/e@c@a:1,tls://token@b", "c:2,nats://d"]).servers_without_users();
+        assert_eq!(stripped, "nats://a:1,tls://b,c:2,nats://d");
         assert_eq!(ConnectOptions::new(["me:secret@a:1"]).servers_without_users(), "a:1");
     }
 
@@ -275,14 +298,14 @@ mod tests {
     fn url_credentials_are_used_unless_explicit_ones_are_given() {
         let url = "tls://me:p%40ss@[::1]:4333,nats://me:p%40ss@b,c";
         let (addresses, credentials) = ConnectOptions::new([url]).resolve().unwrap();
-        let texts: Vec<_> = addresses.iter().map(ServerAddr::as_url_str).collect();
-        assert_eq!(texts, ["tls://[::1]:4333", "nats://b:4222", "nats://c"]);
+        let urls: Vec<_> = addresses.iter().map(ServerAddr::as_url_str).collect();
+        assert_eq!(urls, ["tls://[::1]:4333", "nats://b:4222", "nats://c"]);
         assert!(credentials == Credentials::UserPassword { user: "me".to_owned(), password: "p@ss".to_owned() });
         let token = ConnectOptions::new(["nats://secret@a"]);
         assert!(token.resolve().unwrap().1 == Credentials::Token("secret".to_owned()));
-        let given = Credentials::Token("given".to_owned());
-        let options = ConnectOptions { credentials: given.clone(), ..ConnectOptions::new([url]) };
-        assert!(options.resolve().unwrap().1 == given);
+        let explicit = Credentials::Token("given".to_owned());
+        let options = ConnectOptions { credentials: explicit.clone(), ..ConnectOptions::new([url]) };
+        assert!(options.resolve().unwrap().1 == explicit);
     }
 
     #[test]
@@ -293,8 +316,8 @@ mod tests {
 
     #[test]
     fn the_reconnect_delay_starts_at_zero_and_never_exceeds_its_bound() {
-        let longest = Duration::from_millis(50);
-        assert_eq!(reconnect_delay(1, longest), Duration::ZERO);
-        assert!((2..100).all(|attempt| reconnect_delay(attempt, longest) <= longest));
+        let max_delay = Duration::from_millis(50);
+        assert_eq!(reconnect_delay(1, max_delay), Duration::ZERO);
+        assert!((2..100).all(|attempt| reconnect_delay(attempt, max_delay) <= max_delay));
     }
 }

@@ -17,6 +17,18 @@ const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 const PRIVATE_KEY: &str = "PRIVATE KEY-----";
 
 /// TLS settings beyond the `tls://` URL scheme. Setting any field makes TLS mandatory.
+///
+/// ```
+/// use nats_ring::ConnectOptions;
+/// use nats_ring::connect::Tls;
+///
+/// let mut options = ConnectOptions::new(["tls://localhost:4222"]);
+/// options.tls = Tls {
+///     ca_file: Some("ca.pem".into()),
+///     client_certificate: Some(("client.pem".into(), "client-key.pem".into())),
+///     ..Tls::default()
+/// };
+/// ```
 #[derive(Debug, Clone, Default)]
 pub struct Tls {
     /// Reject a server that does not offer TLS.
@@ -65,8 +77,8 @@ impl Tls {
         self.ca_file.iter().chain(client_files)
     }
 
-    /// Builds the TLS configuration directly, for files that the client's parser does not understand. The files are
-    /// read once, whereas the client would reread them on every connect.
+    /// Builds the TLS configuration directly, for the listener and for files with a byte order mark, which the client
+    /// cannot parse. The client then keeps this configuration instead of rereading the files on every connect.
     pub(crate) fn load_client_config(&self) -> Result<ClientConfig, String> {
         let mut roots = RootCertStore::empty();
         match &self.ca_file {
@@ -86,13 +98,13 @@ impl Tls {
 }
 
 /// Checks that a PEM file is readable and contains `marker`.
-fn check_pem_file(file: &Path, marker: &str, what: &'static str) -> Result<(), ConnectError> {
+fn check_pem_file(file: &Path, marker: &str, content_name: &'static str) -> Result<(), ConnectError> {
     let fail = |reason: String| ConnectError::TlsFile { file: file.display().to_string(), reason };
     let text = std::fs::read(file).map_err(|error| fail(error.to_string()))?;
     if String::from_utf8_lossy(&text).contains(marker) {
         return Ok(());
     }
-    Err(fail(format!("the file contains no {what} in PEM format")))
+    Err(fail(format!("the file contains no {content_name} in PEM format")))
 }
 
 /// Returns the message of a TLS error in the source chain, if any. The client reports most TLS failures as I/O errors.

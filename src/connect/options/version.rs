@@ -6,7 +6,7 @@ type ServerVersion = (u64, u64, u64);
 
 /// Inclusive range of releases that, on restart, lose keys of a bucket with a history of one. A rewritten claim is then
 /// not found by its subject, and its owner can no longer write it.
-const LOSE_KEYS: (ServerVersion, ServerVersion) = ((2, 12, 7), (2, 12, 9));
+const KEY_LOSING_VERSIONS: (ServerVersion, ServerVersion) = ((2, 12, 7), (2, 12, 9));
 
 fn parse_version(version: &str) -> Option<ServerVersion> {
     let mut numbers = version.split(['.', '-']).map(|part| part.parse::<u64>().ok());
@@ -24,7 +24,7 @@ pub(crate) fn check_version(found: &str) -> Result<(), ConnectError> {
 
 /// Returns a warning with a remedy if this version loses keys on restart.
 pub(crate) fn loses_keys(version: &str) -> Option<String> {
-    let (first, last) = LOSE_KEYS;
+    let (first, last) = KEY_LOSING_VERSIONS;
     parse_version(version).filter(|found| (first..=last).contains(found)).map(|_| {
         format!(
             "NATS server {version} loses keys from the ring's bucket when it restarts, which leaves partitions \

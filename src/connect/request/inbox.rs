@@ -88,11 +88,11 @@ impl Inbox {
         let reader = tokio::spawn({
             let (pending, bundler) = (Arc::clone(&pending), bundler.clone());
             async move {
-                let each = |message| {
+                let on_message = |message| {
                     deliver(message, &pending, &bundler, &events);
                     std::future::ready(())
                 };
-                while run_catching_panic("response reader", replies.by_ref().for_each(each)).await {}
+                while run_catching_panic("response reader", replies.by_ref().for_each(on_message)).await {}
             }
         });
         let (requests, responses, busy_until) = Default::default();
@@ -152,19 +152,20 @@ impl Inbox {
         subject: &str,
         timeout: Duration,
     ) -> Result<Message, InboxError> {
-        let sent = Instant::now();
-        match request.response(sent + timeout.min(OVERDUE_AFTER)).await {
+        let sent_at = Instant::now();
+        match request.response(sent_at + timeout.min(OVERDUE_AFTER)).await {
             Err(InboxError::Timeout) => self.bundler.reset_support(subject),
             response => return response,
         }
-        request.response(sent + timeout).await
+        request.response(sent_at + timeout).await
     }
 
-    fn is_busy_at(&self, request: u64) -> bool {
+    /// Whether the request with this sequence number should be bundled.
+    fn is_busy_at(&self, request_number: u64) -> bool {
         if self.pending() >= BUNDLING_THRESHOLD {
-            self.busy_until.store(request + BUSY_FOR_REQUESTS, Ordering::Relaxed);
+            self.busy_until.store(request_number + BUSY_FOR_REQUESTS, Ordering::Relaxed);
         }
-        request < self.busy_until.load(Ordering::Relaxed)
+        request_number < self.busy_until.load(Ordering::Relaxed)
     }
 
     /// Records a response from JetStream itself, as opposed to one that a single server produced locally.

@@ -1,4 +1,6 @@
 //! The pending requests of one connection, indexed by reply token.
+//!
+//! A *reply token* is the number in the last token of a reply subject. It is unique within the connection.
 
 use std::collections::HashMap;
 use std::ops::Range;

@@ -5,7 +5,7 @@
 use serde::Deserialize;
 
 /// Upper bound on an acknowledgement's length: a stream name has at most 255 bytes, and an error is one line.
-const LENGTH_MAX: usize = 2048;
+const ACK_MAX_BYTES: usize = 2048;
 
 #[derive(Deserialize)]
 struct Acknowledgement {
@@ -17,7 +17,7 @@ struct Acknowledgement {
 /// Returns the stream's name if `response` is a publish acknowledgement, whether positive or negative.
 pub(super) fn acknowledging_stream(response: &[u8]) -> Option<String> {
     // Responses between nodes do not start with `{`, and JSON responses to clients have different fields.
-    if response.first() != Some(&b'{') || response.len() > LENGTH_MAX {
+    if response.first() != Some(&b'{') || response.len() > ACK_MAX_BYTES {
         return None;
     }
     serde_json::from_slice(response).ok().map(|Acknowledgement { stream, .. }| stream)

@@ -31,6 +31,7 @@ impl EarlierAttempts {
 
 /// The outcome of one attempt.
 pub(super) enum AttemptOutcome {
+    /// The call has its final result.
     Done(Result<Reply, CallError>),
     /// Not executed; may be retried.
     Retry(String),
@@ -46,10 +47,11 @@ pub(super) enum AttemptOutcome {
     NoResponse(String),
 }
 
-pub(super) fn unknown(partition: PartitionId, reason: String) -> CallError {
+pub(super) fn unknown_error(partition: PartitionId, reason: String) -> CallError {
     CallError::Unknown { partition, reason }
 }
 
+/// The outcome of an attempt that got no response. Only a test that disables the guard treats it as not executed.
 pub(super) fn no_response(reason: String) -> AttemptOutcome {
     if guard::holds(Guard::RetryOnlyUnexecuted) {
         AttemptOutcome::NoResponse(reason)
@@ -58,7 +60,7 @@ pub(super) fn no_response(reason: String) -> AttemptOutcome {
     }
 }
 
-pub(super) fn rejected(rejection: Refusal) -> AttemptOutcome {
+pub(super) fn outcome_of_rejection(rejection: Refusal) -> AttemptOutcome {
     match rejection {
         Refusal::Unknown(reason) if !guard::holds(Guard::RetryOnlyUnexecuted) => AttemptOutcome::Retry(reason),
         Refusal::NotExecuted(reason) => AttemptOutcome::Retry(reason),
@@ -69,15 +71,16 @@ pub(super) fn rejected(rejection: Refusal) -> AttemptOutcome {
     }
 }
 
+/// Decodes and classifies a node's response. One that cannot be decoded ends the call with an unknown outcome.
 pub(super) fn read_reply(partition: PartitionId, message: &Message) -> AttemptOutcome {
     match open::<ReplyHead>(&message.payload) {
         Ok((ReplyHead::Ok { node, epoch }, payload)) => {
             AttemptOutcome::Done(Ok(Reply { partition, node, epoch, payload }))
         }
-        Ok((ReplyHead::Service(error), _)) => rejected(Refusal::Service(error)),
+        Ok((ReplyHead::Service(error), _)) => outcome_of_rejection(Refusal::Service(error)),
         Ok((ReplyHead::NotExecuted(reason), _)) => AttemptOutcome::Retry(reason),
-        Ok((ReplyHead::Overloaded(reason), _)) => rejected(Refusal::Overloaded(reason)),
-        Ok((ReplyHead::Unknown(reason), _)) => rejected(Refusal::Unknown(reason)),
-        Err(error) => AttemptOutcome::Done(Err(unknown(partition, error.to_string()))),
+        Ok((ReplyHead::Overloaded(reason), _)) => outcome_of_rejection(Refusal::Overloaded(reason)),
+        Ok((ReplyHead::Unknown(reason), _)) => outcome_of_rejection(Refusal::Unknown(reason)),
+        Err(error) => AttemptOutcome::Done(Err(unknown_error(partition, error.to_string()))),
     }
 }

@@ -14,7 +14,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
 use super::Router;
-use super::attempt::{AttemptOutcome, no_response, read_reply, rejected};
+use super::attempt::{AttemptOutcome, no_response, outcome_of_rejection, read_reply};
 use super::call_state::CallState;
 use crate::rpc::routes::Route;
 use crate::rpc::server::Refusal;
@@ -51,11 +51,12 @@ impl Router {
         let mut calls: Vec<CallState<'_>> =
             requests.iter().map(|request| self.begin_batched(request, timeout)).collect();
         let messages = self.build_batches(requests, &mut calls);
+        // Half of the time is left for the individual retries.
         let responses = join_all(messages.iter().map(|batch| self.send_batch(batch, timeout / 2))).await;
         let mut outcomes: Vec<Option<AttemptOutcome>> = calls.iter().map(|_| None).collect();
         for (batch, responses) in messages.iter().zip(responses) {
-            for ((index, _), attempt) in batch.calls.iter().zip(responses) {
-                outcomes[*index] = Some(attempt);
+            for ((index, _), outcome) in batch.calls.iter().zip(responses) {
+                outcomes[*index] = Some(outcome);
             }
         }
         let response_bytes = AtomicUsize::new(0);
@@ -84,9 +85,9 @@ impl Router {
             let Some((index, result)) = running.next().await else { break };
             results[index] = Some(result);
         }
-        let missing =
+        let missing_result =
             || CallError::Service(ServiceError::new(ErrorCode::Internal, "a call in the batch produced no result"));
-        results.into_iter().map(|result| result.unwrap_or_else(|| Err(missing()))).collect()
+        results.into_iter().map(|result| result.unwrap_or_else(|| Err(missing_result()))).collect()
     }
 
     fn begin_batched<'a>(&self, request: &'a OneCall, timeout: Duration) -> CallState<'a> {
@@ -95,6 +96,7 @@ impl Router {
         CallState { partition: request.partition.unwrap_or(call.partition), ..call }
     }
 
+    /// Completes a call that no batch completed. `outcome` is that of its attempt in a batch, if it was in one.
     async fn finish_individually(
         &self,
         mut call: CallState<'_>,
@@ -114,25 +116,27 @@ impl Router {
     /// may drop its response.
     fn build_batches(&self, requests: &[OneCall], calls: &mut [CallState<'_>]) -> Vec<BatchMessage> {
         let server = self.server();
-        let mut owners: BTreeMap<Arc<str>, (Route, Vec<usize>)> = BTreeMap::new();
+        let mut calls_by_owner: BTreeMap<Arc<str>, (Route, Vec<usize>)> = BTreeMap::new();
         for (index, (request, call)) in requests.iter().zip(&*calls).enumerate() {
             let is_here = server.as_ref().is_some_and(|server| server.is_here(call.partition));
             if request.resend != Resend::Never
                 && !is_here
                 && let Some(route) = self.table().route(call.partition)
             {
-                owners.entry(Arc::clone(&route.subject)).or_insert_with(|| (route, Vec::new())).1.push(index);
+                calls_by_owner.entry(Arc::clone(&route.subject)).or_insert_with(|| (route, Vec::new())).1.push(index);
             }
         }
-        let batched = owners.into_values().filter(|(_, indices)| indices.len() > 1);
+        let batched = calls_by_owner.into_values().filter(|(_, indices)| indices.len() > 1);
         batched.flat_map(|(route, indices)| self.build_batches_for(&route, &indices, calls)).collect()
     }
 
+    /// Splits the calls at `indices`, which all go to one owner, into messages that fit the size and count limits.
     fn build_batches_for(&self, route: &Route, indices: &[usize], calls: &mut [CallState<'_>]) -> Vec<BatchMessage> {
         let max_bytes = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
         let (mut messages, mut frames, mut included) = (Vec::new(), BatchFrames::default(), Vec::new());
         for index in indices {
             let call = &mut calls[*index];
+            // A quarter of `ENVELOPE_BYTES` is the allowance for the rest of this call's own head.
             let size = call.payload.len() + call.key.len() + ENVELOPE_BYTES / 4;
             if !included.is_empty() && (frames.len_with(size) > max_bytes || included.len() == CALLS_MAX) {
                 messages.extend(self.seal_batch(
@@ -143,7 +147,7 @@ impl Router {
                 ));
             }
             // A call that cannot be encoded reports the error when it is sent individually.
-            if let Some(frame) = self.frame(&mut calls[*index]) {
+            if let Some(frame) = self.encode_frame(&mut calls[*index]) {
                 frames.add(&frame);
                 included.push(*index);
             }
@@ -153,11 +157,11 @@ impl Router {
     }
 
     /// Encodes a call exactly as if it were sent individually.
-    fn frame(&self, call: &mut CallState<'_>) -> Option<Bytes> {
+    fn encode_frame(&self, call: &mut CallState<'_>) -> Option<Bytes> {
         let epoch = self.table().route(call.partition).map_or(Epoch::ZERO, |route| route.epoch);
         let now = self.now();
-        let once = self.record_attempt(call, now);
-        seal(&call.head(epoch, now, once, None), &call.payload).ok()
+        let dedup = self.record_attempt(call, now);
+        seal(&call.head(epoch, now, dedup, None), &call.payload).ok()
     }
 
     fn seal_batch(
@@ -185,27 +189,36 @@ impl Router {
     }
 
     /// Sends a batch and returns the outcome of each call in it.
-    async fn send_batch(&self, batch: &BatchMessage, wait: Duration) -> Vec<AttemptOutcome> {
-        let for_all = |outcome: &dyn Fn() -> AttemptOutcome| batch.calls.iter().map(|_| outcome()).collect::<Vec<_>>();
-        let message = match self.parts.bus.request(&batch.subject, Vec::new(), batch.payload.clone(), wait).await {
+    async fn send_batch(&self, batch: &BatchMessage, timeout: Duration) -> Vec<AttemptOutcome> {
+        let same_for_all =
+            |outcome: &dyn Fn() -> AttemptOutcome| batch.calls.iter().map(|_| outcome()).collect::<Vec<_>>();
+        let message = match self.parts.bus.request(&batch.subject, Vec::new(), batch.payload.clone(), timeout).await {
             Ok(message) => message,
-            Err(RequestError::Timeout(..)) => return for_all(&|| no_response("the owner did not respond".to_owned())),
-            Err(error) => return for_all(&|| AttemptOutcome::Retry(error.to_string())),
+            Err(RequestError::Timeout(..)) => {
+                return same_for_all(&|| no_response("the owner did not respond".to_owned()));
+            }
+            Err(error) => return same_for_all(&|| AttemptOutcome::Retry(error.to_string())),
         };
         let frames = match open::<ReplyHead>(&message.payload) {
             Ok((ReplyHead::Ok { .. }, payload)) => split_frames(&payload),
             // The owner runs a version without batching, or is about to leave.
-            Ok((ReplyHead::Service(error), _)) => return for_all(&|| AttemptOutcome::Retry(error.message.clone())),
-            Ok((ReplyHead::NotExecuted(reason), _)) => return for_all(&|| AttemptOutcome::Retry(reason.clone())),
-            Ok((ReplyHead::Overloaded(reason), _)) => {
-                return for_all(&|| rejected(Refusal::Overloaded(reason.clone())));
+            Ok((ReplyHead::Service(error), _)) => {
+                return same_for_all(&|| AttemptOutcome::Retry(error.message.clone()));
             }
-            Ok((ReplyHead::Unknown(reason), _)) => return for_all(&|| rejected(Refusal::Unknown(reason.clone()))),
+            Ok((ReplyHead::NotExecuted(reason), _)) => return same_for_all(&|| AttemptOutcome::Retry(reason.clone())),
+            Ok((ReplyHead::Overloaded(reason), _)) => {
+                return same_for_all(&|| outcome_of_rejection(Refusal::Overloaded(reason.clone())));
+            }
+            Ok((ReplyHead::Unknown(reason), _)) => {
+                return same_for_all(&|| outcome_of_rejection(Refusal::Unknown(reason.clone())));
+            }
             Err(error) => Err(error),
         };
         let frames = frames.unwrap_or_default();
         if frames.len() != batch.calls.len() {
-            return for_all(&|| rejected(Refusal::Unknown("cannot decode the responses to the batch".to_owned())));
+            return same_for_all(&|| {
+                outcome_of_rejection(Refusal::Unknown("cannot decode the responses to the batch".to_owned()))
+            });
         }
         let responses = batch.calls.iter().zip(frames);
         responses

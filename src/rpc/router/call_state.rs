@@ -21,19 +21,35 @@ pub(super) struct CallState<'a> {
     pub(super) deadline: Time,
     pub(super) retry: RetryState,
     /// Earlier attempts that may still get a response, for example after being parked in a handoff.
-    pub(super) earlier: EarlierAttempts,
+    pub(super) earlier_attempts: EarlierAttempts,
     /// The call is a read that replicas may serve if the owner does not respond.
     pub(super) replica_fallback: bool,
     /// The staleness bound of the response, if a replica served it.
-    pub(super) age: Option<Duration>,
-    /// The epoch at which the owner was unreachable, and how many times in a row. A single failure may be a handoff not
-    /// yet seen here.
-    pub(super) unreachable: (Epoch, u32),
+    pub(super) staleness: Option<Duration>,
+    pub(super) unreachable: UnreachableCount,
+}
+
+/// How many attempts have found the owner at `epoch` unreachable.
+#[derive(Clone, Copy)]
+pub(super) struct UnreachableCount {
+    epoch: Epoch,
+    attempts: u32,
+}
+
+impl UnreachableCount {
+    pub(super) const NONE: Self = Self { epoch: Epoch::ZERO, attempts: 0 };
+    /// Treats the owner as down without waiting for a second failure.
+    pub(super) const OWNER_DOWN: Self = Self { epoch: Epoch::ZERO, attempts: 2 };
+
+    /// A single failure does not count: it may be a handoff not yet seen here.
+    pub(super) fn is_owner_down(self) -> bool {
+        self.attempts > 1
+    }
 }
 
 impl CallState<'_> {
     /// The head for an attempt that is sent at `now` to the owner at `epoch`.
-    pub(super) fn head(&self, epoch: Epoch, now: Time, once: Option<DedupInfo>, trace: Option<String>) -> CallHead {
+    pub(super) fn head(&self, epoch: Epoch, now: Time, dedup: Option<DedupInfo>, trace: Option<String>) -> CallHead {
         CallHead {
             partition: self.partition,
             epoch,
@@ -43,7 +59,7 @@ impl CallState<'_> {
             operation: self.operation.to_owned(),
             key: self.key.to_vec(),
             trace,
-            once: once.map(|once| DedupHead::leaving(once, now)),
+            once: dedup.map(|dedup| DedupHead::leaving(dedup, now)),
         }
     }
 
@@ -53,7 +69,8 @@ impl CallState<'_> {
     }
 
     pub(super) fn record_unreachable(&mut self, epoch: Epoch) {
-        self.unreachable = (epoch, if self.unreachable.0 == epoch { self.unreachable.1 + 1 } else { 1 });
+        let attempts = if self.unreachable.epoch == epoch { self.unreachable.attempts + 1 } else { 1 };
+        self.unreachable = UnreachableCount { epoch, attempts };
     }
 
     /// Handles the result of an earlier attempt. Returns the reply if it succeeded. An attempt that was definitely not

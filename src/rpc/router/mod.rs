@@ -37,8 +37,10 @@ use crate::types::{
     lazy_timeout,
 };
 
-use attempt::{AttemptOutcome, EarlierAttempts, ResponseFuture, no_response, read_reply, rejected, unknown};
-use call_state::CallState;
+use attempt::{
+    AttemptOutcome, EarlierAttempts, ResponseFuture, no_response, outcome_of_rejection, read_reply, unknown_error,
+};
+use call_state::{CallState, UnreachableCount};
 use replica_read::ReplicaSources;
 pub(crate) use replica_read::{InSyncLookup, LocalReplicaReader};
 pub(crate) use retry::cause;
@@ -65,7 +67,7 @@ pub struct RouterParts {
     pub table: RouteTable,
     /// For deadlines.
     pub clock: Arc<dyn Clock>,
-    /// For jitter.
+    /// Random number generator, for jitter, request IDs and the choice of a replica.
     pub chance: RandomSource,
     /// Hashes keys to partitions.
     pub key_hash: KeyHash,
@@ -81,7 +83,7 @@ pub struct Router {
     resends: AtomicU64,
     replicas: ReplicaSources,
     health: HealthBoard,
-    notes: OnceLock<Arc<JournalBuffer>>,
+    journal: OnceLock<Arc<JournalBuffer>>,
 }
 
 /// The result of waiting for a response to any attempt of a call.
@@ -90,14 +92,17 @@ enum AttemptWait {
     Current(Result<Message, RequestError>),
     /// An earlier attempt succeeded.
     Earlier(Reply),
-    Nothing,
+    /// The current attempt has joined the earlier ones, and the call should be retried.
+    NoResponse,
 }
 
 /// The step that follows an attempt.
 enum RetryDecision {
     End(Result<Reply, CallError>),
+    /// End with this rejection, unless an earlier attempt turns out to have succeeded.
     Rejected(ServiceError),
-    /// Retry for the given reason, after a backoff or immediately.
+    /// Retry for the given reason, after this backoff. `None` means immediately: the attempt has already waited in vain
+    /// for a response.
     Retry(String, Option<Duration>),
 }
 
@@ -110,7 +115,7 @@ impl Router {
             resends: AtomicU64::new(0),
             replicas: ReplicaSources::default(),
             health: HealthBoard::default(),
-            notes: OnceLock::new(),
+            journal: OnceLock::new(),
         }
     }
 
@@ -119,13 +124,14 @@ impl Router {
         &self.health
     }
 
-    /// Sets where calls that reach no owner are recorded.
-    pub(crate) fn set_notes(&self, notes: Arc<JournalBuffer>) {
-        let _ = self.notes.set(notes);
+    /// Sets the journal buffer in which calls that reach no owner are recorded.
+    pub(crate) fn set_notes(&self, journal: Arc<JournalBuffer>) {
+        let _ = self.journal.set(journal);
     }
 
+    /// The buffer of the ring's journal, if this process records events.
     pub(crate) fn notes(&self) -> Option<&JournalBuffer> {
-        self.notes.get().map(Arc::as_ref)
+        self.journal.get().map(Arc::as_ref)
     }
 
     /// Sets the server that directly receives requests for locally owned partitions.
@@ -145,7 +151,7 @@ impl Router {
         &self.parts.table
     }
 
-    /// Whether this process currently serves the partition, judged by local state only.
+    /// Whether this process currently serves the partition, according to local state only.
     pub fn serves(&self, partition: PartitionId) -> bool {
         self.server().is_some_and(|server| server.is_serving(partition))
     }
@@ -180,7 +186,7 @@ impl Router {
         let now = self.now();
         let (partition, deadline) = (self.partition(&key), now + timeout);
         let retry = RetryState::new(resend, || RequestId::generate_at(&self.parts.chance, now));
-        let (earlier, replica_fallback) = (EarlierAttempts::default(), false);
+        let (earlier_attempts, replica_fallback) = (EarlierAttempts::default(), false);
         CallState {
             partition,
             key,
@@ -189,16 +195,20 @@ impl Router {
             timeout,
             deadline,
             retry,
-            earlier,
+            earlier_attempts,
             replica_fallback,
-            age: None,
-            unreachable: (Epoch::ZERO, 0),
+            staleness: None,
+            unreachable: UnreachableCount::NONE,
         }
     }
 
-    /// Retries until the call has a result. `first` is the outcome of the first attempt, if it was already made.
-    async fn finish(&self, call: &mut CallState<'_>, first: Option<AttemptOutcome>) -> Result<Reply, CallError> {
-        let outcome = match first {
+    /// Retries until the call has a result. `first_outcome` is given if the first attempt was already made.
+    async fn finish(
+        &self,
+        call: &mut CallState<'_>,
+        first_outcome: Option<AttemptOutcome>,
+    ) -> Result<Reply, CallError> {
+        let outcome = match first_outcome {
             Some(outcome) => outcome,
             None => self.attempt(call).await,
         };
@@ -212,48 +222,50 @@ impl Router {
     async fn retry_loop(
         &self,
         call: &mut CallState<'_>,
-        mut first: Option<AttemptOutcome>,
+        mut first_outcome: Option<AttemptOutcome>,
     ) -> Result<Reply, CallError> {
         let (partition, timeout, deadline) = (call.partition, call.timeout, call.deadline);
         let mut changes = None;
         let (mut backoff, mut unanswered_attempts) = (INITIAL_BACKOFF, 0);
         loop {
-            let outcome = match first.take() {
+            let outcome = match first_outcome.take() {
                 Some(outcome) => outcome,
                 None => self.attempt(call).await,
             };
-            let (reason, wait) = match self.next_step(call, outcome, backoff) {
+            let (reason, delay) = match self.next_step(call, outcome, backoff) {
                 RetryDecision::End(result) => return result,
                 RetryDecision::Rejected(error) => return self.finish_rejected(call, error).await,
-                RetryDecision::Retry(reason, wait) => (reason, wait),
+                RetryDecision::Retry(reason, delay) => (reason, delay),
             };
-            unanswered_attempts += u32::from(wait.is_none());
-            if call.replica_fallback && (unanswered_attempts >= UNANSWERED_BEFORE_FALLBACK || call.unreachable.1 > 1) {
+            unanswered_attempts += u32::from(delay.is_none());
+            if call.replica_fallback
+                && (unanswered_attempts >= UNANSWERED_BEFORE_FALLBACK || call.unreachable.is_owner_down())
+            {
                 let query = call.replica_query();
-                if let Some((reply, age)) = self.query_replicas(&query).await {
+                if let Some((reply, staleness)) = self.query_replicas(&query).await {
                     // Prefer the owner's response if it has arrived meanwhile.
                     let owner_reply = call
-                        .earlier
+                        .earlier_attempts
                         .next()
                         .now_or_never()
                         .flatten()
                         .and_then(|response| call.resolve_earlier(response));
-                    call.age = owner_reply.is_none().then_some(age);
+                    call.staleness = owner_reply.is_none().then_some(staleness);
                     return Ok(owner_reply.unwrap_or(reply));
                 }
             }
             let now = self.parts.clock.now();
-            if let Some(lost) = self.parts.table.lost(partition, now, deadline) {
+            if let Some(loss_reason) = self.parts.table.lost(partition, now, deadline) {
                 let waited = timeout.saturating_sub(deadline.since(now));
-                return Err(self.give_up(call, waited, lost));
+                return Err(self.give_up(call, waited, loss_reason));
             }
             let remaining = self.time_left(call);
             if remaining <= INITIAL_BACKOFF {
                 return Err(self.give_up(call, timeout, reason));
             }
             let changes = changes.get_or_insert_with(|| self.parts.table.subscribe());
-            if let Some(wait) = wait {
-                let jittered = self.parts.chance.jittered(wait);
+            if let Some(delay) = delay {
+                let jittered = self.parts.chance.jittered(delay);
                 // A route change triggers an immediate retry; this sleep bounds their rate.
                 tokio::time::sleep(INITIAL_BACKOFF / 4).await;
                 let _ = tokio::time::timeout(jittered.min(remaining), changes.changed()).await;
@@ -263,17 +275,18 @@ impl Router {
         }
     }
 
+    /// Builds the error for a call that cannot complete by its deadline, and records it in the journal.
     fn give_up(&self, call: &mut CallState<'_>, waited: Duration, reason: String) -> CallError {
         let error = call.retry.timeout_error(call.partition, waited, reason);
-        if let Some(notes) = self.notes() {
-            notes.record_rejection(call.operation, call.partition, error.code(), &error);
+        if let Some(journal) = self.notes() {
+            journal.record_rejection(call.operation, call.partition, error.code(), &error);
         }
         error
     }
 
     /// Makes one attempt, unless an earlier one has succeeded meanwhile.
     async fn attempt(&self, call: &mut CallState<'_>) -> AttemptOutcome {
-        while let Some(Some(response)) = call.earlier.next().now_or_never() {
+        while let Some(Some(response)) = call.earlier_attempts.next().now_or_never() {
             if let Some(reply) = call.resolve_earlier(response) {
                 return AttemptOutcome::Done(Ok(reply));
             }
@@ -297,9 +310,9 @@ impl Router {
 
     async fn call_local(&self, server: &Arc<Server>, call: &mut CallState<'_>) -> AttemptOutcome {
         let now = self.parts.clock.now();
-        let is_isolated = call.replica_fallback && server.is_suspended(call.partition);
-        let max_wait = if is_isolated { CONFIRM_TIMEOUT } else { Duration::MAX };
-        let (remaining, once) = (call.deadline.since(now).min(max_wait), self.record_attempt(call, now));
+        let may_be_isolated = call.replica_fallback && server.is_suspended(call.partition);
+        let max_wait = if may_be_isolated { CONFIRM_TIMEOUT } else { Duration::MAX };
+        let (remaining, dedup) = (call.deadline.since(now).min(max_wait), self.record_attempt(call, now));
         let job = Job {
             partition: call.partition,
             epoch: Epoch::ZERO,
@@ -310,20 +323,21 @@ impl Router {
                 payload: call.payload.clone(),
                 form: Form::Native,
                 remaining,
-                once,
+                once: dedup,
             },
             trace: trace_context(),
             deadline: now + remaining,
             answer: ResponseTarget::Nobody,
         };
         let response = server.submit(job).await;
+        // The margin lets the server's own, more specific, timeout error arrive first.
         let response = lazy_timeout(remaining + MAX_BACKOFF, response).await;
-        if is_isolated && !matches!(response, Some(Ok(Ok(_)))) {
-            call.unreachable = (Epoch::ZERO, 2);
+        if may_be_isolated && !matches!(response, Some(Ok(Ok(_)))) {
+            call.unreachable = UnreachableCount::OWNER_DOWN;
         }
         match response {
             Some(Ok(Ok(reply))) => AttemptOutcome::Done(Ok(reply)),
-            Some(Ok(Err(refusal))) => rejected(refusal),
+            Some(Ok(Err(rejection))) => outcome_of_rejection(rejection),
             Some(Err(_)) => AttemptOutcome::Unknown("execution was interrupted".to_owned()),
             None => AttemptOutcome::Unknown("the service did not respond in time".to_owned()),
         }
@@ -339,28 +353,29 @@ impl Router {
 
     async fn call_remote(&self, route: &Route, call: &mut CallState<'_>) -> AttemptOutcome {
         let now = self.parts.clock.now();
-        let (remaining, once) = (call.deadline.since(now), self.record_attempt(call, now));
-        let head = call.head(route.epoch, now, once, trace_context());
+        let (remaining, dedup) = (call.deadline.since(now), self.record_attempt(call, now));
+        let head = call.head(route.epoch, now, dedup, trace_context());
         let message = match seal(&head, &call.payload) {
             Ok(message) => message,
             Err(EnvelopeError::HeadTooLarge(size)) => {
                 return AttemptOutcome::Done(Err(CallError::TooLarge { size, limit: usize::from(u16::MAX) }));
             }
-            Err(error) => return AttemptOutcome::Done(Err(unknown(call.partition, error.to_string()))),
+            Err(error) => return AttemptOutcome::Done(Err(unknown_error(call.partition, error.to_string()))),
         };
-        let intent = if once.is_some_and(|once| once.again) { Intent::Again } else { Intent::Call };
+        let intent = if dedup.is_some_and(|dedup| dedup.again) { Intent::Again } else { Intent::Call };
         let subject = intent.at(&route.subject);
         let path = AttemptPath { epoch: route.epoch, connects: self.parts.bus.connects() };
-        let wait = call
+        // Jitter yields half to all of its argument, so 4/3 centres the result on the nominal timeout.
+        let response_timeout = call
             .retry
             .response_timeout(path)
-            .map_or(remaining, |wait| self.parts.chance.jittered(wait * 4 / 3).min(remaining));
+            .map_or(remaining, |response_timeout| self.parts.chance.jittered(response_timeout * 4 / 3).min(remaining));
         let bus = Arc::clone(&self.parts.bus);
         let in_flight = async move { bus.request(&subject, Vec::new(), message, remaining).await }.boxed();
-        let response = match self.await_response(in_flight, path, wait, call).await {
+        let response = match self.await_response(in_flight, path, response_timeout, call).await {
             AttemptWait::Current(response) => response,
             AttemptWait::Earlier(reply) => return AttemptOutcome::Done(Ok(reply)),
-            AttemptWait::Nothing => return no_response(format!("owner {} did not respond", route.owner)),
+            AttemptWait::NoResponse => return no_response(format!("owner {} did not respond", route.owner)),
         };
         match response {
             Ok(message) => {
@@ -383,32 +398,32 @@ impl Router {
         }
     }
 
-    /// Waits for a response to this or an earlier attempt. Returns `AttemptWait::Nothing` once a retry is better:
-    /// `wait` has passed, the owner has changed, or a reconnect has lost the request.
+    /// Waits for a response to this or an earlier attempt. Returns `AttemptWait::NoResponse` once a retry is better:
+    /// `response_timeout` has passed, the owner has changed, or a reconnect has lost the request.
     async fn await_response(
         &self,
         mut in_flight: ResponseFuture,
         path: AttemptPath,
-        wait: Duration,
+        response_timeout: Duration,
         call: &mut CallState<'_>,
     ) -> AttemptWait {
         if !call.retry.may_resend() {
             return AttemptWait::Current(in_flight.await);
         }
-        let until = self.parts.clock.now() + wait;
+        let retry_at = self.parts.clock.now() + response_timeout;
         loop {
-            let remaining = until.since(self.parts.clock.now());
-            let earlier = &mut call.earlier;
+            let remaining = retry_at.since(self.parts.clock.now());
+            let earlier_attempts = &mut call.earlier_attempts;
             let response = async {
                 tokio::select! {
                     biased;
                     response = &mut in_flight => Ok(response),
-                    Some(response) = earlier.next() => Err(response),
+                    Some(response) = earlier_attempts.next() => Err(response),
                 }
             };
             match tokio::time::timeout(remaining.min(POLL_INTERVAL), response).await {
                 Ok(Ok(response)) => return AttemptWait::Current(response),
-                Ok(Err(earlier)) => match call.resolve_earlier(earlier) {
+                Ok(Err(earlier_response)) => match call.resolve_earlier(earlier_response) {
                     Some(reply) => return AttemptWait::Earlier(reply),
                     // The current attempt is still in flight.
                     None => continue,
@@ -416,10 +431,10 @@ impl Router {
                 Err(_) => {}
             }
             let epoch = self.parts.table.route(call.partition).map(|route| route.epoch);
-            let moved = epoch.is_some_and(|epoch| epoch != path.epoch);
-            if remaining <= POLL_INTERVAL || moved || self.parts.bus.connects() != path.connects {
-                call.earlier.push(in_flight);
-                return AttemptWait::Nothing;
+            let owner_changed = epoch.is_some_and(|epoch| epoch != path.epoch);
+            if remaining <= POLL_INTERVAL || owner_changed || self.parts.bus.connects() != path.connects {
+                call.earlier_attempts.push(in_flight);
+                return AttemptWait::NoResponse;
             }
         }
     }
@@ -428,7 +443,7 @@ impl Router {
     /// from one of those wins.
     async fn finish_rejected(&self, call: &mut CallState<'_>, error: ServiceError) -> Result<Reply, CallError> {
         while call.retry.is_inconclusive(&error) {
-            match tokio::time::timeout(self.time_left(call), call.earlier.next()).await {
+            match tokio::time::timeout(self.time_left(call), call.earlier_attempts.next()).await {
                 Ok(Some(response)) => match call.resolve_earlier(response) {
                     Some(reply) => return Ok(reply),
                     None => continue,
@@ -441,15 +456,16 @@ impl Router {
 
     /// Decides what follows an attempt.
     fn next_step(&self, call: &mut CallState<'_>, outcome: AttemptOutcome, backoff: Duration) -> RetryDecision {
-        let (partition, again, resends) = (call.partition, call.retry.may_have_executed(), call.retry.may_resend());
+        let (partition, may_have_executed, may_resend) =
+            (call.partition, call.retry.may_have_executed(), call.retry.may_resend());
         match outcome {
             // The encoded age has grown by a byte. The earlier attempt did fit, and may have been executed.
-            AttemptOutcome::Done(Err(error @ CallError::TooLarge { .. })) if again => {
+            AttemptOutcome::Done(Err(error @ CallError::TooLarge { .. })) if may_have_executed => {
                 RetryDecision::End(Err(call.retry.timeout_error(partition, call.timeout, error.to_string())))
             }
             AttemptOutcome::Done(result) => RetryDecision::End(result),
             AttemptOutcome::Retry(reason) => RetryDecision::Retry(reason, Some(backoff)),
-            AttemptOutcome::Overloaded(reason) if again => {
+            AttemptOutcome::Overloaded(reason) if may_have_executed => {
                 RetryDecision::Retry(reason, Some(call.retry.unknown_backoff()))
             }
             AttemptOutcome::Overloaded(reason) => RetryDecision::End(Err(CallError::Overloaded { partition, reason })),
@@ -458,13 +474,13 @@ impl Router {
             {
                 RetryDecision::Retry(error.message, Some(backoff))
             }
-            AttemptOutcome::Rejected(ServiceError { code, message }) if code == UNKNOWN && resends => {
+            AttemptOutcome::Rejected(ServiceError { code, message }) if code == UNKNOWN && may_resend => {
                 call.retry.record_unanswered(message.clone());
                 RetryDecision::Retry(message, Some(call.retry.unknown_backoff()))
             }
             AttemptOutcome::TooFewReplicas(error) | AttemptOutcome::Rejected(error) => RetryDecision::Rejected(error),
-            AttemptOutcome::Unknown(reason) | AttemptOutcome::NoResponse(reason) if !resends => {
-                RetryDecision::End(Err(unknown(partition, reason)))
+            AttemptOutcome::Unknown(reason) | AttemptOutcome::NoResponse(reason) if !may_resend => {
+                RetryDecision::End(Err(unknown_error(partition, reason)))
             }
             AttemptOutcome::Unknown(reason) => {
                 call.retry.record_unanswered(reason.clone());

@@ -30,7 +30,7 @@ const LOAD_STEP_TOLERANCE: u8 = 1;
 
 /// Read access to this process's replicas.
 pub(crate) trait LocalReplicaReader: Send + Sync {
-    /// The node that holds the replicas.
+    /// This node, which holds the replicas.
     fn me(&self) -> &NodeId;
 
     /// Executes a read against the local replica of the partition.
@@ -108,7 +108,7 @@ impl Router {
         timeout: Duration,
     ) -> Result<ReplyWithStaleness, CallError> {
         let mut call = self.begin(key, operation, payload, CallOptions { timeout, resend: Resend::Read });
-        let first = match from {
+        let replica_reply = match from {
             ReadFrom::Nearest => {
                 let query = call.replica_query();
                 Box::pin(self.query_nearest(&query)).await
@@ -119,12 +119,12 @@ impl Router {
             }
             ReadFrom::Owner | ReadFrom::Available => None,
         };
-        if let Some((reply, age)) = first {
+        if let Some((reply, age)) = replica_reply {
             return Ok((reply, Some(age)));
         }
         call.replica_fallback = from != ReadFrom::Owner;
         let reply = self.finish(&mut call, None).await?;
-        Ok((reply, call.age))
+        Ok((reply, call.staleness))
     }
 
     /// Serves a plain client's read from a replica, if one responds.
@@ -181,8 +181,8 @@ impl Router {
     /// Reads from a random lightly loaded replica. `None` if the owner is chosen or the read fails.
     async fn query_any(&self, query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
         let in_sync = self.least_loaded(self.in_sync_by_load(query), LOAD_STEP_TOLERANCE);
-        let number = usize::try_from(self.parts.chance.number() >> 1).unwrap_or_default();
-        let chosen = in_sync.get(number.checked_rem(in_sync.len())?)?;
+        let random = usize::try_from(self.parts.chance.number() >> 1).unwrap_or_default();
+        let chosen = in_sync.get(random.checked_rem(in_sync.len())?)?;
         let owner = self.table().route(query.partition).map(|route| route.owner);
         if owner.as_ref() == Some(chosen) {
             return None;
@@ -202,20 +202,20 @@ impl Router {
         in_sync
     }
 
-    /// Keeps the nodes within `steps` of the least loaded, which must come first. Degraded nodes remain only if all are
-    /// degraded.
-    fn least_loaded(&self, mut in_sync: Vec<NodeId>, steps: u8) -> Vec<NodeId> {
+    /// Keeps the nodes within `tolerance` load steps of the least loaded, which must come first. Degraded nodes remain
+    /// only if all are degraded.
+    fn least_loaded(&self, mut in_sync: Vec<NodeId>, tolerance: u8) -> Vec<NodeId> {
         let now = self.now();
-        let step = |replica: &NodeId| self.health().load_step(&replica.node, now);
-        let least = in_sync.first().map_or(0, step);
-        in_sync.retain(|replica| step(replica) <= least.saturating_add(steps));
+        let load_step = |replica: &NodeId| self.health().load_step(&replica.node, now);
+        let lowest_step = in_sync.first().map_or(0, load_step);
+        in_sync.retain(|replica| load_step(replica) <= lowest_step.saturating_add(tolerance));
         in_sync
     }
 
-    /// Reads from the local replica only if this node is in `among`: a replica that has left the in-sync set may be
+    /// Reads from the local replica only if this node is in `eligible`: a replica that has left the in-sync set may be
     /// arbitrarily stale.
-    fn query_local_replica(&self, among: &[NodeId], query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
-        let local = read_cloned(&self.replicas.local).filter(|local| among.contains(local.me()))?;
+    fn query_local_replica(&self, eligible: &[NodeId], query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
+        let local = read_cloned(&self.replicas.local).filter(|local| eligible.contains(local.me()))?;
         let request = Request {
             operation: query.operation.to_owned(),
             key: query.key.clone(),

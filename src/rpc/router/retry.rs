@@ -31,12 +31,14 @@ pub(super) struct RetryState {
     is_read: bool,
     path: Option<AttemptPath>,
     attempts_on_path: u32,
+    /// When the earliest attempt that may have been executed was sent.
     first_sent: Option<Time>,
     /// Number of attempts that may have been executed.
-    unresolved: u32,
+    unresolved_attempts: u32,
     /// Why the latest such attempt has no response.
-    unanswered: Option<String>,
-    rejected_since: Option<Time>,
+    unresolved_reason: Option<String>,
+    /// When the call was first rejected for too few replicas.
+    too_few_replicas_since: Option<Time>,
 }
 
 impl RetryState {
@@ -53,9 +55,9 @@ impl RetryState {
             path: None,
             attempts_on_path: 0,
             first_sent: None,
-            unresolved: 0,
-            unanswered: None,
-            rejected_since: None,
+            unresolved_attempts: 0,
+            unresolved_reason: None,
+            too_few_replicas_since: None,
         }
     }
 
@@ -71,17 +73,17 @@ impl RetryState {
 
     /// Whether an earlier attempt may have been executed.
     pub(super) fn may_have_executed(&self) -> bool {
-        self.unanswered.is_some()
+        self.unresolved_reason.is_some()
     }
 
     /// Records an attempt sent at `now`. Returns its deduplication data, if the call has a request ID.
     pub(super) fn record_attempt(&mut self, now: Time) -> Option<DedupInfo> {
-        let again = self.may_have_executed();
+        let is_retry = self.may_have_executed();
         let first_sent = match self.first_sent {
-            Some(first) if again => first,
+            Some(first) if is_retry => first,
             _ => *self.first_sent.insert(now),
         };
-        self.id.map(|id| DedupInfo { id, first_sent, again })
+        self.id.map(|id| DedupInfo { id, first_sent, again: is_retry })
     }
 
     /// How long this attempt waits for a response before a retry. `None` means until the deadline.
@@ -101,15 +103,15 @@ impl RetryState {
 
     /// Records that the last attempt may have been executed.
     pub(super) fn record_unanswered(&mut self, reason: String) {
-        self.unresolved += 1;
-        self.unanswered = Some(reason);
+        self.unresolved_attempts += 1;
+        self.unresolved_reason = Some(reason);
     }
 
     /// Records that one of the unresolved attempts was definitely not executed.
     pub(super) fn record_not_executed(&mut self) {
-        self.unresolved = self.unresolved.saturating_sub(1);
-        if self.unresolved == 0 {
-            self.unanswered = None;
+        self.unresolved_attempts = self.unresolved_attempts.saturating_sub(1);
+        if self.unresolved_attempts == 0 {
+            self.unresolved_reason = None;
         }
     }
 
@@ -123,17 +125,20 @@ impl RetryState {
     /// Whether to retry a rejection for too few replicas: for up to `REPLICA_WAIT` or half of `timeout`, whichever is
     /// shorter.
     pub(super) fn waits_for_replicas(&mut self, now: Time, timeout: Duration) -> bool {
-        let since = *self.rejected_since.get_or_insert(now);
+        let since = *self.too_few_replicas_since.get_or_insert(now);
         now.since(since) < REPLICA_WAIT.min(timeout / 2)
     }
 
     /// The final error for a rejection by the service. It is `Unknown` if an earlier attempt may still be executed.
     pub(super) fn rejection_error(&self, partition: PartitionId, error: ServiceError) -> CallError {
-        match &self.unanswered {
-            Some(earlier) if self.is_inconclusive(&error) && error.code != ErrorCode::AnswerGone.as_str() => {
-                let earlier = cause(earlier);
-                let reason =
-                    format!("{earlier}, and a retry was rejected with {}: {}", error.code, cause(&error.message));
+        match &self.unresolved_reason {
+            Some(earlier_reason) if self.is_inconclusive(&error) && error.code != ErrorCode::AnswerGone.as_str() => {
+                let earlier_reason = cause(earlier_reason);
+                let reason = format!(
+                    "{earlier_reason}, and a retry was rejected with {}: {}",
+                    error.code,
+                    cause(&error.message)
+                );
                 CallError::Unknown { partition, reason }
             }
             _ => CallError::Service(error),
@@ -141,22 +146,28 @@ impl RetryState {
     }
 
     /// The final error when the call runs out of time.
-    pub(super) fn timeout_error(&self, partition: PartitionId, waited: Duration, last: String) -> CallError {
-        let last = cause(&last).to_owned();
-        match self.unanswered.as_deref().map(cause) {
+    pub(super) fn timeout_error(&self, partition: PartitionId, waited: Duration, last_reason: String) -> CallError {
+        let last_reason = cause(&last_reason).to_owned();
+        match self.unresolved_reason.as_deref().map(cause) {
             // A read has no effect, so it can be reported as not executed.
-            Some(earlier) if self.is_read => CallError::Unavailable { partition, waited, reason: earlier.to_owned() },
-            Some(earlier) if earlier == last => CallError::Unknown { partition, reason: last },
-            Some(earlier) => {
-                CallError::Unknown { partition, reason: format!("{earlier}, and the last retry failed: {last}") }
+            Some(earlier_reason) if self.is_read => {
+                CallError::Unavailable { partition, waited, reason: earlier_reason.to_owned() }
             }
-            None => CallError::Unavailable { partition, waited, reason: last },
+            Some(earlier_reason) if earlier_reason == last_reason => {
+                CallError::Unknown { partition, reason: last_reason }
+            }
+            Some(earlier_reason) => CallError::Unknown {
+                partition,
+                reason: format!("{earlier_reason}, and the last retry failed: {last_reason}"),
+            },
+            None => CallError::Unavailable { partition, waited, reason: last_reason },
         }
     }
 }
 
-/// The cause in an error message, without its verdict and advice. Those hold for one attempt and may be wrong for the
-/// whole call: a retry is "not executed" even if the first attempt was.
+/// The cause in an error message, without its verdict ("not executed", "outcome unknown") and advice ("safe to retry").
+/// Those hold for one attempt and may be wrong for the whole call: a retry can be rejected after the first attempt was
+/// executed.
 pub(crate) fn cause(message: &str) -> &str {
     const PREFIXES: [&str; 2] = ["not executed: ", "outcome unknown: "];
     // Older versions say "nothing was executed".
@@ -216,24 +227,24 @@ mod tests {
 
     #[test]
     fn a_possibly_executed_write_fails_as_unknown_whatever_the_last_error() {
-        let refusal = || ServiceError::new("precondition_failed", "another version");
+        let rejection = || ServiceError::new("precondition_failed", "another version");
         let mut writes = retry_state(Resend::Once(None));
-        assert_eq!(writes.rejection_error(PARTITION, refusal()).code(), "precondition_failed");
+        assert_eq!(writes.rejection_error(PARTITION, rejection()).code(), "precondition_failed");
         assert_eq!(
             writes.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(),
             "unavailable"
         );
         writes.record_unanswered("silence".to_owned());
-        assert_eq!(writes.rejection_error(PARTITION, refusal()).code(), "unknown");
+        assert_eq!(writes.rejection_error(PARTITION, rejection()).code(), "unknown");
         assert_eq!(writes.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(), "unknown");
         let reused = ServiceError::new(REQUEST_ID_REUSED, "another request");
         assert_eq!(writes.rejection_error(PARTITION, reused).code(), REQUEST_ID_REUSED);
-        let gone = ServiceError::new(ErrorCode::AnswerGone, "not kept");
-        assert_eq!(writes.rejection_error(PARTITION, gone).code(), "answer_gone");
+        let response_gone = ServiceError::new(ErrorCode::AnswerGone, "not kept");
+        assert_eq!(writes.rejection_error(PARTITION, response_gone).code(), "answer_gone");
         let mut reads = retry_state(Resend::Read);
         reads.record_unanswered("silence".to_owned());
         assert_eq!(reads.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(), "unavailable");
-        assert_eq!(reads.rejection_error(PARTITION, refusal()).code(), "precondition_failed");
+        assert_eq!(reads.rejection_error(PARTITION, rejection()).code(), "precondition_failed");
     }
 
     #[test]
@@ -264,17 +275,17 @@ mod tests {
 
     #[test]
     fn a_rejection_is_final_once_no_earlier_attempt_can_have_executed() {
-        let refusal = || ServiceError::new("precondition_failed", "another version");
+        let rejection = || ServiceError::new("precondition_failed", "another version");
         let mut writes = retry_state(Resend::Once(None));
         let first = writes.record_attempt(at(10)).unwrap();
         for _ in 0..2 {
             writes.record_unanswered("silence".to_owned());
         }
         writes.record_not_executed();
-        assert!(writes.may_have_executed() && writes.is_inconclusive(&refusal()));
+        assert!(writes.may_have_executed() && writes.is_inconclusive(&rejection()));
         writes.record_not_executed();
-        assert!(!writes.may_have_executed() && !writes.is_inconclusive(&refusal()));
-        assert_eq!(writes.rejection_error(PARTITION, refusal()).code(), "precondition_failed");
+        assert!(!writes.may_have_executed() && !writes.is_inconclusive(&rejection()));
+        assert_eq!(writes.rejection_error(PARTITION, rejection()).code(), "precondition_failed");
         assert_eq!(
             writes.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(),
             "unavailable"

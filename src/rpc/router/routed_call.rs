@@ -12,6 +12,18 @@ use crate::types::RequestId;
 /// A call routed by key. Await it to send it.
 ///
 /// By default it times out after [`WRITE_TIMEOUT`], and is not retried if its outcome is unknown.
+///
+/// ```no_run
+/// use std::time::Duration;
+///
+/// # async fn example(client: nats_ring::RingClient) -> Result<(), nats_ring::BoxError> {
+/// // A write that the service deduplicates, so that it is safe to retry.
+/// client.call("user:1", "add", "1").once().await?;
+///
+/// // `read` resets the timeout, so call it first.
+/// let reply = client.call("user:1", "get", "").read().timeout(Duration::from_secs(1)).await?;
+/// # Ok(()) }
+/// ```
 #[must_use = "a call does nothing unless it is awaited"]
 pub struct RoutedCall<'a> {
     caller: &'a dyn Caller,
@@ -32,8 +44,8 @@ impl<'a> RoutedCall<'a> {
         Self { options: CallOptions { timeout: READ_TIMEOUT, resend: Resend::Read }, ..self }
     }
 
-    /// Gives the call a generated request ID and retries it if no response arrives. The service must deduplicate by
-    /// [`Request::once`](crate::service::Request::once).
+    /// Makes the call idempotent: gives it a generated request ID and retries it if no response arrives. The service
+    /// must deduplicate by [`Request::once`](crate::service::Request::once).
     pub fn once(self) -> Self {
         Self { options: CallOptions { resend: Resend::Once(None), ..self.options }, ..self }
     }

@@ -8,9 +8,10 @@ use crate::types::{NodeId, Time};
 
 /// Older measurements are discarded, so that the node is probed again.
 const SAMPLE_TTL: Duration = Duration::from_secs(10);
-/// A new sample has weight `1 / WEIGHT` in the moving average, which damps a single slow response.
-const WEIGHT: u32 = 4;
+/// A new sample has weight `1 / SMOOTHING` in the moving average, which damps a single slow response.
+const SMOOTHING: u32 = 4;
 
+/// An exponential moving average of the response time of each node.
 #[derive(Debug, Default)]
 pub(in crate::rpc) struct LatencyTracker(Mutex<HashMap<NodeId, LatencyEstimate, foldhash::fast::RandomState>>);
 
@@ -27,8 +28,10 @@ impl LatencyTracker {
         let mut estimates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match estimates.get_mut(node) {
             Some(estimate) if now.since(estimate.measured_at) <= SAMPLE_TTL => {
-                *estimate =
-                    LatencyEstimate { latency: (estimate.latency * (WEIGHT - 1) + latency) / WEIGHT, measured_at: now };
+                *estimate = LatencyEstimate {
+                    latency: (estimate.latency * (SMOOTHING - 1) + latency) / SMOOTHING,
+                    measured_at: now,
+                };
             }
             Some(estimate) => *estimate = LatencyEstimate { latency, measured_at: now },
             None => {

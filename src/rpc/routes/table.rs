@@ -9,14 +9,14 @@ use tokio::sync::Notify;
 use crate::rpc::wire::subject;
 use crate::types::{Epoch, NodeId, PartitionCount, PartitionId, ReadFrom, RingName, Time};
 
-/// The owner of one partition.
+/// The owner of one partition, as returned by [`RingClient::route`](crate::RingClient::route).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
     /// The owning node.
     pub owner: NodeId,
     /// The epoch of its claim.
     pub epoch: Epoch,
-    /// The owner's node subject.
+    /// The prefix of the owner's NATS subjects: `<ring>.node.<node>.<incarnation>`.
     pub subject: Arc<str>,
 }
 
@@ -54,8 +54,8 @@ struct RouteTableState {
     lost: RwLock<BTreeMap<PartitionId, Loss>>,
     /// Whether `lost` is non-empty. Lets requests that have no local owner skip the lock.
     any_lost: AtomicBool,
-    /// The default read preference, as an index into [`ReadFrom::ALL`].
-    reads_from: AtomicUsize,
+    /// The default read preference, as an index into [`ReadFrom::ALL`]. `usize::MAX` until it is set.
+    read_preference: AtomicUsize,
     /// Wakes waiters in FIFO order, which keeps simulations deterministic. `tokio::sync::watch` wakes its receivers in
     /// random order.
     changed: Notify,
@@ -63,7 +63,9 @@ struct RouteTableState {
 
 #[derive(Debug)]
 struct VersionedRoutes {
+    /// Incremented by every update.
     version: u64,
+    /// Indexed by partition.
     rows: Vec<Option<Route>>,
 }
 
@@ -77,7 +79,7 @@ impl RouteTableState {
 #[derive(Debug)]
 pub struct RouteChanges {
     shared: Arc<RouteTableState>,
-    seen: u64,
+    seen_version: u64,
 }
 
 impl RouteChanges {
@@ -87,7 +89,7 @@ impl RouteChanges {
         loop {
             let changed = self.shared.changed.notified();
             let version = self.shared.read().version;
-            if std::mem::replace(&mut self.seen, version) != version {
+            if std::mem::replace(&mut self.seen_version, version) != version {
                 return;
             }
             changed.await;
@@ -96,7 +98,7 @@ impl RouteChanges {
 
     /// Marks all updates so far as seen.
     pub fn mark_unchanged(&mut self) {
-        self.seen = self.shared.read().version;
+        self.seen_version = self.shared.read().version;
     }
 }
 
@@ -115,7 +117,7 @@ impl RouteTable {
             routes: RwLock::new(VersionedRoutes { version: 0, rows }),
             lost: RwLock::default(),
             any_lost: AtomicBool::new(false),
-            reads_from: AtomicUsize::new(usize::MAX),
+            read_preference: AtomicUsize::new(usize::MAX),
             changed: Notify::new(),
         };
         Self { ring, shared: Arc::new(shared) }
@@ -123,12 +125,12 @@ impl RouteTable {
 
     /// The default read preference at `eventual` consistency.
     pub(crate) fn reads_from(&self) -> ReadFrom {
-        ReadFrom::ALL.get(self.shared.reads_from.load(Ordering::Relaxed)).copied().unwrap_or_default()
+        ReadFrom::ALL.get(self.shared.read_preference.load(Ordering::Relaxed)).copied().unwrap_or_default()
     }
 
     pub(crate) fn set_reads_from(&self, from: ReadFrom) {
         let index = ReadFrom::ALL.iter().position(|known| *known == from);
-        self.shared.reads_from.store(index.unwrap_or(usize::MAX), Ordering::Relaxed);
+        self.shared.read_preference.store(index.unwrap_or(usize::MAX), Ordering::Relaxed);
     }
 
     pub(crate) fn ring(&self) -> &RingName {
@@ -159,9 +161,9 @@ impl RouteTable {
 
     /// Replaces the set of lost partitions.
     pub(crate) fn set_lost(&self, lost: BTreeMap<PartitionId, Loss>) {
-        let any = !lost.is_empty();
+        let any_lost = !lost.is_empty();
         *self.shared.lost.write().unwrap_or_else(PoisonError::into_inner) = lost;
-        self.shared.any_lost.store(any, Ordering::Relaxed);
+        self.shared.any_lost.store(any_lost, Ordering::Relaxed);
     }
 
     /// Returns the reason if the partition is lost and will still be unavailable at `deadline`.
@@ -198,7 +200,7 @@ impl RouteTable {
 
     /// Subscribes to later updates.
     pub fn subscribe(&self) -> RouteChanges {
-        RouteChanges { seen: self.shared.read().version, shared: Arc::clone(&self.shared) }
+        RouteChanges { seen_version: self.shared.read().version, shared: Arc::clone(&self.shared) }
     }
 }
 
@@ -212,13 +214,13 @@ mod tests {
     #[test]
     fn a_loss_is_reported_only_if_the_deadline_precedes_the_empty_start() {
         let table = RouteTable::new(RingName::new("r").unwrap(), PartitionCount::DEFAULT);
-        let (lost, accepted, other) = (PartitionId::new(1), PartitionId::new(2), PartitionId::new(3));
+        let (lost, accepted, healthy) = (PartitionId::new(1), PartitionId::new(2), PartitionId::new(3));
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
         let loss = |until| Loss { nodes: "a and b".to_owned(), until };
         table.set_lost(BTreeMap::from([(lost, loss(Some(at(12)))), (accepted, loss(None))]));
         let reason = |partition, deadline| table.lost(partition, at(2), at(deadline));
         assert!(reason(lost, 7).unwrap().ends_with("on a and b) and the partition starts empty in 11 s"));
-        assert_eq!((reason(lost, 13), reason(other, 7)), (None, None));
+        assert_eq!((reason(lost, 13), reason(healthy, 7)), (None, None));
         assert!(reason(accepted, 900).unwrap().contains("accept"));
         table.set_lost(BTreeMap::new());
         assert_eq!(reason(lost, 7), None);

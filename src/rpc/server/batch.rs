@@ -28,7 +28,9 @@ impl Server {
         for frame in frames {
             let (head, payload) = open::<CallHead>(&frame)?;
             let only_reads = self.parts.service.only_reads(&head.operation);
-            let job = Job::from_head(head, payload, now, false, ResponseTarget::Nobody);
+            // A batch carries only first attempts.
+            let is_retry = false;
+            let job = Job::from_head(head, payload, now, is_retry, ResponseTarget::Nobody);
             in_flight.push((only_reads, self.submit(Job { trace: trace.clone(), ..job }).await));
         }
         let mut responses = BatchFrames::default();

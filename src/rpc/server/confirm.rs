@@ -42,11 +42,11 @@ pub(super) async fn await_confirmation(
     deadline: Time,
 ) -> Result<(), Refusal> {
     let Some(mut confirmation) = premature.or_else(|| request_confirmation(grant)) else {
-        return Err(unconfirmed(parts, operation, "the lease expired during execution"));
+        return Err(unconfirmed_error(parts, operation, "the lease expired during execution"));
     };
-    let limit = deadline.min(parts.clock.now() + parts.limits.execution);
+    let confirm_by = deadline.min(parts.clock.now() + parts.limits.execution);
     loop {
-        let remaining = limit.since(parts.clock.now());
+        let remaining = confirm_by.since(parts.clock.now());
         let result = tokio::time::timeout(POLL_INTERVAL.min(remaining), &mut confirmation).await;
         if grant.is_current() {
             return Ok(());
@@ -57,10 +57,14 @@ pub(super) async fn await_confirmation(
                 return Ok(());
             }
             Ok(_) => {
-                return Err(unconfirmed(parts, operation, "its replicas follow another owner or are unavailable"));
+                return Err(unconfirmed_error(
+                    parts,
+                    operation,
+                    "its replicas follow another owner or are unavailable",
+                ));
             }
             Err(_) if remaining.is_zero() || !grant.may_be_confirmed() => {
-                return Err(unconfirmed(parts, operation, "not all replicas confirmed its ownership in time"));
+                return Err(unconfirmed_error(parts, operation, "not all replicas confirmed its ownership in time"));
             }
             Err(_) => {}
         }
@@ -68,8 +72,8 @@ pub(super) async fn await_confirmation(
 }
 
 /// The error for an unconfirmed request: a read is safe to retry, but a write's outcome is unknown.
-fn unconfirmed(parts: &ServerParts, operation: &str, why: &str) -> Refusal {
-    let reason = format!("the owner's lease is suspended: {why}");
+fn unconfirmed_error(parts: &ServerParts, operation: &str, cause: &str) -> Refusal {
+    let reason = format!("the owner's lease is suspended: {cause}");
     match parts.service.only_reads(operation) {
         true => Refusal::NotExecuted(reason),
         false => Refusal::Unknown(reason),

@@ -56,30 +56,30 @@ impl Server {
             drop(running);
             return Box::pin(self.reject(job, Refusal::NotExecuted("the request deadline had passed".into()))).await;
         }
-        if let Some(prepared) = self.parts.service.prepare(&grant, &job.request) {
+        if let Some(preparation) = self.parts.service.prepare(&grant, &job.request) {
             drop(running);
-            return Box::pin(self.run_after(prepared, job, remaining)).await;
+            return Box::pin(self.dispatch_after(preparation, job, remaining)).await;
         }
-        let Job { request, answer, deadline, .. } = job;
+        let Job { request, answer: target, deadline, .. } = job;
         let operation = request.operation.clone();
         let (running, result) = match self.perform(&grant, &operation, request, deadline).await {
             (result, None) => (Some(running), result),
-            (result, Some(until)) => {
+            (result, Some(dependency)) => {
                 drop(running);
                 let remaining = deadline.since(self.parts.clock.now());
-                (None, Box::pin(respond_after(until, result, remaining)).await)
+                (None, Box::pin(respond_after(dependency, result, remaining)).await)
             }
         };
         let code = result.as_ref().err().map_or("ok", Refusal::code);
         self.parts.observer.answered(&operation, code, self.parts.clock.now().since(started));
-        if let Err(refusal) = &result {
-            self.parts.observer.refused(&operation, partition, refusal);
+        if let Err(rejection) = &result {
+            self.parts.observer.refused(&operation, partition, rejection);
             span.set_text("nats_ring.outcome", &code);
             if http_status_of(code) >= 500 {
                 span.fail(code);
             }
         }
-        answer.send(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result).await;
+        target.send(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result).await;
         drop(running);
     }
 
@@ -95,13 +95,13 @@ impl Server {
         let work = AssertUnwindSafe(self.parts.service.perform(grant, request)).catch_unwind();
         match lazy_timeout(limit, work).await {
             // Respond directly only while the gate is open; otherwise this node may no longer be the owner.
-            Some(Ok((result, until))) if grant.is_current() || !guard::holds(Guard::GateAfter) => {
-                (result.map_err(Refusal::Service), until)
+            Some(Ok((result, dependency))) if grant.is_current() || !guard::holds(Guard::GateAfter) => {
+                (result.map_err(Refusal::Service), dependency)
             }
-            Some(Ok((result, until))) => {
+            Some(Ok((result, dependency))) => {
                 match Box::pin(await_confirmation(&self.parts, grant, operation, premature, deadline)).await {
-                    Ok(()) => (result.map_err(Refusal::Service), until),
-                    Err(refusal) => (Err(refusal), None),
+                    Ok(()) => (result.map_err(Refusal::Service), dependency),
+                    Err(rejection) => (Err(rejection), None),
                 }
             }
             Some(Err(_)) => (Err(Refusal::Unknown("the service panicked while executing the request".into())), None),
@@ -109,18 +109,18 @@ impl Server {
         }
     }
 
-    /// Dispatches the request again once `prepared` completes, or rejects it on failure or timeout.
-    async fn run_after(self: &Arc<Self>, prepared: Preparation, job: Job, remaining: Duration) {
+    /// Dispatches the request again once `preparation` completes, or rejects it on failure or timeout.
+    async fn dispatch_after(self: &Arc<Self>, preparation: Preparation, job: Job, remaining: Duration) {
         // Time out early, so that the error reaches the caller before its deadline.
         let remaining = remaining.saturating_sub((remaining / 10).min(TIMEOUT_MARGIN));
-        let refusal = match tokio::time::timeout(remaining, prepared).await {
+        let rejection = match tokio::time::timeout(remaining, preparation).await {
             Ok(Ok(())) => return self.dispatch_again(VecDeque::from([job])),
             Ok(Err(error)) => Refusal::Service(error),
             Err(_) => Refusal::NotExecuted(
                 "a dependency, such as the backing database, was not ready before the deadline".to_owned(),
             ),
         };
-        self.reject(job, refusal).await;
+        self.reject(job, rejection).await;
     }
 
     fn execution_ended(&self, partition: PartitionId) {
@@ -135,13 +135,13 @@ impl Server {
     }
 }
 
-/// Returns `result` once `until` completes. On timeout, the outcome is reported as unknown.
+/// Returns `result` once `dependency` completes. On timeout, the outcome is reported as unknown.
 async fn respond_after(
-    until: Preparation,
+    dependency: Preparation,
     result: Result<Bytes, Refusal>,
     remaining: Duration,
 ) -> Result<Bytes, Refusal> {
-    match tokio::time::timeout(remaining, until).await {
+    match tokio::time::timeout(remaining, dependency).await {
         Ok(Ok(())) => result,
         Ok(Err(error)) => Err(Refusal::Service(error)),
         Err(_) => Err(Refusal::Unknown(

@@ -12,6 +12,7 @@ use crate::types::{Epoch, PartitionId, Time};
 
 /// A request awaiting execution, with its routing data.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct Job {
     /// The key's partition.
     pub partition: PartitionId,
@@ -30,25 +31,26 @@ pub struct Job {
 }
 
 impl Job {
-    /// Builds a job from a routed request received at `now`. `again` means that it may already have been executed.
-    pub fn from_head(head: CallHead, payload: Bytes, now: Time, again: bool, answer: ResponseTarget) -> Self {
-        let (form, once) = (head.form(), head.once.map(|once| once.arrived(now, again)));
+    /// Builds a job from a routed request received at `now`. `is_retry` means that it may already have been executed.
+    pub fn from_head(head: CallHead, payload: Bytes, now: Time, is_retry: bool, target: ResponseTarget) -> Self {
+        let (form, dedup) = (head.form(), head.once.map(|dedup| dedup.arrived(now, is_retry)));
         let remaining = Duration::from_millis(u64::from(head.remaining_ms));
-        let request = Request { operation: head.operation, key: head.key.into(), payload, form, remaining, once };
+        let request =
+            Request { operation: head.operation, key: head.key.into(), payload, form, remaining, once: dedup };
         let (partition, epoch, hops, trace) = (head.partition, head.epoch, head.hops, head.trace);
-        Self { partition, epoch, hops, request, trace, deadline: now + remaining, answer }
+        Self { partition, epoch, hops, request, trace, deadline: now + remaining, answer: target }
     }
 
     /// Former name of [`Job::from_head`].
     #[doc(hidden)]
     #[deprecated(since = "0.3.0", note = "renamed to `from_head`")]
-    pub fn arrived(head: CallHead, payload: Bytes, (now, again): (Time, bool), answer: ResponseTarget) -> Self {
-        Self::from_head(head, payload, now, again, answer)
+    pub fn arrived(head: CallHead, payload: Bytes, (now, is_retry): (Time, bool), target: ResponseTarget) -> Self {
+        Self::from_head(head, payload, now, is_retry, target)
     }
 
     /// Encodes the request for forwarding to the owner, with one more hop and the time remaining at `now`.
     pub(super) fn encode_forwarded(&self, route: &Route, now: Time) -> Result<Bytes, EnvelopeError> {
-        let Request { operation, key, payload, form, once, .. } = &self.request;
+        let Request { operation, key, payload, form, once: dedup, .. } = &self.request;
         let head = CallHead {
             partition: self.partition,
             epoch: route.epoch,
@@ -58,7 +60,7 @@ impl Job {
             operation: operation.clone(),
             key: key.to_vec(),
             trace: self.trace.clone(),
-            once: once.map(|once| DedupHead::leaving(once, now)),
+            once: dedup.map(|dedup| DedupHead::leaving(dedup, now)),
         };
         seal(&head, payload)
     }

@@ -2,8 +2,11 @@
 //! forwards the rest.
 //!
 //! Requests come from the network or from this process. Each gets exactly one response, from the node that executes or
-//! rejects it. The gate is checked before a request executes and again before its response is sent. Start at
-//! `Server::dispatch`. An admitted request continues in `execute`, and in `confirm` if the node is suspended.
+//! rejects it. The *gate*, which is open while the node's lease is valid, is checked before a request executes and
+//! again before its response is sent. Start at `Server::dispatch`. An admitted request continues in `execute`, and in
+//! `confirm` if the node is suspended.
+//!
+//! An application needs only [`RequestObserver`], to collect its own metrics, and [`ServerLimits`].
 
 mod batch;
 mod confirm;
@@ -67,13 +70,15 @@ enum DispatchDecision {
 }
 
 /// The server of one incarnation.
+#[doc(hidden)]
 pub struct Server {
     parts: ServerParts,
     slots: Vec<Mutex<RequestSlot>>,
+    /// Number of requests executing, across all partitions.
     running: AtomicUsize,
     closed: AtomicBool,
     /// Notified when a request is parked.
-    parked: Notify,
+    request_parked: Notify,
     tasks: TaskTracker,
 }
 
@@ -86,7 +91,7 @@ impl Server {
             slots,
             running: AtomicUsize::new(0),
             closed: AtomicBool::new(false),
-            parked: Notify::new(),
+            request_parked: Notify::new(),
             tasks: TaskTracker::new(),
         })
     }
@@ -111,7 +116,7 @@ impl Server {
             DispatchDecision::Forward(job, route) => {
                 return Some(Box::pin(async move { self.forward(job, &route).await }));
             }
-            DispatchDecision::Reject(job, refusal) => return Some(Box::pin(self.reject(job, refusal))),
+            DispatchDecision::Reject(job, rejection) => return Some(Box::pin(self.reject(job, rejection))),
             DispatchDecision::Parked => {}
         }
         None
@@ -154,9 +159,9 @@ impl Server {
 
     /// The route for forwarding a request: the remote owner, if its epoch is at least the sender's. Otherwise `None`,
     /// and the request waits until this node's table catches up.
-    fn destination(&self, partition: PartitionId, known_to_sender: Epoch) -> Option<Route> {
+    fn destination(&self, partition: PartitionId, sender_epoch: Epoch) -> Option<Route> {
         let route = self.parts.table.route(partition)?;
-        let not_behind = route.epoch >= known_to_sender || !guard::holds(Guard::EpochOfRequest);
+        let not_behind = route.epoch >= sender_epoch || !guard::holds(Guard::EpochOfRequest);
         (not_behind && route.owner != self.parts.me).then_some(route)
     }
 
@@ -172,7 +177,8 @@ impl Server {
         let partition = job.partition;
         slot.parked.push_back(job);
         self.parts.observer.held_back(partition, slot.parked.len());
-        self.parked.notify_one();
+        self.request_parked.notify_one();
+        // Warn the node while a quarter of the queue is still free.
         if slot.parked.len() == limit * 3 / 4 {
             self.notify(Notice::Pressure(partition));
         }
@@ -183,13 +189,13 @@ impl Server {
         self.parts.notices.add(notice);
     }
 
-    async fn reject(&self, job: Job, refusal: Refusal) {
-        self.parts.observer.answered(&job.request.operation, refusal.code(), Duration::ZERO);
+    async fn reject(&self, job: Job, rejection: Refusal) {
+        self.parts.observer.answered(&job.request.operation, rejection.code(), Duration::ZERO);
         // A router retries unexecuted requests, and reports the failure itself if it gives up.
-        if matches!(job.answer, ResponseTarget::Plain(_)) || !matches!(refusal, Refusal::NotExecuted(_)) {
-            self.parts.observer.refused(&job.request.operation, job.partition, &refusal);
+        if matches!(job.answer, ResponseTarget::Plain(_)) || !matches!(rejection, Refusal::NotExecuted(_)) {
+            self.parts.observer.refused(&job.request.operation, job.partition, &rejection);
         }
-        job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(refusal)).await;
+        job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(rejection)).await;
     }
 
     /// Forwards a request to the owner, which responds directly to the caller. A local request is rejected as not
@@ -211,7 +217,8 @@ impl Server {
         }
         let sent = match job.encode_forwarded(route, self.parts.clock.now()) {
             Ok(payload) => {
-                let intent = if job.request.once.is_some_and(|once| once.again) { Intent::Again } else { Intent::Call };
+                let intent =
+                    if job.request.once.is_some_and(|dedup| dedup.again) { Intent::Again } else { Intent::Call };
                 let subject = intent.at(&route.subject);
                 self.parts.bus.publish(Message { subject, reply, headers: Vec::new(), payload }).await
             }
@@ -225,8 +232,8 @@ impl Server {
     /// Whether the response to a plain client must be relayed through this node, because the owner could not reach the
     /// client or may not exist.
     fn needs_reply_relay(&self, reply: &str, partition: PartitionId) -> bool {
-        let lost = || self.parts.table.lost(partition, Time::ZERO, Time::ZERO).is_some();
-        reply_relay::is_needed(&*self.parts.bus, reply) || lost()
+        let is_lost = || self.parts.table.lost(partition, Time::ZERO, Time::ZERO).is_some();
+        reply_relay::is_needed(&*self.parts.bus, reply) || is_lost()
     }
 
     /// Parks the partition's new requests. [`Notice::Idle`] follows once none is running.
@@ -250,11 +257,12 @@ impl Server {
 
     fn set_mode(self: &Arc<Self>, partition: PartitionId, mode: PartitionMode) {
         if let Some(mut slot) = self.slot(partition) {
-            let dropped = matches!(mode, PartitionMode::Remote) && !guard::holds(Guard::ForwardAfterSwitch);
+            // Only if a test disables the guard.
+            let discard_parked = matches!(mode, PartitionMode::Remote) && !guard::holds(Guard::ForwardAfterSwitch);
             slot.mode = mode;
             let parked = std::mem::take(&mut slot.parked);
             drop(slot);
-            self.dispatch_again(if dropped { VecDeque::new() } else { parked });
+            self.dispatch_again(if discard_parked { VecDeque::new() } else { parked });
         }
     }
 
@@ -286,7 +294,7 @@ impl Server {
 
     /// Waits until there are parked requests that [`Server::expire_parked`] has not yet seen, or has left parked.
     pub async fn wait_for_parked(&self) {
-        self.parked.notified().await;
+        self.request_parked.notified().await;
     }
 
     /// Former name of [`Self::wait_for_parked`].
@@ -305,7 +313,7 @@ impl Server {
                     let (expired, still_parked) = slot.parked.drain(..).partition(|job: &Job| job.deadline <= now);
                     slot.parked = still_parked;
                     if !slot.parked.is_empty() {
-                        self.parked.notify_one();
+                        self.request_parked.notify_one();
                     }
                     expired
                 }
@@ -351,8 +359,8 @@ impl Server {
         self.slot(partition).is_some_and(|slot| !matches!(slot.mode, PartitionMode::Remote))
     }
 
-    /// Shuts down: rejects the parked requests, then waits up to `at_most` for the running ones.
-    pub async fn close(self: &Arc<Self>, at_most: Duration) {
+    /// Shuts down: rejects the parked requests, then waits up to `timeout` for the running ones.
+    pub async fn close(self: &Arc<Self>, timeout: Duration) {
         // Nothing is parked after this. A request being parked right now holds its slot's lock, so the sweep below
         // finds it.
         self.closed.store(true, Ordering::SeqCst);
@@ -363,7 +371,7 @@ impl Server {
             }
         }
         self.tasks.close();
-        let _ = tokio::time::timeout(at_most, self.tasks.wait()).await;
+        let _ = tokio::time::timeout(timeout, self.tasks.wait()).await;
     }
 }
 

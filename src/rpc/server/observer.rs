@@ -6,6 +6,21 @@ use super::response::Refusal;
 use crate::types::PartitionId;
 
 /// Observes request outcomes, for metrics.
+///
+/// ```
+/// use std::sync::atomic::{AtomicU64, Ordering};
+/// use std::time::Duration;
+///
+/// use nats_ring::rpc::server::RequestObserver;
+///
+/// struct ErrorCount(AtomicU64);
+///
+/// impl RequestObserver for ErrorCount {
+///     fn answered(&self, _operation: &str, code: &str, _elapsed: Duration) {
+///         self.0.fetch_add(u64::from(code != "ok"), Ordering::Relaxed);
+///     }
+/// }
+/// ```
 pub trait RequestObserver: Send + Sync + 'static {
     /// This node responded to a request, with `ok` or an error code. Called on the hot path.
     fn answered(&self, operation: &str, code: &str, elapsed: Duration);
@@ -13,15 +28,16 @@ pub trait RequestObserver: Send + Sync + 'static {
     /// A suspended node responded to a request after all followers confirmed its ownership.
     fn confirmed(&self) {}
 
-    /// A request was parked. `held` is the partition's resulting number of parked requests.
-    fn held_back(&self, _partition: PartitionId, _held: usize) {}
+    /// A request was parked. `parked` is the partition's resulting number of parked requests.
+    fn held_back(&self, _partition: PartitionId, _parked: usize) {}
 
     /// This node responded to a request with an error.
-    fn refused(&self, _operation: &str, _partition: PartitionId, _refusal: &Refusal) {}
+    fn refused(&self, _operation: &str, _partition: PartitionId, _rejection: &Refusal) {}
 }
 
 /// An observer that does nothing.
 #[derive(Debug, Clone, Copy, Default)]
+#[doc(hidden)]
 pub struct Unobserved;
 
 impl RequestObserver for Unobserved {

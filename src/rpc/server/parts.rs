@@ -11,6 +11,7 @@ use crate::service::{Gate, Service};
 use crate::types::{Clock, NodeId, PartitionCount, Process};
 
 /// The dependencies of a server.
+#[doc(hidden)]
 pub struct ServerParts {
     /// This node's name and incarnation.
     pub me: NodeId,
@@ -20,7 +21,7 @@ pub struct ServerParts {
     pub service: Arc<dyn Service>,
     /// Carries responses and forwarded requests.
     pub bus: Arc<dyn Bus>,
-    /// Whether this node may act.
+    /// Open while this node's lease is valid.
     pub gate: Arc<Gate>,
     /// For deadlines.
     pub clock: Arc<dyn Clock>,
@@ -37,6 +38,14 @@ pub struct ServerParts {
 }
 
 /// The resource limits of a server.
+///
+/// ```
+/// use nats_ring::rpc::server::ServerLimits;
+///
+/// // Reject requests early during a handoff.
+/// let limits = ServerLimits { parked: 16, ..ServerLimits::default() };
+/// assert_eq!(limits.running, 16_384);
+/// ```
 #[derive(Debug, Clone)]
 pub struct ServerLimits {
     /// Maximum number of concurrent executions. Further requests fail as `overloaded`.

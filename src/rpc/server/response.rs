@@ -8,7 +8,15 @@ use crate::rpc::wire::{Bus, Headers, Message, Reply, reply_relay};
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, NodeId, PartitionId, http_status_of};
 
-/// Why a request failed.
+/// Why a node rejected or failed a request. Passed to [`RequestObserver::refused`](super::RequestObserver::refused).
+///
+/// ```
+/// use nats_ring::rpc::server::Refusal;
+///
+/// let rejection = Refusal::Overloaded("too many requests".to_owned());
+/// assert_eq!(rejection.code(), "overloaded");
+/// assert_eq!(rejection.message(), "too many requests");
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
     /// The service rejected the request or failed.
@@ -40,7 +48,7 @@ impl Refusal {
         }
     }
 
-    /// The message with its verdict and advice, for a plain client: it has no router to add them.
+    /// The message for a plain client, which has no router to add whether the request was executed and may be retried.
     fn plain_text(&self) -> String {
         match self {
             Self::Service(error) => error.message.clone(),
@@ -55,6 +63,7 @@ impl Refusal {
 
 /// The destination of a response.
 #[derive(Debug)]
+#[doc(hidden)]
 pub enum ResponseTarget {
     /// To a task of this process.
     Here(oneshot::Sender<Result<Reply, Refusal>>),
@@ -93,6 +102,7 @@ impl ResponseTarget {
     }
 }
 
+/// Builds the response to a router, in an envelope.
 pub(super) fn native_message(subject: String, me: &NodeId, epoch: Epoch, result: Result<Bytes, Refusal>) -> Message {
     let (head, payload) = match result {
         Ok(payload) => (ReplyHead::Ok { node: me.node.clone(), epoch }, payload),
@@ -108,37 +118,43 @@ pub(super) fn native_message(subject: String, me: &NodeId, epoch: Epoch, result:
 
 /// Builds the response to a plain client: the unmodified payload, or `{"error":{…}}` with the micro-service error
 /// headers.
+#[doc(hidden)]
 pub fn plain_message(subject: String, result: Result<Bytes, Refusal>) -> Message {
     match result {
         Ok(payload) => Message { subject, payload, ..Message::default() },
-        Err(refusal) => Message {
+        Err(rejection) => Message {
             subject,
             reply: None,
-            headers: error_headers(&refusal),
-            payload: error_body(refusal.code(), &refusal.plain_text()),
+            headers: error_headers(&rejection),
+            payload: error_body(rejection.code(), &rejection.plain_text()),
         },
     }
 }
 
-/// Converts a relayed message to the client's response. "No responders" becomes an error, with the reason from `lost`
-/// if it has one.
-pub(crate) fn relayed_response(client: String, message: Message, lost: impl FnOnce() -> Option<String>) -> Message {
+/// Converts a relayed message to the response for the reply subject `client`. "No responders" becomes an error, with
+/// the text from `loss_reason` if the partition is lost.
+pub(crate) fn relayed_response(
+    client: String,
+    message: Message,
+    loss_reason: impl FnOnce() -> Option<String>,
+) -> Message {
     if reply_relay::is_no_responders(&message) {
-        let reason = lost().unwrap_or_else(|| "the partition's owner is not reachable".to_owned());
+        let reason = loss_reason().unwrap_or_else(|| "the partition's owner is not reachable".to_owned());
         return plain_message(client, Err(Refusal::NotExecuted(reason)));
     }
     Message { subject: client, reply: None, ..message }
 }
 
-fn error_headers(refusal: &Refusal) -> Headers {
-    let message = refusal.plain_text().replace(['\r', '\n'], " ");
+fn error_headers(rejection: &Refusal) -> Headers {
+    let message = rejection.plain_text().replace(['\r', '\n'], " ");
     vec![
         ("Nats-Service-Error".to_owned(), message),
-        ("Nats-Service-Error-Code".to_owned(), http_status_of(refusal.code()).to_string()),
+        ("Nats-Service-Error-Code".to_owned(), http_status_of(rejection.code()).to_string()),
     ]
 }
 
 /// `{"error":{"code":…,"message":…}}`.
+#[doc(hidden)]
 pub fn error_body(code: &str, message: &str) -> Bytes {
     Bytes::from(serde_json::json!({ "error": { "code": code, "message": message } }).to_string())
 }
@@ -152,11 +168,12 @@ mod tests {
     fn no_responders_is_relayed_as_an_error_not_an_empty_response() {
         let response = Message { payload: "1".into(), ..Message::default() };
         assert_eq!(relayed_response("c".to_owned(), response, || None).payload, "1");
-        for (lost, expected) in
+        for (loss_reason, expected) in
             [(None, "not reachable"), (Some("all replicas are lost".to_owned()), "all replicas are lost")]
         {
             let message = Message { headers: vec![reply_relay::no_responders_header()], ..Message::default() };
-            let error = String::from_utf8(relayed_response("c".to_owned(), message, || lost).payload.to_vec()).unwrap();
+            let error =
+                String::from_utf8(relayed_response("c".to_owned(), message, || loss_reason).payload.to_vec()).unwrap();
             assert!(error.contains("unavailable") && error.contains(expected), "{error}");
         }
     }

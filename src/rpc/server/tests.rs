@@ -105,7 +105,7 @@ impl Node {
         self.dispatch_with_id(epoch, hops, None, REPLY).await;
     }
 
-    async fn dispatch_with_id(&self, epoch: u64, hops: u8, once: Option<DedupInfo>, reply: &str) {
+    async fn dispatch_with_id(&self, epoch: u64, hops: u8, dedup: Option<DedupInfo>, reply: &str) {
         let remaining = Duration::from_secs(5);
         let request = Request {
             operation: "get".into(),
@@ -113,7 +113,7 @@ impl Node {
             payload: Bytes::new(),
             form: Form::Plain,
             remaining,
-            once,
+            once: dedup,
         };
         self.server
             .dispatch(Job {
@@ -137,10 +137,10 @@ impl Node {
     }
 }
 
-/// Counts the forwards between the two nodes until they stop, up to `at_most`.
-async fn count_forwards(one: &mut Node, other: &mut Node, at_most: usize) -> usize {
+/// Counts the forwards between the two nodes until they stop, up to `max_forwards`.
+async fn count_forwards(first: &mut Node, second: &mut Node, max_forwards: usize) -> usize {
     let mut count = 0;
-    while count < at_most && (one.dispatch_next().await || other.dispatch_next().await) {
+    while count < max_forwards && (first.dispatch_next().await || second.dispatch_next().await) {
         count += 1;
     }
     count
@@ -170,7 +170,7 @@ async fn forwards_in_routing_loop() -> usize {
 #[tokio::test]
 async fn a_request_in_a_routing_loop_is_rejected_after_eight_hops() {
     assert_eq!(forwards_in_routing_loop().await, 8);
-    let _off = without(&[Guard::HopLimit]);
+    let _guard_disabled = without(&[Guard::HopLimit]);
     assert_eq!(forwards_in_routing_loop().await, 100, "without the rule it never ends");
 }
 
@@ -191,6 +191,6 @@ async fn forwards_to_lagging_owner() -> usize {
 #[tokio::test]
 async fn a_request_with_a_newer_epoch_is_parked_and_then_executed() {
     assert_eq!(forwards_to_lagging_owner().await, 1);
-    let _off = without(&[Guard::EpochOfRequest]);
+    let _guard_disabled = without(&[Guard::EpochOfRequest]);
     assert!(forwards_to_lagging_owner().await > 1, "without the rule the request bounces between the nodes");
 }

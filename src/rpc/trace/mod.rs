@@ -41,6 +41,15 @@ tokio::task_local! {
 
 /// Runs `work` within `trace`, so that the keyed calls it makes propagate the trace. If `trace` is `None` or cannot be
 /// a `traceparent`, `work` runs unchanged.
+///
+/// ```no_run
+/// use nats_ring::rpc::traced;
+///
+/// # async fn example(client: nats_ring::RingClient) -> Result<(), nats_ring::BoxError> {
+/// let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_owned();
+/// let reply = traced(Some(traceparent), async { client.call("user:1", "get", "").await }).await?;
+/// # Ok(()) }
+/// ```
 pub fn traced<F: Future>(trace: Option<String>, work: F) -> impl Future<Output = F::Output> {
     with_trace_context(trace.filter(|text| is_valid_traceparent(text)), work)
 }
@@ -53,7 +62,14 @@ pub(crate) fn with_trace_context<F: Future>(context: Option<String>, work: F) ->
     }
 }
 
-/// Returns the `traceparent` of the current task.
+/// Returns the `traceparent` of the current task: the one given to [`traced`] or, in a service's handler, that of the
+/// request.
+///
+/// ```
+/// if let Some(traceparent) = nats_ring::rpc::current_trace() {
+///     println!("handling a request of trace {traceparent}");
+/// }
+/// ```
 pub fn current_trace() -> Option<String> {
     TRACE.try_with(|context| traceparent_of(context).to_owned()).ok()
 }
@@ -65,6 +81,7 @@ pub(crate) fn trace_context() -> Option<String> {
 
 /// Returns the current context if spans are being recorded and the trace is sampled.
 pub(crate) fn sampled() -> Option<String> {
+    // The last field of a `traceparent` holds its flags, of which bit 0 means "sampled".
     let is_sampled = |context: &String| {
         traceparent_of(context)
             .rsplit('-')

@@ -15,6 +15,10 @@ use crate::rpc::wire::REQUEST_ID_HEADER;
 
 /// The lines of a propagated context, in order.
 const LINES: [&str; 3] = [TRACE_HEADER, "tracestate", "baggage"];
+/// Indices into [`LINES`].
+const TRACEPARENT_LINE: usize = 0;
+const TRACESTATE_LINE: usize = 1;
+/// The baggage key of the request ID.
 const REQUEST_ID: &str = "request.id";
 /// The baggage keys that are propagated and added to every span. Other keys may hold anything, and are dropped.
 const BAGGAGE: [&str; 2] = [REQUEST_ID, "user.id"];
@@ -26,6 +30,13 @@ static TRACER: OnceLock<BoxedTracer> = OnceLock::new();
 
 /// Makes the nodes of this process record spans with OpenTelemetry's global tracer provider, which must be set first.
 /// Calls made within a current `opentelemetry::Context` join its trace.
+///
+/// ```no_run
+/// # fn example(provider: opentelemetry_sdk::trace::SdkTracerProvider) {
+/// opentelemetry::global::set_tracer_provider(provider);
+/// nats_ring::rpc::record_spans();
+/// # }
+/// ```
 pub fn record_spans() {
     let scope = InstrumentationScope::builder("nats-ring").with_version(env!("CARGO_PKG_VERSION")).build();
     TRACER.get_or_init(|| global::tracer_with_scope(scope));
@@ -71,23 +82,24 @@ fn with_padding_escaped(baggage: &str) -> String {
 }
 
 fn propagated_baggage(context: &Context) -> impl Iterator<Item = KeyValue> {
-    let known = BAGGAGE.into_iter().filter_map(|name| Some((name, context.baggage().get(name)?)));
-    known
+    let present = BAGGAGE.into_iter().filter_map(|name| Some((name, context.baggage().get(name)?)));
+    present
         .filter(|(_, value)| value.as_str().len() <= BAGGAGE_VALUE_MAX_BYTES)
         .map(|(name, value)| KeyValue::new(name, value.clone()))
 }
 
+/// Encodes a context as [`LINES`], dropping an unprintable or oversized `tracestate`. `None` if it has no span.
 fn encode_context(context: &Context) -> Option<String> {
     let mut carrier = Carrier::default();
     TraceContextPropagator::new().inject_context(context, &mut carrier);
     let baggage = Context::new().with_baggage(propagated_baggage(context).collect::<Baggage>());
     BaggagePropagator::new().inject_context(&baggage, &mut carrier);
     // The text goes into headers, and the SDK does not filter control characters.
-    let is_printable = carrier.0[1].bytes().all(|byte| (b' '..=b'~').contains(&byte));
+    let is_printable = carrier.0[TRACESTATE_LINE].bytes().all(|byte| (b' '..=b'~').contains(&byte));
     if !is_printable || carrier.0.iter().map(|line| line.len() + 1).sum::<usize>() > CONTEXT_MAX_BYTES {
-        carrier.0[1].clear();
+        carrier.0[TRACESTATE_LINE].clear();
     }
-    (!carrier.0[0].is_empty()).then(|| carrier.0.join("\n").trim_end().to_owned())
+    (!carrier.0[TRACEPARENT_LINE].is_empty()).then(|| carrier.0.join("\n").trim_end().to_owned())
 }
 
 /// The current context of the program that embeds the node.

@@ -158,11 +158,15 @@ impl MicroService {
     /// [`BusError`] if subscribing to the discovery subjects fails.
     pub async fn run(self: Arc<Self>, bus: Arc<dyn Bus>, shutdown: CancellationToken) -> Result<(), BusError> {
         let mut subscriptions = Vec::new();
-        for (verb, word) in
+        for (verb, verb_token) in
             [(DiscoveryVerb::Ping, "PING"), (DiscoveryVerb::Info, "INFO"), (DiscoveryVerb::Stats, "STATS")]
         {
             let (name, id) = (&self.info.name, &self.info.id);
-            for subject in [format!("$SRV.{word}"), format!("$SRV.{word}.{name}"), format!("$SRV.{word}.{name}.{id}")] {
+            for subject in [
+                format!("$SRV.{verb_token}"),
+                format!("$SRV.{verb_token}.{name}"),
+                format!("$SRV.{verb_token}.{name}.{id}"),
+            ] {
                 let requests = bus.listen(&subject, None, DISCOVERY_CAPACITY).await?;
                 subscriptions.push(requests.map(move |request| (verb, request)));
             }

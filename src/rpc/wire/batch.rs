@@ -47,13 +47,13 @@ pub(in crate::rpc) fn split_frames(payload: &Bytes) -> Result<Vec<Bytes>, Envelo
     }
     let (mut frames, mut offset) = (Vec::new(), 1);
     while offset < payload.len() {
-        let begin = offset + LENGTH_BYTES;
-        let length = payload.get(offset..begin).and_then(|bytes| bytes.try_into().ok()).ok_or_else(malformed)?;
-        offset = begin + u32::from_le_bytes(length) as usize;
+        let start = offset + LENGTH_BYTES;
+        let length = payload.get(offset..start).and_then(|bytes| bytes.try_into().ok()).ok_or_else(malformed)?;
+        offset = start + u32::from_le_bytes(length) as usize;
         if offset > payload.len() {
             return Err(malformed());
         }
-        frames.push(payload.slice(begin..offset));
+        frames.push(payload.slice(start..offset));
     }
     Ok(frames)
 }
@@ -65,17 +65,17 @@ mod tests {
 
     #[test]
     fn frames_round_trip_and_a_truncated_payload_is_rejected() {
-        let all = [&b"one"[..], b"", b"three"];
+        let originals = [&b"one"[..], b"", b"three"];
         let mut frames = BatchFrames::default();
-        for frame in all {
+        for frame in originals {
             let expected = frames.len_with(frame.len());
             frames.add(frame);
             assert_eq!(frames.0.len(), expected);
         }
         let payload = frames.into_payload();
-        assert_eq!(split_frames(&payload).unwrap(), all);
-        for cut in [0, 2, 6, payload.len() - 1] {
-            assert!(split_frames(&payload.slice(..cut)).is_err(), "{cut}");
+        assert_eq!(split_frames(&payload).unwrap(), originals);
+        for length in [0, 2, 6, payload.len() - 1] {
+            assert!(split_frames(&payload.slice(..length)).is_err(), "{length}");
         }
         assert!(split_frames(&Bytes::from_static(b"\x01\0\0\0\0")).is_err());
     }

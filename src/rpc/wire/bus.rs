@@ -32,9 +32,9 @@ pub type Subscription = Box<dyn Source>;
 /// A message stream that can be ended without loss. See [`Subscription`].
 pub trait Source: Stream<Item = Message> + Send + Unpin {
     /// Ends the subscription without losing a message: the stream yields everything still sent to it, then ends. The
-    /// server is asked to unsubscribe after `more` messages beyond those read so far. `more` must exceed the number
-    /// that can be in flight, and the stream may yield that many before it ends.
-    fn let_go(&mut self, more: u64);
+    /// server unsubscribes after `extra_messages` beyond those read so far. That number must exceed the number that can
+    /// be in flight, and the stream may yield that many before it ends.
+    fn let_go(&mut self, extra_messages: u64);
 }
 
 /// Why a bus operation failed.

@@ -18,14 +18,22 @@ pub const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default timeout for a write.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A response from the owner.
+/// A successful response to a call, normally from the key's owner.
+///
+/// ```no_run
+/// # async fn example(client: nats_ring::RingClient) -> Result<(), nats_ring::BoxError> {
+/// let reply = client.call("user:1", "get", "").read().await?;
+/// let count: u64 = reply.json()?;
+/// println!("{count}, from {} at epoch {}", reply.node, reply.epoch);
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
     /// The key's partition.
     pub partition: PartitionId,
     /// The node that responded.
     pub node: NodeName,
-    /// The epoch at which the node responded.
+    /// The epoch at which the node owned the partition. Zero if this process read its own replica instead.
     pub epoch: Epoch,
     /// The service's response.
     pub payload: Bytes,
@@ -46,6 +54,19 @@ impl Reply {
 
 /// Why a call failed. Except for [`CallError::Unknown`], the call was either not executed or failed by the service
 /// itself.
+///
+/// ```no_run
+/// use nats_ring::CallError;
+///
+/// # async fn example(client: nats_ring::RingClient) -> Result<(), nats_ring::BoxError> {
+/// match client.call("user:1", "add", "1").await {
+///     Ok(reply) => println!("added on {}", reply.node),
+///     Err(CallError::Unknown { .. }) => println!("may have been added: check before retrying"),
+///     Err(error) if error.is_retryable() => println!("not added: retry soon"),
+///     Err(error) => println!("failed with {}: {error}", error.code()),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// Not executed: no owner could be reached within the caller's time.
@@ -121,7 +142,7 @@ impl From<CallError> for ServiceError {
     }
 }
 
-/// Whether a call with an unknown outcome may be retried.
+/// The retry policy: whether a call with an unknown outcome may be retried. See [`CallOptions`] for an example.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Resend {
     /// Never retry: executing the call twice would be harmful.
@@ -135,6 +156,18 @@ pub enum Resend {
 }
 
 /// Options for a call.
+///
+/// ```no_run
+/// use std::time::Duration;
+///
+/// use nats_ring::Caller;
+/// use nats_ring::rpc::{CallOptions, Resend};
+///
+/// # async fn example(client: nats_ring::RingClient) -> Result<(), nats_ring::BoxError> {
+/// let options = CallOptions { timeout: Duration::from_secs(1), resend: Resend::Read };
+/// let reply = client.call_with("user:1".into(), "get", "".into(), options).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallOptions {
     /// Time limit for the whole call, including retries.
@@ -144,6 +177,22 @@ pub struct CallOptions {
 }
 
 /// One call in a batch.
+///
+/// ```no_run
+/// use nats_ring::rpc::{OneCall, READ_TIMEOUT, Resend};
+/// use nats_ring::{Bytes, Caller};
+///
+/// # async fn example(client: nats_ring::RingClient) -> Result<(), nats_ring::BoxError> {
+/// let get = |key: &'static str| OneCall {
+///     key: key.into(),
+///     partition: None,
+///     operation: "get".to_owned(),
+///     payload: Bytes::new(),
+///     resend: Resend::Read,
+/// };
+/// let results = client.call_many(vec![get("user:1"), get("user:2")], READ_TIMEOUT).await;
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OneCall {
     /// The raw key; empty if the call addresses a whole partition.
@@ -162,6 +211,17 @@ pub struct OneCall {
 const MAX_CONCURRENT_CALLS: usize = 32;
 
 /// Routes calls to the owners of keys.
+///
+/// Accept a `Caller` in code that should work both on a node and in a [`RingClient`](crate::RingClient):
+///
+/// ```
+/// use nats_ring::rpc::WRITE_TIMEOUT;
+/// use nats_ring::{Bytes, CallError, Caller};
+///
+/// async fn increment(caller: &dyn Caller, key: Bytes) -> Result<u64, CallError> {
+///     caller.call(key, "add", Bytes::from("1"), WRITE_TIMEOUT).await?.json()
+/// }
+/// ```
 #[async_trait]
 pub trait Caller: Send + Sync + 'static {
     /// Routes a request in the service's native form to the owner of `key`. Attempts that were definitely not executed
@@ -214,9 +274,9 @@ pub trait Caller: Send + Sync + 'static {
     /// Makes several calls and returns their results in the same order. Calls to one owner share a message where
     /// possible. The order of execution is unspecified. The default implementation makes each call separately.
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
-        let each = calls.into_iter().map(|OneCall { key, operation, payload, resend, .. }| async move {
+        let requests = calls.into_iter().map(|OneCall { key, operation, payload, resend, .. }| async move {
             self.call_with(key, &operation, payload, CallOptions { timeout, resend }).await
         });
-        futures::stream::iter(each).buffered(MAX_CONCURRENT_CALLS).collect().await
+        futures::stream::iter(requests).buffered(MAX_CONCURRENT_CALLS).collect().await
     }
 }

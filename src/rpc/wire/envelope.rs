@@ -5,6 +5,8 @@
 //!
 //! postcard is not self-describing. Within one format, fields may only be appended to a head, and must be safe to
 //! ignore, because readers skip trailing bytes. Any other change needs a new format.
+//!
+//! To *seal* a message is to encode it in this format, and to *open* it is to decode it. Neither involves encryption.
 
 use std::time::Duration;
 
@@ -17,6 +19,8 @@ use crate::types::{DedupInfo, Epoch, NodeName, PartitionId, RequestId, Time};
 /// The format this release writes, and the only one it reads.
 pub const FORMAT: u8 = 1;
 
+/// Bytes before the head: the format and the head length.
+const PREFIX_BYTES: usize = 3;
 /// Capacity reserved for a head; most are smaller.
 const TYPICAL_HEAD_BYTES: usize = 93;
 
@@ -60,15 +64,15 @@ pub struct DedupHead {
 }
 
 impl DedupHead {
-    /// The wire form of `once` for a request sent at `now`.
-    pub fn leaving(once: DedupInfo, now: Time) -> Self {
-        let age_ms = u32::try_from(now.since(once.first_sent).as_millis()).unwrap_or(u32::MAX);
-        Self { id: once.id, age_ms }
+    /// The wire form of `dedup` for a request sent at `now`.
+    pub fn leaving(dedup: DedupInfo, now: Time) -> Self {
+        let age_ms = u32::try_from(now.since(dedup.first_sent).as_millis()).unwrap_or(u32::MAX);
+        Self { id: dedup.id, age_ms }
     }
 
-    /// The local form for a request received at `now`. `again` means that it may already have been executed.
-    pub fn arrived(self, now: Time, again: bool) -> DedupInfo {
-        DedupInfo { id: self.id, first_sent: now - Duration::from_millis(u64::from(self.age_ms)), again }
+    /// The local form for a request received at `now`. `is_retry` means that it may already have been executed.
+    pub fn arrived(self, now: Time, is_retry: bool) -> DedupInfo {
+        DedupInfo { id: self.id, first_sent: now - Duration::from_millis(u64::from(self.age_ms)), again: is_retry }
     }
 }
 
@@ -101,6 +105,7 @@ impl CallHead {
 /// Reads the operation of a sealed request from the first fields of its [`CallHead`], without allocating.
 pub(crate) fn operation_of(message: &[u8]) -> Option<&str> {
     let [FORMAT, _, _, head @ ..] = message else { return None };
+    // The fields are `partition`, `epoch`, `hops`, `plain`, `remaining_ms` and `operation`.
     let ((.., operation), _) = postcard::take_from_bytes::<(PartitionId, Epoch, u8, bool, u32, &str)>(head).ok()?;
     Some(operation)
 }
@@ -189,12 +194,13 @@ pub enum EnvelopeError {
 /// # Errors
 /// [`EnvelopeError::HeadTooLarge`] if the key and operation together exceed 64 KiB.
 pub fn seal<T: Serialize>(head: &T, payload: &[u8]) -> Result<Bytes, EnvelopeError> {
-    let mut message = Vec::with_capacity(3 + TYPICAL_HEAD_BYTES + payload.len());
+    let mut message = Vec::with_capacity(PREFIX_BYTES + TYPICAL_HEAD_BYTES + payload.len());
     message.extend([FORMAT, 0, 0]);
-    let mut message = postcard::to_extend(head, message).map_err(|e| EnvelopeError::Malformed(e.to_string()))?;
-    let head_bytes = message.len() - 3;
+    let mut message =
+        postcard::to_extend(head, message).map_err(|error| EnvelopeError::Malformed(error.to_string()))?;
+    let head_bytes = message.len() - PREFIX_BYTES;
     let length = u16::try_from(head_bytes).map_err(|_| EnvelopeError::HeadTooLarge(head_bytes))?;
-    message[1..3].copy_from_slice(&length.to_le_bytes());
+    message[1..PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
     message.extend_from_slice(payload);
     Ok(message.into())
 }
@@ -209,11 +215,11 @@ pub fn open<T: DeserializeOwned>(message: &Bytes) -> Result<(T, Bytes), Envelope
     if format != FORMAT {
         return Err(EnvelopeError::Format(format));
     }
-    let length: [u8; 2] = message.get(1..3).and_then(|bytes| bytes.try_into().ok()).ok_or_else(truncated)?;
-    let end = 3 + usize::from(u16::from_le_bytes(length));
-    let head = message.get(3..end).ok_or_else(truncated)?;
+    let length: [u8; 2] = message.get(1..PREFIX_BYTES).and_then(|bytes| bytes.try_into().ok()).ok_or_else(truncated)?;
+    let end = PREFIX_BYTES + usize::from(u16::from_le_bytes(length));
+    let head = message.get(PREFIX_BYTES..end).ok_or_else(truncated)?;
     // Trailing bytes are fields from a later version.
-    let (head, _) = postcard::take_from_bytes(head).map_err(|e| EnvelopeError::Malformed(e.to_string()))?;
+    let (head, _) = postcard::take_from_bytes(head).map_err(|error| EnvelopeError::Malformed(error.to_string()))?;
     Ok((head, message.slice(end..)))
 }
 
@@ -251,18 +257,18 @@ mod tests {
 
     #[test]
     fn a_request_id_round_trips_with_its_age_and_is_optional() {
-        let once = DedupInfo {
+        let dedup = DedupInfo {
             id: RequestId::named(b"n", "set", b"k").unwrap(),
             first_sent: Time::from_nanos(7_000_000_000),
             again: false,
         };
-        let leaving = DedupHead::leaving(once, Time::from_nanos(8_500_000_000));
-        assert_eq!(leaving.age_ms, 1500);
-        let with_id = CallHead { once: Some(leaving), ..head() };
+        let sent = DedupHead::leaving(dedup, Time::from_nanos(8_500_000_000));
+        assert_eq!(sent.age_ms, 1500);
+        let with_id = CallHead { once: Some(sent), ..head() };
         let (opened, payload) = open::<CallHead>(&seal(&with_id, b"payload").unwrap()).unwrap();
         assert_eq!((&opened, &payload[..]), (&with_id, &b"payload"[..]));
-        let arrived = leaving.arrived(Time::from_nanos(2_000_000_000), true);
-        assert_eq!(arrived, DedupInfo { id: once.id, first_sent: Time::from_nanos(500_000_000), again: true });
+        let arrived = sent.arrived(Time::from_nanos(2_000_000_000), true);
+        assert_eq!(arrived, DedupInfo { id: dedup.id, first_sent: Time::from_nanos(500_000_000), again: true });
         let (without_id, _) = open::<CallHead>(&seal(&head(), b"payload").unwrap()).unwrap();
         assert_eq!(without_id.once, None);
     }
@@ -273,8 +279,8 @@ mod tests {
         for length in 0..message.len() {
             assert!(open::<CallHead>(&message.slice(..length)).is_err(), "{length} bytes were accepted");
         }
-        let mut other = message.to_vec();
-        other[0] = 2;
-        assert_eq!(open::<CallHead>(&other.into()), Err(EnvelopeError::Format(2)));
+        let mut other_format = message.to_vec();
+        other_format[0] = 2;
+        assert_eq!(open::<CallHead>(&other_format.into()), Err(EnvelopeError::Format(2)));
     }
 }

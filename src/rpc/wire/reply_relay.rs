@@ -11,6 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use super::bus::{Bus, Message};
 use crate::types::{NodeId, PartitionId};
 
+/// Starts a relay subject's last token: `back-<partition>-<client's reply subject in base64>`.
 const TOKEN_PREFIX: &str = "back-";
 const NO_RESPONDERS_HEADER: &str = "Nats-Ring-Unheard";
 /// Prefixes of reply subjects for other accounts, gateways and the server itself. Clients may not use them in a
@@ -22,11 +23,16 @@ pub(in crate::rpc) fn is_needed(bus: &dyn Bus, reply: &str) -> bool {
     bus.is_clustered() || RESERVED_PREFIXES.iter().any(|prefix| reply.starts_with(prefix))
 }
 
-/// Builds the subject on which the owner replies so that `me` can relay the response to `reply`.
-pub(in crate::rpc) fn relay_subject(me: &NodeId, owner_subject: &str, partition: PartitionId, reply: &str) -> String {
+/// Builds the subject on which the owner replies so that `relay_node` can relay the response to `reply`.
+pub(in crate::rpc) fn relay_subject(
+    relay_node: &NodeId,
+    owner_subject: &str,
+    partition: PartitionId,
+    reply: &str,
+) -> String {
     let ring = owner_subject.split('.').next().unwrap_or_default();
-    let (incarnation, client) = (me.incarnation.token(), BASE64.encode(reply));
-    format!("{ring}.node.{}.{incarnation}.{TOKEN_PREFIX}{partition}-{client}", me.node)
+    let (incarnation, client) = (relay_node.incarnation.token(), BASE64.encode(reply));
+    format!("{ring}.node.{}.{incarnation}.{TOKEN_PREFIX}{partition}-{client}", relay_node.node)
 }
 
 /// Whether the subject was built by [`relay_subject`].
@@ -62,10 +68,11 @@ mod tests {
 
     #[test]
     fn a_relay_subject_encodes_the_client_in_one_token() {
-        let me = NodeId { node: NodeName::new("a").unwrap(), incarnation: Incarnation { start: 3, id: Uuid::nil() } };
-        let subject = relay_subject(&me, "orders.node.b.1-x", PartitionId::new(7), "_R_.x7/Zoë.9");
-        let own = subject::node(&RingName::new("orders").unwrap(), &me);
-        let token = subject.strip_prefix(&format!("{own}.")).unwrap();
+        let relay_node =
+            NodeId { node: NodeName::new("a").unwrap(), incarnation: Incarnation { start: 3, id: Uuid::nil() } };
+        let subject = relay_subject(&relay_node, "orders.node.b.1-x", PartitionId::new(7), "_R_.x7/Zoë.9");
+        let node_subject = subject::node(&RingName::new("orders").unwrap(), &relay_node);
+        let token = subject.strip_prefix(&format!("{node_subject}.")).unwrap();
         assert!(!token.contains('.'), "{subject}");
         assert_eq!(parse_relay_token(token), Some((PartitionId::new(7), "_R_.x7/Zoë.9".to_owned())));
         assert_eq!((parse_relay_token("call"), parse_relay_token("back-7-%")), (None, None));

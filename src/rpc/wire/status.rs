@@ -2,6 +2,8 @@
 //!
 //! The same JSON fields appear in responses over HTTP, on `<ring>.stats` and `<ring>.ring`, and on
 //! `<ring>.node.<node>.<incarnation>.status`, which operators query on each node. Times are durations from now.
+//!
+//! These are result types: [`Status`](crate::Status) and [`Admin`](crate::admin::Admin) return them.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -9,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{NodeName, PartitionId};
 
 /// Maximum number of learners, and of waiting partitions, that are listed individually.
+#[doc(hidden)]
 pub const LISTED_MAX: usize = 64;
 
 /// Progress of a learner: a replica that is catching up.
@@ -64,6 +67,7 @@ pub struct LossWait {
 
 impl LossWait {
     /// A wait that ends with an empty start in `remaining_seconds`.
+    #[doc(hidden)]
     pub fn until_empty_start(lost: Vec<NodeName>, remaining_seconds: f64) -> Self {
         let hint =
             "the partition then starts empty automatically; run 'nats-ring on-loss wait' to prevent that".to_owned();
@@ -71,6 +75,7 @@ impl LossWait {
     }
 
     /// A wait that ends when an operator accepts the loss.
+    #[doc(hidden)]
     pub fn until_accepted(lost: Vec<NodeName>) -> Self {
         let hint = "run 'nats-ring on-loss accept' to start the partition empty; its data will be lost".to_owned();
         Self { what: LossWaitKind::Acceptance, lost, remaining_seconds: None, hint }
@@ -118,6 +123,7 @@ pub struct CatchUpProgress {
 
 impl CatchUpProgress {
     /// Aggregates the learners that have not caught up, listing at most `listed_max`.
+    #[doc(hidden)]
     pub fn of(learners: impl IntoIterator<Item = PartitionLearner>, listed_max: usize) -> Self {
         let mut listed: Vec<PartitionLearner> = learners.into_iter().filter(|entry| !entry.learner.caught_up).collect();
         let mut total = Self { learners: listed.len(), ..Self::default() };
@@ -133,6 +139,7 @@ impl CatchUpProgress {
     }
 
     /// Merges the reports of several nodes, listing at most `listed_max` learners.
+    #[doc(hidden)]
     pub fn merge(reports: impl IntoIterator<Item = Self>, listed_max: usize) -> Self {
         let mut total = Self::default();
         for report in reports {
@@ -150,31 +157,32 @@ impl CatchUpProgress {
     /// Former name of [`Self::merge`].
     #[doc(hidden)]
     #[deprecated(since = "0.3.0", note = "renamed to `merge`")]
-    pub fn together(several: impl IntoIterator<Item = Self>, listed_max: usize) -> Self {
-        Self::merge(several, listed_max)
+    pub fn together(reports: impl IntoIterator<Item = Self>, listed_max: usize) -> Self {
+        Self::merge(reports, listed_max)
     }
 
     fn with_estimate(mut self) -> Self {
-        let left = self.total_bytes.saturating_sub(self.copied_bytes);
+        let remaining_bytes = self.total_bytes.saturating_sub(self.copied_bytes);
         self.remaining_seconds =
-            (self.bytes_per_second > 0).then(|| tenths(left as f64 / self.bytes_per_second as f64));
+            (self.bytes_per_second > 0).then(|| round_to_tenths(remaining_bytes as f64 / self.bytes_per_second as f64));
         self
     }
 }
 
 /// Rounds to one decimal place.
-fn tenths(seconds: f64) -> f64 {
+fn round_to_tenths(seconds: f64) -> f64 {
     (seconds * 10.0).round() / 10.0
 }
 
 /// A node's response to a status request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[doc(hidden)]
 pub struct StatusAnswer {
     /// The responding node.
     pub node: NodeName,
     /// The start number of its incarnation.
     pub start: u64,
-    /// One of `joining`, `active`, `suspended`, `draining` and `left`.
+    /// One of `joining`, `active`, `suspended`, `draining` and `remaining_bytes`.
     pub phase: String,
     /// Why the node is not ready; `None` if it is ready.
     pub not_ready: Option<String>,

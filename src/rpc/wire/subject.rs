@@ -4,8 +4,8 @@ use crate::types::{NodeId, NodeName, PartitionId, RingName};
 
 /// Queue group for requests that any node may handle.
 pub const QUEUE: &str = "nats-ring";
-const KEYED: &str = "key";
-const PARTITION: &str = "p";
+const KEY_TOKEN: &str = "key";
+const PARTITION_TOKEN: &str = "p";
 
 /// `<ring>.<operation>`: any node, which forwards to the owner.
 pub fn entry(ring: &RingName, operation: &str) -> String {
@@ -15,18 +15,18 @@ pub fn entry(ring: &RingName, operation: &str) -> String {
 /// `<ring>.key.>`: like [`entry`], but with the key in the subject. A NATS subject mapping can rewrite such a subject
 /// to the partition's subject.
 pub fn keyed(ring: &RingName) -> String {
-    format!("{ring}.{KEYED}.>")
+    format!("{ring}.{KEY_TOKEN}.>")
 }
 
 /// `<ring>.key.<operation>.*`, for display. The wildcard represents the key.
 pub fn keyed_operation(ring: &RingName, operation: &str) -> String {
-    format!("{ring}.{KEYED}.{operation}.*")
+    format!("{ring}.{KEY_TOKEN}.{operation}.*")
 }
 
 /// Whether the subject's form requires a key after the operation.
 pub fn wants_key(subject: &str) -> bool {
     let mut tokens = subject.split('.').skip(1);
-    tokens.next() == Some(KEYED) && tokens.next().is_some()
+    tokens.next() == Some(KEY_TOKEN) && tokens.next().is_some()
 }
 
 /// Whether it is `<ring>.<operation>`, with neither key nor partition.
@@ -36,7 +36,7 @@ pub(crate) fn is_plain(subject: &str) -> bool {
 
 /// `<ring>.p.<partition>.>`: the partition's owner. The subject may include the key.
 pub fn partition(ring: &RingName, partition: PartitionId) -> String {
-    format!("{ring}.{PARTITION}.{partition}.>")
+    format!("{ring}.{PARTITION_TOKEN}.{partition}.>")
 }
 
 /// Returns a concrete subject that matches a pattern ending in `>`. The substituted token has no meaning.
@@ -58,8 +58,8 @@ pub struct PlainSubject<'a> {
 pub fn parse_plain(subject: &str) -> PlainSubject<'_> {
     let (_, rest) = subject.split_once('.').unwrap_or(("", subject));
     let rest = match rest.split_once('.') {
-        Some((KEYED, rest)) => rest,
-        Some((PARTITION, rest)) => rest.split_once('.').map_or(rest, |(_, rest)| rest),
+        Some((KEY_TOKEN, rest)) => rest,
+        Some((PARTITION_TOKEN, rest)) => rest.split_once('.').map_or(rest, |(_, rest)| rest),
         _ => return PlainSubject { operation: rest, key: None },
     };
     match rest.split_once('.') {
@@ -101,7 +101,7 @@ pub(crate) fn health(ring: &RingName) -> String {
 
 /// Patterns for every subject that the ring serves: `operations`, and the key, partition and node subjects.
 pub(crate) fn all(ring: &RingName, operations: &[&str]) -> Vec<String> {
-    let wildcards = [KEYED, PARTITION, "node"].map(|token| format!("{ring}.{token}.>"));
+    let wildcards = [KEY_TOKEN, PARTITION_TOKEN, "node"].map(|token| format!("{ring}.{token}.>"));
     operations.iter().map(|operation| entry(ring, operation)).chain(wildcards).collect()
 }
 
@@ -120,7 +120,7 @@ pub enum Intent {
     Again,
     /// A chunk of a partition's state.
     Chunk,
-    /// An offer to take a partition over.
+    /// A handoff offer that follows the chunks of the partition's state.
     Offer,
     /// A replication message.
     Copy,
@@ -151,8 +151,8 @@ impl Intent {
     }
 
     /// Appends this intent's token to a node's subject.
-    pub fn at(self, node: &str) -> String {
-        [node, ".", self.token()].concat()
+    pub fn at(self, node_subject: &str) -> String {
+        [node_subject, ".", self.token()].concat()
     }
 
     /// Parses a subject token.

@@ -3,8 +3,9 @@
 //!
 //! Batching adds no timer and never waits for another response: a bundle is sent once the runnable tasks have run.
 //!
-//! A subject receives bundles only after its subscriber has accepted an offer. The acceptance takes the same path as
-//! bundled responses, so older versions, and nodes without permission to publish there, never receive bundles. See
+//! A subject receives bundles only after its subscriber has accepted an *offer*: an ordinary request whose reply
+//! subject says that the sender can bundle. The acceptance takes the same path as bundled responses, so older versions,
+//! and nodes without permission to publish there, never receive bundles. See
 //! `docs/internals/decisions/0023-bundles.md`.
 
 mod queue;
@@ -38,13 +39,16 @@ pub(crate) struct Outbound {
     pub(crate) payload: Bytes,
 }
 
+/// An unbundled message, and the channel that reports whether it was sent.
 type SingleMessage = (Outbound, oneshot::Sender<Result<(), InboxError>>);
 
 /// How a request is sent.
 pub(super) enum SendMode<'a> {
     /// Already queued in a bundle.
     Bundled(PendingRequest<'a>),
+    /// To be sent unbundled, with an offer to bundle later requests.
     WithOffer,
+    /// To be sent unbundled.
     Single,
 }
 
@@ -66,7 +70,7 @@ struct BundleSender {
     has_unsent: AtomicBool,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -75,35 +79,37 @@ impl Bundler {
         let (statistics, queue, (peers, has_unsent)) =
             (client.statistics(), Mutex::new(SendQueue(Vec::new())), Default::default());
         let sender = Arc::new(BundleSender { client, statistics, inbox, pending, peers, queue, has_unsent });
-        let (wake, woken) = mpsc::channel(1);
-        tokio::spawn(Arc::clone(&sender).run(woken));
+        let (wake, wakeups) = mpsc::channel(1);
+        tokio::spawn(Arc::clone(&sender).run(wakeups));
         Self { sender, wake }
     }
 
+    /// Queues a request in a bundle if the subject accepts bundles. Otherwise returns how the caller must send it.
     pub(super) fn request(&self, subject: &str, payload: &[u8]) -> SendMode<'_> {
         let BundleSender { statistics, pending, peers, .. } = &*self.sender;
-        let support = locked(peers).support(subject, statistics.connects.load(Ordering::Relaxed));
+        let support = lock(peers).support(subject, statistics.connects.load(Ordering::Relaxed));
         let add = |bundle: &mut Bundle| {
             let token = bundle.next_token(|| pending.reserve(FRAMES_MAX));
             bundle.add(token, payload);
             SendMode::Bundled(pending.add(token, ExpectedResponder::Subscriber))
         };
         match support {
-            BundleSupport::Accepted => self.queue(subject, payload.len(), add).unwrap_or(SendMode::Single),
+            BundleSupport::Accepted => self.add_to_bundle(subject, payload.len(), add).unwrap_or(SendMode::Single),
             // Back off exponentially, because the server logs every acceptance that permissions deny.
             BundleSupport::Unknown(requests) if requests.is_power_of_two() => SendMode::WithOffer,
             BundleSupport::Unknown(_) => SendMode::Single,
         }
     }
 
+    /// Records that the subscriber of `subject` has accepted an offer.
     pub(super) fn accepted(&self, subject: &[u8]) {
-        locked(&self.sender.peers).accepted(&String::from_utf8_lossy(subject));
+        lock(&self.sender.peers).accepted(&String::from_utf8_lossy(subject));
     }
 
     /// Called when a bundled response is overdue. The node may have lost permission to send bundles, so it must accept
     /// a new offer.
     pub(super) fn reset_support(&self, subject: &str) {
-        locked(&self.sender.peers).forget(subject);
+        lock(&self.sender.peers).forget(subject);
     }
 
     /// Splits a bundle into requests with their reply subjects. Returns `None` if the message is not a bundle. Accepts
@@ -112,7 +118,7 @@ impl Bundler {
         let (inbox, reply_to) = ReplyTo::parse(message.reply.as_ref()?)?;
         if let ReplyTo::Offer(_) = reply_to {
             let subject = message.subject.as_bytes();
-            self.queue(inbox, subject.len(), |bundle| bundle.add(ACCEPTANCE, subject));
+            self.add_to_bundle(inbox, subject.len(), |bundle| bundle.add(ACCEPTANCE, subject));
         }
         let addressed = move |(token, payload)| (ReplyTo::Bundled(token).at(inbox), payload);
         matches!(reply_to, ReplyTo::Bundle(_)).then(|| frames(message.payload.clone()).map(addressed))
@@ -121,12 +127,18 @@ impl Bundler {
     /// Queues the response in a bundle if its request arrived in one. Returns false if the caller must send it singly.
     pub(crate) fn queue_response(&self, subject: &str, payload: &[u8]) -> bool {
         let Some((inbox, ReplyTo::Bundled(token))) = ReplyTo::parse(subject) else { return false };
-        self.queue(inbox, payload.len(), |bundle| bundle.add(token, payload)).is_some()
+        self.add_to_bundle(inbox, payload.len(), |bundle| bundle.add(token, payload)).is_some()
     }
 
-    fn queue<T>(&self, to: &str, payload_bytes: usize, add: impl FnOnce(&mut Bundle) -> T) -> Option<T> {
-        let mut queue = locked(&self.sender.queue);
-        let added = add(queue.bundle_for(to, payload_bytes, self.sender.client.max_payload())?);
+    /// Calls `add` on a bundle that has room for the payload. `None` if the message cannot be bundled.
+    fn add_to_bundle<T>(
+        &self,
+        destination: &str,
+        payload_bytes: usize,
+        add: impl FnOnce(&mut Bundle) -> T,
+    ) -> Option<T> {
+        let mut queue = lock(&self.sender.queue);
+        let added = add(queue.bundle_for(destination, payload_bytes, self.sender.client.max_payload())?);
         self.wake_sender();
         Some(added)
     }
@@ -142,7 +154,7 @@ impl Bundler {
         }
         let (result_sender, sent) = oneshot::channel();
         {
-            let mut queue = locked(&self.sender.queue);
+            let mut queue = lock(&self.sender.queue);
             queue.0.push(Queued::Single((message, result_sender)));
             self.wake_sender();
         }
@@ -159,8 +171,8 @@ impl Bundler {
 }
 
 impl BundleSender {
-    async fn run(self: Arc<Self>, mut woken: mpsc::Receiver<()>) {
-        while woken.recv().await.is_some() {
+    async fn run(self: Arc<Self>, mut wakeups: mpsc::Receiver<()>) {
+        while wakeups.recv().await.is_some() {
             // Tokio runs a newly woken task next. Yield, so that other runnable tasks can add to the bundle first.
             tokio::task::yield_now().await;
             while run_catching_panic("bundle sender", self.send_queued()).await {}
@@ -168,9 +180,9 @@ impl BundleSender {
     }
 
     async fn send_queued(&self) {
-        while let Some(all) = self.take() {
+        while let Some(queued_items) = self.take_queued() {
             let started = Instant::now();
-            for queued in all {
+            for queued in queued_items {
                 let remaining = SEND_TIMEOUT.saturating_sub(started.elapsed());
                 match queued {
                     Queued::Bundle(bundle) => self.send_bundle(bundle, remaining).await,
@@ -182,26 +194,26 @@ impl BundleSender {
         }
     }
 
-    fn take(&self) -> Option<Vec<Queued<SingleMessage>>> {
-        let mut queue = locked(&self.queue);
+    fn take_queued(&self) -> Option<Vec<Queued<SingleMessage>>> {
+        let mut queue = lock(&self.queue);
         self.has_unsent.store(!queue.0.is_empty(), Ordering::Release);
-        Some(std::mem::take(&mut queue.0)).filter(|all| !all.is_empty())
+        Some(std::mem::take(&mut queue.0)).filter(|queued_items| !queued_items.is_empty())
     }
 
-    async fn send_bundle(&self, bundle: Bundle, limit: Duration) {
+    async fn send_bundle(&self, bundle: Bundle, timeout: Duration) {
         let tokens = bundle.tokens();
         let (subject, reply) = match &tokens {
-            Some(tokens) => (bundle.to, Some(ReplyTo::Bundle(tokens.start).at(&self.inbox))),
-            None => (ReplyTo::Responses.at(&bundle.to), None),
+            Some(tokens) => (bundle.destination, Some(ReplyTo::Bundle(tokens.start).at(&self.inbox))),
+            None => (ReplyTo::Responses.at(&bundle.destination), None),
         };
         let message = Outbound { subject: subject.into(), reply, headers: None, payload: bundle.bytes.into() };
-        if let Err(error) = self.send(message, limit).await {
+        if let Err(error) = self.send(message, timeout).await {
             tracing::debug!(?error, "failed to send a batch of messages");
             self.pending.fail(tokens.unwrap_or_default(), &error);
         }
     }
 
-    async fn send(&self, message: Outbound, limit: Duration) -> Result<(), InboxError> {
+    async fn send(&self, message: Outbound, timeout: Duration) -> Result<(), InboxError> {
         let (client, Outbound { subject, reply, headers, payload }) = (&self.client, message);
         if !is_connected(client) {
             return Err(InboxError::Disconnected);
@@ -214,6 +226,6 @@ impl BundleSender {
                 (Some(reply), Some(map)) => client.publish_with_reply_and_headers(subject, reply, map, payload).await,
             }
         };
-        InboxError::from_publish(lazy_timeout(limit, pin!(publish)).await)
+        InboxError::from_publish(lazy_timeout(timeout, pin!(publish)).await)
     }
 }

@@ -21,7 +21,7 @@ const SUBJECTS_MAX: usize = 4096;
 #[derive(Debug)]
 pub(super) struct Bundle {
     /// The request subject, or the inbox for a bundle of responses.
-    pub(super) to: String,
+    pub(super) destination: String,
     /// `None` for a bundle of responses.
     first_token: Option<u64>,
     frames: u64,
@@ -57,25 +57,41 @@ pub(super) enum Queued<S> {
 pub(super) struct SendQueue<S>(pub(super) Vec<Queued<S>>);
 
 impl<S> SendQueue<S> {
-    /// Returns a bundle for `to` that has room for the payload within `max_bytes` (the server's `max_payload`) and is
-    /// behind all single messages. Returns `None` if the payload is too large or the queue is full.
-    pub(super) fn bundle_for(&mut self, to: &str, payload_bytes: usize, max_bytes: usize) -> Option<&mut Bundle> {
-        let room = max_bytes.min(BUNDLE_MAX_BYTES).checked_sub(FRAME_HEAD_BYTES + payload_bytes)?;
+    /// Returns a bundle for `destination` that has room for the payload within `max_bytes` (the server's `max_payload`)
+    /// and is behind all single messages. Returns `None` if the payload is too large or the queue is full.
+    pub(super) fn bundle_for(
+        &mut self,
+        destination: &str,
+        payload_bytes: usize,
+        max_bytes: usize,
+    ) -> Option<&mut Bundle> {
+        let max_used_bytes = max_bytes.min(BUNDLE_MAX_BYTES).checked_sub(FRAME_HEAD_BYTES + payload_bytes)?;
         if payload_bytes > PAYLOAD_MAX_BYTES {
             return None;
         }
-        let last =
-            self.0.iter().enumerate().rfind(|(_, queued)| !matches!(queued, Queued::Bundle(other) if other.to != to));
-        let at = match last {
-            Some((at, Queued::Bundle(last))) if last.frames < FRAMES_MAX && last.bytes.len() <= room => at,
+        // The last item that is a single message or a bundle for this destination.
+        let last = self
+            .0
+            .iter()
+            .enumerate()
+            .rfind(|(_, queued)| !matches!(queued, Queued::Bundle(other) if other.destination != destination));
+        let index = match last {
+            Some((index, Queued::Bundle(last))) if last.frames < FRAMES_MAX && last.bytes.len() <= max_used_bytes => {
+                index
+            }
             _ if self.0.len() >= BUNDLES_MAX => return None,
             _ => {
                 let bytes = Vec::with_capacity(BUNDLE_INITIAL_CAPACITY);
-                self.0.push(Queued::Bundle(Bundle { to: to.to_owned(), first_token: None, frames: 0, bytes }));
+                self.0.push(Queued::Bundle(Bundle {
+                    destination: destination.to_owned(),
+                    first_token: None,
+                    frames: 0,
+                    bytes,
+                }));
                 self.0.len() - 1
             }
         };
-        if let Queued::Bundle(bundle) = &mut self.0[at] { Some(bundle) } else { None }
+        if let Queued::Bundle(bundle) = &mut self.0[index] { Some(bundle) } else { None }
     }
 }
 
@@ -87,6 +103,7 @@ pub(super) enum BundleSupport {
     Unknown(u64),
 }
 
+/// Which subjects accept bundles.
 #[derive(Debug, Default)]
 pub(super) struct PeerSupport {
     subjects: HashMap<String, BundleSupport, RandomState>,

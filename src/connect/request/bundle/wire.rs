@@ -9,7 +9,7 @@ pub(super) const FRAME_HEAD_BYTES: usize = 12;
 /// Token of a frame that accepts an offer. Its payload is the subject that accepts bundles.
 pub(in crate::connect::request) const ACCEPTANCE: u64 = u64::MAX;
 
-/// The last token of an inbox subject.
+/// The last token of an inbox subject: the kind of request, and the number (its reply token) that identifies it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::connect::request) enum ReplyTo {
     /// An unbundled request.
@@ -41,6 +41,7 @@ impl ReplyTo {
         Some((inbox, reply_to))
     }
 
+    /// Builds the subject, given the inbox prefix with its trailing dot.
     pub(in crate::connect::request) fn at(self, inbox: &str) -> String {
         let (kind, token) = match self {
             Self::Single(token) => ("", token),
@@ -92,13 +93,13 @@ mod tests {
     proptest! {
         #[test]
         fn a_bundle_cut_anywhere_gives_the_frames_that_are_whole(sent: Vec<(u64, Vec<u8>)>, cut in 0..4000_usize) {
-            let (mut bundle, mut whole) = (Vec::new(), Vec::new());
+            let (mut bundle, mut complete) = (Vec::new(), Vec::new());
             for (token, payload) in sent {
                 add_frame(&mut bundle, token, &payload);
-                whole.extend((bundle.len() <= cut).then(|| (token, Bytes::from(payload))));
+                complete.extend((bundle.len() <= cut).then(|| (token, Bytes::from(payload))));
             }
             bundle.truncate(cut);
-            prop_assert_eq!(frames(bundle.into()).collect::<Vec<_>>(), whole);
+            prop_assert_eq!(frames(bundle.into()).collect::<Vec<_>>(), complete);
         }
 
         #[test]

@@ -61,8 +61,11 @@ enum PendingDelivery {
 /// A channel within which order is preserved. Subscription registrations are not ordered.
 #[derive(Debug, Clone, Copy)]
 enum DeliveryLane<'a> {
-    Out(u64, &'a str),
-    In(u64),
+    /// From the bus with this port number to one subject.
+    Outbound(u64, &'a str),
+    /// To the subscription with this ID.
+    Inbound(u64),
+    /// To the requester with this inbox number.
     Response(u64),
     Subscription,
 }
@@ -70,16 +73,20 @@ enum DeliveryLane<'a> {
 impl PendingDelivery {
     fn lane(&self) -> DeliveryLane<'_> {
         match self {
-            Self::Switch { from, message } => DeliveryLane::Out(from.number, &message.subject),
-            Self::Subscriber { to, .. } => DeliveryLane::In(to.id),
+            Self::Switch { from, message } => DeliveryLane::Outbound(from.number, &message.subject),
+            Self::Subscriber { to, .. } => DeliveryLane::Inbound(to.id),
             Self::Requester { inbox, .. } => DeliveryLane::Response(*inbox),
             Self::Subscription { .. } => DeliveryLane::Subscription,
         }
     }
 }
 
-/// When a lane's last item is due, and how many items are in flight on it.
-type LaneState = (Instant, u64);
+#[derive(Debug)]
+struct LaneState {
+    /// When the lane's last item is due.
+    last_due: Instant,
+    in_flight: u64,
+}
 
 /// The lanes that have items in flight.
 #[derive(Debug, Default)]
@@ -92,10 +99,10 @@ struct DeliveryLanes {
 impl DeliveryLanes {
     fn is_free(&self, lane: DeliveryLane<'_>) -> bool {
         match lane {
-            DeliveryLane::Out(port, subject) => {
+            DeliveryLane::Outbound(port, subject) => {
                 self.outbound.get(&port).is_none_or(|by_subject| !by_subject.contains_key(subject))
             }
-            DeliveryLane::In(id) => !self.inbound.contains_key(&id),
+            DeliveryLane::Inbound(id) => !self.inbound.contains_key(&id),
             DeliveryLane::Response(inbox) => !self.responses.contains_key(&inbox),
             DeliveryLane::Subscription => true,
         }
@@ -104,33 +111,35 @@ impl DeliveryLanes {
     /// Adds an item to a lane. Returns its due time, postponed if necessary to preserve order.
     fn enqueue(&mut self, lane: DeliveryLane<'_>, due: Instant) -> Instant {
         let postpone = |state: &mut LaneState| {
-            *state = (due.max(state.0), state.1 + 1);
-            state.0
+            state.last_due = due.max(state.last_due);
+            state.in_flight += 1;
+            state.last_due
         };
+        let empty = LaneState { last_due: due, in_flight: 0 };
         let postponed = match lane {
-            DeliveryLane::Out(port, subject) => {
+            DeliveryLane::Outbound(port, subject) => {
                 let by_subject = self.outbound.entry(port).or_default();
                 let postponed = by_subject.get_mut(subject).map(postpone);
                 if postponed.is_none() {
-                    by_subject.insert(subject.to_owned(), (due, 1));
+                    by_subject.insert(subject.to_owned(), LaneState { last_due: due, in_flight: 1 });
                 }
                 postponed
             }
-            DeliveryLane::In(id) => Some(postpone(self.inbound.entry(id).or_insert((due, 0)))),
-            DeliveryLane::Response(inbox) => Some(postpone(self.responses.entry(inbox).or_insert((due, 0)))),
+            DeliveryLane::Inbound(id) => Some(postpone(self.inbound.entry(id).or_insert(empty))),
+            DeliveryLane::Response(inbox) => Some(postpone(self.responses.entry(inbox).or_insert(empty))),
             DeliveryLane::Subscription => None,
         };
         postponed.unwrap_or(due)
     }
 
-    fn arrived(&mut self, lane: DeliveryLane<'_>) {
+    fn dequeue(&mut self, lane: DeliveryLane<'_>) {
         match lane {
-            DeliveryLane::Out(port, subject) => {
+            DeliveryLane::Outbound(port, subject) => {
                 if let Some(by_subject) = self.outbound.get_mut(&port) {
                     decrement(by_subject, subject);
                 }
             }
-            DeliveryLane::In(id) => decrement(&mut self.inbound, &id),
+            DeliveryLane::Inbound(id) => decrement(&mut self.inbound, &id),
             DeliveryLane::Response(inbox) => decrement(&mut self.responses, &inbox),
             DeliveryLane::Subscription => {}
         }
@@ -142,7 +151,7 @@ where
     K: std::borrow::Borrow<Q> + std::hash::Hash + Eq,
     Q: std::hash::Hash + Eq + ?Sized,
 {
-    let Some((_, in_flight)) = lanes.get_mut(lane) else { return };
+    let Some(LaneState { in_flight, .. }) = lanes.get_mut(lane) else { return };
     *in_flight -= 1;
     if *in_flight == 0 {
         lanes.remove(lane);
@@ -151,12 +160,12 @@ where
 
 #[derive(Debug, Default)]
 pub(super) struct DeliveryQueue {
-    /// Boxed, because the map moves its values on insertion.
+    /// Keyed by due time, then by sequence number. Boxed, because the map moves its values on insertion.
     due: BTreeMap<(Instant, u64), Box<PendingDelivery>>,
     lanes: DeliveryLanes,
     /// The latest due time per bus, across subjects. Used only to count reorderings.
-    last_out: HashMap<u64, Instant>,
-    count: u64,
+    last_outbound_due: HashMap<u64, Instant>,
+    last_sequence: u64,
     task_running: bool,
 }
 
@@ -173,7 +182,7 @@ impl DeliveryQueue {
     fn take_due(&mut self, now: Instant) -> Option<PendingDelivery> {
         let first = self.due.first_entry().filter(|first| first.key().0 <= now)?;
         let delivery = first.remove();
-        self.lanes.arrived(delivery.lane());
+        self.lanes.dequeue(delivery.lane());
         Some(*delivery)
     }
 }
@@ -182,14 +191,14 @@ impl MemSwitch {
     /// Registers a subscription at the switch, immediately or after a delay.
     pub(super) fn register_subscription(&self, id: u64) {
         let mut state = self.state();
-        let first = state.deliveries.first_due();
+        let previous_first_due = state.deliveries.first_due();
         let delay = state.random_delay(state.faults.subscribe);
         if delay.is_zero() {
             return state.subscriptions.register(id);
         }
         state.fault_counts.subscribed_late += 1;
         state.schedule(delay, PendingDelivery::Subscription { id });
-        self.wake_delivery_task(state, first);
+        self.wake_delivery_task(state, previous_first_due);
     }
 
     /// Sends a message from a bus to the switch, immediately or after a delay.
@@ -199,21 +208,21 @@ impl MemSwitch {
             state.fault_counts.swallowed += 1;
             return;
         }
-        let first = state.deliveries.first_due();
-        let (common, own) = (state.faults.delay, from.delay());
-        let delay = state.random_delay(common) + state.random_delay(own);
-        if delay.is_zero() && state.deliveries.is_free(DeliveryLane::Out(from.number, &message.subject)) {
+        let previous_first_due = state.deliveries.first_due();
+        let (switch_delay, port_delay) = (state.faults.delay, from.delay());
+        let delay = state.random_delay(switch_delay) + state.random_delay(port_delay);
+        if delay.is_zero() && state.deliveries.is_free(DeliveryLane::Outbound(from.number, &message.subject)) {
             state.route(from, message);
         } else {
             let from = Arc::clone(from);
             state.schedule(delay, PendingDelivery::Switch { from, message });
         }
-        self.wake_delivery_task(state, first);
+        self.wake_delivery_task(state, previous_first_due);
     }
 
     /// If the earliest due time has changed, starts the delivery task or wakes the running one.
-    fn wake_delivery_task(&self, mut state: MutexGuard<'_, SwitchState>, first_before: Option<Instant>) {
-        if state.deliveries.first_due() == first_before {
+    fn wake_delivery_task(&self, mut state: MutexGuard<'_, SwitchState>, previous_first_due: Option<Instant>) {
+        if state.deliveries.first_due() == previous_first_due {
             return;
         }
         if std::mem::replace(&mut state.deliveries.task_running, true) {
@@ -237,7 +246,7 @@ async fn run_deliveries(shared: Arc<SwitchShared>) {
                 Some(due) => due,
                 None => {
                     state.deliveries.task_running = false;
-                    state.deliveries.last_out.clear();
+                    state.deliveries.last_outbound_due.clear();
                     return;
                 }
             }
@@ -263,14 +272,14 @@ impl SwitchState {
     fn schedule(&mut self, delay: Duration, delivery: PendingDelivery) {
         let (due, lane) = (now() + delay, delivery.lane());
         self.fault_counts.delayed += u64::from(!delay.is_zero() && !matches!(lane, DeliveryLane::Subscription));
-        if let DeliveryLane::Out(port, _) = lane {
-            let last = self.deliveries.last_out.entry(port).or_insert(due);
+        if let DeliveryLane::Outbound(port, _) = lane {
+            let last = self.deliveries.last_outbound_due.entry(port).or_insert(due);
             self.fault_counts.reordered += u64::from(due < *last);
             *last = due.max(*last);
         }
         let due = self.deliveries.lanes.enqueue(lane, due);
-        self.deliveries.count += 1;
-        self.deliveries.due.insert((due, self.deliveries.count), Box::new(delivery));
+        self.deliveries.last_sequence += 1;
+        self.deliveries.due.insert((due, self.deliveries.last_sequence), Box::new(delivery));
     }
 
     fn arrive(&mut self, delivery: PendingDelivery) {
@@ -288,46 +297,47 @@ impl SwitchState {
         if let Some(inbox) = inbox_of(&message.subject).filter(|inbox| self.requesters.contains_key(inbox)) {
             return self.send_to_requester(inbox, Some(message));
         }
-        let chosen = self.subscriptions.choose(&message.subject, &self.rng);
-        if chosen.is_empty() {
+        let recipients = self.subscriptions.choose(&message.subject, &self.rng);
+        if recipients.is_empty() {
             if let Some(tap) = &from.tap {
                 tap.unheard(&message);
             }
-            let of_sender =
+            let belongs_to_sender =
                 |inbox: &u64| self.requesters.get(inbox).is_some_and(|(_, port)| port.number == from.number);
-            if let Some(inbox) = message.reply.as_deref().and_then(inbox_of).filter(of_sender) {
+            if let Some(inbox) = message.reply.as_deref().and_then(inbox_of).filter(belongs_to_sender) {
                 self.send_to_requester(inbox, None);
             }
             return;
         }
         let mut message = Some(message);
-        let last = chosen.len() - 1;
-        for (nth, chosen) in chosen.into_iter().enumerate() {
-            if self.is_lost() {
+        let last = recipients.len() - 1;
+        for (index, recipient) in recipients.into_iter().enumerate() {
+            if self.roll_loss() {
                 continue;
             }
-            let copies = if self.is_duplicated() { 2 } else { 1 };
-            for copy in 1..=copies {
+            let delivery_count = if self.roll_duplicate() { 2 } else { 1 };
+            for delivery_number in 1..=delivery_count {
                 // The last delivery takes the message instead of cloning it.
-                let message = if nth == last && copy == copies { message.take() } else { message.clone() };
+                let message =
+                    if index == last && delivery_number == delivery_count { message.take() } else { message.clone() };
                 let Some(message) = message else { continue };
-                let delay = self.random_delay(chosen.port.delay()) + self.random_delay(self.faults.delay_in);
-                if delay.is_zero() && self.deliveries.is_free(DeliveryLane::In(chosen.id)) {
-                    self.deliver(&chosen, message);
+                let delay = self.random_delay(recipient.port.delay()) + self.random_delay(self.faults.delay_in);
+                if delay.is_zero() && self.deliveries.is_free(DeliveryLane::Inbound(recipient.id)) {
+                    self.deliver(&recipient, message);
                 } else {
-                    self.schedule(delay, PendingDelivery::Subscriber { to: Arc::clone(&chosen), message });
+                    self.schedule(delay, PendingDelivery::Subscriber { to: Arc::clone(&recipient), message });
                 }
             }
         }
     }
 
-    fn is_lost(&mut self) -> bool {
+    fn roll_loss(&mut self) -> bool {
         let lost = self.rng.hits(self.faults.loss);
         self.fault_counts.lost += u64::from(lost);
         lost
     }
 
-    fn is_duplicated(&mut self) -> bool {
+    fn roll_duplicate(&mut self) -> bool {
         let duplicated = self.rng.hits(self.faults.duplicate);
         self.fault_counts.duplicated += u64::from(duplicated);
         duplicated
@@ -342,7 +352,7 @@ impl SwitchState {
     }
 
     fn send_to_requester(&mut self, inbox: u64, response: Option<Message>) {
-        if self.is_lost() {
+        if self.roll_loss() {
             return;
         }
         let delay = self.requesters.get(&inbox).map_or(Duration::ZERO, |(_, port)| port.delay());

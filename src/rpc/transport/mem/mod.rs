@@ -1,4 +1,4 @@
-//! An in-memory fake of the bus: a switch, with one bus per node connected to it.
+//! An in-memory fake of the bus: one bus per node, each connected to a *switch* that stands in for the NATS server.
 //!
 //! Delivery is immediate and ordered unless faults are set. All random choices (queue group members, loss, delay and
 //! duplication) derive from one seed. `delivery` holds the messages in flight, and `subscriptions` their recipients.
@@ -29,14 +29,14 @@ use subscriptions::SubscriptionTable;
 /// The NATS server's default.
 const MAX_PAYLOAD: usize = 1024 * 1024;
 /// Prefix of reply subjects; the inbox number follows.
-const INBOX: &str = "_INBOX.";
+const INBOX_PREFIX: &str = "_INBOX.";
 
 /// Keys are trusted, so a fast hasher without DoS resistance is enough.
 type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
 
 /// The inbox number in a reply subject.
 fn inbox_of(subject: &str) -> Option<u64> {
-    subject.strip_prefix(INBOX)?.parse().ok()
+    subject.strip_prefix(INBOX_PREFIX)?.parse().ok()
 }
 
 /// The in-memory equivalent of a NATS server. Clones refer to the same switch.
@@ -82,7 +82,9 @@ struct Port {
     outbound_open: AtomicBool,
     inbound_open: AtomicBool,
     delay_ms: AtomicU64,
+    /// Messages dropped because a subscription was full.
     dropped: AtomicU64,
+    /// Requests awaiting a response.
     pending: AtomicU64,
     tap: Option<Arc<dyn Tap>>,
 }
@@ -214,8 +216,8 @@ impl MemBus {
     }
 
     /// Sets the maximum one-way delay of messages to and from this bus, in whole milliseconds.
-    pub fn set_delay(&self, up_to: Duration) {
-        self.port.delay_ms.store(u64::try_from(up_to.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    pub fn set_delay(&self, max_delay: Duration) {
+        self.port.delay_ms.store(u64::try_from(max_delay.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Simulates a round trip, which registers all of this bus's earlier subscriptions at the switch.
@@ -242,6 +244,7 @@ impl MemBus {
         if !pattern::is_publishable(subject) {
             return Err(BusError::Client(format!("invalid subject '{subject}'")));
         }
+        // Each header line adds four bytes: ": " and CRLF.
         let header_bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
         let (size, limit) = (payload.len() + header_bytes, MAX_PAYLOAD);
         if size > limit { Err(BusError::TooLarge { size, limit }) } else { Ok(()) }
@@ -280,8 +283,8 @@ impl Bus for MemBus {
             state.requesters.insert(inbox, (tx, Arc::clone(&self.port)));
             inbox
         };
-        let _entry = InboxGuard::new(self.clone(), inbox);
-        let reply = [INBOX, &inbox.to_string()].concat();
+        let _inbox_guard = InboxGuard::new(self.clone(), inbox);
+        let reply = [INBOX_PREFIX, &inbox.to_string()].concat();
         self.send_to_switch(Message { subject: subject.to_owned(), reply: Some(reply), headers, payload });
         match tokio::time::timeout(timeout, rx).await {
             Ok(Ok(Some(response))) => Ok(response),
@@ -350,7 +353,7 @@ struct MemSubscription {
 
 impl Source for MemSubscription {
     /// The switch knows which messages are in flight, so no count is needed.
-    fn let_go(&mut self, _more: u64) {
+    fn let_go(&mut self, _extra_messages: u64) {
         self.switch.state().subscriptions.remove(self.id);
     }
 }

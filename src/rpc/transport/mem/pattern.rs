@@ -5,18 +5,18 @@
 pub(super) fn is_publishable(subject: &str) -> bool {
     let bytes = subject.as_bytes();
     // The previous byte, and whether it is the only byte of its token so far.
-    let (mut before, mut alone) = (b'.', false);
+    let (mut previous, mut is_single_byte) = (b'.', false);
     for byte in bytes {
         match byte {
             b'\t'..=b'\r' | b' ' => return false,
-            b'.' if before == b'.' || alone && matches!(before, b'*' | b'>') => return false,
+            b'.' if previous == b'.' || is_single_byte && matches!(previous, b'*' | b'>') => return false,
             _ => {}
         }
-        alone = before == b'.';
-        before = *byte;
+        is_single_byte = previous == b'.';
+        previous = *byte;
     }
-    before != b'.'
-        && !(alone && matches!(before, b'*' | b'>'))
+    previous != b'.'
+        && !(is_single_byte && matches!(previous, b'*' | b'>'))
         && (subject.is_ascii() || !subject.contains(char::is_whitespace))
 }
 
@@ -54,7 +54,7 @@ pub(super) fn matches(pattern: &str, subject: &str) -> bool {
         match (token, subject.next()) {
             (">", Some(_)) => return true,
             ("*", Some(_)) => {}
-            (token, Some(other)) if token == other => {}
+            (token, Some(subject_token)) if token == subject_token => {}
             _ => return false,
         }
     }

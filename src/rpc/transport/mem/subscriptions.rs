@@ -40,9 +40,9 @@ impl Subscriber {
 /// The subscribers whose patterns match a subject.
 #[derive(Debug, Default)]
 struct SubjectMatches {
-    plain: Vec<Arc<Subscriber>>,
+    ungrouped: Vec<Arc<Subscriber>>,
     /// By queue group, in the order of their first members.
-    queues: Vec<Vec<Arc<Subscriber>>>,
+    queue_groups: Vec<Vec<Arc<Subscriber>>>,
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ pub(super) struct SubscriptionTable {
     subscribers: BTreeMap<u64, Arc<Subscriber>>,
     by_prefix: HashMap<String, Vec<u64>>,
     /// Per bus, the subscriptions that have not reached the switch yet.
-    in_flight: HashMap<u64, Vec<u64>>,
+    unregistered: HashMap<u64, Vec<u64>>,
     /// Matches cached by subject, because many messages share one. Cleared when a subscription is added or removed.
     match_cache: HashMap<String, SubjectMatches>,
     last_id: u64,
@@ -69,6 +69,7 @@ fn literal_prefix(pattern: &str) -> &str {
 }
 
 impl SubscriptionTable {
+    /// Allocates an ID for a subscription or port, and invalidates the match cache.
     pub(super) fn next_id(&mut self) -> u64 {
         self.match_cache.clear();
         self.last_id += 1;
@@ -83,7 +84,7 @@ impl SubscriptionTable {
         port: &Arc<Port>,
     ) -> u64 {
         let id = self.next_id();
-        self.in_flight.entry(port.number).or_default().push(id);
+        self.unregistered.entry(port.number).or_default().push(id);
         self.by_prefix.entry(literal_prefix(pattern).to_owned()).or_default().push(id);
         let (pattern, queue, port) = (pattern.to_owned(), queue.map(str::to_owned), Arc::clone(port));
         let (registered, ended) = (AtomicBool::new(false), AtomicBool::new(false));
@@ -97,20 +98,20 @@ impl SubscriptionTable {
         let Some(subscriber) = self.subscribers.get(&id) else { return };
         subscriber.registered.store(true, Relaxed);
         let port = subscriber.port.number;
-        if let Some(ids) = self.in_flight.get_mut(&port) {
+        if let Some(ids) = self.unregistered.get_mut(&port) {
             ids.retain(|other| *other != id);
             if ids.is_empty() {
-                self.in_flight.remove(&port);
+                self.unregistered.remove(&port);
             }
         }
     }
 
     /// Marks all of a bus's subscriptions as having reached the switch.
     pub(super) fn register_all(&mut self, port: u64) {
-        if self.in_flight.is_empty() {
+        if self.unregistered.is_empty() {
             return;
         }
-        for id in self.in_flight.remove(&port).unwrap_or_default() {
+        for id in self.unregistered.remove(&port).unwrap_or_default() {
             if let Some(subscriber) = self.subscribers.get(&id) {
                 subscriber.registered.store(true, Relaxed);
             }
@@ -133,7 +134,7 @@ impl SubscriptionTable {
         }
     }
 
-    /// Chooses the recipients of a message: every matching plain subscription, and one member of each queue group.
+    /// Chooses the recipients of a message: one member of each queue group, and every subscription outside one.
     pub(super) fn choose(&mut self, subject: &str, rng: &RandomSource) -> Vec<Arc<Subscriber>> {
         if !self.match_cache.contains_key(subject) {
             if self.match_cache.len() >= MATCH_CACHE_MAX {
@@ -143,8 +144,8 @@ impl SubscriptionTable {
         }
         let Some(found) = self.match_cache.get(subject) else { return Vec::new() };
         let reachable = |member: &'_ &Arc<Subscriber>| member.is_reachable();
-        let mut chosen: Vec<_> = found.plain.iter().filter(reachable).cloned().collect();
-        for queue in &found.queues {
+        let mut chosen: Vec<_> = found.ungrouped.iter().filter(reachable).cloned().collect();
+        for queue in &found.queue_groups {
             let last = queue.iter().filter(reachable).count().checked_sub(1);
             let pick = last.map(|last| rng.up_to(u64::try_from(last).unwrap_or(u64::MAX)));
             let pick = pick.and_then(|pick| queue.iter().filter(reachable).nth(usize::try_from(pick).unwrap_or(0)));
@@ -164,14 +165,15 @@ impl SubscriptionTable {
         matching.sort_unstable_by_key(|subscriber| subscriber.id);
         let mut found = SubjectMatches::default();
         for subscriber in matching {
-            let is_same_group =
-                |queue: &&mut Vec<Arc<Subscriber>>| queue.first().is_some_and(|f| f.queue == subscriber.queue);
+            let is_same_group = |queue: &&mut Vec<Arc<Subscriber>>| {
+                queue.first().is_some_and(|member| member.queue == subscriber.queue)
+            };
             if subscriber.queue.is_none() {
-                found.plain.push(Arc::clone(subscriber));
-            } else if let Some(queue) = found.queues.iter_mut().find(is_same_group) {
+                found.ungrouped.push(Arc::clone(subscriber));
+            } else if let Some(queue) = found.queue_groups.iter_mut().find(is_same_group) {
                 queue.push(Arc::clone(subscriber));
             } else {
-                found.queues.push(vec![Arc::clone(subscriber)]);
+                found.queue_groups.push(vec![Arc::clone(subscriber)]);
             }
         }
         found

@@ -15,12 +15,12 @@ async fn the_same_seed_chooses_the_same_members_of_a_queue_group() {
         let bus = switch.bus();
         let mut first = bus.subscribe("a", Some("q"), 64).await.unwrap();
         let _second = bus.subscribe("a", Some("q"), 64).await.unwrap();
-        let mut got = Vec::new();
+        let mut received = Vec::new();
         for _ in 0..64 {
             bus.publish(message("a")).await.unwrap();
-            got.push(futures::FutureExt::now_or_never(first.next()).is_some());
+            received.push(futures::FutureExt::now_or_never(first.next()).is_some());
         }
-        got
+        received
     };
     assert_eq!(run(7).await, run(7).await);
     assert_ne!(run(7).await, run(8).await);
@@ -29,10 +29,10 @@ async fn the_same_seed_chooses_the_same_members_of_a_queue_group() {
 #[tokio::test]
 async fn a_disconnected_bus_gets_nothing_and_the_rest_of_its_queue_group_serves() {
     let switch = MemSwitch::new(1);
-    let (one, two, sender) = (switch.bus(), switch.bus(), switch.bus());
-    let mut disconnected = one.subscribe("a", Some("q"), 64).await.unwrap();
-    let mut serving = two.subscribe("a", Some("q"), 64).await.unwrap();
-    one.set_connected(false);
+    let (bus_a, bus_b, sender) = (switch.bus(), switch.bus(), switch.bus());
+    let mut disconnected = bus_a.subscribe("a", Some("q"), 64).await.unwrap();
+    let mut serving = bus_b.subscribe("a", Some("q"), 64).await.unwrap();
+    bus_a.set_connected(false);
     for _ in 0..16 {
         sender.publish(message("a")).await.unwrap();
     }
@@ -52,7 +52,7 @@ async fn a_lost_request_times_out() {
     assert_eq!(bus.pending(), 0);
 }
 
-async fn texts(source: &mut Subscription, count: usize) -> Vec<Bytes> {
+async fn payloads(source: &mut Subscription, count: usize) -> Vec<Bytes> {
     source.take(count).map(|message| message.payload).collect().await
 }
 
@@ -66,10 +66,10 @@ async fn delayed_messages_keep_their_order_per_subject_and_overtake_each_other_a
         let subject = if n % 2 == 0 { "a.even" } else { "a.odd" };
         sender.publish(Message { payload: Bytes::copy_from_slice(&[n]), ..message(subject) }).await.unwrap();
     }
-    let got: Vec<u8> = texts(&mut all, 20).await.iter().map(|payload| payload[0]).collect();
-    let of = |rest: u8| got.iter().copied().filter(|n| n % 2 == rest).collect::<Vec<_>>();
-    assert!(of(0).is_sorted() && of(1).is_sorted(), "{got:?}");
-    assert!(!got.is_sorted(), "{got:?}");
+    let received: Vec<u8> = payloads(&mut all, 20).await.iter().map(|payload| payload[0]).collect();
+    let with_parity = |parity: u8| received.iter().copied().filter(|n| n % 2 == parity).collect::<Vec<_>>();
+    assert!(with_parity(0).is_sorted() && with_parity(1).is_sorted(), "{received:?}");
+    assert!(!received.is_sorted(), "{received:?}");
     assert!(switch.fault_counts().delayed > 10 && switch.fault_counts().reordered > 0);
 }
 
@@ -94,16 +94,16 @@ async fn a_duplicated_request_completes_once() {
 #[tokio::test(start_paused = true)]
 async fn one_way_outages_drop_messages_silently() {
     let switch = MemSwitch::new(1);
-    let (one, two) = (switch.bus(), switch.bus());
-    let mut source = two.subscribe("a", None, 8).await.unwrap();
-    one.set_link_open(false, true);
-    one.publish(message("a")).await.unwrap();
+    let (bus_a, bus_b) = (switch.bus(), switch.bus());
+    let mut source = bus_b.subscribe("a", None, 8).await.unwrap();
+    bus_a.set_link_open(false, true);
+    bus_a.publish(message("a")).await.unwrap();
     let timeout = Duration::from_secs(1);
-    let outcome = one.request("a", Vec::new(), Bytes::new(), timeout).await;
+    let outcome = bus_a.request("a", Vec::new(), Bytes::new(), timeout).await;
     assert_eq!(outcome, Err(RequestError::Timeout("a".to_owned(), timeout)));
-    one.set_link_open(true, true);
-    two.set_link_open(true, false);
-    one.publish(message("a")).await.unwrap();
+    bus_a.set_link_open(true, true);
+    bus_b.set_link_open(true, false);
+    bus_a.publish(message("a")).await.unwrap();
     assert!(futures::FutureExt::now_or_never(source.next()).is_none());
     assert_eq!(switch.fault_counts().swallowed, 3);
 }
@@ -123,9 +123,9 @@ async fn a_delayed_subscription_is_registered_by_the_next_send_or_round_trip() {
     let switch = MemSwitch::new(1);
     switch.set_faults(BusFaults { subscribe: Duration::from_millis(1000), ..BusFaults::default() });
     let (listener, sender) = (switch.bus(), switch.bus());
-    for (round, then) in ["nothing", "flush", "publish", "trip", "wait"].into_iter().enumerate() {
+    for (round, action) in ["nothing", "flush", "publish", "trip", "wait"].into_iter().enumerate() {
         let mut source = listener.subscribe("a", None, 8).await.unwrap();
-        match then {
+        match action {
             "flush" => listener.flush().await.unwrap(),
             "publish" => listener.publish(message("b")).await.unwrap(),
             "trip" => listener.simulate_round_trip(),
@@ -133,7 +133,7 @@ async fn a_delayed_subscription_is_registered_by_the_next_send_or_round_trip() {
             _ => {}
         }
         sender.publish(message("a")).await.unwrap();
-        assert_eq!(futures::FutureExt::now_or_never(source.next()).is_some(), then != "nothing", "{then}");
+        assert_eq!(futures::FutureExt::now_or_never(source.next()).is_some(), action != "nothing", "{action}");
         assert_eq!(switch.fault_counts().subscribed_late, round as u64 + 1);
     }
 }
@@ -148,8 +148,8 @@ async fn messages_in_flight_to_a_subscription_stay_ordered_and_are_lost_when_it_
     for subject in &subjects {
         sender.publish(message(subject)).await.unwrap();
     }
-    let got: Vec<String> = source.by_ref().take(32).map(|message| message.subject).collect().await;
-    assert_eq!(got, subjects);
+    let received: Vec<String> = source.by_ref().take(32).map(|message| message.subject).collect().await;
+    assert_eq!(received, subjects);
     sender.publish(message("a.b")).await.unwrap();
     drop(source);
     let mut next = listener.subscribe("a.*", None, 64).await.unwrap();

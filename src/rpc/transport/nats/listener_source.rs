@@ -11,7 +11,7 @@ use crate::connect::{ListenerSubscription, RawMessage};
 use crate::rpc::wire::{Headers, Message, Source, UNREADABLE_HEADER};
 
 /// Prefix of the first line of a header block.
-const VERSION: &str = "NATS/1.0";
+const HEADER_VERSION_PREFIX: &str = "NATS/1.0";
 
 /// Adapts a listener subscription to the bus's `Source` trait.
 pub(super) struct ListenerSource {
@@ -25,8 +25,8 @@ impl ListenerSource {
 }
 
 impl Source for ListenerSource {
-    fn let_go(&mut self, more: u64) {
-        self.subscription.end_after(more);
+    fn let_go(&mut self, extra_messages: u64) {
+        self.subscription.end_after(extra_messages);
     }
 }
 
@@ -50,10 +50,10 @@ fn decode(RawMessage { subject, reply, headers, payload }: RawMessage) -> Messag
 }
 
 /// Decodes UTF-8 lossily, recording a problem if the bytes are invalid.
-fn decode_text(bytes: &Bytes, what: &str, problem: &mut Option<String>) -> String {
+fn decode_text(bytes: &Bytes, part: &str, problem: &mut Option<String>) -> String {
     let text = String::from_utf8_lossy(bytes);
     if let Cow::Owned(lossy) = &text {
-        problem.get_or_insert_with(|| format!("the {what} '{}' is not UTF-8", lossy.escape_debug()));
+        problem.get_or_insert_with(|| format!("the {part} '{}' is not UTF-8", lossy.escape_debug()));
     }
     text.into_owned()
 }
@@ -65,7 +65,8 @@ fn read_headers(block: &Bytes, problem: &mut Option<String>) -> Headers {
     }
     let block = decode_text(block, "header block", problem);
     let mut headers = Headers::new();
-    for line in block.lines().skip_while(|line| line.starts_with(VERSION)).filter(|line| !line.is_empty()) {
+    for line in block.lines().skip_while(|line| line.starts_with(HEADER_VERSION_PREFIX)).filter(|line| !line.is_empty())
+    {
         match (line.split_once(':'), headers.last_mut()) {
             (_, Some((_, value))) if line.starts_with(char::is_whitespace) => value.push_str(line.trim_end()),
             (Some((name, value)), _) => headers.push((name.trim().to_owned(), value.trim().to_owned())),

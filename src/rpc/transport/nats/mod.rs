@@ -51,7 +51,7 @@ impl NatsBus {
         self.listener.as_ref().filter(|_| self.connection.is_clustered())
     }
 
-    fn check(&self, headers: &Headers, payload: &Bytes) -> Result<(), BusError> {
+    fn check_sendable(&self, headers: &Headers, payload: &Bytes) -> Result<(), BusError> {
         if !self.connection.is_connected() {
             return Err(BusError::Disconnected);
         }
@@ -96,16 +96,16 @@ fn message_size(headers: &Headers, payload: &Bytes) -> usize {
     "NATS/1.0\r\n\r\n".len() + lines + payload.len()
 }
 
-/// Returns `None` if there are no headers, so that the usual message allocates no map.
+/// Returns `None` if there are no headers, so that a typical message allocates no map.
 fn header_map(headers: &Headers) -> Result<Option<HeaderMap>, BusError> {
     if headers.is_empty() {
         return Ok(None);
     }
     let mut map = HeaderMap::new();
     for (name, value) in headers {
-        let bad = |what: &str| BusError::Client(format!("header '{name}' has {what} that cannot be sent"));
-        let header = name.parse::<async_nats::HeaderName>().map_err(|_| bad("a name"))?;
-        let value = value.parse::<async_nats::HeaderValue>().map_err(|_| bad("a value"))?;
+        let invalid = |part: &str| BusError::Client(format!("header '{name}' has {part} that cannot be sent"));
+        let header = name.parse::<async_nats::HeaderName>().map_err(|_| invalid("a name"))?;
+        let value = value.parse::<async_nats::HeaderValue>().map_err(|_| invalid("a value"))?;
         map.append(header, value);
     }
     Ok(Some(map))
@@ -128,7 +128,7 @@ fn from_nats(message: async_nats::Message) -> Message {
 #[async_trait]
 impl Bus for NatsBus {
     async fn publish(&self, message: Message) -> Result<(), BusError> {
-        self.check(&message.headers, &message.payload)?;
+        self.check_sendable(&message.headers, &message.payload)?;
         let is_bare = message.reply.is_none() && message.headers.is_empty();
         if is_bare && self.bundler().queue_response(&message.subject, &message.payload) {
             // Yield occasionally, so that a long run of responses is sent as it is produced.
@@ -145,7 +145,7 @@ impl Bus for NatsBus {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Message, RequestError> {
-        self.check(&headers, &payload)?;
+        self.check_sendable(&headers, &payload)?;
         let inbox = self.connection.inbox();
         let response = match header_map(&headers)? {
             None if subject::takes_bundles(subject) => inbox.request_node(subject, payload, timeout).await,
@@ -192,7 +192,7 @@ impl Bus for NatsBus {
         let Message { subject, headers, payload, .. } = &message;
         // A response relayed through another node must stay ordered with other messages to that node.
         if let Some(listener) = self.response_listener().filter(|_| !reply_relay::is_relay_subject(subject)) {
-            self.check(headers, payload)?;
+            self.check_sendable(headers, payload)?;
             if listener.publish(subject, headers, payload) {
                 return Ok(());
             }

@@ -34,13 +34,13 @@ pub(super) async fn open(
     let (subscriber, connects) = spec.subscribe().await?;
     let bundler = subject::is_single_node_pattern(subject).then(|| bus.bundler().clone());
     let unread = UnreadBuffer { messages: VecDeque::new(), capacity, dropped: Arc::clone(&bus.dropped), bundler };
-    let reconnected = changed(bus.connection.connected());
+    let link_changed = next_link_change(bus.connection.connected());
     Ok(Box::new(BoundedSubscription {
         subscriber,
         spec,
         connects,
-        reconnected,
-        renewing: None,
+        link_changed,
+        resubscribing: None,
         unread,
         received: 0,
         unsubscribe_state: UnsubscribeState::Subscribed,
@@ -81,7 +81,7 @@ impl SubscriptionSpec {
 }
 
 /// Completes when the connection goes up or down.
-fn changed(mut connected: watch::Receiver<bool>) -> BoxFuture<'static, watch::Receiver<bool>> {
+fn next_link_change(mut connected: watch::Receiver<bool>) -> BoxFuture<'static, watch::Receiver<bool>> {
     Box::pin(async move {
         // A closed channel means that the connection was dropped, so it will never change again.
         if connected.changed().await.is_err() {
@@ -98,10 +98,12 @@ fn changed(mut connected: watch::Receiver<bool>) -> BoxFuture<'static, watch::Re
 struct BoundedSubscription {
     subscriber: Subscriber,
     spec: SubscriptionSpec,
+    /// The client's connect count when `subscriber` was created.
     connects: u64,
-    reconnected: BoxFuture<'static, watch::Receiver<bool>>,
-    renewing: Option<BoxFuture<'static, Result<(Subscriber, u64), BusError>>>,
+    link_changed: BoxFuture<'static, watch::Receiver<bool>>,
+    resubscribing: Option<BoxFuture<'static, Result<(Subscriber, u64), BusError>>>,
     unread: UnreadBuffer,
+    /// Messages taken from `subscriber`, including those dropped for lack of capacity.
     received: u64,
     unsubscribe_state: UnsubscribeState,
 }
@@ -111,6 +113,7 @@ enum UnsubscribeState {
     Subscribed,
     /// Unsubscribe after this many more messages; not yet passed to the client.
     After(u64),
+    /// The client has been given the final message count.
     Requested,
 }
 
@@ -118,21 +121,23 @@ impl BoundedSubscription {
     /// Recreates the subscription after a reconnect. The server restarts its message count from zero but the client
     /// does not, which would make a lossless unsubscribe impossible. Done immediately, while other clients are still
     /// reconnecting.
-    fn renew(&mut self, cx: &mut Context<'_>) {
+    fn resubscribe_if_outdated(&mut self, cx: &mut Context<'_>) {
         if matches!(self.unsubscribe_state, UnsubscribeState::Requested) {
             return;
         }
-        if self.renewing.is_none() && self.is_outdated() {
+        if self.resubscribing.is_none() && self.is_outdated() {
             let spec = self.spec.clone();
-            self.renewing = Some(Box::pin(async move { spec.subscribe().await }));
+            self.resubscribing = Some(Box::pin(async move { spec.subscribe().await }));
         }
-        let Some(Poll::Ready(renewed)) = self.renewing.as_mut().map(|renewing| renewing.as_mut().poll(cx)) else {
+        let Some(Poll::Ready(result)) =
+            self.resubscribing.as_mut().map(|resubscribing| resubscribing.as_mut().poll(cx))
+        else {
             return;
         };
-        self.renewing = None;
+        self.resubscribing = None;
         // A failure means that the connection is down again; the next reconnect retries.
-        if let Ok((fresh, connects)) = renewed {
-            let mut old = std::mem::replace(&mut self.subscriber, fresh);
+        if let Ok((new_subscriber, connects)) = result {
+            let mut old = std::mem::replace(&mut self.subscriber, new_subscriber);
             (self.connects, self.received) = (connects, 0);
             // Sent directly after the new subscription. If the client's queue is full, dropping `old` unsubscribes too.
             let _ = unconstrained(old.unsubscribe()).now_or_never();
@@ -148,10 +153,10 @@ impl BoundedSubscription {
     /// Advances a lossless unsubscribe. It uses unsubscribe-after, for which the server and client count messages
     /// exactly; a plain unsubscribe, or the client's own drain, drops messages in flight.
     fn advance_unsubscribe(&mut self, cx: &mut Context<'_>) {
-        self.renew(cx);
-        let UnsubscribeState::After(more) = self.unsubscribe_state else { return };
+        self.resubscribe_if_outdated(cx);
+        let UnsubscribeState::After(extra_messages) = self.unsubscribe_state else { return };
         // A command issued while disconnected would reach the server after the reconnect has reset its count.
-        if !self.spec.is_connected() || self.renewing.is_some() || self.is_outdated() {
+        if !self.spec.is_connected() || self.resubscribing.is_some() || self.is_outdated() {
             return;
         }
         let (unread, received) = (&mut self.unread, &mut self.received);
@@ -159,7 +164,7 @@ impl BoundedSubscription {
             *received += 1;
             unread.add(message);
         });
-        if unconstrained(self.subscriber.unsubscribe_after(self.received + more)).now_or_never().is_some() {
+        if unconstrained(self.subscriber.unsubscribe_after(self.received + extra_messages)).now_or_never().is_some() {
             self.unsubscribe_state = UnsubscribeState::Requested;
         }
     }
@@ -174,11 +179,16 @@ impl BoundedSubscription {
     }
 }
 
-/// Passes ready messages to `each`, within the task's cooperative budget. Returns whether the subscription has ended.
-fn drain_ready(subscriber: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(async_nats::Message)) -> bool {
+/// Passes ready messages to `on_message`, within the task's cooperative budget. Returns whether the subscription has
+/// ended.
+fn drain_ready(
+    subscriber: &mut Subscriber,
+    cx: &mut Context<'_>,
+    mut on_message: impl FnMut(async_nats::Message),
+) -> bool {
     loop {
         match Pin::new(&mut *subscriber).poll_next(cx) {
-            Poll::Ready(Some(message)) => each(message),
+            Poll::Ready(Some(message)) => on_message(message),
             Poll::Ready(None) => return true,
             Poll::Pending => return false,
         }
@@ -186,9 +196,9 @@ fn drain_ready(subscriber: &mut Subscriber, cx: &mut Context<'_>, mut each: impl
 }
 
 /// Drains all ready messages regardless of the task's budget: any left behind would be lost or not counted.
-fn drain_all_ready(subscriber: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(async_nats::Message)) {
-    let all = std::future::poll_fn(|cx| Poll::Ready(drain_ready(subscriber, cx, &mut each)));
-    let _ = pin!(unconstrained(all)).poll(cx);
+fn drain_all_ready(subscriber: &mut Subscriber, cx: &mut Context<'_>, mut on_message: impl FnMut(async_nats::Message)) {
+    let drain = std::future::poll_fn(|cx| Poll::Ready(drain_ready(subscriber, cx, &mut on_message)));
+    let _ = pin!(unconstrained(drain)).poll(cx);
 }
 
 struct UnreadBuffer {
@@ -216,8 +226,8 @@ impl UnreadBuffer {
 }
 
 impl Source for BoundedSubscription {
-    fn let_go(&mut self, more: u64) {
-        self.unsubscribe_state = UnsubscribeState::After(more);
+    fn let_go(&mut self, extra_messages: u64) {
+        self.unsubscribe_state = UnsubscribeState::After(extra_messages);
         // Whatever cannot be done immediately is done on the reader's next poll.
         self.advance_unsubscribe(&mut Context::from_waker(Waker::noop()));
     }
@@ -238,8 +248,8 @@ impl Stream for BoundedSubscription {
                 return Poll::Ready(None);
             }
             // Wakes an idle reader on reconnect, then loops to renew the subscription and poll the new one.
-            match this.reconnected.as_mut().poll(cx) {
-                Poll::Ready(connected) => this.reconnected = changed(connected),
+            match this.link_changed.as_mut().poll(cx) {
+                Poll::Ready(connected) => this.link_changed = next_link_change(connected),
                 Poll::Pending => return Poll::Pending,
             }
         }

@@ -13,13 +13,28 @@ use crate::rpc::BusError;
 use crate::types::BootClock;
 
 /// A cache node that runs until it is dropped. All processes in the same ring share the same entries.
+///
+/// ```no_run
+/// use nats_ring::{CacheNode, ConnectOptions, NodeBuilder, NodeName, RingName};
+///
+/// # async fn example() -> Result<(), nats_ring::BoxError> {
+/// let nats = ConnectOptions::new(["nats://localhost:4222"]);
+/// let builder = NodeBuilder::new(nats, RingName::new("shop")?, NodeName::new("node-1")?);
+/// let node = CacheNode::start(builder, 64 << 20).await?;
+///
+/// let stock = node.map::<u32>("stock");
+/// stock.insert("tea", &12).await?;
+/// assert_eq!(stock.get("tea").await?, Some(12));
+/// node.shutdown().await?;
+/// # Ok(()) }
+/// ```
 pub struct CacheNode {
     ring: Ring,
     cache: CacheClient,
     _sweeper: AbortOnDropHandle<()>,
     _publisher: AbortOnDropHandle<()>,
-    _comparer: AbortOnDropHandle<()>,
-    _loader: AbortOnDropHandle<()>,
+    _repair: AbortOnDropHandle<()>,
+    _backing_stores: AbortOnDropHandle<()>,
 }
 
 impl fmt::Debug for CacheNode {
@@ -53,17 +68,25 @@ impl CacheNode {
         let service = Arc::new(CacheService::new(config, Arc::new(BootClock)).backed_by(stores));
         let sweeper = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).run_sweeper()));
         let ring = node.start(Arc::clone(&service) as _).await?;
-        let weak = ring.downgrade();
-        service.set_others_remain(move || weak.upgrade().is_none_or(|ring| ring.others_remain()));
+        let weak_ring = ring.downgrade();
+        service.set_others_remain(move || weak_ring.upgrade().is_none_or(|ring| ring.others_remain()));
         let publishing = Arc::clone(&service).run_change_feed(ring.bus(), ring.status().ring);
         let publisher = AbortOnDropHandle::new(tokio::spawn(publishing));
         let cache = CacheClient::new(Arc::new(ring.clone()), limits);
-        let loader = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).run_backing_stores(cache.clone())));
+        let backing_stores =
+            AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).run_backing_stores(cache.clone())));
         ring.ready().await?;
-        let node = ring.clone();
-        let comparing = service.run_repair(cache.clone(), move || node.copies_held());
-        let comparer = AbortOnDropHandle::new(tokio::spawn(comparing));
-        Ok(Self { cache, ring, _sweeper: sweeper, _publisher: publisher, _comparer: comparer, _loader: loader })
+        let repair_ring = ring.clone();
+        let repairing = service.run_repair(cache.clone(), move || repair_ring.copies_held());
+        let repair = AbortOnDropHandle::new(tokio::spawn(repairing));
+        Ok(Self {
+            cache,
+            ring,
+            _sweeper: sweeper,
+            _publisher: publisher,
+            _repair: repair,
+            _backing_stores: backing_stores,
+        })
     }
 
     /// A client for every cache command. It is cheap to clone, and usable while the node runs.

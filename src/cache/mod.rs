@@ -4,11 +4,14 @@
 //! number, which totally orders the partition's writes across owners. Entries expire by the owner's monotonic clock, or
 //! are evicted when the node reaches its memory limit.
 //!
+//! [`CacheNode`](crate::CacheNode) starts both with one call. [`ReplicatedMap`] is a typed view of the entries, and a
+//! [`BackingStore`] puts a database behind them.
+//!
 //! # Layout
 //! The source has seven sub-layers, each of which uses only earlier ones:
 //!
 //! 1. `model`: entries, limits and preconditions.
-//! 2. `protocol`: commands, responses and their encodings, including [`plain`].
+//! 2. `protocol`: commands, responses and their encodings.
 //! 3. `storage`: the data of one partition, and its replication formats.
 //! 4. `engine`: executes commands on the local partitions.
 //! 5. `client`: [`CacheClient`], the near cache and watches.
@@ -48,6 +51,7 @@ pub use model::replies::{
     NewEntry, SetReply,
 };
 pub use model::tags::{MAX_TAG_BYTES, MAX_TAGS};
+#[doc(hidden)]
 pub use protocol::plain;
 pub use service::cache_service::{CacheConfig, CacheService, OPERATIONS};
 pub use service::repair::RepairStats;

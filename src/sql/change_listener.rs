@@ -17,14 +17,14 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// Listens on `channel` and evicts keys, restarting after a panic. `database` is the name for the log.
 pub(super) async fn run(engine: &Engine, database: &str, channel: &str, prefix: &str, cache: &CacheClient) {
-    let mut is_first = true;
+    let mut is_first_attempt = true;
     while run_catching_panic(
         "database change listener",
-        eviction_loop(engine, database, channel, prefix, cache, is_first),
+        eviction_loop(engine, database, channel, prefix, cache, is_first_attempt),
     )
     .await
     {
-        is_first = false;
+        is_first_attempt = false;
     }
 }
 
@@ -34,13 +34,13 @@ async fn eviction_loop(
     channel: &str,
     prefix: &str,
     cache: &CacheClient,
-    mut is_first: bool,
+    mut is_first_attempt: bool,
 ) {
     let mut backoff = BACKOFF_MIN;
     loop {
         let subscription = engine.listen(channel).await;
         // Also true after a failed first attempt: rows may have been loaded and changed since then.
-        let may_have_missed = !std::mem::take(&mut is_first);
+        let may_have_missed = !std::mem::take(&mut is_first_attempt);
         match subscription {
             Ok(mut subscription) => {
                 backoff = BACKOFF_MIN;
@@ -70,10 +70,10 @@ async fn evict(cache: &CacheClient, key: String) {
 }
 
 async fn invalidate_prefix(cache: &CacheClient, prefix: &str) {
-    let all =
+    let selection =
         if prefix.is_empty() { Selection::All } else { Selection::Prefix(Bytes::copy_from_slice(prefix.as_bytes())) };
     for partition in cache.owned_partitions() {
-        if let Err(error) = cache.invalidate_in(partition, &all).await {
+        if let Err(error) = cache.invalidate_in(partition, &selection).await {
             tracing::warn!(%error, "cannot invalidate entries whose rows may have changed; cached values may be stale");
         }
     }

@@ -14,6 +14,21 @@ use crate::cache::CacheClient;
 use crate::service::BoxError;
 
 /// A database that connects on first use. Clones share its connections.
+///
+/// ```no_run
+/// # async fn example(builder: nats_ring::NodeBuilder) -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::sql::{Database, Rows};
+/// use nats_ring::{CacheNode, cache::BackingStore};
+///
+/// let database = Database::at("postgres://app@localhost/shop", 4)?;
+/// let rows = Rows::of_table("carts", "id").value("contents").with_prefix("cart:");
+/// let (loader, writer) = (database.load(&rows)?, database.write(&rows)?);
+/// writer.check().await?;
+///
+/// let carts = BackingStore::new(loader).for_keys("cart:").write_through(writer);
+/// let node = CacheNode::start_backed_by(builder, 64 << 20, vec![carts]).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Database {
     pub(super) engine: Engine,
@@ -90,8 +105,8 @@ impl Database {
         }
     }
 
-    /// Evicts each key announced on `channel`. Keys must include `prefix`. Never returns. Only PostgreSQL supports
-    /// this.
+    /// Listens on `channel` and evicts the key in each `NOTIFY` payload, if it starts with `prefix`. Run it on every
+    /// node, because each evicts only the keys that it owns. Never returns. Only PostgreSQL supports this.
     pub async fn evict_on_notify(self, channel: String, prefix: String, cache: CacheClient) {
         change_listener::run(&self.engine, &self.name, &channel, &prefix, &cache).await;
     }

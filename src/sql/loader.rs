@@ -11,7 +11,7 @@ use super::model::{CheckError, ColumnValue, DatabaseError, Rows};
 use crate::cache::{Loader, NewEntry};
 use crate::service::BoxError;
 
-/// Loads one row per key. See [`Database::load`].
+/// Loads one row per key. Created by [`Database::load`]; [`Database`] has an example.
 #[derive(Debug, Clone)]
 pub struct RowLoader {
     database: Database,
@@ -49,7 +49,7 @@ impl RowLoader {
                 checked.unwrap_or_else(|error| Err(CheckError::Away(error.to_string())))
             }
             #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.check(&self.sql, true).await,
+            Engine::Postgres(postgres) => postgres.check_query(&self.sql).await,
         }
     }
 

@@ -7,11 +7,22 @@ use async_trait::async_trait;
 use super::database::Database;
 use super::driver::Engine;
 use super::model::statements::RowStatements;
-use super::model::{CheckError, ColumnValue, DatabaseError, RefusedRow, RowChange, Rows, StoreTurn};
+use super::model::{CheckError, ColumnValue, DatabaseError, RefusedRow, RowChange, Rows, StoreFence};
 use crate::cache::{ContentType, WriteError, WriteFence, Writer, Written};
 use crate::types::Version;
 
 /// Writes rows for a [`BackingStore`](crate::cache::BackingStore). See [`Database::write`].
+///
+/// [`Database`] shows how to set it up. It also lists the writes that the database has rejected:
+///
+/// ```no_run
+/// # async fn example(writer: nats_ring::sql::RowWriter) -> Result<(), nats_ring::BoxError> {
+/// for row in writer.refused().await? {
+///     eprintln!("{} was rejected at {}: {}", row.key, row.at, row.reason);
+///     writer.forget_refused(&row.key).await?;
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone)]
 pub struct RowWriter {
     database: Database,
@@ -50,7 +61,7 @@ impl RowWriter {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(_) => Ok(()),
             #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.check(&self.statements.try_put, false).await,
+            Engine::Postgres(postgres) => postgres.check_statement(&self.statements.explain_put).await,
         }
     }
 
@@ -104,21 +115,21 @@ impl RowWriter {
     }
 
     /// Converts an entry to a row, or returns the reason why it cannot be stored.
-    fn row(&self, Written { key, entry, .. }: &Written) -> Result<RowChange, String> {
+    fn to_row(&self, Written { key, entry, .. }: &Written) -> Result<RowChange, String> {
         let key = std::str::from_utf8(key).map_err(|_| "the key is not valid UTF-8")?;
         let key = key.strip_prefix(self.rows.prefix()).unwrap_or(key).to_owned();
         let text =
             |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| "the value is not valid UTF-8".to_owned());
-        let value = entry.as_ref().map(|(value, kind)| match kind {
-            kind if kind.is_json() => text(value).map(ColumnValue::Json),
-            kind if kind.is_text() => text(value).map(ColumnValue::Text),
+        let value = entry.as_ref().map(|(value, content_type)| match content_type {
+            content_type if content_type.is_json() => text(value).map(ColumnValue::Json),
+            content_type if content_type.is_text() => text(value).map(ColumnValue::Text),
             _ => Ok(ColumnValue::Bytes(value.to_vec())),
         });
         Ok(RowChange { key, value: value.transpose()? })
     }
 
-    fn store_turn(&self, turn: WriteFence) -> StoreTurn<'_> {
-        StoreTurn { store: &self.store, table: self.rows.table(), prefix: self.rows.prefix(), turn }
+    fn store_fence(&self, fence: WriteFence) -> StoreFence<'_> {
+        StoreFence { store: &self.store, table: self.rows.table(), prefix: self.rows.prefix(), fence }
     }
 
     fn is_json_configured(&self) -> bool {
@@ -128,24 +139,25 @@ impl RowWriter {
 
 #[async_trait]
 impl Writer for RowWriter {
-    async fn begin(&self, turn: WriteFence) -> Result<Version, WriteError> {
+    async fn begin(&self, fence: WriteFence) -> Result<Version, WriteError> {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
                 let (sqlite, store) = (Arc::clone(sqlite), Arc::clone(&self.store));
                 let (table, prefix) = (self.rows.table().to_owned(), self.rows.prefix().to_owned());
-                blocking(move || sqlite.begin(&StoreTurn { store: &store, table: &table, prefix: &prefix, turn })).await
+                blocking(move || sqlite.begin(&StoreFence { store: &store, table: &table, prefix: &prefix, fence }))
+                    .await
             }
             #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.begin(&self.store_turn(turn)).await,
+            Engine::Postgres(postgres) => postgres.begin(&self.store_fence(fence)).await,
         }
     }
 
-    async fn write(&self, turn: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
+    async fn write(&self, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
         let Some(last_version) = writes.last().map(|last| last.version) else { return Ok(()) };
         let mut rows = Vec::with_capacity(writes.len());
         for (number, write) in writes.iter().enumerate() {
-            rows.push(self.row(write).map_err(|reason| WriteError::Refused { number, reason })?);
+            rows.push(self.to_row(write).map_err(|reason| WriteError::Refused { number, reason })?);
         }
         let is_json_configured = self.is_json_configured();
         match &self.database.engine {
@@ -156,7 +168,7 @@ impl Writer for RowWriter {
                 let (table, prefix) = (self.rows.table().to_owned(), self.rows.prefix().to_owned());
                 blocking(move || {
                     sqlite.write(
-                        &StoreTurn { store: &store, table: &table, prefix: &prefix, turn },
+                        &StoreFence { store: &store, table: &table, prefix: &prefix, fence },
                         &statements,
                         is_json_configured,
                         rows,
@@ -167,24 +179,24 @@ impl Writer for RowWriter {
             }
             #[cfg(feature = "postgres")]
             Engine::Postgres(postgres) => {
-                postgres.write(&self.store_turn(turn), &self.statements, is_json_configured, rows, last_version).await
+                postgres.write(&self.store_fence(fence), &self.statements, is_json_configured, rows, last_version).await
             }
         }
     }
 
-    async fn keep_refused(&self, _: WriteFence, refused: &Written, reason: &str) -> Result<(), WriteError> {
+    async fn keep_refused(&self, _: WriteFence, rejected: &Written, reason: &str) -> Result<(), WriteError> {
         // Database text cannot contain NUL bytes.
-        let key = String::from_utf8_lossy(&refused.key).replace('\0', "\u{fffd}");
-        let value = refused.entry.as_ref().map(|(value, _)| String::from_utf8_lossy(value).replace('\0', ""));
-        let at = time::OffsetDateTime::now_utc();
-        let at = at.format(&time::format_description::well_known::Rfc3339).unwrap_or_default();
+        let key = String::from_utf8_lossy(&rejected.key).replace('\0', "\u{fffd}");
+        let value = rejected.entry.as_ref().map(|(value, _)| String::from_utf8_lossy(value).replace('\0', ""));
+        let rejected_at = time::OffsetDateTime::now_utc();
+        let rejected_at = rejected_at.format(&time::format_description::well_known::Rfc3339).unwrap_or_default();
         let row = [
             Some(self.store.to_string()),
             Some(key),
-            Some(refused.version.to_string()),
+            Some(rejected.version.to_string()),
             value,
             Some(reason.to_owned()),
-            Some(at),
+            Some(rejected_at),
         ];
         match &self.database.engine {
             #[cfg(feature = "sqlite")]

@@ -4,11 +4,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::writer::Writer;
 use async_trait::async_trait;
 use bytes::Bytes;
 use serde::Serialize;
 
+use super::writer::Writer;
 use crate::cache::model::content_type::ContentType;
 use crate::cache::model::replies::NewEntry;
 use crate::service::BoxError;
@@ -17,7 +17,27 @@ use crate::types::RandomSource;
 /// Maximum number of keys in one call to a loader.
 pub const MAX_LOADED_AT_ONCE: usize = 100;
 
-/// Loads entries that the cache does not have: from a database, a service, files.
+/// Loads entries that the cache does not have, for example from a database or another service. Implement it to load
+/// many keys with one query; otherwise [`BackingStore::of`] is shorter.
+///
+/// ```no_run
+/// use nats_ring::cache::{BackingStore, ContentType, Loader, NewEntry};
+/// use nats_ring::{BoxError, Bytes, async_trait};
+/// # async fn select_pages(_: &[Bytes]) -> Result<HashMap<Bytes, Bytes>, BoxError> { unimplemented!() }
+/// # use std::collections::HashMap;
+///
+/// struct Pages;
+///
+/// #[async_trait]
+/// impl Loader for Pages {
+///     async fn load(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
+///         let pages = select_pages(&keys).await?;
+///         let entry = |value| NewEntry { value, content_type: ContentType::TEXT, ttl: None };
+///         Ok(keys.iter().map(|key| pages.get(key).cloned().map(entry)).collect())
+///     }
+/// }
+/// let store = BackingStore::new(Pages).for_keys("page:");
+/// ```
 #[async_trait]
 pub trait Loader: Send + Sync + 'static {
     /// Loads up to [`MAX_LOADED_AT_ONCE`] keys and returns one result per key, in order; `None` if the key does not
@@ -37,14 +57,30 @@ pub(super) enum WriteMode {
     Behind(Duration),
 }
 
-/// A loader and optional writer, with their key prefix and freshness settings.
+/// A database or service behind the cache: a [`Loader`] and an optional [`Writer`], with their key prefix and freshness
+/// settings.
+///
+/// ```no_run
+/// # async fn price_of(_: &str) -> std::io::Result<Option<f64>> { Ok(None) }
+/// # async fn example(builder: nats_ring::NodeBuilder) -> Result<(), nats_ring::BoxError> {
+/// use std::time::Duration;
+/// use nats_ring::{CacheNode, cache::BackingStore};
+///
+/// let prices = BackingStore::of(|key: String| async move { price_of(&key).await })
+///     .for_keys("price:")
+///     .ttl(Duration::from_secs(60))
+///     .stale_if_error(Duration::from_secs(600));
+/// let node = CacheNode::start_backed_by(builder, 64 << 20, vec![prices]).await?;
+/// let price = node.cache().get("price:7".into()).await?.found; // a miss calls `price_of`
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct BackingStore {
     pub(super) loader: Arc<dyn Loader>,
     pub(super) prefix: Bytes,
     ttl: Duration,
-    pub(super) while_revalidate: Duration,
-    if_error: Duration,
+    pub(super) stale_while_revalidate: Duration,
+    stale_if_error: Duration,
     pub(super) missing_for: Duration,
     pub(super) timeout: Duration,
     pub(super) concurrency: usize,
@@ -65,8 +101,8 @@ impl BackingStore {
             loader: Arc::new(loader),
             prefix: Bytes::new(),
             ttl: Duration::from_secs(600),
-            while_revalidate: Duration::ZERO,
-            if_error: Duration::ZERO,
+            stale_while_revalidate: Duration::ZERO,
+            stale_if_error: Duration::ZERO,
             missing_for: Duration::from_secs(1),
             timeout: Duration::from_secs(3),
             concurrency: 4,
@@ -99,14 +135,14 @@ impl BackingStore {
 
     /// Serves a stale entry for this long after its TTL, while it is reloaded in the background.
     #[must_use]
-    pub fn stale_while_revalidate(self, while_revalidate: Duration) -> Self {
-        Self { while_revalidate, ..self }
+    pub fn stale_while_revalidate(self, stale_while_revalidate: Duration) -> Self {
+        Self { stale_while_revalidate, ..self }
     }
 
     /// Serves a stale entry for this long after its TTL if reloading fails.
     #[must_use]
-    pub fn stale_if_error(self, if_error: Duration) -> Self {
-        Self { if_error, ..self }
+    pub fn stale_if_error(self, stale_if_error: Duration) -> Self {
+        Self { stale_if_error, ..self }
     }
 
     /// Sets how long a missing key is remembered. Writing or deleting the key in the cache clears the record.
@@ -115,7 +151,7 @@ impl BackingStore {
         Self { missing_for, ..self }
     }
 
-    /// Sets the timeout of a loader call.
+    /// Sets the timeout of a loader call, by default 3 s. A batch of writes may take ten times as long.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
@@ -135,15 +171,16 @@ impl BackingStore {
         Self { writer: Some((Arc::new(writer), WriteMode::Behind(delay))), ..self }
     }
 
-    /// Limits concurrent loader calls per node. Further keys wait and are loaded in batches.
+    /// Limits concurrent loader calls per node, by default to 4. Further keys wait and are loaded in batches.
+    /// Concurrent writer calls have a separate limit of the same size.
     #[must_use]
-    pub fn loads_at_once(self, at_once: usize) -> Self {
-        Self { concurrency: at_once.max(1), ..self }
+    pub fn loads_at_once(self, concurrency: usize) -> Self {
+        Self { concurrency: concurrency.max(1), ..self }
     }
 
-    /// How long a stale entry is retained.
+    /// The grace period: how long an entry is retained after it has become stale.
     pub(super) fn grace(&self) -> Duration {
-        self.while_revalidate.max(self.if_error)
+        self.stale_while_revalidate.max(self.stale_if_error)
     }
 
     pub(super) fn is_written_through(&self) -> bool {
@@ -153,8 +190,8 @@ impl BackingStore {
     /// Sets the entry's TTL: the time it stays fresh plus the grace period.
     pub(super) fn with_entry_ttl(&self, entry: NewEntry, rng: &RandomSource) -> NewEntry {
         // `jittered` returns half to all of its argument, so this is 90% to 100% of the TTL.
-        let fresh = entry.ttl.unwrap_or_else(|| self.ttl - self.ttl / 5 + rng.jittered(self.ttl / 5));
-        NewEntry { ttl: Some(fresh + self.grace()), ..entry }
+        let fresh_for = entry.ttl.unwrap_or_else(|| self.ttl - self.ttl / 5 + rng.jittered(self.ttl / 5));
+        NewEntry { ttl: Some(fresh_for + self.grace()), ..entry }
     }
 }
 
@@ -170,7 +207,7 @@ where
     E: Into<BoxError>,
 {
     async fn load(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
-        let one = |key: Bytes| {
+        let load_one = |key: Bytes| {
             let key = String::from_utf8(key.into()).map_err(|_| "the key is not valid UTF-8");
             let loading = key.map(|key| (self.0)(key));
             async move {
@@ -180,6 +217,6 @@ where
                 Ok(json.map(entry))
             }
         };
-        futures::future::try_join_all(keys.into_iter().map(one)).await
+        futures::future::try_join_all(keys.into_iter().map(load_one)).await
     }
 }

@@ -3,6 +3,9 @@
 //! Only the owner writes, and only writes that its replicas already have, so the next owner can continue. The database
 //! stores each partition's epoch and progress in the same transaction as the data. This fences former owners and
 //! prevents duplicate writes. Start at `write_loop`.
+//!
+//! Pending writes wait in the partition's *outbox*, whose `settled` notification fires when one of them is committed or
+//! rejected. A write that the database rejects is evicted from the cache, so that the two agree again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
@@ -51,8 +54,10 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 const PENDING_MEMORY_DIVISOR: u64 = 8;
 /// How long a partition without another replica waits for the database before it is released.
 const RELEASE_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// A write that is delayed by backpressure checks again after this long, or when the pending writes shrink.
 const BACKPRESSURE_RECHECK: Duration = Duration::from_millis(500);
 
+/// A wait for the database, which can fail the request.
 type BackingWait = BoxFuture<'static, Result<(), ServiceError>>;
 
 /// The unit of flushing: one partition's writes to the database for one key prefix.
@@ -74,6 +79,15 @@ enum FlushOutcome {
     Failed(String),
 }
 
+/// The result of one flush.
+struct FlushResult {
+    destination: Destination,
+    outcome: FlushOutcome,
+    /// The epoch for which [`Writer::begin`] has succeeded. If `None`, the next flush calls it again, and so rereads
+    /// the database's progress.
+    begun_epoch: Option<Epoch>,
+}
+
 /// Flushes pending writes to the backing databases, and makes requests wait for them.
 pub(in crate::cache) struct FlushHandler<'a> {
     pub(in crate::cache) store: &'a Arc<CacheStore>,
@@ -89,16 +103,19 @@ impl FlushHandler<'_> {
     /// Describes the first database that is failing or falling behind.
     pub(in crate::cache) fn database_problem(&self) -> Option<String> {
         self.backing.sources.iter().find_map(|source| {
-            let pending = self.store.pending_writes.bytes_of(&source.store.prefix);
-            let waits = || {
-                format!("{pending} bytes of writes to '{}…' are pending", String::from_utf8_lossy(&source.store.prefix))
+            let pending_bytes = self.store.pending_writes.bytes_of(&source.store.prefix);
+            let backlog = || {
+                format!(
+                    "{pending_bytes} bytes of writes to '{}…' are pending",
+                    String::from_utf8_lossy(&source.store.prefix)
+                )
             };
-            if pending > 0 && source.fails_writes.load(Ordering::Relaxed) {
-                Some(format!("{}: {}", waits(), source.last_error()))
-            } else if pending > self.pending_max_bytes() / 2 {
-                Some(format!("{}, more than half of the limit", waits()))
+            if pending_bytes > 0 && source.last_write_failed.load(Ordering::Relaxed) {
+                Some(format!("{}: {}", backlog(), source.last_error()))
+            } else if pending_bytes > self.pending_max_bytes() / 2 {
+                Some(format!("{}, more than half of the limit", backlog()))
             } else {
-                (source.fails_loads.load(Ordering::Relaxed)
+                (source.last_load_failed.load(Ordering::Relaxed)
                     && source.is_failing(self.store.now() - LOAD_FAILURE_WINDOW))
                 .then(|| source.last_error())
             }
@@ -108,35 +125,36 @@ impl FlushHandler<'_> {
     /// Runs at most one flush at a time per partition and prefix, with exponential back-off after failures. Never
     /// returns.
     pub(in crate::cache) async fn write_loop(&self, client: &CacheClient) {
-        let (mut in_flight, mut writing) = (BTreeSet::<Destination>::new(), FuturesUnordered::new());
-        let (mut pauses, mut begun) = (BTreeMap::<Destination, Duration>::new(), BTreeMap::<Destination, Epoch>::new());
+        let (mut in_flight, mut flushes) = (BTreeSet::<Destination>::new(), FuturesUnordered::new());
+        let (mut backoffs, mut begun_epochs) =
+            (BTreeMap::<Destination, Duration>::new(), BTreeMap::<Destination, Epoch>::new());
         loop {
             tokio::select! {
-                busy = self.store.pending_writes.take_scheduled() => {
-                    for partition in busy {
+                scheduled = self.store.pending_writes.take_scheduled() => {
+                    for partition in scheduled {
                         for prefix in self.pending_prefixes(partition) {
                             let destination = Destination { partition, prefix };
                             if in_flight.insert(destination.clone()) {
-                                let pause = pauses.get(&destination).copied();
-                                let epoch = begun.get(&destination).copied();
-                                writing.push(self.flush_prefix(client, destination, pause, epoch));
+                                let backoff = backoffs.get(&destination).copied();
+                                let begun_epoch = begun_epochs.get(&destination).copied();
+                                flushes.push(self.flush_prefix(client, destination, backoff, begun_epoch));
                             }
                         }
                     }
                 }
-                Some((destination, outcome, epoch)) = writing.next() => {
+                Some(FlushResult { destination, outcome, begun_epoch }) = flushes.next() => {
                     in_flight.remove(&destination);
                     match outcome {
-                        FlushOutcome::Done | FlushOutcome::More => drop(pauses.remove(&destination)),
+                        FlushOutcome::Done | FlushOutcome::More => drop(backoffs.remove(&destination)),
                         FlushOutcome::Blocked(reason) | FlushOutcome::Failed(reason) => {
-                            let pause = next_pause(pauses.get(&destination).copied());
+                            let backoff = next_backoff(backoffs.get(&destination).copied());
                             self.warn_delayed(&destination, &reason);
-                            pauses.insert(destination.clone(), pause);
+                            backoffs.insert(destination.clone(), backoff);
                         }
                     }
-                    match epoch {
-                        Some(epoch) => drop(begun.insert(destination.clone(), epoch)),
-                        None => drop(begun.remove(&destination)),
+                    match begun_epoch {
+                        Some(begun_epoch) => drop(begun_epochs.insert(destination.clone(), begun_epoch)),
+                        None => drop(begun_epochs.remove(&destination)),
                     }
                     // Pick up writes that arrived during the flush.
                     if !self.pending_prefixes(destination.partition).is_empty() {
@@ -149,9 +167,15 @@ impl FlushHandler<'_> {
 
     fn warn_delayed(&self, Destination { partition, prefix }: &Destination, reason: &str) {
         let Some((source, ..)) = self.backing.writer_of(prefix) else { return };
-        if let Some(held_back) = source.warn_throttles[0].pass(self.store.now()) {
+        if let Some(suppressed) = source.delay_warnings.pass(self.store.now()) {
             let prefix = String::from_utf8_lossy(prefix);
-            tracing::warn!(%partition, %prefix, reason, held_back, "writes to the backing database are delayed");
+            tracing::warn!(
+                %partition,
+                %prefix,
+                reason,
+                held_back = suppressed,
+                "writes to the backing database are delayed"
+            );
         }
     }
 
@@ -162,68 +186,68 @@ impl FlushHandler<'_> {
         if data.owner().is_some() { data.outbox.prefixes() } else { Vec::new() }
     }
 
+    /// Waits for the back-off or the write-behind delay, writes one batch, and updates the health of the store.
     async fn flush_prefix(
         &self,
         client: &CacheClient,
         destination: Destination,
-        pause: Option<Duration>,
-        begun: Option<Epoch>,
-    ) -> (Destination, FlushOutcome, Option<Epoch>) {
+        backoff: Option<Duration>,
+        begun_epoch: Option<Epoch>,
+    ) -> FlushResult {
         let Some((source, writer, mode)) = self.backing.writer_of(&destination.prefix) else {
             // This lasts until the node is restarted with the same stores as the others.
             tokio::time::sleep(MAX_BACKOFF).await;
-            return (
-                destination,
-                FlushOutcome::Failed("this node has no database configured for these keys".to_owned()),
-                None,
-            );
+            let outcome = FlushOutcome::Failed("this node has no database configured for these keys".to_owned());
+            return FlushResult { destination, outcome, begun_epoch: None };
         };
-        let wait = match mode {
+        let write_delay = match mode {
             WriteMode::Through => Duration::ZERO,
             WriteMode::Behind(delay) => delay,
         };
-        let flush_timer = tokio::time::sleep(pause.unwrap_or(wait));
+        let flush_timer = tokio::time::sleep(backoff.unwrap_or(write_delay));
         tokio::select! {
             () = flush_timer => {}
-            () = self.backing.flush_now.cancelled(), if pause.is_none() => {}
+            () = self.backing.flush_now.cancelled(), if backoff.is_none() => {}
         }
         let slot = source.write_slots.acquire().await;
-        // The timeout covers a whole batch. At the maximum back-off, a write that awaits a dependency counts as
-        // rejected.
-        let (limit, is_last_try) = (source.store.timeout * WRITE_TIMEOUT_FACTOR, pause == Some(MAX_BACKOFF));
-        let writing = self.write_batch(client, &destination, &*writer, begun, is_last_try);
+        // The timeout covers a whole batch. At the maximum back-off, `WriteError::NotYet` counts as a rejection.
+        let (timeout, is_last_attempt) = (source.store.timeout * WRITE_TIMEOUT_FACTOR, backoff == Some(MAX_BACKOFF));
+        let writing = self.write_batch(client, &destination, &*writer, begun_epoch, is_last_attempt);
         // The writer is user code and may hang or panic. In both cases the next attempt reads the progress from the
         // database.
-        let (outcome, epoch) = match tokio::time::timeout(limit, AssertUnwindSafe(writing).catch_unwind()).await {
-            Ok(Ok(written)) => written,
+        let (outcome, begun_epoch) = match tokio::time::timeout(timeout, AssertUnwindSafe(writing).catch_unwind()).await
+        {
+            Ok(Ok(result)) => result,
             Ok(Err(_)) => (FlushOutcome::Failed("the writer panicked".to_owned()), None),
-            Err(_) => (FlushOutcome::Failed(format!("the database did not respond within {limit:?}")), None),
+            Err(_) => (FlushOutcome::Failed(format!("the database did not respond within {timeout:?}")), None),
         };
         drop(slot);
         let has_failed = matches!(outcome, FlushOutcome::Failed(_));
-        source.fails_writes.store(has_failed, Ordering::Relaxed);
+        source.last_write_failed.store(has_failed, Ordering::Relaxed);
         add(&self.backing.write_failures, has_failed.into());
         match &outcome {
-            // The store counts as failing until the next attempt.
-            FlushOutcome::Failed(reason) => source.record_failure(self.store.now() + next_pause(pause), reason),
+            // Postdate the failure, so that the store counts as failing until the next attempt.
+            FlushOutcome::Failed(reason) => source.record_failure(self.store.now() + next_backoff(backoff), reason),
             FlushOutcome::Done | FlushOutcome::More | FlushOutcome::Blocked(_) => source.record_success(),
         }
-        (destination, outcome, epoch)
+        FlushResult { destination, outcome, begun_epoch }
     }
 
+    /// Writes the oldest pending writes in one transaction. Returns the outcome and the new
+    /// [`FlushResult::begun_epoch`].
     async fn write_batch(
         &self,
         client: &CacheClient,
         Destination { partition: id, prefix }: &Destination,
         writer: &dyn Writer,
-        begun: Option<Epoch>,
-        is_last_try: bool,
+        begun_epoch: Option<Epoch>,
+        is_last_attempt: bool,
     ) -> (FlushOutcome, Option<Epoch>) {
         let Some(partition) = self.store.partition(*id) else { return (FlushOutcome::Done, None) };
         let fence =
             partition.read().owner().map(|token| WriteFence { ring: token.ring, partition: *id, epoch: token.epoch });
         let Some(fence) = fence else { return (FlushOutcome::Done, None) };
-        if begun != Some(fence.epoch) {
+        if begun_epoch != Some(fence.epoch) {
             match writer.begin(fence).await {
                 Ok(upto) => partition.write().outbox.mark_flushed(prefix, upto),
                 Err(error) => return (FlushOutcome::Failed(error.to_string()), None),
@@ -255,7 +279,7 @@ impl FlushHandler<'_> {
                     partition.write().outbox.mark_flushed(prefix, upto);
                     break;
                 }
-                Err(WriteError::NotYet { reason, .. }) if !is_last_try => {
+                Err(WriteError::NotYet { reason, .. }) if !is_last_attempt => {
                     return (FlushOutcome::Blocked(reason), Some(fence.epoch));
                 }
                 Err(WriteError::Refused { number, reason } | WriteError::NotYet { number, reason }) => {
@@ -292,11 +316,11 @@ impl FlushHandler<'_> {
         reason: &str,
     ) -> FlushOutcome {
         add(&self.backing.rejected_writes, 1);
-        if let Some(held_back) =
-            self.backing.writer_of(prefix).and_then(|(source, ..)| source.warn_throttles[1].pass(self.store.now()))
+        if let Some(suppressed) =
+            self.backing.writer_of(prefix).and_then(|(source, ..)| source.rejection_warnings.pass(self.store.now()))
         {
             let (key, version) = (String::from_utf8_lossy(&write.key), write.version);
-            tracing::warn!(%key, %version, reason, held_back, "the backing database rejected a write");
+            tracing::warn!(%key, %version, reason, held_back = suppressed, "the backing database rejected a write");
         }
         if let Err(error) = writer.keep_refused(fence, write, reason).await {
             return FlushOutcome::Failed(error.to_string());
@@ -319,8 +343,8 @@ impl FlushHandler<'_> {
         was_executed: impl Fn() -> bool,
     ) -> Option<BackingWait> {
         let (_, mode) = source.store.writer.as_ref()?;
-        let changes = !command.is_read_only() && !command.targets_partition() && !command.condition().names_a_permit();
-        if !changes || matches!(command, Command::Evict { .. } | Command::GetOrLoad { .. }) {
+        let is_write = !command.is_read_only() && !command.targets_partition() && !command.condition().names_a_permit();
+        if !is_write || matches!(command, Command::Evict { .. } | Command::GetOrLoad { .. }) {
             return None;
         }
         // A retry of an executed write still gets its original response.
@@ -342,13 +366,13 @@ impl FlushHandler<'_> {
     /// Flushes a partition's pending writes, within a deadline, if no other replica will survive its release.
     pub(in crate::cache) async fn write_before_release(&self, grant: &Grant) {
         // If all nodes stop together, the replicas are lost too.
-        let alone = consistency::replica_status(grant).in_sync <= 1
-            || self.backing.others_remain.get().is_some_and(|stay| !stay());
-        let Some(partition) = self.store.partition(grant.partition).filter(|_| alone) else { return };
+        let is_last_replica = consistency::replica_status(grant).in_sync <= 1
+            || self.backing.others_remain.get().is_some_and(|others_remain| !others_remain());
+        let Some(partition) = self.store.partition(grant.partition).filter(|_| is_last_replica) else { return };
         if partition.read().outbox.is_empty() {
             return;
         }
-        let written = async {
+        let flushed = async {
             loop {
                 let settled = Arc::clone(&partition.read().outbox.settled);
                 let mut settled = std::pin::pin!(settled.notified());
@@ -373,9 +397,9 @@ impl FlushHandler<'_> {
             }
         };
         // Partitions are released one after another, so they share one deadline.
-        let left =
+        let time_left =
             self.backing.shared_release_deadline(self.store.now() + RELEASE_FLUSH_TIMEOUT).since(self.store.now());
-        if tokio::time::timeout(left, written).await.is_err() {
+        if tokio::time::timeout(time_left, flushed).await.is_err() {
             let writes = partition.read().outbox.len();
             add(&self.backing.abandoned_writes, writes as u64);
             tracing::error!(
@@ -398,14 +422,14 @@ impl FlushHandler<'_> {
         let (store, key) = (Arc::clone(self.store), key.clone());
         Some(Span::in_current_trace(SpanRole::Client, "database write").around(async move {
             loop {
-                let lost = || {
+                let partition_moved = || {
                     ServiceError::new(
                         UNKNOWN,
                         "outcome unknown: the partition moved before the backing database confirmed the write; read \
                          the key before retrying",
                     )
                 };
-                let partition = store.partition(id).ok_or_else(lost)?;
+                let partition = store.partition(id).ok_or_else(partition_moved)?;
                 let settled = Arc::clone(&partition.read().outbox.settled);
                 let mut settled = std::pin::pin!(settled.notified());
                 // Register before checking, so that no notification is missed.
@@ -415,10 +439,10 @@ impl FlushHandler<'_> {
                     WriteStatus::Flushed => return Ok(()),
                     WriteStatus::Rejected(reason) => {
                         // A replica that lacks the rejection would send the write again as the next owner.
-                        let last = partition.read().last_version();
-                        let replicated = partition.read().replicated(last);
+                        let last_version = partition.read().last_version();
+                        let replicated = partition.read().replicated(last_version);
                         if let Some(replicated) = replicated {
-                            replicated.await.map_err(|_| lost())?;
+                            replicated.await.map_err(|_| partition_moved())?;
                         }
                         let message = format!("not executed: the backing database rejected the write: {reason}");
                         return Err(ServiceError::new(ErrorCode::WriteRefused, message));
@@ -432,15 +456,15 @@ impl FlushHandler<'_> {
     }
 }
 
-/// Evicts the write that the database has rejected, if there is one, which also logs the rejection. That takes a
-/// request, so that it cannot overlap a handoff.
+/// Evicts the write that the database has rejected, which also logs the rejection for the replicas. Returns `None` if
+/// there is no such write. The eviction is sent as a request, so that it cannot overlap a handoff.
 async fn evict_rejected(client: &CacheClient, partition: &Partition, prefix: &[u8]) -> Option<FlushOutcome> {
-    let rejection = || partition.read().outbox.rejections().find(|one| *one.prefix == *prefix);
+    let rejection = || partition.read().outbox.rejections().find(|found| *found.prefix == *prefix);
     let DatabaseRejection { key, version, .. } = rejection()?;
     let client = client.clone().with_consistency(Consistency::Eventual);
     let evict = Command::Evict { condition: Condition::if_version(version) };
-    // A partition that is being released does it without the request.
-    let is_done = async {
+    // While the partition is being released the request is parked, and `write_before_release` evicts the write.
+    let evicted = async {
         loop {
             let settled = Arc::clone(&partition.read().outbox.settled);
             let mut settled = std::pin::pin!(settled.notified());
@@ -454,7 +478,7 @@ async fn evict_rejected(client: &CacheClient, partition: &Partition, prefix: &[u
     tokio::select! {
         biased;
         _ = client.run(key.into(), &evict) => {}
-        () = is_done => {}
+        () = evicted => {}
     }
     Some(
         rejection().map_or(FlushOutcome::More, |_| {
@@ -471,8 +495,8 @@ async fn write_traced(writer: &dyn Writer, fence: WriteFence, writes: &[Written]
     writer.write(fence, writes).await.inspect_err(|_| span.fail("not_written"))
 }
 
-fn next_pause(last: Option<Duration>) -> Duration {
-    last.map_or(MIN_BACKOFF, |pause| (pause * 2).min(MAX_BACKOFF))
+fn next_backoff(previous: Option<Duration>) -> Duration {
+    previous.map_or(MIN_BACKOFF, |backoff| (backoff * 2).min(MAX_BACKOFF))
 }
 
 impl From<DueWrite> for Written {

@@ -28,11 +28,13 @@ use crate::service::ServiceError;
 use crate::types::{Consistency, ErrorCode, PartitionId, Time};
 
 /// Maximum attempts to load a key that keeps being written or deleted concurrently.
-const TRIES: usize = 20;
+const MAX_LOAD_ATTEMPTS: usize = 20;
 
 /// The preparation that a key needs before a request can execute.
 pub(in crate::cache) enum KeyNeed {
+    /// The request can execute at once.
     Nothing,
+    /// The entry is not cached, and must be loaded.
     Entry,
     /// A write-through is pending, and the database may still reject the cached value.
     WriteOutcome(BoxFuture<'static, ()>),
@@ -51,7 +53,7 @@ impl LoadHandler<'_> {
     pub(in crate::cache) async fn load_loop(&self, client: CacheClient) {
         // A loaded value can be reloaded, so it need not wait for replicas.
         let client = client.with_consistency(Consistency::Eventual);
-        let mut requests = self.backing.inbox.lock().await;
+        let mut requests = self.backing.load_receiver.lock().await;
         let mut in_flight = FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -68,36 +70,40 @@ impl LoadHandler<'_> {
         let _ = done.send(result);
     }
 
+    /// Loads a key under a permit and stores the result. Succeeds without loading if the database fails but a stale
+    /// entry can be served.
     async fn load(&self, client: &CacheClient, source: &BackingSource, key: &Bytes) -> Result<(), ServiceError> {
-        for _ in 0..TRIES {
+        for _ in 0..MAX_LOAD_ATTEMPTS {
             // The new owner will load the key.
             if !client.owns(key) {
                 return Ok(());
             }
             let decision =
                 get_or_acquire_permit(client, key, source.store.timeout * 2, Some(source.store.grace())).await;
-            let (permit, old) = match decision.map_err(service_error)? {
+            let (permit, stale_entry) = match decision.map_err(service_error)? {
                 LoadDecision::Found(_) | LoadDecision::Missing => return Ok(()),
-                LoadDecision::Load(permit, old) => (LoadPermitGuard::new(client, permit, key), old),
+                LoadDecision::Load { permit, expiring } => (LoadPermitGuard::new(client, permit, key), expiring),
             };
             // If a stale value exists, do not wait for a database that is known to be failing.
             let found = tokio::select! {
                 found = self.fetch(client, source, key) => found,
-                () = source.on_failure.notified(), if old.is_some() => return Ok(()),
+                () = source.on_failure.notified(), if stale_entry.is_some() => return Ok(()),
             };
             let stored = match found {
                 Ok(Some(entry)) => {
                     let entry = source.store.with_entry_ttl(entry, self.store.rng());
                     client.put(key.clone(), entry, permit.condition()).await.map(|_| ())
                 }
-                Ok(None) => match &old {
+                Ok(None) => match &stale_entry {
                     // The key was deleted from the database.
-                    Some(old) => client.evict_if(key.clone(), Condition::if_version(old.version)).await.map(|_| ()),
+                    Some(stale_entry) => {
+                        client.evict_if(key.clone(), Condition::if_version(stale_entry.version)).await.map(|_| ())
+                    }
                     None => permit.report_missing(source.store.missing_for).await,
                 },
                 Err(error) => {
                     source.record_failure(self.store.now(), &error.message);
-                    return if old.is_some() { Ok(()) } else { Err(error) };
+                    return if stale_entry.is_some() { Ok(()) } else { Err(error) };
                 }
             };
             match stored {
@@ -127,13 +133,16 @@ impl LoadHandler<'_> {
         let pending = partition.and_then(|partition| {
             let data = partition.read();
             let pending = data.owner().and_then(|_| data.outbox.pending(key))?;
-            Some(pending.map(|(value, kind)| (Bytes::copy_from_slice(value), Bytes::copy_from_slice(type_of(kind)))))
+            Some(pending.map(|(value, content_type)| {
+                (Bytes::copy_from_slice(value), Bytes::copy_from_slice(type_of(content_type)))
+            }))
         });
         match pending {
             None => source.load(key.clone()).await,
+            // A pending delete.
             Some(None) => Ok(None),
-            Some(Some((value, kind))) => {
-                Ok(Some(NewEntry { value, content_type: ContentType::from_stored(kind)?, ttl: None }))
+            Some(Some((value, content_type))) => {
+                Ok(Some(NewEntry { value, content_type: ContentType::from_stored(content_type)?, ttl: None }))
             }
         }
     }
@@ -153,7 +162,7 @@ impl LoadHandler<'_> {
                 add(&self.backing.stale_responses, 1);
                 None
             }
-            KeyNeed::Refresh(since) if since < source.store.while_revalidate => {
+            KeyNeed::Refresh(stale_for) if stale_for < source.store.stale_while_revalidate => {
                 drop(self.backing.start_load(source, key));
                 None
             }
@@ -180,8 +189,9 @@ impl LoadHandler<'_> {
             (None, _) if data.permits.is_missing(key, now) => KeyNeed::Nothing,
             (None, _) => KeyNeed::Entry,
             (Some(item), None) => {
-                let late = item.remaining(now).and_then(|left| source.store.grace().checked_sub(left));
-                late.filter(|late| !late.is_zero()).map_or(KeyNeed::Nothing, KeyNeed::Refresh)
+                // An entry's TTL includes the grace period, so the entry is stale once less than that remains.
+                let stale_for = item.remaining(now).and_then(|remaining| source.store.grace().checked_sub(remaining));
+                stale_for.filter(|stale_for| !stale_for.is_zero()).map_or(KeyNeed::Nothing, KeyNeed::Refresh)
             }
         }
     }

@@ -26,6 +26,7 @@ const RELEASE_DEADLINE_RESET: Duration = Duration::from_secs(60);
 /// Resolves once a key is loaded or known to be missing.
 type LoadFuture = Shared<BoxFuture<'static, Result<(), ServiceError>>>;
 
+/// A key for `LoadHandler::load_loop` to load.
 pub(super) struct LoadRequest {
     pub(super) source: Arc<BackingSource>,
     pub(super) key: Bytes,
@@ -37,8 +38,8 @@ pub(in crate::cache) struct BackingState {
     /// Sorted by descending prefix length.
     pub(super) sources: Vec<Arc<BackingSource>>,
     in_flight: Mutex<HashMap<Bytes, LoadFuture>>,
-    requests: mpsc::Sender<LoadRequest>,
-    pub(super) inbox: tokio::sync::Mutex<mpsc::Receiver<LoadRequest>>,
+    load_sender: mpsc::Sender<LoadRequest>,
+    pub(super) load_receiver: tokio::sync::Mutex<mpsc::Receiver<LoadRequest>>,
     /// Cancelled on shutdown, to flush pending writes without the write-behind delay.
     pub(super) flush_now: CancellationToken,
     pub(in crate::cache) rejected_writes: AtomicU64,
@@ -58,14 +59,14 @@ impl BackingState {
     pub(in crate::cache) fn new(stores: Vec<BackingStore>) -> Self {
         let mut sources: Vec<_> = stores.into_iter().map(|store| Arc::new(BackingSource::new(store))).collect();
         sources.sort_by_key(|source| std::cmp::Reverse(source.store.prefix.len()));
-        let (requests, inbox) = mpsc::channel(MAX_LOADS_IN_FLIGHT);
-        let (in_flight, inbox, flush_now) =
-            (Mutex::default(), tokio::sync::Mutex::new(inbox), CancellationToken::new());
+        let (load_sender, load_receiver) = mpsc::channel(MAX_LOADS_IN_FLIGHT);
+        let (in_flight, load_receiver, flush_now) =
+            (Mutex::default(), tokio::sync::Mutex::new(load_receiver), CancellationToken::new());
         Self {
             sources,
             in_flight,
-            requests,
-            inbox,
+            load_sender,
+            load_receiver,
             flush_now,
             abandoned_writes: AtomicU64::new(0),
             others_remain: OnceLock::new(),
@@ -76,6 +77,7 @@ impl BackingState {
         }
     }
 
+    /// The store with the longest prefix that matches the key.
     pub(in crate::cache) fn source_of(&self, key: &[u8]) -> Option<&Arc<BackingSource>> {
         self.sources.iter().find(|source| key.starts_with(&source.store.prefix))
     }
@@ -109,33 +111,33 @@ impl BackingState {
         self.sources.iter().filter(|source| source.store.writer.is_some()).count().max(1)
     }
 
-    /// Returns the deadline shared by all releasing partitions. It is set to `end` unless a recent release already set
-    /// it.
-    pub(super) fn shared_release_deadline(&self, end: Time) -> Time {
-        let mut until = self.release_deadline.lock().unwrap_or_else(PoisonError::into_inner);
-        if *until + RELEASE_DEADLINE_RESET < end {
-            *until = end;
+    /// Returns the deadline shared by all releasing partitions. It is set to `proposed` unless a recent release already
+    /// set it.
+    pub(super) fn shared_release_deadline(&self, proposed: Time) -> Time {
+        let mut deadline = self.release_deadline.lock().unwrap_or_else(PoisonError::into_inner);
+        if *deadline + RELEASE_DEADLINE_RESET < proposed {
+            *deadline = proposed;
         }
-        *until
+        *deadline
     }
 
     /// Starts loading a key, or joins the load in flight.
     pub(super) fn start_load(&self, source: &Arc<BackingSource>, key: &Bytes) -> LoadFuture {
         let mut in_flight = self.in_flight();
-        if let Some(ended) = in_flight.get(key).filter(|ended| ended.peek().is_none()) {
-            return ended.clone();
+        if let Some(load) = in_flight.get(key).filter(|load| load.peek().is_none()) {
+            return load.clone();
         }
-        let (done, ended) = oneshot::channel();
+        let (done, receiver) = oneshot::channel();
         let request = LoadRequest { source: Arc::clone(source), key: key.clone(), done };
-        if in_flight.len() >= MAX_LOADS_IN_FLIGHT || self.requests.try_send(request).is_err() {
+        if in_flight.len() >= MAX_LOADS_IN_FLIGHT || self.load_sender.try_send(request).is_err() {
             let message = format!("not executed: this node is already loading {MAX_LOADS_IN_FLIGHT} keys; retry later");
             return std::future::ready(Err(ServiceError::new(ErrorCode::Overloaded, message))).boxed().shared();
         }
         let stopped =
             || ServiceError::new(ErrorCode::Unavailable, "not executed: the node stopped while loading the key; retry");
-        let ended = ended.map(move |ended| ended.unwrap_or_else(|_| Err(stopped()))).boxed().shared();
-        in_flight.insert(key.clone(), ended.clone());
-        ended
+        let load = receiver.map(move |result| result.unwrap_or_else(|_| Err(stopped()))).boxed().shared();
+        in_flight.insert(key.clone(), load.clone());
+        load
     }
 
     pub(super) fn in_flight(&self) -> MutexGuard<'_, HashMap<Bytes, LoadFuture>> {

@@ -9,7 +9,7 @@ use crate::cache::model::content_type::ContentType;
 use crate::service::BoxError;
 use crate::types::{Epoch, PartitionId, Version};
 
-/// A fencing token for a partition's writes. A higher epoch belongs to a later owner.
+/// A fencing token for a partition's writes. A higher epoch belongs to a later owner. See [`Writer`] for an example.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteFence {
     /// The ring's unique ID, which distinguishes it from other rings with the same name.
@@ -20,7 +20,7 @@ pub struct WriteFence {
     pub epoch: Epoch,
 }
 
-/// A write or delete to apply to the database.
+/// A pending write or delete to apply to the database. See [`Writer`] for an example.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
     /// The key in the cache.
@@ -41,11 +41,11 @@ impl Written {
     }
 }
 
-/// Why something was not written.
+/// Why a [`Writer`] wrote nothing. See that trait for an example.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
-    /// A later owner has begun writing, so this one is fenced.
+    /// This owner is fenced: a later owner has begun writing.
     #[error("another node has taken over this partition")]
     Over,
     /// The database holds another ring's data.
@@ -74,6 +74,39 @@ pub enum WriteError {
 
 /// Writes entries to where a [`Loader`](crate::cache::Loader) finds them. A call that panics counts as
 /// [`WriteError::Failed`].
+///
+/// The database must store, for each partition, the latest [`WriteFence`] and the version of the last write.
+/// `examples/write_behind.rs` is a complete program.
+///
+/// ```no_run
+/// # use nats_ring::cache::{Version, WriteError, WriteFence, Writer, Written};
+/// # struct Shop;
+/// # struct Transaction;
+/// # impl Shop {
+/// #     async fn raise_fence(&self, _: WriteFence) -> Result<Option<Version>, WriteError> { unimplemented!() }
+/// #     async fn transaction_if_current(&self, _: WriteFence) -> Result<Option<Transaction>, WriteError> { Ok(None) }
+/// # }
+/// # impl Transaction {
+/// #     fn set_price(&mut self, _: &[u8], _: Option<f64>) {}
+/// #     fn set_progress(&mut self, _: Version) {}
+/// #     async fn commit(self) -> Result<(), nats_ring::BoxError> { Ok(()) }
+/// # }
+/// #[nats_ring::async_trait]
+/// impl Writer for Shop {
+///     async fn begin(&self, fence: WriteFence) -> Result<Version, WriteError> {
+///         self.raise_fence(fence).await?.ok_or(WriteError::Over) // `None` if a later epoch is stored
+///     }
+///     async fn write(&self, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
+///         let mut transaction = self.transaction_if_current(fence).await?.ok_or(WriteError::Over)?;
+///         for (number, write) in writes.iter().enumerate() {
+///             let price = write.json().map_err(|error| WriteError::Refused { number, reason: error.to_string() })?;
+///             transaction.set_price(&write.key, price); // `None` deletes
+///             transaction.set_progress(write.version);
+///         }
+///         transaction.commit().await.map_err(WriteError::Failed)
+///     }
+/// }
+/// ```
 #[async_trait]
 pub trait Writer: Send + Sync + 'static {
     /// Begins an owner's writes, fencing all earlier owners. Returns the version up to which this partition has been

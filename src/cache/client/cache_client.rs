@@ -1,6 +1,10 @@
 //! [`CacheClient`]: its settings, how it sends commands to their owners, and its use of the near cache.
 //!
 //! The operations are in `operations` (on keys) and `selection` (on the whole cache).
+//!
+//! Sending has two levels. `run`, `run_anywhere`, `call` and `call_all` invalidate their keys in the near cache. The
+//! `request_*` and `send*` methods and `call_many` do not, so their callers must hold a `NearRequestGuard` where one is
+//! needed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,18 +29,38 @@ use crate::types::{
 };
 
 /// Delay between the retries of a caller that waits for another's load.
-const RETRY_DELAY: Duration = Duration::from_millis(20);
+const LOADING_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Maximum time a read waits for an in-flight read of the same key.
-const WAIT_FOR_OTHERS: Duration = Duration::from_millis(500);
+const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A client of the cache that can reach any key in the ring.
+///
+/// Get one from [`CacheNode::cache`](crate::CacheNode::cache), or wrap a [`Ring`](crate::Ring) or
+/// [`RingClient`](crate::RingClient) with [`CacheClient::new`]. Clones are cheap, so a `with_*` method on a clone
+/// changes a setting for a single call.
+///
+/// ```no_run
+/// # async fn example(cache: nats_ring::cache::CacheClient) -> Result<(), nats_ring::BoxError> {
+/// use std::time::Duration;
+/// use nats_ring::types::Consistency;
+///
+/// cache.set("user:1".into(), r#"{"name":"Ada"}"#.into(), Some(Duration::from_secs(60))).await?;
+/// if let Some(entry) = cache.get("user:1".into()).await?.found {
+///     println!("{:?} at version {}", entry.value, entry.version);
+/// }
+///
+/// let durable = cache.clone().with_consistency(Consistency::Quorum);
+/// let orders = durable.increment("orders".into(), 1, None).await?.value;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct CacheClient {
     pub(in crate::cache) caller: Arc<dyn Caller>,
     pub(super) limits: Limits,
     pub(super) read_timeout: Duration,
     pub(super) write_timeout: Duration,
+    /// Overrides the ring's consistency level.
     pub(super) consistency: Option<Consistency>,
     /// The read preference, if one was set explicitly.
     pub(super) read_from: Option<ReadFrom>,
@@ -78,8 +102,8 @@ impl CacheClient {
     /// A write repeated with the same ID within a minute, by any client or over HTTP, is executed once and gets the
     /// same response. Each distinct write needs its own ID. By default, every call generates an ID for its own retries.
     #[must_use]
-    pub fn with_request_id(self, name: impl Into<Bytes>) -> Self {
-        Self { request_id: Some(name.into()), ..self }
+    pub fn with_request_id(self, request_id: impl Into<Bytes>) -> Self {
+        Self { request_id: Some(request_id.into()), ..self }
     }
 
     /// Sets up to 16 tags on the values that this client stores, by which they can be listed and invalidated. Modifying
@@ -121,7 +145,7 @@ impl CacheClient {
     ) -> Self {
         self.near = None;
         // Only a caller attached to a ring knows the partition count. Without a ring there are no owners to poll.
-        let Some(partitions) = self.caller_partitions() else { return self };
+        let Some(partitions) = self.partition_count() else { return self };
         let entries = NearEntries::new(max_bytes, max_staleness, partitions, clock);
         self.near = Some(Arc::new(NearCache::new(entries, self.clone(), process)));
         self
@@ -145,7 +169,7 @@ impl CacheClient {
         self.request_id.as_deref()
     }
 
-    pub(super) fn caller_partitions(&self) -> Option<PartitionCount> {
+    pub(super) fn partition_count(&self) -> Option<PartitionCount> {
         self.caller.partitions()
     }
 
@@ -156,14 +180,15 @@ impl CacheClient {
 
     /// The partitions owned by the calling node.
     pub(crate) fn owned_partitions(&self) -> Vec<PartitionId> {
-        let all = self.caller_partitions().map_or(0, PartitionCount::get);
-        (0..all).map(PartitionId::new).filter(|partition| self.caller.owns(*partition)).collect()
+        let count = self.partition_count().map_or(0, PartitionCount::get);
+        (0..count).map(PartitionId::new).filter(|partition| self.caller.owns(*partition)).collect()
     }
 }
 
 /// Sending commands.
 impl CacheClient {
-    /// Runs any command, for the table-driven front ends. Decode the reply with `decode_response`.
+    /// Runs any command at the owner, and retries while another caller is loading the key. Decode the reply with
+    /// `decode_response`.
     pub(crate) async fn run(&self, key: Bytes, command: &Command<'_>) -> Result<Reply, CallError> {
         let timeout = if command.is_read_only() { self.read_timeout } else { self.write_timeout };
         match self.call(key.clone(), command, timeout).await {
@@ -174,7 +199,7 @@ impl CacheClient {
         }
     }
 
-    /// Runs a read-only command using the read preference.
+    /// Like `request_anywhere`, and invalidates the key in the near cache, whose entry may be older than the response.
     pub(crate) async fn run_anywhere(
         &self,
         key: Bytes,
@@ -184,12 +209,14 @@ impl CacheClient {
         self.request_anywhere(key, command).await
     }
 
-    /// Sends a command to the owner, and tells the near cache that the key may be changing.
+    /// Sends a command to the owner, then invalidates the key in the near cache.
     pub(super) async fn call(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
         let _write_guard = self.begin_write(&key);
         self.request_owner(key, command, timeout).await
     }
 
+    /// Sends a read to the owner or a replica, as the read preference allows. If a replica responds, also returns an
+    /// upper bound on its staleness.
     pub(super) async fn request_anywhere(
         &self,
         key: Bytes,
@@ -204,6 +231,8 @@ impl CacheClient {
         self.caller.read_from(key, command.name(), payload, (read_from, self.read_timeout)).await
     }
 
+    /// Sends a command to the key's owner. If that runs an older release without the command, sends an equivalent one,
+    /// if there is any.
     pub(super) async fn request_owner(
         &self,
         key: Bytes,
@@ -214,8 +243,8 @@ impl CacheClient {
         command.condition().check_size()?;
         let reply = self.send(key.clone(), command, timeout).await;
         match (reply, command.legacy_equivalent()) {
-            (Err(CallError::Service(error)), Some(older)) if is_unknown_command(&error) => {
-                Box::pin(self.send(key, &older, timeout)).await
+            (Err(CallError::Service(error)), Some(legacy)) if is_unknown_command(&error) => {
+                Box::pin(self.send(key, &legacy, timeout)).await
             }
             (Err(CallError::Service(error)), None) if is_unknown_command(&error) => Err(bad_request(format!(
                 "{}: the key's owner runs an older release that does not support this command; upgrade all nodes",
@@ -237,14 +266,15 @@ impl CacheClient {
         let resend = match &self.request_id {
             _ if command.is_idempotent() => Resend::Read,
             None => Resend::Once(None),
-            Some(name) => {
-                let id = RequestId::named(name, command.name(), key);
+            Some(request_id) => {
+                let id = RequestId::named(request_id, command.name(), key);
                 Resend::Once(Some(id.map_err(|error| bad_request(error.to_string()))?))
             }
         };
         Ok((payload, resend))
     }
 
+    /// Sends the calls with one message per owner. Results are in the order of the calls.
     pub(super) async fn call_many(&self, calls: Vec<OneCall>) -> Vec<Result<Reply, CallError>> {
         self.caller.call_many(calls, self.write_timeout).await
     }
@@ -256,27 +286,28 @@ impl CacheClient {
         key: Bytes,
         command: &Command<'_>,
         timeout: Duration,
-        loading: ServiceError,
+        loading_error: ServiceError,
     ) -> Result<Reply, CallError> {
         let retries = async {
             loop {
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(LOADING_RETRY_DELAY).await;
                 match self.call(key.clone(), command, timeout).await {
                     Err(CallError::Service(error)) if error.code == LOADING => {}
                     reply => return reply,
                 }
             }
         };
-        tokio::time::timeout(timeout, retries).await.unwrap_or(Err(loading.into()))
+        tokio::time::timeout(timeout, retries).await.unwrap_or(Err(loading_error.into()))
     }
 
+    /// Builds the call for one command of a batch, without sending it.
     pub(super) fn batch_call(&self, key: Bytes, command: &Command<'_>) -> Result<OneCall, CallError> {
         check_key(&key)?;
         let (payload, resend) = self.prepare_payload(&key, command)?;
         Ok(OneCall { key, partition: None, operation: command.name().to_owned(), payload, resend })
     }
 
-    /// Like `send_all`, but tells the near cache that the keys are being written.
+    /// Like `send_all`, then invalidates the keys in the near cache.
     pub(super) async fn call_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
         let keys = calls.iter().flatten().map(|call| &call.key);
         let _write_guards: Vec<_> = keys.filter_map(|key| self.begin_write(key)).collect();
@@ -326,9 +357,9 @@ impl CacheClient {
             // A client that reads a newer value by bypassing the near cache must not then read an older cached one.
             return NearLookup::Miss(self.near.as_deref().map(|near| NearRequestGuard::bypass(near, key)));
         };
-        if let Some(first) = near.entries.in_flight(key) {
+        if let Some(first_read) = near.entries.in_flight(key) {
             // The semaphore is closed when the first read finishes.
-            let _ = Box::pin(tokio::time::timeout(WAIT_FOR_OTHERS, first.acquire())).await;
+            let _ = Box::pin(tokio::time::timeout(FIRST_READ_TIMEOUT, first_read.acquire())).await;
             if let Some((reply, age)) = near.lookup(key) {
                 return NearLookup::Hit(reply, age);
             }
@@ -362,6 +393,7 @@ impl CacheClient {
     }
 }
 
+/// The error for a `Caller` that returned fewer results than it was given calls.
 pub(super) fn missing_result() -> CallError {
     CallError::Service(ServiceError::new(ErrorCode::Internal, "internal error: a batched call returned no result"))
 }

@@ -14,7 +14,7 @@ use crate::service::ServiceError;
 
 /// Decodes a reply. A decoding failure is an unknown outcome, because the write may have been executed.
 pub(crate) fn decode_response(reply: &Reply) -> Result<CacheResponse<'_>, CallError> {
-    decode(&reply.payload).map_err(|ServiceError { message, .. }| unreadable(reply, &message))
+    decode(&reply.payload).map_err(|ServiceError { message, .. }| undecodable(reply, &message))
 }
 
 pub(crate) fn decode_get_reply(reply: Reply) -> Result<GetReply, CallError> {
@@ -26,7 +26,7 @@ pub(crate) fn decode_get_reply(reply: Reply) -> Result<GetReply, CallError> {
 pub(crate) fn decode_inspect_reply(reply: Reply) -> Result<InspectReply, CallError> {
     let CacheResponse::Inspected(found) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
     let found = found.as_ref().map(entry_info).transpose();
-    let found = found.map_err(|error| unreadable(&reply, &error.message))?;
+    let found = found.map_err(|error| undecodable(&reply, &error.message))?;
     Ok(InspectReply { partition: reply.partition, node: reply.node, found })
 }
 
@@ -35,7 +35,7 @@ pub(super) fn cache_entry(reply: &Reply, found: &FoundEntry<'_>) -> Result<Cache
     let content_type = ContentType::from_stored(reply.payload.slice_ref(found.content_type));
     Ok(CacheEntry {
         value: reply.payload.slice_ref(found.value),
-        content_type: content_type.map_err(|error| unreadable(reply, &error.message))?,
+        content_type: content_type.map_err(|error| undecodable(reply, &error.message))?,
         version: found.version,
         age: Duration::from_millis(found.age_ms),
         remaining_ttl: found.remaining_ttl_ms.map(Duration::from_millis),
@@ -57,11 +57,12 @@ pub(super) fn is_unknown_command(error: &ServiceError) -> bool {
     error.code == BAD_REQUEST && error.message.contains(UNKNOWN_COMMAND)
 }
 
+/// The error for a response of the wrong variant.
 pub(in crate::cache) fn unexpected(reply: &Reply) -> CallError {
-    unreadable(reply, "the response is for a different operation")
+    undecodable(reply, "the response is for a different operation")
 }
 
-fn unreadable(reply: &Reply, why: &str) -> CallError {
-    let reason = format!("cannot decode the response from {}: {why}", reply.node);
+fn undecodable(reply: &Reply, cause: &str) -> CallError {
+    let reason = format!("cannot decode the response from {}: {cause}", reply.node);
     CallError::Unknown { partition: reply.partition, reason }
 }

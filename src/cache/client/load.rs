@@ -18,6 +18,19 @@ use crate::service::ServiceError;
 use crate::types::{ErrorCode, Version};
 
 /// An error from [`CacheClient::get_or_load`].
+///
+/// ```no_run
+/// # async fn build_report() -> std::io::Result<nats_ring::cache::NewEntry> { unimplemented!() }
+/// # async fn example(cache: nats_ring::cache::CacheClient) -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::cache::LoadError;
+///
+/// match cache.get_or_load("report:7".into(), build_report).await {
+///     Ok(entry) => println!("{} bytes", entry.value.len()),
+///     Err(LoadError::Load(error)) => eprintln!("cannot build the report: {error}"),
+///     Err(LoadError::Call(error)) => eprintln!("the cache failed: {error}"),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError<E> {
     /// The cache did not respond, or rejected the request.
@@ -39,9 +52,12 @@ pub(in crate::cache) enum LoadDecision {
     Found(CacheEntry),
     /// The key is known not to exist.
     Missing,
-    /// The caller must load the entry and store it under this permit. Includes the current entry if that is about to
-    /// expire.
-    Load(Version, Option<CacheEntry>),
+    /// The caller must load the entry and store it under `permit`. `expiring` is the current entry, if there is one
+    /// that is due for a refresh.
+    Load {
+        permit: Version,
+        expiring: Option<CacheEntry>,
+    },
 }
 
 /// A load permit. Dropping it unused releases it, so the next caller need not wait for it to expire.
@@ -63,6 +79,7 @@ impl<'a> LoadPermitGuard<'a> {
         Condition::if_version(self.permit)
     }
 
+    /// Consumes the guard without releasing the permit, which a write has used up.
     pub(in crate::cache) fn mark_used(mut self) {
         self.is_used = true;
     }
@@ -90,18 +107,18 @@ impl Drop for LoadPermitGuard<'_> {
     }
 }
 
-/// Returns the entry, or a permit that is valid for `lasts`. A permit is also granted for an entry that expires
-/// within `refresh`.
+/// Returns the entry, or a permit that is valid for `permit_ttl`. A permit is also granted for an entry that expires
+/// within `refresh_within`.
 pub(in crate::cache) async fn get_or_acquire_permit(
     client: &CacheClient,
     key: &Bytes,
-    lasts: Duration,
-    refresh: Option<Duration>,
+    permit_ttl: Duration,
+    refresh_within: Option<Duration>,
 ) -> Result<LoadDecision, CallError> {
-    let refresh_ms = refresh.map(|before| u64::try_from(before.as_millis()).unwrap_or(u64::MAX));
-    let command = Command::GetOrLoad { lasts_ms: lasts.as_millis() as u64, refresh_ms };
+    let refresh_ms = refresh_within.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
+    let command = Command::GetOrLoad { lasts_ms: permit_ttl.as_millis() as u64, refresh_ms };
     // Wait long enough to get the next permit if the current loader hangs.
-    let max_wait = WRITE_TIMEOUT + lasts;
+    let max_wait = WRITE_TIMEOUT + permit_ttl;
     let reply = match client.call(key.clone(), &command, WRITE_TIMEOUT).await {
         Err(CallError::Service(error)) if error.code == LOADING => {
             client.retry_while_loading(key.clone(), &command, max_wait, error).await?
@@ -112,12 +129,14 @@ pub(in crate::cache) async fn get_or_acquire_permit(
         CacheResponse::Got(Some(found)) => Ok(LoadDecision::Found(cache_entry(&reply, &found)?)),
         CacheResponse::Got(None) => Ok(LoadDecision::Missing),
         CacheResponse::Permitted { permit, old, .. } => {
-            Ok(LoadDecision::Load(permit, old.map(|found| cache_entry(&reply, &found)).transpose()?))
+            let expiring = old.map(|found| cache_entry(&reply, &found)).transpose()?;
+            Ok(LoadDecision::Load { permit, expiring })
         }
         _ => Err(unexpected(&reply)),
     }
 }
 
+/// Calls `load` and stores its result. The permit is released if that fails or is cancelled.
 pub(super) async fn load_with_permit<E, F>(
     client: &CacheClient,
     permit: Version,
@@ -128,24 +147,26 @@ where
     F: Future<Output = Result<NewEntry, E>>,
 {
     let guard = LoadPermitGuard::new(client, permit, &key);
-    let new = load().await.map_err(LoadError::Load)?;
-    Ok(store_loaded(client, guard, new).await?)
+    let new_entry = load().await.map_err(LoadError::Load)?;
+    Ok(store_loaded(client, guard, new_entry).await?)
 }
 
+/// Stores a loaded value under the permit. If the permit is no longer valid, returns the current entry instead or, if
+/// there is none, the loaded value with the permit as its version.
 pub(super) async fn store_loaded(
     client: &CacheClient,
     guard: LoadPermitGuard<'_>,
-    new: NewEntry,
+    new_entry: NewEntry,
 ) -> Result<CacheEntry, CallError> {
     let (key, permit) = (guard.key, guard.permit);
-    let NewEntry { value, content_type, ttl } = new.clone();
-    let version = match client.put(key.clone(), new, guard.condition()).await {
+    let NewEntry { value, content_type, ttl } = new_entry.clone();
+    let version = match client.put(key.clone(), new_entry, guard.condition()).await {
         Ok(reply) => {
             guard.mark_used();
             reply.version
         }
         Err(error) if error.code() == PRECONDITION_FAILED => match client.get(key.clone()).await?.found {
-            Some(newer) => return Ok(newer),
+            Some(current) => return Ok(current),
             None => permit,
         },
         Err(error) => return Err(error),
@@ -153,6 +174,7 @@ pub(super) async fn store_loaded(
     Ok(CacheEntry { value, content_type, version, age: Duration::ZERO, remaining_ttl: ttl })
 }
 
+/// The error for a key that a recent load found not to exist.
 pub(super) fn known_missing() -> CallError {
     let message = "key not found (cached result of a recent load)";
     ServiceError::new(ErrorCode::NotFound, message).into()

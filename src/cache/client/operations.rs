@@ -42,7 +42,7 @@ impl CacheClient {
         let response = self.request_owner(key, &Command::Get, self.read_timeout).await;
         let response = response.and_then(decode_get_reply).map(|reply| (reply, None));
         if let Some(read_guard) = read_guard {
-            read_guard.end(&response);
+            read_guard.finish(&response);
         }
         response.map(|(reply, _)| reply)
     }
@@ -55,17 +55,17 @@ impl CacheClient {
     /// # Errors
     /// As [`CacheClient::get`].
     pub async fn read(&self, key: Bytes) -> Result<(GetReply, Option<Duration>), CallError> {
-        if let Some((reply, age)) = self.read_near(&key) {
-            return Ok((reply, Some(age)));
+        if let Some((reply, staleness)) = self.read_near(&key) {
+            return Ok((reply, Some(staleness)));
         }
         let read_guard = match self.begin_read(&key).await {
-            NearLookup::Hit(reply, age) => return Ok((reply, Some(age))),
+            NearLookup::Hit(reply, staleness) => return Ok((reply, Some(staleness))),
             NearLookup::Miss(read_guard) => read_guard,
         };
         let response = self.request_anywhere(key, &Command::Get).await;
-        let response = response.and_then(|(reply, age)| Ok((decode_get_reply(reply)?, age)));
+        let response = response.and_then(|(reply, staleness)| Ok((decode_get_reply(reply)?, staleness)));
         if let Some(read_guard) = read_guard {
-            read_guard.end(&response);
+            read_guard.finish(&response);
         }
         response
     }
@@ -105,7 +105,7 @@ impl CacheClient {
         self.check_entry(&entry)?;
         let NewEntry { value, content_type, ttl } = entry;
         let ttl_ms = ttl.map(checked_ttl_ms).transpose()?;
-        self.store(
+        self.run_store(
             key,
             &Command::Set { value: &value, content_type: &self.stored_type(&content_type), ttl_ms, condition },
         )
@@ -155,7 +155,7 @@ impl CacheClient {
     /// As [`CacheClient::put`].
     pub async fn touch(&self, key: Bytes, ttl: Duration, condition: Condition) -> Result<ChangeReply, CallError> {
         let ttl_ms = checked_ttl_ms(ttl)?;
-        self.change(key, &Command::Touch { ttl_ms, condition }).await
+        self.run_ttl_change(key, &Command::Touch { ttl_ms, condition }).await
     }
 
     /// Removes an entry's TTL if the condition holds. The entry gets a new version only if it had a TTL.
@@ -163,7 +163,7 @@ impl CacheClient {
     /// # Errors
     /// As [`CacheClient::put`].
     pub async fn persist(&self, key: Bytes, condition: Condition) -> Result<ChangeReply, CallError> {
-        self.change(key, &Command::Persist { condition }).await
+        self.run_ttl_change(key, &Command::Persist { condition }).await
     }
 
     /// Atomically adds to an integer entry, exactly once. A missing entry counts as 0. `ttl` restarts the entry's TTL;
@@ -215,10 +215,16 @@ impl CacheClient {
     ///
     /// # Errors
     /// As [`CacheClient::put`].
-    pub async fn get_and_set(&self, key: Bytes, new: NewEntry, condition: Condition) -> Result<GetReply, CallError> {
-        self.check_entry(&new)?;
-        let (value, content_type, ttl_ms) = (&new.value[..], &self.stored_type(&new.content_type)[..], new.ttl_ms()?);
-        self.replace(key, &Command::GetAndSet { value, content_type, ttl_ms, condition }).await
+    pub async fn get_and_set(
+        &self,
+        key: Bytes,
+        new_entry: NewEntry,
+        condition: Condition,
+    ) -> Result<GetReply, CallError> {
+        self.check_entry(&new_entry)?;
+        let (value, content_type, ttl_ms) =
+            (&new_entry.value[..], &self.stored_type(&new_entry.content_type)[..], new_entry.ttl_ms()?);
+        self.run_replace(key, &Command::GetAndSet { value, content_type, ttl_ms, condition }).await
     }
 
     /// Atomically removes and returns an entry, so only one of several concurrent callers gets it. A lost response
@@ -227,7 +233,7 @@ impl CacheClient {
     /// # Errors
     /// As [`CacheClient::put`].
     pub async fn take(&self, key: Bytes, condition: Condition) -> Result<GetReply, CallError> {
-        self.replace(key, &Command::Take { condition }).await
+        self.run_replace(key, &Command::Take { condition }).await
     }
 
     /// Appends text to text, elements to a JSON array, or bytes to bytes of the same content type. Creates the entry if
@@ -235,10 +241,11 @@ impl CacheClient {
     ///
     /// # Errors
     /// As [`CacheClient::put`], or if the two values are of different kinds.
-    pub async fn append(&self, key: Bytes, new: NewEntry, condition: Condition) -> Result<SetReply, CallError> {
-        self.check_entry(&new)?;
-        let (value, content_type, ttl_ms) = (&new.value[..], &self.stored_type(&new.content_type)[..], new.ttl_ms()?);
-        self.store(key, &Command::Append { value, content_type, ttl_ms, condition }).await
+    pub async fn append(&self, key: Bytes, new_entry: NewEntry, condition: Condition) -> Result<SetReply, CallError> {
+        self.check_entry(&new_entry)?;
+        let (value, content_type, ttl_ms) =
+            (&new_entry.value[..], &self.stored_type(&new_entry.content_type)[..], new_entry.ttl_ms()?);
+        self.run_store(key, &Command::Append { value, content_type, ttl_ms, condition }).await
     }
 
     /// Applies a JSON merge patch (RFC 7396) to an entry, or to an empty object if there is none.
@@ -248,17 +255,17 @@ impl CacheClient {
     pub async fn merge(&self, key: Bytes, patch: Bytes, condition: Condition) -> Result<SetReply, CallError> {
         self.limits.check_value(&patch)?;
         let content_type = &self.stored_type(&ContentType::JSON)[..];
-        self.store(key, &Command::Merge { value: &patch, content_type, ttl_ms: None, condition }).await
+        self.run_store(key, &Command::Merge { value: &patch, content_type, ttl_ms: None, condition }).await
     }
 
-    /// Reads an entry, or stores `new` if there is none. Of several concurrent callers, one stores and all get the same
-    /// entry.
+    /// Reads an entry, or stores `new_entry` if there is none. Of several concurrent callers, one stores and all get
+    /// the same entry.
     ///
     /// # Errors
     /// Any routing error, or [`CallError::Service`] if the key, value or TTL is invalid.
-    pub async fn get_or_set(&self, key: Bytes, new: NewEntry) -> Result<GetOrSetReply, CallError> {
-        self.check_entry(&new)?;
-        let NewEntry { value, content_type, ttl } = new;
+    pub async fn get_or_set(&self, key: Bytes, new_entry: NewEntry) -> Result<GetOrSetReply, CallError> {
+        self.check_entry(&new_entry)?;
+        let NewEntry { value, content_type, ttl } = new_entry;
         let ttl_ms = ttl.map(checked_ttl_ms).transpose()?;
         let command = Command::GetOrSet { value: &value, content_type: &self.stored_type(&content_type), ttl_ms };
         let reply = self.call(key, &command, self.write_timeout).await?;
@@ -302,7 +309,7 @@ impl CacheClient {
         match get_or_acquire_permit(self, &key, DEFAULT_PERMIT_TTL, None).await? {
             LoadDecision::Found(entry) => Ok(entry),
             LoadDecision::Missing => Err(known_missing().into()),
-            LoadDecision::Load(permit, _) => load_with_permit(self, permit, key, load).await,
+            LoadDecision::Load { permit, .. } => load_with_permit(self, permit, key, load).await,
         }
     }
 
@@ -323,10 +330,10 @@ impl CacheClient {
         let guard = match get_or_acquire_permit(self, &key, DEFAULT_PERMIT_TTL, None).await? {
             LoadDecision::Found(entry) => return Ok(Some(entry)),
             LoadDecision::Missing => return Ok(None),
-            LoadDecision::Load(permit, _) => LoadPermitGuard::new(self, permit, &key),
+            LoadDecision::Load { permit, .. } => LoadPermitGuard::new(self, permit, &key),
         };
-        if let Some(new) = load().await.map_err(LoadError::Load)? {
-            return Ok(Some(store_loaded(self, guard, new).await?));
+        if let Some(new_entry) = load().await.map_err(LoadError::Load)? {
+            return Ok(Some(store_loaded(self, guard, new_entry).await?));
         }
         match guard.report_missing(missing_for).await {
             Ok(()) => guard.mark_used(),
@@ -336,27 +343,27 @@ impl CacheClient {
         Ok(None)
     }
 
-    /// Like [`CacheClient::get_or_load`], with refresh-ahead. An entry that expires within `before` (plus jitter) is
-    /// returned as it is, while one caller reloads it in the background. Readers of a frequently read key therefore
-    /// never wait.
+    /// Like [`CacheClient::get_or_load`], with refresh-ahead. An entry that expires within `refresh_within` (plus
+    /// jitter) is returned as it is, while one caller reloads it in the background. Readers of a frequently read key
+    /// therefore never wait.
     ///
     /// # Errors
     /// As [`CacheClient::get_or_load`]. Background failures are logged.
     pub async fn get_or_refresh<E, F>(
         &self,
         key: Bytes,
-        before: Duration,
+        refresh_within: Duration,
         load: impl FnOnce() -> F + Send + 'static,
     ) -> Result<CacheEntry, LoadError<E>>
     where
         E: std::fmt::Display + Send + 'static,
         F: Future<Output = Result<NewEntry, E>> + Send + 'static,
     {
-        match get_or_acquire_permit(self, &key, DEFAULT_PERMIT_TTL, Some(before)).await? {
+        match get_or_acquire_permit(self, &key, DEFAULT_PERMIT_TTL, Some(refresh_within)).await? {
             LoadDecision::Found(entry) => Ok(entry),
             LoadDecision::Missing => Err(known_missing().into()),
-            LoadDecision::Load(permit, None) => load_with_permit(self, permit, key, load).await,
-            LoadDecision::Load(permit, Some(entry)) => {
+            LoadDecision::Load { permit, expiring: None } => load_with_permit(self, permit, key, load).await,
+            LoadDecision::Load { permit, expiring: Some(entry) } => {
                 let client = self.clone();
                 tokio::spawn(async move {
                     if let Err(error) = load_with_permit(&client, permit, key, load).await {
@@ -370,18 +377,18 @@ impl CacheClient {
 
     /// Reads several entries. Results are in the order of the keys.
     pub async fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<GetReply, CallError>> {
-        let near: Vec<_> = keys.iter().map(|key| self.read_near(key)).collect();
-        let remote_keys = || keys.iter().zip(&near).filter(|(_, near)| near.is_none()).map(|(key, _)| key);
-        let readings: Vec<_> = remote_keys().map(|key| self.begin_batch_read(key)).collect();
+        let near_hits: Vec<_> = keys.iter().map(|key| self.read_near(key)).collect();
+        let remote_keys = || keys.iter().zip(&near_hits).filter(|(_, hit)| hit.is_none()).map(|(key, _)| key);
+        let read_guards: Vec<_> = remote_keys().map(|key| self.begin_batch_read(key)).collect();
         let calls = remote_keys().map(|key| self.batch_call(key.clone(), &Command::Get)).collect();
-        let mut replies = self.send_all(calls).await.into_iter().zip(readings).map(|(reply, read_guard)| {
+        let mut replies = self.send_all(calls).await.into_iter().zip(read_guards).map(|(reply, read_guard)| {
             let response = reply.and_then(decode_get_reply).map(|reply| (reply, None));
             if let Some(read_guard) = read_guard {
-                read_guard.end(&response);
+                read_guard.finish(&response);
             }
             response.map(|(reply, _)| reply)
         });
-        let responses = near.into_iter().map(|near| match near {
+        let responses = near_hits.into_iter().map(|hit| match hit {
             Some((reply, _)) => Ok(reply),
             None => replies.next().unwrap_or_else(|| Err(missing_result())),
         });
@@ -391,33 +398,33 @@ impl CacheClient {
     /// Stores several values unconditionally. Results are in the order of the entries. Not atomic: some may succeed
     /// while others fail.
     pub async fn set_many(&self, entries: Vec<(Bytes, NewEntry)>) -> Vec<Result<SetReply, CallError>> {
-        let call = |(key, new): (Bytes, NewEntry)| {
-            let (ttl_ms, condition) = (new.ttl_ms()?, Condition::NONE);
-            self.limits().check_value(&new.value)?;
-            let (value, content_type) = (&new.value[..], &self.stored_type(&new.content_type)[..]);
+        let call = |(key, new_entry): (Bytes, NewEntry)| {
+            let (ttl_ms, condition) = (new_entry.ttl_ms()?, Condition::NONE);
+            self.limits().check_value(&new_entry.value)?;
+            let (value, content_type) = (&new_entry.value[..], &self.stored_type(&new_entry.content_type)[..]);
             self.batch_call(key, &Command::Set { value, content_type, ttl_ms, condition })
         };
         let calls = entries.into_iter().map(call).collect();
-        let read = |reply: Reply| {
+        let decode = |reply: Reply| {
             let CacheResponse::Stored { version, created } = decode_response(&reply)? else {
                 return Err(unexpected(&reply));
             };
             Ok(SetReply { node: reply.node, version, created })
         };
-        self.call_all(calls).await.into_iter().map(|reply| reply.and_then(read)).collect()
+        self.call_all(calls).await.into_iter().map(|reply| reply.and_then(decode)).collect()
     }
 
     /// Deletes several entries. Results are in the order of the keys.
     pub async fn delete_many(&self, keys: Vec<Bytes>) -> Vec<Result<DeleteReply, CallError>> {
         let command = Command::Delete { condition: Condition::NONE };
         let calls = keys.into_iter().map(|key| self.batch_call(key, &command)).collect();
-        let read = |reply: Reply| {
+        let decode = |reply: Reply| {
             let CacheResponse::Deleted { existed, version } = decode_response(&reply)? else {
                 return Err(unexpected(&reply));
             };
             Ok(DeleteReply { node: reply.node, existed, version })
         };
-        self.call_all(calls).await.into_iter().map(|reply| reply.and_then(read)).collect()
+        self.call_all(calls).await.into_iter().map(|reply| reply.and_then(decode)).collect()
     }
 
     /// The whole cache as a map from `&str` to values of this type: `cache.typed::<User>().get("user:1")`.
@@ -430,7 +437,8 @@ impl CacheClient {
         self.limits.check_value(value)
     }
 
-    async fn store(&self, key: Bytes, command: &Command<'_>) -> Result<SetReply, CallError> {
+    /// Runs a command that stores a value.
+    async fn run_store(&self, key: Bytes, command: &Command<'_>) -> Result<SetReply, CallError> {
         let reply = self.run(key, command).await?;
         let CacheResponse::Stored { version, created } = decode_response(&reply)? else {
             return Err(unexpected(&reply));
@@ -438,14 +446,16 @@ impl CacheClient {
         Ok(SetReply { node: reply.node, version, created })
     }
 
-    async fn replace(&self, key: Bytes, command: &Command<'_>) -> Result<GetReply, CallError> {
+    /// Runs a command that returns the entry that it replaces or removes.
+    async fn run_replace(&self, key: Bytes, command: &Command<'_>) -> Result<GetReply, CallError> {
         let reply = self.run(key, command).await?;
         let CacheResponse::Replaced { old, .. } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
         let found = old.as_ref().map(|found| cache_entry(&reply, found)).transpose()?;
         Ok(GetReply { node: reply.node, found })
     }
 
-    async fn change(&self, key: Bytes, command: &Command<'_>) -> Result<ChangeReply, CallError> {
+    /// Runs a command that changes an entry's TTL.
+    async fn run_ttl_change(&self, key: Bytes, command: &Command<'_>) -> Result<ChangeReply, CallError> {
         let reply = self.call(key, command, self.write_timeout).await?;
         let CacheResponse::Changed(version) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
         Ok(ChangeReply { node: reply.node, version })

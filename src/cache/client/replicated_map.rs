@@ -19,13 +19,25 @@ use crate::service::{ServiceError, json};
 use crate::types::{ErrorCode, Version};
 
 /// Maximum attempts of [`ReplicatedMap::update`] under contention.
-const UPDATES_MAX: u32 = 100;
+const MAX_UPDATE_ATTEMPTS: u32 = 100;
 
 /// A map from strings to values of type `V`.
 ///
 /// Its entries are ordinary cache entries in JSON, whose keys are prefixed with the map's name and a colon, so `curl`
 /// and other languages can read `sessions:7` too. They are routed, replicated, handed off and evicted like any other
 /// entry.
+///
+/// ```no_run
+/// # async fn example(cache: nats_ring::cache::CacheClient) -> Result<(), nats_ring::BoxError> {
+/// use std::time::Duration;
+/// use nats_ring::ReplicatedMap;
+///
+/// let carts = ReplicatedMap::<Vec<String>>::new(cache, "carts").with_ttl(Duration::from_secs(3600));
+/// carts.insert("ada", &vec!["tea".to_owned()]).await?;
+/// carts.update("ada", |cart| Some([cart.unwrap_or_default(), vec!["milk".to_owned()]].concat())).await?;
+/// assert_eq!(carts.get("ada").await?.map(|cart| cart.len()), Some(2));
+/// # Ok(()) }
+/// ```
 pub struct ReplicatedMap<V> {
     cache: CacheClient,
     prefix: String,
@@ -66,8 +78,8 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     /// # Errors
     /// The errors of any routed call, or `bad_request` if the stored value is not a `V`.
     pub async fn get(&self, key: &str) -> Result<Option<V>, CallError> {
-        let found = self.cache.get(self.key(key)).await?.found;
-        Ok(found.as_ref().map(|entry| self.read(key, entry)).transpose()?)
+        let found = self.cache.get(self.cache_key(key)).await?.found;
+        Ok(found.as_ref().map(|entry| self.decode(key, entry)).transpose()?)
     }
 
     /// Returns the value of a key and resets its TTL to the map's, as for a session that expires when idle.
@@ -76,8 +88,8 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     /// As [`ReplicatedMap::get`].
     pub async fn get_and_touch(&self, key: &str) -> Result<Option<V>, CallError> {
         let Some(ttl) = self.ttl else { return self.get(key).await };
-        let found = self.cache.get_and_touch(self.key(key), ttl).await?.found;
-        Ok(found.as_ref().map(|entry| self.read(key, entry)).transpose()?)
+        let found = self.cache.get_and_touch(self.cache_key(key), ttl).await?.found;
+        Ok(found.as_ref().map(|entry| self.decode(key, entry)).transpose()?)
     }
 
     /// Stores a value, replacing any existing one.
@@ -101,8 +113,8 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     /// # Errors
     /// As [`ReplicatedMap::get`]. The code `answer_gone` means that the value was removed but the response was lost.
     pub async fn remove(&self, key: &str) -> Result<Option<V>, CallError> {
-        let found = self.cache.take(self.key(key), Condition::NONE).await?.found;
-        Ok(found.as_ref().map(|entry| self.read(key, entry)).transpose()?)
+        let found = self.cache.take(self.cache_key(key), Condition::NONE).await?.found;
+        Ok(found.as_ref().map(|entry| self.decode(key, entry)).transpose()?)
     }
 
     /// Replaces the value with the result of `change`, and returns that result. `None` stands for no value. Concurrent
@@ -115,22 +127,22 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
         key: &str,
         mut change: impl FnMut(Option<V>) -> Option<V>,
     ) -> Result<Option<V>, CallError> {
-        for _ in 0..UPDATES_MAX {
-            let found = self.cache.get(self.key(key)).await?.found;
+        for _ in 0..MAX_UPDATE_ATTEMPTS {
+            let found = self.cache.get(self.cache_key(key)).await?.found;
             let version = found.as_ref().map(|entry| entry.version);
-            let before = found.as_ref().map(|entry| self.read(key, entry)).transpose()?;
-            let next = change(before);
-            let done = match &next {
+            let current = found.as_ref().map(|entry| self.decode(key, entry)).transpose()?;
+            let updated = change(current);
+            let is_applied = match &updated {
                 Some(value) => was_applied(self.store(key, value, if_unchanged(version)).await)?,
                 None if version.is_none() => true,
-                None => was_applied(self.cache.delete_if(self.key(key), if_unchanged(version)).await)?,
+                None => was_applied(self.cache.delete_if(self.cache_key(key), if_unchanged(version)).await)?,
             };
-            if done {
-                return Ok(next);
+            if is_applied {
+                return Ok(updated);
             }
         }
         let message = format!(
-            "not executed: the update of '{}{key}' conflicted with other writers {UPDATES_MAX} times; retry",
+            "not executed: the update of '{}{key}' conflicted with other writers {MAX_UPDATE_ATTEMPTS} times; retry",
             self.prefix
         );
         Err(ServiceError::new(ErrorCode::Overloaded, message).into())
@@ -143,7 +155,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     pub async fn keys(&self) -> Result<Vec<String>, CallError> {
         let (mut keys, mut cursor) = (Vec::new(), None);
         loop {
-            let page = self.cache.keys(&self.all(), cursor.as_deref(), KEYS_PAGE).await?;
+            let page = self.cache.keys(&self.selection(), cursor.as_deref(), KEYS_PER_PAGE).await?;
             let names = page.keys.iter().filter_map(|key| std::str::from_utf8(key).ok()?.strip_prefix(&*self.prefix));
             keys.extend(names.map(str::to_owned));
             cursor = page.cursor;
@@ -158,7 +170,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     /// # Errors
     /// As [`CacheClient::count`].
     pub async fn len(&self) -> Result<u64, CallError> {
-        self.cache.count(&self.all()).await
+        self.cache.count(&self.selection()).await
     }
 
     /// Whether the map has no entries.
@@ -174,32 +186,33 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     /// # Errors
     /// As [`CacheClient::invalidate`].
     pub async fn clear(&self) -> Result<(), CallError> {
-        self.cache.invalidate(&self.all()).await
+        self.cache.invalidate(&self.selection()).await
     }
 
-    fn all(&self) -> Selection {
+    /// Selects all of this map's entries.
+    fn selection(&self) -> Selection {
         if self.prefix.is_empty() { Selection::All } else { Selection::Prefix(self.prefix.clone().into()) }
     }
 
-    fn key(&self, key: &str) -> Bytes {
+    fn cache_key(&self, key: &str) -> Bytes {
         [&*self.prefix, key].concat().into()
     }
 
     async fn store(&self, key: &str, value: &V, condition: Condition) -> Result<SetReply, CallError> {
-        let new = NewEntry { value: json(value)?, content_type: ContentType::JSON, ttl: self.ttl };
-        self.cache.put(self.key(key), new, condition).await
+        let entry = NewEntry { value: json(value)?, content_type: ContentType::JSON, ttl: self.ttl };
+        self.cache.put(self.cache_key(key), entry, condition).await
     }
 
-    fn read(&self, key: &str, entry: &CacheEntry) -> Result<V, ServiceError> {
+    fn decode(&self, key: &str, entry: &CacheEntry) -> Result<V, ServiceError> {
         serde_json::from_slice(&entry.value).map_err(|error| {
-            let wanted = std::any::type_name::<V>();
-            bad_request(format!("cannot decode the value of '{}{key}' as {wanted}: {error}", self.prefix))
+            let type_name = std::any::type_name::<V>();
+            bad_request(format!("cannot decode the value of '{}{key}' as {type_name}: {error}", self.prefix))
         })
     }
 }
 
 /// Page size for listing all keys.
-const KEYS_PAGE: usize = 1000;
+const KEYS_PER_PAGE: usize = 1000;
 
 /// A condition that holds only while the entry has this version, or is absent for `None`.
 fn if_unchanged(version: Option<Version>) -> Condition {
@@ -207,8 +220,8 @@ fn if_unchanged(version: Option<Version>) -> Condition {
 }
 
 /// Maps success to `true` and a failed precondition to `false`.
-fn was_applied<T>(done: Result<T, CallError>) -> Result<bool, CallError> {
-    match done {
+fn was_applied<T>(result: Result<T, CallError>) -> Result<bool, CallError> {
+    match result {
         Ok(_) => Ok(true),
         Err(CallError::Service(error)) if error.code == PRECONDITION_FAILED => Ok(false),
         Err(error) => Err(error),

@@ -1,6 +1,8 @@
 //! Operations on the whole cache: listing keys by page, counting, invalidation and hot keys.
 //!
 //! Each operation queries the partitions separately, with one message per owner, so it is not atomic across partitions.
+//!
+//! `SelectionParams`, at the end, offers the same operations to the JSON front ends.
 
 use std::collections::BTreeMap;
 
@@ -23,15 +25,27 @@ use crate::service::ServiceError;
 use crate::types::{Consistency, ErrorCode, Executed, NodeName, PartitionId, Version};
 
 /// Default and maximum number of keys per page.
-const PAGE_DEFAULT: usize = 1000;
-const PAGE_MAX: usize = 10_000;
+const DEFAULT_PAGE_KEYS: usize = 1000;
+const MAX_PAGE_KEYS: usize = 10_000;
 /// Default and maximum number of hot keys.
-const HOT_DEFAULT: usize = 20;
-const HOT_MAX: usize = 1000;
+const DEFAULT_HOT_KEYS: usize = 20;
+const MAX_HOT_KEYS: usize = 1000;
 /// Maximum partitions queried at once, when earlier ones did not fill the page.
-const AHEAD_MAX: u16 = 64;
+const MAX_FAN_OUT: u16 = 64;
 
 /// Selects the entries that an operation applies to.
+///
+/// ```no_run
+/// # async fn example(cache: nats_ring::cache::CacheClient) -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::cache::Selection;
+///
+/// let sessions = cache.count(&Selection::Prefix("session:".into())).await?;
+///
+/// let tagged = cache.clone().with_tags(["catalogue"])?;
+/// tagged.set("price:7".into(), "12.5".into(), None).await?;
+/// cache.invalidate(&Selection::Tag("catalogue".to_owned())).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Selection {
     /// All entries.
@@ -42,7 +56,20 @@ pub enum Selection {
     Tag(String),
 }
 
-/// One page of a key listing.
+/// One page of a key listing, from [`CacheClient::keys`].
+///
+/// ```no_run
+/// # async fn example(cache: nats_ring::cache::CacheClient) -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::cache::Selection;
+///
+/// let mut page = cache.keys(&Selection::All, None, 1000).await?;
+/// let mut keys = page.keys;
+/// while let Some(cursor) = page.cursor {
+///     page = cache.keys(&Selection::All, Some(&cursor), 1000).await?;
+///     keys.extend(page.keys);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeysPage {
     /// The keys, in unspecified order.
@@ -51,7 +78,7 @@ pub struct KeysPage {
     pub cursor: Option<String>,
 }
 
-/// A frequently requested key.
+/// A frequently requested key, from [`CacheClient::hot_keys`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HotKey {
@@ -63,20 +90,21 @@ pub struct HotKey {
     pub node: NodeName,
 }
 
-/// Where a page ended.
+/// Where the next page starts. Callers see it as an opaque string.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct Cursor {
     partition: u16,
+    /// The position within the partition; `None` for its start.
     after: Option<ListCursor>,
 }
 
 impl Cursor {
-    fn text(&self) -> String {
+    fn encode(&self) -> String {
         // Serialising integers into memory cannot fail.
         BASE64.encode(postcard::to_allocvec(self).unwrap_or_default())
     }
 
-    fn read(text: &str) -> Result<Self, ServiceError> {
+    fn decode(text: &str) -> Result<Self, ServiceError> {
         let cursor = BASE64.decode(text).ok().and_then(|bytes| postcard::from_bytes(&bytes).ok());
         cursor
             .ok_or_else(|| bad_request("field \"cursor\" is invalid; pass the cursor returned with the previous page"))
@@ -110,30 +138,31 @@ impl CacheClient {
     /// The errors of any routed call, or `bad_request` if the selection or cursor is invalid.
     pub async fn keys(&self, selection: &Selection, cursor: Option<&str>, limit: usize) -> Result<KeysPage, CallError> {
         selection.check()?;
-        let begin = cursor.map_or(Ok(Cursor { partition: 0, after: None }), Cursor::read)?;
-        let (limit, partitions) = (limit.clamp(1, PAGE_MAX), self.partitions()?);
-        let (mut keys, mut at, mut ahead) = (Vec::new(), begin, 1);
-        while at.partition < partitions {
-            let left = u32::try_from(limit - keys.len()).unwrap_or(u32::MAX);
-            let until = partitions.min(at.partition.saturating_add(ahead));
+        let start = cursor.map_or(Ok(Cursor { partition: 0, after: None }), Cursor::decode)?;
+        let (limit, partitions) = (limit.clamp(1, MAX_PAGE_KEYS), self.require_partition_count()?);
+        let (mut keys, mut position, mut fan_out) = (Vec::new(), start, 1);
+        while position.partition < partitions {
+            let remaining = u32::try_from(limit - keys.len()).unwrap_or(u32::MAX);
+            let end = partitions.min(position.partition.saturating_add(fan_out));
             let list = |partition: u16| {
-                let after = at.after.filter(|_| partition == at.partition);
-                (partition, Command::List { selector: selection.selector(), after, limit: left })
+                let after = position.after.filter(|_| partition == position.partition);
+                (partition, Command::List { selector: selection.selector(), after, limit: remaining })
             };
-            for (partition, reply) in self.query_partitions((at.partition..until).map(list)).await? {
+            for (partition, reply) in self.query_partitions((position.partition..end).map(list)).await? {
                 let CacheResponse::Listed { keys: found, next } = decode_response(&reply)? else {
                     return Err(unexpected(&reply));
                 };
                 keys.extend(found.iter().map(|key| reply.payload.slice_ref(key.0)));
-                at = Cursor { partition: partition + u16::from(next.is_none()), after: next };
-                if keys.len() >= limit && at.partition < partitions {
-                    return Ok(KeysPage { keys, cursor: Some(at.text()) });
+                position = Cursor { partition: partition + u16::from(next.is_none()), after: next };
+                if keys.len() >= limit && position.partition < partitions {
+                    return Ok(KeysPage { keys, cursor: Some(position.encode()) });
                 }
                 if next.is_some() {
                     break;
                 }
             }
-            ahead = (ahead * 4).min(AHEAD_MAX);
+            // The page is not full yet, so matches are sparse: query more partitions at once.
+            fan_out = (fan_out * 4).min(MAX_FAN_OUT);
         }
         Ok(KeysPage { keys, cursor: None })
     }
@@ -144,14 +173,14 @@ impl CacheClient {
     /// As [`CacheClient::keys`].
     pub async fn count(&self, selection: &Selection) -> Result<u64, CallError> {
         selection.check()?;
-        let partitions = self.partitions()?;
+        let partitions = self.require_partition_count()?;
         let count = |partition| (partition, Command::Count(selection.selector()));
-        let mut all = 0;
+        let mut total = 0;
         for (_, reply) in self.query_partitions((0..partitions).map(count)).await? {
             let CacheResponse::Counted(count) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
-            all += count;
+            total += count;
         }
-        Ok(all)
+        Ok(total)
     }
 
     /// Invalidates the selected entries. In each partition, all matching entries written before the call disappear at
@@ -167,8 +196,8 @@ impl CacheClient {
             // Usually caused by an unset variable.
             return Err(bad_request("invalidate: the prefix is empty; use \"all\" to invalidate every entry").into());
         }
-        let partitions = self.partitions()?;
-        let _writing = self.begin_write(&Bytes::new());
+        let partitions = self.require_partition_count()?;
+        let _write_guard = self.begin_write(&Bytes::new());
         let invalidate = |partition| (partition, Command::Invalidate(selection.selector()));
         invalidation_result(
             self.query_each((0..partitions).map(invalidate)).await?.into_values().map(|reply| reply.map(drop)),
@@ -182,19 +211,19 @@ impl CacheClient {
     /// # Errors
     /// As [`CacheClient::keys`].
     pub async fn hot_keys(&self, limit: usize) -> Result<Vec<HotKey>, CallError> {
-        let partitions = self.partitions()?;
-        let mut all = Vec::new();
+        let partitions = self.require_partition_count()?;
+        let mut keys = Vec::new();
         for (_, reply) in self.query_partitions((0..partitions).map(|partition| (partition, Command::Hot))).await? {
             let CacheResponse::Hot(hot) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
-            all.extend(hot.iter().map(|hot| HotKey {
+            keys.extend(hot.iter().map(|hot| HotKey {
                 key: reply.payload.slice_ref(hot.key.0),
                 per_second: hot.per_second,
                 node: reply.node.clone(),
             }));
         }
-        all.sort_by(|one, other| other.per_second.cmp(&one.per_second).then_with(|| one.key.cmp(&other.key)));
-        all.truncate(limit.min(HOT_MAX));
-        Ok(all)
+        keys.sort_by(|a, b| b.per_second.cmp(&a.per_second).then_with(|| a.key.cmp(&b.key)));
+        keys.truncate(limit.min(MAX_HOT_KEYS));
+        Ok(keys)
     }
 
     /// Invalidates entries in one partition and returns the invalidation's version. For simulation, and for nodes that
@@ -208,9 +237,9 @@ impl CacheClient {
         Ok(version)
     }
 
-    fn partitions(&self) -> Result<u16, CallError> {
+    fn require_partition_count(&self) -> Result<u16, CallError> {
         let unknown = || bad_request("this client does not know the ring's partition count");
-        Ok(self.caller_partitions().ok_or_else(unknown)?.get())
+        Ok(self.partition_count().ok_or_else(unknown)?.get())
     }
 
     /// Returns the replies by partition, or the first error.
@@ -243,22 +272,24 @@ impl CacheClient {
 
 /// Combines the results of all partitions. One partition's "not executed" does not hold for the whole invalidation.
 fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> Result<(), CallError> {
-    const PARTLY: &str = "the invalidation may have been applied to some partitions and should be repeated";
+    const PARTLY_APPLIED: &str = "the invalidation may have been applied to some partitions and should be repeated";
     let is_rejection = |error: &CallError| {
         ErrorCode::named(error.code()).is_some_and(|code| matches!(code.executed(), Executed::No | Executed::NotNow))
     };
-    let (mut first, mut may_be_applied) = (None, false);
+    let (mut first_error, mut may_be_applied) = (None, false);
     for result in results {
         may_be_applied |= !result.as_ref().is_err_and(is_rejection);
-        first = first.or(result.err());
+        first_error = first_error.or(result.err());
     }
-    match first {
+    match first_error {
         None => Ok(()),
         Some(error) if !may_be_applied => Err(error),
         Some(CallError::Unknown { partition, reason }) => {
-            Err(CallError::Unknown { partition, reason: format!("{PARTLY}: {reason}") })
+            Err(CallError::Unknown { partition, reason: format!("{PARTLY_APPLIED}: {reason}") })
         }
-        Some(error) => Err(ServiceError::new(error.code(), format!("{PARTLY}: {}", cause(&error.to_string()))).into()),
+        Some(error) => {
+            Err(ServiceError::new(error.code(), format!("{PARTLY_APPLIED}: {}", cause(&error.to_string()))).into())
+        }
     }
 }
 
@@ -284,17 +315,17 @@ pub(crate) struct SelectionParams {
     pub(crate) all: bool,
     pub(crate) limit: Option<usize>,
     pub(crate) cursor: Option<String>,
-    #[serde(default, deserialize_with = "level")]
+    #[serde(default, deserialize_with = "deserialize_level")]
     pub(crate) consistency: Option<Consistency>,
 }
 
 /// Deserialises a consistency level from its name.
-fn level<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Consistency>, D::Error> {
-    let text = Option::<String>::deserialize(from)?;
+fn deserialize_level<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Consistency>, D::Error> {
+    let text = Option::<String>::deserialize(deserializer)?;
     text.map(|text| text.parse()).transpose().map_err(D::Error::custom)
 }
 
-/// The whole-cache operations, as plain clients name them.
+/// The names of the whole-cache operations in plain (JSON over NATS) requests.
 pub(crate) const SELECTION_OPERATIONS: [&str; 4] = ["keys", "count", "invalidate", "hot"];
 
 impl SelectionParams {
@@ -305,12 +336,12 @@ impl SelectionParams {
         }
         let body = strip_bom(body);
         let is_object = body.trim_ascii_start().starts_with(b"{");
-        let read = if is_object {
+        let parsed = if is_object {
             serde_json::from_slice(body)
         } else {
             Err(serde_json::Error::custom("the body is not an object"))
         };
-        read.map_err(|error| {
+        parsed.map_err(|error| {
             let fields = if operation == "hot" { "\"limit\"" } else { "\"prefix\", \"tag\" or \"all\"" };
             bad_request(format!("{operation}: expected a JSON object with {fields}: {error}"))
         })
@@ -329,12 +360,13 @@ impl SelectionParams {
     /// Executes the operation and returns its JSON response. Invalidation requires an explicit selection.
     pub(crate) async fn execute(self, client: &CacheClient, operation: &str) -> Result<serde_json::Value, CallError> {
         let selection = self.selection()?;
-        let is_for = [
+        // Each option's name, whether it was given, and whether this operation accepts it.
+        let options = [
             ("limit", self.limit.is_some(), matches!(operation, "keys" | "hot")),
             ("cursor", self.cursor.is_some(), operation == "keys"),
             ("prefix, tag or all", selection.is_some(), operation != "hot"),
         ];
-        if let Some((name, ..)) = is_for.into_iter().find(|(_, is_given, is_taken)| *is_given && !is_taken) {
+        if let Some((name, ..)) = options.into_iter().find(|(_, is_given, is_accepted)| *is_given && !is_accepted) {
             return Err(bad_request(format!("not executed: {operation} does not accept \"{name}\"")).into());
         }
         let client = &self.consistency.map_or_else(|| client.clone(), |level| client.clone().with_consistency(level));
@@ -347,18 +379,19 @@ impl SelectionParams {
         if operation == "count" {
             return Ok(json!({ "count": client.count(&selection).await? }));
         }
-        let (default, max) = if operation == "hot" { (HOT_DEFAULT, HOT_MAX) } else { (PAGE_DEFAULT, PAGE_MAX) };
+        let (default, max) =
+            if operation == "hot" { (DEFAULT_HOT_KEYS, MAX_HOT_KEYS) } else { (DEFAULT_PAGE_KEYS, MAX_PAGE_KEYS) };
         let limit = self.limit.unwrap_or(default);
         if !(1..=max).contains(&limit) {
             return Err(bad_request(format!("\"limit\": {limit} is outside 1 to {max}")).into());
         }
         if operation == "hot" {
             let hot = client.hot_keys(limit).await?;
-            let shown = |hot: &HotKey| {
+            let to_json = |hot: &HotKey| {
                 let key = String::from_utf8_lossy(&hot.key);
                 json!({ "key": key, "per_second": hot.per_second, "node": hot.node })
             };
-            return Ok(json!({ "keys": hot.iter().map(shown).collect::<Vec<_>>() }));
+            return Ok(json!({ "keys": hot.iter().map(to_json).collect::<Vec<_>>() }));
         }
         let KeysPage { keys, cursor } = client.keys(&selection, self.cursor.as_deref(), limit).await?;
         // Only library users can create keys that are not UTF-8.

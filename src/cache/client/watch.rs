@@ -1,7 +1,8 @@
 //! Watches a ring's writes, deletions and invalidations as they happen, from any process.
 //!
-//! The nodes publish changes while a watcher is present (see `service::publisher`). The events of a key are delivered
-//! in version order, and gaps are reported as `EntryEvent::Missed`.
+//! A watcher *announces* itself every few seconds, and the nodes publish their changes while announcements keep coming
+//! (see `service::publisher`). The events of a key are delivered in version order, and gaps are reported as
+//! `EntryEvent::Missed`. Start at `EntryWatch::next`.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt;
@@ -22,12 +23,13 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time allowed for an announcement to reach every node.
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum buffered messages, each of up to 128 KiB.
-const CAPACITY: usize = 512;
+const SUBSCRIPTION_CAPACITY: usize = 512;
 /// A node that ignores this many announcements is presumed dead, and its last changes may be lost.
-const SILENT_ROUNDS: u64 = 3;
-const EVENTS: [&str; 4] = ["set", "touch", "delete", "invalidate"];
+const MAX_SILENT_ROUNDS: u64 = 3;
+/// Changes of any other kind come from a later release, and are skipped.
+const KNOWN_EVENTS: [&str; 4] = ["set", "touch", "delete", "invalidate"];
 
-/// A change to one entry, or an invalidation.
+/// A change to one entry, or an invalidation. See [`EntryWatch`] for an example.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryChange {
     /// `set`, `touch`, `delete` or `invalidate`.
@@ -54,7 +56,7 @@ pub struct EntryChange {
     partition: u16,
 }
 
-/// An event delivered to a watcher.
+/// An event delivered to a watcher. See [`EntryWatch`] for an example.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EntryEvent {
@@ -68,6 +70,18 @@ pub enum EntryEvent {
 }
 
 /// A filter on changes. An unset field matches everything.
+///
+/// ```no_run
+/// # async fn example(change: nats_ring::cache::EntryChange) -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::cache::WatchFilter;
+///
+/// let mut users = WatchFilter::default();
+/// users.prefix = Some("user:".to_owned());
+/// if users.covers(&change) {
+///     println!("a user may have changed at version {}", change.version);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WatchFilter {
@@ -82,19 +96,20 @@ pub struct WatchFilter {
 impl WatchFilter {
     /// Whether the change may affect an entry that the filter selects.
     pub fn covers(&self, change: &EntryChange) -> bool {
-        let begins = |key: &str| self.prefix.as_ref().is_none_or(|prefix| key.starts_with(prefix));
+        let has_prefix = |key: &str| self.prefix.as_ref().is_none_or(|prefix| key.starts_with(prefix));
         if let Some(key) = &change.key {
-            let tagged = |tag: &String| change.event == "delete" || change.tags.contains(tag);
+            let has_tag = |tag: &String| change.event == "delete" || change.tags.contains(tag);
             return self.key.as_ref().is_none_or(|wanted| wanted == key)
-                && begins(key)
-                && self.tag.as_ref().is_none_or(tagged);
+                && has_prefix(key)
+                && self.tag.as_ref().is_none_or(has_tag);
         }
         let Some(invalidated) = &change.prefix else { return true };
-        let key = self.key.as_ref().is_none_or(|key| key.starts_with(invalidated));
-        key && self
-            .prefix
-            .as_ref()
-            .is_none_or(|prefix| prefix.starts_with(invalidated) || invalidated.starts_with(prefix))
+        let covers_key = self.key.as_ref().is_none_or(|key| key.starts_with(invalidated));
+        covers_key
+            && self
+                .prefix
+                .as_ref()
+                .is_none_or(|prefix| prefix.starts_with(invalidated) || invalidated.starts_with(prefix))
     }
 }
 
@@ -102,8 +117,12 @@ impl WatchFilter {
 #[derive(Deserialize)]
 struct NodeMessage {
     node: String,
-    life: String,
-    number: u64,
+    #[serde(rename = "life")]
+    incarnation: String,
+    /// Increases by one with each message of the incarnation.
+    #[serde(rename = "number")]
+    sequence: u64,
+    /// Whether the node dropped changes before this message.
     missed: bool,
     changes: Vec<EntryChange>,
 }
@@ -111,7 +130,7 @@ struct NodeMessage {
 /// The last message seen from a node.
 struct FeedPosition {
     incarnation: String,
-    number: u64,
+    sequence: u64,
     /// The watcher's announcement round at the time. Every node responds to each announcement.
     round: u64,
 }
@@ -119,20 +138,38 @@ struct FeedPosition {
 /// An event to deliver after a delay.
 type DelayedEvent = (Pin<Box<Sleep>>, EntryEvent);
 
-/// A stream of the changes to a ring's entries since the watch was opened.
+/// A stream of the changes to a ring's entries since [`CacheNode::watch`](crate::CacheNode::watch) opened it.
+///
+/// ```no_run
+/// # async fn example(node: nats_ring::CacheNode) -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::cache::EntryEvent;
+///
+/// let mut watch = node.watch().await?;
+/// while let Some(event) = watch.next().await {
+///     match event {
+///         EntryEvent::Changed(change) => println!("{} {:?}", change.event, change.key),
+///         EntryEvent::Missed => println!("changes were missed: reread what matters"),
+///         _ => {}
+///     }
+/// }
+/// # Ok(()) }
+/// ```
 pub struct EntryWatch {
     bus: Arc<dyn Bus>,
-    interest: String,
+    announce_subject: String,
     messages: Subscription,
     announce_timer: Interval,
+    /// Number of periodic announcements so far.
     round: u64,
+    /// The bus's connection count at the last announcement. A change means that it reconnected.
     connects: u64,
     delayed: Option<DelayedEvent>,
-    is_ready: bool,
+    /// Whether `Watching` has been queued for delivery.
+    is_established: bool,
     nodes: HashMap<String, FeedPosition>,
     /// The newest version of each partition.
-    newest: HashMap<u16, Version>,
-    due: VecDeque<EntryEvent>,
+    newest_versions: HashMap<u16, Version>,
+    ready_events: VecDeque<EntryEvent>,
 }
 
 impl fmt::Debug for EntryWatch {
@@ -142,7 +179,7 @@ impl fmt::Debug for EntryWatch {
 }
 
 /// Delays an event until every node has received the announcement.
-fn delayed(event: EntryEvent) -> Option<DelayedEvent> {
+fn after_announce_delay(event: EntryEvent) -> Option<DelayedEvent> {
     Some((Box::pin(tokio::time::sleep(ANNOUNCE_DELAY)), event))
 }
 
@@ -151,24 +188,37 @@ impl EntryWatch {
     ///
     /// # Errors
     /// [`BusError`] if NATS is unavailable.
+    #[doc(hidden)]
     pub async fn open(bus: Arc<dyn Bus>, ring: &RingName) -> Result<Self, BusError> {
-        let messages = bus.subscribe(&changes_subject(ring), None, CAPACITY).await?;
+        let messages = bus.subscribe(&changes_subject(ring), None, SUBSCRIPTION_CAPACITY).await?;
         bus.flush().await?;
-        let interest = interest_subject(ring);
-        bus.publish(Message { subject: interest.clone(), ..Message::default() }).await?;
+        let announce_subject = interest_subject(ring);
+        bus.publish(Message { subject: announce_subject.clone(), ..Message::default() }).await?;
         let mut announce_timer = tokio::time::interval(ANNOUNCE_INTERVAL);
         announce_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (connects, delayed) = (bus.connects(), delayed(EntryEvent::Watching));
-        let (nodes, newest, due) = Default::default();
-        let is_ready = false;
-        Ok(Self { bus, interest, messages, announce_timer, round: 0, connects, delayed, is_ready, nodes, newest, due })
+        let (connects, delayed) = (bus.connects(), after_announce_delay(EntryEvent::Watching));
+        let (nodes, newest_versions, ready_events) = Default::default();
+        let is_established = false;
+        Ok(Self {
+            bus,
+            announce_subject,
+            messages,
+            announce_timer,
+            round: 0,
+            connects,
+            delayed,
+            is_established,
+            nodes,
+            newest_versions,
+            ready_events,
+        })
     }
 
     /// Returns the next event, or `None` once the connection is permanently closed. Call it again promptly, because a
     /// slow watcher misses changes and receives `Missed`. Cancel safe.
     pub async fn next(&mut self) -> Option<EntryEvent> {
         loop {
-            if let Some(event) = self.due.pop_front() {
+            if let Some(event) = self.ready_events.pop_front() {
                 return Some(event);
             }
             let delay_elapsed = async {
@@ -180,8 +230,8 @@ impl EntryWatch {
             tokio::select! {
                 biased;
                 () = delay_elapsed => {
-                    self.is_ready = true;
-                    self.due.extend(self.delayed.take().map(|(_, event)| event));
+                    self.is_established = true;
+                    self.ready_events.extend(self.delayed.take().map(|(_, event)| event));
                 }
                 _ = self.announce_timer.tick() => self.announce().await,
                 message = self.messages.next() => self.on_message(&message?),
@@ -195,49 +245,50 @@ impl EntryWatch {
     }
 
     async fn announce(&mut self) {
-        let subject = self.interest.clone();
+        let subject = self.announce_subject.clone();
         if let Err(error) = self.bus.publish(Message { subject, ..Message::default() }).await {
             tracing::debug!(%error, "cannot announce the watch to the nodes");
         }
         self.round += 1;
-        let (before, round) = (self.nodes.len(), self.round);
-        self.nodes.retain(|_, position| position.round + SILENT_ROUNDS > round);
+        let (nodes_before, round) = (self.nodes.len(), self.round);
+        self.nodes.retain(|_, position| position.round + MAX_SILENT_ROUNDS > round);
         let connects = self.bus.connects();
         let reconnected = std::mem::replace(&mut self.connects, connects) != connects;
-        if self.is_ready && (reconnected || self.nodes.len() < before) {
-            self.delayed = delayed(EntryEvent::Missed);
+        if self.is_established && (reconnected || self.nodes.len() < nodes_before) {
+            self.delayed = after_announce_delay(EntryEvent::Missed);
         }
     }
 
     fn on_message(&mut self, message: &Message) {
-        let Ok(NodeMessage { node, life, number, missed, changes }) = serde_json::from_slice(&message.payload) else {
+        let Ok(NodeMessage { node, incarnation, sequence, missed, changes }) = serde_json::from_slice(&message.payload)
+        else {
             tracing::debug!(subject = message.subject, "ignored a watch message that this release cannot decode");
             return;
         };
-        let position = FeedPosition { incarnation: life.clone(), number, round: self.round };
+        let position = FeedPosition { incarnation: incarnation.clone(), sequence, round: self.round };
         let is_contiguous = match self.nodes.insert(node, position) {
-            Some(before) => before.incarnation == life && number == before.number + 1,
+            Some(previous) => previous.incarnation == incarnation && sequence == previous.sequence + 1,
             // The node joined later, and did not know of the watcher from its start.
-            None => !self.is_ready,
+            None => !self.is_established,
         };
         if missed || !is_contiguous {
-            self.due.push_back(EntryEvent::Missed);
+            self.ready_events.push_back(EntryEvent::Missed);
         }
         let mut invalidated = BTreeSet::new();
         for change in changes {
-            let Some(version) = change.version.parse().ok().filter(|_| EVENTS.contains(&&*change.event)) else {
+            let Some(version) = change.version.parse().ok().filter(|_| KNOWN_EVENTS.contains(&&*change.event)) else {
                 continue;
             };
-            let newest = self.newest.entry(change.partition).or_default();
+            let newest = self.newest_versions.entry(change.partition).or_default();
             if version < *newest {
                 // A late report from a former owner.
-                self.due.push_back(EntryEvent::Missed);
+                self.ready_events.push_back(EntryEvent::Missed);
                 continue;
             }
             *newest = version;
             // Every partition reports an invalidation. Deliver it once per message.
             if change.key.is_some() || invalidated.insert((change.prefix.clone(), change.tag.clone())) {
-                self.due.push_back(EntryEvent::Changed(change));
+                self.ready_events.push_back(EntryEvent::Changed(change));
             }
         }
     }

@@ -26,10 +26,10 @@ use crate::rpc::Bus;
 use crate::types::Version;
 use crate::types::{Clock, NodeName, PartitionId, Process, RandomSource, RingName, Time, run_catching_panic};
 
-/// The key operations of the first release. [`CacheService::commands`] has the full list.
+/// The names of the basic key operations. [`CacheService::commands`] has the full list.
 pub const OPERATIONS: [&str; 8] = ["get", "set", "delete", "touch", "persist", "inspect", "incr", "get-or-set"];
 
-/// Configuration of a cache.
+/// Configuration of a [`CacheService`], which has an example.
 #[derive(Debug, Clone)]
 pub struct CacheConfig {
     /// Limit on the total size of the entries that this node holds.
@@ -40,7 +40,27 @@ pub struct CacheConfig {
     pub node: NodeName,
 }
 
-/// The distributed cache: one bounded map per partition owned.
+/// The cache as a [`Service`](crate::Service): one bounded map for each partition that the node owns or replicates.
+///
+/// [`CacheNode`](crate::CacheNode) starts this service with all its background tasks. If you start it yourself, spawn
+/// the `run_*` methods that you need.
+///
+/// ```no_run
+/// # use std::sync::Arc;
+/// # use nats_ring::{NodeBuilder, NodeName, RingName, types::BootClock};
+/// # async fn example(nats: nats_ring::Connections) -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
+///
+/// let (name, limits) = (NodeName::new("node-1")?, Limits::within_payload(nats.max_payload()));
+/// let config = CacheConfig { memory_bytes: 64 << 20, max_value_bytes: limits.max_value_bytes, node: name.clone() };
+/// let service = Arc::new(CacheService::new(config, Arc::new(BootClock)));
+/// tokio::spawn(Arc::clone(&service).run_sweeper());
+///
+/// let ring = NodeBuilder::new(&nats, RingName::new("shop")?, name).start(service).await?;
+/// ring.ready().await?;
+/// let cache = CacheClient::new(Arc::new(ring.clone()), limits);
+/// # Ok(()) }
+/// ```
 pub struct CacheService {
     pub(super) store: Arc<CacheStore>,
     pub(super) process: Process,
@@ -65,6 +85,7 @@ impl CacheService {
 
     /// Like `new`, with an explicit process for blocking work and an explicit RNG. For simulation: see
     /// `nats_ring::testing`.
+    #[doc(hidden)]
     pub fn new_in(config: CacheConfig, clock: Arc<dyn Clock>, process: Process, rng: RandomSource) -> Self {
         let limits = Limits { max_value_bytes: config.max_value_bytes };
         let store = Arc::new(CacheStore::new(config.memory_bytes, clock, rng));
@@ -87,11 +108,12 @@ impl CacheService {
 
     /// Removes up to `max_entries` expired entries and returns their number. A result of `max_entries` means that more
     /// may remain. Also releases memory that partitions no longer need. Call it periodically.
+    #[doc(hidden)]
     pub fn sweep(&self, now: Time, max_entries: usize) -> usize {
         self.store.sweep(now, max_entries)
     }
 
-    /// The key operations, which plain clients send to `<ring>.<command>`.
+    /// The names of the key operations, which NATS clients send as JSON to `<ring>.<command>`.
     pub fn commands() -> Vec<&'static str> {
         table::names()
     }
@@ -164,12 +186,14 @@ impl CacheService {
     /// Returns the version and value of a local entry, owned or replicated, without counting as a read. For tests that
     /// compare replicas.
     #[cfg(feature = "testing")]
+    #[doc(hidden)]
     pub fn local_entry(&self, partition: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
         self.store.local_entry(partition, key)
     }
 
     /// Corrupts a local entry by replacing its value, or drops it if `value` is `None`. For tests of replica repair.
     #[cfg(feature = "testing")]
+    #[doc(hidden)]
     pub fn damage(&self, partition: PartitionId, key: &[u8], value: Option<&[u8]>) -> bool {
         self.store.damage(partition, key, value)
     }
@@ -189,7 +213,7 @@ impl CacheService {
 
 /// Background tasks.
 impl CacheService {
-    /// Sweeps until the future is dropped, restarting after a panic.
+    /// Removes expired entries periodically until the future is dropped, restarting after a panic.
     pub async fn run_sweeper(self: Arc<Self>) {
         while run_catching_panic("sweeper", sweeper::run(&self.store)).await {}
     }

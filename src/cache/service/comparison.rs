@@ -1,4 +1,4 @@
-//! The owner's side of anti-entropy: serves digests, summaries and entries to a replica that compares itself.
+//! The owner's side of anti-entropy: serves digests, summaries and entries to a replica (see `repair`).
 
 use bytes::Bytes;
 
@@ -11,10 +11,11 @@ use crate::cache::storage::snapshot;
 use crate::service::{Grant, ServiceError};
 use crate::types::Process;
 
+/// An anti-entropy command that owns its arguments, so that it can move to a blocking thread.
 enum Comparison {
-    Digests(u8),
+    Digests { bits: u8 },
     Summaries(KeyGroup),
-    Entries(Vec<u64>),
+    Entries { key_hashes: Vec<u64> },
 }
 
 /// Serves an anti-entropy command. Returns `None` for any other command.
@@ -26,24 +27,27 @@ pub(super) async fn serve_comparison(
     command: &Command<'_>,
 ) -> Option<Result<Bytes, ServiceError>> {
     let comparison = match command {
-        Command::Digests { bits } => Comparison::Digests(*bits),
+        Command::Digests { bits } => Comparison::Digests { bits: *bits },
         Command::Summaries(group) => Comparison::Summaries(*group),
-        Command::Entries { keys } => Comparison::Entries(keys.clone()),
+        Command::Entries { keys } => Comparison::Entries { key_hashes: keys.clone() },
         _ => return None,
     };
     let partition = match store.owned(grant) {
         Ok(partition) => partition,
         Err(error) => return Some(Err(error)),
     };
+    // Twice the value limit leaves room for the largest entry with its key and metadata.
     let (clock, max_bytes) = (store.clock().clone(), 2 * limits.max_value_bytes);
     let scan = move || match comparison {
-        Comparison::Digests(bits) => native::encode(&CacheResponse::Digests(partition.digests(bits, clock.now())), 0),
+        Comparison::Digests { bits } => {
+            native::encode(&CacheResponse::Digests(partition.digests(bits, clock.now())), 0)
+        }
         Comparison::Summaries(group) => {
             let (entries, is_complete) = partition.summaries(group, clock.now());
             native::encode(&CacheResponse::Summaries { entries, is_complete }, 0)
         }
-        Comparison::Entries(keys) => {
-            let digests = partition.with_hashes(&keys, clock.now());
+        Comparison::Entries { key_hashes } => {
+            let digests = partition.with_hashes(&key_hashes, clock.now());
             let chunk = snapshot::SnapshotWriter::of(partition, digests, max_bytes, clock).next();
             let chunk = chunk.transpose().map_err(ServiceError::internal)?.unwrap_or_default();
             native::encode(&CacheResponse::Entries { chunk: &chunk }, chunk.len())

@@ -20,14 +20,15 @@ use crate::types::{NodeName, RingName, Time, run_catching_panic};
 const WATCH_TTL: Duration = Duration::from_secs(15);
 
 /// Approximate maximum size of a message.
-const MESSAGE_BYTES: usize = 128 * 1024;
+const MAX_MESSAGE_BYTES: usize = 128 * 1024;
 
 /// Changes within this interval are batched.
 const LINGER: Duration = Duration::from_millis(2);
 
+/// Delay before resubscribing, and the interval at which `watched_until` is checked.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-const CAPACITY: usize = 1024;
+const SUBSCRIPTION_CAPACITY: usize = 1024;
 
 /// Publishes the changes of one incarnation of a node.
 struct ChangePublisher<'a> {
@@ -37,7 +38,8 @@ struct ChangePublisher<'a> {
     subject: String,
     /// Distinguishes this incarnation from others of the same node.
     incarnation: u64,
-    number: u64,
+    /// The number of the last message.
+    sequence: u64,
     watched_until: Time,
 }
 
@@ -46,13 +48,13 @@ pub(super) async fn run(store: &CacheStore, node: &NodeName, bus: Arc<dyn Bus>, 
     let subject = format!("{ring}.changes.{node}");
     let incarnation = store.random_u64();
     let mut publisher =
-        ChangePublisher { store, node, bus, subject, incarnation, number: 0, watched_until: Time::ZERO };
+        ChangePublisher { store, node, bus, subject, incarnation, sequence: 0, watched_until: Time::ZERO };
     loop {
-        match publisher.bus.subscribe(&interest_subject(&ring), None, CAPACITY).await {
+        match publisher.bus.subscribe(&interest_subject(&ring), None, SUBSCRIPTION_CAPACITY).await {
             Ok(announcements) => {
                 if run_catching_panic("change publisher", publisher.run(announcements)).await {
                     // Skip a number, so that watchers see a gap.
-                    publisher.number += 1;
+                    publisher.sequence += 1;
                 }
             }
             Err(error) => tracing::debug!(%error, "cannot subscribe to watch requests; retrying"),
@@ -70,7 +72,7 @@ impl ChangePublisher<'_> {
             if feed.is_watched.swap(is_watched, Ordering::Relaxed) && !is_watched {
                 drop(feed.take());
                 // Skip a number, so that a watcher that was merely slow sees a gap.
-                self.number += 1;
+                self.sequence += 1;
             }
             let published = tokio::select! {
                 message = announcements.next() => match message {
@@ -94,19 +96,21 @@ impl ChangePublisher<'_> {
         }
     }
 
+    /// Publishes the changes in as many messages as they need, and at least one.
     async fn publish(&mut self, BufferedChanges { changes, mut missed, .. }: BufferedChanges) -> Result<(), BusError> {
         let mut changes = changes.into_iter().peekable();
         loop {
             let mut body = String::new();
-            while let Some(change) = changes.next_if(|next| body.is_empty() || body.len() + next.len() < MESSAGE_BYTES)
+            while let Some(change) =
+                changes.next_if(|next| body.is_empty() || body.len() + next.len() < MAX_MESSAGE_BYTES)
             {
                 body.push_str(if body.is_empty() { "" } else { "," });
                 body.push_str(&change);
             }
-            self.number += 1;
-            let (node, life, number) = (self.node, self.incarnation, self.number);
+            self.sequence += 1;
+            let (node, id, sequence) = (self.node, self.incarnation, self.sequence);
             let payload = format!(
-                r#"{{"node":"{node}","life":"{life:016x}","number":{number},"missed":{missed},"changes":[{body}]}}"#
+                r#"{{"node":"{node}","life":"{id:016x}","number":{sequence},"missed":{missed},"changes":[{body}]}}"#
             );
             missed = false;
             let subject = self.subject.clone();

@@ -2,6 +2,11 @@
 //!
 //! Writes continue during a comparison and a replica may lag, so a difference counts only if it is seen twice,
 //! unchanged, some seconds apart. An entry that either side evicted is not a difference. Start at `repair_replica`.
+//!
+//! A comparison narrows down in three steps:
+//! - *digests*: one hash for each group of keys;
+//! - *summaries*: a short description of each entry, for the groups whose digests differ;
+//! - the entries themselves, for the summaries that differ.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,18 +30,19 @@ use crate::service::ServiceError;
 use crate::types::{Consistency, ErrorCode, PartitionId, Process, Time, Version, run_catching_panic};
 
 /// Period in which all replicas are compared, one after another.
-const ROUND: Duration = Duration::from_secs(40);
+const ROUND_DURATION: Duration = Duration::from_secs(40);
 /// Pause while the node has no replicas.
-const IDLE: Duration = Duration::from_secs(5);
+const IDLE_DELAY: Duration = Duration::from_secs(5);
 /// A difference that lasts this long is real. A replica that lags so much is usually out of sync, and repairing an
 /// entry that it is about to receive is harmless.
-const SETTLED_AFTER: Duration = Duration::from_secs(5);
+const RECHECK_DELAY: Duration = Duration::from_secs(5);
 /// Extra fetches allowed when concurrent writes make a fetch unusable.
 const FETCH_RETRIES: usize = 10;
 /// Maximum entries per fetch.
-const ENTRIES_MAX: usize = 256;
+const MAX_ENTRIES_PER_FETCH: usize = 256;
 
-/// Replica repair statistics since the process started.
+/// Replica repair statistics since the process started, from
+/// [`CacheService::repair_stats`](crate::cache::CacheService::repair_stats).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct RepairStats {
@@ -48,8 +54,15 @@ pub struct RepairStats {
     pub fetched_bytes: u64,
 }
 
-/// The local and the owner's summary of each differing entry, by key hash.
-type Differences = BTreeMap<u64, (Option<EntrySummary>, Option<EntrySummary>)>;
+/// An entry that differs between the local replica and the owner. A side that lacks the entry has `None`.
+#[derive(Default, PartialEq)]
+struct Difference {
+    local: Option<EntrySummary>,
+    remote: Option<EntrySummary>,
+}
+
+/// Differences by key hash.
+type Differences = BTreeMap<u64, Difference>;
 
 /// Compares this node's replicas with their owners, and repairs them.
 pub(super) struct RepairHandler<'a> {
@@ -64,19 +77,19 @@ impl RepairHandler<'_> {
         loop {
             let partitions = replicas();
             if partitions.is_empty() {
-                tokio::time::sleep(IDLE).await;
+                tokio::time::sleep(IDLE_DELAY).await;
                 continue;
             }
-            let between = ROUND / u32::try_from(partitions.len()).unwrap_or(u32::MAX);
+            let spacing = ROUND_DURATION / u32::try_from(partitions.len()).unwrap_or(u32::MAX);
             // Run concurrently, so that waiting to recheck a difference does not delay other partitions.
-            let each = partitions.into_iter().zip(1_u32..).map(|(partition, number)| {
+            let comparisons = partitions.into_iter().zip(1_u32..).map(|(partition, number)| {
                 let client = &client;
                 async move {
-                    tokio::time::sleep(between * number).await;
+                    tokio::time::sleep(spacing * number).await;
                     run_catching_panic("replica repair", self.compare_replica(client, partition)).await;
                 }
             });
-            join_all(each).await;
+            join_all(comparisons).await;
         }
     }
 
@@ -96,77 +109,80 @@ impl RepairHandler<'_> {
         let Some(partition) = self.store.partition(id).filter(|partition| partition.read().is_replica()) else {
             return Ok(0);
         };
-        let entries = partition.read().map.len();
-        let bits = bits_for(entries);
+        let entry_count = partition.read().map.len();
+        let bits = bits_for(entry_count);
         let reply = client.call_partition(id, &Command::Digests { bits }).await?;
-        let CacheResponse::Digests(theirs) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
-        let mine = self.scan(&partition, move |partition, now| partition.digests(bits, now)).await?;
-        add(&self.store.repairs.compared, entries as u64);
-        let groups = (0..).zip(mine.iter().zip(&theirs)).filter(|(_, (mine, theirs))| mine != theirs);
+        let CacheResponse::Digests(remote) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+        let local = self.scan(&partition, move |partition, now| partition.digests(bits, now)).await?;
+        add(&self.store.repairs.compared, entry_count as u64);
+        let groups = (0..).zip(local.iter().zip(&remote)).filter(|(_, (local, remote))| local != remote);
         let groups: Vec<KeyGroup> = groups.map(|(number, _)| KeyGroup { bits, number }).collect();
-        let before = self.differences(client, &partition, &groups).await?;
-        if before.is_empty() {
+        let first_seen = self.differences(client, &partition, &groups).await?;
+        if first_seen.is_empty() {
             return Ok(0);
         }
-        tokio::time::sleep(SETTLED_AFTER).await;
-        let mut lasting = self.differences(client, &partition, &groups).await?;
-        lasting.retain(|key, seen| before.get(key) == Some(seen));
-        self.repair_entries(client, &partition, lasting).await
+        tokio::time::sleep(RECHECK_DELAY).await;
+        let mut confirmed = self.differences(client, &partition, &groups).await?;
+        confirmed.retain(|key, difference| first_seen.get(key) == Some(difference));
+        self.repair_entries(client, &partition, confirmed).await
     }
 
     /// Scans a partition on a blocking thread, because the time grows with its size.
     async fn scan<T: Send + 'static>(
         &self,
         partition: &Arc<Partition>,
-        look: impl FnOnce(&Partition, Time) -> T + Send + 'static,
+        scan_fn: impl FnOnce(&Partition, Time) -> T + Send + 'static,
     ) -> Result<T, CallError> {
         let (partition, now) = (Arc::clone(partition), self.store.now());
-        let looked = self.process.run_blocking(move || look(&partition, now)).await;
-        looked.map_err(|error| CallError::Service(ServiceError::internal(error)))
+        let result = self.process.run_blocking(move || scan_fn(&partition, now)).await;
+        result.map_err(|error| CallError::Service(ServiceError::internal(error)))
     }
 
+    /// Compares the summaries of the entries in these groups.
     async fn differences(
         &self,
         client: &CacheClient,
         partition: &Arc<Partition>,
         groups: &[KeyGroup],
     ) -> Result<Differences, CallError> {
-        let mut all = Differences::new();
+        let mut differences = Differences::new();
         for group in groups.iter().copied() {
             let reply = client.call_partition(partition.id, &Command::Summaries(group)).await?;
             let CacheResponse::Summaries { entries, is_complete } = decode_response(&reply)? else {
                 return Err(unexpected(&reply));
             };
-            let (mine, am_complete) =
+            let (local, is_local_complete) =
                 self.scan(partition, move |partition, now| partition.summaries(group, now)).await?;
-            all.extend(unexplained_differences(mine, am_complete, entries, is_complete));
+            differences.extend(unexplained_differences(local, is_local_complete, entries, is_complete));
         }
-        Ok(all)
+        Ok(differences)
     }
 
+    /// Fetches the entries that the owner has, removes those that it lacks, and returns how many were repaired.
     async fn repair_entries(
         &self,
         client: &CacheClient,
         partition: &Arc<Partition>,
         differences: Differences,
     ) -> Result<usize, CallError> {
-        let (missing, extra): (Vec<_>, Vec<_>) = differences.iter().partition(|(_, (_, theirs))| theirs.is_some());
+        let (missing, extra): (Vec<_>, Vec<_>) =
+            differences.iter().partition(|(_, difference)| difference.remote.is_some());
         let mut repaired = 0;
-        let mut wanted: Vec<u64> = missing.into_iter().map(|(key, _)| *key).collect();
-        for _ in 0..wanted.len().div_ceil(ENTRIES_MAX) + FETCH_RETRIES {
-            if wanted.is_empty() {
+        let mut to_fetch: Vec<u64> = missing.into_iter().map(|(key, _)| *key).collect();
+        for _ in 0..to_fetch.len().div_ceil(MAX_ENTRIES_PER_FETCH) + FETCH_RETRIES {
+            if to_fetch.is_empty() {
                 break;
             }
             let position = partition.read().last_version();
-            let keys = wanted[..wanted.len().min(ENTRIES_MAX)].to_vec();
+            let keys = to_fetch[..to_fetch.len().min(MAX_ENTRIES_PER_FETCH)].to_vec();
             let reply = client.call_partition(partition.id, &Command::Entries { keys }).await?;
             let CacheResponse::Entries { chunk } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
             let chunk = reply.payload.slice_ref(chunk);
             add(&self.store.repairs.fetched_bytes, chunk.len() as u64);
-            repaired += self.install_entries(partition, position, &chunk, &differences, &mut wanted)?;
+            repaired += self.install_entries(partition, position, &chunk, &differences, &mut to_fetch)?;
         }
-        for (_, (mine, _)) in extra {
-            repaired += usize::from(mine.is_some_and(|mine| self.remove_extra(partition, mine)));
+        for (_, Difference { local, .. }) in extra {
+            repaired += usize::from(local.is_some_and(|local| self.remove_extra(partition, local)));
         }
         add(&self.store.repairs.repaired, repaired as u64);
         Ok(repaired)
@@ -180,49 +196,52 @@ impl RepairHandler<'_> {
         position: Version,
         chunk: &Bytes,
         differences: &Differences,
-        wanted: &mut Vec<u64>,
+        to_fetch: &mut Vec<u64>,
     ) -> Result<usize, CallError> {
-        let (now, mut taken) = (self.store.now(), 0);
-        let read = snapshot::each_entry(chunk, now, Duration::ZERO, |item| {
+        let (now, mut installed) = (self.store.now(), 0);
+        let result = snapshot::each_entry(chunk, now, Duration::ZERO, |item| {
             let key = key_hash(item.key);
-            let seen = differences.get(&key).and_then(|(mine, _)| *mine).map(|mine| mine.version);
+            let compared_version =
+                differences.get(&key).and_then(|difference| difference.local).map(|local| local.version);
             self.store.prepare_room(partition, item.weight(), now);
             let mut data = partition.write();
             if data.is_replica() && data.last_version() == position {
-                wanted.retain(|wanted| *wanted != key);
-                let is_same = live_version(&data, item.key, now) == seen;
-                taken += usize::from(is_same && self.store.insert(&mut data, &item, now).is_ok());
+                to_fetch.retain(|hash| *hash != key);
+                let is_unchanged = live_version(&data, item.key, now) == compared_version;
+                installed += usize::from(is_unchanged && self.store.insert(&mut data, &item, now).is_ok());
             }
             Ok(())
         });
-        read.map(|()| taken)
+        result
+            .map(|()| installed)
             .map_err(|error| CallError::Service(ServiceError::new(ErrorCode::Internal, error.to_string())))
     }
 
     /// Removes an entry that the owner lacks although it has evicted nothing.
-    fn remove_extra(&self, partition: &Arc<Partition>, mine: EntrySummary) -> bool {
+    fn remove_extra(&self, partition: &Arc<Partition>, local: EntrySummary) -> bool {
         let now = self.store.now();
         let mut data = partition.write();
-        data.is_replica() && data.map.remove_hashed(mine.key, mine.version, now)
+        data.is_replica() && data.map.remove_hashed(local.key, local.version, now)
     }
 }
 
-/// Returns the differences that lag or eviction cannot explain.
+/// Returns the differences that lag or eviction cannot explain. A side is *complete* if it has evicted nothing, so only
+/// then is an entry that it lacks a difference.
 fn unexplained_differences(
-    mine: Vec<EntrySummary>,
-    am_complete: bool,
-    theirs: Vec<EntrySummary>,
-    are_complete: bool,
+    local: Vec<EntrySummary>,
+    is_local_complete: bool,
+    remote: Vec<EntrySummary>,
+    is_remote_complete: bool,
 ) -> Differences {
-    let mut all: Differences = mine.into_iter().map(|mine| (mine.key, (Some(mine), None))).collect();
-    for their in theirs {
-        all.entry(their.key).or_default().1 = Some(their);
+    let mut differences: Differences =
+        local.into_iter().map(|local| (local.key, Difference { local: Some(local), remote: None })).collect();
+    for summary in remote {
+        differences.entry(summary.key).or_default().remote = Some(summary);
     }
-    let newer = |mine: Version, theirs: Version| mine > theirs;
-    all.retain(|_, seen| match seen {
-        (Some(mine), Some(theirs)) => mine != theirs && !newer(mine.version, theirs.version),
-        (None, _) => am_complete,
-        (Some(_), None) => are_complete,
+    differences.retain(|_, difference| match (&difference.local, &difference.remote) {
+        (Some(local), Some(remote)) => local != remote && local.version <= remote.version,
+        (None, _) => is_local_complete,
+        (Some(_), None) => is_remote_complete,
     });
-    all
+    differences
 }

@@ -1,5 +1,8 @@
 //! The path of a request through the service: decodes a native or plain request, executes it on the store and encodes
 //! the response. Start at `CacheService::execute`.
+//!
+//! A *native* request comes from the Rust client, in the binary encoding. A *plain* request is JSON, from any NATS
+//! client.
 
 use std::time::Duration;
 
@@ -36,7 +39,7 @@ const READ_FROM: &[u8] = b"read_from";
 pub(super) struct DecodedRequest<'r> {
     pub(super) command: Command<'r>,
     pub(super) consistency: Option<Consistency>,
-    pub(super) once: Option<DedupInfo>,
+    pub(super) dedup: Option<DedupInfo>,
     pub(super) body: &'r [u8],
 }
 
@@ -53,10 +56,10 @@ impl CacheService {
             return None;
         }
         // A malformed request is rejected when it executes.
-        let fields = self.fields(request).ok()?;
-        let DecodedRequest { command, once, body, .. } = self.decode(request, &fields).ok()?;
+        let fields = self.parse_fields(request).ok()?;
+        let DecodedRequest { command, dedup, body, .. } = self.decode(request, &fields).ok()?;
         let was_executed = || {
-            let dedup_key = once.map(|once| DedupKey::of(request, once, body));
+            let dedup_key = dedup.map(|dedup| DedupKey::of(request, dedup, body));
             let context = CommandContext {
                 grant,
                 key: &request.key,
@@ -66,8 +69,8 @@ impl CacheService {
             };
             dedup_key.is_some() && self.store.was_executed(&context)
         };
-        if let Some(waits) = self.flusher().backpressure(source, &command, was_executed) {
-            return Some(waits);
+        if let Some(wait) = self.flusher().backpressure(source, &command, was_executed) {
+            return Some(wait);
         }
         if !command.needs_entry() {
             return None;
@@ -82,16 +85,16 @@ impl CacheService {
         grant: &Grant,
         request: &Request,
     ) -> Result<(Bytes, Option<Version>), ServiceError> {
-        let mut until = None;
+        let mut deadline = None;
         loop {
             let executed = self.execute(grant, request).await;
             let Err(error) = &executed else { return executed };
             if error.code != NOT_LOADED {
                 return executed;
             }
-            let until = *until.get_or_insert_with(|| self.now() + RELOAD_TIMEOUT);
+            let deadline = *deadline.get_or_insert_with(|| self.now() + RELOAD_TIMEOUT);
             if let Some(loaded) = self.prepare_backing(grant, request)
-                && !matches!(tokio::time::timeout(until.since(self.now()), loaded).await, Ok(Ok(())))
+                && !matches!(tokio::time::timeout(deadline.since(self.now()), loaded).await, Ok(Ok(())))
             {
                 let message = "not executed: the entry was evicted each time it was loaded; retry";
                 return Err(ServiceError::new(ErrorCode::Unavailable, message));
@@ -106,14 +109,14 @@ impl CacheService {
         grant: &Grant,
         request: &Request,
     ) -> Result<(Bytes, Option<Version>), ServiceError> {
-        let fields = self.fields(request)?;
-        let DecodedRequest { command, consistency, once, body } = self.decode(request, &fields)?;
+        let fields = self.parse_fields(request)?;
+        let DecodedRequest { command, consistency, dedup, body } = self.decode(request, &fields)?;
         // Rare paths are boxed, because this future is created and moved for every request.
         if command.is_anti_entropy()
-            && let Some(compared) =
+            && let Some(result) =
                 Box::pin(serve_comparison(&self.store, &self.process, self.limits, grant, &command)).await
         {
-            return compared.map(|response| (response, None));
+            return result.map(|response| (response, None));
         }
         if !command.targets_partition() {
             check_key(&request.key)?;
@@ -129,11 +132,11 @@ impl CacheService {
             );
             return Err(ServiceError::new(UNAVAILABLE, message));
         }
-        let dedup_key = once.map(|once| DedupKey::of(request, once, body));
+        let dedup_key = dedup.map(|dedup| DedupKey::of(request, dedup, body));
         let is_backed = command.needs_entry() && self.backing.backs(&request.key);
         let context =
             CommandContext { grant, key: &request.key, dedup_key: dedup_key.as_ref(), backing_prefix_len, is_backed };
-        let level = self.level(&context, consistency)?;
+        let level = self.effective_level(&context, consistency)?;
         let encode = |response: &CacheResponse<'_>| match request.form {
             Form::Native => native::encode(&response.without_tags(), response.value_len()),
             Form::Plain => {
@@ -175,7 +178,7 @@ impl CacheService {
     }
 
     /// Parses the JSON fields of a plain request. A native request has none.
-    pub(super) fn fields<'r>(&self, request: &'r Request) -> Result<RequestFields<'r>, ServiceError> {
+    pub(super) fn parse_fields<'r>(&self, request: &'r Request) -> Result<RequestFields<'r>, ServiceError> {
         match request.form {
             Form::Native => Ok(RequestFields::default()),
             Form::Plain => RequestFields::read_without_key(&request.operation, &request.payload),
@@ -188,35 +191,41 @@ impl CacheService {
         request: &'r Request,
         fields: &'r RequestFields<'r>,
     ) -> Result<DecodedRequest<'r>, ServiceError> {
-        let Request { operation, key, payload, once, .. } = request;
+        let Request { operation, key, payload, once: dedup, .. } = request;
         match request.form {
             Form::Native => {
                 let (consistency, command) = native::decode_command(payload)?;
                 if command.name() != operation {
-                    let holds = command.name();
+                    let actual = command.name();
                     return Err(bad_request(format!(
-                        "operation '{operation}' does not match its message, which is for '{holds}'"
+                        "operation '{operation}' does not match its message, which is for '{actual}'"
                     )));
                 }
-                command.check(&self.limits, false)?;
-                Ok(DecodedRequest { command, consistency, once: *once, body: native::body(payload) })
+                let is_json_checked = false;
+                command.check(&self.limits, is_json_checked)?;
+                Ok(DecodedRequest { command, consistency, dedup: *dedup, body: native::body(payload) })
             }
             Form::Plain => {
                 let parsed = fields.parse_command(table::find(operation)?, &self.limits)?;
-                let to_once = |name: Bytes| {
-                    let id = RequestId::named(&name, operation, key);
+                let dedup_for_id = |request_id: Bytes| {
+                    let id = RequestId::named(&request_id, operation, key);
                     let id = id.map_err(|error| bad_request(format!("field \"request_id\": {error}")))?;
                     Ok::<_, ServiceError>(DedupInfo { id, first_sent: self.now(), again: false })
                 };
-                let once = once.map_or_else(|| parsed.request_id.map(to_once).transpose(), |once| Ok(Some(once)))?;
-                Ok(DecodedRequest { command: parsed.command, consistency: parsed.consistency, once, body: payload })
+                let dedup =
+                    dedup.map_or_else(|| parsed.request_id.map(dedup_for_id).transpose(), |dedup| Ok(Some(dedup)))?;
+                Ok(DecodedRequest { command: parsed.command, consistency: parsed.consistency, dedup, body: payload })
             }
         }
     }
 
     /// Returns the effective consistency level. A retry of an executed write is accepted even if too few replicas are
     /// now in sync.
-    fn level(&self, context: &CommandContext<'_>, requested: Option<Consistency>) -> Result<Consistency, ServiceError> {
+    fn effective_level(
+        &self,
+        context: &CommandContext<'_>,
+        requested: Option<Consistency>,
+    ) -> Result<Consistency, ServiceError> {
         match consistency::check(context.grant, requested) {
             Err(_) if self.store.was_executed(context) => {
                 Ok(requested.unwrap_or(consistency::replica_status(context.grant).consistency))
@@ -225,7 +234,7 @@ impl CacheService {
         }
     }
 
-    /// Whether a plain client's read asks for the nearest source.
+    /// Whether a plain client's read has the read preference `nearest`.
     pub(crate) fn is_for_nearest(request: &Request) -> bool {
         let payload = &request.payload;
         // Few requests have the field, so a byte search avoids parsing most of them twice.
@@ -246,13 +255,13 @@ impl CacheService {
         let client = near.reader(level, request.remaining)?;
         let (key, limits) = (request.key.clone(), self.limits());
         let read = async move {
-            let (reply, age) = client.read(key).await?;
+            let (reply, staleness) = client.read(key).await?;
             let text = match &reply.found {
                 Some(entry) => plain::found(entry, &reply.node),
                 None => plain::not_found(&reply.node),
             };
             limits.check_response(&text)?;
-            Ok((text, age))
+            Ok((text, staleness))
         };
         Some(read.boxed())
     }

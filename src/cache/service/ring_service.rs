@@ -41,14 +41,14 @@ impl Service for CacheService {
     /// After a handoff the entries stay until they are discarded, because the handoff may be cancelled. A lost
     /// partition is dropped at once, unless it is replicated: then its data remains as a replica until it is cleared or
     /// discarded.
-    async fn on_release(&self, grants: &[Grant], why: Release) -> Result<(), BoxError> {
-        if why == Release::Handoff {
+    async fn on_release(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
+        if reason == Release::Handoff {
             let flusher = self.flusher();
             join_all(grants.iter().map(|grant| flusher.write_before_release(grant))).await;
         }
-        if why == Release::Lost {
-            let alone = grants.iter().filter(|grant| grant.log().is_none());
-            self.drop_partitions(alone.map(|grant| grant.partition).collect()).await;
+        if reason == Release::Lost {
+            let unreplicated = grants.iter().filter(|grant| grant.log().is_none());
+            self.drop_partitions(unreplicated.map(|grant| grant.partition).collect()).await;
         }
         Ok(())
     }
@@ -66,9 +66,9 @@ impl Service for CacheService {
         add(&self.store.counters.failures, u64::from(executed.is_err()));
         match executed {
             Ok((response, version)) => {
-                let written = version
+                let write_through = version
                     .and_then(|version| self.flusher().await_write_through(grant.partition, &request.key, version));
-                (Ok(response), written)
+                (Ok(response), write_through)
             }
             Err(error) => (Err(error), None),
         }
@@ -106,18 +106,18 @@ impl Service for CacheService {
     }
 
     async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
-        Ok(chunks(self.writer(grant, max_bytes)?))
+        Ok(chunk_stream(self.snapshot_writer(grant, max_bytes)?))
     }
 
     async fn copy_snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
-        Ok(chunks(self.writer(grant, max_bytes)?.for_replica()))
+        Ok(chunk_stream(self.snapshot_writer(grant, max_bytes)?.for_replica()))
     }
 
-    async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
+    async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, chunk_age: Duration) -> Result<(), BoxError> {
         let (store, grant) = (self.store.clone(), grant.clone());
         // Read the clock here: on a busy machine the blocking thread starts late, and that must not extend any TTL.
         let received_at = store.now();
-        Ok(self.process.run_blocking(move || restore(&store, &grant, &chunks, received_at, waited)).await??)
+        Ok(self.process.run_blocking(move || restore(&store, &grant, &chunks, received_at, chunk_age)).await??)
     }
 
     async fn discard(&self, partition: PartitionId) {
@@ -129,10 +129,10 @@ impl Service for CacheService {
     }
 
     fn clear(&self, partition: PartitionId) {
-        if let Some(former) = self.store.take(partition) {
+        if let Some(data) = self.store.take(partition) {
             let (process, store) = (self.process.clone(), Arc::clone(&self.store));
             // Freeing millions of entries is slow.
-            self.process.spawn(async move { process.run_blocking(move || store.free(partition, Some(former))).await });
+            self.process.spawn(async move { process.run_blocking(move || store.free(partition, Some(data))).await });
         }
     }
 
@@ -155,7 +155,7 @@ impl Service for CacheService {
         default_level: Consistency,
     ) -> Result<Bytes, ServiceError> {
         check_key(&request.key)?;
-        let fields = self.fields(request)?;
+        let fields = self.parse_fields(request)?;
         let DecodedRequest { command, consistency, .. } = self.decode(request, &fields)?;
         if consistency.unwrap_or(default_level) > Consistency::Eventual {
             return Err(ServiceError::new(UNAVAILABLE, "only the owner can serve reads at this consistency level"));
@@ -179,7 +179,7 @@ impl Service for CacheService {
 
     fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
         let partition = self.store.partition(partition)?;
-        // The largest entry fits, because it arrived in one message.
+        // Twice the value limit leaves room for the largest entry with its key and metadata.
         let max_bytes = chunk_bytes.max(2 * self.limits.max_value_bytes);
         let writer = snapshot::SnapshotWriter::new(partition, max_bytes, self.store.clock().clone());
         Some(Box::new(writer.map(|chunk| chunk.map_err(BoxError::from))))
@@ -200,9 +200,9 @@ impl Service for CacheService {
         Vitals { entries, bytes, hits, misses, evicted, hottest, database_trouble: self.flusher().database_problem() }
     }
 
-    fn note_in(&self, notes: Arc<JournalBuffer>) {
+    fn note_in(&self, buffer: Arc<JournalBuffer>) {
         // The first call wins, because a service belongs to one node.
-        let _ = self.store.journal.notes.set(notes);
+        let _ = self.store.journal.notes.set(buffer);
     }
 
     fn share_memory(&self, retained_bytes: u64) -> Option<u64> {
@@ -215,36 +215,36 @@ impl CacheService {
     async fn drop_partitions(&self, partitions: Vec<PartitionId>) {
         let store = self.store.clone();
         let discard = move || partitions.into_iter().for_each(|id| store.discard(id));
-        let done = self.process.run_blocking(discard).await;
-        if let Err(error) = done {
+        let result = self.process.run_blocking(discard).await;
+        if let Err(error) = result {
             tracing::error!(%error, "the task that discards cache partitions failed");
         }
     }
 
     /// Starts a snapshot of a partition that this node owns.
-    fn writer(&self, grant: &Grant, max_bytes: usize) -> Result<snapshot::SnapshotWriter, ServiceError> {
+    fn snapshot_writer(&self, grant: &Grant, max_bytes: usize) -> Result<snapshot::SnapshotWriter, ServiceError> {
         Ok(snapshot::SnapshotWriter::new(self.store.owned(grant)?, max_bytes, self.store.clock().clone()))
     }
 }
 
-fn chunks(writer: snapshot::SnapshotWriter) -> Chunks {
+fn chunk_stream(writer: snapshot::SnapshotWriter) -> Chunks {
     futures::stream::iter(writer).map(|chunk| chunk.map_err(BoxError::from)).boxed()
 }
 
-/// `waited` is the age of the chunks at the time `received_at`.
+/// Verifies a snapshot and replaces the partition's data with it. `chunk_age` is its age at the time `received_at`.
 fn restore(
     store: &CacheStore,
     grant: &Grant,
     chunks: &[Bytes],
     received_at: Time,
-    waited: Duration,
+    chunk_age: Duration,
 ) -> Result<(), SnapshotError> {
-    let mut checked = snapshot::check(chunks)?;
+    let mut verified = snapshot::check(chunks)?;
     let partition = store.begin_restore(grant);
-    if let Some(records) = checked.dedup_records(received_at, waited) {
+    if let Some(records) = verified.dedup_records(received_at, chunk_age) {
         records.merge_into(&mut partition.write().dedup);
     }
-    checked.for_each(received_at, waited, |item| {
+    verified.for_each(received_at, chunk_age, |item| {
         // An entry that does not fit in memory counts as evicted.
         if !item.is_expired(received_at) && store.put(&partition, &item).is_err() {
             add(&store.counters.evicted, 1);

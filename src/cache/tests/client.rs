@@ -16,7 +16,8 @@ pub(super) struct DirectCaller {
 }
 
 impl DirectCaller {
-    pub(super) fn calls(&self) -> usize {
+    /// The number of calls so far.
+    pub(super) fn call_count(&self) -> usize {
         self.calls.lock().unwrap().len()
     }
 }
@@ -32,10 +33,10 @@ impl Caller for DirectCaller {
     }
 }
 
-pub(super) async fn client(instead: Option<Bytes>) -> (CacheClient, Arc<DirectCaller>) {
+pub(super) async fn client(substitute: Option<Bytes>) -> (CacheClient, Arc<DirectCaller>) {
     let node = node();
     node.own(&grant(4, 9)).await;
-    let caller = Arc::new(DirectCaller { node, calls: Mutex::default(), substitute: instead });
+    let caller = Arc::new(DirectCaller { node, calls: Mutex::default(), substitute });
     (CacheClient::new(caller.clone(), Limits { max_value_bytes: 100 }), caller)
 }
 
@@ -48,12 +49,12 @@ async fn responses_are_typed_and_carry_node_version_and_remaining_ttl() {
     let stored = client.set(key.clone(), Bytes::from_static(b"[1]"), ttl).await.unwrap();
     assert_eq!((stored.node.as_str(), stored.version, stored.created), ("node-1", version(9, 1), true));
     caller.node.clock.advance(Duration::from_millis(500));
-    let got = client.get(key.clone()).await.unwrap();
+    let reply = client.get(key.clone()).await.unwrap();
     let remaining_ttl = Some(Duration::from_secs(1));
     let (content_type, age) = (ContentType::JSON, Duration::from_millis(500));
     let value = Bytes::from_static(b"[1]");
     let entry = CacheEntry { value, content_type, version: version(9, 1), age, remaining_ttl };
-    assert_eq!((got.node.as_str(), got.found), ("node-1", Some(entry)));
+    assert_eq!((reply.node.as_str(), reply.found), ("node-1", Some(entry)));
     let deleted = client.delete(key).await.unwrap();
     assert_eq!((deleted.existed, deleted.version), (true, version(9, 2)));
     let (read, write) = (Duration::from_secs(5), Duration::from_secs(5));
@@ -72,12 +73,12 @@ async fn bytes_of_any_type_come_back_and_are_touched_persisted_inspected_and_del
     let rejected = client.put(key.clone(), entry.clone(), Condition::if_absent()).await.unwrap_err();
     assert_eq!(rejected.code(), "precondition_failed");
     caller.node.clock.advance(Duration::from_secs(2));
-    let got = client.get(key.clone()).await.unwrap().found.unwrap();
-    assert_eq!((got.value, got.content_type, got.remaining_ttl), (entry.value, content_type.clone(), None));
+    let reply = client.get(key.clone()).await.unwrap().found.unwrap();
+    assert_eq!((reply.value, reply.content_type, reply.remaining_ttl), (entry.value, content_type.clone(), None));
     let ttl = Duration::from_secs(60);
     let touched = client.touch(key.clone(), ttl, Condition::if_version(version(9, 1))).await.unwrap();
     assert_eq!(touched.version, Some(version(9, 2)));
-    let seen = client.inspect(key.clone()).await.unwrap();
+    let inspected = client.inspect(key.clone()).await.unwrap();
     let expected = EntryInfo {
         bytes: 2,
         content_type,
@@ -85,7 +86,7 @@ async fn bytes_of_any_type_come_back_and_are_touched_persisted_inspected_and_del
         age: Duration::from_secs(2),
         remaining_ttl: Some(ttl),
     };
-    assert_eq!((seen.partition, seen.found), (PartitionId::new(4), Some(expected)));
+    assert_eq!((inspected.partition, inspected.found), (PartitionId::new(4), Some(expected)));
     let stale = client.persist(key.clone(), Condition::if_version(version(9, 1))).await.unwrap_err();
     assert_eq!(stale.code(), "precondition_failed");
     assert_eq!(client.persist(key.clone(), Condition::NONE).await.unwrap().version, Some(version(9, 3)));
@@ -99,11 +100,11 @@ async fn bytes_of_any_type_come_back_and_are_touched_persisted_inspected_and_del
 async fn a_request_over_a_limit_is_rejected_before_it_is_sent() {
     let (client, caller) = client(None).await;
     let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"1"));
-    let absurd = Some(Duration::from_secs(u64::MAX / 4));
+    let excessive_ttl = Some(Duration::from_secs(u64::MAX / 4));
     let rejected = [
         (client.get(Bytes::new()).await.unwrap_err(), "bad_request"),
-        (client.set(key.clone(), text(101).into(), None).await.unwrap_err(), "too_large"),
-        (client.set(key, value, absurd).await.unwrap_err(), "bad_request"),
+        (client.set(key.clone(), json_string(101).into(), None).await.unwrap_err(), "too_large"),
+        (client.set(key, value, excessive_ttl).await.unwrap_err(), "bad_request"),
     ];
     for (error, code) in rejected {
         assert_eq!(error.code(), code, "{error}");

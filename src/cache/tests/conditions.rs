@@ -59,10 +59,10 @@ async fn a_rejection_that_reveals_an_entry_waits_for_its_commit() {
     ] {
         let written = node.set(&grant, b"k", b"\"x\"", None).await;
         let payload = encode_command(&operation, Some(Consistency::Quorum), 0).unwrap();
-        let asked = request(operation.name(), b"k", payload, Form::Native);
-        let rejected = node.cache.handle(&grant, asked);
+        let quorum_request = request(operation.name(), b"k", payload, Form::Native);
+        let rejected = node.cache.handle(&grant, quorum_request);
         tokio::pin!(rejected);
-        assert!(futures::poll!(&mut rejected).is_pending(), "{operation:?} tells of what is not committed");
+        assert!(futures::poll!(&mut rejected).is_pending(), "{operation:?} revealed an uncommitted write");
         log.commit(written);
         assert_eq!(rejected.await.unwrap_err().code, code, "{operation:?}");
     }
@@ -74,19 +74,19 @@ async fn a_rejection_that_reveals_an_entry_waits_for_its_commit() {
 
 #[tokio::test]
 async fn a_rejected_write_evicts_nothing() {
-    let (node, full, asked) = (node_with(200_000), grant(0, 1), grant(1, 1));
-    node.cache.on_own(&[full.clone(), asked.clone()]).await.unwrap();
+    let (node, full, empty) = (node_with_memory(200_000), grant(0, 1), grant(1, 1));
+    node.cache.on_own(&[full.clone(), empty.clone()]).await.unwrap();
     for number in 0..1000 {
-        node.set(&full, format!("key:{number}").as_bytes(), &text(1000), None).await;
+        node.set(&full, format!("key:{number}").as_bytes(), &json_string(1000), None).await;
     }
     let before = node.cache.stats();
-    let large = text(100_000);
+    let large = json_string(100_000);
     let put_if = |condition| put(&large, b"", condition);
-    let rejected = node.native(&asked, b"new", &put_if(Condition::if_version(version(1, 1)))).await;
+    let rejected = node.native(&empty, b"new", &put_if(Condition::if_version(version(1, 1)))).await;
     assert_eq!(rejected.unwrap_err().code, "precondition_failed");
     assert_eq!((node.cache.stats().entries, node.cache.stats().evicted), (before.entries, before.evicted));
-    node.native(&asked, b"new", &put_if(Condition::if_absent())).await.unwrap();
-    assert!(node.cache.stats().evicted > before.evicted, "there was room: the test does not test");
+    node.native(&empty, b"new", &put_if(Condition::if_absent())).await.unwrap();
+    assert!(node.cache.stats().evicted > before.evicted, "the cache was not full, so the test proves nothing");
 }
 
 #[tokio::test]
@@ -128,7 +128,7 @@ async fn touch_and_persist_change_the_expiry_and_the_sweeper_honours_it() {
 #[tokio::test]
 async fn the_memory_limit_holds_with_content_types_and_ttls() {
     const BOUND_BYTES: u64 = 300_000;
-    let (node, grant) = (node_with(BOUND_BYTES), grant(0, 1));
+    let (node, grant) = (node_with_memory(BOUND_BYTES), grant(0, 1));
     node.own(&grant).await;
     let content_type = format!("text/{}", "x".repeat(250));
     for number in 0..3000_u64 {
@@ -160,16 +160,16 @@ async fn plain_clients_touch_persist_inspect_and_write_under_conditions() {
         "replicas": 1, "in_sync": 1, "consistency": "eventual"});
     assert_eq!(json_of(&send("inspect", r#"{"key":"k"}"#).await.unwrap()), missing);
     send("set", r#"{"key":"k","value":[1],"if_absent":true}"#).await.unwrap();
-    let again = send("set", r#"{"key":"k","value":[2],"if_absent":true}"#).await.unwrap_err();
-    assert_eq!(again.code, "precondition_failed");
+    let duplicate = send("set", r#"{"key":"k","value":[2],"if_absent":true}"#).await.unwrap_err();
+    assert_eq!(duplicate.code, "precondition_failed");
     send("set", r#"{"key":"k","value":[2, 3],"if_version":["7.9","7.1"]}"#).await.unwrap();
     node.clock.advance(Duration::from_millis(1500));
     let response = send("touch", r#"{"key":"k","ttl":60,"if_version":"7.2"}"#).await.unwrap();
     assert_eq!(json_of(&response), touched("7.3"));
-    let seen = json!({"found": true, "partition": 3, "node": "node-1", "version": "7.3", "age": 1.5, "ttl": 60.0,
+    let inspected = json!({"found": true, "partition": 3, "node": "node-1", "version": "7.3", "age": 1.5, "ttl": 60.0,
         "replicas": 1, "in_sync": 1, "consistency": "eventual",
         "bytes": 6, "content_type": "application/json"});
-    assert_eq!(json_of(&send("inspect", "{}").await.unwrap()), seen);
+    assert_eq!(json_of(&send("inspect", "{}").await.unwrap()), inspected);
     assert_eq!(send("persist", r#"{"key":"k","if_version":"7.2"}"#).await.unwrap_err().code, "precondition_failed");
     let persisted = json!({"persisted": true, "node": "node-1", "version": "7.4"});
     assert_eq!(json_of(&send("persist", r#"{"key":"k"}"#).await.unwrap()), persisted);
@@ -216,7 +216,7 @@ fn exactly_one_racing_conditional_write_wins_each_version() {
     let arrived = AtomicU64::new(0);
     let wins: Vec<_> = (0..ROUNDS).map(|_| AtomicU64::new(0)).collect();
     let write = || {
-        for (won, round) in wins.iter().zip(0..) {
+        for (winners, round) in wins.iter().zip(0..) {
             let expected = Version { sequence: first.sequence + round, ..first };
             let payload = encode(&put(b"1", b"", Condition::if_version(expected)), 0).unwrap();
             let request = request("set", b"k", payload, Form::Native);
@@ -228,13 +228,13 @@ fn exactly_one_racing_conditional_write_wins_each_version() {
                 if spins.is_multiple_of(1000) { std::thread::yield_now() } else { std::hint::spin_loop() }
             }
             match block_on(node.cache.handle(&grant, request)) {
-                Ok(_) => drop(won.fetch_add(1, Ordering::SeqCst)),
+                Ok(_) => drop(winners.fetch_add(1, Ordering::SeqCst)),
                 Err(rejected) => assert_eq!(rejected.code, "precondition_failed"),
             }
         }
     };
     std::thread::scope(|scope| (0..WRITERS).for_each(|_| drop(scope.spawn(write))));
-    let doubles = wins.iter().filter(|won| won.load(Ordering::SeqCst) != 1).count();
-    assert_eq!(doubles, 0, "of {ROUNDS} rounds so many had not one winner");
+    let bad_rounds = wins.iter().filter(|winners| winners.load(Ordering::SeqCst) != 1).count();
+    assert_eq!(bad_rounds, 0, "rounds without exactly one winner, out of {ROUNDS}");
     assert_eq!(block_on(node.get(&grant, b"k")).unwrap().version.sequence, first.sequence + ROUNDS);
 }

@@ -20,24 +20,35 @@ fn id(number: u64) -> RequestId {
     RequestId::named(number.to_string().as_bytes(), "", b"").unwrap()
 }
 
-fn once(node: &Node, number: u64, again: bool) -> DedupInfo {
-    DedupInfo { id: id(number), first_sent: node.clock.now(), again }
+/// The first attempt of request `number`, sent now.
+fn first_attempt(node: &Node, number: u64) -> DedupInfo {
+    DedupInfo { id: id(number), first_sent: node.clock.now(), again: false }
+}
+
+/// A retry of request `number`, whose first attempt was sent now.
+fn retry_of(node: &Node, number: u64) -> DedupInfo {
+    DedupInfo { again: true, ..first_attempt(node, number) }
 }
 
 impl Node {
-    async fn with_id(&self, grant: &Grant, operation: &Command<'_>, once: DedupInfo) -> Result<Bytes, ServiceError> {
-        self.with_id_at(grant, operation, once, None).await
-    }
-
-    async fn with_id_at(
+    async fn send_with_id(
         &self,
         grant: &Grant,
         operation: &Command<'_>,
-        once: DedupInfo,
+        dedup: DedupInfo,
+    ) -> Result<Bytes, ServiceError> {
+        self.send_with_id_at_level(grant, operation, dedup, None).await
+    }
+
+    async fn send_with_id_at_level(
+        &self,
+        grant: &Grant,
+        operation: &Command<'_>,
+        dedup: DedupInfo,
         level: Option<Consistency>,
     ) -> Result<Bytes, ServiceError> {
         let payload = encode_command(operation, level, 0).unwrap();
-        let request = Request { once: Some(once), ..request(operation.name(), b"k", payload, Form::Native) };
+        let request = Request { once: Some(dedup), ..request(operation.name(), b"k", payload, Form::Native) };
         self.cache.handle(grant, request).await
     }
 }
@@ -77,18 +88,18 @@ async fn a_retry_of_any_write_gets_the_first_response_and_executes_once() {
     let (node, grant, log) = owner(1).await;
     let mut first = Vec::new();
     for (number, write) in (0..).zip(&writes) {
-        let once = once(&node, number, false);
-        let response = node.with_id(&grant, write, once).await.unwrap();
+        let dedup = first_attempt(&node, number);
+        let response = node.send_with_id(&grant, write, dedup).await.unwrap();
         assert_eq!(
-            node.with_id(&grant, write, DedupInfo { again: true, ..once }).await.unwrap(),
+            node.send_with_id(&grant, write, DedupInfo { again: true, ..dedup }).await.unwrap(),
             response,
             "{write:?}"
         );
-        first.push((once, response));
+        first.push((dedup, response));
     }
     // The same holds after other writes have followed.
-    for (write, (once, response)) in writes.iter().zip(&first) {
-        assert_eq!(node.with_id(&grant, write, *once).await.unwrap(), *response, "{write:?}");
+    for (write, (dedup, response)) in writes.iter().zip(&first) {
+        assert_eq!(node.send_with_id(&grant, write, *dedup).await.unwrap(), *response, "{write:?}");
     }
     assert_eq!(log.take().len(), writes.len());
     assert_eq!(node.get(&grant, b"k").await.unwrap().version, version(1, 7));
@@ -107,8 +118,8 @@ async fn a_plain_client_sets_a_request_id_field_and_gets_the_first_response() {
         let response = node.plain(&grant, operation, key, body).await.unwrap();
         assert_eq!(node.plain(&grant, operation, key, body).await.unwrap(), response, "{operation}");
     }
-    let other = node.plain(&grant, "incr", "k", r#"{"key":"k","by":6,"request_id":"a"}"#).await.unwrap_err();
-    assert_eq!(other.code, "request_id_reused");
+    let reused = node.plain(&grant, "incr", "k", r#"{"key":"k","by":6,"request_id":"a"}"#).await.unwrap_err();
+    assert_eq!(reused.code, "request_id_reused");
     for bad in [r#"{"key":"k","request_id":""}"#, r#"{"key":"k","request_id":7}"#] {
         let rejected = node.plain(&grant, "incr", "k", bad).await.unwrap_err();
         assert!(rejected.code == "bad_request" && rejected.message.contains("request_id"), "{bad}: {rejected}");
@@ -118,16 +129,16 @@ async fn a_plain_client_sets_a_request_id_field_and_gets_the_first_response() {
 #[tokio::test]
 async fn a_reused_id_is_rejected_and_rejections_are_not_recorded() {
     let (node, grant, log) = owner(1).await;
-    let one = once(&node, 1, false);
-    node.with_id(&grant, &INCR, one).await.unwrap();
-    let other = node.with_id(&grant, &Command::Increment { by: 2, ttl_ms: None }, one).await.unwrap_err();
-    assert_eq!(other.code, "request_id_reused");
+    let first_id = first_attempt(&node, 1);
+    node.send_with_id(&grant, &INCR, first_id).await.unwrap();
+    let reused = node.send_with_id(&grant, &Command::Increment { by: 2, ttl_ms: None }, first_id).await.unwrap_err();
+    assert_eq!(reused.code, "request_id_reused");
     assert_eq!(node.get(&grant, b"k").await.unwrap().value, b"1");
-    let two = once(&node, 2, false);
+    let second_id = first_attempt(&node, 2);
     let absent = Command::Set { value: b"2", content_type: b"", ttl_ms: None, condition: Condition::if_absent() };
-    assert_eq!(node.with_id(&grant, &absent, two).await.unwrap_err().code, "precondition_failed");
+    assert_eq!(node.send_with_id(&grant, &absent, second_id).await.unwrap_err().code, "precondition_failed");
     node.delete(&grant, b"k").await;
-    node.with_id(&grant, &absent, two).await.unwrap();
+    node.send_with_id(&grant, &absent, second_id).await.unwrap();
     assert_eq!(log.take().len(), 3);
 }
 
@@ -136,32 +147,35 @@ async fn a_retry_at_another_level_is_deduplicated_and_waits_for_that_level() {
     let log = FakeChangeLog::new(2, 3);
     let (node, grant) = (node(), grant(0, 1).with_log(log.clone()));
     node.own(&grant).await;
-    let one = once(&node, 1, false);
-    let first = node.with_id(&grant, &INCR, one).await.unwrap();
-    let again = node.with_id_at(&grant, &INCR, one, Some(Consistency::Quorum));
-    tokio::pin!(again);
-    assert!(futures::poll!(&mut again).is_pending(), "not committed yet");
+    let first_id = first_attempt(&node, 1);
+    let first = node.send_with_id(&grant, &INCR, first_id).await.unwrap();
+    let retry = node.send_with_id_at_level(&grant, &INCR, first_id, Some(Consistency::Quorum));
+    tokio::pin!(retry);
+    assert!(futures::poll!(&mut retry).is_pending(), "not committed yet");
     log.commit(version(1, 1));
-    assert_eq!(again.await.unwrap(), first);
+    assert_eq!(retry.await.unwrap(), first);
     // Only two of three replicas are in sync, so a request is rejected unless it was already executed.
-    let rejected = node.with_id_at(&grant, &INCR, once(&node, 2, false), Some(Consistency::Strong)).await.unwrap_err();
+    let rejected = node
+        .send_with_id_at_level(&grant, &INCR, first_attempt(&node, 2), Some(Consistency::Strong))
+        .await
+        .unwrap_err();
     assert_eq!(rejected.code, "not_enough_replicas");
-    let unknown = node.with_id_at(&grant, &INCR, one, Some(Consistency::Strong)).await.unwrap_err();
+    let unknown = node.send_with_id_at_level(&grant, &INCR, first_id, Some(Consistency::Strong)).await.unwrap_err();
     assert_eq!(unknown.code, "unknown");
     assert_eq!(node.get(&grant, b"k").await.unwrap().value, b"1");
 }
 
 #[tokio::test]
 async fn a_promoted_replica_knows_the_executed_requests() {
-    let (owner, one, log) = owner(1).await;
-    let early = once(&owner, 1, true);
-    let first = owner.with_id(&one, &INCR, early).await.unwrap();
+    let (owner, epoch_1, log) = owner(1).await;
+    let early = retry_of(&owner, 1);
+    let first = owner.send_with_id(&epoch_1, &INCR, early).await.unwrap();
     let replica = node();
     replica.clock.advance(Duration::from_secs(500));
     replica.cache.clear(PARTITION);
-    let chunks: Vec<Bytes> = owner.cache.snapshot(&one, 4096).await.unwrap().try_collect().await.unwrap();
-    let late = once(&owner, 2, true);
-    let second = owner.with_id(&one, &INCR, late).await.unwrap();
+    let chunks: Vec<Bytes> = owner.cache.snapshot(&epoch_1, 4096).await.unwrap().try_collect().await.unwrap();
+    let late = retry_of(&owner, 2);
+    let second = owner.send_with_id(&epoch_1, &INCR, late).await.unwrap();
     for chunk in chunks {
         replica.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
     }
@@ -169,25 +183,28 @@ async fn a_promoted_replica_knows_the_executed_requests() {
     let changes: Vec<ReplicatedChange> =
         log.take().into_iter().map(|change| ReplicatedChange { made: now, ..change }).collect();
     replica.cache.copy_changes(PARTITION, &changes).unwrap();
-    let two = grant(0, 2).with_log(FakeChangeLog::new(1, 1));
-    replica.own(&two).await;
-    let here = |once: DedupInfo| DedupInfo { first_sent: now, ..once };
-    assert_eq!(replica.with_id(&two, &INCR, here(early)).await.unwrap(), first);
-    assert_eq!(replica.with_id(&two, &INCR, here(late)).await.unwrap(), second);
-    assert_eq!(replica.get(&two, b"k").await.unwrap().value, b"2");
-    assert!(replica.with_id(&two, &INCR, here(once(&replica, 3, true))).await.is_ok(), "all there was is known");
+    let epoch_2 = grant(0, 2).with_log(FakeChangeLog::new(1, 1));
+    replica.own(&epoch_2).await;
+    let on_replica_clock = |dedup: DedupInfo| DedupInfo { first_sent: now, ..dedup };
+    assert_eq!(replica.send_with_id(&epoch_2, &INCR, on_replica_clock(early)).await.unwrap(), first);
+    assert_eq!(replica.send_with_id(&epoch_2, &INCR, on_replica_clock(late)).await.unwrap(), second);
+    assert_eq!(replica.get(&epoch_2, b"k").await.unwrap().value, b"2");
+    assert!(
+        replica.send_with_id(&epoch_2, &INCR, on_replica_clock(retry_of(&replica, 3))).await.is_ok(),
+        "the history is complete, so a new ID is executed"
+    );
 }
 
 /// If a record were omitted, a late first attempt from a paused process would be executed again.
 #[tokio::test]
 async fn a_replica_gets_all_records_however_small_the_chunks() {
-    let (owner, one, _) = owner(1).await;
+    let (owner, epoch_1, _) = owner(1).await;
     let mut first = Vec::new();
     for number in 0..9 {
-        let once = once(&owner, number, false);
-        first.push((once, owner.with_id(&one, &INCR, once).await.unwrap()));
+        let dedup = first_attempt(&owner, number);
+        first.push((dedup, owner.send_with_id(&epoch_1, &INCR, dedup).await.unwrap()));
     }
-    let chunks: Vec<Bytes> = owner.cache.copy_snapshot(&one, 256).await.unwrap().try_collect().await.unwrap();
+    let chunks: Vec<Bytes> = owner.cache.copy_snapshot(&epoch_1, 256).await.unwrap().try_collect().await.unwrap();
     assert!(chunks.iter().all(|chunk| chunk.len() <= 256));
     let replica = node();
     replica.cache.clear(PARTITION);
@@ -195,42 +212,42 @@ async fn a_replica_gets_all_records_however_small_the_chunks() {
         replica.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
     }
     replica.clock.advance(Duration::from_secs(2));
-    let two = grant(0, 2).with_log(FakeChangeLog::new(1, 1));
-    replica.own(&two).await;
-    for (once, response) in first {
-        let late = DedupInfo { first_sent: replica.clock.now(), ..once };
-        assert_eq!(replica.with_id(&two, &INCR, late).await.unwrap(), response);
+    let epoch_2 = grant(0, 2).with_log(FakeChangeLog::new(1, 1));
+    replica.own(&epoch_2).await;
+    for (dedup, response) in first {
+        let late = DedupInfo { first_sent: replica.clock.now(), ..dedup };
+        assert_eq!(replica.send_with_id(&epoch_2, &INCR, late).await.unwrap(), response);
     }
-    assert_eq!(replica.get(&two, b"k").await.unwrap().value, b"9");
+    assert_eq!(replica.get(&epoch_2, b"k").await.unwrap().value, b"9");
 }
 
 #[tokio::test]
 async fn a_handoff_transfers_the_records_with_their_ages() {
-    let (owner, one, _) = owner(1).await;
-    let early = once(&owner, 1, true);
-    let first = owner.with_id(&one, &INCR, early).await.unwrap();
+    let (owner, epoch_1, _) = owner(1).await;
+    let early = retry_of(&owner, 1);
+    let first = owner.send_with_id(&epoch_1, &INCR, early).await.unwrap();
     owner.clock.advance(Duration::from_secs(20));
-    let chunks: Vec<Bytes> = owner.cache.snapshot(&one, 4096).await.unwrap().try_collect().await.unwrap();
-    let (next, two) = (node(), grant(0, 2));
+    let chunks: Vec<Bytes> = owner.cache.snapshot(&epoch_1, 4096).await.unwrap().try_collect().await.unwrap();
+    let (next, epoch_2) = (node(), grant(0, 2));
     next.clock.advance(Duration::from_secs(1000));
-    next.cache.restore(&two, chunks, Duration::ZERO).await.unwrap();
-    next.own(&two).await;
-    let again = DedupInfo { first_sent: at(980), ..early };
-    assert_eq!(next.with_id(&two, &INCR, again).await.unwrap(), first);
+    next.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
+    next.own(&epoch_2).await;
+    let retry = DedupInfo { first_sent: at(980), ..early };
+    assert_eq!(next.send_with_id(&epoch_2, &INCR, retry).await.unwrap(), first);
     // Retention counts from the execution, not from the record's arrival here.
     next.clock.advance(DEDUP_RETENTION - Duration::from_secs(19));
     next.sweep(10);
-    assert_eq!(next.with_id(&two, &INCR, again).await.unwrap_err().code, "unknown");
-    assert_eq!(next.get(&two, b"k").await.unwrap().value, b"1");
+    assert_eq!(next.send_with_id(&epoch_2, &INCR, retry).await.unwrap_err().code, "unknown");
+    assert_eq!(next.get(&epoch_2, b"k").await.unwrap().value, b"1");
 }
 
 #[tokio::test]
 async fn data_from_an_earlier_release_leaves_earlier_requests_unknown() {
-    let (owner, one, log) = owner(1).await;
-    owner.set(&one, b"k", b"1", None).await;
-    let mut chunks: Vec<Bytes> = owner.cache.snapshot(&one, 4096).await.unwrap().try_collect().await.unwrap();
+    let (owner, epoch_1, log) = owner(1).await;
+    owner.set(&epoch_1, b"k", b"1", None).await;
+    let mut chunks: Vec<Bytes> = owner.cache.snapshot(&epoch_1, 4096).await.unwrap().try_collect().await.unwrap();
     chunks.pop();
-    let (next, two) = (node(), grant(0, 2));
+    let (next, epoch_2) = (node(), grant(0, 2));
     next.clock.advance(Duration::from_secs(100));
     let before = next.clock.now();
     next.cache.clear(PARTITION);
@@ -241,21 +258,21 @@ async fn data_from_an_earlier_release_leaves_earlier_requests_unknown() {
     // A change from a release without request IDs could have been this request.
     let effect = Effect::Delete { key: b"x" };
     let body: Bytes = postcard::to_extend(&effect, vec![1]).unwrap().into();
-    let made = next.clock.now();
+    let written_at = next.clock.now();
     log.take();
-    next.cache.copy_changes(PARTITION, &[ReplicatedChange { version: version(1, 2), made, body }]).unwrap();
-    next.own(&two).await;
-    let again = |first_sent| DedupInfo { id: id(9), first_sent, again: true };
-    for first_sent in [before, made] {
-        assert_eq!(next.with_id(&two, &INCR, again(first_sent)).await.unwrap_err().code, "unknown");
+    next.cache.copy_changes(PARTITION, &[ReplicatedChange { version: version(1, 2), made: written_at, body }]).unwrap();
+    next.own(&epoch_2).await;
+    let retry = |first_sent| DedupInfo { id: id(9), first_sent, again: true };
+    for first_sent in [before, written_at] {
+        assert_eq!(next.send_with_id(&epoch_2, &INCR, retry(first_sent)).await.unwrap_err().code, "unknown");
     }
     assert!(
-        next.with_id(&two, &INCR, DedupInfo { again: false, ..again(made) }).await.is_ok(),
-        "it was not sent before"
+        next.send_with_id(&epoch_2, &INCR, DedupInfo { again: false, ..retry(written_at) }).await.is_ok(),
+        "a first attempt cannot have been executed before"
     );
     next.clock.advance(Duration::from_secs(6));
-    let later = DedupInfo { id: id(10), ..again(next.clock.now()) };
-    assert!(next.with_id(&two, &INCR, later).await.is_ok());
+    let later = DedupInfo { id: id(10), ..retry(next.clock.now()) };
+    assert!(next.send_with_id(&epoch_2, &INCR, later).await.is_ok());
 }
 
 /// Encodes a change as a release without request IDs does.
@@ -274,38 +291,38 @@ async fn requests_sent_before_a_takeover_from_an_owner_without_ids_are_unknown()
         replica.clock.advance(Duration::from_secs(20));
     }
     let (log, sent) = (FakeChangeLog::new(1, 1), second.clock.now());
-    let two = grant(0, 2).with_log(log.clone());
-    second.own(&two).await;
-    let again = DedupInfo { id: id(9), first_sent: sent, again: true };
-    assert_eq!(second.with_id(&two, &INCR, again).await.unwrap_err().code, "unknown");
+    let epoch_2 = grant(0, 2).with_log(log.clone());
+    second.own(&epoch_2).await;
+    let retry = DedupInfo { id: id(9), first_sent: sent, again: true };
+    assert_eq!(second.send_with_id(&epoch_2, &INCR, retry).await.unwrap_err().code, "unknown");
     // A replica of both owners cannot know either: the former owner may have executed the request, or forwarded it to
     // the later one, without its ID.
-    second.set(&two, b"k", b"1", None).await;
+    second.set(&epoch_2, b"k", b"1", None).await;
     third.cache.copy_changes(PARTITION, &log.take()).unwrap();
     third.clock.advance(Duration::from_secs(1));
-    let three = grant(0, 3).with_log(FakeChangeLog::new(1, 1));
-    third.own(&three).await;
-    assert_eq!(third.with_id(&three, &INCR, again).await.unwrap_err().code, "unknown");
+    let epoch_3 = grant(0, 3).with_log(FakeChangeLog::new(1, 1));
+    third.own(&epoch_3).await;
+    assert_eq!(third.send_with_id(&epoch_3, &INCR, retry).await.unwrap_err().code, "unknown");
     third.clock.advance(Duration::from_secs(20));
-    let later = DedupInfo { first_sent: third.clock.now(), ..again };
-    assert!(third.with_id(&three, &INCR, later).await.is_ok());
+    let later = DedupInfo { first_sent: third.clock.now(), ..retry };
+    assert!(third.send_with_id(&epoch_3, &INCR, later).await.is_ok());
 }
 
 #[tokio::test]
 async fn a_persisted_replica_older_than_the_retention_leaves_earlier_requests_unknown() {
-    let (owner, one, _) = owner(1).await;
-    let early = once(&owner, 1, true);
-    owner.with_id(&one, &INCR, early).await.unwrap();
-    let chunks: Vec<Bytes> = owner.cache.snapshot(&one, 4096).await.unwrap().try_collect().await.unwrap();
-    let (kept, two) = (node(), grant(0, 2));
-    kept.clock.advance(Duration::from_secs(1000));
+    let (owner, epoch_1, _) = owner(1).await;
+    let early = retry_of(&owner, 1);
+    owner.send_with_id(&epoch_1, &INCR, early).await.unwrap();
+    let chunks: Vec<Bytes> = owner.cache.snapshot(&epoch_1, 4096).await.unwrap().try_collect().await.unwrap();
+    let (restarted, epoch_2) = (node(), grant(0, 2));
+    restarted.clock.advance(Duration::from_secs(1000));
     for chunk in chunks {
-        kept.cache.copy_chunk(PARTITION, chunk, DEDUP_RETENTION * 2).unwrap();
+        restarted.cache.copy_chunk(PARTITION, chunk, DEDUP_RETENTION * 2).unwrap();
     }
-    kept.own(&two).await;
-    kept.sweep(10);
-    let again = DedupInfo { first_sent: at(999), ..early };
-    assert_eq!(kept.with_id(&two, &INCR, again).await.unwrap_err().code, "unknown");
+    restarted.own(&epoch_2).await;
+    restarted.sweep(10);
+    let retry = DedupInfo { first_sent: at(999), ..early };
+    assert_eq!(restarted.send_with_id(&epoch_2, &INCR, retry).await.unwrap_err().code, "unknown");
 }
 
 /// The caller has acted on the response to a retry that changed nothing. A late first attempt must therefore do
@@ -315,52 +332,52 @@ async fn a_late_first_attempt_of_a_no_op_is_also_a_no_op() {
     let none = Condition::NONE;
     let (touch, persist) =
         (Command::Touch { ttl_ms: 1000, condition: none.clone() }, Command::Persist { condition: none });
-    let found_or_stored = Command::GetOrSet { value: b"5", content_type: b"", ttl_ms: None };
-    let (owner, one, log) = owner(1).await;
-    let again = |number| once(&owner, number, true);
-    let missing = owner.with_id(&one, &touch, again(1)).await.unwrap();
-    owner.set(&one, b"k", b"1", None).await;
-    let endless = owner.with_id(&one, &persist, again(2)).await.unwrap();
-    let found = owner.with_id(&one, &found_or_stored, again(3)).await.unwrap();
+    let get_or_set = Command::GetOrSet { value: b"5", content_type: b"", ttl_ms: None };
+    let (owner, epoch_1, log) = owner(1).await;
+    let retry = |number| retry_of(&owner, number);
+    let missing = owner.send_with_id(&epoch_1, &touch, retry(1)).await.unwrap();
+    owner.set(&epoch_1, b"k", b"1", None).await;
+    let persisted = owner.send_with_id(&epoch_1, &persist, retry(2)).await.unwrap();
+    let found = owner.send_with_id(&epoch_1, &get_or_set, retry(3)).await.unwrap();
     let replica = node();
     replica.cache.clear(PARTITION);
-    let chunks: Vec<Bytes> = owner.cache.snapshot(&one, 4096).await.unwrap().try_collect().await.unwrap();
-    let handed = node();
-    handed.cache.restore(&grant(0, 2), chunks, Duration::ZERO).await.unwrap();
+    let chunks: Vec<Bytes> = owner.cache.snapshot(&epoch_1, 4096).await.unwrap().try_collect().await.unwrap();
+    let successor = node();
+    successor.cache.restore(&grant(0, 2), chunks, Duration::ZERO).await.unwrap();
     replica.cache.copy_changes(PARTITION, &log.take()).unwrap();
-    for (node, epoch) in [(&owner, 1), (&replica, 2), (&handed, 2)] {
+    for (node, epoch) in [(&owner, 1), (&replica, 2), (&successor, 2)] {
         let grant = grant(0, epoch).with_log(FakeChangeLog::new(1, 1));
         node.own(&grant).await;
-        let late = |number| DedupInfo { again: false, ..once(&owner, number, false) };
-        assert_eq!(node.with_id(&grant, &touch, late(1)).await.unwrap(), missing);
+        let late = |number| DedupInfo { again: false, ..first_attempt(&owner, number) };
+        assert_eq!(node.send_with_id(&grant, &touch, late(1)).await.unwrap(), missing);
         assert_eq!(node.get(&grant, b"k").await.unwrap().remaining_ttl_ms, None);
         node.set_ttl(&grant, b"k", Some(9000)).await;
-        assert_eq!(node.with_id(&grant, &persist, late(2)).await.unwrap(), endless);
+        assert_eq!(node.send_with_id(&grant, &persist, late(2)).await.unwrap(), persisted);
         assert_eq!(node.get(&grant, b"k").await.unwrap().remaining_ttl_ms, Some(9000));
         node.set_ttl(&grant, b"k", None).await;
         let CacheResponse::Got(Some(before)) = decode(&found).unwrap() else { panic!("not found") };
-        let here = node.with_id(&grant, &found_or_stored, late(3)).await.unwrap();
-        let CacheResponse::Got(Some(here)) = decode(&here).unwrap() else { panic!("not found") };
-        assert_eq!(here.value, before.value);
+        let replayed = node.send_with_id(&grant, &get_or_set, late(3)).await.unwrap();
+        let CacheResponse::Got(Some(replayed)) = decode(&replayed).unwrap() else { panic!("not found") };
+        assert_eq!(replayed.value, before.value);
         node.delete(&grant, b"k").await;
-        assert_eq!(node.with_id(&grant, &found_or_stored, late(3)).await.unwrap_err().code, "unknown");
+        assert_eq!(node.send_with_id(&grant, &get_or_set, late(3)).await.unwrap_err().code, "unknown");
         assert_eq!(node.get(&grant, b"k").await, None);
     }
 }
 
 #[tokio::test]
 async fn a_no_op_is_replicated_only_if_it_may_be_repeated() {
-    let (owner, one, log) = owner(1).await;
-    owner.set(&one, b"k", b"1", None).await;
+    let (owner, epoch_1, log) = owner(1).await;
+    owner.set(&epoch_1, b"k", b"1", None).await;
     log.take();
-    let drawn = DedupInfo { id: RequestId::generate(&RandomSource::seeded(1)), ..once(&owner, 0, false) };
+    let generated = DedupInfo { id: RequestId::generate(&RandomSource::seeded(1)), ..first_attempt(&owner, 0) };
     let read = Command::GetOrSet { value: b"5", content_type: b"", ttl_ms: None };
-    owner.with_id(&one, &read, drawn).await.unwrap();
+    owner.send_with_id(&epoch_1, &read, generated).await.unwrap();
     assert_eq!(log.take(), []);
-    owner.with_id(&one, &read, DedupInfo { again: true, ..drawn }).await.unwrap();
-    owner.with_id(&one, &read, once(&owner, 1, false)).await.unwrap();
+    owner.send_with_id(&epoch_1, &read, DedupInfo { again: true, ..generated }).await.unwrap();
+    owner.send_with_id(&epoch_1, &read, first_attempt(&owner, 1)).await.unwrap();
     assert_eq!(log.take().len(), 2);
-    assert_eq!(owner.get(&one, b"k").await.unwrap().version, version(1, 1));
+    assert_eq!(owner.get(&epoch_1, b"k").await.unwrap().version, version(1, 1));
 }
 
 #[test]
@@ -372,10 +389,10 @@ fn an_attempt_delayed_for_seconds_is_not_mistaken_for_a_new_request() {
         table.record(record(sequence, micros(sequence * 200)));
     }
     // The 51st request is retried with a reported age of 250 ms, after 1.75 s in the network.
-    let again = retry_key(50, micros(1_750_000));
-    assert_eq!(table.look_up(&again).unwrap_err().code, "unknown");
+    let retry = retry_key(50, micros(1_750_000));
+    assert_eq!(table.look_up(&retry).unwrap_err().code, "unknown");
     // A first attempt is also unknown if it was delayed until its retry's record may have been dropped.
-    let late = |first_sent| DedupKey { once: DedupInfo { again: false, first_sent, ..again.once }, ..again };
+    let late = |first_sent| DedupKey { once: DedupInfo { again: false, first_sent, ..retry.once }, ..retry };
     assert_eq!(table.look_up(&late(micros(300_000))).unwrap_err().code, "unknown");
     assert_eq!(table.look_up(&late(micros(400_000))).unwrap(), None);
 }
@@ -384,8 +401,8 @@ fn an_attempt_delayed_for_seconds_is_not_mistaken_for_a_new_request() {
 fn a_reexecuted_request_keeps_its_latest_record() {
     let mut table = DedupTable::default();
     let reexecuted = DedupRecord { version: version(1, 9), ..record(1, at(70)) };
-    for one in [record(1, at(1)), reexecuted, record(1, at(1))] {
-        table.record(one);
+    for entry in [record(1, at(1)), reexecuted, record(1, at(1))] {
+        table.record(entry);
     }
     assert_eq!(table.look_up(&retry_key(1, at(1))).unwrap(), Some((version(1, 9), DedupOutcome::Lifetime)));
     table.expire(at(71));
@@ -396,7 +413,7 @@ fn a_reexecuted_request_keeps_its_latest_record() {
 #[test]
 fn records_are_bounded_and_requests_older_than_the_dropped_ones_are_unknown() {
     let mut table = DedupTable::default();
-    assert!(table.look_up(&retry_key(1, at(0))).unwrap().is_none(), "nothing is forgotten yet");
+    assert!(table.look_up(&retry_key(1, at(0))).unwrap().is_none(), "no record has been dropped yet");
     for sequence in 1..=DEDUP_RECORDS_MAX as u64 + 10 {
         table.record(record(sequence, at(sequence)));
         table.record(record(sequence, at(sequence)));
@@ -408,11 +425,11 @@ fn records_are_bounded_and_requests_older_than_the_dropped_ones_are_unknown() {
     assert_eq!(
         table.look_up(&retry_key(99_999, at(15))).unwrap_err().code,
         "unknown",
-        "so long it may have been on its way"
+        "the first attempt may have been in flight for that long"
     );
     assert_eq!(table.look_up(&retry_key(99_999, at(16))).unwrap(), None);
     let (newest, dropped_until) = table.newest(2);
-    let newest: Vec<u64> = newest.map(|one| one.version.sequence).collect();
+    let newest: Vec<u64> = newest.map(|record| record.version.sequence).collect();
     assert_eq!(newest, [DEDUP_RECORDS_MAX as u64 + 9, DEDUP_RECORDS_MAX as u64 + 10]);
     assert_eq!(dropped_until, Some(at(DEDUP_RECORDS_MAX as u64 + 8)));
 }
@@ -424,7 +441,7 @@ fn records_last_a_minute_and_are_ordered_by_version() {
     for sequence in [30, 10, 20, 20] {
         table.record(record(sequence, at(sequence)));
     }
-    let order: Vec<u64> = table.newest(9).0.map(|one| one.version.sequence).collect();
+    let order: Vec<u64> = table.newest(9).0.map(|record| record.version.sequence).collect();
     assert_eq!(order, [10, 20, 30]);
     table.expire(at(20) + DEDUP_RETENTION);
     assert_eq!(table.look_up(&retry_key(10, at(10))).unwrap_err().code, "unknown");

@@ -11,8 +11,9 @@ use crate::types::Consistency;
 
 const GOLDEN: &str = include_str!("../../../tests/vectors/formats/cache.txt");
 
-/// Returns the name and bytes of each golden line of one kind: `today`, `before` or `refused`.
-fn lines(kind: &str) -> Vec<(&'static str, Vec<u8>)> {
+/// Returns the name and bytes of each golden line of one kind: `today` (what this release writes), `before` (what an
+/// earlier one wrote) or `refused` (input that must be rejected).
+fn golden_lines(kind: &str) -> Vec<(&'static str, Vec<u8>)> {
     let words = GOLDEN.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')?.split_once(' '));
     let found: Vec<_> = words.map(|(name, hex)| (name, unhex(hex))).collect();
     assert!(!found.is_empty(), "no line of kind {kind}");
@@ -31,7 +32,7 @@ fn condition() -> Condition {
     Condition { if_match: Some(Matching::OneOf(vec![version(4, 17)])), if_none_match: Some(Matching::Any) }
 }
 
-fn operations() -> Vec<Command<'static>> {
+fn commands() -> Vec<Command<'static>> {
     let condition = condition();
     vec![
         Command::Get,
@@ -51,18 +52,18 @@ fn operations() -> Vec<Command<'static>> {
     ]
 }
 
-fn answers() -> Vec<(&'static str, CacheResponse<'static>)> {
+fn responses() -> Vec<(&'static str, CacheResponse<'static>)> {
     let version = version(4, 17);
     let (content_type, age_ms, remaining_ttl_ms): (&[u8], _, _) = (b"text/plain", 300, Some(1200));
     let found = FoundEntry { value: b"x", content_type, version, age_ms, remaining_ttl_ms };
-    let seen = EntryMetadata { bytes: 1, content_type, version, age_ms, remaining_ttl_ms };
+    let metadata = EntryMetadata { bytes: 1, content_type, version, age_ms, remaining_ttl_ms };
     vec![
         ("answer.got", CacheResponse::Got(Some(found))),
         ("answer.none", CacheResponse::Got(None)),
         ("answer.stored", CacheResponse::Stored { version, created: true }),
         ("answer.deleted", CacheResponse::Deleted { existed: true, version }),
         ("answer.changed", CacheResponse::Changed(Some(version))),
-        ("answer.inspected", CacheResponse::Inspected(Some(seen))),
+        ("answer.inspected", CacheResponse::Inspected(Some(metadata))),
         ("answer.incremented", CacheResponse::Incremented { value: -3, version }),
         ("answer.exists", CacheResponse::Exists(true)),
         ("answer.replaced", CacheResponse::Replaced { old: None, version }),
@@ -86,19 +87,19 @@ fn answers() -> Vec<(&'static str, CacheResponse<'static>)> {
 
 /// A snapshot of one entry with a content type and a TTL, taken 300 ms after it was written.
 async fn snapshot() -> Vec<Bytes> {
-    let (node, one) = (node(), grant(0, 1));
-    node.own(&one).await;
+    let (node, epoch_1) = (node(), grant(0, 1));
+    node.own(&epoch_1).await;
     let set = Command::Set { value: b"x", content_type: b"text/plain", ttl_ms: Some(1500), condition: Condition::NONE };
-    node.native(&one, b"user:1", &set).await.unwrap();
+    node.native(&epoch_1, b"user:1", &set).await.unwrap();
     node.clock.advance(Duration::from_millis(300));
-    node.cache.snapshot(&one, 4096).await.unwrap().try_collect().await.unwrap()
+    node.cache.snapshot(&epoch_1, 4096).await.unwrap().try_collect().await.unwrap()
 }
 
 #[tokio::test]
 async fn messages_and_snapshots_encode_to_the_golden_lines() {
     let mut written = Vec::new();
-    for operation in operations() {
-        written.push(format!("{} {}", operation.name(), hex(&encode(&operation, 0).unwrap())));
+    for command in commands() {
+        written.push(format!("{} {}", command.name(), hex(&encode(&command, 0).unwrap())));
     }
     let selector = crate::cache::model::selector::Selector::Tag(b"t");
     for command in [
@@ -117,59 +118,60 @@ async fn messages_and_snapshots_encode_to_the_golden_lines() {
     let add = Command::Add { by: "-2.5".parse().unwrap(), ttl_ms: None, new_ttl_ms: Some(1500) };
     written.push(format!("add {}", hex(&encode(&add, 0).unwrap())));
     assert_eq!(decode::<Command<'_>>(&encode(&add, 0).unwrap()).unwrap(), add);
-    for (name, answer) in answers() {
-        written.push(format!("{name} {}", hex(&encode(&answer, 0).unwrap())));
+    for (name, response) in responses() {
+        written.push(format!("{name} {}", hex(&encode(&response, 0).unwrap())));
     }
     for chunk in snapshot().await {
         written.push(format!("snapshot {}", hex(&chunk)));
     }
-    let golden: Vec<_> = lines("today").iter().map(|(name, bytes)| format!("{name} {}", hex(bytes))).collect();
+    let golden: Vec<_> = golden_lines("today").iter().map(|(name, bytes)| format!("{name} {}", hex(bytes))).collect();
     assert_eq!(
         written,
         golden,
-        "what is written changed: see the rules in docs/internals/formats.md\n{}",
+        "an encoding changed: see the rules in docs/internals/formats.md\n{}",
         written.join("\n")
     );
 }
 
 #[tokio::test]
 async fn messages_and_snapshots_decode_from_the_golden_lines() {
-    let today = lines("today");
-    let named = |wanted: &str| &today.iter().find(|(name, _)| *name == wanted).unwrap().1;
-    for operation in operations() {
-        assert_eq!(decode::<Command<'_>>(named(operation.name())).unwrap(), operation);
+    let current = golden_lines("today");
+    let golden_bytes = |wanted: &str| &current.iter().find(|(name, _)| *name == wanted).unwrap().1;
+    for command in commands() {
+        assert_eq!(decode::<Command<'_>>(golden_bytes(command.name())).unwrap(), command);
     }
-    for (name, answer) in answers() {
-        assert_eq!(decode::<CacheResponse<'_>>(named(name)).unwrap(), answer);
+    for (name, response) in responses() {
+        assert_eq!(decode::<CacheResponse<'_>>(golden_bytes(name)).unwrap(), response);
     }
     for release in ["today", "before"] {
-        let lines = lines(release);
+        let lines = golden_lines(release);
         let chunks = lines.iter().filter(|(name, _)| *name == "snapshot");
         let chunks: Vec<Bytes> = chunks.map(|(_, bytes)| Bytes::copy_from_slice(bytes)).collect();
-        let (node, two) = (node(), grant(0, 2));
-        node.cache.restore(&two, chunks, Duration::ZERO).await.unwrap();
-        node.own(&two).await;
-        let expected = Got { value: b"x".to_vec(), version: version(1, 1), age_ms: 300, remaining_ttl_ms: Some(1200) };
-        assert_eq!(node.get(&two, b"user:1").await, Some(expected), "{release}");
+        let (node, epoch_2) = (node(), grant(0, 2));
+        node.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
+        node.own(&epoch_2).await;
+        let expected =
+            ReadEntry { value: b"x".to_vec(), version: version(1, 1), age_ms: 300, remaining_ttl_ms: Some(1200) };
+        assert_eq!(node.get(&epoch_2, b"user:1").await, Some(expected), "{release}");
     }
 }
 
 #[tokio::test]
 async fn newer_formats_and_trailing_bytes_are_rejected_with_the_reason() {
-    for (name, bytes) in lines("refused") {
-        let refused = match name {
+    for (name, bytes) in golden_lines("refused") {
+        let message = match name {
             "snapshot" => {
                 let error = node().cache.restore(&grant(0, 2), vec![bytes.clone().into()], Duration::ZERO).await;
                 error.unwrap_err().to_string()
             }
-            answer if answer.starts_with("answer.") => decode::<CacheResponse<'_>>(&bytes).unwrap_err().message,
+            response if response.starts_with("answer.") => decode::<CacheResponse<'_>>(&bytes).unwrap_err().message,
             _ => decode::<Command<'_>>(&bytes).unwrap_err().message,
         };
-        let why = match bytes[0] {
+        let expected_reason = match bytes[0] {
             1 if name == "later" => "unknown operation",
             1 => "trailing bytes",
             _ => "unsupported format 2; supported: 1",
         };
-        assert!(refused.contains(why), "{name}: {refused}");
+        assert!(message.contains(expected_reason), "{name}: {message}");
     }
 }

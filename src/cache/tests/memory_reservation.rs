@@ -14,25 +14,25 @@ const BOUND_BYTES: u64 = 8 << 20;
 
 async fn fill(node: &Node, grant: &Grant) {
     for number in 0..1000 {
-        node.set(grant, format!("key:{number}").as_bytes(), &text(20_000), None).await;
+        node.set(grant, format!("key:{number}").as_bytes(), &json_string(20_000), None).await;
     }
 }
 
 #[tokio::test]
 async fn entries_yield_up_to_an_eighth_of_the_limit_to_the_ring_and_regain_it() {
-    let (node, grant) = (node_with(BOUND_BYTES), grant(0, 1));
+    let (node, grant) = (node_with_memory(BOUND_BYTES), grant(0, 1));
     node.own(&grant).await;
-    assert_eq!(node.cache.share_memory(0), Some(BOUND_BYTES / 8), "nothing is known yet of what is free");
+    assert_eq!(node.cache.share_memory(0), Some(BOUND_BYTES / 8), "free memory is unknown before the first sweep");
     node.sweep(10);
-    assert!(node.cache.share_memory(0) > Some(BOUND_BYTES), "no entry needs it");
+    assert!(node.cache.share_memory(0) > Some(BOUND_BYTES), "an empty cache offers all its memory");
     fill(&node, &grant).await;
     assert!(node.cache.stats().bytes > BOUND_BYTES * 8 / 10);
     // The ring uses more than its share. It gets a lower allowance, and no entry is evicted for the excess.
-    let left = node.cache.share_memory(BOUND_BYTES / 2).unwrap();
-    assert!((BOUND_BYTES / 8..BOUND_BYTES / 6).contains(&left), "{left}");
+    let allowance = node.cache.share_memory(BOUND_BYTES / 2).unwrap();
+    assert!((BOUND_BYTES / 8..BOUND_BYTES / 6).contains(&allowance), "{allowance}");
     node.sweep(10);
-    let (held, bound) = (node.cache.stats().bytes, BOUND_BYTES * 7 / 8);
-    assert!(held <= bound && held > bound * 8 / 10, "{held}");
+    let (used_bytes, bound) = (node.cache.stats().bytes, BOUND_BYTES * 7 / 8);
+    assert!(used_bytes <= bound && used_bytes > bound * 8 / 10, "{used_bytes}");
     assert_eq!(node.cache.stats().capacity_bytes, bound);
     node.cache.share_memory(0);
     node.sweep(10);
@@ -42,38 +42,41 @@ async fn entries_yield_up_to_an_eighth_of_the_limit_to_the_ring_and_regain_it() 
 
 /// A log whose replicas can be made to lag too far behind.
 #[derive(Debug)]
-struct FarAhead(Arc<FakeChangeLog>, AtomicBool);
+struct LaggingLog {
+    inner: Arc<FakeChangeLog>,
+    is_lagging: AtomicBool,
+}
 
-impl ChangeLog for FarAhead {
+impl ChangeLog for LaggingLog {
     fn append(&self, change: ReplicatedChange) {
-        self.0.append(change);
+        self.inner.append(change);
     }
 
     fn copies(&self) -> ReplicationState {
-        self.0.copies()
+        self.inner.copies()
     }
 
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
-        self.0.committed(version)
+        self.inner.committed(version)
     }
 
     fn is_far_ahead(&self) -> bool {
-        self.1.load(Ordering::Relaxed)
+        self.is_lagging.load(Ordering::Relaxed)
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn lagging_replicas_delay_a_write_briefly_and_never_a_read() {
-    let log = Arc::new(FarAhead(FakeChangeLog::new(2, 2), AtomicBool::new(false)));
+    let log = Arc::new(LaggingLog { inner: FakeChangeLog::new(2, 2), is_lagging: AtomicBool::new(false) });
     let (node, grant) = (node(), grant(0, 1).with_log(log.clone()));
     node.own(&grant).await;
-    assert!(node.set(&grant, b"k", b"1", None).now_or_never().is_some(), "at eventual nothing is waited for");
-    log.1.store(true, Ordering::Relaxed);
+    assert!(node.set(&grant, b"k", b"1", None).now_or_never().is_some(), "an eventual write does not wait");
+    log.is_lagging.store(true, Ordering::Relaxed);
     assert!(node.get(&grant, b"k").now_or_never().is_some());
     let write = node.set(&grant, b"k", b"2", None);
     pin_mut!(write);
     assert!((&mut write).now_or_never().is_none());
-    log.0.commit(version(1, 2));
+    log.inner.commit(version(1, 2));
     assert_eq!((&mut write).now_or_never(), Some(version(1, 2)));
     // The write gets its response even though no replica acknowledges it.
     let limit = Duration::from_secs(2);

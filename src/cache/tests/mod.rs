@@ -1,4 +1,6 @@
 //! Tests of the cache through its service interface, on a manual clock.
+//!
+//! The helpers here are shared by all files. A grant named `epoch_2` is the right to own a partition in that epoch.
 
 mod client;
 mod conditions;
@@ -32,16 +34,16 @@ struct Node {
     clock: Arc<ManualClock>,
 }
 
-/// The response to a `get`.
+/// The entry that a `get` found.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Got {
+struct ReadEntry {
     value: Vec<u8>,
     version: Version,
     age_ms: u64,
     remaining_ttl_ms: Option<u64>,
 }
 
-fn node_with(memory_bytes: u64) -> Node {
+fn node_with_memory(memory_bytes: u64) -> Node {
     let clock = Arc::new(ManualClock::default());
     let node = NodeName::new("node-1").unwrap();
     let config = CacheConfig { memory_bytes, max_value_bytes: 100_000, node };
@@ -49,7 +51,7 @@ fn node_with(memory_bytes: u64) -> Node {
 }
 
 fn node() -> Node {
-    node_with(16 << 20)
+    node_with_memory(16 << 20)
 }
 
 fn grant(partition: u16, epoch: u64) -> Grant {
@@ -81,21 +83,23 @@ impl Node {
         self.cache.sweep(self.clock.now(), max_entries)
     }
 
-    async fn native(&self, grant: &Grant, key: &[u8], operation: &Command<'_>) -> Result<Bytes, ServiceError> {
-        let payload = encode(operation, 0).unwrap();
-        self.cache.handle(grant, request(operation.name(), key, payload, Form::Native)).await
+    /// Executes a command in the binary encoding of the Rust client.
+    async fn native(&self, grant: &Grant, key: &[u8], command: &Command<'_>) -> Result<Bytes, ServiceError> {
+        let payload = encode(command, 0).unwrap();
+        self.cache.handle(grant, request(command.name(), key, payload, Form::Native)).await
     }
 
+    /// Executes a JSON request, as a NATS client sends it.
     async fn plain(&self, grant: &Grant, operation: &str, key: &str, body: &str) -> Result<String, ServiceError> {
         let payload = Bytes::copy_from_slice(body.as_bytes());
         let response = self.cache.handle(grant, request(operation, key.as_bytes(), payload, Form::Plain)).await?;
         Ok(String::from_utf8(response.to_vec()).unwrap())
     }
 
-    async fn get(&self, grant: &Grant, key: &[u8]) -> Option<Got> {
+    async fn get(&self, grant: &Grant, key: &[u8]) -> Option<ReadEntry> {
         let response = self.native(grant, key, &Command::Get).await.unwrap();
-        let CacheResponse::Got(found) = decode(&response).unwrap() else { panic!("not an answer to get") };
-        found.map(|found| Got {
+        let CacheResponse::Got(found) = decode(&response).unwrap() else { panic!("not a response to get") };
+        found.map(|found| ReadEntry {
             value: found.value.to_vec(),
             version: found.version,
             age_ms: found.age_ms,
@@ -115,26 +119,26 @@ impl Node {
         ttl_ms: Option<u64>,
     ) -> Result<Version, ServiceError> {
         let response = self.native(grant, key, &set(value, ttl_ms)).await?;
-        let CacheResponse::Stored { version, .. } = decode(&response).unwrap() else { panic!("not an answer to set") };
+        let CacheResponse::Stored { version, .. } = decode(&response).unwrap() else { panic!("not a response to set") };
         Ok(version)
     }
 
     /// Touches the key, or persists it if `ttl_ms` is `None`. Returns the resulting version.
     async fn set_ttl(&self, grant: &Grant, key: &[u8], ttl_ms: Option<u64>) -> Option<Version> {
         let condition = Condition::NONE;
-        let operation = match ttl_ms {
+        let command = match ttl_ms {
             Some(ttl_ms) => Command::Touch { ttl_ms, condition },
             None => Command::Persist { condition },
         };
-        let response = self.native(grant, key, &operation).await.unwrap();
-        let CacheResponse::Changed(version) = decode(&response).unwrap() else { panic!("not an answer to touch") };
+        let response = self.native(grant, key, &command).await.unwrap();
+        let CacheResponse::Changed(version) = decode(&response).unwrap() else { panic!("not a response to touch") };
         version
     }
 
     async fn delete(&self, grant: &Grant, key: &[u8]) -> (bool, Version) {
         let response = self.native(grant, key, &DELETE).await.unwrap();
         let CacheResponse::Deleted { existed, version } = decode(&response).unwrap() else {
-            panic!("not an answer to delete")
+            panic!("not a response to delete")
         };
         (existed, version)
     }
@@ -147,7 +151,7 @@ fn set(value: &[u8], ttl_ms: Option<u64>) -> Command<'_> {
     Command::Set { value, content_type: b"", ttl_ms, condition: Condition::NONE }
 }
 
-/// JSON text of this length.
-fn text(len: usize) -> Vec<u8> {
+/// A JSON string of `len` bytes, including its quotes.
+fn json_string(len: usize) -> Vec<u8> {
     format!("\"{}\"", "v".repeat(len - 2)).into_bytes()
 }

@@ -53,18 +53,23 @@ impl Model {
         version(self.epoch, self.sequence)
     }
 
-    fn get(&self, key: u8) -> Option<Got> {
+    fn get(&self, key: u8) -> Option<ReadEntry> {
         let Expected { len, version, written_ms, deadline_ms } = *self.entries.get(&key)?;
         let remaining_ttl_ms = deadline_ms.map(|deadline| deadline.saturating_sub(self.now_ms));
         let alive = remaining_ttl_ms != Some(0);
-        alive.then(|| Got { value: text(len), version, age_ms: self.now_ms - written_ms, remaining_ttl_ms })
+        alive.then(|| ReadEntry {
+            value: json_string(len),
+            version,
+            age_ms: self.now_ms - written_ms,
+            remaining_ttl_ms,
+        })
     }
 
     /// Touches the key, or persists it if `ttl_ms` is `None`. Returns the resulting version.
     fn set_ttl(&mut self, key: u8, ttl_ms: Option<u64>) -> Option<Version> {
-        let got = self.get(key)?;
-        if ttl_ms.is_none() && got.remaining_ttl_ms.is_none() {
-            return Some(got.version);
+        let current = self.get(key)?;
+        if ttl_ms.is_none() && current.remaining_ttl_ms.is_none() {
+            return Some(current.version);
         }
         let (version, now_ms) = (self.next_version(), self.now_ms);
         let entry = self.entries.get_mut(&key)?;
@@ -83,7 +88,7 @@ async fn run(steps: Vec<Step>) {
                 let version = model.next_version();
                 let (written_ms, deadline_ms) = (model.now_ms, ttl_ms.map(|ttl| model.now_ms + ttl));
                 model.entries.insert(key, Expected { len, version, written_ms, deadline_ms });
-                assert_eq!(node.set(&grant, &[key], &text(len), ttl_ms).await, version);
+                assert_eq!(node.set(&grant, &[key], &json_string(len), ttl_ms).await, version);
             }
             Step::Delete { key } => {
                 let expected = (model.get(key).is_some(), model.next_version());

@@ -73,13 +73,13 @@ async fn an_expired_entry_is_not_deleted_and_writing_over_it_counts_it_as_expire
 
 #[tokio::test]
 async fn writes_are_numbered_per_epoch_and_a_repeated_on_own_keeps_the_sequence() {
-    let (node, five) = (node(), grant(0, 5));
-    node.own(&five).await;
-    assert_eq!(node.set(&five, b"a", b"1", None).await, version(5, 1));
-    assert_eq!(node.delete(&five, b"x").await, (false, version(5, 2)));
-    node.own(&five).await;
-    assert_eq!(node.set(&five, b"b", b"1", None).await, version(5, 3));
-    assert_eq!(node.delete(&five, b"a").await, (true, version(5, 4)));
+    let (node, epoch_5) = (node(), grant(0, 5));
+    node.own(&epoch_5).await;
+    assert_eq!(node.set(&epoch_5, b"a", b"1", None).await, version(5, 1));
+    assert_eq!(node.delete(&epoch_5, b"x").await, (false, version(5, 2)));
+    node.own(&epoch_5).await;
+    assert_eq!(node.set(&epoch_5, b"b", b"1", None).await, version(5, 3));
+    assert_eq!(node.delete(&epoch_5, b"a").await, (true, version(5, 4)));
     assert_eq!(version(5, 4).to_string(), "5.4");
     assert!(version(6, 1) > version(5, 4));
 }
@@ -99,9 +99,9 @@ async fn requests_for_a_partition_or_epoch_that_is_not_held_are_unavailable_and_
 
 #[tokio::test]
 async fn bad_requests_are_rejected_with_a_code_and_a_reason() {
-    let (node, grant) = (node_with(200_000), grant(0, 1));
+    let (node, grant) = (node_with_memory(200_000), grant(0, 1));
     node.own(&grant).await;
-    let (long_key, large, long_type) = ([b'k'; 1025], text(100_001), format!("text/{}", "x".repeat(251)));
+    let (long_key, large, long_type) = ([b'k'; 1025], json_string(100_001), format!("text/{}", "x".repeat(251)));
     let typed = |value, content_type| Command::Set { value, content_type, ttl_ms: None, condition: Condition::NONE };
     let cases = [
         (&b""[..], Command::Get, "bad_request", "\"key\""),
@@ -116,10 +116,10 @@ async fn bad_requests_are_rejected_with_a_code_and_a_reason() {
         (b"k", Command::Touch { ttl_ms: 0, condition: Condition::NONE }, "bad_request", "\"ttl\""),
         (b"k", set(&large, None), "too_large", "100001 bytes is over the limit of 100000"),
     ];
-    for (key, operation, code, names) in cases {
+    for (key, operation, code, expected_text) in cases {
         let rejected = node.native(&grant, key, &operation).await.unwrap_err();
         assert_eq!(rejected.code, code, "{rejected}");
-        assert!(rejected.message.contains(names), "{rejected}");
+        assert!(rejected.message.contains(expected_text), "{rejected}");
     }
     let get = encode(&Command::Get, 0).unwrap();
     for operation in ["set", "increment"] {

@@ -19,7 +19,7 @@ impl Node {
     async fn increment(&self, grant: &Grant, key: &[u8], by: i64) -> Result<(i64, Version), ServiceError> {
         let response = self.native(grant, key, &increment(by)).await?;
         let CacheResponse::Incremented { value, version } = decode(&response).unwrap() else {
-            panic!("not an answer to incr")
+            panic!("not a response to incr")
         };
         Ok((value, version))
     }
@@ -47,8 +47,8 @@ async fn an_increment_keeps_the_time_to_live_unless_it_gives_another() {
     node.set(&grant, b"n", b"1", Some(1000)).await;
     node.clock.advance(Duration::from_millis(400));
     node.increment(&grant, b"n", 1).await.unwrap();
-    let got = node.get(&grant, b"n").await.unwrap();
-    assert_eq!((got.remaining_ttl_ms, got.age_ms), (Some(600), 0));
+    let entry = node.get(&grant, b"n").await.unwrap();
+    assert_eq!((entry.remaining_ttl_ms, entry.age_ms), (Some(600), 0));
     let renewed = Command::Increment { by: 1, ttl_ms: Some(5000) };
     node.native(&grant, b"n", &renewed).await.unwrap();
     assert_eq!(node.get(&grant, b"n").await.unwrap().remaining_ttl_ms, Some(5000));
@@ -60,7 +60,7 @@ async fn an_increment_keeps_the_time_to_live_unless_it_gives_another() {
 async fn a_non_integer_or_an_overflow_is_rejected_and_the_entry_is_unchanged() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
-    for (value, by, names) in [
+    for (value, by, expected_text) in [
         ("1.5", 1, "needs an integer"),
         ("1e3", 1, "(1e3)"),
         ("\"7\"", 1, "application/json"),
@@ -72,13 +72,17 @@ async fn a_non_integer_or_an_overflow_is_rejected_and_the_entry_is_unchanged() {
     ] {
         let stored = node.set(&grant, b"n", value.as_bytes(), None).await;
         let rejected = node.increment(&grant, b"n", by).await.unwrap_err();
-        assert!(rejected.code == "bad_request" && rejected.message.contains(names), "{value}: {rejected}");
-        let got = node.get(&grant, b"n").await.unwrap();
-        assert_eq!((got.value, got.version), (value.as_bytes().to_vec(), stored));
+        assert!(rejected.code == "bad_request" && rejected.message.contains(expected_text), "{value}: {rejected}");
+        let entry = node.get(&grant, b"n").await.unwrap();
+        assert_eq!((entry.value, entry.version), (value.as_bytes().to_vec(), stored));
     }
     let text = Command::Set { value: b"7", content_type: b"text/plain", ttl_ms: None, condition: Condition::NONE };
     node.native(&grant, b"n", &text).await.unwrap();
-    assert_eq!(node.increment(&grant, b"n", 1).await.unwrap().0, 8, "digits are a number, whatever sent them");
+    assert_eq!(
+        node.increment(&grant, b"n", 1).await.unwrap().0,
+        8,
+        "digits count as a number, whatever the content type"
+    );
 }
 
 #[tokio::test]
@@ -90,7 +94,10 @@ async fn fractions_add_exactly_and_a_new_counter_can_have_its_own_ttl() {
     node.clock.advance(Duration::from_secs(20));
     assert!(add("0.2").await.unwrap().contains(r#""value":0.3,"#));
     assert_eq!(node.get(&grant, b"n").await.unwrap().remaining_ttl_ms, Some(40_000));
-    assert!(node.increment(&grant, b"n", 1).await.unwrap_err().message.contains("needs an integer"), "as before");
+    assert!(
+        node.increment(&grant, b"n", 1).await.unwrap_err().message.contains("needs an integer"),
+        "an integer increment rejects a fraction"
+    );
     assert!(add("0.7").await.unwrap().contains(r#""value":1,"#));
     assert_eq!(node.increment(&grant, b"n", 1).await.unwrap().0, 2);
 }
@@ -115,28 +122,32 @@ async fn append_merge_get_and_set_and_take_return_the_documented_responses() {
     ] {
         assert_eq!(node.plain(&grant, operation, "k", body).await.unwrap(), expected, "{operation} {body}");
         if operation == "append" {
-            assert_eq!(node.get(&grant, b"k").await.unwrap().remaining_ttl_ms, Some(9000), "it keeps its end");
+            assert_eq!(node.get(&grant, b"k").await.unwrap().remaining_ttl_ms, Some(9000), "append keeps the TTL");
         }
     }
     node.set(&grant, b"k", b"1", None).await;
-    for (operation, body, names) in [
+    for (operation, body, expected_text) in [
         ("append", r#"{"value":"a"}"#, "two strings or two arrays"),
         ("take", r#"{"if_version":"9.9"}"#, "version 1.7"),
         ("get-and-set", r#"{"value":2,"if_absent":true}"#, "version 1.7"),
         ("merge", "{}", "\"value\" is missing"),
     ] {
         let rejected = node.plain(&grant, operation, "k", body).await.unwrap_err();
-        assert!(rejected.message.contains(names), "{operation}: {rejected}");
+        assert!(rejected.message.contains(expected_text), "{operation}: {rejected}");
     }
-    assert_eq!(node.get(&grant, b"k").await.unwrap().version, super::version(1, 7), "nothing was done");
+    assert_eq!(
+        node.get(&grant, b"k").await.unwrap().version,
+        super::version(1, 7),
+        "rejected requests changed nothing"
+    );
 }
 
 #[tokio::test]
 async fn a_value_that_grows_over_the_limit_is_rejected() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
-    node.set(&grant, b"k", &text(60_000), None).await;
-    let more = String::from_utf8(text(60_000)).unwrap();
+    node.set(&grant, b"k", &json_string(60_000), None).await;
+    let more = String::from_utf8(json_string(60_000)).unwrap();
     let rejected = node.plain(&grant, "append", "k", &format!(r#"{{"value":{more}}}"#)).await.unwrap_err();
     assert!(rejected.code == "too_large" && rejected.message.contains("100000"), "{rejected}");
 }
@@ -145,13 +156,13 @@ async fn a_value_that_grows_over_the_limit_is_rejected() {
 async fn get_or_set_returns_an_existing_entry_and_stores_only_if_absent() {
     let (node, grant) = (node(), grant(0, 2));
     node.own(&grant).await;
-    let send = |value: &str| format!(r#"{{"key":"k","value":{value},"ttl":1}}"#);
-    let first = node.plain(&grant, "get-or-set", "k", &send("[1]")).await.unwrap();
+    let body = |value: &str| format!(r#"{{"key":"k","value":{value},"ttl":1}}"#);
+    let first = node.plain(&grant, "get-or-set", "k", &body("[1]")).await.unwrap();
     assert_eq!(first, r#"{"stored":true,"value":[1],"node":"node-1","version":"2.1"}"#);
-    let second = node.plain(&grant, "get-or-set", "k", &send("2")).await.unwrap();
+    let second = node.plain(&grant, "get-or-set", "k", &body("2")).await.unwrap();
     assert_eq!(second, r#"{"stored":false,"value":[1],"node":"node-1","version":"2.1"}"#);
     node.clock.advance(Duration::from_secs(1));
-    let third = node.plain(&grant, "get-or-set", "k", &send("3")).await.unwrap();
+    let third = node.plain(&grant, "get-or-set", "k", &body("3")).await.unwrap();
     assert_eq!(third, r#"{"stored":true,"value":3,"node":"node-1","version":"2.2"}"#);
     assert_eq!((node.cache.stats().hits, node.cache.stats().misses), (1, 2));
     let bad = Command::GetOrSet { value: b"{", content_type: b"", ttl_ms: None };
@@ -199,9 +210,9 @@ async fn the_client_returns_typed_replies_to_increment_and_get_or_set() {
     assert!(stored.stored);
     assert_eq!(client.get(other).await.unwrap().found, Some(stored.entry));
     let large = NewEntry { value: Bytes::from(vec![b'1'; 101]), content_type: ContentType::JSON, ttl: None };
-    let calls = caller.calls();
+    let calls = caller.call_count();
     assert_eq!(client.get_or_set(Bytes::from_static(b"k"), large).await.unwrap_err().code(), "too_large");
-    assert_eq!(caller.calls(), calls, "refused before it was sent");
+    assert_eq!(caller.call_count(), calls, "rejected before it was sent");
 }
 
 /// Applies each list of increments from its own thread, and returns all the sums in the responses.
@@ -229,9 +240,9 @@ proptest! {
         runtime.block_on(node.own(&grant));
         let sums = add_all(&node, &grant, &lists);
         let total: i64 = lists.iter().flatten().copied().map(i64::from).sum();
-        let got = runtime.block_on(node.get(&grant, b"sum")).unwrap();
-        prop_assert_eq!(String::from_utf8(got.value).unwrap(), total.to_string());
-        prop_assert_eq!(got.version.sequence, sums.len() as u64);
+        let entry = runtime.block_on(node.get(&grant, b"sum")).unwrap();
+        prop_assert_eq!(String::from_utf8(entry.value).unwrap(), total.to_string());
+        prop_assert_eq!(entry.version.sequence, sums.len() as u64);
         prop_assert!(sums.contains(&total));
     }
 }

@@ -13,20 +13,20 @@ impl Node {
     async fn invalidate(&self, grant: &Grant, selector: Selector<'_>) -> Version {
         let response = self.native(grant, b"", &Command::Invalidate(selector)).await.unwrap();
         let CacheResponse::Stored { version, .. } = decode(&response).unwrap() else {
-            panic!("not an answer to invalidate")
+            panic!("not a response to invalidate")
         };
         version
     }
 
     async fn count(&self, grant: &Grant, selector: Selector<'_>) -> u64 {
         let response = self.native(grant, b"", &Command::Count(selector)).await.unwrap();
-        let CacheResponse::Counted(count) = decode(&response).unwrap() else { panic!("not an answer to count") };
+        let CacheResponse::Counted(count) = decode(&response).unwrap() else { panic!("not a response to count") };
         count
     }
 
     async fn list(&self, grant: &Grant, after: Option<ListCursor>, limit: u32) -> (Vec<Vec<u8>>, Option<ListCursor>) {
         let response = self.native(grant, b"", &Command::List { selector: Selector::All, after, limit }).await.unwrap();
-        let CacheResponse::Listed { keys, next } = decode(&response).unwrap() else { panic!("not an answer to list") };
+        let CacheResponse::Listed { keys, next } = decode(&response).unwrap() else { panic!("not a response to list") };
         (keys.iter().map(|key| key.0.to_vec()).collect(), next)
     }
 }
@@ -49,87 +49,93 @@ async fn an_invalidation_is_immediate_and_spares_later_writes() {
     assert!(response.contains(r#""value":1,"#), "{response}");
     assert!(!node.delete(&grant, b"key:13").await.0);
     node.native(&grant, b"key:23", &tagged(b"8", b"\x1fn:3")).await.unwrap();
-    assert!(node.get(&grant, b"key:23").await.is_some(), "it came later");
+    assert!(node.get(&grant, b"key:23").await.is_some(), "it was written after the invalidation");
     node.invalidate(&grant, Selector::Prefix(b"key:1")).await;
     assert_eq!(node.count(&grant, Selector::Prefix(b"key:1")).await, 0);
-    let (seen, held) = (node.count(&grant, Selector::All).await, node.cache.stats().entries);
-    assert!(seen < held, "{seen} {held}");
+    let (visible, stored_count) = (node.count(&grant, Selector::All).await, node.cache.stats().entries);
+    assert!(visible < stored_count, "{visible} {stored_count}");
     for _ in 0..10 {
         node.sweep(1000);
     }
-    assert_eq!((node.count(&grant, Selector::All).await, node.cache.stats().entries), (seen, seen));
+    assert_eq!((node.count(&grant, Selector::All).await, node.cache.stats().entries), (visible, visible));
     node.invalidate(&grant, Selector::All).await;
     assert_eq!(node.get(&grant, b"key:23").await, None);
-    assert_eq!((node.cache.stats().expired, node.cache.stats().evicted), (0, 0), "invalidated is neither");
+    assert_eq!(
+        (node.cache.stats().expired, node.cache.stats().evicted),
+        (0, 0),
+        "invalidated entries count as neither expired nor evicted"
+    );
 }
 
 #[tokio::test]
 async fn invalidations_reach_replicas_and_the_next_owner() {
     let log = FakeChangeLog::new(2, 2);
-    let (node, one) = (node(), grant(0, 1).with_log(log.clone()));
-    node.own(&one).await;
+    let (node, epoch_1) = (node(), grant(0, 1).with_log(log.clone()));
+    node.own(&epoch_1).await;
     for key in [b"a:1", b"a:2", b"b:1"] {
-        node.set(&one, key, b"1", None).await;
+        node.set(&epoch_1, key, b"1", None).await;
     }
     let before = log.take();
-    node.invalidate(&one, Selector::Prefix(b"a:")).await;
-    node.set(&one, b"a:2", b"2", None).await;
+    node.invalidate(&epoch_1, Selector::Prefix(b"a:")).await;
+    node.set(&epoch_1, b"a:2", b"2", None).await;
     let after = log.take();
     let replica = super::node();
     for changes in [&before, &after] {
-        replica.cache.copy_changes(one.partition, changes).unwrap();
+        replica.cache.copy_changes(epoch_1.partition, changes).unwrap();
     }
-    let two = grant(0, 2);
-    replica.own(&two).await;
-    assert_eq!(replica.get(&two, b"a:1").await, None, "at the copy");
-    assert_eq!(replica.get(&two, b"a:2").await.unwrap().value, b"2");
-    assert!(replica.get(&two, b"b:1").await.is_some());
+    let epoch_2 = grant(0, 2);
+    replica.own(&epoch_2).await;
+    assert_eq!(replica.get(&epoch_2, b"a:1").await, None, "at the replica");
+    assert_eq!(replica.get(&epoch_2, b"a:2").await.unwrap().value, b"2");
+    assert!(replica.get(&epoch_2, b"b:1").await.is_some());
     // A handoff snapshot omits the invalidated entry.
-    let chunks = futures::TryStreamExt::try_collect(node.cache.snapshot(&one, 16_384).await.unwrap()).await.unwrap();
+    let chunks =
+        futures::TryStreamExt::try_collect(node.cache.snapshot(&epoch_1, 16_384).await.unwrap()).await.unwrap();
     let next = super::node();
-    next.cache.restore(&two, chunks, Duration::ZERO).await.unwrap();
-    next.own(&two).await;
-    assert_eq!((next.get(&two, b"a:1").await, next.cache.stats().entries), (None, 2));
+    next.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
+    next.own(&epoch_2).await;
+    assert_eq!((next.get(&epoch_2, b"a:1").await, next.cache.stats().entries), (None, 2));
 }
 
 /// A snapshot chunk read before an invalidation can arrive after it.
 #[tokio::test]
 async fn an_invalidated_entry_that_reaches_a_replica_late_stays_invalid() {
     let log = FakeChangeLog::new(2, 2);
-    let (node, one) = (node(), grant(0, 1).with_log(log.clone()));
-    node.own(&one).await;
-    node.set(&one, b"a", b"1", None).await;
+    let (node, epoch_1) = (node(), grant(0, 1).with_log(log.clone()));
+    node.own(&epoch_1).await;
+    node.set(&epoch_1, b"a", b"1", None).await;
     let chunks: Vec<Bytes> =
-        futures::TryStreamExt::try_collect(node.cache.copy_snapshot(&one, 16_384).await.unwrap()).await.unwrap();
+        futures::TryStreamExt::try_collect(node.cache.copy_snapshot(&epoch_1, 16_384).await.unwrap()).await.unwrap();
     log.take();
-    node.invalidate(&one, Selector::All).await;
+    node.invalidate(&epoch_1, Selector::All).await;
     let replica = super::node();
-    replica.cache.copy_chunk(one.partition, chunks[1].clone(), Duration::ZERO).unwrap();
-    replica.cache.copy_changes(one.partition, &log.take()).unwrap();
+    replica.cache.copy_chunk(epoch_1.partition, chunks[1].clone(), Duration::ZERO).unwrap();
+    replica.cache.copy_changes(epoch_1.partition, &log.take()).unwrap();
     replica.sweep(1000);
     replica.clock.advance(Duration::from_secs(30));
     replica.sweep(1000);
-    replica.cache.copy_chunk(one.partition, chunks[0].clone(), Duration::from_secs(30)).unwrap();
+    replica.cache.copy_chunk(epoch_1.partition, chunks[0].clone(), Duration::from_secs(30)).unwrap();
     replica.own(&grant(0, 2)).await;
     assert_eq!(replica.get(&grant(0, 2), b"a").await, None);
 }
 
 #[tokio::test]
 async fn pages_list_each_key_once_and_resume_at_the_next_owner() {
-    let (node, one) = (node(), grant(0, 1));
-    node.own(&one).await;
+    let (node, epoch_1) = (node(), grant(0, 1));
+    node.own(&epoch_1).await;
     for n in 0..500 {
-        node.set(&one, format!("key:{n}").as_bytes(), b"1", None).await;
+        node.set(&epoch_1, format!("key:{n}").as_bytes(), b"1", None).await;
     }
-    let (first, next) = node.list(&one, None, 200).await;
+    let (first, next) = node.list(&epoch_1, None, 200).await;
     assert_eq!(first.len(), 200);
-    node.set(&one, b"new", b"1", None).await;
-    let (second, next) = node.list(&one, next, 200).await;
-    let chunks = futures::TryStreamExt::try_collect(node.cache.snapshot(&one, 16_384).await.unwrap()).await.unwrap();
-    let (other, two) = (super::node(), grant(0, 2));
-    other.cache.restore(&two, chunks, Duration::ZERO).await.unwrap();
-    other.own(&two).await;
-    let (third, end) = other.list(&two, next, 200).await;
+    node.set(&epoch_1, b"new", b"1", None).await;
+    let (second, next) = node.list(&epoch_1, next, 200).await;
+    let chunks =
+        futures::TryStreamExt::try_collect(node.cache.snapshot(&epoch_1, 16_384).await.unwrap()).await.unwrap();
+    let (next_owner, epoch_2) = (super::node(), grant(0, 2));
+    next_owner.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
+    next_owner.own(&epoch_2).await;
+    let (third, end) = next_owner.list(&epoch_2, next, 200).await;
     let mut all: Vec<_> = [first, second, third].concat().into_iter().filter(|key| key != b"new").collect();
     all.sort_unstable();
     all.dedup();
@@ -139,8 +145,8 @@ async fn pages_list_each_key_once_and_resume_at_the_next_owner() {
 #[tokio::test]
 async fn tags_and_invalidations_are_rejected_while_a_member_is_outdated() {
     #[derive(Debug)]
-    struct Older;
-    impl crate::service::ChangeLog for Older {
+    struct OutdatedMemberLog;
+    impl crate::service::ChangeLog for OutdatedMemberLog {
         fn append(&self, _: crate::replica::ReplicatedChange) {}
         fn copies(&self) -> crate::service::ReplicationState {
             crate::service::ReplicationState::ONE
@@ -156,7 +162,7 @@ async fn tags_and_invalidations_are_rejected_while_a_member_is_outdated() {
             NodeName::new("node-2").ok()
         }
     }
-    let (node, grant) = (node(), grant(0, 1).with_log(Arc::new(Older)));
+    let (node, grant) = (node(), grant(0, 1).with_log(Arc::new(OutdatedMemberLog)));
     node.own(&grant).await;
     for (key, command) in [(&b"k"[..], tagged(b"1", b"\x1ftag")), (b"", Command::Invalidate(Selector::All))] {
         let rejected = node.native(&grant, key, &command).await.unwrap_err();

@@ -1,7 +1,7 @@
 //! The SQLite and PostgreSQL drivers, each behind its feature.
 //!
-//! Both write a batch of rows in the same transaction that checks the writer's turn, so a former owner cannot overwrite
-//! its successor's rows. Start at `engine`, which holds either driver.
+//! Both write a batch of rows in the same transaction that checks the writer's fencing token, so a former owner cannot
+//! overwrite its successor's rows. Start at `engine`, which holds either driver.
 
 mod engine;
 #[cfg(feature = "postgres")]

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::cache::WriteError;
 use crate::service::BoxError;
 use crate::sql::model::statements::{self, RowStatements};
-use crate::sql::model::{CheckError, ColumnValue, RefusedRow, RowChange, StoreTurn};
+use crate::sql::model::{CheckError, ColumnValue, RefusedRow, RowChange, StoreFence};
 use crate::types::{Epoch, Version};
 
 /// How long to wait for another program's write lock.
@@ -24,12 +24,12 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 pub(in crate::sql) struct Sqlite {
     path: PathBuf,
     idle: Mutex<Vec<Connection>>,
-    idle_max: usize,
+    max_idle: usize,
 }
 
 impl Sqlite {
-    pub(in crate::sql) fn new(path: PathBuf, idle_max: usize) -> Self {
-        Self { path, idle: Mutex::default(), idle_max }
+    pub(in crate::sql) fn new(path: PathBuf, max_idle: usize) -> Self {
+        Self { path, idle: Mutex::default(), max_idle }
     }
 
     /// Returns the first row for each key: all columns as a JSON object if `is_whole_row`, otherwise the value column.
@@ -49,7 +49,11 @@ impl Sqlite {
                 if row.get::<_, Option<String>>(0)?.is_some_and(|stored_key| stored_key != *key) {
                     return Ok(None);
                 }
-                let value = if is_whole_row { object(row)? } else { column_value(row.get_ref(1)?, is_json(row, 1))? };
+                let value = if is_whole_row {
+                    row_as_object(row)?
+                } else {
+                    column_value(row.get_ref(1)?, is_json_column(row, 1))?
+                };
                 Ok::<_, BoxError>(Some(value))
             };
             keys.iter().map(&mut find).collect::<Result<Vec<_>, _>>()?
@@ -58,6 +62,7 @@ impl Sqlite {
         Ok(found)
     }
 
+    /// Takes an idle connection, or opens one.
     fn connection(&self) -> Result<Connection, BoxError> {
         if let Some(idle) = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop() {
             return Ok(idle);
@@ -81,25 +86,27 @@ impl Sqlite {
         Ok(output)
     }
 
-    pub(in crate::sql) fn begin(&self, store_turn: &StoreTurn<'_>) -> Result<Version, WriteError> {
+    /// Implements `Writer::begin`.
+    pub(in crate::sql) fn begin(&self, fence: &StoreFence<'_>) -> Result<Version, WriteError> {
         self.transact(|transaction| {
             for table in [statements::CREATE_TURNS_TABLE, statements::CREATE_REJECTED_TABLE] {
                 transaction.execute(table, []).map_err(failed)?;
             }
             let mut begin = transaction.prepare_cached(&with_sqlite_placeholders(statements::BEGIN)).map_err(failed)?;
-            let [store, partition, ring, epoch] = store_turn.parameters();
-            let turn = params![store, partition, ring, epoch, store_turn.table];
-            let found = begin.query_row(turn, |row| Ok((row.get(0)?, row.get(1)?))).optional();
+            let [store, partition, ring, epoch] = fence.parameters();
+            let parameters = params![store, partition, ring, epoch, fence.table];
+            let found = begin.query_row(parameters, |row| Ok((row.get(0)?, row.get(1)?))).optional();
             match found.map_err(failed)? {
-                Some((epoch, sequence)) => version(epoch, sequence),
-                None => Err(fencing_error(transaction, store_turn)),
+                Some((epoch, sequence)) => parse_version(epoch, sequence),
+                None => Err(fencing_error(transaction, fence)),
             }
         })
     }
 
+    /// Implements `Writer::write`. `is_json_configured` makes the value column hold JSON, whatever its declared type.
     pub(in crate::sql) fn write(
         &self,
-        turn: &StoreTurn<'_>,
+        fence: &StoreFence<'_>,
         statements: &RowStatements,
         is_json_configured: bool,
         rows: Vec<RowChange>,
@@ -108,12 +115,12 @@ impl Sqlite {
         self.transact(|transaction| {
             let mut advance =
                 transaction.prepare_cached(&with_sqlite_placeholders(statements::ADVANCE)).map_err(failed)?;
-            let [store, partition, ring, epoch] = turn.parameters();
+            let [store, partition, ring, epoch] = fence.parameters();
             let (written_epoch, written_sequence) =
                 (last_version.epoch.get().to_string(), last_version.sequence.to_string());
             let advanced = advance.execute([store, partition, ring, epoch, written_epoch, written_sequence]);
             if advanced.map_err(failed)? == 0 {
-                return Err(fencing_error(transaction, turn));
+                return Err(fencing_error(transaction, fence));
             }
             let is_json = is_json_configured || {
                 let probe = transaction.prepare_cached(&statements.probe_type).map_err(failed)?;
@@ -122,7 +129,7 @@ impl Sqlite {
             for (number, RowChange { key, value }) in rows.into_iter().enumerate() {
                 let rejected = |reason: String| WriteError::Refused { number, reason };
                 let value = value.map(|value| sql_value(value, is_json)).transpose().map_err(rejected)?;
-                let cache_key = format!("{}{key}", turn.prefix);
+                let cache_key = format!("{}{key}", fence.prefix);
                 let stored_key = write_row(transaction, statements, &key, value.as_ref());
                 match stored_key
                     .map_err(|error| if is_permanent(&error) { rejected(error.to_string()) } else { failed(error) })?
@@ -136,7 +143,7 @@ impl Sqlite {
                 let mut delete_rejected = transaction
                     .prepare_cached(&with_sqlite_placeholders(statements::DELETE_REJECTED))
                     .map_err(failed)?;
-                delete_rejected.execute([turn.store, &cache_key]).map_err(failed)?;
+                delete_rejected.execute([fence.store, &cache_key]).map_err(failed)?;
             }
             Ok(())
         })
@@ -156,6 +163,7 @@ impl Sqlite {
         }
     }
 
+    /// Records a rejected write. `row` holds the parameters of `RECORD_REJECTED`, in column order.
     pub(in crate::sql) fn record_rejected(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
         self.transact(|transaction| {
             transaction
@@ -201,6 +209,7 @@ impl Sqlite {
         Ok(found)
     }
 
+    /// Transfers the table to `ring`, and returns the number of partitions transferred.
     pub(in crate::sql) fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
         self.transact(|transaction| {
             transaction.execute(statements::CREATE_TURNS_TABLE, []).map_err(failed)?;
@@ -208,9 +217,10 @@ impl Sqlite {
         })
     }
 
+    /// Returns a connection to the pool, or closes it if the pool is full.
     fn release(&self, connection: Connection) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if idle.len() < self.idle_max {
+        if idle.len() < self.max_idle {
             idle.push(connection);
         }
     }
@@ -271,18 +281,19 @@ fn sql_value(value: ColumnValue, is_json: bool) -> Result<SqlValue, String> {
     })
 }
 
-fn fencing_error(transaction: &Transaction<'_>, turn: &StoreTurn<'_>) -> WriteError {
-    let [_, _, ring, _] = turn.parameters();
+/// Finds out why the fencing token was not accepted.
+fn fencing_error(transaction: &Transaction<'_>, fence: &StoreFence<'_>) -> WriteError {
+    let [_, _, ring, _] = fence.parameters();
     match transaction
-        .query_row(&with_sqlite_placeholders(statements::FIND_OTHER_RING), [turn.table, &ring], |row| row.get(0))
+        .query_row(&with_sqlite_placeholders(statements::FIND_OTHER_RING), [fence.table, &ring], |row| row.get(0))
         .optional()
     {
-        Ok(ring) => turn.rejection(ring),
+        Ok(ring) => fence.fencing_error(ring),
         Err(error) => failed(error),
     }
 }
 
-fn version(epoch: String, sequence: String) -> Result<Version, WriteError> {
+fn parse_version(epoch: String, sequence: String) -> Result<Version, WriteError> {
     let number = |text: String| text.parse::<u64>().map_err(failed);
     Ok(Version { epoch: Epoch::new(number(epoch)?), sequence: number(sequence)? })
 }
@@ -293,7 +304,7 @@ fn is_json_type(declared: Option<&str>) -> bool {
 
 /// Whether a column is declared as JSON. Takes a row, because a cached statement sees the current schema only once it
 /// has run.
-fn is_json(row: &Row<'_>, column: usize) -> bool {
+fn is_json_column(row: &Row<'_>, column: usize) -> bool {
     row.as_ref().columns().nth(column).is_some_and(|column| is_json_type(column.decl_type()))
 }
 
@@ -302,18 +313,18 @@ fn column_value(value: ValueRef<'_>, is_json: bool) -> Result<ColumnValue, BoxEr
     Ok(match value {
         ValueRef::Blob(bytes) => ColumnValue::Bytes(bytes.to_vec()),
         ValueRef::Text(text) if !is_json => ColumnValue::Text(std::str::from_utf8(text)?.to_owned()),
-        value => ColumnValue::Json(json(value, is_json)?),
+        value => ColumnValue::Json(to_json(value, is_json)?),
     })
 }
 
 /// Builds a JSON object of all columns but the first, in order.
-fn object(row: &Row<'_>) -> Result<ColumnValue, BoxError> {
+fn row_as_object(row: &Row<'_>) -> Result<ColumnValue, BoxError> {
     let names: Vec<String> = row.as_ref().column_names().map(str::to_owned).collect();
-    let field = |(number, name): (usize, &String)| {
+    let field = |(column, name): (usize, &String)| {
         Ok::<_, BoxError>(format!(
             "{}:{}",
             serde_json::to_string(name)?,
-            json(row.get_ref(number)?, is_json(row, number))?
+            to_json(row.get_ref(column)?, is_json_column(row, column))?
         ))
     };
     let fields: Result<Vec<String>, _> = names.iter().enumerate().skip(1).map(field).collect();
@@ -321,7 +332,7 @@ fn object(row: &Row<'_>) -> Result<ColumnValue, BoxError> {
 }
 
 /// Converts a value to JSON text. Valid JSON is kept verbatim, because parsing could lose numeric precision.
-fn json(value: ValueRef<'_>, is_json: bool) -> Result<String, BoxError> {
+fn to_json(value: ValueRef<'_>, is_json: bool) -> Result<String, BoxError> {
     let text = match value {
         ValueRef::Text(text) if is_json && serde_json::from_slice::<IgnoredAny>(text).is_ok() => {
             return Ok(std::str::from_utf8(text)?.to_owned());
@@ -364,8 +375,8 @@ mod tests {
     fn a_row_loads_as_an_ordered_object_and_a_column_keeps_its_type() {
         let (_folder, sqlite) = database();
         let row = r#"{"id":7,"name":"Grüße \"7\"","price":12.5,"about":{"a":[1,null]},"photo":"AP8=","Order":"x"}"#;
-        let whole = Rows::of_table("product", "id");
-        assert_eq!(find(&sqlite, &whole, &["9", "7", "x"]), [None, Some(ColumnValue::Json(row.to_owned())), None]);
+        let whole_row = Rows::of_table("product", "id");
+        assert_eq!(find(&sqlite, &whole_row, &["9", "7", "x"]), [None, Some(ColumnValue::Json(row.to_owned())), None]);
         for (column, key, expected) in [
             ("name", "7", ColumnValue::Text("Grüße \"7\"".to_owned())),
             ("price", "7", ColumnValue::Json("12.5".to_owned())),
@@ -374,7 +385,7 @@ mod tests {
             ("\"Order\"", "7", ColumnValue::Text("x".to_owned())),
             ("name", "8", ColumnValue::Json("null".to_owned())),
         ] {
-            assert_eq!(find(&sqlite, &whole.clone().value(column), &[key]), [Some(expected)], "{column}");
+            assert_eq!(find(&sqlite, &whole_row.clone().value(column), &[key]), [Some(expected)], "{column}");
         }
         let query = Rows::of_query("select name, price * 2 as twice from product where id = $1;");
         let twice = ColumnValue::Json(r#"{"name":"Grüße \"7\"","twice":25.0}"#.to_owned());
@@ -384,13 +395,13 @@ mod tests {
     #[test]
     fn a_missing_file_table_or_column_is_reported_and_not_created() {
         let (folder, sqlite) = database();
-        let fails = |sqlite: &Sqlite, rows: Rows| {
+        let error_of = |sqlite: &Sqlite, rows: Rows| {
             sqlite.find(&rows.for_sqlite().unwrap(), &["7".to_owned()], rows.is_whole_row()).unwrap_err().to_string()
         };
-        assert!(fails(&sqlite, Rows::of_table("produkt", "id")).contains("produkt"));
-        assert!(fails(&sqlite, Rows::of_table("product", "id").value("nam")).contains("nam"));
+        assert!(error_of(&sqlite, Rows::of_table("produkt", "id")).contains("produkt"));
+        assert!(error_of(&sqlite, Rows::of_table("product", "id").value("nam")).contains("nam"));
         let other = folder.path().join("other.db");
-        assert!(fails(&Sqlite::new(other.clone(), 1), Rows::of_table("product", "id")).contains("other.db"));
+        assert!(error_of(&Sqlite::new(other.clone(), 1), Rows::of_table("product", "id")).contains("other.db"));
         assert!(!other.exists());
     }
 }

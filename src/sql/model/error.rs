@@ -1,6 +1,7 @@
 //! Errors in the configuration of a database, and of the checks at startup.
 
-/// Why a database cannot be used.
+/// Why a database cannot be used: an error from [`Database::at`](crate::sql::Database::at), or from creating a loader
+/// or writer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DatabaseError {
@@ -22,12 +23,24 @@ pub enum DatabaseError {
 }
 
 /// Why a database failed its read or write check.
+///
+/// ```no_run
+/// # async fn example(loader: nats_ring::sql::RowLoader) -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::sql::CheckError;
+///
+/// match loader.check().await {
+///     Ok(()) => {}
+///     Err(CheckError::Away(reason)) => eprintln!("starting although the database is unavailable: {reason}"),
+///     Err(CheckError::Wrong(reason)) => return Err(reason.into()),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CheckError {
-    /// A permanent error, such as a wrong name, password or query.
+    /// The configuration is wrong, for example a name, password or query. Retrying does not help.
     #[error("{0}")]
     Wrong(String),
-    /// An error that may be transient.
+    /// The database is unavailable, or failed in another way that may be transient.
     #[error("{0}")]
     Away(String),
 }

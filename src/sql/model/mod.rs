@@ -10,4 +10,4 @@ mod values;
 pub use error::{CheckError, DatabaseError, InvalidIdentifier};
 pub use rows::Rows;
 pub use values::RefusedRow;
-pub(super) use values::{ColumnValue, RowChange, StoreTurn};
+pub(super) use values::{ColumnValue, RowChange, StoreFence};

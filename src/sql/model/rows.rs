@@ -7,6 +7,17 @@ use super::statements::RowStatements;
 use crate::cache::ContentType;
 
 /// Maps cache keys to the rows of a table or query, and selects the value.
+///
+/// ```
+/// use nats_ring::sql::Rows;
+///
+/// // The key `user:7` holds the row whose `id` is 7, as a JSON object.
+/// let users = Rows::of_table("users", "id").with_prefix("user:");
+/// // One column as the value. Only this form can also be written.
+/// let carts = Rows::of_table("carts", "id").value("contents").with_prefix("cart:");
+/// // The first row of a query.
+/// let totals = Rows::of_query("SELECT sum(price) AS total FROM orders WHERE customer = $1").with_prefix("total:");
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rows {
     source: RowSource,
@@ -89,7 +100,7 @@ impl Rows {
     pub(in crate::sql) fn for_writing(&self) -> Result<RowStatements, DatabaseError> {
         match &self.source {
             RowSource::Table { table, key, value: Some(value) } => {
-                Ok(RowStatements::of(&quote_identifier(table)?, &quote_identifier(key)?, &quote_identifier(value)?))
+                Ok(RowStatements::new(&quote_identifier(table)?, &quote_identifier(key)?, &quote_identifier(value)?))
             }
             _ => Err(DatabaseError::NotWritable),
         }
@@ -151,6 +162,7 @@ fn quote_identifier(text: &str) -> Result<String, InvalidIdentifier> {
     let (mut parts, mut rest) = (Vec::new(), text.trim());
     loop {
         let end = match rest.strip_prefix('"') {
+            // The part includes its two quotes.
             Some(quoted) => 2 + quoted.find('"').filter(|len| *len > 0).ok_or_else(invalid)?,
             None => rest.find('.').unwrap_or(rest.len()),
         };
@@ -166,7 +178,7 @@ fn quote_identifier(text: &str) -> Result<String, InvalidIdentifier> {
             None => return Err(invalid()),
         }
         rest = match rest[end..].strip_prefix('.') {
-            Some(more) => more,
+            Some(tail) => tail,
             None if end == rest.len() => return Ok(parts.join(".")),
             None => return Err(invalid()),
         };

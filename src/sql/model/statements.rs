@@ -1,5 +1,8 @@
-//! SQL shared by both databases, for writing rows and fencing former owners. A *turn* is one owner's right to write a
-//! partition at one epoch. Parameters are written `$1`, `$2`, and so on.
+//! SQL shared by both databases, for writing rows and fencing former owners. Parameters are written `$1`, `$2`, and so
+//! on.
+//!
+//! A *turn*, as in the table name `nats_ring_turns`, is one owner's right to write a partition at one epoch: the stored
+//! form of its fencing token.
 
 /// One row per store and partition: the current turn, and the version up to which all writes are stored.
 pub(in crate::sql) const CREATE_TURNS_TABLE: &str = "\
@@ -42,23 +45,23 @@ pub(in crate::sql) const DELETE_REJECTED: &str = "DELETE FROM nats_ring_refused 
 /// Statements that write and delete a row. Each returns the key as stored, because the database may coerce `07` to 7.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::sql) struct RowStatements {
-    /// Parameters: key, value.
+    /// For SQLite, which runs `insert` if this matches no row. Parameters, as for `insert` and `upsert`: key, value.
     pub(in crate::sql) update: String,
     pub(in crate::sql) insert: String,
-    /// Updates or inserts. Safe against a concurrent insert of the same key.
-    pub(in crate::sql) put: String,
+    /// For PostgreSQL: updates or inserts. Safe against a concurrent insert of the same key.
+    pub(in crate::sql) upsert: String,
     pub(in crate::sql) delete: String,
     /// Selects no rows, but reveals the type of the value column.
     pub(in crate::sql) probe_type: String,
-    /// Fails if `put` could never succeed. Writes nothing.
-    pub(in crate::sql) try_put: String,
+    /// Fails if `upsert` could never succeed. Writes nothing.
+    pub(in crate::sql) explain_put: String,
 }
 
 impl RowStatements {
     /// The names must already be quoted.
-    pub(super) fn of(table: &str, key: &str, value: &str) -> Self {
-        // Update first, because an upsert would have to supply every other `NOT NULL` column.
-        let put = format!(
+    pub(super) fn new(table: &str, key: &str, value: &str) -> Self {
+        // Update first, because `ON CONFLICT` alone would have to supply every other `NOT NULL` column.
+        let upsert = format!(
             "WITH changed AS (UPDATE {table} SET {value} = $2 WHERE {key} = $1 RETURNING CAST({key} AS text) AS k), \
              added AS (INSERT INTO {table} ({key}, {value}) OVERRIDING SYSTEM VALUE SELECT $1, $2 \
              WHERE NOT EXISTS (SELECT 1 FROM changed) ON CONFLICT ({key}) DO UPDATE SET {value} = excluded.{value} \
@@ -67,11 +70,11 @@ impl RowStatements {
         Self {
             update: format!("UPDATE {table} SET {value} = $2 WHERE {key} = $1 RETURNING CAST({key} AS text)"),
             insert: format!("INSERT INTO {table} ({key}, {value}) VALUES ($1, $2) RETURNING CAST({key} AS text)"),
-            try_put: format!(
+            explain_put: format!(
                 "EXPLAIN INSERT INTO {table} ({key}, {value}) SELECT t.{key}, t.{value} FROM {table} t \
                  ON CONFLICT ({key}) DO UPDATE SET {value} = excluded.{value}"
             ),
-            put,
+            upsert,
             delete: format!("DELETE FROM {table} WHERE {key} = $1 RETURNING CAST({key} AS text)"),
             probe_type: format!("SELECT t.{value} FROM {table} t LIMIT 0"),
         }

@@ -2,7 +2,7 @@
 
 use crate::cache::{ContentType, NewEntry, WriteError, WriteFence};
 
-/// A write that the database rejected.
+/// A write that the database rejected, from [`RowWriter::refused`](crate::sql::RowWriter::refused).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedRow {
     /// The cache key, including its prefix.
@@ -67,28 +67,29 @@ impl ColumnValue {
     }
 }
 
-/// A turn, with the store and table to which it applies.
-pub(in crate::sql) struct StoreTurn<'a> {
+/// An owner's fencing token, with the store and table to which it applies.
+pub(in crate::sql) struct StoreFence<'a> {
+    /// The store's name in the bookkeeping tables.
     pub(in crate::sql) store: &'a str,
     pub(in crate::sql) table: &'a str,
     /// The prefix of the cache keys.
     pub(in crate::sql) prefix: &'a str,
-    pub(in crate::sql) turn: WriteFence,
+    pub(in crate::sql) fence: WriteFence,
 }
 
-impl StoreTurn<'_> {
-    /// Store, partition, ring, epoch.
+impl StoreFence<'_> {
+    /// The store, partition, ring and epoch: the first four parameters of `BEGIN` and `ADVANCE`.
     pub(in crate::sql) fn parameters(&self) -> [String; 4] {
-        let WriteFence { ring, partition, epoch } = self.turn;
+        let WriteFence { ring, partition, epoch } = self.fence;
         [self.store.to_owned(), partition.to_string(), ring.to_string(), epoch.get().to_string()]
     }
 
-    /// The error for a turn that is not current: either another `ring` writes to the table, or a later owner does.
-    pub(in crate::sql) fn rejection(&self, ring: Option<String>) -> WriteError {
-        match ring {
-            Some(ring) => WriteError::Foreign(format!(
-                "table '{}' is written by another ring, {ring}; if that ring no longer exists, take the table over \
-                 with `nats-ring store adopt`",
+    /// The error for a token that is not current: either `other_ring` writes to the table, or a later owner does.
+    pub(in crate::sql) fn fencing_error(&self, other_ring: Option<String>) -> WriteError {
+        match other_ring {
+            Some(other_ring) => WriteError::Foreign(format!(
+                "table '{}' is written by another ring, {other_ring}; if that ring no longer exists, take the table \
+                 over with `nats-ring store adopt`",
                 self.table
             )),
             None => WriteError::Over,

@@ -3,6 +3,8 @@
 //! A partition's entries are valid until `max_staleness` after the last successful poll was *sent*. All keys that the
 //! poll reports as written are invalidated before that deadline is extended. Start at `NearEntries::get` and
 //! `NearEntries::apply_changes`.
+//!
+//! `holds(Guard::…)` is true unless a test disables that safety check to show that it is needed.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -24,6 +26,7 @@ use crate::types::{Clock, Consistency, Epoch, NodeName, PartitionCount, Partitio
 
 /// Memory overhead of an entry beyond its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 320;
+/// Typical entry size, from which the table estimates how many entries it will hold.
 const ASSUMED_ENTRY_BYTES: u64 = 1024;
 /// Each shard must fit the largest value that NATS accepts by default.
 const SHARD_MIN_BYTES: u64 = 8 * 1024 * 1024;
@@ -31,6 +34,8 @@ const SHARDS_MAX: u64 = 64;
 /// After this long, plus up to four seconds of jitter, one reader refetches the entry so that the owner sees it is in
 /// use.
 const REFETCH_AFTER: Duration = Duration::from_secs(8);
+/// The bits of a key's hash that give its jitter, in milliseconds.
+const REFETCH_JITTER_MASK_MS: u64 = 0xfff;
 /// Maximum lifetime of an entry. After it, every reader misses.
 const MAX_ENTRY_LIFETIME: Duration = Duration::from_secs(20);
 /// A partition that has not been read for this long is no longer polled.
@@ -73,6 +78,7 @@ struct PartitionValidity {
     progress: Mutex<PollProgress>,
 }
 
+/// What the poller knows about one partition.
 #[derive(Default)]
 struct PollProgress {
     /// The owner's epoch and last write version from the latest poll.
@@ -83,6 +89,7 @@ struct PollProgress {
     invalidations: u64,
     owner: Option<NodeName>,
     last_used: Option<Time>,
+    /// The partition's hit count at the last poll. A hit does not take this lock, so use is inferred from the count.
     hits: u64,
 }
 
@@ -95,10 +102,11 @@ impl PartitionValidity {
 /// A read in flight to the owner.
 pub(super) struct InFlightRead {
     partition: PartitionId,
+    /// [`PollProgress::invalidations`] when the read began.
     invalidations: u64,
     requested_at: Time,
     /// Set if other readers of the key wait for this one.
-    _first: Option<FirstReadGuard>,
+    _first_read: Option<FirstReadGuard>,
 }
 
 /// Marks the first of several concurrent reads of a key. Dropping it wakes the others.
@@ -109,11 +117,11 @@ struct FirstReadGuard {
 
 impl FirstReadGuard {
     /// Returns `None` if another read of the key is already first.
-    fn of(entries: &Arc<NearEntries>, hash: u64) -> Option<Self> {
+    fn try_new(entries: &Arc<NearEntries>, hash: u64) -> Option<Self> {
         match entries.first_reads().entry(hash) {
             Entry::Occupied(_) => None,
-            Entry::Vacant(free) => {
-                free.insert(Arc::new(Semaphore::new(0)));
+            Entry::Vacant(slot) => {
+                slot.insert(Arc::new(Semaphore::new(0)));
                 Some(Self { entries: Arc::clone(entries), hash })
             }
         }
@@ -122,8 +130,8 @@ impl FirstReadGuard {
 
 impl Drop for FirstReadGuard {
     fn drop(&mut self) {
-        if let Some(waited_for) = self.entries.first_reads().remove(&self.hash) {
-            waited_for.close();
+        if let Some(semaphore) = self.entries.first_reads().remove(&self.hash) {
+            semaphore.close();
         }
     }
 }
@@ -131,14 +139,14 @@ impl Drop for FirstReadGuard {
 /// A cache hit, with a bound on its staleness and whether the caller should refetch the entry.
 pub(super) struct Hit {
     pub(super) reply: GetReply,
-    pub(super) age: Duration,
+    pub(super) staleness: Duration,
     pub(super) needs_refetch: bool,
 }
 
 #[derive(Clone)]
-struct ByBytes;
+struct SizeWeighter;
 
-impl Weighter<u64, Arc<NearEntry>> for ByBytes {
+impl Weighter<u64, Arc<NearEntry>> for SizeWeighter {
     fn weight(&self, _hash: &u64, cached: &Arc<NearEntry>) -> u64 {
         let found = cached.reply.found.as_ref();
         let value = found.map_or(0, |entry| entry.value.len() + entry.content_type.stored().len());
@@ -146,7 +154,7 @@ impl Weighter<u64, Arc<NearEntry>> for ByBytes {
     }
 }
 
-type NearTable = Cache<u64, Arc<NearEntry>, ByBytes, BuildHasherDefault<Prehashed>>;
+type NearTable = Cache<u64, Arc<NearEntry>, SizeWeighter, BuildHasherDefault<Prehashed>>;
 
 /// A near cache's entries and per-partition validity state.
 pub(in crate::cache) struct NearEntries {
@@ -171,7 +179,7 @@ impl NearEntries {
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self {
-            table: table(max_bytes),
+            table: new_table(max_bytes),
             partitions: (0..partitions.get()).map(|_| PartitionValidity::default()).collect(),
             clock,
             max_staleness,
@@ -198,7 +206,7 @@ impl NearEntries {
         let cached = self.table.get(&hash).filter(|cached| cached.key == key)?;
         let partition = self.partitions.get(cached.partition.index())?;
         // Load this first: it pairs with the release store made after the written keys were invalidated.
-        let until = Time::from_nanos(partition.valid_until.load(Ordering::Acquire));
+        let valid_until = Time::from_nanos(partition.valid_until.load(Ordering::Acquire));
         if cached.is_invalidated.load(Ordering::Relaxed)
             || cached.generation != partition.generation.load(Ordering::Relaxed)
         {
@@ -206,16 +214,16 @@ impl NearEntries {
         }
         let now = self.clock.now();
         let cached_for = now.since(cached.requested_at);
-        if now >= until || cached_for >= MAX_ENTRY_LIFETIME {
+        if now >= valid_until || cached_for >= MAX_ENTRY_LIFETIME {
             return None;
         }
-        let is_due = cached_for >= REFETCH_AFTER + Duration::from_millis(hash & 0xfff)
+        let needs_refetch = cached_for >= REFETCH_AFTER + Duration::from_millis(hash & REFETCH_JITTER_MASK_MS)
             && !cached.is_refetching.swap(true, Ordering::Relaxed);
-        let reply = aged(&cached.reply, cached_for)?;
+        let reply = with_elapsed(&cached.reply, cached_for)?;
         // Not an atomic increment, which would cost as much as the lookup. Concurrent hits may be undercounted.
         partition.hits.store(partition.hits.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
-        let age = cached_for.min(self.max_staleness.saturating_sub(until.since(now)));
-        Some(Hit { reply, age, needs_refetch: is_due })
+        let staleness = cached_for.min(self.max_staleness.saturating_sub(valid_until.since(now)));
+        Some(Hit { reply, staleness, needs_refetch })
     }
 
     /// The semaphore of the key's first in-flight read, if there is one. It is closed when that read ends.
@@ -231,39 +239,39 @@ impl NearEntries {
     pub(super) fn begin(self: &Arc<Self>, partition: PartitionId, key: &[u8]) -> InFlightRead {
         self.misses.fetch_add(1, Ordering::Relaxed);
         let requested_at = self.clock.now();
-        let Some(known) = self.partitions.get(partition.index()) else {
-            return InFlightRead { partition, invalidations: 0, requested_at, _first: None };
+        let Some(validity) = self.partitions.get(partition.index()) else {
+            return InFlightRead { partition, invalidations: 0, requested_at, _first_read: None };
         };
-        let mut progress = known.progress();
+        let mut progress = validity.progress();
         progress.last_used = Some(requested_at);
         if progress.position.is_none() && !progress.is_polled {
             self.poll_needed.notify_one();
         }
-        let (invalidations, is_known) = (progress.invalidations, progress.position.is_some());
+        let (invalidations, has_position) = (progress.invalidations, progress.position.is_some());
         drop(progress);
         InFlightRead {
             partition,
             invalidations,
             requested_at,
-            _first: if is_known { FirstReadGuard::of(self, key_hash(key)) } else { None },
+            _first_read: if has_position { FirstReadGuard::try_new(self, key_hash(key)) } else { None },
         }
     }
 
     /// Caches the owner's response and returns whether it did. The response is dropped if a write to the partition was
     /// reported during the read, because it may predate that write.
-    pub(super) fn insert(&self, read_guard: &InFlightRead, key: &Bytes, reply: &GetReply) -> bool {
-        let Some(partition) = self.partitions.get(read_guard.partition.index()) else { return false };
+    pub(super) fn insert(&self, read: &InFlightRead, key: &Bytes, reply: &GetReply) -> bool {
+        let Some(partition) = self.partitions.get(read.partition.index()) else { return false };
         let progress = partition.progress();
-        let raced_with_write = progress.invalidations != read_guard.invalidations && holds(Guard::NearReading);
+        let raced_with_write = progress.invalidations != read.invalidations && holds(Guard::NearReading);
         if progress.position.is_none() || raced_with_write {
             return false;
         }
         let cached = NearEntry {
             // Copy the key, so that it does not keep a larger buffer alive.
             key: Bytes::copy_from_slice(key),
-            partition: read_guard.partition,
+            partition: read.partition,
             reply: GetReply { node: reply.node.clone(), found: reply.found.as_ref().map(detached) },
-            requested_at: read_guard.requested_at,
+            requested_at: read.requested_at,
             generation: partition.generation.load(Ordering::Relaxed),
             is_invalidated: AtomicBool::new(false),
             is_refetching: AtomicBool::new(false),
@@ -275,8 +283,8 @@ impl NearEntries {
 
     /// Clears the refetch mark after a refetch that cached nothing, so that the next reader tries again.
     pub(super) fn cancel_refetch(&self, key: &[u8]) {
-        if let Some(response) = self.table.peek(&key_hash(key)) {
-            response.is_refetching.store(false, Ordering::Relaxed);
+        if let Some(cached) = self.table.peek(&key_hash(key)) {
+            cached.is_refetching.store(false, Ordering::Relaxed);
         }
     }
 
@@ -298,25 +306,25 @@ impl NearEntries {
     }
 
     fn invalidate_hash(&self, hash: u64) {
-        if let Some((_, response)) = self.table.remove(&hash) {
-            response.is_invalidated.store(true, Ordering::Relaxed);
+        if let Some((_, cached)) = self.table.remove(&hash) {
+            cached.is_invalidated.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Applies the response to a poll sent at `sent`, and extends the partition's validity.
+    /// Applies the response to a poll sent at `sent_at`, and extends the partition's validity.
     ///
     /// All entries are invalidated if `keys` is `None` or the response comes from a new epoch. The previous owner's
     /// writes may be lost even if the new owner recognises the position.
-    pub(super) fn apply_changes(&self, id: PartitionId, sent: Time, polled: PolledChanges<'_>) {
+    pub(super) fn apply_changes(&self, id: PartitionId, sent_at: Time, polled: PolledChanges<'_>) {
         let Some(partition) = self.partitions.get(id.index()) else { return };
-        let sent = if holds(Guard::NearSent) { sent } else { self.clock.now() };
+        let sent_at = if holds(Guard::NearSent) { sent_at } else { self.clock.now() };
         self.default_level.store(polled.default_level as u8, Ordering::Relaxed);
         let mut progress = partition.progress();
-        let before = progress.position.replace((polled.epoch, polled.upto)).map(|(epoch, _)| epoch);
+        let previous_epoch = progress.position.replace((polled.epoch, polled.upto)).map(|(epoch, _)| epoch);
         if progress.owner.as_ref() != Some(polled.owner) {
             progress.owner = Some(polled.owner.clone());
         }
-        let is_same_epoch = before == Some(polled.epoch) || !holds(Guard::NearEpoch);
+        let is_same_epoch = previous_epoch == Some(polled.epoch) || !holds(Guard::NearEpoch);
         match polled.keys.filter(|_| is_same_epoch) {
             Some(keys) if keys.is_empty() => {}
             Some(keys) => {
@@ -328,15 +336,15 @@ impl NearEntries {
                 partition.generation.fetch_add(1, Ordering::Relaxed);
             }
         }
-        partition.valid_until.store((sent + self.max_staleness).as_nanos(), Ordering::Release);
+        partition.valid_until.store((sent_at + self.max_staleness).as_nanos(), Ordering::Release);
     }
 
-    /// Lists the partitions being read, each with its last known owner and position. With `only_new`, lists only those
-    /// not yet polled.
-    pub(super) fn in_use(&self, only_new: bool) -> Vec<(Option<NodeName>, PartitionId, Option<Version>)> {
+    /// Lists the partitions that were read recently, and resets the poll state of the others. With `only_new`, lists
+    /// only those not yet polled.
+    pub(super) fn partitions_to_poll(&self, only_new: bool) -> Vec<PollTarget> {
         let now = self.clock.now();
         let ids = (0..).map(PartitionId::new);
-        let in_use = ids.zip(&self.partitions).filter_map(|(id, partition)| {
+        let targets = ids.zip(&self.partitions).filter_map(|(id, partition)| {
             let mut progress = partition.progress();
             let hits = partition.hits.load(Ordering::Relaxed);
             if hits != progress.hits {
@@ -350,9 +358,10 @@ impl NearEntries {
                 return None;
             }
             progress.is_polled = true;
-            Some((progress.owner.clone(), id, progress.position.map(|(_, version)| version)))
+            let since = progress.position.map(|(_, version)| version);
+            Some(PollTarget { owner: progress.owner.clone(), partition: id, since })
         });
-        in_use.collect()
+        targets.collect()
     }
 
     pub(super) fn stats(&self) -> NearStats {
@@ -365,44 +374,58 @@ impl NearEntries {
     }
 }
 
+/// A partition to poll.
+pub(super) struct PollTarget {
+    /// The owner that responded to the last poll.
+    pub(super) owner: Option<NodeName>,
+    pub(super) partition: PartitionId,
+    /// The version up to which writes are already known.
+    pub(super) since: Option<Version>,
+}
+
 /// An owner's response to a poll for one partition.
 pub(super) struct PolledChanges<'a> {
     pub(super) owner: &'a NodeName,
     /// The owner's epoch.
     pub(super) epoch: Epoch,
+    /// The version of the partition's latest write.
     pub(super) upto: Version,
+    /// Hashes of the keys written since the previous poll; `None` if the owner cannot list them.
     pub(super) keys: Option<Vec<u64>>,
     pub(super) default_level: Consistency,
 }
 
-fn table(max_bytes: u64) -> NearTable {
+fn new_table(max_bytes: u64) -> NearTable {
     let shards = (max_bytes / SHARD_MIN_BYTES).clamp(1, SHARDS_MAX);
-    let estimated = usize::try_from(max_bytes / ASSUMED_ENTRY_BYTES).unwrap_or(usize::MAX).max(1);
+    let estimated_entries = usize::try_from(max_bytes / ASSUMED_ENTRY_BYTES).unwrap_or(usize::MAX).max(1);
     let mut builder = OptionsBuilder::new();
     // Round down to a power of two, because the builder would round up.
     let shards = 1 << shards.ilog2();
-    builder.shards(shards).estimated_items_capacity(estimated).weight_capacity(max_bytes.max(1));
+    builder.shards(shards).estimated_items_capacity(estimated_entries).weight_capacity(max_bytes.max(1));
     let Ok(options) = builder.build() else { unreachable!("both capacities are set") };
-    Cache::with_options(options, ByBytes, BuildHasherDefault::default(), DefaultLifecycle::default())
+    Cache::with_options(options, SizeWeighter, BuildHasherDefault::default(), DefaultLifecycle::default())
 }
 
-/// Advances a response's age and TTL by `by`. Returns `None` if the entry has expired.
+/// Advances a response's age and TTL by `elapsed`. Returns `None` if the entry has expired.
 #[inline]
-fn aged(reply: &GetReply, by: Duration) -> Option<GetReply> {
+fn with_elapsed(reply: &GetReply, elapsed: Duration) -> Option<GetReply> {
     let found = match &reply.found {
         None => None,
         Some(entry) => {
             let remaining_ttl = match entry.remaining_ttl {
                 // The owner rounded the TTL up to milliseconds.
-                Some(left) => Some(left.checked_sub(by).filter(|left| *left > Duration::from_millis(1))?),
+                Some(remaining) => {
+                    Some(remaining.checked_sub(elapsed).filter(|remaining| *remaining > Duration::from_millis(1))?)
+                }
                 None => None,
             };
-            Some(CacheEntry { age: entry.age + by, remaining_ttl, ..entry.clone() })
+            Some(CacheEntry { age: entry.age + elapsed, remaining_ttl, ..entry.clone() })
         }
     };
     Some(GetReply { node: reply.node.clone(), found })
 }
 
+/// Copies an entry, so that it does not keep the buffer of a whole message alive.
 fn detached(entry: &CacheEntry) -> CacheEntry {
     let (value, content_type) = (Bytes::copy_from_slice(&entry.value), entry.content_type.detached());
     CacheEntry { value, content_type, ..entry.clone() }
@@ -416,7 +439,7 @@ mod tests {
     use crate::types::guard::without;
 
     /// Whether an entry read from one owner is still served after the next owner reports no writes.
-    fn outlives_its_owner() -> bool {
+    fn is_served_after_owner_change() -> bool {
         let (count, second) = (PartitionCount::new(1).unwrap(), Duration::from_secs(1));
         let entries = Arc::new(NearEntries::new(1 << 20, second, count, Arc::new(ManualClock::default())));
         let (partition, owner, key) = (PartitionId::new(0), NodeName::new("node-1").unwrap(), Bytes::from_static(b"k"));
@@ -430,8 +453,8 @@ mod tests {
             );
         };
         poll(4);
-        let read_guard = entries.begin(partition, &key);
-        assert!(entries.insert(&read_guard, &key, &GetReply { node: owner.clone(), found: None }));
+        let read = entries.begin(partition, &key);
+        assert!(entries.insert(&read, &key, &GetReply { node: owner.clone(), found: None }));
         poll(4);
         assert!(entries.get(&key).is_some());
         poll(5);
@@ -440,8 +463,8 @@ mod tests {
 
     #[test]
     fn entries_are_invalidated_when_the_epoch_changes() {
-        assert!(!outlives_its_owner());
-        let _off = without(&[Guard::NearEpoch]);
-        assert!(outlives_its_owner(), "it is that rule that sees to it");
+        assert!(!is_served_after_owner_change());
+        let _guard_disabled = without(&[Guard::NearEpoch]);
+        assert!(is_served_after_owner_change(), "the guard is what invalidates the entry");
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! - `entries`: the cached responses, bounded in bytes, and the check that they are still fresh.
 //! - `poll`: polls the owners for changed keys, several times per staleness bound.
+//!
+//! A request for a key holds a `NearRequestGuard`, which caches the response or invalidates the key.
+//! Keys that the local node owns are never cached.
 
 pub(in crate::cache) mod entries;
 mod poll;
@@ -61,23 +64,25 @@ impl NearCache {
         Some(client)
     }
 
+    /// Returns the cached response and an upper bound on its staleness. Starts a background refetch if one is due.
     #[inline]
     pub(super) fn lookup(self: &Arc<Self>, key: &Bytes) -> Option<(GetReply, Duration)> {
-        let Hit { reply, age, needs_refetch: is_due } = self.entries.get(key)?;
-        if is_due {
+        let Hit { reply, staleness, needs_refetch } = self.entries.get(key)?;
+        if needs_refetch {
             let (near, key) = (Arc::clone(self), key.clone());
-            self.process.spawn(async move { near.refresh(key).await });
+            self.process.spawn(async move { near.refetch(key).await });
         }
-        Some((reply, age))
+        Some((reply, staleness))
     }
 
     /// Rereads the key so that the owner sees that it is in use.
-    async fn refresh(&self, key: Bytes) {
+    async fn refetch(&self, key: Bytes) {
         let read_guard = self.begin(&key);
         let response = self.client.get(key).await.map(|reply| (reply, None));
-        read_guard.end(&response);
+        read_guard.finish(&response);
     }
 
+    /// Starts a read that missed. A key that the local node owns bypasses the near cache.
     pub(super) fn begin(&self, key: &Bytes) -> NearRequestGuard<'_> {
         let caller = &self.client.caller;
         let Some(partition) = caller.partition_of(key).filter(|partition| !caller.owns(*partition)) else {
@@ -101,6 +106,7 @@ impl NearCache {
         }
     }
 
+    /// Invalidates one key, or all keys if `key` is empty.
     fn invalidate(&self, key: &[u8]) {
         if key.is_empty() {
             self.entries.invalidate_all();
@@ -112,7 +118,9 @@ impl NearCache {
 
 /// Result of a near cache lookup.
 pub(super) enum NearLookup<'n> {
+    /// The response, and an upper bound on its staleness.
     Hit(GetReply, Duration),
+    /// The guard is `None` if the client has no near cache.
     Miss(Option<NearRequestGuard<'n>>),
 }
 
@@ -131,7 +139,7 @@ impl<'n> NearRequestGuard<'n> {
     }
 
     /// Records the response. A response from a replica carries a staleness and is not cached.
-    pub(super) fn end(mut self, response: &Result<(GetReply, Option<Duration>), CallError>) {
+    pub(super) fn finish(mut self, response: &Result<(GetReply, Option<Duration>), CallError>) {
         if let (Some(read), Ok((reply, None))) = (&self.read, response) {
             self.is_cached = self.near.entries.insert(read, &self.key, reply);
         }

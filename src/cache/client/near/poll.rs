@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::MissedTickBehavior;
 
-use super::entries::{NearEntries, PolledChanges};
+use super::entries::{NearEntries, PollTarget, PolledChanges};
 use crate::cache::client::cache_client::CacheClient;
 use crate::cache::client::decode::decode_response;
 use crate::cache::protocol::command::{CacheResponse, Command};
@@ -27,10 +27,10 @@ const LINGER: Duration = Duration::from_millis(2);
 impl NearEntries {
     /// Polls forever. Idles while no partition is in use.
     pub(super) async fn poll_loop(self: Arc<Self>, client: CacheClient) {
-        let every = (self.max_staleness / POLLS_PER_STALENESS).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+        let interval = (self.max_staleness / POLLS_PER_STALENESS).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         // Owners are polled concurrently, and this timeout bounds the delay that an unresponsive one causes.
-        let client = client.with_consistency(Consistency::Eventual).with_timeouts(2 * every, 2 * every);
-        let mut rounds = tokio::time::interval(every);
+        let client = client.with_consistency(Consistency::Eventual).with_timeouts(2 * interval, 2 * interval);
+        let mut rounds = tokio::time::interval(interval);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let only_new = tokio::select! {
@@ -42,10 +42,11 @@ impl NearEntries {
                 }
             };
             let mut by_owner: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            for (owner, partition, position) in self.in_use(only_new) {
-                by_owner.entry(owner).or_default().push((partition, position));
+            for PollTarget { owner, partition, since } in self.partitions_to_poll(only_new) {
+                by_owner.entry(owner).or_default().push((partition, since));
             }
             if by_owner.is_empty() && !only_new {
+                // Sleep until the next read, and leave its notification for the `select!` above.
                 self.poll_needed.notified().await;
                 self.poll_needed.notify_one();
             }
@@ -54,7 +55,7 @@ impl NearEntries {
     }
 
     async fn poll_owner(&self, client: &CacheClient, partitions: Vec<(PartitionId, Option<Version>)>) {
-        let sent = self.now();
+        let sent_at = self.now();
         let call = |(partition, since): &(PartitionId, Option<Version>)| {
             let command = Command::Changes { since: *since };
             let (payload, resend) = client.prepare_payload(&[], &command).ok()?;
@@ -64,7 +65,7 @@ impl NearEntries {
         let Some(calls) = partitions.iter().map(call).collect() else { return };
         for ((partition, _), reply) in partitions.iter().zip(client.call_many(calls).await) {
             match reply {
-                Ok(reply) => self.handle_poll_reply(*partition, sent, &reply),
+                Ok(reply) => self.handle_poll_reply(*partition, sent_at, &reply),
                 // Cached entries lapse by themselves. An owner too old to support this command simply gets nothing
                 // cached.
                 Err(error) => {
@@ -74,12 +75,12 @@ impl NearEntries {
         }
     }
 
-    fn handle_poll_reply(&self, partition: PartitionId, sent: Time, reply: &Reply) {
-        if let Ok(CacheResponse::Changes { upto, keys, usual }) = decode_response(reply) {
+    fn handle_poll_reply(&self, partition: PartitionId, sent_at: Time, reply: &Reply) {
+        if let Ok(CacheResponse::Changes { upto, keys, usual: default_level }) = decode_response(reply) {
             self.apply_changes(
                 partition,
-                sent,
-                PolledChanges { owner: &reply.node, epoch: reply.epoch, upto, keys, default_level: usual },
+                sent_at,
+                PolledChanges { owner: &reply.node, epoch: reply.epoch, upto, keys, default_level },
             );
         }
     }

@@ -25,7 +25,7 @@ use super::tls::TlsVerification;
 use crate::cache::WriteError;
 use crate::service::BoxError;
 use crate::sql::model::statements::{self, RowStatements};
-use crate::sql::model::{CheckError, ColumnValue, RefusedRow, RowChange, StoreTurn};
+use crate::sql::model::{CheckError, ColumnValue, RefusedRow, RowChange, StoreFence};
 use crate::types::{Epoch, Version};
 
 /// Maximum number of buffered notifications. The server queues any more.
@@ -33,7 +33,7 @@ const NOTIFICATIONS_MAX: usize = 1024;
 /// Timeout for connecting, and for waiting for a pooled connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection that is unresponsive for this long counts as lost. A firewall may have dropped it silently.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum retries of a transaction after a serialisation failure or deadlock.
 const CONFLICT_RETRIES: usize = 5;
 
@@ -54,8 +54,11 @@ impl Postgres {
         if config.get_application_name().is_none() {
             config.application_name("nats-ring");
         }
-        config.connect_timeout(CONNECT_TIMEOUT).tcp_user_timeout(SILENCE_MAX);
-        config.keepalives_idle(SILENCE_MAX / 3).keepalives_interval(SILENCE_MAX / 3).keepalives_retries(3);
+        config.connect_timeout(CONNECT_TIMEOUT).tcp_user_timeout(UNRESPONSIVE_TIMEOUT);
+        config
+            .keepalives_idle(UNRESPONSIVE_TIMEOUT / 3)
+            .keepalives_interval(UNRESPONSIVE_TIMEOUT / 3)
+            .keepalives_retries(3);
         let tls = MakeRustlsConnect::new(verification.config()?);
         let manager = Manager::new(config.clone(), tls.clone());
         let pool = Pool::builder(manager)
@@ -102,29 +105,32 @@ impl Postgres {
         found
     }
 
-    /// Checks that the statement can be executed.
-    pub(in crate::sql) async fn check(&self, sql: &str, is_query: bool) -> Result<(), CheckError> {
+    /// Checks a query that takes a key, by running it with an empty one.
+    pub(in crate::sql) async fn check_query(&self, sql: &str) -> Result<(), CheckError> {
         let client = self.pool.get().await.map_err(|error| to_check_error(&error))?;
-        let result =
-            if is_query { query(&client, sql, &[""]).await.map(|_| ()) } else { client.batch_execute(sql).await };
-        match result {
-            Err(error) if error.code().is_some_and(is_no_such_value) => Ok(()),
-            result => result.map_err(|error| to_check_error(&error)),
-        }
+        check_result(query(&client, sql, &[""]).await.map(|_| ()))
     }
 
+    /// Checks a statement without parameters, by running it.
+    pub(in crate::sql) async fn check_statement(&self, sql: &str) -> Result<(), CheckError> {
+        let client = self.pool.get().await.map_err(|error| to_check_error(&error))?;
+        check_result(client.batch_execute(sql).await)
+    }
+
+    /// Takes a pooled connection whose query is cancelled if the caller gives up.
     async fn acquire(&self) -> Result<ConnectionGuard, String> {
         Ok(ConnectionGuard::new(self.pool.get().await.map_err(|error| describe_error(&error))?, self.tls.clone()))
     }
 
-    pub(in crate::sql) async fn begin(&self, turn: &StoreTurn<'_>) -> Result<Version, WriteError> {
+    /// Implements `Writer::begin`.
+    pub(in crate::sql) async fn begin(&self, fence: &StoreFence<'_>) -> Result<Version, WriteError> {
         let client = self.client().await?;
         self.ensure_tables(&client).await?;
-        let [store, partition, ring, epoch] = &turn.parameters();
-        let found = query(&client, statements::BEGIN, &[store, partition, ring, epoch, turn.table]).await;
+        let [store, partition, ring, epoch] = &fence.parameters();
+        let found = query(&client, statements::BEGIN, &[store, partition, ring, epoch, fence.table]).await;
         match found.map_err(|error| failed(&error))?.first() {
-            Some(row) => version(row),
-            None => Err(fencing_error(&client, turn).await),
+            Some(row) => parse_version(row),
+            None => Err(fencing_error(&client, fence).await),
         }
     }
 
@@ -158,9 +164,10 @@ impl Postgres {
         Ok(())
     }
 
+    /// Implements `Writer::write`. `is_json_configured` makes the value column hold JSON, whatever its declared type.
     pub(in crate::sql) async fn write(
         &self,
-        turn: &StoreTurn<'_>,
+        fence: &StoreFence<'_>,
         statements: &RowStatements,
         is_json_configured: bool,
         rows: Vec<RowChange>,
@@ -169,7 +176,7 @@ impl Postgres {
         let mut client = self.acquire().await.map_err(|error| WriteError::Failed(error.into()))?;
         let mut retries = 1..=CONFLICT_RETRIES;
         loop {
-            let written = try_write(&mut client, turn, statements, is_json_configured, &rows, last_version).await;
+            let written = try_write(&mut client, fence, statements, is_json_configured, &rows, last_version).await;
             match written {
                 // Conflict with another transaction.
                 Err(TransactionError::Conflict(_)) if retries.next().is_some() => {}
@@ -184,6 +191,7 @@ impl Postgres {
         }
     }
 
+    /// Records a rejected write. `row` holds the parameters of `RECORD_REJECTED`, in column order.
     pub(in crate::sql) async fn record_rejected(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
         let client = self.client().await?;
         let parameters = row.iter().map(|text| (text.as_deref().map(AsText), Type::UNKNOWN));
@@ -223,6 +231,7 @@ impl Postgres {
         Ok(rows.iter().filter_map(first).collect())
     }
 
+    /// Transfers the table to `ring`, and returns the number of partitions transferred.
     pub(in crate::sql) async fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
         let client = self.client().await?;
         self.ensure_tables(&client).await?;
@@ -231,6 +240,7 @@ impl Postgres {
         client.execute_typed(statements::ADOPT, &parameters).await.map_err(|error| failed(&error))
     }
 
+    /// Takes a pooled connection, without the cancellation of `acquire`.
     async fn client(&self) -> Result<Object, WriteError> {
         self.pool.get().await.map_err(|error| failed(&error))
     }
@@ -241,7 +251,7 @@ async fn find_one(client: &Object, sql: &str, key: &str) -> Result<Option<Column
         // `07` matches the row of 7, which belongs to a different cache key.
         Ok(rows) => rows.first().filter(|row| is_key(row, 2, key)).map(column_value).transpose(),
         // For example, 'abc' cannot match a row in a numeric column.
-        Err(error) if error.code().is_some_and(is_no_such_value) => Ok(None),
+        Err(error) if error.code().is_some_and(is_invalid_key) => Ok(None),
         Err(error) => Err(describe_error(&error).into()),
     }
 }
@@ -254,6 +264,7 @@ fn is_key(row: &Row, column: usize, key: &str) -> bool {
 /// Why a transaction did not commit.
 enum TransactionError {
     Failed(WriteError),
+    /// A serialisation failure or deadlock, after which the transaction can be retried.
     Conflict(String),
 }
 
@@ -267,9 +278,10 @@ impl From<tokio_postgres::Error> for TransactionError {
     }
 }
 
+/// One attempt at the transaction of `Postgres::write`.
 async fn try_write(
     client: &mut Object,
-    store_turn: &StoreTurn<'_>,
+    fence: &StoreFence<'_>,
     statements: &RowStatements,
     is_json_configured: bool,
     rows: &[RowChange],
@@ -278,29 +290,28 @@ async fn try_write(
     let transaction = client.transaction().await?;
     // Check constraints per statement, so that a violation can be attributed to its row.
     transaction.batch_execute("SET CONSTRAINTS ALL IMMEDIATE").await?;
-    let [store, partition, ring, epoch] = &store_turn.parameters();
+    let [store, partition, ring, epoch] = &fence.parameters();
     let (written_epoch, written_sequence) = (last_version.epoch.get().to_string(), last_version.sequence.to_string());
-    let turn = [store, partition, ring, epoch, &written_epoch, &written_sequence].map(|text| AsText(text));
-    let turn: Vec<(&(dyn ToSql + Sync), Type)> = turn.iter().map(|text| (text as _, Type::UNKNOWN)).collect();
-    if transaction.execute_typed(statements::ADVANCE, &turn).await? == 0 {
+    let texts = [store, partition, ring, epoch, &written_epoch, &written_sequence].map(|text| AsText(text));
+    let parameters: Vec<(&(dyn ToSql + Sync), Type)> = texts.iter().map(|text| (text as _, Type::UNKNOWN)).collect();
+    if transaction.execute_typed(statements::ADVANCE, &parameters).await? == 0 {
         drop(transaction);
-        return Err(TransactionError::Failed(fencing_error(client, store_turn).await));
+        return Err(TransactionError::Failed(fencing_error(client, fence).await));
     }
     let probe = format!("SELECT CAST(pg_typeof(({})) AS text)", statements.probe_type);
     let value_type = transaction.query_typed(&probe, &[]).await?;
-    let column = ColumnKind::of(value_type.first().and_then(|row| row.try_get(0).ok()), is_json_configured);
+    let column = ColumnKind::from_type(value_type.first().and_then(|row| row.try_get(0).ok()), is_json_configured);
     let mut texts = Vec::with_capacity(rows.len());
     for (number, RowChange { key, value }) in rows.iter().enumerate() {
-        let value = value.clone().map(|value| column.text(value)).transpose();
+        let value = value.clone().map(|value| column.encode(value)).transpose();
         let rejected = |reason| TransactionError::Failed(WriteError::Refused { number, reason });
         texts.push((key.as_str(), value.map_err(rejected)?));
     }
     // The writes are pipelined.
-    let written = join_all(
-        texts.iter().map(|(key, value)| write_row(&transaction, store_turn, statements, key, value.as_deref())),
-    );
+    let written =
+        join_all(texts.iter().map(|(key, value)| write_row(&transaction, fence, statements, key, value.as_deref())));
     for (number, written) in written.await.into_iter().enumerate() {
-        let key = texts[number].0;
+        let (key, _) = texts[number];
         match written {
             Ok(Some(stored_key)) if stored_key != key => {
                 let reason = format!("the table stores the key as '{stored_key}', not '{key}'");
@@ -317,19 +328,19 @@ async fn try_write(
 /// Writes or deletes a row. Returns the key as the table stores it, or `None` if there was no row to delete.
 async fn write_row(
     transaction: &Transaction<'_>,
-    turn: &StoreTurn<'_>,
+    fence: &StoreFence<'_>,
     statements: &RowStatements,
     key: &str,
     value: Option<&str>,
 ) -> Result<Option<String>, tokio_postgres::Error> {
     let (key_text, value_text) = (AsText(key), value.map(AsText));
     let key: (&(dyn ToSql + Sync), Type) = (&key_text, Type::UNKNOWN);
-    let cache_key = format!("{}{}", turn.prefix, key_text.0);
-    let (store, cache_key) = (AsText(turn.store), AsText(&cache_key));
+    let cache_key = format!("{}{}", fence.prefix, key_text.0);
+    let (store, cache_key) = (AsText(fence.store), AsText(&cache_key));
     let rejected_key: [(&(dyn ToSql + Sync), Type); 2] = [(&store, Type::UNKNOWN), (&cache_key, Type::UNKNOWN)];
     let written = async {
         match &value_text {
-            Some(value) => transaction.query_typed(&statements.put, &[key, (value, Type::UNKNOWN)]).await,
+            Some(value) => transaction.query_typed(&statements.upsert, &[key, (value, Type::UNKNOWN)]).await,
             None => transaction.query_typed(&statements.delete, &[key]).await,
         }
     };
@@ -345,6 +356,8 @@ async fn write_row(
 /// server or the statement.
 fn classify_row_error(number: usize, error: tokio_postgres::Error) -> TransactionError {
     let Some(code) = error.code().cloned() else { return error.into() };
+    // SQLSTATE classes: connection, transaction state, rollback, syntax or access rule, resources, object state,
+    // operator intervention, system error, internal error.
     let is_transient =
         ["08", "25", "40", "42", "53", "55", "57", "58", "XX"].iter().any(|class| code.code().starts_with(class));
     let reason = describe_error(&error);
@@ -358,17 +371,27 @@ fn classify_row_error(number: usize, error: tokio_postgres::Error) -> Transactio
     }
 }
 
+/// Runs an unnamed statement with parameters in text format.
 async fn query(client: &Object, sql: &str, texts: &[&str]) -> Result<Vec<Row>, tokio_postgres::Error> {
     let texts: Vec<AsText<'_>> = texts.iter().map(|text| AsText(text)).collect();
     let parameters: Vec<(&(dyn ToSql + Sync), Type)> = texts.iter().map(|text| (text as _, Type::UNKNOWN)).collect();
     client.query_typed(sql, &parameters).await
 }
 
-async fn fencing_error(client: &Object, turn: &StoreTurn<'_>) -> WriteError {
-    let [_, _, ring, _] = turn.parameters();
-    match query(client, statements::FIND_OTHER_RING, &[turn.table, &ring]).await {
-        Ok(rows) => turn.rejection(rows.first().and_then(|row| row.try_get(0).ok())),
+/// Finds out why the fencing token was not accepted.
+async fn fencing_error(client: &Object, fence: &StoreFence<'_>) -> WriteError {
+    let [_, _, ring, _] = fence.parameters();
+    match query(client, statements::FIND_OTHER_RING, &[fence.table, &ring]).await {
+        Ok(rows) => fence.fencing_error(rows.first().and_then(|row| row.try_get(0).ok())),
         Err(error) => failed(&error),
+    }
+}
+
+/// Interprets the result of a check. A key that does not suit its column is no fault of the statement.
+fn check_result(result: Result<(), tokio_postgres::Error>) -> Result<(), CheckError> {
+    match result {
+        Err(error) if error.code().is_some_and(is_invalid_key) => Ok(()),
+        result => result.map_err(|error| to_check_error(&error)),
     }
 }
 
@@ -377,6 +400,7 @@ fn to_check_error(error: &(dyn Error + 'static)) -> CheckError {
     let mut cause = Some(error);
     while let Some(error) = cause {
         let code = error.downcast_ref::<tokio_postgres::Error>().and_then(tokio_postgres::Error::code);
+        // SQLSTATE classes: syntax or access rule, authorisation, unknown database, invalid data.
         if code.is_some_and(|code| ["42", "28", "3D", "22"].iter().any(|class| code.code().starts_with(class))) {
             return CheckError::Wrong(describe_error(error));
         }
@@ -393,8 +417,8 @@ enum ColumnKind {
 }
 
 impl ColumnKind {
-    fn of(kind: Option<&str>, is_json_configured: bool) -> Self {
-        match kind {
+    fn from_type(type_name: Option<&str>, is_json_configured: bool) -> Self {
+        match type_name {
             Some("json" | "jsonb") => Self::Json,
             Some("bytea") => Self::Bytes,
             _ if is_json_configured => Self::Json,
@@ -403,7 +427,7 @@ impl ColumnKind {
     }
 
     /// Encodes the value in the server's text format.
-    fn text(&self, value: ColumnValue) -> Result<String, String> {
+    fn encode(&self, value: ColumnValue) -> Result<String, String> {
         match self {
             Self::Json => value.into_json(),
             Self::Text => value.into_text(),
@@ -415,7 +439,7 @@ impl ColumnKind {
     }
 }
 
-fn version(row: &Row) -> Result<Version, WriteError> {
+fn parse_version(row: &Row) -> Result<Version, WriteError> {
     let number = |column| row.try_get::<_, &str>(column).ok()?.parse::<u64>().ok();
     let version = number(0).zip(number(1)).map(|(epoch, sequence)| Version { epoch: Epoch::new(epoch), sequence });
     version.ok_or_else(|| WriteError::Failed("table nats_ring_turns contains a non-numeric version".into()))
@@ -425,7 +449,8 @@ fn failed(error: &(dyn Error + 'static)) -> WriteError {
     WriteError::Failed(describe_error(error).into())
 }
 
-fn is_no_such_value(code: &SqlState) -> bool {
+/// Whether the error means that the key cannot be converted to its column's type, so that no row can have it.
+fn is_invalid_key(code: &SqlState) -> bool {
     [
         SqlState::INVALID_TEXT_REPRESENTATION,
         SqlState::NUMERIC_VALUE_OUT_OF_RANGE,
@@ -439,9 +464,9 @@ fn is_no_such_value(code: &SqlState) -> bool {
 
 /// Decodes a row that holds the value as text and the name of its type.
 fn column_value(row: &Row) -> Result<ColumnValue, BoxError> {
-    let (text, kind): (Option<String>, String) = (row.try_get(0)?, row.try_get(1)?);
+    let (text, type_name): (Option<String>, String) = (row.try_get(0)?, row.try_get(1)?);
     let Some(text) = text else { return Ok(ColumnValue::Json("null".to_owned())) };
-    Ok(match kind.as_str() {
+    Ok(match type_name.as_str() {
         "json" | "jsonb" | "smallint" | "integer" | "bigint" | "boolean" => ColumnValue::Json(text),
         // `NaN` and infinities are not JSON numbers.
         "real" | "double precision" | "numeric" => {
@@ -473,9 +498,9 @@ fn describe_error(error: &(dyn Error + 'static)) -> String {
     }
     let (mut text, mut cause) = (error.to_string(), error.source());
     while let Some(error) = cause {
-        let more = error.to_string();
-        if !text.contains(&more) {
-            text = format!("{text}: {more}");
+        let cause_text = error.to_string();
+        if !text.contains(&cause_text) {
+            text = format!("{text}: {cause_text}");
         }
         cause = error.source();
     }

@@ -33,7 +33,7 @@ impl TlsVerification {
                 _ => retained.push(parameter.to_owned()),
             }
         }
-        let (client_mode, trust) = match mode {
+        let (client_mode, verification) = match mode {
             "verify-full" => ("require", Self::Authorities(authorities)),
             "verify-ca" => return Err("sslmode=verify-ca is not supported; use verify-full".to_owned()),
             _ if authorities.is_some() => ("require", Self::Authorities(authorities)),
@@ -42,7 +42,7 @@ impl TlsVerification {
         if !client_mode.is_empty() {
             retained.push(format!("sslmode={client_mode}"));
         }
-        Ok((format!("{base}?{}", retained.join("&")), trust))
+        Ok((format!("{base}?{}", retained.join("&")), verification))
     }
 
     pub(super) fn config(&self) -> Result<ClientConfig, String> {

@@ -3,6 +3,9 @@
 //! [`Store`] is the subset of JetStream KV that the ring needs. `nats` implements it and contains all JetStream quirks,
 //! and `mem` is an in-memory fake. One conformance suite runs against both. [`RecordWatcher`] keeps a watch open and
 //! decodes its records.
+//!
+//! *Metadata loss* is the deletion or rollback of the store. A watch reports it as a *reset*. `records` defines what is
+//! stored under each key. Start at `store`.
 
 pub mod mem;
 pub mod nats;

@@ -18,7 +18,7 @@ use crate::types::RandomSource;
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Timeout for reading `meta` or a snapshot.
-const META_TIMEOUT: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One record as a watch delivered it.
 #[derive(Debug, Clone, PartialEq, Hash)]
@@ -90,7 +90,7 @@ impl RecordWatcher {
                 },
             };
             let event = match item {
-                Some(item) => self.read(item),
+                Some(item) => self.decode_item(item),
                 None => self.on_watch_lost().await,
             };
             if event.is_some() {
@@ -104,11 +104,11 @@ impl RecordWatcher {
     pub(crate) fn take_queued_claims(&mut self, max: usize) -> Vec<Update> {
         let Some(items) = &mut self.items else { return Vec::new() };
         let is_claim = |item: &WatchItem| matches!(item, WatchItem::Change(entry) if entry.key.starts_with("own."));
-        let waiting = || match Pin::new(&mut *items).next_if(is_claim).now_or_never()?? {
+        let next_queued = || match Pin::new(&mut *items).next_if(is_claim).now_or_never()?? {
             WatchItem::Change(entry) => Some(read_entry(entry)),
             _ => None,
         };
-        std::iter::from_fn(waiting).take(max).flatten().collect()
+        std::iter::from_fn(next_queued).take(max).flatten().collect()
     }
 
     /// Handles a lost watch: yields a reset if the store's identity changed, and otherwise backs off.
@@ -126,7 +126,7 @@ impl RecordWatcher {
         None
     }
 
-    fn read(&mut self, item: WatchItem) -> Option<RecordEvent> {
+    fn decode_item(&mut self, item: WatchItem) -> Option<RecordEvent> {
         self.backoff = MIN_BACKOFF;
         if let Some(error) = unsupported_format(&item) {
             self.finished = true;
@@ -191,12 +191,12 @@ pub enum ReadMetaError {
 /// # Errors
 /// [`ReadMetaError::Store`] if the store does not respond.
 pub(crate) async fn read_records(store: &dyn Store, scope: WatchScope) -> Result<Vec<Update>, ReadMetaError> {
-    let fail = |reason: String| ReadMetaError::Store(reason);
-    let mut items = store.watch(scope).await.map_err(|error| fail(error.to_string()))?;
-    let first = tokio::time::timeout(META_TIMEOUT, items.next());
-    match first.await.map_err(|_| fail(format!("no response within {META_TIMEOUT:?}")))? {
+    let store_error = |reason: String| ReadMetaError::Store(reason);
+    let mut items = store.watch(scope).await.map_err(|error| store_error(error.to_string()))?;
+    let first = tokio::time::timeout(READ_TIMEOUT, items.next());
+    match first.await.map_err(|_| store_error(format!("no response within {READ_TIMEOUT:?}")))? {
         Some(WatchItem::Snapshot(entries)) => Ok(entries.into_iter().filter_map(read_entry).collect()),
-        other => Err(fail(format!("the watch began with an unexpected item: {other:?}"))),
+        other => Err(store_error(format!("the watch began with an unexpected item: {other:?}"))),
     }
 }
 
@@ -211,10 +211,11 @@ pub(crate) async fn read_leases(store: &dyn Store, scope: WatchScope) -> Result<
 /// # Errors
 /// [`ReadMetaError`] if the store does not respond or the record cannot be decoded.
 pub async fn read_meta(store: &dyn Store) -> Result<Option<(Revision, Meta)>, ReadMetaError> {
-    let fail = |reason: String| ReadMetaError::Store(reason);
-    let read = tokio::time::timeout(META_TIMEOUT, store.meta()).await;
-    let found = read.map_err(|_| fail(format!("no response within {META_TIMEOUT:?}")))?;
-    let Some(Entry { value: Some(value), revision, .. }) = found.map_err(|error| fail(error.to_string()))? else {
+    let store_error = |reason: String| ReadMetaError::Store(reason);
+    let read = tokio::time::timeout(READ_TIMEOUT, store.meta()).await;
+    let found = read.map_err(|_| store_error(format!("no response within {READ_TIMEOUT:?}")))?;
+    let Some(Entry { value: Some(value), revision, .. }) = found.map_err(|error| store_error(error.to_string()))?
+    else {
         return Ok(None);
     };
     match Record::decode(&Key::Meta, &value) {

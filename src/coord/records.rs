@@ -58,7 +58,7 @@ impl Key {
             },
             Some(("lease", node)) => NodeName::new(node).ok().map(Self::Lease),
             Some(("member", node)) => NodeName::new(node).ok().map(Self::Member),
-            Some(("own", partition)) => partition.parse().ok().map(|p| Self::Own(PartitionId::new(p))),
+            Some(("own", partition)) => partition.parse().ok().map(|number| Self::Own(PartitionId::new(number))),
             Some(_) => None,
         }
     }
@@ -67,7 +67,7 @@ impl Key {
 /// `meta`: the parameters on which every node of a ring must agree.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Meta {
-    /// The ring's random number, part of every fencing token.
+    /// The ring's random ID, part of every fencing token.
     pub nonce: Uuid,
     /// Counts rollbacks and re-creations of the store.
     pub generation: Generation,
@@ -89,26 +89,27 @@ pub enum LeaseState {
     Evicted,
 }
 
-/// `lease.<node>`: never deleted, so that it remains positive evidence of how an incarnation ended.
+/// `lease.<node>`: a node's right to act. It outlives its holder, as positive evidence of how the incarnation ended,
+/// until the coordinator's garbage collection removes it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Lease {
     /// The holder's incarnation.
     pub incarnation: Incarnation,
     /// Live, left or evicted.
     pub state: LeaseState,
-    /// Counts renewals.
+    /// The number of heartbeats, that is, renewals.
     pub beat: u64,
     /// How long observers wait after a renewal before they may evict.
     pub lease_ms: u64,
-    /// Set if the incarnation began in a generation after the first.
+    /// Recovery information, set if the incarnation began in a generation after the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed: Option<RejoinInfo>,
 }
 
 impl Lease {
-    /// Estimates how long the lease was held after renewal number `beat`, at six renewals per lease duration.
-    pub(crate) fn held_since(&self, beat: u64) -> Duration {
-        Duration::from_millis(self.beat.saturating_sub(beat).saturating_mul(self.lease_ms) / 6)
+    /// Estimates how long the lease was held after renewal number `renewal`, at six renewals per lease duration.
+    pub(crate) fn held_since(&self, renewal: u64) -> Duration {
+        Duration::from_millis(self.beat.saturating_sub(renewal).saturating_mul(self.lease_ms) / 6)
     }
 }
 
@@ -151,7 +152,7 @@ pub struct Member {
     pub incarnation: Incarnation,
     /// Revision at which this incarnation's lease was created. Orders the members by age.
     pub since: Revision,
-    /// Active or draining.
+    /// Active, draining or left.
     pub state: MemberState,
     /// Failure zone, if any.
     pub zone: Option<String>,
@@ -176,7 +177,7 @@ pub struct Member {
 pub struct PlanMember {
     /// The node and its incarnation.
     pub id: NodeId,
-    /// Its age: smaller is older.
+    /// See [`Member::since`]. A lower revision means an older member.
     pub since: Revision,
     /// Whether it is draining.
     pub draining: bool,
@@ -238,7 +239,7 @@ pub struct PlanRecord {
     pub version: u64,
     /// The coordinator that wrote it.
     pub author: NodeId,
-    /// Store generation it was made under.
+    /// The generation in which it was written.
     pub generation: Generation,
     /// Live members, oldest first.
     pub members: Vec<PlanMember>,
@@ -260,7 +261,7 @@ pub struct PlanRecord {
 pub enum ClaimState {
     /// Owned.
     Held,
-    /// Owned, state still being gathered from the surviving replicas.
+    /// Owned, but its state is still being recovered from the surviving replicas.
     Recovering,
     /// Unowned. Any node in the partition's plan row may claim it.
     Released,
@@ -269,7 +270,7 @@ pub enum ClaimState {
 /// `own.<p>`: the authoritative record of a partition's owner.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Claim {
-    /// Store generation it was made under.
+    /// The generation in which it was written.
     pub generation: Generation,
     /// Increases with each new owner.
     pub epoch: Epoch,
@@ -427,10 +428,10 @@ mod tests {
         let key = Key::Own(PartitionId::new(7));
         let text = String::from_utf8(claim().encode().to_vec()).unwrap();
         assert!(text.as_bytes().starts_with(FORMAT_PREFIX));
-        let last = text.replace("\"format\":1,", "").replace("\"held\"}", "\"held\",\"format\": 1}");
-        assert_eq!(Record::decode(&key, last.as_bytes()).unwrap(), claim());
-        let none = text.replace("\"format\":1,", "");
-        assert!(matches!(Record::decode(&key, none.as_bytes()), Err(RecordError::Malformed { .. })));
+        let format_last = text.replace("\"format\":1,", "").replace("\"held\"}", "\"held\",\"format\": 1}");
+        assert_eq!(Record::decode(&key, format_last.as_bytes()).unwrap(), claim());
+        let without_format = text.replace("\"format\":1,", "");
+        assert!(matches!(Record::decode(&key, without_format.as_bytes()), Err(RecordError::Malformed { .. })));
     }
 
     #[test]
@@ -451,11 +452,11 @@ mod tests {
     #[test]
     fn a_config_preserves_unknown_fields() {
         let text = r#"{"format":1,"paused":true,"pins":{"17":"b"},"later":{"limit":3}}"#;
-        let mut read = config(text).unwrap();
-        assert_eq!((read.paused, read.cordoned.len()), (true, 0));
-        assert_eq!(read.pins[&PartitionId::new(17)].as_str(), "b");
-        read.cordoned.insert(NodeName::new("a").unwrap());
-        let written: serde_json::Value = serde_json::from_slice(&Record::Config(Ok(read)).encode()).unwrap();
+        let mut decoded = config(text).unwrap();
+        assert_eq!((decoded.paused, decoded.cordoned.len()), (true, 0));
+        assert_eq!(decoded.pins[&PartitionId::new(17)].as_str(), "b");
+        decoded.cordoned.insert(NodeName::new("a").unwrap());
+        let written: serde_json::Value = serde_json::from_slice(&Record::Config(Ok(decoded)).encode()).unwrap();
         let expected = serde_json::json!({"format": 1, "paused": true, "cordoned": ["a"], "pins": {"17": "b"},
             "later": {"limit": 3}});
         assert_eq!(written, expected);
@@ -480,9 +481,12 @@ mod tests {
     #[test]
     fn replication_settings_round_trip_and_have_defaults() {
         let text = r#"{"format":1,"paused":false,"cordoned":[],"pins":{},"replicas":2,"consistency":"quorum","on_loss":"wait"}"#;
-        let read = config(text).unwrap();
-        assert_eq!((read.factor().get(), read.consistency, read.on_loss), (2, Consistency::Quorum, OnLoss::Wait));
-        assert_eq!(Record::Config(Ok(read)).encode(), text);
+        let decoded = config(text).unwrap();
+        assert_eq!(
+            (decoded.factor().get(), decoded.consistency, decoded.on_loss),
+            (2, Consistency::Quorum, OnLoss::Wait)
+        );
+        assert_eq!(Record::Config(Ok(decoded)).encode(), text);
         let absent = config(r#"{"format":1}"#).unwrap();
         assert_eq!((absent.replicas, absent.factor().get()), (None, 3));
         assert_eq!((absent.consistency, absent.on_loss), (Consistency::Eventual, OnLoss::Accept));

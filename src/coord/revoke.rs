@@ -77,15 +77,15 @@ mod tests {
             };
             store.cas("lease.a", expected, Record::Lease(lease).encode(), TIMEOUT).await.unwrap()
         };
-        assert_eq!(end_lease(&store, &node_id(1), TIMEOUT).await, Ok(false), "there is none");
+        assert_eq!(end_lease(&store, &node_id(1), TIMEOUT).await, Ok(false), "the node has no lease");
         write(2, Revision::NONE).await;
-        assert_eq!(end_lease(&store, &node_id(1), TIMEOUT).await, Ok(false), "that is over already");
+        assert_eq!(end_lease(&store, &node_id(1), TIMEOUT).await, Ok(false), "a newer incarnation holds the lease");
         assert_eq!(end_lease(&store, &node_id(2), TIMEOUT).await, Ok(true));
         let last = store.get("lease.a").await.unwrap().unwrap();
         let Record::Lease(lease) = Record::decode(&Key::Lease(node_id(2).node), &last.value.unwrap()).unwrap() else {
             panic!()
         };
         assert_eq!((lease.incarnation, lease.state), (node_id(2).incarnation, LeaseState::Evicted));
-        assert_eq!(end_lease(&store, &node_id(2), TIMEOUT).await, Ok(false), "once is enough");
+        assert_eq!(end_lease(&store, &node_id(2), TIMEOUT).await, Ok(false), "the lease is already revoked");
     }
 }

@@ -12,7 +12,7 @@ use crate::types::{Consistency, Factor, NodeName, OnLoss, PartitionId, ReadFrom,
 /// Operator settings of a ring. A missing record means all defaults: nothing paused, cordoned or pinned.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct RingConfig {
-    /// No partition moves between healthy members.
+    /// Whether rebalancing is paused, so that no partition moves between healthy members.
     #[serde(default)]
     pub paused: bool,
     /// Nodes that keep their partitions but receive no new ones.

@@ -136,7 +136,7 @@ pub enum WatchItem {
     /// One change after the snapshot. Revisions never decrease per key, but a change may be repeated, and changes to
     /// different keys may arrive out of order.
     Change(Entry),
-    /// The watch lost its position. A [`WatchItem::Snapshot`] follows, or the stream ends.
+    /// The watch may have missed changes. A [`WatchItem::Snapshot`] follows, or the stream ends.
     Gap(String),
     /// The store was recreated or rolled back. The stream ends.
     Reset(String),

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use crate::replica::ReplicatedChange;
 use crate::types::{Consistency, NodeName, Version};
 
-/// The replication state of a partition.
+/// The replication state of a partition. See the example of [`ChangeLog`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicationState {
     /// Number of in-sync replicas, including the owner's. While the set is changing, the smaller of the old and new
@@ -36,16 +36,35 @@ impl ReplicationState {
 pub struct NotCommitted;
 
 /// The replication log of one partition for the duration of one grant.
+///
+/// The ring implements this trait. A service that [replicates](super::Service::replicates) gets the log from
+/// [`Grant::log`](super::Grant::log).
+///
+/// # Examples
+/// ```no_run
+/// # use nats_ring::service::{ChangeLog, ReplicatedChange};
+/// # use nats_ring::types::{BootClock, Clock, Consistency, Version};
+/// # use nats_ring::{Bytes, ErrorCode, ServiceError};
+/// # async fn example(log: &dyn ChangeLog, version: Version, body: Bytes) -> Result<(), ServiceError> {
+/// if !log.copies().suffice_for(Consistency::Quorum) {
+///     return Err(ServiceError::new(ErrorCode::NotEnoughReplicas, "too few replicas are in sync"));
+/// }
+/// // Apply the write and append it under the partition's lock.
+/// log.append(ReplicatedChange { version, made: BootClock.now(), body });
+/// // Release the lock, and wait for the replicas before responding.
+/// log.committed(version).await.map_err(|error| ServiceError::new(ErrorCode::Unknown, error.to_string()))?;
+/// # Ok(()) }
+/// ```
 pub trait ChangeLog: fmt::Debug + Send + Sync {
     /// Appends the next change, without blocking. Versions must have the grant's epoch and count 1, 2, 3, … Call this
     /// under the service's own lock, so that changes are logged in the order they were applied.
     fn append(&self, change: ReplicatedChange);
 
-    /// Returns the current replication state.
+    /// Returns the current replication state: how many replicas are in sync, and how many are configured.
     fn copies(&self) -> ReplicationState;
 
-    /// Waits until every in-sync replica has all changes up to `version`, and returns the replica count. There is no
-    /// timeout: an unresponsive replica is removed from the set, and the caller has its own deadline.
+    /// Waits until every in-sync replica has all changes up to `version`, and returns the replication state. There is
+    /// no timeout: an unresponsive replica is removed from the set, and the caller has its own deadline.
     ///
     /// # Errors
     /// [`NotCommitted`] if the grant ends first.

@@ -7,13 +7,30 @@ use crate::types::{ErrorCode, Executed};
 
 /// Error code: too few replicas are in sync, and the request was not executed. Routers retry for a while, because more
 /// may catch up soon.
+#[doc(hidden)]
 pub const NOT_ENOUGH_REPLICAS: &str = ErrorCode::NotEnoughReplicas.as_str();
 /// Error code: the service does not know whether the request took effect.
+#[doc(hidden)]
 pub const UNKNOWN: &str = ErrorCode::Unknown.as_str();
 /// Error code: the request ID was already used for a different request. This request was not executed.
+#[doc(hidden)]
 pub const REQUEST_ID_REUSED: &str = ErrorCode::RequestIdReused.as_str();
 
 /// A rejection or failure that a service returns to its caller.
+///
+/// # Examples
+/// ```
+/// use nats_ring::ServiceError;
+///
+/// fn withdraw(balance: u64, payload: &[u8]) -> Result<u64, ServiceError> {
+///     let amount: u64 = std::str::from_utf8(payload)?.parse().map_err(ServiceError::bad_request)?;
+///     balance.checked_sub(amount).ok_or_else(|| ServiceError::new("insufficient_funds", "the balance is too low"))
+/// }
+///
+/// assert_eq!(withdraw(10, b"3"), Ok(7));
+/// assert_eq!(withdraw(10, b"three").unwrap_err().code, "bad_request");
+/// assert_eq!(withdraw(10, b"30").unwrap_err().code, "insufficient_funds");
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 #[error("{message}")]
 pub struct ServiceError {
@@ -30,13 +47,13 @@ impl ServiceError {
     }
 
     /// An error for an invalid request: `.map_err(ServiceError::bad_request)?`.
-    pub fn bad_request(why: impl Display) -> Self {
-        Self::new(ErrorCode::BadRequest, why.to_string())
+    pub fn bad_request(reason: impl Display) -> Self {
+        Self::new(ErrorCode::BadRequest, reason.to_string())
     }
 
     /// An error for a failure of the service: `.map_err(ServiceError::internal)?`.
-    pub fn internal(why: impl Display) -> Self {
-        Self::new(ErrorCode::Internal, why.to_string())
+    pub fn internal(reason: impl Display) -> Self {
+        Self::new(ErrorCode::Internal, reason.to_string())
     }
 
     /// Whether the request was definitely not executed, and a retry may succeed soon.
@@ -97,8 +114,8 @@ mod tests {
         }
         let codes = [&b"\xff"[..], b"x", b"0"].map(|payload| handle(payload).unwrap_err().code);
         assert_eq!((codes, handle(b"7")), (["bad_request", "bad_request", "internal"].map(str::to_owned), Ok(7)));
-        let same = ServiceError::new("no_such_account", "7");
-        assert_eq!(ServiceError::from(BoxError::from(same.clone())), same);
-        assert!(ServiceError::new(ErrorCode::Overloaded, "").is_retryable() && !same.is_retryable());
+        let custom = ServiceError::new("no_such_account", "7");
+        assert_eq!(ServiceError::from(BoxError::from(custom.clone())), custom);
+        assert!(ServiceError::new(ErrorCode::Overloaded, "").is_retryable() && !custom.is_retryable());
     }
 }

@@ -1,5 +1,8 @@
 //! Grants, which authorise a node to act for a partition, and the gate, which closes automatically when the node's
 //! lease expires.
+//!
+//! A node has one `Gate`, and each of its grants has a `Validity` that refers to it. Every check reads the clock, so a
+//! grant stops being current on time even if the node's main loop is stuck. Start at `Grant::is_current`.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,10 +18,12 @@ use crate::types::{Clock, Epoch, FencingToken, PartitionId, Time};
 ///
 /// The gate is checked before each request executes and again before its response is sent. For a limited time after it
 /// closes, the node is suspended and may serve only requests that all in-sync replicas confirm.
+#[doc(hidden)]
 pub struct Gate {
+    /// When the gate closes. Zero if it was closed explicitly or never opened.
     open_until_nanos: AtomicU64,
     /// How long the node may serve with replica confirmation after the gate closes.
-    suspended_for: Duration,
+    suspension_limit: Duration,
     clock: Arc<dyn Clock>,
 }
 
@@ -28,15 +33,15 @@ impl Gate {
         Self::with_suspension(clock, Duration::ZERO)
     }
 
-    /// Creates a closed gate that allows `suspended_for` of suspension after it expires. An explicit `close` allows
+    /// Creates a closed gate that allows `suspension_limit` of suspension after it expires. An explicit `close` allows
     /// none.
-    pub fn with_suspension(clock: Arc<dyn Clock>, suspended_for: Duration) -> Arc<Self> {
-        Arc::new(Self { open_until_nanos: AtomicU64::new(0), suspended_for, clock })
+    pub fn with_suspension(clock: Arc<dyn Clock>, suspension_limit: Duration) -> Arc<Self> {
+        Arc::new(Self { open_until_nanos: AtomicU64::new(0), suspension_limit, clock })
     }
 
-    /// Keeps the gate open until `moment`. A time in the past closes it.
-    pub fn open_until(&self, moment: Time) {
-        self.open_until_nanos.store(moment.as_nanos(), Ordering::SeqCst);
+    /// Keeps the gate open until `deadline`. A time in the past closes it.
+    pub fn open_until(&self, deadline: Time) {
+        self.open_until_nanos.store(deadline.as_nanos(), Ordering::SeqCst);
     }
 
     /// Closes the gate immediately and ends any suspension.
@@ -61,7 +66,9 @@ impl Gate {
         if open_until == 0 {
             return Duration::ZERO;
         }
-        let limit = if guard::holds(Guard::SuspendLimit) { self.suspended_for } else { self.suspended_for * 1000 };
+        // With the guard disabled, the limit is longer than any test runs.
+        let limit =
+            if guard::holds(Guard::SuspendLimit) { self.suspension_limit } else { self.suspension_limit * 1000 };
         (Time::from_nanos(open_until) + limit).since(self.clock.now())
     }
 
@@ -84,6 +91,7 @@ impl fmt::Debug for Gate {
 }
 
 /// The validity of one grant. It is revoked when the partition is handed off or lost, even if the gate is still open.
+#[doc(hidden)]
 #[derive(Debug)]
 pub struct Validity {
     revoked: AtomicBool,
@@ -113,6 +121,21 @@ impl Validity {
 }
 
 /// The right to act for one partition in one epoch.
+///
+/// The ring passes grants to the methods of a [`Service`](super::Service). Background work can keep a clone.
+///
+/// # Examples
+/// ```no_run
+/// # use nats_ring::{BoxError, FencingToken, Grant, PartitionId};
+/// # async fn run_next_job(_: PartitionId, _: &FencingToken) -> Result<(), BoxError> { Ok(()) }
+/// async fn run_jobs(grant: Grant) -> Result<(), BoxError> {
+///     while grant.is_current() {
+///         // The database checks the token, in case ownership has moved since the line above.
+///         run_next_job(grant.partition, &grant.token).await?;
+///     }
+///     Ok(())
+/// }
+/// ```
 #[derive(Debug, Clone)]
 pub struct Grant {
     /// The partition that the grant covers.
@@ -125,11 +148,13 @@ pub struct Grant {
 
 impl Grant {
     /// Creates a grant that is current as long as `validity` holds.
+    #[doc(hidden)]
     pub fn new(partition: PartitionId, token: FencingToken, validity: Arc<Validity>) -> Self {
         Self { partition, token, validity, log: None }
     }
 
     /// Attaches the partition's replication log.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_log(self, log: Arc<dyn ChangeLog>) -> Self {
         Self { log: Some(log), ..self }
@@ -160,6 +185,7 @@ impl Grant {
 
     /// Whether this node may serve a request while suspended, provided that all in-sync replicas then confirm it
     /// ([`ChangeLog::confirm`]). Requires at least one follower, and that the suspension limit has not passed.
+    #[doc(hidden)]
     pub fn may_be_confirmed(&self) -> bool {
         self.validity.may_be_confirmed() && self.log().is_some_and(|log| log.copies().in_sync > 1)
     }
@@ -176,7 +202,7 @@ mod tests {
         let clock = Arc::new(ManualClock::default());
         let lease = Duration::from_secs(1);
         let gate = Gate::with_suspension(clock.clone(), lease * 10 - lease * 3 / 4);
-        assert!(!gate.is_within_suspension(), "not before it has a lease");
+        assert!(!gate.is_within_suspension(), "the gate has never been open");
         gate.open_until(clock.now() + lease * 3 / 4);
         clock.advance(lease * 10 - Duration::from_millis(1));
         assert!(!gate.is_open() && gate.is_within_suspension());
@@ -188,6 +214,6 @@ mod tests {
         }
         gate.open_until(clock.now() + lease);
         gate.close();
-        assert!(!gate.is_within_suspension(), "closed by word");
+        assert!(!gate.is_within_suspension(), "an explicit close allows no suspension");
     }
 }

@@ -17,17 +17,31 @@ const EXPECTED_CODES: [ErrorCode; 2] = [ErrorCode::PreconditionFailed, ErrorCode
 ///
 /// A type is two lowercase words joined by a dot, such as `job.failed`. The fields are a JSON object of up to 32 KiB.
 /// Invalid entries are also counted as missed.
+///
+/// # Examples
+/// ```
+/// use nats_ring::service::JournalBuffer;
+/// use serde_json::json;
+///
+/// /// `journal` is the buffer that the service received in `Service::note_in`.
+/// fn report_failure(journal: &JournalBuffer, queue: &str, job: u64) {
+///     journal.count("job.failed", queue, || json!({ "queue": queue, "first_job": job }));
+/// }
+/// ```
 #[derive(Debug, Default)]
 pub struct JournalBuffer(Mutex<BTreeMap<&'static str, EntriesOfType>>);
 
 #[derive(Debug, Default)]
 struct EntriesOfType {
+    /// The fields of each entry from `add`.
     single: Vec<Value>,
+    /// By topic: the fields of the first call to `count`, and the number of calls.
     counted: BTreeMap<String, (Value, u64)>,
     missed: u64,
 }
 
 impl EntriesOfType {
+    /// Whether one more entry fits. If not, counts it as missed.
     fn try_admit(&mut self) -> bool {
         let has_room = self.single.len() + self.counted.len() < ENTRIES_PER_TYPE_MAX;
         self.missed += u64::from(!has_room);
@@ -42,8 +56,8 @@ impl JournalBuffer {
 
     /// Adds one entry.
     pub fn add(&self, kind: &'static str, fields: Value) {
-        let mut all = self.lock();
-        let entries = all.entry(kind).or_default();
+        let mut by_type = self.lock();
+        let entries = by_type.entry(kind).or_default();
         if entries.try_admit() {
             entries.single.push(fields);
         }
@@ -52,8 +66,8 @@ impl JournalBuffer {
     /// Adds a counted entry. Calls with the same `topic` within a second produce one entry, with the fields of the
     /// first call and a `count`.
     pub fn count(&self, kind: &'static str, topic: &str, fields: impl FnOnce() -> Value) {
-        let mut all = self.lock();
-        let entries = all.entry(kind).or_default();
+        let mut by_type = self.lock();
+        let entries = by_type.entry(kind).or_default();
         if let Some((_, count)) = entries.counted.get_mut(topic) {
             *count += 1;
         } else if entries.try_admit() {
@@ -71,6 +85,7 @@ impl JournalBuffer {
     ) {
         if EXPECTED_CODES.iter().all(|expected| expected.as_str() != code) {
             self.count("request.refused", code, || {
+                // Truncate both, because the client controls their length.
                 let (operation, reason) = (format!("{operation:.64}"), format!("{:.300}", reason.to_string()));
                 json!({ "code": code, "operation": operation, "partition": partition, "reason": reason })
             });
@@ -79,15 +94,15 @@ impl JournalBuffer {
 
     /// Removes and returns all entries, with the number that did not fit.
     pub(crate) fn take(&self) -> (Vec<(&'static str, Value)>, u64) {
-        let all = std::mem::take(&mut *self.lock());
-        let missed = all.values().map(|entries| entries.missed).sum();
+        let by_type = std::mem::take(&mut *self.lock());
+        let missed = by_type.values().map(|entries| entries.missed).sum();
         let with_count = |(mut fields, count): (Value, u64)| {
             if let Some(fields) = fields.as_object_mut() {
                 fields.insert("count".to_owned(), count.into());
             }
             fields
         };
-        let entries = all.into_iter().flat_map(|(kind, entries)| {
+        let entries = by_type.into_iter().flat_map(|(kind, entries)| {
             entries
                 .single
                 .into_iter()

@@ -1,4 +1,4 @@
-//! The interface between the ring and a service: ownership hooks, request handling and grants. Start at `Service`.
+//! The interface between the ring and a service: ownership hooks, request handling and grants. Start at [`Service`].
 
 mod change_log;
 mod error;
@@ -21,13 +21,30 @@ pub use grant::{Gate, Grant, Validity};
 pub use journal_buffer::JournalBuffer;
 
 use crate::health::Vitals;
-use crate::replica::ReplicatedChange;
+#[doc(inline)]
+pub use crate::replica::ReplicatedChange;
 use crate::types::{Consistency, DedupInfo, ErrorCode, PartitionId};
 
 /// Any error of a service.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Why a partition is released.
+///
+/// # Examples
+/// ```no_run
+/// # use nats_ring::{BoxError, Grant, Release};
+/// # struct Buffers;
+/// # impl Buffers {
+/// # async fn flush(&self, _: &[Grant]) -> Result<(), BoxError> { Ok(()) }
+/// // In `impl Service`:
+/// async fn on_release(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
+///     match reason {
+///         Release::Handoff => self.flush(grants).await,
+///         Release::Lost => Ok(()), // another node may already be writing
+///     }
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Release {
     /// A planned handoff. This node is still the owner and requests are parked, so flush pending work now.
@@ -37,6 +54,18 @@ pub enum Release {
 }
 
 /// The encoding of a request and its response.
+///
+/// # Examples
+/// ```
+/// use nats_ring::{Bytes, Form, Request};
+///
+/// fn encode_count(request: &Request, count: u64) -> Bytes {
+///     match request.form {
+///         Form::Plain => count.to_string().into(),
+///         Form::Native => count.to_le_bytes().to_vec().into(),
+///     }
+/// }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
     /// From a plain NATS client: human-readable text. The cache uses JSON.
@@ -46,6 +75,19 @@ pub enum Form {
 }
 
 /// A request for one key of a partition that this node owns.
+///
+/// # Examples
+/// ```
+/// use nats_ring::{Bytes, Request, ServiceError, json};
+///
+/// fn execute(request: &Request) -> Result<Bytes, ServiceError> {
+///     match request.operation.as_str() {
+///         "sum" => json(&request.json::<Vec<f64>>()?.iter().sum::<f64>()),
+///         "echo" => Ok(request.payload.clone()),
+///         unknown => Err(ServiceError::bad_request(format!("unknown operation '{unknown}'"))),
+///     }
+/// }
+/// ```
 #[derive(Debug, Clone)]
 pub struct Request {
     /// The operation name. A plain client gives it in the subject.
@@ -58,8 +100,8 @@ pub struct Request {
     pub form: Form,
     /// Estimated time until the caller's deadline.
     pub remaining: Duration,
-    /// The request ID, if the request may be delivered more than once. A service that deduplicates replays its first
-    /// response.
+    /// Deduplication data, with the request ID, if the request may be delivered more than once. A service that
+    /// deduplicates replays its first response.
     pub once: Option<DedupInfo>,
 }
 
@@ -79,11 +121,32 @@ impl Request {
 /// # Errors
 /// `internal` if the value cannot be serialised, for example a map with non-string keys or a failing `Serialize`
 /// implementation.
+///
+/// # Examples
+/// ```
+/// # fn main() -> Result<(), nats_ring::BoxError> {
+/// let response = nats_ring::json(&["a", "b"])?;
+/// assert_eq!(response, r#"["a","b"]"#);
+/// # Ok(()) }
+/// ```
 pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Bytes, ServiceError> {
     serde_json::to_vec(value).map(Bytes::from).map_err(ServiceError::internal)
 }
 
-/// A service's memory limit and eviction count on one node.
+/// A service's memory limit and eviction count on one node, as reported by [`Service::memory`].
+///
+/// # Examples
+/// ```
+/// use nats_ring::service::Memory;
+///
+/// # struct Sessions { limit_bytes: u64, evictions: u64 }
+/// # impl Sessions {
+/// // In `impl Service`:
+/// fn memory(&self) -> Option<Memory> {
+///     Some(Memory { bound_bytes: self.limit_bytes, evicted: self.evictions })
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Memory {
     /// The limit for all data that the service holds.
@@ -92,13 +155,26 @@ pub struct Memory {
     pub evicted: u64,
 }
 
-/// A dependency that a request waits for, before or after execution. An error fails the request.
+/// A dependency that a request waits for, before or after execution. An error fails the request. See
+/// [`Service::prepare`] and [`Service::perform`].
 pub type Preparation = BoxFuture<'static, Result<(), ServiceError>>;
 
 /// An in-flight read. Resolves to the response and, if that may be stale, a bound on its staleness.
+#[doc(hidden)]
 pub type ReadThrough = BoxFuture<'static, Result<(Bytes, Option<Duration>), ServiceError>>;
 
 /// A partition's state as a stream of chunks, each of which fits in one message.
+///
+/// # Examples
+/// ```
+/// use nats_ring::{Bytes, Chunks};
+///
+/// /// Splits encoded state, as `Service::snapshot` must. `Service::restore` receives the chunks in order.
+/// fn split(state: &[u8], max_bytes: usize) -> Chunks {
+///     let chunks: Vec<_> = state.chunks(max_bytes).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect();
+///     Box::pin(futures::stream::iter(chunks))
+/// }
+/// ```
 pub type Chunks = BoxStream<'static, Result<Bytes, BoxError>>;
 
 /// A replica's state as chunks. See [`Service::copy_chunks`].
@@ -119,8 +195,24 @@ pub type CopyChunks = Box<dyn Iterator<Item = Result<Bytes, BoxError>> + Send>;
 /// then `on_own` on the new owner. For each partition, these four hooks never overlap and are called in epoch order.
 /// Each has a deadline (`hook_limit`): a hook that hangs is reported, and the node then gives up its lease.
 ///
+/// ```
+/// use nats_ring::{Bytes, Grant, Request, Service, ServiceError, async_trait};
+///
+/// struct Greeter;
+///
+/// #[async_trait]
+/// impl Service for Greeter {
+///     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
+///         let name: String = request.json()?;
+///         nats_ring::json(&format!("hello {name}, from the owner of partition {}", grant.partition))
+///     }
+/// }
+/// ```
+///
+/// `examples/counter.rs` shows state that follows its partition from node to node.
+///
 /// # Other methods
-/// All of these have defaults.
+/// All of these have defaults. In their names, `copy` means a replica.
 ///
 /// - **Request execution:** [`prepare`](Self::prepare), [`perform`](Self::perform), [`only_reads`](Self::only_reads).
 /// - **Plain NATS clients:** [`operations`](Self::operations), [`plain_key`](Self::plain_key),
@@ -150,8 +242,8 @@ pub trait Service: Send + Sync + 'static {
     ///
     /// # Errors
     /// An error during a handoff is reported, and the handoff continues.
-    async fn on_release(&self, grants: &[Grant], why: Release) -> Result<(), BoxError> {
-        let _ = (grants, why);
+    async fn on_release(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
+        let _ = (grants, reason);
         Ok(())
     }
 
@@ -201,11 +293,14 @@ pub trait Service: Send + Sync + 'static {
     /// [`ServiceError`] if the key is missing or the request is malformed. The request is rejected before routing.
     fn plain_key(&self, operation: &str, payload: &[u8]) -> Result<Bytes, ServiceError> {
         #[derive(serde::Deserialize)]
-        struct Keyed {
+        struct KeyedPayload {
             key: String,
         }
-        let keyed: Keyed = serde_json::from_slice(payload).map_err(|e| {
-            ServiceError::new(ErrorCode::BadRequest, format!("{operation}: expected JSON with a field \"key\": {e}"))
+        let keyed: KeyedPayload = serde_json::from_slice(payload).map_err(|error| {
+            ServiceError::new(
+                ErrorCode::BadRequest,
+                format!("{operation}: expected JSON with a field \"key\": {error}"),
+            )
         })?;
         Ok(Bytes::from(keyed.key))
     }
@@ -270,7 +365,7 @@ pub trait Service: Send + Sync + 'static {
     ///
     /// - [`Service::clear`] drops the state, or starts an empty replica.
     /// - [`Service::copy_chunk`] and [`Service::copy_changes`] fill a replica and keep it up to date.
-    /// - `follow` turns a former owner's state into a replica, also after `on_release(Lost)`.
+    /// - [`Service::follow`] turns a former owner's state into a replica, also after `on_release(Lost)`.
     /// - `on_own` makes the current state authoritative.
     fn replicates(&self) -> bool {
         false
@@ -357,7 +452,8 @@ pub trait Service: Send + Sync + 'static {
         Vitals::default()
     }
 
-    /// Provides the collector for journal entries. Called once at startup, if the node keeps a journal.
+    /// Gives the service the buffer to which it can add journal entries. Called once at startup, if the node keeps a
+    /// journal.
     fn note_in(&self, journal: Arc<JournalBuffer>) {
         let _ = journal;
     }

@@ -16,15 +16,30 @@ const DEFAULT_PARTITIONS: u16 = 16;
 const DEFAULT_STORE_DELAY: Duration = Duration::from_millis(1);
 
 /// Settings of a [`TestRing`]. Each has a default.
+///
+/// # Examples
+/// ```no_run
+/// # use std::sync::Arc;
+/// # use std::time::Duration;
+/// # use nats_ring::testing::*;
+/// # async fn example(service: Arc<dyn nats_ring::Service>) {
+/// let ring = TestRing::builder()
+///     .partitions(4)
+///     .lease(Duration::from_secs(1))
+///     .seed(42) // another seed orders concurrent events differently
+///     .build();
+/// ring.add_node("node-1", service).await;
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct TestRingBuilder {
     pub(super) name: RingName,
     pub(super) partitions: PartitionCount,
     pub(super) key_hash: KeyHash,
     pub(super) timing: Timing,
-    pub(super) copying: FullSyncLimits,
-    pub(super) returning: RejoinSettings,
-    pub(super) keep_every: Option<Duration>,
+    pub(super) full_sync_limits: FullSyncLimits,
+    pub(super) rejoin_settings: RejoinSettings,
+    pub(super) checkpoint_interval: Option<Duration>,
     pub(super) seed: u64,
     pub(super) store_delay: Duration,
     pub(super) observer: Option<Arc<dyn Observer>>,
@@ -37,9 +52,9 @@ impl Default for TestRingBuilder {
             partitions: partition_count(DEFAULT_PARTITIONS),
             key_hash: KeyHash::default(),
             timing: Timing::for_lease(DEFAULT_LEASE),
-            copying: FullSyncLimits::default(),
-            returning: RejoinSettings::default(),
-            keep_every: None,
+            full_sync_limits: FullSyncLimits::default(),
+            rejoin_settings: RejoinSettings::default(),
+            checkpoint_interval: None,
             seed: 1,
             store_delay: DEFAULT_STORE_DELAY,
             observer: None,
@@ -89,10 +104,10 @@ impl TestRingBuilder {
         self
     }
 
-    /// Sets the limits for replication between nodes.
+    /// Sets the limits on the number and rate of full syncs.
     #[must_use]
     pub fn full_sync_limits(mut self, limits: FullSyncLimits) -> Self {
-        self.copying = limits;
+        self.full_sync_limits = limits;
         self
     }
 
@@ -107,7 +122,7 @@ impl TestRingBuilder {
     /// Sets how the ring handles nodes that return after a short absence.
     #[must_use]
     pub fn rejoin_settings(mut self, settings: RejoinSettings) -> Self {
-        self.returning = settings;
+        self.rejoin_settings = settings;
         self
     }
 
@@ -121,8 +136,8 @@ impl TestRingBuilder {
 
     /// Makes running nodes persist their replicas at this interval, in the real directory [`RejoinSettings::keep`].
     #[must_use]
-    pub fn keep_every(mut self, every: Option<Duration>) -> Self {
-        self.keep_every = every;
+    pub fn keep_every(mut self, interval: Option<Duration>) -> Self {
+        self.checkpoint_interval = interval;
         self
     }
 
@@ -136,12 +151,13 @@ impl TestRingBuilder {
     /// Sets the maximum one-way delay to the store. Each delay is a random whole number of simulated milliseconds.
     /// Defaults to 1 ms; zero makes every write immediate.
     #[must_use]
-    pub fn store_delay(mut self, up_to: Duration) -> Self {
-        self.store_delay = up_to;
+    pub fn store_delay(mut self, max_delay: Duration) -> Self {
+        self.store_delay = max_delay;
         self
     }
 
     /// Sets an observer of all externally visible events. There is none by default.
+    #[doc(hidden)]
     #[must_use]
     pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
         self.observer = Some(observer);
@@ -177,6 +193,20 @@ fn partition_count(count: u16) -> PartitionCount {
 }
 
 /// The name and settings of a node to add to a [`TestRing`]. `"node-1".into()` gives the defaults.
+///
+/// # Examples
+/// ```no_run
+/// # use std::sync::Arc;
+/// # use std::time::Duration;
+/// # use nats_ring::testing::*;
+/// # async fn example(ring: TestRing, service: Arc<dyn nats_ring::Service>) {
+/// let node = TestNode::new("node-1")
+///     .zone("rack-a")
+///     .weight(2) // twice the default share of partitions
+///     .clock_rate(1.04);
+/// ring.add_node(node, service).await;
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 pub struct TestNode {
     pub(super) name: NodeName,
@@ -221,6 +251,7 @@ impl TestNode {
     }
 
     /// Sets the limits on running and parked requests.
+    #[doc(hidden)]
     #[must_use]
     pub fn limits(mut self, limits: ServerLimits) -> Self {
         self.limits = limits;

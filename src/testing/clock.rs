@@ -1,4 +1,7 @@
 //! A node clock that reads tokio's simulated time.
+//!
+//! *True time* is the simulated time since the ring was built, without drift. *Real time* is that of the machine that
+//! runs the test.
 
 use std::time::Duration;
 
@@ -13,7 +16,7 @@ const START: Duration = Duration::from_secs(24 * 3600);
 /// Reads tokio's paused clock, so that clock readings and timers agree. Can run fast or slow to simulate drift.
 #[derive(Debug, Clone)]
 pub(super) struct SimulatedClock {
-    began: Instant,
+    started_at: Instant,
     rate: f64,
 }
 
@@ -24,7 +27,7 @@ impl SimulatedClock {
     /// See [`pause`].
     pub(super) fn start() -> Self {
         pause();
-        Self { began: read(), rate: 1.0 }
+        Self { started_at: simulated_now(), rate: 1.0 }
     }
 
     /// The same clock, running at `rate` times true time.
@@ -40,7 +43,7 @@ impl SimulatedClock {
 
     /// True time since the ring was built.
     pub(super) fn elapsed(&self) -> Duration {
-        read().duration_since(self.began)
+        simulated_now().duration_since(self.started_at)
     }
 }
 
@@ -56,7 +59,7 @@ impl Clock for SimulatedClock {
 }
 
 #[allow(clippy::disallowed_methods)] // The only place that reads simulated time.
-fn read() -> Instant {
+fn simulated_now() -> Instant {
     Instant::now()
 }
 
@@ -73,16 +76,16 @@ fn pause() {
          \"multi_thread\"`, or build the runtime with Builder::new_current_thread().enable_all()"
     );
     // Pausing twice panics and tokio cannot be queried, so test whether its clock advances.
-    let (true_time, simulated) = (std_now(), read());
-    while std_now() == true_time {
+    let (real, simulated) = (real_now(), simulated_now());
+    while real_now() == real {
         std::hint::spin_loop();
     }
-    if read() != simulated {
+    if simulated_now() != simulated {
         tokio::time::pause();
     }
 }
 
 #[allow(clippy::disallowed_methods)] // Real time is needed to detect whether tokio's clock is paused.
-fn std_now() -> std::time::Instant {
+fn real_now() -> std::time::Instant {
     std::time::Instant::now()
 }

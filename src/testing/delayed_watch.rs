@@ -19,8 +19,11 @@ struct DelayedWatch {
     env: Arc<SimEnvironment>,
     connection: Arc<StoreConnection>,
     changes: WatchStream,
+    /// Items in flight to the reader, each with the true time at which it is due.
     in_flight: VecDeque<(Duration, WatchItem)>,
+    /// When the newest item is due. Later items are never due earlier, which preserves their order.
     last_due: Duration,
+    /// The connection's disconnect count when it was last checked.
     disconnects: u64,
     ended: bool,
 }
@@ -40,20 +43,20 @@ impl DelayedWatch {
         loop {
             let changed = connection.changed.notified();
             self.clear_if_disconnected();
-            let open = connection.link().carries_in() && !self.env.is_silent();
+            let can_deliver = connection.link().carries_in() && !self.env.is_silent();
             let now = self.env.clock.elapsed();
-            if open && self.in_flight.front().is_some_and(|(due, _)| *due <= now) {
+            if can_deliver && self.in_flight.front().is_some_and(|(due, _)| *due <= now) {
                 return self.in_flight.pop_front().map(|(_, item)| item);
             }
             if self.ended && self.in_flight.is_empty() {
                 return None;
             }
             let due = self.in_flight.front().map(|(due, _)| due.saturating_sub(now));
-            let can_receive = !self.ended && self.in_flight.len() < IN_FLIGHT_MAX && open;
+            let can_receive = !self.ended && self.in_flight.len() < IN_FLIGHT_MAX && can_deliver;
             tokio::select! {
                 biased;
-                item = self.changes.next(), if can_receive => self.put(item),
-                () = tokio::time::sleep(due.unwrap_or_default()), if open && due.is_some() => {}
+                item = self.changes.next(), if can_receive => self.enqueue(item),
+                () = tokio::time::sleep(due.unwrap_or_default()), if can_deliver && due.is_some() => {}
                 () = changed => {}
             }
         }
@@ -67,7 +70,7 @@ impl DelayedWatch {
         }
     }
 
-    fn put(&mut self, item: Option<WatchItem>) {
+    fn enqueue(&mut self, item: Option<WatchItem>) {
         // Clear before queueing: if the process was paused across a disconnect, this item is the new snapshot and must
         // be kept.
         self.clear_if_disconnected();

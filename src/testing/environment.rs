@@ -15,7 +15,8 @@ use crate::coord::mem::MemStore;
 use crate::coord::{CasError, Revision, Store, StoreError};
 use crate::types::{Clock, Process, RandomSource};
 
-/// See the [module](self).
+/// The simulated world outside the nodes. It applies their writes to the store, and decides which ones are delayed or
+/// fail.
 #[derive(Debug)]
 pub(super) struct SimEnvironment {
     pub(super) clock: SimulatedClock,
@@ -28,13 +29,13 @@ pub(super) struct SimEnvironment {
     /// Whether JetStream is unresponsive: no write is acknowledged and watches stall.
     silent: AtomicBool,
     fault_counts: Mutex<BTreeMap<FaultKind, u64>>,
-    writes: AtomicU64,
+    writes_sent: AtomicU64,
     connections: Mutex<Vec<Weak<StoreConnection>>>,
 }
 
 /// The delay and fault of one write, chosen when it is sent.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct WriteFate {
+pub(super) struct WriteConditions {
     pub(super) outbound_delay: Duration,
     fault: Option<FaultKind>,
 }
@@ -59,19 +60,19 @@ impl SimEnvironment {
             faults: Mutex::default(),
             silent: AtomicBool::new(false),
             fault_counts: Mutex::default(),
-            writes: AtomicU64::new(0),
+            writes_sent: AtomicU64::new(0),
             connections: Mutex::default(),
         })
     }
 
-    pub(super) fn observe(&self, what: &Observed<'_>) {
+    pub(super) fn observe(&self, event: &Observed<'_>) {
         if self.observer.0.is_some() {
-            self.observer.saw(self.clock.elapsed(), what);
+            self.observer.saw(self.clock.elapsed(), event);
         }
     }
 
-    pub(super) fn observe_at(&self, at: Duration, what: &Observed<'_>) {
-        self.observer.saw(at, what);
+    pub(super) fn observe_at(&self, at: Duration, event: &Observed<'_>) {
+        self.observer.saw(at, event);
     }
 
     pub(super) fn observer(&self) -> &OptionalObserver {
@@ -123,13 +124,13 @@ impl SimEnvironment {
         connections.iter().for_each(|connection| connection.changed.notify_waiters());
     }
 
-    fn random_delay(&self, from: Duration, to: Duration) -> Duration {
+    fn random_delay(&self, min: Duration, max: Duration) -> Duration {
         // Timers tick in milliseconds.
-        let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-        Duration::from_millis(ms(from) + self.rng.up_to(ms(to).saturating_sub(ms(from))))
+        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Duration::from_millis(millis(min) + self.rng.up_to(millis(max).saturating_sub(millis(min))))
     }
 
-    /// Draws the delay of one change to a watch.
+    /// Picks a random delay for one change to a watch.
     pub(super) fn watch_lag(&self) -> Duration {
         let max_lag = locked(&self.faults).watch_lag;
         let lag = self.random_delay(Duration::ZERO, max_lag);
@@ -139,7 +140,8 @@ impl SimEnvironment {
         lag
     }
 
-    pub(super) fn write(
+    /// Numbers and timestamps a write that is about to be sent.
+    pub(super) fn new_write(
         &self,
         connection: &StoreConnection,
         key: &str,
@@ -147,7 +149,7 @@ impl SimEnvironment {
         value: Bytes,
     ) -> ObservedWrite {
         ObservedWrite {
-            number: self.writes.fetch_add(1, Ordering::SeqCst) + 1,
+            number: self.writes_sent.fetch_add(1, Ordering::SeqCst) + 1,
             by: connection.node_process.clone(),
             heartbeat: connection.heartbeat,
             key: key.to_owned(),
@@ -158,8 +160,8 @@ impl SimEnvironment {
         }
     }
 
-    /// Draws the fate of a write sent now, and the delay of its response.
-    pub(super) fn fate(&self, connection: &StoreConnection) -> (WriteFate, Duration) {
+    /// Picks the random delay and fault of a write sent now, and the delay of its response.
+    pub(super) fn pick_conditions(&self, connection: &StoreConnection) -> (WriteConditions, Duration) {
         let DelayRange { min, max } = connection.delay();
         let faults = locked(&self.faults).clone();
         let probabilities = [
@@ -174,12 +176,16 @@ impl SimEnvironment {
         let extra_delay =
             if late { self.random_delay(Duration::from_millis(1), faults.late_by) } else { Duration::ZERO };
         let outbound_delay = self.random_delay(min, max) + extra_delay;
-        (WriteFate { outbound_delay, fault }, self.random_delay(min, max))
+        (WriteConditions { outbound_delay, fault }, self.random_delay(min, max))
     }
 
     /// Processes a write that has reached the store. Returns `None` if the write or its response is lost.
-    pub(super) async fn decide(&self, write: &ObservedWrite, fate: &WriteFate) -> Option<Result<Revision, CasError>> {
-        let mut fault = fate.fault;
+    pub(super) async fn process_write(
+        &self,
+        write: &ObservedWrite,
+        conditions: &WriteConditions,
+    ) -> Option<Result<Revision, CasError>> {
+        let mut fault = conditions.fault;
         if self.is_silent() {
             self.count_fault(FaultKind::JetStreamSilent);
             fault = Some(if self.rng.hits(0.5) { FaultKind::WriteLost } else { FaultKind::WriteUnanswered });

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::faults::{FaultKind, StoreFaults};
 use super::link::Link;
+use super::member::{DATA, HEARTBEAT};
 use super::observer::{Observed, StoreChange};
 use super::ring::TestRing;
 use crate::coord::{Key, LeaseState, Record, Store};
@@ -37,13 +38,13 @@ impl TestRing {
     /// [`TestRing::set_link`].
     pub fn set_data_link(&self, name: &str, link: Link) {
         let outage = self.outage();
-        self.with_member(name, |member| member.set_individual_link(false, link, outage));
+        self.with_member(name, |member| member.set_individual_link(DATA, link, outage));
     }
 
     /// Like `set_data_link`, for the heartbeat connection.
     pub fn set_heartbeat_link(&self, name: &str, link: Link) {
         let outage = self.outage();
-        self.with_member(name, |member| member.set_individual_link(true, link, outage));
+        self.with_member(name, |member| member.set_individual_link(HEARTBEAT, link, outage));
     }
 
     /// Simulates a NATS outage for all nodes, including those added later. Combines with each node's own link state.
@@ -57,15 +58,15 @@ impl TestRing {
 
     /// Sets the range of this node's one-way delay to the store. Each delay is a random whole number of simulated
     /// milliseconds.
-    pub fn set_store_delay(&self, name: &str, from: Duration, to: Duration) {
+    pub fn set_store_delay(&self, name: &str, min: Duration, max: Duration) {
         self.with_member(name, |member| {
-            member.connections.iter().for_each(|connection| connection.set_delay(from, to))
+            member.connections.iter().for_each(|connection| connection.set_delay(min, max))
         });
     }
 
     /// Sets the maximum delay of each message to or from this node, in addition to [`BusFaults::delay`].
-    pub fn set_bus_delay(&self, name: &str, up_to: Duration) {
-        self.with_member(name, |member| member.bus.set_delay(up_to));
+    pub fn set_bus_delay(&self, name: &str, max_delay: Duration) {
+        self.with_member(name, |member| member.bus.set_delay(max_delay));
     }
 
     /// Makes JetStream unresponsive, as when it has no leader, while core NATS keeps working. Until this is reset, no
@@ -89,6 +90,7 @@ impl TestRing {
     }
 
     /// Removes a key as expiry would, leaving a delete marker. Returns false if the key does not exist.
+    #[doc(hidden)]
     pub async fn clean_up(&self, key: &str) -> bool {
         if !matches!(self.store().get(key).await, Ok(Some(entry)) if entry.value.is_some()) {
             return false;
@@ -101,6 +103,7 @@ impl TestRing {
 
     /// Runs the garbage collection that nodes run every few minutes: the coordinator removes the records of stopped
     /// nodes that have not been written for `max_age` (an hour in production). Returns the names of those nodes.
+    #[doc(hidden)]
     pub async fn collect_garbage(&self, max_age: Duration) -> Vec<NodeName> {
         let nodes: Vec<Ring> = self
             .members()
@@ -123,10 +126,11 @@ impl TestRing {
 
     /// Returns the keys that an operator's clean-up or expiry may safely remove: those of nodes that left or were
     /// evicted, are not running, own nothing and are not in the plan.
+    #[doc(hidden)]
     pub async fn stale_keys(&self) -> Vec<String> {
-        let used = self.names_in_use().await;
+        let names_in_use = self.names_in_use().await;
         let mut stale = Vec::new();
-        for name in self.all_names().into_iter().filter(|name| !used.contains(name)) {
+        for name in self.all_names().into_iter().filter(|name| !names_in_use.contains(name)) {
             let lease = super::settle::record(self.store(), Key::Lease(name.clone())).await;
             if matches!(lease, Some(Record::Lease(lease)) if lease.state != LeaseState::Live) {
                 stale.extend([Key::Member(name.clone()).text(), Key::Lease(name).text()]);

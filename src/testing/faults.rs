@@ -3,6 +3,20 @@
 use std::time::Duration;
 
 /// Random faults of store writes and watches. All are off by default. Probabilities range from 0 to 1.
+///
+/// # Examples
+/// ```no_run
+/// # use std::sync::Arc;
+/// # use std::time::Duration;
+/// # use nats_ring::testing::*;
+/// # async fn example(ring: TestRing) {
+/// ring.set_store_faults(StoreFaults { write_lost: 0.05, write_unanswered: 0.05, ..StoreFaults::default() });
+/// ring.advance(Duration::from_secs(60)).await;
+/// ring.set_store_faults(StoreFaults::default());
+/// ring.settled().await;
+/// println!("{} writes were lost", ring.fault_counts()[&FaultKind::WriteLost]);
+/// # }
+/// ```
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct StoreFaults {
     /// Probability that a write is lost before it reaches the store.
@@ -24,7 +38,7 @@ pub struct StoreFaults {
     pub watch_gap: f64,
 }
 
-/// The kinds of injected fault, for counting.
+/// The kinds of injected fault, for counting. See the example of [`StoreFaults`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FaultKind {
     /// `TestRing::crash` killed a node.

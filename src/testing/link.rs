@@ -1,6 +1,20 @@
 //! The simulated state of a node's connections.
 
 /// State of a node's connections to NATS, or of one of them.
+///
+/// # Examples
+/// ```no_run
+/// # use std::sync::Arc;
+/// # use std::time::Duration;
+/// # use nats_ring::testing::*;
+/// # async fn example(ring: TestRing) {
+/// // The node still receives, but its heartbeats are lost.
+/// ring.set_link("node-1", Link::Mute);
+/// ring.settled().await; // the other nodes have taken over
+/// ring.set_link("node-1", Link::Up);
+/// ring.settled().await; // it has rejoined
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Link {
     /// Fully working.

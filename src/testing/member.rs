@@ -24,6 +24,11 @@ use crate::types::{PartitionId, Process, RandomSource};
 /// Limit on incoming handoff state per node, the same as in production.
 const STAGING_BYTES: usize = 256 * 1024 * 1024;
 
+/// Index of the data connection in the per-connection arrays of [`NodeControls`].
+pub(super) const DATA: usize = 0;
+/// Index of the heartbeat connection.
+pub(super) const HEARTBEAT: usize = 1;
+
 /// A running node and its controls.
 pub(super) struct TestMember {
     pub(super) ring: Ring,
@@ -32,7 +37,7 @@ pub(super) struct TestMember {
     wedged: bool,
 }
 
-/// Handles to a node's fakes. Each pair is ordered data connection, heartbeat connection.
+/// Handles to a node's fakes. The arrays are indexed by [`DATA`] and [`HEARTBEAT`].
 pub(super) struct NodeControls {
     env: Arc<SimEnvironment>,
     pub(super) node_process: NodeProcess,
@@ -58,6 +63,7 @@ impl std::ops::Deref for TestMember {
 /// Reports the messages that a node or client publishes to the observer.
 pub(super) struct PublishTap {
     pub(super) env: Arc<SimEnvironment>,
+    /// The publisher; `None` for a client.
     pub(super) by: Option<NodeProcess>,
     pub(super) clock: SimulatedClock,
 }
@@ -94,26 +100,26 @@ pub(super) fn build_fakes(
     env: &Arc<SimEnvironment>,
     switch: &MemSwitch,
     node: TestNode,
-    number: u32,
+    process_number: u32,
     service: Arc<dyn Service>,
     rng: RandomSource,
 ) -> (NodeParts, NodeControls) {
-    let node_process = NodeProcess { node: node.name.clone(), number };
+    let node_process = NodeProcess { node: node.name.clone(), number: process_number };
     let clock = env.clock.at_rate(node.clock_rate);
     let (sender, connected) = watch::channel(true);
     let stores = [env.store.connect(), env.store.connect()];
-    let connection = |heartbeat| {
+    let connection = |index| {
         let delay = DelayRange { min: Duration::ZERO, max: settings.store_delay };
-        let connection = Arc::new(StoreConnection::new(node_process.clone(), heartbeat, clock.clone(), delay));
+        let connection = Arc::new(StoreConnection::new(node_process.clone(), index == HEARTBEAT, clock.clone(), delay));
         env.add_connection(&connection);
         connection
     };
-    let connections = [connection(false), connection(true)];
+    let connections = [connection(DATA), connection(HEARTBEAT)];
     let bus = observed_bus(env, switch, Some(node_process.clone()), clock.clone());
-    let simulated_store = |n: usize, bus: Option<MemBus>| SimulatedStore {
+    let simulated_store = |index: usize, bus: Option<MemBus>| SimulatedStore {
         env: Arc::clone(env),
-        connection: Arc::clone(&connections[n]),
-        store: stores[n].clone(),
+        connection: Arc::clone(&connections[index]),
+        store: stores[index].clone(),
         bus,
     };
     let process = Process::simulated();
@@ -128,8 +134,8 @@ pub(super) fn build_fakes(
         created_with: InitialRingSettings::default(),
         timing: settings.timing.clone(),
         service,
-        store: Arc::new(simulated_store(0, Some(bus.clone()))),
-        heartbeat_store: Arc::new(simulated_store(1, None)),
+        store: Arc::new(simulated_store(DATA, Some(bus.clone()))),
+        heartbeat_store: Arc::new(simulated_store(HEARTBEAT, None)),
         bus: Arc::new(bus.clone()),
         connected,
         clock: Arc::new(clock),
@@ -138,8 +144,8 @@ pub(super) fn build_fakes(
         limits: node.limits,
         observer: Arc::new(ParkedReporter { env: Arc::clone(env), by: node_process.clone() }),
         staging_bytes: STAGING_BYTES,
-        copying: settings.copying,
-        returning: settings.returning.clone(),
+        copying: settings.full_sync_limits,
+        returning: settings.rejoin_settings.clone(),
         queries: Vec::new(),
     };
     let env = Arc::clone(env);
@@ -180,30 +186,31 @@ impl NodeControls {
         self.env.observe(&Observed::Process { of: &self.node_process, change });
     }
 
-    fn apply(&mut self, links: [Link; 2]) {
+    fn apply_links(&mut self, links: [Link; 2]) {
         if links == self.links {
             return;
         }
         self.links = links;
-        for (n, link) in links.into_iter().enumerate() {
-            self.connections[n].set_link(link);
-            self.stores[n].set_connected(link != Link::Down);
+        for (index, link) in links.into_iter().enumerate() {
+            self.connections[index].set_link(link);
+            self.stores[index].set_connected(link != Link::Down);
         }
         let [link, heartbeat] = links;
         let connected = link != Link::Down;
         self.bus.set_connected(connected);
         self.bus.set_link_open(link.carries_out(), link.carries_in());
-        self.connected.send_if_modified(|known| std::mem::replace(known, connected) != connected);
+        self.connected.send_if_modified(|current| std::mem::replace(current, connected) != connected);
         self.env.observe(&Observed::Connection { of: &self.node_process, link, heartbeat });
     }
 
     /// A store connection for the supervisor, which sees this process exit and writes on its behalf.
     pub(super) fn supervisor_store(&self) -> SimulatedStore {
+        let is_heartbeat = true;
         let connection = Arc::new(StoreConnection::new(
             self.node_process.clone(),
-            true,
-            self.connections[1].clock.clone(),
-            self.connections[1].delay(),
+            is_heartbeat,
+            self.connections[HEARTBEAT].clock.clone(),
+            self.connections[HEARTBEAT].delay(),
         ));
         SimulatedStore { env: Arc::clone(&self.env), connection, store: self.env.store.connect(), bus: None }
     }
@@ -211,11 +218,11 @@ impl NodeControls {
     /// Simulates SIGKILL, which also closes the connections.
     pub(super) fn kill(&mut self) {
         self.process.kill();
-        self.apply([Link::Down; 2]);
+        self.apply_links([Link::Down; 2]);
     }
 
     pub(super) fn set_outage(&mut self, outage: Link) {
-        self.apply(self.individual_links.map(|individual| individual.and(self.shared_link).and(outage)));
+        self.apply_links(self.individual_links.map(|individual| individual.and(self.shared_link).and(outage)));
     }
 }
 
@@ -239,11 +246,11 @@ impl TestMember {
         self.controls.set_outage(outage);
     }
 
-    /// Sets the fault of either the heartbeat or the data connection, independently of the fault set for both.
-    pub(super) fn set_individual_link(&mut self, heartbeat: bool, link: Link, outage: Link) {
-        let known = &mut self.controls.individual_links[usize::from(heartbeat)];
-        if std::mem::replace(known, link) != link && link != Link::Up {
-            self.env.count_fault(if heartbeat { FaultKind::HeartbeatLinkAlone } else { FaultKind::DataLinkAlone });
+    /// Sets the fault of one connection, [`DATA`] or [`HEARTBEAT`], independently of the fault set for both.
+    pub(super) fn set_individual_link(&mut self, index: usize, link: Link, outage: Link) {
+        let current = &mut self.controls.individual_links[index];
+        if std::mem::replace(current, link) != link && link != Link::Up {
+            self.env.count_fault(if index == DATA { FaultKind::DataLinkAlone } else { FaultKind::HeartbeatLinkAlone });
         }
         self.controls.set_outage(outage);
     }

@@ -1,7 +1,7 @@
 //! In-memory rings for testing programs that embed this crate. They need no NATS server, and run in simulated time.
 //!
-//! A [`TestRing`] runs the production node code on in-memory fakes of the store and the bus, with tokio's clock paused.
-//! Enable the `testing` feature in your dev-dependencies:
+//! A [`TestRing`] runs the production node code on in-memory fakes of the *store* (the ring's JetStream bucket) and the
+//! *bus* (core NATS), with tokio's clock paused. Enable the `testing` feature in your dev-dependencies:
 //!
 //! ```toml
 //! [dev-dependencies]
@@ -19,18 +19,18 @@
 //!
 //! /// The service to be tested.
 //! #[derive(Default)]
-//! struct Journal {
+//! struct HookRecorder {
 //!     lines: Mutex<Vec<String>>,
 //! }
 //!
 //! #[async_trait]
-//! impl Service for Journal {
+//! impl Service for HookRecorder {
 //!     async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
 //!         self.lines.lock().unwrap().push(format!("own {}", grants.len()));
 //!         Ok(())
 //!     }
-//!     async fn on_release(&self, _: &[Grant], why: Release) -> Result<(), BoxError> {
-//!         self.lines.lock().unwrap().push(format!("{why:?}"));
+//!     async fn on_release(&self, _: &[Grant], reason: Release) -> Result<(), BoxError> {
+//!         self.lines.lock().unwrap().push(format!("{reason:?}"));
 //!         Ok(())
 //!     }
 //!     async fn handle(&self, grant: &Grant, _: Request) -> Result<Bytes, ServiceError> {
@@ -45,10 +45,10 @@
 //! # */
 //! async fn a_crashed_node_is_replaced_under_a_new_epoch() {
 //!     let ring = TestRing::builder().partitions(1).build();
-//!     let (one, two) = (Arc::new(Journal::default()), Arc::new(Journal::default()));
-//!     ring.add_node("node-1", one.clone()).await;
+//!     let (first, second) = (Arc::new(HookRecorder::default()), Arc::new(HookRecorder::default()));
+//!     ring.add_node("node-1", first.clone()).await;
 //!     ring.settled().await;
-//!     ring.add_node("node-2", two.clone()).await;
+//!     ring.add_node("node-2", second.clone()).await;
 //!     ring.settled().await;
 //!
 //!     // Call as an external client. `ring.node("node-2")` returns the handle of one node.
@@ -61,13 +61,13 @@
 //!     ring.settled().await;
 //!     let reply = caller.call("key".into(), "read", Bytes::new(), Duration::from_secs(2)).await.unwrap();
 //!     assert_eq!((reply.node.as_str(), &reply.payload[..]), ("node-2", &b"epoch 2"[..]));
-//!     assert_eq!(*one.lines.lock().unwrap(), ["own 1"]);
-//!     assert_eq!(*two.lines.lock().unwrap(), ["own 1"]);
+//!     assert_eq!(*first.lines.lock().unwrap(), ["own 1"]);
+//!     assert_eq!(*second.lines.lock().unwrap(), ["own 1"]);
 //!
-//!     // A planned leave is a handoff, at once.
-//!     ring.add_node("node-3", Arc::new(Journal::default())).await;
+//!     // A planned leave hands the partition off without waiting for the lease.
+//!     ring.add_node("node-3", Arc::new(HookRecorder::default())).await;
 //!     ring.leave("node-2").await.unwrap();
-//!     assert_eq!(*two.lines.lock().unwrap(), ["own 1", "Handoff"]);
+//!     assert_eq!(*second.lines.lock().unwrap(), ["own 1", "Handoff"]);
 //! }
 //! ```
 //!
@@ -130,14 +130,7 @@
 //! - [`TestRing::set_store_faults`] and [`TestRing::set_bus_faults`] make writes, watches and messages fail at random.
 //! - [`TestRing::roll_back`] and [`TestRing::recreate_store`] simulate metadata loss.
 //!
-//! [`TestRing::fault_counts`] counts the injected faults. [`TestRing::store`] and [`TestRing::switch`] return the
-//! fakes.
-//!
-//! # Observing a ring
-//! An [`Observer`], set with [`TestRingBuilder::observer`], sees each write as it is sent, applied or rejected, and
-//! acknowledged, each published message, and each change of a connection or process. Events arrive in order, with the
-//! true time and the node's own clock reading. The nodes are unaware of the observer, and it does not rely on their own
-//! view of their state.
+//! [`TestRing::fault_counts`] counts the injected faults.
 //!
 //! # Caveats
 //! - **Use a current-thread runtime**, the default of `#[tokio::test]`. All rings in one test share one clock.
@@ -151,7 +144,7 @@
 //! - **Replay.** The same seed reproduces a run in any process, down to each message's bytes and each hook's
 //!   millisecond. The test must start on its own runtime with `start_paused = true`, or the first millisecond is
 //!   fractional. The service must be deterministic: use [`TestRing::fork_rng`], and avoid `spawn_blocking` and unbiased
-//!   `select!`. For the cache, use `CacheService::within` with [`TestRing::process`].
+//!   `select!`. For the cache, use `CacheService::new_in` with [`TestRing::process`].
 
 mod builder;
 mod clock;
@@ -172,7 +165,10 @@ pub use link::Link;
 pub use observer::{NodeProcess, Observed, ObservedWrite, Observer, ProcessChange, StoreChange};
 pub use ring::{TestRing, Unsettled};
 
-pub use crate::rpc::mem::{BusFaultCounts, BusFaults};
+#[doc(hidden)]
+pub use crate::rpc::mem::BusFaultCounts;
+#[doc(inline)]
+pub use crate::rpc::mem::BusFaults;
 
 /// The name of [`ObservedWrite`] in release 0.2.
 #[doc(hidden)]

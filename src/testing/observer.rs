@@ -2,6 +2,9 @@
 //! processes.
 //!
 //! The fakes report these events to an [`Observer`] in the order they occur. The nodes are unaware of it.
+//!
+//! The crate's own simulation checks the protocol with these events. They carry the true time and the node's own clock
+//! reading, and do not rely on what a node believes about its state.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,13 +18,15 @@ use crate::rpc::Message;
 use crate::types::{NodeName, PartitionId, Time};
 
 /// Receives a ring's events. Set it with [`super::TestRingBuilder::observer`].
+#[doc(hidden)]
 pub trait Observer: Send + Sync + 'static {
     /// Called for each event as it occurs. `at` is the true time since the ring was built. Must return quickly and must
     /// not call into the ring, which is in the middle of an operation.
-    fn saw(&self, at: Duration, what: &Observed<'_>);
+    fn saw(&self, at: Duration, event: &Observed<'_>);
 }
 
 /// One process of a node. A restart under the same name is a new process.
+#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeProcess {
     /// The node's name.
@@ -37,6 +42,7 @@ impl fmt::Display for NodeProcess {
 }
 
 /// A compare-and-set write to the store.
+#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct ObservedWrite {
     /// The sequence number among all writes of the ring, from 1, in sending order.
@@ -58,6 +64,7 @@ pub struct ObservedWrite {
 }
 
 /// An observed event.
+#[doc(hidden)]
 #[derive(Debug)]
 pub enum Observed<'a> {
     /// A node sent a write.
@@ -125,6 +132,7 @@ pub enum Observed<'a> {
 }
 
 /// A change in the state of a process.
+#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProcessChange {
     /// The process is about to start.
@@ -144,6 +152,7 @@ pub enum ProcessChange {
 }
 
 /// A change of the store other than a node's compare-and-set.
+#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreChange {
     /// The store lost its latest writes, possibly including acknowledged ones.
@@ -165,9 +174,9 @@ pub enum StoreChange {
 pub(super) struct OptionalObserver(pub(super) Option<Arc<dyn Observer>>);
 
 impl OptionalObserver {
-    pub(super) fn saw(&self, at: Duration, what: &Observed<'_>) {
+    pub(super) fn saw(&self, at: Duration, event: &Observed<'_>) {
         if let Some(observer) = &self.0 {
-            observer.saw(at, what);
+            observer.saw(at, event);
         }
     }
 }

@@ -1,4 +1,7 @@
 //! `TestRing`: runs nodes on in-memory fakes and controls their lifecycle.
+//!
+//! Each node runs in its own simulated `Process`, so it can be frozen or killed. `member` builds the fakes of one node,
+//! and `fault_injection` has the methods for network and store faults. Start at `TestRing::try_add_node`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,7 +30,7 @@ use crate::types::{Clock, Epoch, KeyHash, NodeName, PartitionId, Process, Random
 /// Interval, in simulated time, between checks of whether the ring has settled.
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Extra time that [`TestRing::settled`] allows beyond ten leases, and [`TestRing::leave`] beyond the drain timeout.
-const GRACE: Duration = Duration::from_secs(60);
+const EXTRA_WAIT: Duration = Duration::from_secs(60);
 /// Request timeout of a plain client.
 const PLAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a supervisor tries to end the lease of a crashed node.
@@ -36,13 +39,31 @@ const END_LEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const KILL_YIELDS_MAX: usize = 1000;
 
 /// An in-memory ring whose time advances only while the test waits. See the [module](super).
+///
+/// # Examples
+/// ```no_run
+/// # use std::sync::Arc;
+/// # use std::time::Duration;
+/// # use nats_ring::testing::*;
+/// # async fn example(new_service: fn() -> Arc<dyn nats_ring::Service>) {
+/// let ring = TestRing::new();
+/// for name in ["node-1", "node-2", "node-3"] {
+///     ring.add_node(name, new_service()).await;
+/// }
+/// ring.settled().await;
+///
+/// ring.crash("node-2").await;
+/// ring.settled().await;
+/// assert!(ring.owners().await.values().all(|(owner, _)| owner.as_str() != "node-2"));
+/// # }
+/// ```
 pub struct TestRing {
     settings: TestRingBuilder,
     pub(super) env: Arc<SimEnvironment>,
     pub(super) switch: MemSwitch,
     members: TestMembers,
     /// The number of processes started so far under each name.
-    processes: Mutex<BTreeMap<NodeName, u32>>,
+    process_counts: Mutex<BTreeMap<NodeName, u32>>,
     /// The NATS outage that affects all connections.
     outage: Mutex<Link>,
     rng: RandomSource,
@@ -53,7 +74,7 @@ pub struct TestRing {
 /// The nodes that have neither crashed nor left, by name.
 type TestMembers = Arc<Mutex<BTreeMap<NodeName, TestMember>>>;
 
-/// A ring did not settle in time.
+/// A ring did not settle in time. Returned by [`TestRing::settles_within`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the ring did not settle within {within:?} of simulated time: {reason}")]
 pub struct Unsettled {
@@ -83,8 +104,8 @@ impl TestRing {
         let observer = OptionalObserver(settings.observer.clone());
         let env = SimEnvironment::new(clock, MemStore::new(rng.number()), rng.fork(), observer);
         let switch = MemSwitch::with_process(rng.number(), env.process.clone());
-        let (members, processes, outage) = (TestMembers::default(), Mutex::default(), Mutex::new(Link::Up));
-        Self { settings, env, switch, members, processes, outage, rng, records: Mutex::default() }
+        let (members, process_counts, outage) = (TestMembers::default(), Mutex::default(), Mutex::new(Link::Up));
+        Self { settings, env, switch, members, process_counts, outage, rng, records: Mutex::default() }
     }
 
     /// Starts a node with this service. It owns partitions once the ring has [settled](TestRing::settled). Reusing the
@@ -116,12 +137,12 @@ impl TestRing {
         if ended.is_some() {
             self.crash(name.as_str()).await;
         }
-        let number = self.next_process(&name);
+        let number = self.next_process_number(&name);
         let (parts, mut controls) =
             build_fakes(&self.settings, &self.env, &self.switch, node, number, service, self.rng.fork());
         controls.set_outage(self.outage());
         controls.report(ProcessChange::Started);
-        let ring = Ring::start_with_checkpoints(parts, self.settings.keep_every).await?;
+        let ring = Ring::start_with_checkpoints(parts, self.settings.checkpoint_interval).await?;
         // An outage may have begun or ended during startup, when the node was not yet in `members`.
         controls.set_outage(self.outage());
         self.members().insert(name, TestMember::new(ring.clone(), controls));
@@ -132,9 +153,9 @@ impl TestRing {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn next_process(&self, name: &NodeName) -> u32 {
-        let mut processes = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
-        let number = processes.entry(name.clone()).or_default();
+    fn next_process_number(&self, name: &NodeName) -> u32 {
+        let mut process_counts = self.process_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let number = process_counts.entry(name.clone()).or_default();
         *number += 1;
         *number
     }
@@ -143,14 +164,14 @@ impl TestRing {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn with_member<T>(&self, name: &str, act: impl FnOnce(&mut TestMember) -> T) -> T {
+    pub(super) fn with_member<T>(&self, name: &str, action: impl FnOnce(&mut TestMember) -> T) -> T {
         let mut members = self.members();
         match members.get_mut(&node_name(name)) {
-            Some(member) => act(member),
+            Some(member) => action(member),
             None => {
-                let known: Vec<String> = members.keys().map(ToString::to_string).collect();
+                let running: Vec<String> = members.keys().map(ToString::to_string).collect();
                 drop(members);
-                panic!("node {name} is not running; running nodes: {}", known.join(", "))
+                panic!("node {name} is not running; running nodes: {}", running.join(", "))
             }
         }
     }
@@ -174,8 +195,8 @@ impl TestRing {
     }
 
     /// Advances simulated time, running everything that becomes due.
-    pub async fn advance(&self, span: Duration) {
-        tokio::time::sleep(span).await;
+    pub async fn advance(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
     }
 
     /// Simulated time since the ring was built.
@@ -194,7 +215,7 @@ impl TestRing {
     /// # Panics
     /// After ten leases plus one minute of simulated time, with the unmet condition. See [`TestRing::settles_within`].
     pub async fn settled(&self) {
-        let within = self.settings.timing.lease * 10 + GRACE;
+        let within = self.settings.timing.lease * 10 + EXTRA_WAIT;
         if let Err(unsettled) = self.settles_within(within).await {
             panic!("{unsettled}");
         }
@@ -205,10 +226,10 @@ impl TestRing {
     /// # Errors
     /// [`Unsettled`], with the unmet condition.
     pub async fn settles_within(&self, within: Duration) -> Result<(), Unsettled> {
-        let end = self.elapsed() + within;
+        let deadline = self.elapsed() + within;
         loop {
             let Err(reason) = self.check_settled() else { return Ok(()) };
-            if self.elapsed() >= end {
+            if self.elapsed() >= deadline {
                 return Err(Unsettled { within, reason });
             }
             self.advance(SETTLE_POLL_INTERVAL).await;
@@ -216,8 +237,12 @@ impl TestRing {
     }
 
     fn check_settled(&self) -> Result<(), String> {
-        let nodes: Vec<Ring> =
-            self.members().values().filter(|m| m.is_participating()).map(|member| member.ring.clone()).collect();
+        let nodes: Vec<Ring> = self
+            .members()
+            .values()
+            .filter(|member| member.is_participating())
+            .map(|member| member.ring.clone())
+            .collect();
         if nodes.is_empty() {
             return Err("the ring has no participating node".to_owned());
         }
@@ -259,7 +284,7 @@ impl TestRing {
             member.report(ProcessChange::Leaving);
             member.ring.clone()
         });
-        let limit = self.settings.timing.drain_timeout + GRACE;
+        let limit = self.settings.timing.drain_timeout + EXTRA_WAIT;
         let Ok(result) = tokio::time::timeout(limit, ring.shutdown()).await else {
             panic!("node {name} has not left within {limit:?} of simulated time; is it frozen?")
         };
@@ -291,10 +316,10 @@ impl TestRing {
 
     /// Like `crash`, but a supervisor sees the exit and ends the node's lease.
     pub async fn crash_supervised(&self, name: &str) {
-        let seen =
+        let supervised =
             self.with_member(name, |member| member.ring.node_id().map(|node_id| (node_id, member.supervisor_store())));
         self.crash(name).await;
-        if let Some((node_id, store)) = seen {
+        if let Some((node_id, store)) = supervised {
             self.env.process.spawn(async move {
                 // If this fails, the lease expires normally.
                 let _ = end_lease(&store, &node_id, END_LEASE_TIMEOUT).await;
@@ -342,7 +367,7 @@ impl TestRing {
     /// Sends a request to `<ring>.<operation>` as a plain NATS client, and waits up to 5 s for the response.
     ///
     /// # Errors
-    /// [`RequestError`] if no node responds.
+    /// If no node responds.
     pub async fn plain(&self, operation: &str, payload: impl Into<Bytes> + Send) -> Result<Bytes, RequestError> {
         self.plain_message(operation, payload).await.map(|response| response.payload)
     }
@@ -351,6 +376,7 @@ impl TestRing {
     ///
     /// # Errors
     /// See [`TestRing::plain`].
+    #[doc(hidden)]
     pub async fn plain_message(
         &self,
         operation: &str,
@@ -361,16 +387,19 @@ impl TestRing {
     }
 
     /// Opens a new client connection to the ring's bus.
+    #[doc(hidden)]
     pub fn bus(&self) -> MemBus {
         observed_bus(&self.env, &self.switch, None, self.env.clock.clone())
     }
 
     /// The switch that connects all of the ring's buses. Use it to drop messages.
+    #[doc(hidden)]
     pub fn switch(&self) -> &MemSwitch {
         &self.switch
     }
 
     /// The ring's store. Use it to fail writes, stall watches, and simulate rollback or loss.
+    #[doc(hidden)]
     pub fn store(&self) -> &MemStore {
         &self.env.store
     }
@@ -395,7 +424,7 @@ impl TestRing {
 
     /// The names of all nodes ever added.
     pub(super) fn all_names(&self) -> Vec<NodeName> {
-        self.processes.lock().unwrap_or_else(PoisonError::into_inner).keys().cloned().collect()
+        self.process_counts.lock().unwrap_or_else(PoisonError::into_inner).keys().cloned().collect()
     }
 
     /// The names of nodes that are running, or appear in a claim or the plan.
@@ -446,9 +475,9 @@ impl Caller for AnyNode {
         key: Bytes,
         operation: &str,
         payload: Bytes,
-        how: CallOptions,
+        options: CallOptions,
     ) -> Result<Reply, CallError> {
-        self.pick().call_with(key, operation, payload, how).await
+        self.pick().call_with(key, operation, payload, options).await
     }
 
     async fn read_from(
@@ -456,17 +485,17 @@ impl Caller for AnyNode {
         key: Bytes,
         operation: &str,
         payload: Bytes,
-        how: (ReadFrom, Duration),
+        options: (ReadFrom, Duration),
     ) -> Result<(Reply, Option<Duration>), CallError> {
-        self.pick().read_from(key, operation, payload, how).await
+        self.pick().read_from(key, operation, payload, options).await
     }
 }
 
 impl AnyNode {
     fn pick(&self) -> Ring {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
-        let through = members.values().find(|member| member.is_participating()).map(|member| member.ring.clone());
-        through.unwrap_or_else(|| panic!("cannot make the call: the ring has no participating node"))
+        let node = members.values().find(|member| member.is_participating()).map(|member| member.ring.clone());
+        node.unwrap_or_else(|| panic!("cannot make the call: the ring has no participating node"))
     }
 }
 

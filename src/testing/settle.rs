@@ -9,8 +9,15 @@ use crate::coord::{Claim, ClaimState, Key, PlanRecord, Record, Store};
 use crate::node::{PartitionState, Phase, Ring, Status};
 use crate::types::{NodeName, PartitionCount, PartitionId};
 
-/// A cache of decoded records, each with its key text and raw value. Most are unchanged between checks.
-pub(super) type RecordCache = BTreeMap<Key, (String, Bytes, Record)>;
+/// A cache of decoded records. Most are unchanged between checks.
+pub(super) type RecordCache = BTreeMap<Key, CachedRecord>;
+
+pub(super) struct CachedRecord {
+    key_text: String,
+    /// The stored value from which `record` was decoded.
+    value: Bytes,
+    record: Record,
+}
 
 /// One check of whether the ring has settled.
 pub(super) struct SettleCheck<'a> {
@@ -22,15 +29,15 @@ impl SettleCheck<'_> {
     /// Succeeds if every partition is owned and served as planned, the plan lists exactly these nodes, and all of them
     /// agree. Otherwise returns the first unmet condition. The most expensive checks run last.
     pub(super) fn check(&mut self, partitions: PartitionCount, nodes: &[Ring]) -> Result<(), String> {
-        self.read(Key::Plan);
+        self.refresh(Key::Plan);
         check_names(self.plan()?, nodes)?;
         for partition in partitions.ids() {
-            self.read(Key::Own(partition));
+            self.refresh(Key::Own(partition));
         }
         let plan = self.plan()?;
         let mut claims = Vec::with_capacity(usize::from(partitions.get()));
         for partition in partitions.ids() {
-            let Some((_, _, Record::Own(claim))) = self.records.get(&Key::Own(partition)) else {
+            let Some(CachedRecord { record: Record::Own(claim), .. }) = self.records.get(&Key::Own(partition)) else {
                 return Err(format!("partition {partition} never had an owner"));
             };
             check_claim(plan, partition, claim)?;
@@ -48,18 +55,22 @@ impl SettleCheck<'_> {
 
     fn plan(&self) -> Result<&PlanRecord, String> {
         match self.records.get(&Key::Plan) {
-            Some((_, _, Record::Plan(plan))) => Ok(plan),
+            Some(CachedRecord { record: Record::Plan(plan), .. }) => Ok(plan),
             _ => Err("there is no plan yet".to_owned()),
         }
     }
 
-    fn read(&mut self, key: Key) {
-        if self.records.get(&key).is_some_and(|(text, value, _)| self.store.value(text).as_ref() == Some(value)) {
+    fn refresh(&mut self, key: Key) {
+        if self
+            .records
+            .get(&key)
+            .is_some_and(|cached| self.store.value(&cached.key_text).as_ref() == Some(&cached.value))
+        {
             return;
         }
-        let text = key.text();
-        match self.store.value(&text).and_then(|value| Some((Record::decode(&key, &value).ok()?, value))) {
-            Some((record, value)) => drop(self.records.insert(key, (text, value, record))),
+        let key_text = key.text();
+        match self.store.value(&key_text).and_then(|value| Some((Record::decode(&key, &value).ok()?, value))) {
+            Some((record, value)) => drop(self.records.insert(key, CachedRecord { key_text, value, record })),
             None => drop(self.records.remove(&key)),
         }
     }
@@ -67,14 +78,17 @@ impl SettleCheck<'_> {
 
 fn check_idle(node: &Status) -> Result<(), String> {
     if node.phase != Phase::Active {
-        let why = node.not_ready.clone().unwrap_or_default();
-        return Err(format!("{} is not active but {:?}: {why}", node.node, node.phase));
+        let reason = node.not_ready.clone().unwrap_or_default();
+        return Err(format!("{} is not active but {:?}: {reason}", node.node, node.phase));
     }
     if let Some(reason) = &node.not_ready {
         return Err(format!("{} is not ready: {reason}", node.node));
     }
     match node.moves.first() {
-        Some(m) => Err(format!("partition {} is moving from {} to {}: {}", m.partition, node.node, m.to, m.step)),
+        Some(handoff) => Err(format!(
+            "partition {} is moving from {} to {}: {}",
+            handoff.partition, node.node, handoff.to, handoff.step
+        )),
         None => Ok(()),
     }
 }
@@ -86,46 +100,48 @@ fn check_names(plan: &PlanRecord, nodes: &[Ring]) -> Result<(), String> {
     if planned == running {
         return Ok(());
     }
-    let names = |of: &BTreeSet<&NodeName>| of.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let names = |nodes: &BTreeSet<&NodeName>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&running)))
 }
 
 fn check_incarnations(plan: &PlanRecord, nodes: &[Status]) -> Result<(), String> {
-    let planned: BTreeMap<_, _> = plan.members.iter().map(|m| (&m.id.node, m.id.incarnation.start)).collect();
+    let planned: BTreeMap<_, _> =
+        plan.members.iter().map(|member| (&member.id.node, member.id.incarnation.start)).collect();
     let running: BTreeMap<_, _> = nodes.iter().map(|node| (&node.node, node.start)).collect();
     if planned == running {
         return Ok(());
     }
-    let names = |map: &BTreeMap<&crate::types::NodeName, u64>| {
+    let names = |map: &BTreeMap<&NodeName, u64>| {
         map.iter().map(|(node, start)| format!("{node} (start {start})")).collect::<Vec<_>>().join(", ")
     };
     Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&running)))
 }
 
 fn check_claim(plan: &PlanRecord, partition: PartitionId, claim: &Claim) -> Result<(), String> {
-    let Some(wanted) = plan.rows.get(partition.index()).and_then(|row| row.first()) else {
+    let Some(planned_owner) = plan.rows.get(partition.index()).and_then(|row| row.first()) else {
         return Err(format!("the plan has no owner for partition {partition}"));
     };
-    let member = plan.members.iter().find(|member| member.id.node == *wanted).map(|member| &member.id);
+    let member = plan.members.iter().find(|member| member.id.node == *planned_owner).map(|member| &member.id);
     match claim.state {
         ClaimState::Held if member == Some(&claim.owner) => Ok(()),
-        state => {
-            Err(format!("partition {partition} is planned for {wanted}, but its claim is {state:?} by {}", claim.owner))
-        }
+        state => Err(format!(
+            "partition {partition} is planned for {planned_owner}, but its claim is {state:?} by {}",
+            claim.owner
+        )),
     }
 }
 
 fn check_agreement(node: &Status, partition: PartitionId, claim: &Claim) -> Result<(), String> {
-    let known = node.partitions.get(partition.index());
-    let same = known.is_some_and(|known| {
-        known.owner.as_ref() == Some(&claim.owner.node)
-            && known.epoch == claim.epoch
-            && known.state == PartitionState::Serving
+    let view = node.partitions.get(partition.index());
+    let agrees = view.is_some_and(|view| {
+        view.owner.as_ref() == Some(&claim.owner.node)
+            && view.epoch == claim.epoch
+            && view.state == PartitionState::Serving
     });
-    if same {
+    if agrees {
         return Ok(());
     }
-    let state = known.map(|known| format!("{:?} at {:?}, epoch {}", known.state, known.owner, known.epoch));
+    let state = view.map(|view| format!("{:?} at {:?}, epoch {}", view.state, view.owner, view.epoch));
     Err(format!(
         "partition {partition} is owned by {} at epoch {}, but {} sees it as {}",
         claim.owner.node,

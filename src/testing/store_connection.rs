@@ -12,7 +12,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::clock::SimulatedClock;
 use super::delayed_watch;
-use super::environment::{SimEnvironment, WriteFate};
+use super::environment::{SimEnvironment, WriteConditions};
 use super::link::Link;
 use super::observer::{NodeProcess, Observed, ObservedWrite};
 use crate::coord::mem::MemStore;
@@ -27,6 +27,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct StoreConnection {
     pub(super) node_process: NodeProcess,
+    /// Whether this is the node's heartbeat connection, as opposed to its data connection.
     pub(super) heartbeat: bool,
     pub(super) clock: SimulatedClock,
     state: Mutex<StoreConnectionState>,
@@ -87,7 +88,7 @@ impl StoreConnection {
 
     /// Waits until the link satisfies `carries`. Returns false if the connection has closed since `disconnects` was
     /// read.
-    async fn until(&self, disconnects: u64, carries: impl Fn(Link) -> bool) -> bool {
+    async fn wait_for_link(&self, disconnects: u64, carries: impl Fn(Link) -> bool) -> bool {
         loop {
             let changed = self.changed.notified();
             let state = self.state().clone();
@@ -120,28 +121,30 @@ impl SimulatedStore {
     async fn round_trip(
         self,
         write: Arc<ObservedWrite>,
-        fate: WriteFate,
+        conditions: WriteConditions,
         response_delay: Duration,
     ) -> Option<CasOutcome> {
         let disconnects = self.connection.disconnects();
         // Data sent during a silent outage arrives once it ends, unless the connection was closed.
-        if !self.connection.until(disconnects, Link::carries_out).await {
+        if !self.connection.wait_for_link(disconnects, Link::carries_out).await {
             return None;
         }
-        wait(fate.outbound_delay).await;
+        sleep_unless_zero(conditions.outbound_delay).await;
         if let Some(bus) = &self.bus {
             bus.simulate_round_trip();
         }
-        let outcome = self.env.decide(&write, &fate).await?;
-        wait(response_delay).await;
-        let arrives = self.connection.until(disconnects, Link::carries_in).await;
+        let outcome = self.env.process_write(&write, &conditions).await?;
+        sleep_unless_zero(response_delay).await;
+        let arrives = self.connection.wait_for_link(disconnects, Link::carries_in).await;
         (arrives && !self.env.is_silent()).then_some(outcome)
     }
 
-    async fn outcome(&self, write: &Arc<ObservedWrite>) -> Option<CasOutcome> {
-        let (fate, response_delay) = self.env.fate(&self.connection);
-        let trip = self.clone().round_trip(Arc::clone(write), fate, response_delay);
-        if fate.outbound_delay.is_zero() && response_delay.is_zero() && self.connection.link() == Link::Up {
+    /// Sends a write and returns its response, if one arrives. A delayed write runs in its own task, so that it reaches
+    /// the store even if the sender crashes.
+    async fn send_write(&self, write: &Arc<ObservedWrite>) -> Option<CasOutcome> {
+        let (conditions, response_delay) = self.env.pick_conditions(&self.connection);
+        let trip = self.clone().round_trip(Arc::clone(write), conditions, response_delay);
+        if conditions.outbound_delay.is_zero() && response_delay.is_zero() && self.connection.link() == Link::Up {
             return trip.await;
         }
         let (sender, receiver) = oneshot::channel();
@@ -165,7 +168,7 @@ impl SimulatedStore {
             if self.env.is_silent() {
                 std::future::pending::<()>().await;
             }
-            self.connection.until(disconnects, |link| link == Link::Up).await
+            self.connection.wait_for_link(disconnects, |link| link == Link::Up).await
         };
         match tokio::time::timeout(READ_TIMEOUT, readable).await {
             Ok(true) => Ok(()),
@@ -175,9 +178,9 @@ impl SimulatedStore {
     }
 }
 
-async fn wait(span: Duration) {
-    if !span.is_zero() {
-        tokio::time::sleep(span).await;
+async fn sleep_unless_zero(delay: Duration) {
+    if !delay.is_zero() {
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -187,10 +190,10 @@ impl Store for SimulatedStore {
         if self.connection.link() == Link::Down {
             return Err(CasError::NotSent("not connected".to_owned()));
         }
-        let write = Arc::new(self.env.write(&self.connection, key, expected, value));
+        let write = Arc::new(self.env.new_write(&self.connection, key, expected, value));
         self.env.observe(&Observed::Sent(&write));
         let response = async {
-            match self.outcome(&write).await {
+            match self.send_write(&write).await {
                 Some(outcome) => outcome,
                 None => std::future::pending().await,
             }

@@ -14,6 +14,18 @@ const DIGITS_MAX: usize = 28;
 /// A number with at most 28 digits, of which at most 18 are decimal places.
 ///
 /// Values are normalised, so equal numbers format identically: `1.50` becomes `1.5`.
+///
+/// # Examples
+/// ```
+/// # fn main() -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::types::Decimal;
+///
+/// let price: Decimal = "0.10".parse()?;
+/// let total = price.checked_add("0.2".parse()?).ok_or("too many digits")?;
+/// assert_eq!(total.to_string(), "0.3");
+/// assert_eq!(Decimal::from(7).to_i64(), Some(7));
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decimal {
     /// The value multiplied by 10 to the power of `fraction`.
@@ -45,10 +57,12 @@ impl Decimal {
         self.fraction == 0
     }
 
+    /// The digits scaled to `fraction` decimal places, which must be at least `self.fraction`. `None` on overflow.
     fn digits_at(self, fraction: u8) -> Option<i128> {
         self.digits.checked_mul(10_i128.pow(u32::from(fraction - self.fraction)))
     }
 
+    /// Strips trailing zeros. `None` if too many digits remain.
     fn normalised(mut digits: i128, mut fraction: u8) -> Option<Self> {
         while fraction > 0 && digits % 10 == 0 {
             (digits, fraction) = (digits / 10, fraction - 1);
@@ -59,12 +73,14 @@ impl Decimal {
 
 impl Ord for Decimal {
     fn cmp(&self, other: &Self) -> Ordering {
-        let parts = |number: &Self| {
-            let one = 10_i128.pow(u32::from(number.fraction));
-            let rest = number.digits.rem_euclid(one) * 10_i128.pow(FRACTION_MAX as u32 - u32::from(number.fraction));
-            (number.digits.div_euclid(one), rest)
+        // Compare the integer and fractional parts separately, because scaling a whole value could overflow.
+        let split = |number: &Self| {
+            let scale = 10_i128.pow(u32::from(number.fraction));
+            let fractional =
+                number.digits.rem_euclid(scale) * 10_i128.pow(FRACTION_MAX as u32 - u32::from(number.fraction));
+            (number.digits.div_euclid(scale), fractional)
         };
-        parts(self).cmp(&parts(other))
+        split(self).cmp(&split(other))
     }
 }
 
@@ -86,13 +102,13 @@ impl FromStr for Decimal {
     /// Parses a JSON number that has no exponent.
     fn from_str(text: &str) -> Result<Self, InvalidDecimal> {
         let unsigned = text.strip_prefix('-').unwrap_or(text);
-        let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
+        let (integer, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
         let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-        let fits = whole.len() <= DIGITS_MAX && fraction.len() <= FRACTION_MAX;
-        if !is_number(whole) || !is_number(fraction) || !fits || (whole.len() > 1 && whole.starts_with('0')) {
+        let fits = integer.len() <= DIGITS_MAX && fraction.len() <= FRACTION_MAX;
+        if !is_number(integer) || !is_number(fraction) || !fits || (integer.len() > 1 && integer.starts_with('0')) {
             return Err(InvalidDecimal);
         }
-        let digits: i128 = format!("{whole}{fraction}").parse().map_err(|_| InvalidDecimal)?;
+        let digits: i128 = format!("{integer}{fraction}").parse().map_err(|_| InvalidDecimal)?;
         let digits = if unsigned.len() < text.len() { -digits } else { digits };
         Self::normalised(digits, fraction.len() as u8).ok_or(InvalidDecimal)
     }
@@ -101,11 +117,11 @@ impl FromStr for Decimal {
 impl fmt::Display for Decimal {
     /// Formats the value as a JSON number.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let one = 10_u128.pow(u32::from(self.fraction));
+        let scale = 10_u128.pow(u32::from(self.fraction));
         let (digits, width) = (self.digits.unsigned_abs(), usize::from(self.fraction));
         let sign = if self.digits < 0 { "-" } else { "" };
-        write!(f, "{sign}{}", digits / one)?;
-        if width > 0 { write!(f, ".{:0width$}", digits % one) } else { Ok(()) }
+        write!(f, "{sign}{}", digits / scale)?;
+        if width > 0 { write!(f, ".{:0width$}", digits % scale) } else { Ok(()) }
     }
 }
 

@@ -1,6 +1,16 @@
 //! Error codes, with the HTTP status of each and whether the request was executed.
 
 /// The machine-readable reason why a request failed. Its name appears in `{"error":{"code":…}}`.
+///
+/// # Examples
+/// ```
+/// use nats_ring::{ErrorCode, ServiceError};
+///
+/// let error = ServiceError::new(ErrorCode::Overloaded, "the queue is full");
+/// assert_eq!(error.code, "overloaded");
+/// assert_eq!(ErrorCode::named(&error.code), Some(ErrorCode::Overloaded));
+/// assert_eq!(ErrorCode::Overloaded.http_status(), 429);
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorCode {
@@ -45,6 +55,19 @@ pub enum ErrorCode {
 }
 
 /// Whether a failed request was executed.
+///
+/// # Examples
+/// ```
+/// use nats_ring::types::{ErrorCode, Executed};
+///
+/// let advice = match ErrorCode::Unknown.executed() {
+///     Executed::No => "fix the request",
+///     Executed::NotNow => "retry later",
+///     Executed::Perhaps => "retry only if idempotent",
+///     Executed::Before => "do not retry",
+/// };
+/// assert_eq!(advice, "retry only if idempotent");
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Executed {
     /// Not executed, and retrying it unchanged will not help.
@@ -55,6 +78,12 @@ pub enum Executed {
     Perhaps,
     /// An earlier attempt was executed.
     Before,
+}
+
+struct CodeProperties {
+    name: &'static str,
+    http_status: u16,
+    executed: Executed,
 }
 
 impl ErrorCode {
@@ -88,21 +117,21 @@ impl ErrorCode {
 
     /// The code's name.
     pub const fn as_str(self) -> &'static str {
-        self.row().0
+        self.properties().name
     }
 
     /// The HTTP status, which is also used in NATS micro-service headers.
     pub const fn http_status(self) -> u16 {
-        self.row().1
+        self.properties().http_status
     }
 
     /// Whether a request that failed with this code was executed.
     pub const fn executed(self) -> Executed {
-        self.row().2
+        self.properties().executed
     }
 
-    const fn row(self) -> (&'static str, u16, Executed) {
-        match self {
+    const fn properties(self) -> CodeProperties {
+        let (name, http_status, executed) = match self {
             Self::BadRequest => ("bad_request", 400, Executed::No),
             Self::Unauthorized => ("unauthorized", 401, Executed::No),
             Self::NotFound => ("not_found", 404, Executed::No),
@@ -122,7 +151,8 @@ impl ErrorCode {
             Self::Unavailable => ("unavailable", 503, Executed::NotNow),
             Self::NotEnoughReplicas => ("not_enough_replicas", 503, Executed::NotNow),
             Self::Unknown => ("unknown", 504, Executed::Perhaps),
-        }
+        };
+        CodeProperties { name, http_status, executed }
     }
 }
 

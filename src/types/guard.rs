@@ -340,12 +340,13 @@ mod switches {
     use super::Guard;
 
     thread_local! {
-        static OFF: Cell<u128> = const { Cell::new(0) };
+        /// The guards disabled on this thread, one bit each.
+        static DISABLED: Cell<u128> = const { Cell::new(0) };
     }
 
     /// Whether the rule is enforced on this thread.
     pub fn holds(guard: Guard) -> bool {
-        OFF.get() & bit(guard) == 0
+        DISABLED.get() & bit(guard) == 0
     }
 
     fn bit(guard: Guard) -> u128 {
@@ -356,21 +357,21 @@ mod switches {
     #[must_use = "the rules hold again once it is dropped"]
     #[derive(Debug)]
     pub struct Without {
-        before: u128,
+        previously_disabled: u128,
         /// Prevents the value from moving to another thread.
         _thread: PhantomData<*const ()>,
     }
 
     /// Disables rules on this thread.
     pub fn without(guards: &[Guard]) -> Without {
-        let before = OFF.get();
-        OFF.set(guards.iter().fold(before, |off, guard| off | bit(*guard)));
-        Without { before, _thread: PhantomData }
+        let previously_disabled = DISABLED.get();
+        DISABLED.set(guards.iter().fold(previously_disabled, |disabled, guard| disabled | bit(*guard)));
+        Without { previously_disabled, _thread: PhantomData }
     }
 
     impl Drop for Without {
         fn drop(&mut self) {
-            OFF.set(self.before);
+            DISABLED.set(self.previously_disabled);
         }
     }
 }
@@ -384,15 +385,15 @@ mod tests {
 
     #[test]
     fn a_guard_is_disabled_only_on_its_thread_and_until_dropped() {
-        let (one, other) = (Guard::ALL[0], Guard::ALL[Guard::ALL.len() - 1]);
-        let off = without(&[one]);
+        let (first, last) = (Guard::ALL[0], Guard::ALL[Guard::ALL.len() - 1]);
+        let disabled = without(&[first]);
         {
-            let _both = without(&[other]);
-            assert!(!holds(one) && !holds(other));
+            let _both = without(&[last]);
+            assert!(!holds(first) && !holds(last));
         }
-        assert!(!holds(one) && holds(other));
-        assert!(std::thread::spawn(move || holds(one)).join().is_ok_and(|held| held));
-        drop(off);
+        assert!(!holds(first) && holds(last));
+        assert!(std::thread::spawn(move || holds(first)).join().is_ok_and(|is_enforced| is_enforced));
+        drop(disabled);
         assert!(Guard::ALL.iter().all(|guard| holds(*guard)));
     }
 

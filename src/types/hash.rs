@@ -15,7 +15,16 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{PartitionCount, PartitionId};
 
-/// How keys are mapped to partitions; recorded in the ring's `meta`.
+/// How keys are mapped to partitions; fixed when the ring is created.
+///
+/// # Examples
+/// ```
+/// use nats_ring::types::{KeyHash, PartitionCount};
+///
+/// // Keys with the same hash tag, the text in braces, share a partition.
+/// let partition = |key: &str| KeyHash::Xxh3.partition(key.as_bytes(), PartitionCount::DEFAULT);
+/// assert_eq!(partition("{user:1}:orders"), partition("{user:1}:profile"));
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyHash {
@@ -49,9 +58,9 @@ impl KeyHash {
 
 /// The bytes between the first `{` and the next `}`, unless empty. This is the rule of Redis Cluster.
 fn hash_tag(key: &[u8]) -> Option<&[u8]> {
-    let from = key.iter().position(|byte| *byte == b'{')? + 1;
-    let length = key[from..].iter().position(|byte| *byte == b'}')?;
-    (length > 0).then(|| &key[from..from + length])
+    let start = key.iter().position(|byte| *byte == b'{')? + 1;
+    let length = key[start..].iter().position(|byte| *byte == b'}')?;
+    (length > 0).then(|| &key[start..start + length])
 }
 
 fn jump(hash: u64, count: PartitionCount) -> PartitionId {
@@ -60,6 +69,7 @@ fn jump(hash: u64, count: PartitionCount) -> PartitionId {
     PartitionId::new(u16::try_from(bucket).unwrap_or(0))
 }
 
+/// The constants are FNV's 32-bit offset basis and prime.
 fn fnv1a_32(bytes: &[u8]) -> u32 {
     bytes.iter().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
 }

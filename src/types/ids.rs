@@ -20,19 +20,19 @@ pub const NAME_MAX_BYTES: usize = 64;
      token of NATS subjects and keys)"
 )]
 pub struct InvalidName {
-    /// `ring` or `node`.
+    /// The kind of name: `ring` or `node`.
     pub what: &'static str,
     /// The rejected text, truncated for display.
     pub given: String,
 }
 
-fn check_name(what: &'static str, text: &str) -> Result<(), InvalidName> {
-    let fits = (1..=NAME_MAX_BYTES).contains(&text.len());
-    let token = text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
-    if fits && token {
+fn check_name(kind: &'static str, text: &str) -> Result<(), InvalidName> {
+    let has_valid_length = (1..=NAME_MAX_BYTES).contains(&text.len());
+    let has_valid_characters = text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
+    if has_valid_length && has_valid_characters {
         return Ok(());
     }
-    Err(InvalidName { what, given: text.chars().take(NAME_MAX_BYTES + 1).collect() })
+    Err(InvalidName { what: kind, given: text.chars().take(NAME_MAX_BYTES + 1).collect() })
 }
 
 /// A name that is cheap to clone and compare. Both are frequent, and most names differ or end within their first eight
@@ -47,11 +47,12 @@ struct PrefixedName {
 
 impl PrefixedName {
     fn new(text: &str) -> Self {
-        let mut start = [0; 8];
-        start.iter_mut().zip(text.bytes()).for_each(|(to, byte)| *to = byte);
-        Self { prefix: u64::from_be_bytes(start), text: Arc::from(text) }
+        let mut prefix = [0; 8];
+        prefix.iter_mut().zip(text.bytes()).for_each(|(slot, byte)| *slot = byte);
+        Self { prefix: u64::from_be_bytes(prefix), text: Arc::from(text) }
     }
 
+    /// Whether the last byte of `prefix` is padding, which proves that `prefix` holds the whole name.
     fn fits_in_prefix(&self) -> bool {
         self.prefix.trailing_zeros() >= u8::BITS
     }
@@ -87,7 +88,7 @@ impl Hash for PrefixedName {
 }
 
 macro_rules! name_type {
-    ($(#[$doc:meta])* $name:ident, $what:literal) => {
+    ($(#[$doc:meta])* $name:ident, $kind:literal) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(PrefixedName);
@@ -98,7 +99,7 @@ macro_rules! name_type {
             /// # Errors
             /// [`InvalidName`] if it is empty, too long, or has invalid characters.
             pub fn new(text: impl AsRef<str>) -> Result<Self, InvalidName> {
-                check_name($what, text.as_ref())?;
+                check_name($kind, text.as_ref())?;
                 Ok(Self(PrefixedName::new(text.as_ref())))
             }
 
@@ -116,8 +117,8 @@ macro_rules! name_type {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                struct Text;
-                impl Visitor<'_> for Text {
+                struct NameVisitor;
+                impl Visitor<'_> for NameVisitor {
                     type Value = $name;
 
                     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -128,7 +129,7 @@ macro_rules! name_type {
                         $name::new(text).map_err(E::custom)
                     }
                 }
-                deserializer.deserialize_str(Text)
+                deserializer.deserialize_str(NameVisitor)
             }
         }
 
@@ -155,16 +156,48 @@ macro_rules! name_type {
 
 name_type!(
     /// The name of a ring (`--platform`): first token of all its subjects, part of its bucket's name.
+    ///
+    /// # Examples
+    /// ```
+    /// # fn main() -> Result<(), nats_ring::BoxError> {
+    /// use nats_ring::RingName;
+    ///
+    /// let ring = RingName::new("sessions")?;
+    /// assert_eq!(ring.as_str(), "sessions");
+    /// assert!(RingName::new("eu.sessions").is_err()); // a dot would split the subject token
+    /// # Ok(()) }
+    /// ```
     RingName,
     "ring"
 );
 name_type!(
     /// The name of a node. It is stable across restarts, and at most one live process holds it.
+    ///
+    /// # Examples
+    /// ```
+    /// # fn main() -> Result<(), nats_ring::BoxError> {
+    /// use nats_ring::NodeName;
+    ///
+    /// let node: NodeName = "node-1".parse()?;
+    /// assert_eq!(node, NodeName::new("node-1")?);
+    /// assert!(NodeName::new("node 1").is_err());
+    /// # Ok(()) }
+    /// ```
     NodeName,
     "node"
 );
 
 /// One partition, `0..P`: the unit of ownership, routing and handoff.
+///
+/// # Examples
+/// ```
+/// use nats_ring::{PartitionCount, PartitionId};
+///
+/// let mut requests = vec![0_u64; usize::from(PartitionCount::DEFAULT.get())];
+/// let partition = PartitionId::new(61);
+/// requests[partition.index()] += 1;
+/// assert!(PartitionCount::DEFAULT.contains(partition));
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PartitionId(u16);
@@ -193,6 +226,17 @@ impl fmt::Display for PartitionId {
 }
 
 /// How many partitions a ring has: fixed when the ring is created, 1 to [`PartitionCount::MAX`].
+///
+/// # Examples
+/// ```
+/// # fn main() -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::{PartitionCount, PartitionId};
+///
+/// let count = PartitionCount::new(256).ok_or("out of range")?;
+/// assert_eq!(count.ids().last(), Some(PartitionId::new(255)));
+/// assert_eq!(PartitionCount::new(0), None);
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u16", into = "u16")]
 pub struct PartitionCount(u16);
@@ -238,6 +282,16 @@ impl From<PartitionCount> for u16 {
 }
 
 /// A partition's ownership counter, incremented at each change of owner.
+///
+/// # Examples
+/// ```
+/// use nats_ring::Epoch;
+///
+/// let stored = Epoch::new(4); // for example, read from a database column
+/// let after_takeover = stored.next();
+/// assert!(after_takeover > stored);
+/// assert_eq!(after_takeover.get(), 5);
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Epoch(u64);
@@ -252,7 +306,8 @@ impl Epoch {
     }
 
     /// The first epoch of a generation. It exceeds all epochs of earlier generations, so versions and tokens are never
-    /// reused. The first generation starts at 1.
+    /// reused: each generation has a range of 2^32 epochs. The first generation starts at 1.
+    #[doc(hidden)]
     pub const fn first_of(generation: Generation) -> Self {
         Self((generation.0.saturating_sub(1) << 32) + 1)
     }
@@ -275,8 +330,8 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// Incremented whenever the coordination store is found rolled back or recreated. Fencing tokens are ordered by
-/// generation first, then by epoch.
+/// Counts recoveries from metadata loss, that is, from the deletion or rollback of the ring's bucket. A
+/// [`FencingToken`] is ordered by generation first, then by epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Generation(u64);
@@ -299,6 +354,7 @@ impl Generation {
     }
 
     /// Whether a generation came before this one.
+    #[doc(hidden)]
     pub const fn has_former(self) -> bool {
         self.0 > 1
     }
@@ -323,9 +379,10 @@ impl Incarnation {
     /// Whether this incarnation inherits the replicas of `previous`, another incarnation of the same name. The first
     /// half of `id` identifies the memory that holds the replicas, so incarnations that share it share them. Earlier
     /// versions randomise the whole ID on every start.
+    #[doc(hidden)]
     pub fn continues(&self, previous: &Self) -> bool {
-        let (ours, theirs) = (self.id.as_u64_pair().0, previous.id.as_u64_pair().0);
-        self == previous || (ours == theirs && ours != 0)
+        let (memory_id, previous_memory_id) = (self.id.as_u64_pair().0, previous.id.as_u64_pair().0);
+        self == previous || (memory_id == previous_memory_id && memory_id != 0)
     }
 
     /// Builds the `id` of an incarnation that inherits the replicas of `previous`, with its second half from `random`.
@@ -334,6 +391,7 @@ impl Incarnation {
     }
 
     /// Formats the incarnation as one subject token.
+    #[doc(hidden)]
     pub fn token(&self) -> String {
         let mut id = Uuid::encode_buffer();
         [&*self.start.to_string(), "-", self.id.simple().encode_lower(&mut id)].concat()
@@ -371,11 +429,25 @@ impl fmt::Debug for NodeId {
 ///
 /// Tokens of one ring are ordered by generation, then epoch. Two tokens with the same generation and epoch but
 /// different incarnations conflict, and the one seen later must be rejected ([`FencingToken::admits`]).
+///
+/// # Examples
+/// ```
+/// use nats_ring::FencingToken;
+///
+/// /// Runs in the external store, atomically with the write. `highest` is stored per partition.
+/// fn accept_write(highest: &mut Option<FencingToken>, token: &FencingToken) -> bool {
+///     let accepted = highest.as_ref().is_none_or(|highest| highest.admits(token));
+///     if accepted {
+///         *highest = Some(token.clone());
+///     }
+///     accepted
+/// }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FencingToken {
     /// The ring's random ID, which prevents comparing tokens of different rings.
     pub ring: Uuid,
-    /// Store generation.
+    /// The ring's generation.
     pub generation: Generation,
     /// The partition's epoch.
     pub epoch: Epoch,
@@ -386,8 +458,8 @@ pub struct FencingToken {
 impl FencingToken {
     /// Whether a store whose highest token so far is `self` may accept a write that carries `other`.
     pub fn admits(&self, other: &Self) -> bool {
-        let (mine, theirs) = ((self.generation, self.epoch), (other.generation, other.epoch));
-        self.ring == other.ring && (theirs > mine || (theirs == mine && self.incarnation == other.incarnation))
+        let (highest, offered) = ((self.generation, self.epoch), (other.generation, other.epoch));
+        self.ring == other.ring && (offered > highest || (offered == highest && self.incarnation == other.incarnation))
     }
 }
 
@@ -423,10 +495,10 @@ mod tests {
     #[test]
     fn names_sort_like_their_text() {
         let texts = ["a", "a-", "a-1", "abcdefg", "abcdefgh", "abcdefgh-1", "abcdefgh-2", "abcdefgi", "b"];
-        for (one, other) in texts.iter().flat_map(|one| texts.iter().map(move |other| (one, other))) {
-            let names = (NodeName::new(one).unwrap(), NodeName::new(other).unwrap());
-            assert_eq!(names.0.cmp(&names.1), one.cmp(other), "{one} {other}");
-            assert_eq!(names.0 == names.1, one == other, "{one} {other}");
+        for (left, right) in texts.iter().flat_map(|left| texts.iter().map(move |right| (left, right))) {
+            let names = (NodeName::new(left).unwrap(), NodeName::new(right).unwrap());
+            assert_eq!(names.0.cmp(&names.1), left.cmp(right), "{left} {right}");
+            assert_eq!(names.0 == names.1, left == right, "{left} {right}");
         }
     }
 
@@ -439,13 +511,13 @@ mod tests {
     #[test]
     fn an_incarnation_continues_those_with_the_same_memory_id() {
         let incarnation = |start, id| Incarnation { start, id };
-        let (one, other) = (Uuid::from_u64_pair(7, 1), Uuid::from_u64_pair(8, 2));
-        let next = Incarnation::inheriting_id(one, other);
-        assert!(incarnation(2, next).continues(&incarnation(1, one)) && next != one);
-        assert!(!incarnation(2, other).continues(&incarnation(1, one)));
+        let (first_id, unrelated_id) = (Uuid::from_u64_pair(7, 1), Uuid::from_u64_pair(8, 2));
+        let inherited_id = Incarnation::inheriting_id(first_id, unrelated_id);
+        assert!(incarnation(2, inherited_id).continues(&incarnation(1, first_id)) && inherited_id != first_id);
+        assert!(!incarnation(2, unrelated_id).continues(&incarnation(1, first_id)));
         assert!(
             !incarnation(2, Uuid::from_u128(1)).continues(&incarnation(1, Uuid::from_u128(2))),
-            "no memory is named"
+            "a memory ID of zero matches nothing"
         );
         assert!(incarnation(2, Uuid::from_u128(1)).continues(&incarnation(2, Uuid::from_u128(1))));
     }

@@ -1,4 +1,4 @@
-//! Basic types shared by all other layers.
+//! Basic types: identifiers, versions, replication settings, error codes and time.
 //!
 //! This module does no I/O. Identifiers are validated on construction, so they can be used unescaped in a subject, a KV
 //! key or a URL.

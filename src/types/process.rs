@@ -11,7 +11,21 @@ use std::task::{Context, Poll, Waker};
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::TaskTracker;
 
-/// Spawns a node's tasks. Clones refer to the same process.
+/// Spawns tasks, either directly on tokio or under the control of a simulation. Clones refer to the same process.
+///
+/// A service that takes a `Process` can be given [`Process::real`] in production, and `TestRing::process` in a test
+/// that must be reproducible.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example() -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::types::Process;
+///
+/// let process = Process::real();
+/// let sum = process.run_blocking(|| (1..=100).sum::<u32>()).await?;
+/// assert_eq!(sum, 5050);
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Default)]
 pub struct Process {
     control: Option<Arc<ProcessControl>>,
@@ -47,6 +61,7 @@ impl Process {
     }
 
     /// A simulated process, which can be frozen and killed.
+    #[doc(hidden)]
     pub fn simulated() -> Self {
         Self { control: Some(Arc::default()) }
     }
@@ -61,6 +76,7 @@ impl Process {
     }
 
     /// Spawns the main loop, the task that [`Process::set_wedged`] stops.
+    #[doc(hidden)]
     pub fn spawn_main<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -87,6 +103,7 @@ impl Process {
     }
 
     /// Spawns a task on `tracker`.
+    #[doc(hidden)]
     pub fn spawn_on(&self, tracker: &TaskTracker, work: impl Future<Output = ()> + Send + 'static) {
         match &self.control {
             None => drop(tracker.spawn(work)),
@@ -95,16 +112,19 @@ impl Process {
     }
 
     /// Stops polling all tasks, like SIGSTOP. No effect on the real process.
+    #[doc(hidden)]
     pub fn freeze(&self) {
-        self.set(RunMode::Frozen);
+        self.set_mode(RunMode::Frozen);
     }
 
     /// Ends [`Process::freeze`].
+    #[doc(hidden)]
     pub fn thaw(&self) {
-        self.set(RunMode::Running);
+        self.set_mode(RunMode::Running);
     }
 
     /// Stops or resumes only the main loop. No effect on the real process.
+    #[doc(hidden)]
     pub fn set_wedged(&self, wedged: bool) {
         let Some(control) = &self.control else { return };
         control.state().wedged = wedged;
@@ -112,16 +132,18 @@ impl Process {
     }
 
     /// Aborts all current and future tasks, like SIGKILL. No effect on the real process.
+    #[doc(hidden)]
     pub fn kill(&self) {
-        self.set(RunMode::Dead);
+        self.set_mode(RunMode::Dead);
     }
 
     /// The number of live tasks. Always zero for the real process, which does not count them.
+    #[doc(hidden)]
     pub fn tasks(&self) -> usize {
         self.control.as_ref().map_or(0, |control| control.state().tasks.len())
     }
 
-    fn set(&self, mode: RunMode) {
+    fn set_mode(&self, mode: RunMode) {
         let Some(control) = &self.control else { return };
         let mut state = control.state();
         if state.mode == RunMode::Dead {
@@ -147,8 +169,8 @@ impl ProcessControl {
 /// A task's registration with its process, removed on drop.
 struct TaskRegistration {
     control: Arc<ProcessControl>,
-    number: u64,
-    main: bool,
+    task_id: u64,
+    is_main_loop: bool,
     /// The waker currently registered with the process.
     waker: Option<Waker>,
 }
@@ -157,31 +179,31 @@ impl TaskRegistration {
     fn new(control: &Arc<ProcessControl>) -> Self {
         let mut state = control.state();
         state.last_task_id += 1;
-        let number = state.last_task_id;
-        state.tasks.insert(number, Waker::noop().clone());
-        Self { control: Arc::clone(control), number, main: false, waker: None }
+        let task_id = state.last_task_id;
+        state.tasks.insert(task_id, Waker::noop().clone());
+        Self { control: Arc::clone(control), task_id, is_main_loop: false, waker: None }
     }
 
     fn for_main_loop(control: &Arc<ProcessControl>) -> Self {
         let mut registration = Self::new(control);
-        registration.main = true;
+        registration.is_main_loop = true;
         registration
     }
 
     fn current_mode(&mut self, context: &Context<'_>) -> RunMode {
         let mut state = self.control.state();
-        // A task normally keeps one waker for life, so this registers it only once.
+        // A task normally keeps one waker for its whole lifetime, so this registers it only once.
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
             self.waker = Some(context.waker().clone());
-            state.tasks.insert(self.number, context.waker().clone());
+            state.tasks.insert(self.task_id, context.waker().clone());
         }
-        if self.main && state.wedged && state.mode == RunMode::Running { RunMode::Frozen } else { state.mode }
+        if self.is_main_loop && state.wedged && state.mode == RunMode::Running { RunMode::Frozen } else { state.mode }
     }
 }
 
 impl Drop for TaskRegistration {
     fn drop(&mut self) {
-        self.control.state().tasks.remove(&self.number);
+        self.control.state().tasks.remove(&self.task_id);
     }
 }
 
@@ -206,19 +228,19 @@ mod tests {
 
     use super::*;
 
-    fn counting(process: &Process) -> (Arc<AtomicU64>, JoinHandle<Option<()>>) {
+    fn spawn_counter(process: &Process) -> (Arc<AtomicU64>, JoinHandle<Option<()>>) {
         let count = Arc::new(AtomicU64::new(0));
-        let counted = Arc::clone(&count);
+        let task_count = Arc::clone(&count);
         let task = process.spawn(async move {
             loop {
                 tokio::task::yield_now().await;
-                counted.fetch_add(1, Ordering::SeqCst);
+                task_count.fetch_add(1, Ordering::SeqCst);
             }
         });
         (count, task)
     }
 
-    async fn turns(count: &AtomicU64) -> u64 {
+    async fn count_increments(count: &AtomicU64) -> u64 {
         let before = count.load(Ordering::SeqCst);
         for _ in 0..8 {
             tokio::task::yield_now().await;
@@ -229,20 +251,20 @@ mod tests {
     #[tokio::test]
     async fn a_frozen_process_stops_and_resumes_when_thawed() {
         let process = Process::simulated();
-        let (count, _task) = counting(&process);
-        assert!(turns(&count).await > 0);
+        let (count, _task) = spawn_counter(&process);
+        assert!(count_increments(&count).await > 0);
         process.freeze();
-        turns(&count).await;
-        assert_eq!(turns(&count).await, 0);
+        count_increments(&count).await;
+        assert_eq!(count_increments(&count).await, 0);
         process.thaw();
-        assert!(turns(&count).await > 0);
+        assert!(count_increments(&count).await > 0);
     }
 
     #[tokio::test]
     async fn a_killed_process_ends_its_tasks_even_frozen_ones_and_starts_none() {
         let process = Process::simulated();
-        let (count, task) = counting(&process);
-        turns(&count).await;
+        let (count, task) = spawn_counter(&process);
+        count_increments(&count).await;
         process.freeze();
         process.kill();
         process.thaw();

@@ -10,6 +10,17 @@ use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
 /// A random number generator. Clones share its state.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use nats_ring::types::RandomSource;
+///
+/// let (rng, replay) = (RandomSource::seeded(7), RandomSource::seeded(7));
+/// assert_eq!(rng.up_to(100), replay.up_to(100));
+/// assert!(rng.jittered(Duration::from_secs(2)) >= Duration::from_secs(1));
+/// ```
 #[derive(Debug, Clone, Default)]
 pub struct RandomSource {
     seeded: Option<Arc<Mutex<SmallRng>>>,
@@ -64,11 +75,11 @@ impl RandomSource {
 
     /// A random duration between half and all of `pause`, so that waiters do not all retry at once.
     pub fn jittered(&self, pause: Duration) -> Duration {
-        let share = match &self.seeded {
+        let factor = match &self.seeded {
             Some(seeded) => locked(seeded).random_range(0.5..1.0),
             None => rand::random_range(0.5..1.0),
         };
-        pause.mul_f64(share)
+        pause.mul_f64(factor)
     }
 
     /// A random version 4 UUID.

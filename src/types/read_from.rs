@@ -6,6 +6,17 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 /// Which nodes may serve a read at `eventual` consistency. At the other levels, only the owner does.
+///
+/// # Examples
+/// ```
+/// # fn main() -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::types::ReadFrom;
+///
+/// let preference: ReadFrom = "nearest".parse()?;
+/// assert_eq!(preference, ReadFrom::Nearest);
+/// assert_eq!(ReadFrom::default(), ReadFrom::Available);
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -53,7 +64,7 @@ impl FromStr for ReadFrom {
     type Err = UnknownReadFrom;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let found = Self::ALL.into_iter().find(|from| from.as_str() == text);
+        let found = Self::ALL.into_iter().find(|preference| preference.as_str() == text);
         found.ok_or_else(|| UnknownReadFrom { given: text.escape_debug().to_string() })
     }
 }
@@ -64,8 +75,8 @@ mod tests {
 
     #[test]
     fn read_preferences_round_trip_and_are_case_sensitive() {
-        for from in ReadFrom::ALL {
-            assert_eq!(from.to_string().parse(), Ok(from));
+        for preference in ReadFrom::ALL {
+            assert_eq!(preference.to_string().parse(), Ok(preference));
         }
         assert!("Owner".parse::<ReadFrom>().is_err());
     }

@@ -9,6 +9,17 @@ use serde::{Deserialize, Serialize};
 
 /// The replication factor: the number of replicas of each partition, including the owner's. A ring never keeps more
 /// replicas than it has nodes.
+///
+/// # Examples
+/// ```
+/// # fn main() -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::types::Factor;
+///
+/// let factor = Factor::new(5)?; // the owner and four followers
+/// assert_eq!(factor.get(), 5);
+/// assert!(Factor::new(Factor::MAX + 1).is_err());
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 pub struct Factor(NonZeroU8);
@@ -77,6 +88,17 @@ impl fmt::Display for Factor {
 }
 
 /// Which replicas must have a write before it is acknowledged.
+///
+/// # Examples
+/// ```
+/// # fn main() -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::types::Consistency;
+///
+/// let level: Consistency = "quorum".parse()?;
+/// assert_eq!(level.replicas_needed(3), 2);
+/// assert_eq!(Consistency::Strong.replicas_needed(3), 3);
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Consistency {
@@ -136,6 +158,17 @@ impl fmt::Display for Consistency {
 }
 
 /// The policy for a partition that has lost all its replicas.
+///
+/// # Examples
+/// ```
+/// # fn main() -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::types::OnLoss;
+///
+/// let policy: OnLoss = "wait".parse()?;
+/// assert_eq!(policy, OnLoss::Wait);
+/// assert_eq!(OnLoss::default(), OnLoss::Accept);
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnLoss {
@@ -167,7 +200,7 @@ impl FromStr for OnLoss {
     type Err = UnknownOnLoss;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let found = [Self::Accept, Self::Wait].into_iter().find(|choice| choice.as_str() == text);
+        let found = [Self::Accept, Self::Wait].into_iter().find(|policy| policy.as_str() == text);
         found.ok_or_else(|| UnknownOnLoss { given: text.to_owned() })
     }
 }
@@ -230,11 +263,12 @@ mod tests {
         assert_eq!(needed(Consistency::Quorum), [1, 2, 2, 3, 3]);
         assert_eq!(needed(Consistency::Strong), [1, 2, 3, 4, 5]);
     }
+
     #[test]
     fn a_loss_policy_round_trips() {
-        for choice in [OnLoss::Accept, OnLoss::Wait] {
-            assert_eq!(choice.as_str().parse(), Ok(choice));
-            assert_eq!(serde_json::to_string(&choice).unwrap(), format!("\"{choice}\""));
+        for policy in [OnLoss::Accept, OnLoss::Wait] {
+            assert_eq!(policy.as_str().parse(), Ok(policy));
+            assert_eq!(serde_json::to_string(&policy).unwrap(), format!("\"{policy}\""));
         }
         let message = "no".parse::<OnLoss>().unwrap_err().to_string();
         assert!(message.contains("'no'") && message.contains("accept or wait"), "{message}");

@@ -11,6 +11,18 @@ use super::{RandomSource, Time};
 pub const REQUEST_ID_MAX_BYTES: usize = 64;
 
 /// A 128-bit request ID, either generated where the request enters the ring or hashed from a user-supplied ID.
+///
+/// # Examples
+/// ```
+/// # fn main() -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::types::RequestId;
+///
+/// let first_attempt = RequestId::named(b"order-7", "charge", b"user:1")?;
+/// let retry = RequestId::named(b"order-7", "charge", b"user:1")?;
+/// assert_eq!(first_attempt, retry);
+/// assert_ne!(first_attempt, RequestId::named(b"order-7", "refund", b"user:1")?);
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestId(u128);
 
@@ -26,7 +38,7 @@ impl RequestId {
     }
 
     /// Like `generate`, but replaces 32 of the 112 random bits with the time in milliseconds. One sender's IDs then
-    /// sort by age, so the owner's index changes only at its ends, which stay in the CPU cache.
+    /// sort by age, so the owner's index changes only at its two extremes, which stay in the CPU cache.
     pub(crate) fn generate_at(rng: &RandomSource, now: Time) -> Self {
         const RANDOM_BITS: u32 = 80;
         let millisecond = u128::from(now.as_nanos() / 1_000_000) & u128::from(u32::MAX);
@@ -70,13 +82,26 @@ impl fmt::Display for RequestId {
 }
 
 /// Deduplication data of a request that may be sent several times but must execute only once.
+///
+/// # Examples
+/// ```
+/// use std::collections::HashMap;
+///
+/// use nats_ring::types::RequestId;
+/// use nats_ring::{Bytes, Request};
+///
+/// /// Returns the recorded response if this request was already executed.
+/// fn replay(responses: &HashMap<RequestId, Bytes>, request: &Request) -> Option<Bytes> {
+///     responses.get(&request.once?.id).cloned()
+/// }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DedupInfo {
     /// The ID, which is the same for every attempt.
     pub id: RequestId,
     /// The time of the first attempt, on the local clock. It is sent over the network as an age.
     pub first_sent: Time,
-    /// Whether an earlier attempt may have been executed. A user's own retry does not set this.
+    /// Whether this is a retry, and an earlier attempt may have been executed. A user's own retry does not set this.
     pub again: bool,
 }
 
@@ -105,15 +130,15 @@ mod tests {
     #[test]
     fn a_user_supplied_id_is_scoped_to_its_operation_and_key() {
         let id = |name: &str, operation: &str, key: &str| RequestId::named(name.as_bytes(), operation, key.as_bytes());
-        let one = id("order-7", "incr", "user:1").unwrap();
-        assert_eq!(id("order-7", "incr", "user:1"), Ok(one));
+        let original = id("order-7", "incr", "user:1").unwrap();
+        assert_eq!(id("order-7", "incr", "user:1"), Ok(original));
         for (name, operation, key) in [
             ("order-8", "incr", "user:1"),
             ("order-7", "set", "user:1"),
             ("order-7", "incr", "user:2"),
             ("order-7i", "ncr", "user:1"),
         ] {
-            assert_ne!(id(name, operation, key).unwrap(), one, "{name} {operation} {key}");
+            assert_ne!(id(name, operation, key).unwrap(), original, "{name} {operation} {key}");
         }
     }
 

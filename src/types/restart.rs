@@ -10,8 +10,9 @@ use futures::FutureExt;
 const RESTART_PAUSE: Duration = Duration::from_millis(200);
 
 /// Runs `work` and returns whether it panicked. After a panic, it logs an error and pauses before returning. The caller
-/// does the restart, so `work` can borrow state that must survive: `while run_catching_panic("reader", read(&mut messages)).await
-/// {}`.
+/// does the restart, so `work` can borrow state that must survive:
+///
+/// `while run_catching_panic("reader", read(&mut messages)).await {}`
 pub(crate) async fn run_catching_panic(task: &'static str, work: impl Future<Output = ()>) -> bool {
     let has_panicked = AssertUnwindSafe(work).catch_unwind().await.is_err();
     if has_panicked {
@@ -28,8 +29,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     #[allow(clippy::disallowed_methods)] // The test measures the runtime's paused clock.
     async fn a_panicked_task_resumes_after_a_pause_and_runs_to_completion() {
-        let (mut divisors, mut done, began) = ([1, 0, 2, 0, 3].into_iter(), Vec::new(), tokio::time::Instant::now());
-        while run_catching_panic("divider", async { divisors.by_ref().for_each(|by| done.push(6 / by)) }).await {}
-        assert_eq!((done, began.elapsed()), (vec![6, 3, 2], 2 * RESTART_PAUSE));
+        let (mut divisors, mut quotients, started_at) =
+            ([1, 0, 2, 0, 3].into_iter(), Vec::new(), tokio::time::Instant::now());
+        while run_catching_panic("divider", async { divisors.by_ref().for_each(|divisor| quotients.push(6 / divisor)) })
+            .await
+        {}
+        assert_eq!((quotients, started_at.elapsed()), (vec![6, 3, 2], 2 * RESTART_PAUSE));
     }
 }

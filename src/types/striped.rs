@@ -16,9 +16,9 @@ pub(crate) struct Striped<T>(Box<[Stripe<T>; STRIPES]>);
 impl<T> Striped<T> {
     /// The current thread's stripe.
     pub(crate) fn local(&self) -> &T {
-        static THREADS: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static THREAD: usize = THREADS.fetch_add(1, Ordering::Relaxed));
-        self.at(THREAD.with(|number| *number))
+        static NEXT_THREAD_NUMBER: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static THREAD_NUMBER: usize = NEXT_THREAD_NUMBER.fetch_add(1, Ordering::Relaxed));
+        self.at(THREAD_NUMBER.with(|number| *number))
     }
 
     /// The stripe for `number`, regardless of the thread.
@@ -33,7 +33,7 @@ impl<T> Striped<T> {
 
 impl Striped<AtomicU64> {
     pub(crate) fn sum(&self) -> u64 {
-        self.iter().map(|part| part.load(Ordering::Relaxed)).sum()
+        self.iter().map(|stripe| stripe.load(Ordering::Relaxed)).sum()
     }
 }
 
@@ -50,6 +50,6 @@ mod tests {
             }
         });
         assert_eq!(counter.sum(), 100);
-        assert!(counter.iter().all(|part| part.load(Ordering::Relaxed) < 50));
+        assert!(counter.iter().all(|stripe| stripe.load(Ordering::Relaxed) < 50));
     }
 }

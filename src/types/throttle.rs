@@ -6,33 +6,34 @@ use std::time::Duration;
 use super::Time;
 
 /// Allows one event per interval, and counts the suppressed ones.
+#[doc(hidden)]
 #[derive(Debug)]
 pub struct Throttle {
-    every: Duration,
+    interval: Duration,
     state: Mutex<ThrottleState>,
 }
 
 #[derive(Debug, Default)]
 struct ThrottleState {
-    last_passed: Option<Time>,
+    last_allowed_at: Option<Time>,
     suppressed: u64,
 }
 
 impl Throttle {
-    /// Creates a throttle with the interval `every`.
-    pub fn new(every: Duration) -> Self {
-        Self { every, state: Mutex::default() }
+    /// Creates a throttle that allows one event per `interval`.
+    pub fn new(interval: Duration) -> Self {
+        Self { interval, state: Mutex::default() }
     }
 
     /// Returns `None` if this event is suppressed. Otherwise returns the number suppressed since the last allowed
     /// event.
     pub fn pass(&self, now: Time) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.last_passed.is_some_and(|at| now.since(at) < self.every) {
+        if state.last_allowed_at.is_some_and(|at| now.since(at) < self.interval) {
             state.suppressed += 1;
             return None;
         }
-        state.last_passed = Some(now);
+        state.last_allowed_at = Some(now);
         Some(std::mem::take(&mut state.suppressed))
     }
 }

@@ -5,6 +5,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// A moment on one node's monotonic clock. Never compared between nodes.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use nats_ring::types::{BootClock, Clock};
+///
+/// let started_at = BootClock.now();
+/// let deadline = started_at + Duration::from_secs(5);
+/// assert_eq!(deadline.since(started_at), Duration::from_secs(5));
+/// assert_eq!(started_at.since(deadline), Duration::ZERO);
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Time {
     nanos: u64,
@@ -30,25 +42,44 @@ impl Time {
     }
 }
 
-fn to_nanos(span: Duration) -> u64 {
-    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
+fn to_nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 impl Add<Duration> for Time {
     type Output = Self;
-    fn add(self, span: Duration) -> Self {
-        Self { nanos: self.nanos.saturating_add(to_nanos(span)) }
+    fn add(self, duration: Duration) -> Self {
+        Self { nanos: self.nanos.saturating_add(to_nanos(duration)) }
     }
 }
 
 impl Sub<Duration> for Time {
     type Output = Self;
-    fn sub(self, span: Duration) -> Self {
-        Self { nanos: self.nanos.saturating_sub(to_nanos(span)) }
+    fn sub(self, duration: Duration) -> Self {
+        Self { nanos: self.nanos.saturating_sub(to_nanos(duration)) }
     }
 }
 
 /// A source of monotonic time.
+///
+/// Use [`BootClock`] in production and [`ManualClock`] in unit tests.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use nats_ring::types::{Clock, ManualClock, Time};
+///
+/// fn has_expired(clock: &dyn Clock, expires_at: Time) -> bool {
+///     clock.now() >= expires_at
+/// }
+///
+/// let clock = ManualClock::default();
+/// let expires_at = clock.now() + Duration::from_secs(60);
+/// assert!(!has_expired(&clock, expires_at));
+/// clock.advance(Duration::from_secs(60));
+/// assert!(has_expired(&clock, expires_at));
+/// ```
 pub trait Clock: Send + Sync + 'static {
     /// The current time, which never decreases.
     fn now(&self) -> Time;
@@ -62,6 +93,17 @@ pub trait Clock: Send + Sync + 'static {
 
 /// The system's monotonic clock including suspended time (`CLOCK_BOOTTIME`), so that a node that slept past its lease
 /// notices. Falls back to the plain monotonic clock on other systems.
+///
+/// # Examples
+/// ```
+/// use std::sync::Arc;
+///
+/// use nats_ring::types::{BootClock, Clock};
+///
+/// let clock: Arc<dyn Clock> = Arc::new(BootClock);
+/// let started_at = clock.now();
+/// println!("took {:?}", clock.now().since(started_at));
+/// ```
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BootClock;
 
@@ -72,18 +114,29 @@ const BEFORE_BOOT_NANOS: u64 = 100 * 365 * 24 * 3600 * 1_000_000_000;
 impl Clock for BootClock {
     fn now(&self) -> Time {
         #[cfg(any(target_os = "linux", target_os = "android"))]
-        let id = rustix::time::ClockId::Boottime;
+        let clock_id = rustix::time::ClockId::Boottime;
         #[cfg(not(any(target_os = "linux", target_os = "android")))]
-        let id = rustix::time::ClockId::Monotonic;
-        let at = rustix::time::clock_gettime(id);
-        let seconds = u64::try_from(at.tv_sec).unwrap_or(0);
-        let nanos = u64::try_from(at.tv_nsec).unwrap_or(0);
+        let clock_id = rustix::time::ClockId::Monotonic;
+        let reading = rustix::time::clock_gettime(clock_id);
+        let seconds = u64::try_from(reading.tv_sec).unwrap_or(0);
+        let nanos = u64::try_from(reading.tv_nsec).unwrap_or(0);
         let since_boot = seconds.saturating_mul(1_000_000_000).saturating_add(nanos);
         Time::from_nanos(BEFORE_BOOT_NANOS.saturating_add(since_boot))
     }
 }
 
 /// A clock that advances only manually, for tests and simulation.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+///
+/// use nats_ring::types::{Clock, ManualClock, Time};
+///
+/// let clock = ManualClock::default();
+/// clock.advance(Duration::from_secs(3));
+/// assert_eq!(clock.now().since(Time::ZERO), Duration::from_secs(3));
+/// ```
 #[derive(Debug, Default)]
 pub struct ManualClock {
     nanos: AtomicU64,
@@ -91,8 +144,8 @@ pub struct ManualClock {
 
 impl ManualClock {
     /// Moves the clock forward.
-    pub fn advance(&self, span: Duration) {
-        self.nanos.fetch_add(to_nanos(span), Ordering::SeqCst);
+    pub fn advance(&self, duration: Duration) {
+        self.nanos.fetch_add(to_nanos(duration), Ordering::SeqCst);
     }
 }
 

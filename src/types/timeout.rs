@@ -9,7 +9,7 @@ use futures::FutureExt;
 /// Awaits `work`, or returns `None` if it does not finish within `limit` of first returning `Pending`.
 pub(crate) async fn lazy_timeout<F: Future + Unpin>(limit: Duration, mut work: F) -> Option<F::Output> {
     match poll_fn(|context| Poll::Ready(work.poll_unpin(context))).await {
-        Poll::Ready(done) => Some(done),
+        Poll::Ready(output) => Some(output),
         // Boxed, so that the timer does not enlarge the caller's future.
         Poll::Pending => Box::pin(tokio::time::timeout(limit, &mut work)).await.ok(),
     }

@@ -8,6 +8,18 @@ use serde::{Deserialize, Serialize};
 use super::Epoch;
 
 /// Orders all writes to one partition: by the owner's epoch, then by sequence number.
+///
+/// # Examples
+/// ```
+/// # fn main() -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::types::{Epoch, Version};
+///
+/// let version: Version = "4.17".parse()?;
+/// assert_eq!((version.epoch, version.sequence), (Epoch::new(4), 17));
+/// assert_eq!(version.next().to_string(), "4.18");
+/// assert!(Version::first_of(Epoch::new(5)) > version);
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Version {
     /// The epoch of the owner that executed the write.

@@ -69,14 +69,14 @@ pub struct MemStore {
 
 #[derive(Debug)]
 struct MemStoreConnection {
-    up: AtomicBool,
+    connected: AtomicBool,
     /// Number of disconnects. Lets a watch that was not polled meanwhile, as in a paused process, detect one.
     disconnects: AtomicU64,
 }
 
 impl MemStoreConnection {
     fn new() -> Arc<Self> {
-        Arc::new(Self { up: AtomicBool::new(true), disconnects: AtomicU64::new(0) })
+        Arc::new(Self { connected: AtomicBool::new(true), disconnects: AtomicU64::new(0) })
     }
 }
 
@@ -89,14 +89,17 @@ struct MemStoreShared {
 
 #[derive(Debug)]
 struct MemStoreState {
+    /// Incremented each time the store is recreated.
     incarnation: u64,
-    last: Revision,
+    last_revision: Revision,
     entries: BTreeMap<String, Entry>,
+    /// The key of each entry in `entries`, in the order of their last writes.
     by_revision: BTreeMap<Revision, String>,
-    undo: VecDeque<(Revision, String, Option<Entry>)>,
+    undo: VecDeque<UndoRecord>,
     /// The target revision of each rollback.
     rollbacks: Vec<Revision>,
-    late_writes: Vec<(String, Revision, Bytes)>,
+    late_writes: Vec<LateWrite>,
+    /// The faults of the next compare-and-sets. See [`MemStore::script`].
     script: VecDeque<Option<Fault>>,
     faults: Faults,
     fault_counts: WatchFaultCounts,
@@ -104,12 +107,30 @@ struct MemStoreState {
     watches_paused: bool,
 }
 
+/// What a rollback needs to undo one write.
+#[derive(Debug)]
+struct UndoRecord {
+    /// The store's last revision before the write.
+    previous_revision: Revision,
+    key: String,
+    /// The key's entry before the write.
+    replaced: Option<Entry>,
+}
+
+/// A compare-and-set that has timed out but is still in flight.
+#[derive(Debug)]
+struct LateWrite {
+    key: String,
+    expected: Revision,
+    value: Bytes,
+}
+
 impl MemStore {
     /// Creates an empty store whose random faults derive from `seed`.
     pub fn new(seed: u64) -> Self {
         let state = MemStoreState {
             incarnation: 1,
-            last: Revision::NONE,
+            last_revision: Revision::NONE,
             entries: BTreeMap::new(),
             by_revision: BTreeMap::new(),
             undo: VecDeque::new(),
@@ -134,8 +155,8 @@ impl MemStore {
     /// Disconnects or reconnects this connection. While it is disconnected, writes fail as not sent and watches stall.
     /// The watches resume with a new snapshot.
     pub fn set_connected(&self, connected: bool) {
-        let was = self.connection.up.swap(connected, Ordering::SeqCst);
-        self.connection.disconnects.fetch_add(u64::from(was && !connected), Ordering::SeqCst);
+        let was_connected = self.connection.connected.swap(connected, Ordering::SeqCst);
+        self.connection.disconnects.fetch_add(u64::from(was_connected && !connected), Ordering::SeqCst);
         self.wake();
     }
 
@@ -159,15 +180,18 @@ impl MemStore {
     pub fn apply_late(&self) -> usize {
         let mut state = self.state();
         let late = std::mem::take(&mut state.late_writes);
-        let landed = late.into_iter().filter(|(key, expected, value)| state.cas(key, *expected, value).is_ok()).count();
+        let applied = late
+            .into_iter()
+            .filter(|LateWrite { key, expected, value }| state.cas(key, *expected, value).is_ok())
+            .count();
         drop(state);
         self.wake();
-        landed
+        applied
     }
 
     /// Pauses or resumes delivery on all watches.
-    pub fn hold_watches(&self, held: bool) {
-        self.state().watches_paused = held;
+    pub fn hold_watches(&self, paused: bool) {
+        self.state().watches_paused = paused;
         self.wake();
     }
 
@@ -181,7 +205,7 @@ impl MemStore {
     pub fn reset(&self) {
         let mut state = self.state();
         state.incarnation += 1;
-        state.last = Revision::NONE;
+        state.last_revision = Revision::NONE;
         state.entries.clear();
         state.by_revision.clear();
         state.undo.clear();
@@ -194,11 +218,11 @@ impl MemStore {
     pub fn rollback(&self, writes: usize) {
         let mut state = self.state();
         for _ in 0..writes {
-            let Some((before, key, entry)) = state.undo.pop_back() else { break };
-            state.restore(before, key, entry);
+            let Some(undo) = state.undo.pop_back() else { break };
+            state.restore(undo);
         }
-        let floor = state.last;
-        state.rollbacks.push(floor);
+        let target = state.last_revision;
+        state.rollbacks.push(target);
         drop(state);
         self.wake();
     }
@@ -217,7 +241,7 @@ impl MemStore {
     }
 
     fn is_connected(&self) -> bool {
-        self.connection.up.load(Ordering::SeqCst)
+        self.connection.connected.load(Ordering::SeqCst)
     }
 
     fn disconnects(&self) -> u64 {
@@ -240,33 +264,33 @@ impl MemStoreState {
     }
 
     fn write(&mut self, key: &str, value: Option<Bytes>) -> Revision {
-        let before = self.last;
-        self.last = Revision(before.0 + 1);
-        let entry = Entry { key: key.to_owned(), value, revision: self.last };
+        let previous_revision = self.last_revision;
+        self.last_revision = Revision(previous_revision.0 + 1);
+        let entry = Entry { key: key.to_owned(), value, revision: self.last_revision };
         let replaced = self.entries.insert(key.to_owned(), entry);
         if let Some(old) = &replaced {
             self.by_revision.remove(&old.revision);
         }
-        self.by_revision.insert(self.last, key.to_owned());
-        self.undo.push_back((before, key.to_owned(), replaced));
+        self.by_revision.insert(self.last_revision, key.to_owned());
+        self.undo.push_back(UndoRecord { previous_revision, key: key.to_owned(), replaced });
         if self.undo.len() > UNDO_MAX {
             self.undo.pop_front();
         }
-        self.last
+        self.last_revision
     }
 
     /// Purges the key. This is not a write: it creates no revision and notifies no watch.
     fn remove(&mut self, key: &str, revision: Revision) {
         if self.entries.get(key).is_some_and(|entry| entry.revision <= revision) {
             self.entries.remove(key);
-            self.by_revision.retain(|_, known| known != key);
+            self.by_revision.retain(|_, stored_key| stored_key != key);
         }
     }
 
-    fn restore(&mut self, before: Revision, key: String, entry: Option<Entry>) {
-        self.by_revision.remove(&self.last);
-        self.last = before;
-        match entry {
+    fn restore(&mut self, UndoRecord { previous_revision, key, replaced }: UndoRecord) {
+        self.by_revision.remove(&self.last_revision);
+        self.last_revision = previous_revision;
+        match replaced {
             Some(entry) => {
                 self.by_revision.insert(entry.revision, key.clone());
                 self.entries.insert(key, entry);
@@ -278,8 +302,8 @@ impl MemStoreState {
     }
 
     fn next_fault(&mut self) -> Option<Fault> {
-        if let Some(decided) = self.script.pop_front() {
-            return decided;
+        if let Some(scripted) = self.script.pop_front() {
+            return scripted;
         }
         let Self { faults, rng, .. } = self;
         faults.cas.iter().find(|(_, probability)| hits(rng, *probability)).map(|(fault, _)| *fault)
@@ -296,6 +320,7 @@ fn checks_revision(key: &str) -> bool {
     })
 }
 
+/// Returns true with this probability. A probability of 0 does not advance the generator.
 fn hits(rng: &mut SmallRng, probability: f64) -> bool {
     probability > 0.0 && rng.random_bool(probability.min(1.0))
 }
@@ -306,21 +331,21 @@ impl Store for MemStore {
         if !self.is_connected() {
             return Err(CasError::NotSent("not connected".to_owned()));
         }
-        let lost = || CasError::Unknown(format!("no acknowledgement within {timeout:?}"));
+        let timed_out = || CasError::Unknown(format!("no acknowledgement within {timeout:?}"));
         let mut state = self.state();
         let outcome = match state.next_fault() {
             None => state.cas(key, expected, &value),
             Some(Fault::Conflict) => Err(CasError::Conflict),
             Some(Fault::NotSent) => Err(CasError::NotSent("not connected".to_owned())),
-            Some(Fault::TimeoutLost) => Err(lost()),
+            Some(Fault::TimeoutLost) => Err(timed_out()),
             Some(Fault::TimeoutApplied) => {
                 // The caller does not learn of a conflict either.
                 let _ = state.cas(key, expected, &value);
-                Err(lost())
+                Err(timed_out())
             }
             Some(Fault::TimeoutLate) => {
-                state.late_writes.push((key.to_owned(), expected, value));
-                Err(lost())
+                state.late_writes.push(LateWrite { key: key.to_owned(), expected, value });
+                Err(timed_out())
             }
         };
         drop(state);

@@ -56,7 +56,7 @@ async fn a_rollback_resets_only_watches_that_saw_a_lost_write() {
     let store = MemStore::new(1);
     put(&store, "own.1", 0).await.unwrap();
     let mut early = store.watch(WatchScope::Ring).await.unwrap();
-    assert!(matches!(early.next().await, Some(WatchItem::Snapshot(all)) if all.len() == 1));
+    assert!(matches!(early.next().await, Some(WatchItem::Snapshot(entries)) if entries.len() == 1));
     put(&store, "own.1", 1).await.unwrap();
     let mut late = store.watch(WatchScope::Ring).await.unwrap();
     assert!(matches!(late.next().await, Some(WatchItem::Snapshot(_))));
@@ -85,22 +85,22 @@ async fn a_rollback_resets_all_watches_that_share_a_position() {
     store.rollback(1);
     // The existing watch saw only the first write, and the new watch saw neither.
     assert!(matches!(ring.next().await, Some(WatchItem::Reset(_))));
-    let mut again = store.watch_from(WatchScope::AllLeases, position).await.unwrap();
-    assert!(matches!(again.next().await, Some(WatchItem::Reset(_))));
+    let mut reopened = store.watch_from(WatchScope::AllLeases, position).await.unwrap();
+    assert!(matches!(reopened.next().await, Some(WatchItem::Reset(_))));
 }
 
 #[tokio::test]
 async fn a_watch_resumes_with_a_snapshot_after_a_disconnect_and_with_changes_after_a_pause() {
     let store = MemStore::new(1);
-    let other = store.connect();
-    let mut watch = other.watch(WatchScope::Ring).await.unwrap();
+    let connection = store.connect();
+    let mut watch = connection.watch(WatchScope::Ring).await.unwrap();
     assert_eq!(watch.next().await, Some(WatchItem::Snapshot(Vec::new())));
-    other.set_connected(false);
+    connection.set_connected(false);
     assert!(futures::FutureExt::now_or_never(watch.next()).is_none());
-    assert!(matches!(put(&other, "own.1", 0).await, Err(CasError::NotSent(_))));
+    assert!(matches!(put(&connection, "own.1", 0).await, Err(CasError::NotSent(_))));
     put(&store, "own.1", 0).await.unwrap();
-    other.set_connected(true);
-    assert!(matches!(watch.next().await, Some(WatchItem::Snapshot(all)) if all.len() == 1));
+    connection.set_connected(true);
+    assert!(matches!(watch.next().await, Some(WatchItem::Snapshot(entries)) if entries.len() == 1));
     store.hold_watches(true);
     put(&store, "own.1", 1).await.unwrap();
     assert!(futures::FutureExt::now_or_never(watch.next()).is_none());
@@ -112,13 +112,13 @@ async fn a_watch_resumes_with_a_snapshot_after_a_disconnect_and_with_changes_aft
 #[tokio::test]
 async fn a_watch_not_polled_during_a_disconnect_resumes_with_a_snapshot() {
     let store = MemStore::new(1);
-    let other = store.connect();
-    let mut watch = other.watch(WatchScope::Ring).await.unwrap();
+    let connection = store.connect();
+    let mut watch = connection.watch(WatchScope::Ring).await.unwrap();
     assert_eq!(watch.next().await, Some(WatchItem::Snapshot(Vec::new())));
-    other.set_connected(false);
+    connection.set_connected(false);
     put(&store, "own.1", 0).await.unwrap();
-    other.set_connected(true);
-    assert!(matches!(watch.next().await, Some(WatchItem::Snapshot(all)) if all.len() == 1));
+    connection.set_connected(true);
+    assert!(matches!(watch.next().await, Some(WatchItem::Snapshot(entries)) if entries.len() == 1));
 }
 
 #[tokio::test]
@@ -133,20 +133,20 @@ async fn watch_faults_repeat_changes_or_put_a_snapshot_in_their_place() {
     store.set_faults(Faults { watch_gap: 1.0, ..Faults::default() });
     put(&store, "own.1", 1).await.unwrap();
     assert!(matches!(watch.next().await, Some(WatchItem::Gap(_))));
-    assert!(matches!(watch.next().await, Some(WatchItem::Snapshot(all)) if all[0].revision == Revision(2)));
+    assert!(matches!(watch.next().await, Some(WatchItem::Snapshot(entries)) if entries[0].revision == Revision(2)));
 }
 
 #[tokio::test]
 async fn a_watch_detects_a_rollback_that_happened_while_disconnected() {
     let store = MemStore::new(1);
-    let cut = store.connect();
+    let connection = store.connect();
     put(&store, "own.1", 0).await.unwrap();
     put(&store, "own.2", 0).await.unwrap();
-    let mut watch = cut.watch(WatchScope::Ring).await.unwrap();
+    let mut watch = connection.watch(WatchScope::Ring).await.unwrap();
     assert!(matches!(watch.next().await, Some(WatchItem::Snapshot(entries)) if entries.len() == 2));
-    cut.set_connected(false);
+    connection.set_connected(false);
     assert!(watch.next().now_or_never().is_none());
     store.rollback(1);
-    cut.set_connected(true);
+    connection.set_connected(true);
     assert!(matches!(watch.next().await, Some(WatchItem::Reset(_))));
 }

@@ -9,13 +9,13 @@ use super::{MemStore, MemStoreState, hits};
 use crate::coord::store::{Entry, Position, Revision, WatchItem, WatchScope, WatchStream};
 
 impl MemStoreState {
-    fn watch_gap(&mut self) -> bool {
+    fn should_inject_gap(&mut self) -> bool {
         let gap = hits(&mut self.rng, self.faults.watch_gap);
         self.fault_counts.watch_gap += u64::from(gap);
         gap
     }
 
-    fn watch_repeat(&mut self) -> bool {
+    fn should_repeat(&mut self) -> bool {
         let repeat = hits(&mut self.rng, self.faults.watch_repeat);
         self.fault_counts.watch_repeat += u64::from(repeat);
         repeat
@@ -34,7 +34,7 @@ pub(super) fn start(store: MemStore, scope: WatchScope, position: Position) -> W
         incarnation,
         rollbacks_seen,
         disconnects,
-        at: None,
+        cursor: None,
         position,
         duplicate: None,
         ended: false,
@@ -51,9 +51,10 @@ struct MemWatch {
     /// The connection's disconnect count at the last poll.
     disconnects: u64,
     /// Everything up to this revision has been yielded. `None` if a snapshot is due.
-    at: Option<Revision>,
+    cursor: Option<Revision>,
     /// The highest revision that the reader has seen on any watch, used to detect a rollback.
     position: Position,
+    /// A change to deliver a second time, as an injected fault.
     duplicate: Option<Entry>,
     ended: bool,
 }
@@ -64,7 +65,7 @@ impl MemWatch {
         while !self.ended {
             let mut changed = pin!(shared.changed.notified());
             changed.as_mut().enable();
-            if let Some(item) = self.step() {
+            if let Some(item) = self.try_next() {
                 return Some(item);
             }
             changed.await;
@@ -72,10 +73,10 @@ impl MemWatch {
         None
     }
 
-    fn step(&mut self) -> Option<WatchItem> {
+    fn try_next(&mut self) -> Option<WatchItem> {
         let disconnects = self.store.disconnects();
         if std::mem::replace(&mut self.disconnects, disconnects) != disconnects {
-            self.at = None;
+            self.cursor = None;
         }
         if !self.store.is_connected() {
             return None;
@@ -85,54 +86,54 @@ impl MemWatch {
         if state.watches_paused {
             return None;
         }
-        if let Some(reason) = self.reset(&state) {
+        if let Some(reason) = self.detect_reset(&state) {
             self.ended = true;
             return Some(WatchItem::Reset(reason.to_string()));
         }
         if let Some(entry) = self.duplicate.take() {
             return Some(WatchItem::Change(entry));
         }
-        let Some(at) = self.at else { return Some(self.snapshot(&state)) };
-        let Some(change) = self.change_after(at, &state) else {
+        let Some(cursor) = self.cursor else { return Some(self.snapshot(&state)) };
+        let Some(change) = self.change_after(cursor, &state) else {
             // Nothing up to here is in scope, so avoid scanning it again.
-            self.at = Some(state.last);
+            self.cursor = Some(state.last_revision);
             return None;
         };
-        if state.watch_gap() {
-            self.at = None;
+        if state.should_inject_gap() {
+            self.cursor = None;
             return Some(WatchItem::Gap("changes were missed".to_owned()));
         }
         self.advance_to(change.revision);
-        self.duplicate = state.watch_repeat().then(|| change.clone());
+        self.duplicate = state.should_repeat().then(|| change.clone());
         Some(WatchItem::Change(change))
     }
 
     /// Returns a reason if the store was recreated or rolled back.
-    fn reset(&mut self, state: &MemStoreState) -> Option<String> {
+    fn detect_reset(&mut self, state: &MemStoreState) -> Option<String> {
         if state.incarnation != self.incarnation {
             return Some(format!("life {}, before {}", state.incarnation, self.incarnation));
         }
-        let floor = state.rollbacks.get(self.rollbacks_seen..)?.iter().min().copied();
+        let rollback_target = state.rollbacks.get(self.rollbacks_seen..)?.iter().min().copied();
         self.rollbacks_seen = state.rollbacks.len();
-        let end = floor.map_or(state.last, |floor| floor.min(state.last));
-        self.at = self.at.map(|at| at.min(end));
-        (end < self.position.get()).then(|| format!("rolled back to revision {}", end.0))
+        let valid_up_to = rollback_target.map_or(state.last_revision, |target| target.min(state.last_revision));
+        self.cursor = self.cursor.map(|cursor| cursor.min(valid_up_to));
+        (valid_up_to < self.position.get()).then(|| format!("rolled back to revision {}", valid_up_to.0))
     }
 
     fn advance_to(&mut self, revision: Revision) {
-        self.at = Some(revision);
+        self.cursor = Some(revision);
         self.position.saw(revision);
     }
 
     fn snapshot(&mut self, state: &MemStoreState) -> WatchItem {
-        self.advance_to(state.last);
+        self.advance_to(state.last_revision);
         let live = state.by_revision.values().filter_map(|key| state.entries.get(key));
         let in_scope = live.filter(|entry| entry.value.is_some() && self.scope.contains(&entry.key));
         WatchItem::Snapshot(in_scope.cloned().collect())
     }
 
-    fn change_after(&self, at: Revision, state: &MemStoreState) -> Option<Entry> {
-        let mut later = state.by_revision.range(Revision(at.0 + 1)..);
+    fn change_after(&self, cursor: Revision, state: &MemStoreState) -> Option<Entry> {
+        let mut later = state.by_revision.range(Revision(cursor.0 + 1)..);
         let (_, key) = later.find(|(_, key)| self.scope.contains(key))?;
         state.entries.get(key).cloned()
     }

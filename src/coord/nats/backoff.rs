@@ -38,29 +38,30 @@ impl WatchBackoff {
         self.idle_heartbeat * MISSED_HEARTBEATS_MAX * 2_u32.pow(self.losses.min(DOUBLINGS_MAX))
     }
 
-    pub(super) fn opened(&mut self, now: Instant) {
+    pub(super) fn record_open(&mut self, now: Instant) {
         (self.failures, self.opened_at) = (0, Some(now));
     }
 
     /// Records a lost feed and returns the delay before reopening, which is zero for the first loss.
-    pub(super) fn lost(&mut self, now: Instant) -> Duration {
+    pub(super) fn record_loss(&mut self, now: Instant) -> Duration {
         if self.opened_at.is_some_and(|opened_at| now - opened_at >= STABLE_AFTER) {
             self.losses = 0;
         }
         self.losses += 1;
-        if self.losses == 1 { Duration::ZERO } else { pause(self.losses + 2) }
+        // Start two doublings higher than after a failed open: the second loss waits up to 800 ms.
+        if self.losses == 1 { Duration::ZERO } else { retry_delay(self.losses + 2) }
     }
 
     /// Records a failed open and returns the delay before retrying.
-    pub(super) fn open_failed(&mut self) -> Duration {
+    pub(super) fn record_failed_open(&mut self) -> Duration {
         self.failures += 1;
-        pause(self.failures)
+        retry_delay(self.failures)
     }
 }
 
-/// Jittered, so that the nodes of a ring do not all retry at once.
-fn pause(times: u32) -> Duration {
-    (PAUSE_MIN * 2_u32.pow(times.min(6))).min(PAUSE_MAX).mul_f64(rand::random_range(0.5..=1.0))
+/// Jittered, so that the nodes of a ring do not all retry at once. Six doublings already exceed [`PAUSE_MAX`].
+fn retry_delay(doublings: u32) -> Duration {
+    (PAUSE_MIN * 2_u32.pow(doublings.min(6))).min(PAUSE_MAX).mul_f64(rand::random_range(0.5..=1.0))
 }
 
 #[cfg(test)]
@@ -69,19 +70,19 @@ mod tests {
 
     #[test]
     fn repeated_losses_back_off_and_a_stable_feed_resets_the_backoff() {
-        let (mut backoff, began) = (WatchBackoff::new(Duration::from_millis(500)), Instant::now());
-        let mut lose_after = |from: Instant, span: Duration| {
-            backoff.opened(from);
-            (backoff.lost(from + span), backoff.silence_max())
+        let (mut backoff, started_at) = (WatchBackoff::new(Duration::from_millis(500)), Instant::now());
+        let mut lose_after = |opened_at: Instant, uptime: Duration| {
+            backoff.record_open(opened_at);
+            (backoff.record_loss(opened_at + uptime), backoff.silence_max())
         };
-        assert_eq!(lose_after(began, Duration::from_secs(1)), (Duration::ZERO, Duration::from_secs(3)));
-        let (pause, silence_max) = lose_after(began, Duration::from_secs(1));
+        assert_eq!(lose_after(started_at, Duration::from_secs(1)), (Duration::ZERO, Duration::from_secs(3)));
+        let (pause, silence_max) = lose_after(started_at, Duration::from_secs(1));
         assert!(pause >= Duration::from_millis(400) && silence_max == Duration::from_secs(6), "{pause:?}");
-        let mut last = Duration::ZERO;
+        let mut last_silence_max = Duration::ZERO;
         for _ in 0..40 {
-            last = lose_after(began, Duration::from_secs(1)).1;
+            last_silence_max = lose_after(started_at, Duration::from_secs(1)).1;
         }
-        assert_eq!(last, Duration::from_secs(12));
-        assert_eq!(lose_after(began, STABLE_AFTER), (Duration::ZERO, Duration::from_secs(3)));
+        assert_eq!(last_silence_max, Duration::from_secs(12));
+        assert_eq!(lose_after(started_at, STABLE_AFTER), (Duration::ZERO, Duration::from_secs(3)));
     }
 }

@@ -19,7 +19,7 @@ use crate::types::RingName;
 pub(super) const CLUSTER_REPLICAS: usize = 3;
 /// Bucket size limit for accounts that require one. The server reserves it once per replica. A ring of 4,096 partitions
 /// on a hundred nodes uses a third of it.
-const BYTES_IF_LIMITED: i64 = 8 * 1024 * 1024;
+const MAX_BYTES_IF_REQUIRED: i64 = 8 * 1024 * 1024;
 /// How long to wait for a cluster to form and elect a leader.
 const CLUSTER_WAIT_MAX: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -104,16 +104,16 @@ async fn find_or_create(
         return Ok(info);
     }
     let replicas = requested_replicas.unwrap_or(CLUSTER_REPLICAS);
-    let mut wanted = config(bucket, replicas);
-    let mut created = jetstream.create_stream(wanted.clone()).await;
+    let mut stream_config = config(bucket, replicas);
+    let mut created = jetstream.create_stream(stream_config.clone()).await;
     if rejected_with(&created, ErrorCode::STREAM_MAX_BYTES_REQUIRED) {
-        wanted.max_bytes = BYTES_IF_LIMITED;
-        created = jetstream.create_stream(wanted.clone()).await;
+        stream_config.max_bytes = MAX_BYTES_IF_REQUIRED;
+        created = jetstream.create_stream(stream_config.clone()).await;
     }
     // Detect a standalone server by this error, because its `INFO` may be sent too early to be reliable.
     if requested_replicas.is_none() && rejected_with(&created, ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED) {
-        wanted.num_replicas = 1;
-        created = jetstream.create_stream(wanted).await;
+        stream_config.num_replicas = 1;
+        created = jetstream.create_stream(stream_config).await;
     }
     let error = match created {
         Ok(stream) => return Ok(stream.cached_info().clone()),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::connect::Connection;
 use crate::coord::store::{AnsweringStream, StoreError};
 
-const NAMES: &str = "STREAM.NAMES";
+const NAMES_API: &str = "STREAM.NAMES";
 
 #[derive(Serialize)]
 struct NamesRequest {
@@ -32,10 +32,10 @@ pub(super) async fn find_capturing(
         // Check the permission first and do not resend a denied request, because the server and the log report each
         // violation.
         biased;
-        () = connection.wait_for_denial(NAMES) => {
-            return Err(StoreError(format!("this NATS user is not permitted to list streams ($JS.API.{NAMES})")));
+        () = connection.wait_for_denial(NAMES_API) => {
+            return Err(StoreError(format!("this NATS user is not permitted to list streams ($JS.API.{NAMES_API})")));
         }
-        response = jetstream.request(NAMES, &request) => {
+        response = jetstream.request(NAMES_API, &request) => {
             response.map_err(|error| StoreError(format!("cannot list streams for '{}': {error}", request.subject)))?
         }
     };
@@ -44,8 +44,8 @@ pub(super) async fn find_capturing(
         // A stream that this user may not inspect is reported later, when it replies to a request.
         let Ok(stream) = jetstream.get_stream(&name).await else { continue };
         let config = &stream.cached_info().config;
-        let covers = |own: &&String| subjects.iter().any(|subject| overlap(own, subject));
-        if let Some(subject) = config.subjects.iter().find(covers).filter(|_| !config.no_ack) {
+        let overlaps_ring = |captured: &&String| subjects.iter().any(|subject| overlap(captured, subject));
+        if let Some(subject) = config.subjects.iter().find(overlaps_ring).filter(|_| !config.no_ack) {
             return Ok(Some(AnsweringStream { name, subject: subject.clone() }));
         }
     }
@@ -53,10 +53,10 @@ pub(super) async fn find_capturing(
 }
 
 /// Whether any subject matches both patterns.
-fn overlap(one: &str, other: &str) -> bool {
-    let (mut one, mut other) = (one.split('.'), other.split('.'));
+fn overlap(left: &str, right: &str) -> bool {
+    let (mut left, mut right) = (left.split('.'), right.split('.'));
     loop {
-        match (one.next(), other.next()) {
+        match (left.next(), right.next()) {
             (Some(">"), Some(_)) | (Some(_), Some(">")) | (None, None) => return true,
             (Some(a), Some(b)) if a == b || a == "*" || b == "*" => {}
             _ => return false,
@@ -70,13 +70,13 @@ mod tests {
 
     #[test]
     fn patterns_overlap_if_a_subject_matches_both() {
-        for (one, other) in
+        for (left, right) in
             [("a.>", "a.get"), ("*.get", "a.get"), ("a.get", "a.get"), (">", "a.key.>"), ("a.*.x", "a.key.>")]
         {
-            assert!(overlap(one, other) && overlap(other, one), "{one} {other}");
+            assert!(overlap(left, right) && overlap(right, left), "{left} {right}");
         }
-        for (one, other) in [("a.new", "a.get"), ("a", "a.>"), ("a.*", "a.key.>"), ("b.>", "a.>"), ("a.*", "a.b.c")] {
-            assert!(!overlap(one, other) && !overlap(other, one), "{one} {other}");
+        for (left, right) in [("a.new", "a.get"), ("a", "a.>"), ("a.*", "a.key.>"), ("b.>", "a.>"), ("a.*", "a.b.c")] {
+            assert!(!overlap(left, right) && !overlap(right, left), "{left} {right}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! One subscription to the keys of a scope: the current state, then every change, and an error once anything is missed.
+//! A *feed* is one subscription to the keys of a scope. It yields the current state (the *listing*), then every change,
+//! and an error once anything is missed.
 //!
 //! Each filter has its own consumer. A lagging consumer with several filters scans all subjects of a block for each
 //! message, and a hundred of those keep a server from ever catching up.
@@ -48,14 +49,14 @@ pub(super) struct FeedSource {
     pub(super) idle_heartbeat: Duration,
     pub(super) warnings: BucketWarnings,
     /// Whether the ring has many members, as last seen by the watch that covers them.
-    pub(super) is_large: Arc<AtomicBool>,
+    pub(super) is_large_ring: Arc<AtomicBool>,
 }
 
 /// Why a feed could not be opened.
 #[derive(Debug)]
 pub(super) enum OpenError {
     /// The bucket no longer exists.
-    Gone,
+    BucketMissing,
     /// Any error worth retrying.
     Transient(String),
 }
@@ -69,7 +70,7 @@ pub(super) struct OpenedFeed {
     /// The stream's last revision just before the feed began.
     pub(super) head: Revision,
     /// The last write of every key in scope, delete markers included.
-    pub(super) state: FeedListing,
+    pub(super) listing: FeedListing,
 }
 
 /// One write.
@@ -104,6 +105,7 @@ struct CreatedConsumer {
 pub(super) struct KvFeed {
     jetstream: Context,
     connection: Connection,
+    /// The messages of all consumers, each with its index in `consumers`.
     messages: SelectAll<BoxStream<'static, (usize, Message)>>,
     consumers: Vec<ConsumerProgress>,
     stream: String,
@@ -114,15 +116,15 @@ pub(super) struct KvFeed {
 
 /// Returns non-overlapping filters that cover a scope.
 pub(super) fn filters(scope: &WatchScope) -> Vec<String> {
-    let all = |filters: &[&str]| filters.iter().map(|filter| (*filter).to_owned()).collect();
+    let to_strings = |filters: &[&str]| filters.iter().map(|filter| (*filter).to_owned()).collect();
     match scope {
         // `*` matches `meta`, `config` and `plan`.
-        WatchScope::Ring => all(&["own.*", "member.*", "*"]),
-        WatchScope::Routes => all(&["own.*", "meta"]),
+        WatchScope::Ring => to_strings(&["own.*", "member.*", "*"]),
+        WatchScope::Routes => to_strings(&["own.*", "meta"]),
         WatchScope::Leases(nodes) if nodes.len() <= SINGLE_LEASES_MAX => {
             nodes.iter().map(|node| format!("lease.{node}")).collect()
         }
-        WatchScope::AllLeases | WatchScope::Leases(_) => all(&["lease.*"]),
+        WatchScope::AllLeases | WatchScope::Leases(_) => to_strings(&["lease.*"]),
     }
 }
 
@@ -134,7 +136,7 @@ impl FeedSource {
         }
         let stream = self.jetstream.get_stream(&self.stream).await.map_err(|error| match error.kind() {
             GetStreamErrorKind::JetStream(cause) if cause.error_code() == ErrorCode::STREAM_NOT_FOUND => {
-                OpenError::Gone
+                OpenError::BucketMissing
             }
             _ => OpenError::Transient(error.to_string()),
         })?;
@@ -147,18 +149,19 @@ impl FeedSource {
         let counts = try_join_all(self.filters.iter().map(|filter| self.count_keys(filter)));
         let consumers = try_join_all(self.filters.iter().map(|filter| self.create_consumer(filter)));
         let (counts, consumers) = try_join(counts, consumers).await?;
-        let server = |cluster: Option<&ClusterInfo>| cluster.and_then(|cluster| cluster.leader.clone());
-        let at_leader =
-            |consumer: &CreatedConsumer| server(info.cluster.as_ref()) == server(consumer.info.cluster.as_ref());
+        let hosting_server = |cluster: Option<&ClusterInfo>| cluster.and_then(|cluster| cluster.leader.clone());
+        let is_on_leader = |consumer: &CreatedConsumer| {
+            hosting_server(info.cluster.as_ref()) == hosting_server(consumer.info.cluster.as_ref())
+        };
         let expected = self.filters.iter().zip(&consumers).zip(counts).map(|((filter, consumer), keys)| ExpectedKeys {
             filter: filter.clone(),
             count: keys.max(consumer.info.num_pending),
-            leader_at: at_leader(consumer).then_some(head),
+            leader_revision: is_on_leader(consumer).then_some(head),
         });
-        let mut state = FeedListing::new(expected, head);
-        let mut feed = self.feed(consumers, silence_max);
-        feed.list(&mut state).await.map_err(OpenError::Transient)?;
-        Ok(OpenedFeed { feed, idle_heartbeat: self.idle_heartbeat, created, head, state })
+        let mut listing = FeedListing::new(expected, head);
+        let mut feed = self.build_feed(consumers, silence_max);
+        feed.read_listing(&mut listing).await.map_err(OpenError::Transient)?;
+        Ok(OpenedFeed { feed, idle_heartbeat: self.idle_heartbeat, created, head, listing })
     }
 
     /// Asks the stream for its key count. A new consumer's own count omits keys being rewritten at that moment, about
@@ -199,11 +202,11 @@ impl FeedSource {
         Ok(CreatedConsumer { messages, info: consumer.cached_info().clone() })
     }
 
-    fn feed(&self, created: Vec<CreatedConsumer>, silence_max: Duration) -> KvFeed {
+    fn build_feed(&self, created: Vec<CreatedConsumer>, silence_max: Duration) -> KvFeed {
         let mut messages = SelectAll::new();
         let mut consumers = Vec::with_capacity(created.len());
-        for (number, created) in created.into_iter().enumerate() {
-            messages.push(created.messages.map(move |message| (number, message)).boxed());
+        for (index, created) in created.into_iter().enumerate() {
+            messages.push(created.messages.map(move |message| (index, message)).boxed());
             consumers.push(ConsumerProgress {
                 name: created.info.name,
                 delivered: 0,
@@ -224,15 +227,15 @@ impl FeedSource {
 }
 
 impl KvFeed {
-    async fn list(&mut self, state: &mut FeedListing) -> Result<(), String> {
-        while !state.is_complete(Instant::now()) {
+    async fn read_listing(&mut self, listing: &mut FeedListing) -> Result<(), String> {
+        while !listing.is_complete(Instant::now()) {
             match self.next_with_consumer().await? {
                 // The server sends a heartbeat only when it has nothing else to send.
-                (consumer, FeedEvent::Heartbeat(_)) => state.mark_complete(consumer),
-                (consumer, FeedEvent::Delivery(delivery)) => state.add(consumer, delivery, Instant::now()),
+                (consumer, FeedEvent::Heartbeat(_)) => listing.mark_complete(consumer),
+                (consumer, FeedEvent::Delivery(delivery)) => listing.add(consumer, delivery, Instant::now()),
             }
         }
-        state.retain(|key| self.scope.contains(key));
+        listing.retain(|key| self.scope.contains(key));
         Ok(())
     }
 
@@ -250,25 +253,26 @@ impl KvFeed {
     async fn next_with_consumer(&mut self) -> Result<(usize, FeedEvent), String> {
         let oldest_received_at = self.consumers.iter().map(|consumer| consumer.last_received_at).min();
         let deadline = oldest_received_at.unwrap_or_else(Instant::now) + self.silence_max;
-        let (number, message) = tokio::time::timeout_at(deadline, self.messages.next())
+        let (index, message) = tokio::time::timeout_at(deadline, self.messages.next())
             .await
             .map_err(|_| format!("no heartbeat for {:?}", self.silence_max))?
             .ok_or_else(|| "connection closed".to_owned())?;
-        self.consumers[number].last_received_at = Instant::now();
+        self.consumers[index].last_received_at = Instant::now();
         let event = match message.status {
-            None => self.delivery(number, message).map(FeedEvent::Delivery),
-            Some(StatusCode::IDLE_HEARTBEAT) => self.heartbeat(number, &message),
+            None => self.delivery(index, message).map(FeedEvent::Delivery),
+            Some(StatusCode::IDLE_HEARTBEAT) => self.heartbeat(index, &message),
             Some(status) => Err(format!("{status} {}", message.description.unwrap_or_default())),
         };
-        event.map(|event| (number, event))
+        event.map(|event| (index, event))
     }
 
     fn heartbeat(&self, consumer: usize, message: &Message) -> Result<FeedEvent, String> {
-        let number = |name: HeaderName| message.headers.as_ref()?.get_last(name)?.as_str().parse::<u64>().ok();
+        let header_number = |name: HeaderName| message.headers.as_ref()?.get_last(name)?.as_str().parse::<u64>().ok();
         let delivered = self.consumers[consumer].delivered;
-        match number(NATS_LAST_CONSUMER) {
+        match header_number(NATS_LAST_CONSUMER) {
             Some(sent) if sent != delivered => Err(format!("only {delivered} of {sent} messages arrived")),
-            _ => Ok(FeedEvent::Heartbeat(number(NATS_LAST_STREAM).map_or(Revision(u64::MAX), Revision))),
+            // A heartbeat without a revision must not look like a lagging server.
+            _ => Ok(FeedEvent::Heartbeat(header_number(NATS_LAST_STREAM).map_or(Revision(u64::MAX), Revision))),
         }
     }
 
@@ -313,6 +317,6 @@ impl Drop for KvFeed {
 
 /// Whether a message marks its key as deleted, purged or expired.
 pub(super) fn is_delete_marker(headers: &HeaderMap) -> bool {
-    let operation = headers.get("KV-Operation").is_some_and(|what| matches!(what.as_str(), "DEL" | "PURGE"));
+    let operation = headers.get("KV-Operation").is_some_and(|operation| matches!(operation.as_str(), "DEL" | "PURGE"));
     operation || headers.get("Nats-Marker-Reason").is_some()
 }

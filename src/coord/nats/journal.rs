@@ -25,7 +25,7 @@ const BYTES_MAX: i64 = 64 * 1024 * 1024;
 /// Limit per entry type, so that frequent samples and rejections do not push out rare events.
 const ENTRIES_PER_TYPE_MAX: i64 = 20_000;
 /// Entries read at once.
-const BATCH: usize = 500;
+const FETCH_BATCH_ENTRIES: usize = 500;
 /// The server deletes a reader's consumer after this much inactivity.
 const READER_INACTIVE_THRESHOLD: Duration = Duration::from_secs(10);
 /// Timeout for deleting a consumer. A user without that permission gets no response.
@@ -127,26 +127,26 @@ impl JournalStream {
     pub(crate) async fn append(&self, kind: &str, id: &str, entry: Bytes) -> Result<(), StoreError> {
         let mut headers = HeaderMap::new();
         headers.insert(NATS_MESSAGE_ID, id);
-        let failed = |error: &dyn std::fmt::Display| StoreError(format!("stream '{}': {error}", self.name()));
+        let to_error = |error: &dyn std::fmt::Display| StoreError(format!("stream '{}': {error}", self.name()));
         // The client would buffer the entry until it reconnects, giving it a misleading timestamp.
         if !self.connection.is_connected() {
-            return Err(failed(&"not connected to NATS"));
+            return Err(to_error(&"not connected to NATS"));
         }
         let sent = self.jetstream.publish_with_headers(self.subject(kind), headers, entry).await;
-        sent.map_err(|error| failed(&error))?.await.map(drop).map_err(|error| failed(&error))
+        sent.map_err(|error| to_error(&error))?.await.map(drop).map_err(|error| to_error(&error))
     }
 
     /// Opens a reader at `start` for the entry types that match the pattern `types`. Returns `None` if there is no
     /// journal.
     pub(crate) async fn read(&self, start: JournalStart, types: &str) -> Result<Option<StreamReader>, StoreError> {
-        let failed = |error: String| StoreError(format!("stream '{}': {error}", self.name()));
+        let to_error = |error: String| StoreError(format!("stream '{}': {error}", self.name()));
         let stream = match self.jetstream.get_stream(self.name()).await {
             Ok(stream) => stream,
             Err(error) => match error.kind() {
                 GetStreamErrorKind::JetStream(cause) if cause.error_code() == ErrorCode::STREAM_NOT_FOUND => {
                     return Ok(None);
                 }
-                _ => return Err(failed(error.to_string())),
+                _ => return Err(to_error(error.to_string())),
             },
         };
         let deliver_policy = match start {
@@ -155,7 +155,7 @@ impl JournalStream {
                 DeliverPolicy::ByStartSequence { start_sequence: sequence.saturating_add(1) }
             }
         };
-        let from = pull::Config {
+        let config = pull::Config {
             deliver_policy,
             ack_policy: AckPolicy::None,
             inactive_threshold: READER_INACTIVE_THRESHOLD,
@@ -164,7 +164,8 @@ impl JournalStream {
             num_replicas: 1,
             ..pull::Config::default()
         };
-        let consumer: PullConsumer = stream.create_consumer(from).await.map_err(|error| failed(error.to_string()))?;
+        let consumer: PullConsumer =
+            stream.create_consumer(config).await.map_err(|error| to_error(error.to_string()))?;
         let pending = consumer.cached_info().num_pending;
         Ok(Some(StreamReader { jetstream: self.jetstream.clone(), consumer, fetched: VecDeque::new(), pending }))
     }
@@ -187,7 +188,7 @@ impl StreamReader {
     }
 
     async fn fetch(&mut self) -> Result<(), async_nats::Error> {
-        let mut messages = self.consumer.fetch().max_messages(BATCH).messages().await?;
+        let mut messages = self.consumer.fetch().max_messages(FETCH_BATCH_ENTRIES).messages().await?;
         while let Some(message) = messages.next().await {
             let message: Message = message?;
             let info = message.info()?;

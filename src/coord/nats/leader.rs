@@ -46,15 +46,15 @@ mod tests {
         assert_eq!(unreliable_reason(None), None);
         assert_eq!(check(Some("s1"), &[]), None);
         assert_eq!(check(Some("s1"), &[990, 7]), None);
-        assert_eq!(check(Some("s1"), &[60_000, 990]), None, "one of three may be gone");
+        assert_eq!(check(Some("s1"), &[60_000, 990]), None, "one of three may be offline");
         assert_eq!(check(Some("s1"), &[60_000, 60_000, 7, 8]), None);
     }
 
     #[test]
     fn a_server_without_a_quorum_is_not_trusted() {
         assert!(check(None, &[7, 8]).is_some(), "there is no leader");
-        assert!(check(Some("s1"), &[5_000, 5_100]).is_some(), "cut off, and not aware of it yet");
-        assert!(check(Some("s1"), &[0, 0]).is_some(), "nobody was heard yet");
+        assert!(check(Some("s1"), &[5_000, 5_100]).is_some(), "the leader is isolated but has not noticed");
+        assert!(check(Some("s1"), &[0, 0]).is_some(), "no follower has been seen yet");
         assert!(check(Some("s1"), &[60_000, 60_000, 60_000, 8]).is_some());
     }
 }

@@ -17,8 +17,8 @@ const LATE_KEYS_WAIT: Duration = Duration::from_millis(250);
 
 /// The last write of each key.
 pub(super) struct FeedListing {
-    found: HashMap<String, Delivery>,
-    parts: Vec<FilterProgress>,
+    deliveries: HashMap<String, Delivery>,
+    consumers: Vec<FilterProgress>,
     head: Revision,
 }
 
@@ -28,17 +28,17 @@ pub(super) struct ExpectedKeys {
     /// Number of keys that match the filter.
     pub(super) count: u64,
     /// The stream's last revision, if the consumer is on the stream leader.
-    pub(super) leader_at: Option<Revision>,
+    pub(super) leader_revision: Option<Revision>,
 }
 
 /// Progress of one consumer.
 struct FilterProgress {
     filter: String,
     /// Number of initial keys not yet received.
-    missing: u64,
-    last: Revision,
+    missing_keys: u64,
+    last_revision: Revision,
     /// The stream's last revision, if the consumer is on the stream leader. Other servers may lag.
-    leader_at: Option<Revision>,
+    leader_revision: Option<Revision>,
     /// When the first write newer than `head` arrived.
     late_since: Option<Instant>,
     /// No key is missing, or the missing ones were purged.
@@ -47,70 +47,70 @@ struct FilterProgress {
 
 impl FeedListing {
     /// Takes the expected keys of each consumer. `head` is the last revision before the consumers were created.
-    pub(super) fn new(parts: impl Iterator<Item = ExpectedKeys>, head: Revision) -> Self {
-        let part = |ExpectedKeys { filter, count: missing, leader_at }| FilterProgress {
+    pub(super) fn new(expected: impl Iterator<Item = ExpectedKeys>, head: Revision) -> Self {
+        let progress = |ExpectedKeys { filter, count: missing_keys, leader_revision }| FilterProgress {
             filter,
-            missing,
-            last: Revision::NONE,
-            leader_at,
+            missing_keys,
+            last_revision: Revision::NONE,
+            leader_revision,
             late_since: None,
-            complete: missing == 0,
+            complete: missing_keys == 0,
         };
-        Self { found: HashMap::new(), parts: parts.map(part).collect(), head }
+        Self { deliveries: HashMap::new(), consumers: expected.map(progress).collect(), head }
     }
 
     pub(super) fn add(&mut self, consumer: usize, delivery: Delivery, now: Instant) {
-        let part = &mut self.parts[consumer];
-        part.last = delivery.entry.revision;
-        if part.last > self.head {
-            part.late_since.get_or_insert(now);
+        let progress = &mut self.consumers[consumer];
+        progress.last_revision = delivery.entry.revision;
+        if progress.last_revision > self.head {
+            progress.late_since.get_or_insert(now);
         }
-        if self.found.insert(delivery.entry.key.clone(), delivery).is_none() {
-            part.missing = part.missing.saturating_sub(1);
-            part.complete |= part.missing == 0;
+        if self.deliveries.insert(delivery.entry.key.clone(), delivery).is_none() {
+            progress.missing_keys = progress.missing_keys.saturating_sub(1);
+            progress.complete |= progress.missing_keys == 0;
         }
     }
 
     /// Records that a consumer has nothing more to deliver for now.
     pub(super) fn mark_complete(&mut self, consumer: usize) {
-        self.parts[consumer].complete = true;
+        self.consumers[consumer].complete = true;
     }
 
     pub(super) fn is_complete(&self, now: Instant) -> bool {
-        let waited = |part: &FilterProgress| part.late_since.is_some_and(|since| now - since >= LATE_KEYS_WAIT);
-        self.parts.iter().all(|part| part.complete || waited(part))
+        let waited = |progress: &FilterProgress| progress.late_since.is_some_and(|since| now - since >= LATE_KEYS_WAIT);
+        self.consumers.iter().all(|progress| progress.complete || waited(progress))
     }
 
-    pub(super) fn retain(&mut self, wanted: impl Fn(&str) -> bool) {
-        self.found.retain(|key, _| wanted(key));
+    pub(super) fn retain(&mut self, keep: impl Fn(&str) -> bool) {
+        self.deliveries.retain(|key, _| keep(key));
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Delivery> {
-        self.found.get(key)
+        self.deliveries.get(key)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Delivery> {
-        self.found.values()
+        self.deliveries.values()
     }
 
     /// The revision up to which the absence of `key` proves that it was removed.
-    pub(super) fn reached(&self, key: &str) -> Revision {
-        let part = self.parts.iter().find(|part| part.complete && matches(&part.filter, key));
-        part.map_or(Revision::NONE, |part| part.leader_at.unwrap_or(part.last))
+    pub(super) fn complete_up_to(&self, key: &str) -> Revision {
+        let progress = self.consumers.iter().find(|progress| progress.complete && matches(&progress.filter, key));
+        progress.map_or(Revision::NONE, |progress| progress.leader_revision.unwrap_or(progress.last_revision))
     }
 
     pub(super) fn into_deliveries(self) -> impl Iterator<Item = Delivery> {
-        self.found.into_values()
+        self.deliveries.into_values()
     }
 }
 
 /// NATS subject matching, where `*` matches one token.
 fn matches(filter: &str, key: &str) -> bool {
-    let (mut wanted, mut words) = (filter.split('.'), key.split('.'));
+    let (mut filter_tokens, mut key_tokens) = (filter.split('.'), key.split('.'));
     loop {
-        match (wanted.next(), words.next()) {
+        match (filter_tokens.next(), key_tokens.next()) {
             (None, None) => return true,
-            (Some(wanted), Some(word)) if wanted == "*" || wanted == word => {}
+            (Some(pattern), Some(token)) if pattern == "*" || pattern == token => {}
             _ => return false,
         }
     }
@@ -127,8 +127,8 @@ mod tests {
     }
 
     fn listing(keys: u64) -> FeedListing {
-        let part = ExpectedKeys { filter: "own.*".to_owned(), count: keys, leader_at: Some(Revision(9)) };
-        FeedListing::new(std::iter::once(part), Revision(9))
+        let expected = ExpectedKeys { filter: "own.*".to_owned(), count: keys, leader_revision: Some(Revision(9)) };
+        FeedListing::new(std::iter::once(expected), Revision(9))
     }
 
     #[test]
@@ -138,10 +138,10 @@ mod tests {
             listing.add(0, delivery(key, revision), now);
             assert!(!listing.is_complete(now), "own.3 is missing after {key} at {revision}");
         }
-        assert_eq!(listing.reached("own.3"), Revision::NONE, "nothing is proved yet");
+        assert_eq!(listing.complete_up_to("own.3"), Revision::NONE, "nothing is proved yet");
         listing.add(0, delivery("own.3", 12), now);
         assert!(listing.is_complete(now));
-        assert_eq!((listing.reached("own.7"), listing.reached("lease.7")), (Revision(9), Revision::NONE));
+        assert_eq!((listing.complete_up_to("own.7"), listing.complete_up_to("lease.7")), (Revision(9), Revision::NONE));
     }
 
     #[test]
@@ -149,9 +149,9 @@ mod tests {
         let (mut listing, now) = (listing(2), Instant::now());
         listing.add(0, delivery("own.1", 10), now);
         assert!(!listing.is_complete(now) && listing.is_complete(now + LATE_KEYS_WAIT));
-        assert_eq!(listing.reached("own.2"), Revision::NONE);
+        assert_eq!(listing.complete_up_to("own.2"), Revision::NONE);
         listing.mark_complete(0);
-        assert_eq!(listing.reached("own.2"), Revision(9));
+        assert_eq!(listing.complete_up_to("own.2"), Revision(9));
     }
 
     #[test]

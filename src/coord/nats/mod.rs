@@ -73,13 +73,15 @@ pub struct NatsStore {
     connection: Connection,
     jetstream: Context,
     bucket: kv::Store,
+    /// The requested number of stream replicas, for recreating the bucket.
     replicas: Option<usize>,
     /// Set for nodes, which drop their data if the store's identity changes and so need an exact one. Clients only
     /// reload the ring.
     for_node: bool,
     tuning: WatchTuning,
     warnings: warnings::BucketWarnings,
-    is_large: Arc<AtomicBool>,
+    /// Whether the ring has many members. Shared by this store's watches.
+    is_large_ring: Arc<AtomicBool>,
 }
 
 impl NatsStore {
@@ -93,7 +95,16 @@ impl NatsStore {
         let bucket = bucket::open(connection, &jetstream, &bucket_name(ring), replicas).await?;
         let (connection, tuning, warnings) =
             (connection.clone(), WatchTuning::default(), warnings::BucketWarnings::default());
-        Ok(Self { connection, jetstream, bucket, replicas, for_node: true, tuning, warnings, is_large: Arc::default() })
+        Ok(Self {
+            connection,
+            jetstream,
+            bucket,
+            replicas,
+            for_node: true,
+            tuning,
+            warnings,
+            is_large_ring: Arc::default(),
+        })
     }
 
     /// Opens the ring's bucket if it exists. Never creates it.
@@ -111,7 +122,7 @@ impl NatsStore {
             for_node: false,
             tuning: WatchTuning::default(),
             warnings: warnings::BucketWarnings::default(),
-            is_large: Arc::default(),
+            is_large_ring: Arc::default(),
         };
         Ok(bucket.map(store))
     }
@@ -133,7 +144,7 @@ impl NatsStore {
             filters,
             idle_heartbeat: self.tuning.idle_heartbeat,
             warnings: self.warnings.clone(),
-            is_large: Arc::clone(&self.is_large),
+            is_large_ring: Arc::clone(&self.is_large_ring),
         }
     }
 
@@ -178,7 +189,7 @@ impl NatsStore {
 
     /// Revision and timestamp of `meta`, which is never deleted. The pair identifies a write uniquely. The stream's
     /// creation time is unreliable: several server versions lose it if the stream is edited between two restarts.
-    async fn meta_written(&self) -> Result<Option<(u64, OffsetDateTime)>, StoreError> {
+    async fn meta_write_stamp(&self) -> Result<Option<(u64, OffsetDateTime)>, StoreError> {
         let key = Key::Meta.text();
         match self.bucket.stream.get_last_raw_message_by_subject(&self.subject(&key)).await {
             Ok(last) => return Ok(Some((last.sequence, last.time))),
@@ -244,9 +255,9 @@ impl Store for NatsStore {
     async fn cas(&self, key: &str, expected: Revision, value: Bytes, timeout: Duration) -> Result<Revision, CasError> {
         self.check_size(key, &value)?;
         let deadline = Instant::now() + timeout;
-        let first = self.publish(key, expected, value.clone(), timeout).await;
-        if expected != Revision::NONE || first != Err(CasError::Conflict) {
-            return first;
+        let outcome = self.publish(key, expected, value.clone(), timeout).await;
+        if expected != Revision::NONE || outcome != Err(CasError::Conflict) {
+            return outcome;
         }
         // Creating a key over a delete marker requires the marker's revision.
         let marker = tokio::time::timeout_at(deadline, self.delete_marker(key)).await;
@@ -292,8 +303,8 @@ impl Store for NatsStore {
     async fn meta(&self) -> Result<Option<Entry>, StoreError> {
         // Filter on `meta` alone, or every node start would list all claims of a large ring.
         let source = self.source(WatchScope::Routes, vec![Key::Meta.text()]);
-        let mut first = watch::start(source, self.tuning, Position::default()).await?;
-        match first.next().await {
+        let mut items = watch::start(source, self.tuning, Position::default()).await?;
+        match items.next().await {
             Some(WatchItem::Snapshot(entries)) => Ok(entries.into_iter().next()),
             other => Err(StoreError(format!("the watch began with an unexpected item: {other:?}"))),
         }
@@ -318,7 +329,7 @@ impl Store for NatsStore {
         if let Some(reason) = leader::unreliable_reason(info.cluster.as_ref()) {
             return Err(StoreError(format!("bucket '{}': {reason}", self.bucket.name)));
         }
-        let meta = if self.for_node { self.meta_written().await? } else { None };
+        let meta = if self.for_node { self.meta_write_stamp().await? } else { None };
         Ok(StoreIdentity(match meta {
             Some((revision, at)) => format!("meta {revision} of {at}"),
             None => format!("created {}", info.created),
@@ -355,8 +366,8 @@ mod tests {
     #[test]
     fn a_response_without_consensus_is_not_authoritative() {
         assert!(!is_authoritative(&error(503, 10008)), "no leader");
-        assert!(!is_authoritative(&error(400, 10164)), "another write is being agreed on");
-        assert!(is_authoritative(&error(400, 10071)), "another write was there");
+        assert!(!is_authoritative(&error(400, 10164)), "another write is being committed");
+        assert!(is_authoritative(&error(400, 10071)), "the revision did not match");
         assert!(is_authoritative(&decode_ack(br#"{"stream":"KV_x","seq":7}"#).unwrap()));
     }
 

@@ -3,6 +3,8 @@
 //! A new feed is opened after a reconnect, after a missed message, when the feed's server lags, and periodically. A
 //! working feed keeps running until its replacement is ready, so a relist delays no changes. Each new listing is
 //! compared with the state seen so far, and a rollback or a recreated bucket ends the watch. Start at `run`.
+//!
+//! A *relist* is the periodic replacement of a working feed, which reads the whole state again.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -15,7 +17,7 @@ use tokio::time::Instant;
 
 use super::backoff::WatchBackoff;
 use super::feed::{Delivery, FeedEvent, FeedSource, KvFeed, OpenError, OpenedFeed};
-use crate::coord::store::{Entry, Position, Revision, StoreError, WatchItem, WatchScope, WatchStream};
+use crate::coord::store::{Position, Revision, StoreError, WatchItem, WatchScope, WatchStream};
 
 /// Capacity of the channel to the reader. The feed blocks when it is full.
 const ITEMS_MAX: usize = 256;
@@ -24,7 +26,7 @@ const ITEMS_MAX: usize = 256;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Consecutive observations needed to confirm a rollback. A new leader or a lagging server may briefly appear rolled
 /// back.
-const SUSPICIONS_MAX: u32 = 4;
+const ROLLBACK_CONFIRMATIONS: u32 = 4;
 /// Number of heartbeats for which a feed's server may lag. A feed may be on any replica of the bucket, and one that was
 /// isolated can take ten seconds or more to catch up while still sending heartbeats.
 const HEARTBEATS_BEHIND_MAX: u32 = 3;
@@ -37,7 +39,7 @@ const KEYS_PER_RELIST_INTERVAL: usize = 256;
 const LARGE_RING_MEMBERS: usize = 64;
 const LARGE_RING_SLOWDOWN: u32 = 3;
 /// Delay before rechecking a suspected rollback.
-const SUSPICION_PAUSE: Duration = Duration::from_millis(400);
+const ROLLBACK_RECHECK_PAUSE: Duration = Duration::from_millis(400);
 
 /// Timing of a watch.
 #[derive(Debug, Clone, Copy)]
@@ -62,16 +64,19 @@ struct KvWatch {
     source: FeedSource,
     tuning: WatchTuning,
     items: mpsc::Sender<WatchItem>,
+    /// The stream's creation time, as of the current feed.
     created: String,
     /// The last write seen for each key, with its server timestamp.
-    seen: HashMap<String, (Entry, i128)>,
-    /// The highest revision seen on any watch. `opening_from` is its value when the pending open began.
+    seen: HashMap<String, Delivery>,
+    /// The highest revision seen on any watch.
     position: Position,
-    opening_from: Revision,
+    /// The value of `position` when the pending open began.
+    position_at_open: Revision,
     /// Heartbeat interval of the current feed.
     idle_heartbeat: Duration,
     lag: LagTracker,
     backoff: WatchBackoff,
+    /// Consecutive opens that suggested a rollback or a deleted bucket.
     suspicions: u32,
 }
 
@@ -84,7 +89,7 @@ pub(super) async fn start(
     tuning: WatchTuning,
     position: Position,
 ) -> Result<WatchStream, StoreError> {
-    let (opening_from, backoff) = (position.get(), WatchBackoff::new(tuning.idle_heartbeat));
+    let (position_at_open, backoff) = (position.get(), WatchBackoff::new(tuning.idle_heartbeat));
     let opened = open(&source, backoff.silence_max()).await;
     let opened = opened.map_err(|error| StoreError(format!("watch of '{}': {}", source.stream, describe(&error))))?;
     let (items, reader) = mpsc::channel(ITEMS_MAX);
@@ -95,7 +100,7 @@ pub(super) async fn start(
         created: opened.created.clone(),
         seen: HashMap::new(),
         position,
-        opening_from,
+        position_at_open,
         idle_heartbeat: opened.idle_heartbeat,
         lag: LagTracker::default(),
         backoff,
@@ -118,7 +123,7 @@ async fn open(source: &FeedSource, silence_max: Duration) -> Result<OpenedFeed, 
 
 fn describe(error: &OpenError) -> String {
     match error {
-        OpenError::Gone => "the bucket does not exist".to_owned(),
+        OpenError::BucketMissing => "the bucket does not exist".to_owned(),
         OpenError::Transient(reason) => reason.clone(),
     }
 }
@@ -133,13 +138,13 @@ impl KvWatch {
         loop {
             tokio::select! {
                 () = self.items.closed() => return,
-                event = next(&mut feed) => match self.handle_event(event).await {
+                event = next_event(&mut feed) => match self.handle_event(event).await {
                     Err(WatchEnded) => return,
                     Ok(None) => {}
                     Ok(Some(reason)) => {
                         feed = None;
                         if self.send(WatchItem::Gap(reason)).await.is_err() { return }
-                        let pause = self.backoff.lost(Instant::now());
+                        let pause = self.backoff.record_loss(Instant::now());
                         opening = Some(self.open(pause));
                     }
                 },
@@ -166,37 +171,39 @@ impl KvWatch {
         }
     }
 
+    /// The factor by which relists slow down. The ring watch also updates `is_large_ring` for the other watches.
     fn slowdown(&self) -> u32 {
         if self.source.scope == WatchScope::Ring {
             let members = self.seen.keys().filter(|key| key.starts_with("member.")).count();
-            self.source.is_large.store(members >= LARGE_RING_MEMBERS, Ordering::Relaxed);
+            self.source.is_large_ring.store(members >= LARGE_RING_MEMBERS, Ordering::Relaxed);
         }
-        if self.source.is_large.load(Ordering::Relaxed) { LARGE_RING_SLOWDOWN } else { 1 }
+        if self.source.is_large_ring.load(Ordering::Relaxed) { LARGE_RING_SLOWDOWN } else { 1 }
     }
 
     fn next_relist(&self) -> Instant {
         // Limit the total listing load of all nodes. Missed messages are detected by other means, and the relist is
         // only a safety net.
-        let times = self.seen.len().div_ceil(KEYS_PER_RELIST_INTERVAL).max(1) * self.slowdown() as usize;
+        let intervals = self.seen.len().div_ceil(KEYS_PER_RELIST_INTERVAL).max(1) * self.slowdown() as usize;
         // Jitter keeps the nodes of a ring from relisting in step.
         let jitter = rand::random_range(1.0..=1.25);
-        Instant::now() + self.tuning.relist_every.mul_f64(jitter * f64::from(u32::try_from(times).unwrap_or(u32::MAX)))
+        Instant::now()
+            + self.tuning.relist_every.mul_f64(jitter * f64::from(u32::try_from(intervals).unwrap_or(u32::MAX)))
     }
 
     /// Handles a feed event. Returns a reason if the feed must be replaced.
     async fn handle_event(&mut self, event: Result<FeedEvent, String>) -> Result<Option<String>, WatchEnded> {
         match event {
             Ok(FeedEvent::Delivery(delivery)) => self.forward(delivery).await.map(|()| None),
-            Ok(FeedEvent::Heartbeat(at)) => {
+            Ok(FeedEvent::Heartbeat(server_revision)) => {
                 let (now, max_lag) = (Instant::now(), self.idle_heartbeat * HEARTBEATS_BEHIND_MAX);
-                let due = self.lag.due(now, self.position.get(), max_lag).filter(|due| at < *due);
-                let behind = |due: Revision| {
+                let due = self.lag.due(now, self.position.get(), max_lag).filter(|due| server_revision < *due);
+                let describe_lag = |due: Revision| {
                     format!(
                         "the server for this watch is lagging: it is at revision {}, but {} was written long ago",
-                        at.0, due.0
+                        server_revision.0, due.0
                     )
                 };
-                Ok(due.map(behind))
+                Ok(due.map(describe_lag))
             }
             Err(reason) => Ok(Some(reason)),
         }
@@ -206,8 +213,9 @@ impl KvWatch {
         self.open_with(pause, 1)
     }
 
+    /// Opens a feed after `pause`, with its heartbeat interval and timeout multiplied by `slowdown`.
     fn open_with(&mut self, pause: Duration, slowdown: u32) -> PendingOpen {
-        self.opening_from = self.position.get();
+        self.position_at_open = self.position.get();
         let source = FeedSource { idle_heartbeat: self.source.idle_heartbeat * slowdown, ..self.source.clone() };
         let silence_max = self.backoff.silence_max() * slowdown;
         async move {
@@ -227,22 +235,22 @@ impl KvWatch {
             }
             Ok(opened) => match self.detect_reset(&opened) {
                 None => {
-                    self.backoff.opened(Instant::now());
+                    self.backoff.record_open(Instant::now());
                     self.suspicions = 0;
                     return self.adopt(opened).await.map(|feed| OpenOutcome::Adopted(Box::new(feed)));
                 }
                 Some(reason) => reason,
             },
-            Err(OpenError::Gone) => "the bucket no longer exists".to_owned(),
+            Err(OpenError::BucketMissing) => "the bucket no longer exists".to_owned(),
             Err(OpenError::Transient(reason)) => {
                 tracing::debug!(reason, stream = self.source.stream, "watch not opened yet");
-                return Ok(OpenOutcome::RetryAfter(self.backoff.open_failed()));
+                return Ok(OpenOutcome::RetryAfter(self.backoff.record_failed_open()));
             }
         };
         self.suspicions += 1;
         tracing::debug!(reset, suspicions = self.suspicions, "the ring's metadata may have been rolled back");
-        if self.suspicions < SUSPICIONS_MAX {
-            return Ok(OpenOutcome::RetryAfter(SUSPICION_PAUSE));
+        if self.suspicions < ROLLBACK_CONFIRMATIONS {
+            return Ok(OpenOutcome::RetryAfter(ROLLBACK_RECHECK_PAUSE));
         }
         self.send(WatchItem::Reset(reset)).await?;
         Err(WatchEnded)
@@ -252,27 +260,27 @@ impl KvWatch {
     fn detect_reset(&mut self, opened: &OpenedFeed) -> Option<String> {
         if self.creation_time_changed(opened) && !self.has_same_meta(opened) {
             // A lagging server cannot explain this, so no confirmation is needed.
-            self.suspicions = SUSPICIONS_MAX;
+            self.suspicions = ROLLBACK_CONFIRMATIONS;
             return Some(format!(
                 "the bucket was recreated: its creation time is {} instead of {}, and its 'meta' record changed",
                 opened.created, self.created
             ));
         }
-        if opened.head < self.opening_from {
+        if opened.head < self.position_at_open {
             return Some(format!(
                 "the bucket's last revision went back to {} from {}",
-                opened.head.0, self.opening_from.0
+                opened.head.0, self.position_at_open.0
             ));
         }
-        opened.state.iter().find_map(|found| {
-            let (seen, nanos) = self.seen.get(&found.entry.key)?;
-            let (key, now, revision) = (&found.entry.key, found.entry.revision, seen.revision);
-            let went_back = now < revision && revision <= opened.state.reached(key);
-            let rewritten = now == revision && found.published_nanos != *nanos;
-            (went_back || rewritten).then(|| {
+        opened.listing.iter().find_map(|listed| {
+            let seen = self.seen.get(&listed.entry.key)?;
+            let (key, listed_revision, seen_revision) = (&listed.entry.key, listed.entry.revision, seen.entry.revision);
+            let rolled_back = listed_revision < seen_revision && seen_revision <= opened.listing.complete_up_to(key);
+            let rewritten = listed_revision == seen_revision && listed.published_nanos != seen.published_nanos;
+            (rolled_back || rewritten).then(|| {
                 format!(
                     "key '{key}' is at revision {}, which conflicts with revision {} seen earlier",
-                    now.0, revision.0
+                    listed_revision.0, seen_revision.0
                 )
             })
         })
@@ -286,9 +294,9 @@ impl KvWatch {
 
     /// `meta` is never deleted, and its revision and timestamp identify a write uniquely.
     fn has_same_meta(&self, opened: &OpenedFeed) -> bool {
-        let found = opened.state.get(META).map(|found| (found.entry.revision, found.published_nanos));
+        let listed = opened.listing.get(META).map(|listed| (listed.entry.revision, listed.published_nanos));
         let seen = self.seen.get(META);
-        found.is_some() && found == seen.map(|(entry, nanos)| (entry.revision, *nanos))
+        listed.is_some() && listed == seen.map(|seen| (seen.entry.revision, seen.published_nanos))
     }
 
     /// Yields the feed's state as one snapshot, merged with any newer writes already seen.
@@ -296,12 +304,12 @@ impl KvWatch {
         (self.lag, self.created) = (LagTracker::default(), opened.created);
         self.idle_heartbeat = opened.idle_heartbeat;
         self.position.saw(opened.head);
-        let found = &opened.state;
+        let listing = &opened.listing;
         // A known key that the new feed lacks was removed, unless it is newer than the feed has reached.
-        self.seen.retain(|key, (entry, _)| found.get(key).is_some() || entry.revision > found.reached(key));
-        opened.state.into_deliveries().for_each(|found| self.record(found));
-        let exists = |(entry, _): &&(Entry, i128)| entry.value.is_some();
-        let mut entries: Vec<_> = self.seen.values().filter(exists).map(|(entry, _)| entry.clone()).collect();
+        self.seen.retain(|key, seen| listing.get(key).is_some() || seen.entry.revision > listing.complete_up_to(key));
+        opened.listing.into_deliveries().for_each(|listed| self.record(listed));
+        let exists = |seen: &&Delivery| seen.entry.value.is_some();
+        let mut entries: Vec<_> = self.seen.values().filter(exists).map(|seen| seen.entry.clone()).collect();
         entries.sort_by_key(|entry| entry.revision);
         self.send(WatchItem::Snapshot(entries)).await?;
         Ok(opened.feed)
@@ -310,7 +318,7 @@ impl KvWatch {
     /// Yields a change, unless it or a later change of its key was already yielded.
     async fn forward(&mut self, delivery: Delivery) -> Result<(), WatchEnded> {
         let seen = self.seen.get(&delivery.entry.key);
-        if seen.is_some_and(|(seen, _)| seen.revision >= delivery.entry.revision) {
+        if seen.is_some_and(|seen| seen.entry.revision >= delivery.entry.revision) {
             return Ok(());
         }
         let entry = delivery.entry.clone();
@@ -318,11 +326,11 @@ impl KvWatch {
         self.send(WatchItem::Change(entry)).await
     }
 
-    fn record(&mut self, Delivery { entry, published_nanos, .. }: Delivery) {
+    fn record(&mut self, Delivery { entry, published_nanos }: Delivery) {
         self.position.saw(entry.revision);
-        let known = self.seen.get(&entry.key).is_some_and(|(seen, _)| seen.revision >= entry.revision);
+        let known = self.seen.get(&entry.key).is_some_and(|seen| seen.entry.revision >= entry.revision);
         if !known {
-            self.seen.insert(entry.key.clone(), (entry, published_nanos));
+            self.seen.insert(entry.key.clone(), Delivery { entry, published_nanos });
         }
     }
 
@@ -337,9 +345,9 @@ struct LagTracker(VecDeque<(Instant, Revision)>);
 
 impl LagTracker {
     /// Records the current revision, and returns one at least `max_lag` old, which the server must have reached.
-    fn due(&mut self, now: Instant, written: Revision, max_lag: Duration) -> Option<Revision> {
-        self.0.push_back((now, written));
-        let (_, due) = *self.0.front().filter(|(then, _)| now - *then >= max_lag)?;
+    fn due(&mut self, now: Instant, highest_revision: Revision, max_lag: Duration) -> Option<Revision> {
+        self.0.push_back((now, highest_revision));
+        let (_, due) = *self.0.front().filter(|(recorded_at, _)| now - *recorded_at >= max_lag)?;
         self.0.pop_front();
         Some(due)
     }
@@ -351,7 +359,7 @@ enum OpenOutcome {
 }
 
 /// The feed's next event. Never resolves if there is no feed.
-async fn next(feed: &mut Option<KvFeed>) -> Result<FeedEvent, String> {
+async fn next_event(feed: &mut Option<KvFeed>) -> Result<FeedEvent, String> {
     match feed {
         Some(feed) => feed.next().await,
         None => std::future::pending().await,
@@ -372,9 +380,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_due_revision_is_three_heartbeats_old_even_after_a_reader_stall() {
-        let (mut lag, began) = (LagTracker::default(), Instant::now());
-        let mut due = |ms: u64, written: u64| {
-            lag.due(began + Duration::from_millis(ms), Revision(written), Duration::from_millis(1500)).map(|due| due.0)
+        let (mut lag, started_at) = (LagTracker::default(), Instant::now());
+        let mut due = |ms: u64, highest_revision: u64| {
+            lag.due(started_at + Duration::from_millis(ms), Revision(highest_revision), Duration::from_millis(1500))
+                .map(|due| due.0)
         };
         assert_eq!([due(0, 6), due(500, 7), due(1000, 8)], [None; 3]);
         assert_eq!([due(1500, 9), due(2000, 10)], [Some(6), Some(7)]);

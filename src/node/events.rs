@@ -64,29 +64,29 @@ fn log(node: &NodeName, event: &Event) {
             %node, reason,
             "lease lost: this node no longer owns any partitions"
         ),
-        Event::Evicted { node: other, silent } => {
-            tracing::warn!(%node, evicted = %other, ?silent, "evicted an unresponsive node")
+        Event::Evicted { node: peer, silent } => {
+            tracing::warn!(%node, evicted = %peer, ?silent, "evicted an unresponsive node")
         }
-        Event::Member { node: other, change } => {
+        Event::Member { node: peer, change } => {
             let change = match change {
                 MemberChange::Joined => "joined",
                 MemberChange::Draining => "is draining",
                 MemberChange::Gone => "removed",
             };
-            tracing::info!(%node, member = %other, "member {change}");
+            tracing::info!(%node, member = %peer, "member {change}");
         }
-        Event::PlacesKept { node: other, places, within } => {
+        Event::PlacesKept { node: peer, places, within } => {
             tracing::info!(
-                %node, away = %other, places, ?within,
+                %node, away = %peer, places, ?within,
                 "reserving the offline node's replica assignments until it returns"
             );
         }
-        Event::PlacesEnded { node: other, end: ReservationEnd::Returned } => {
-            tracing::info!(%node, back = %other, "node returned to its reserved replica assignments");
+        Event::PlacesEnded { node: peer, end: ReservationEnd::Returned } => {
+            tracing::info!(%node, back = %peer, "node returned to its reserved replica assignments");
         }
-        Event::PlacesEnded { node: other, end: ReservationEnd::GivenUp } => {
+        Event::PlacesEnded { node: peer, end: ReservationEnd::GivenUp } => {
             tracing::info!(
-                %node, away = %other,
+                %node, away = %peer,
                 "the offline node's replica assignments are no longer reserved; reassigning them"
             );
         }
@@ -185,13 +185,16 @@ fn log(node: &NodeName, event: &Event) {
             );
         }
         Event::HookFailed { hook, partitions, reason } => {
-            tracing::warn!(%node, hook, partitions = %list(partitions), reason, "hook failed");
+            tracing::warn!(%node, hook, partitions = %format_partitions(partitions), reason, "hook failed");
         }
         Event::HookSlow { hook, partitions, running } => {
-            tracing::warn!(%node, hook, partitions = %list(partitions), ?running, "hook is slow");
+            tracing::warn!(%node, hook, partitions = %format_partitions(partitions), ?running, "hook is slow");
         }
         Event::HookHung { hook, partitions, limit } => {
-            tracing::error!(%node, hook, partitions = %list(partitions), ?limit, "hook timed out: giving up the lease");
+            tracing::error!(
+                %node, hook, partitions = %format_partitions(partitions), ?limit,
+                "hook timed out: giving up the lease"
+            );
         }
         Event::AlertRaised { alert, detail } => tracing::warn!(%node, alert = alert.name(), detail, "alert raised"),
         Event::AlertResolved { alert, after } => tracing::info!(%node, alert = alert.name(), ?after, "alert resolved"),
@@ -203,8 +206,10 @@ fn log(node: &NodeName, event: &Event) {
     }
 }
 
-fn list(partitions: &[crate::types::PartitionId]) -> String {
-    let listed: Vec<String> = partitions.iter().take(8).map(ToString::to_string).collect();
-    let more = partitions.len().saturating_sub(8);
-    if more == 0 { listed.join(",") } else { format!("{} and {more} more", listed.join(",")) }
+/// Lists the first few partitions, and counts the rest.
+fn format_partitions(partitions: &[crate::types::PartitionId]) -> String {
+    const MAX_LISTED: usize = 8;
+    let listed: Vec<String> = partitions.iter().take(MAX_LISTED).map(ToString::to_string).collect();
+    let omitted = partitions.len().saturating_sub(MAX_LISTED);
+    if omitted == 0 { listed.join(",") } else { format!("{} and {omitted} more", listed.join(",")) }
 }

@@ -1,6 +1,11 @@
-//! A node: the loop that drives the ring state machine, and the handle used by services and front ends.
+//! A node: a member of a ring, running in this process.
 //!
-//! The sub-layers, lowest first. Each uses only earlier ones. Start at `driver`.
+//! Configure and start one with [`NodeBuilder`]. The returned [`Ring`] sends requests, reports the node's [`Status`]
+//! and drains the node.
+//!
+//! # Layout of the source
+//!
+//! The private sub-layers, lowest first. Each uses only earlier ones. Start at `driver`.
 //!
 //! - `events` logs and broadcasts the node's events. Users filter logs by its path.
 //! - `base` holds the settings, the status types and the task supervisor.

@@ -11,16 +11,17 @@ use crate::types::PartitionCount;
 const BATCH_BYTES: usize = 128 * 1024;
 /// Bytes of recent writes that each replica retains.
 const LOG_BYTES: usize = 128 * 1024;
-/// Limit on the above across all of a node's replicas.
-const ALL_LOG_BYTES: usize = 64 * 1024 * 1024;
-/// Bytes of writes that an owner retains for lagging replicas. This bounds the writes possible during a full sync.
+/// Limit on the sum of [`LOG_BYTES`] over all of a node's replicas.
+const TOTAL_LOG_BYTES: usize = 64 * 1024 * 1024;
+/// Bytes of writes that an owner retains ("pins") per partition for lagging replicas. This bounds the writes possible
+/// during a full sync.
 const PINNED_BYTES: usize = 32 * 1024 * 1024;
-/// Limit on the above across all partitions.
-const ALL_PINNED_BYTES: usize = 2 * 1024 * 1024 * 1024;
+/// Limit on the sum of [`PINNED_BYTES`] over all partitions.
+const TOTAL_PINNED_BYTES: usize = 2 * 1024 * 1024 * 1024;
 /// Buffer size for chunks that arrive out of order.
 const REORDER_BUFFER_BYTES: usize = 8 * 1024 * 1024;
 
-/// The limits for one replica.
+/// The limits for one replica. [`Bounds`] explains each field.
 pub(in crate::node) fn replica_bounds(
     timing: &Timing,
     return_delay: Duration,
@@ -31,8 +32,8 @@ pub(in crate::node) fn replica_bounds(
     Bounds {
         // Leave room for framing. A single write always fits, because the request that carried it did.
         batch_max_bytes: BATCH_BYTES.min(max_payload_bytes / 2),
-        log_bytes: LOG_BYTES.min(ALL_LOG_BYTES / partitions),
-        pinned_max_bytes: PINNED_BYTES.min(ALL_PINNED_BYTES / partitions),
+        log_bytes: LOG_BYTES.min(TOTAL_LOG_BYTES / partitions),
+        pinned_max_bytes: PINNED_BYTES.min(TOTAL_PINNED_BYTES / partitions),
         held_max_bytes: REORDER_BUFFER_BYTES,
         silent_after: timing.lease / 4,
         resend_after: Duration::from_millis(20).min(timing.lease / 60),
@@ -52,15 +53,15 @@ mod tests {
     fn total_log_size_is_bounded_for_any_partition_count() {
         for count in [1, 64, 4096] {
             let partitions = PartitionCount::new(count).unwrap();
-            let of_each = replica_bounds(
+            let bounds = replica_bounds(
                 &Timing::for_lease(Duration::from_secs(3)),
                 Duration::ZERO,
                 MAX_PAYLOAD_BYTES,
                 partitions,
             );
-            let all = |bytes: usize| bytes * usize::from(count);
+            let total = |bytes: usize| bytes * usize::from(count);
             assert!(
-                all(of_each.log_bytes) <= ALL_LOG_BYTES && all(of_each.pinned_max_bytes) <= ALL_PINNED_BYTES,
+                total(bounds.log_bytes) <= TOTAL_LOG_BYTES && total(bounds.pinned_max_bytes) <= TOTAL_PINNED_BYTES,
                 "{count}"
             );
         }

@@ -5,7 +5,9 @@ use tokio_util::sync::CancellationToken;
 /// A one-shot signal. Only the first request counts.
 #[derive(Debug, Clone, Default)]
 pub(in crate::node) struct LeaveSignal {
+    /// Cancelled once the node has been asked to leave.
     pub(in crate::node) requested: CancellationToken,
+    /// Used as a shared flag: cancelled if the node will not return, so that its data need not be saved.
     permanent: CancellationToken,
 }
 

@@ -1,5 +1,8 @@
 //! Types that every part of a node uses: its settings, its status and its task supervisor.
 //!
+//! The node's *gate* (`service::Gate`) is open while its lease allows it to act, and its *shape* (`RingShape`) is the
+//! identity and partitioning of its ring.
+//!
 //! Nothing here performs I/O. A node's clock, randomness, store and bus all come from `NodeParts`, so that tests can
 //! replace them. Start at `parts`.
 

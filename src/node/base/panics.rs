@@ -8,15 +8,15 @@ use futures::FutureExt;
 
 /// Runs `work`, converting a panic into an error message.
 pub(in crate::node) async fn catch_panic<T>(work: impl Future<Output = T> + Send) -> Result<T, String> {
-    AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| panicked(&*panic))
+    AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| describe_panic(&*panic))
 }
 
 /// Synchronous version of [`catch_panic`].
 pub(in crate::node) fn catch_panic_sync<T>(work: impl FnOnce() -> T) -> Result<T, String> {
-    std::panic::catch_unwind(AssertUnwindSafe(work)).map_err(|panic| panicked(&*panic))
+    std::panic::catch_unwind(AssertUnwindSafe(work)).map_err(|panic| describe_panic(&*panic))
 }
 
-fn panicked(panic: &(dyn Any + Send)) -> String {
+fn describe_panic(panic: &(dyn Any + Send)) -> String {
     format!("panicked: {}", panic_text(panic))
 }
 

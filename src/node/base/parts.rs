@@ -18,8 +18,10 @@ use crate::types::{
     Clock, Consistency, Factor, Generation, KeyHash, NodeName, OnLoss, PartitionCount, Process, RandomSource, RingName,
 };
 
-/// The settings and dependencies of a node.
+/// The settings and injected dependencies of a node, usually held in a variable named `parts`.
+/// [`NodeBuilder`](crate::node::NodeBuilder) assembles them for a real node, and the test ring for an in-memory one.
 #[derive(Clone)]
+#[doc(hidden)]
 pub struct NodeParts {
     /// Name of the ring.
     pub ring: RingName,
@@ -27,7 +29,7 @@ pub struct NodeParts {
     pub node: NodeName,
     /// Failure zone, if any.
     pub zone: Option<String>,
-    /// Share relative to other nodes.
+    /// Share of the partitions, relative to other nodes.
     pub weight: u32,
     /// The node's HTTP address, if it serves HTTP.
     pub http: Option<String>,
@@ -35,7 +37,7 @@ pub struct NodeParts {
     pub partitions: PartitionCount,
     /// Key hash. Used if this node creates the ring; otherwise it must match the ring's.
     pub key_hash: KeyHash,
-    /// Replication settings, used only if this node creates the ring.
+    /// Initial replication settings, used only if this node creates the ring.
     pub created_with: InitialRingSettings,
     /// Lease duration and timeouts.
     pub timing: Timing,
@@ -65,11 +67,24 @@ pub struct NodeParts {
     pub copying: FullSyncLimits,
     /// Settings for nodes that return after a short absence.
     pub returning: RejoinSettings,
-    /// Plain subjects that any node answers locally, once [`crate::node::Ring::answer_queries`] has been called.
+    /// Names of the queries that this node handles itself: see [`Queries`](crate::node::Queries).
     pub queries: Vec<&'static str>,
 }
 
 /// Initial values of the ring-wide settings that operators can change later. `None` selects the default.
+///
+/// ```
+/// use nats_ring::node::InitialRingSettings;
+/// use nats_ring::types::{Consistency, Factor};
+///
+/// # fn example(node: nats_ring::NodeBuilder) -> Result<(), nats_ring::BoxError> {
+/// let node = node.initial_settings(InitialRingSettings {
+///     replicas: Some(Factor::new(5)?),
+///     consistency: Some(Consistency::Quorum),
+///     ..InitialRingSettings::default()
+/// });
+/// # Ok(()) }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct InitialRingSettings {
     /// Replicas of each partition, including the owner's.
@@ -80,12 +95,22 @@ pub struct InitialRingSettings {
     pub on_loss: Option<OnLoss>,
 }
 
-/// Limits on the full syncs that a node sends.
+/// Limits on the full syncs (transfers of a whole partition to a replica) that a node sends.
+///
+/// ```
+/// use nats_ring::node::FullSyncLimits;
+///
+/// # fn example(node: nats_ring::NodeBuilder) {
+/// // Leave most of a slow link to requests.
+/// let limits = FullSyncLimits { parallel: 2, bytes_per_second: 20_000_000 };
+/// let node = node.full_sync_limits(limits);
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FullSyncLimits {
-    /// Maximum number of concurrent full syncs.
+    /// Maximum number of concurrent full syncs; 4 by default.
     pub parallel: usize,
-    /// Maximum combined rate of all full syncs.
+    /// Maximum combined rate of all full syncs; 100 MB/s by default.
     pub bytes_per_second: u64,
 }
 
@@ -96,17 +121,36 @@ impl Default for FullSyncLimits {
 }
 
 /// Settings that let a returning node catch up from the writes it missed, without a full sync.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use nats_ring::node::RejoinSettings;
+///
+/// # fn example(node: nats_ring::NodeBuilder) {
+/// // Save the replicas on shutdown, and allow two minutes for the restart.
+/// let node = node.rejoin_settings(RejoinSettings {
+///     keep: Some("/var/lib/my-service".into()),
+///     delay: Duration::from_secs(120),
+///     ..RejoinSettings::default()
+/// });
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RejoinSettings {
     /// How long an owner retains writes for a node that left an in-sync set, and how long a returning node keeps
     /// replicas that are not yet assigned to it. With zero, nothing is retained and every replica needs a full sync.
+    /// The default is 30 s.
     pub delay: Duration,
-    /// Maximum bytes that an owner retains for offline nodes across all partitions. The oldest are dropped first.
+    /// Maximum bytes that an owner retains for offline nodes across all partitions. The oldest are dropped first. The
+    /// default is 256 MiB.
     pub max_bytes: usize,
-    /// Directory in which a draining node saves its replicas for its next process. `None` disables this.
+    /// The data directory, in which a draining node saves its replicas for its next process. `None`, the default,
+    /// disables persistence.
     pub keep: Option<PathBuf>,
     /// How long this node's replica assignments stay reserved after it is evicted, since a paused or partitioned node
-    /// returns with its data. After a drain with `keep` set, [`RejoinSettings::delay`] applies instead.
+    /// returns with its data. After a drain with `keep` set, [`RejoinSettings::delay`] applies instead. The default is
+    /// zero.
     pub evicted_delay: Duration,
 }
 
@@ -116,15 +160,18 @@ impl Default for RejoinSettings {
     }
 }
 
-/// See [`Queries::answer_later`](crate::node::Queries::answer_later).
+/// The future response to an asynchronous query. See [`Queries::answer_later`](crate::node::Queries::answer_later).
+#[doc(hidden)]
 pub type LaterAnswer = BoxFuture<'static, Result<Bytes, ServiceError>>;
 
-/// The content of the ring's `meta` record.
+/// A ring's identity and its partitioning of keys, as stored in the `meta` record of its bucket.
+///
+/// See [`Ring::shape`](crate::Ring::shape) for an example.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RingShape {
-    /// Random identifier of the ring.
+    /// Random identifier, which distinguishes this ring from any other of the same name.
     pub nonce: Uuid,
-    /// Store generation.
+    /// The ring's generation, which increases with each recovery from metadata loss.
     pub generation: Generation,
     /// Number of partitions.
     pub partitions: PartitionCount,

@@ -10,6 +10,18 @@ use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings, RingName};
 pub use crate::rpc::status::{CatchUpProgress, LearnerStatus, LossWait, LossWaitKind, PartitionLearner, Suspended};
 
 /// A node's lifecycle phase.
+///
+/// ```no_run
+/// use nats_ring::node::Phase;
+///
+/// # fn example(ring: nats_ring::Ring) {
+/// match ring.status().phase {
+///     Phase::Active => println!("serving"),
+///     Phase::Draining | Phase::Left => println!("shutting down"),
+///     phase => println!("{}", phase.as_str()),
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
@@ -40,6 +52,18 @@ impl Phase {
 }
 
 /// State of a partition, as this node sees it.
+///
+/// ```no_run
+/// use nats_ring::node::PartitionState;
+///
+/// # fn example(ring: nats_ring::Ring) {
+/// for status in ring.status().partitions {
+///     if matches!(status.state, PartitionState::Unowned | PartitionState::Orphaned) {
+///         println!("partition {} needs an owner", status.partition);
+///     }
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PartitionState {
@@ -55,7 +79,7 @@ pub enum PartitionState {
     Orphaned,
 }
 
-/// The status of one partition.
+/// The status of one partition, in [`Status::partitions`]. See [`Status`] for an example.
 #[derive(Debug, Clone, Serialize)]
 pub struct PartitionStatus {
     /// The partition's ID.
@@ -72,13 +96,16 @@ pub struct PartitionStatus {
     pub learners: Vec<LearnerStatus>,
     /// Nodes that evicted live entries during a full sync of it (known for this node's own partitions only).
     pub short_of_memory: Vec<ShortOfMemory>,
-    /// Whether it has fewer live in-sync replicas than configured, and than the number of nodes allows.
+    /// Whether it has fewer live in-sync replicas than it should: the configured number, or one per node in a smaller
+    /// ring.
     pub under_replicated: bool,
     /// What it is waiting for, if all its replicas are lost.
     pub waits: Option<LossWait>,
 }
 
 /// A node that evicted live entries, of any partition, to make room for a full sync.
+///
+/// Listed in [`PartitionStatus::short_of_memory`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ShortOfMemory {
     /// The node's name.
@@ -92,22 +119,24 @@ pub struct ShortOfMemory {
 }
 
 /// An offline node whose replica assignments are reserved for its return.
+///
+/// Listed in [`Status::places_kept`].
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct ReservationStatus {
     /// The node's name.
     pub node: NodeName,
-    /// Number of partitions that have one replica fewer meanwhile.
+    /// Number of reserved replica assignments. Each is a partition that has one replica fewer until the node returns.
     pub places: usize,
     /// Time until the reservation ends, as estimated by the reporting node.
     pub remaining_seconds: f64,
 }
 
-/// The status of one member.
+/// The status of one member, in [`Status::members`]. See [`Status`] for an example.
 #[derive(Debug, Clone, Serialize)]
 pub struct MemberStatus {
     /// Its name.
     pub node: NodeName,
-    /// `joining`, `active`, `draining`, `left`, `unreachable`.
+    /// One of `joining`, `active`, `draining`, `left` and `unreachable`.
     pub state: &'static str,
     /// Its zone.
     pub zone: Option<String>,
@@ -119,37 +148,52 @@ pub struct MemberStatus {
     pub version: String,
     /// How many partitions it owns.
     pub owned: usize,
-    /// Whether it writes the plan.
+    /// Whether it is the coordinator, which writes the plan.
     pub coordinator: bool,
 }
 
-/// A move from this node that is in progress.
+/// A handoff from this node that is in progress, in [`Status::moves`].
 #[derive(Debug, Clone, Serialize)]
 pub struct MoveStatus {
     /// The partition being moved.
     pub partition: PartitionId,
     /// The target node.
     pub to: NodeName,
-    /// `parking`, `releasing`, `transferring`, `switching`.
+    /// The current step: `parking` (waiting for running requests, and queueing new ones), `releasing` (the service's
+    /// hook), `transferring` (the state) or `switching` (the claim).
     pub step: &'static str,
     /// Time elapsed so far.
     pub elapsed: Duration,
 }
 
 /// A snapshot of a node's view of itself and the ring.
+///
+/// ```no_run
+/// # fn example(ring: nats_ring::Ring) {
+/// let status = ring.status();
+/// println!("{} owns {} of {} partitions", status.node, status.owned(), status.partitions.len());
+/// for member in &status.members {
+///     println!("{} is {}", member.node, member.state);
+/// }
+/// for partition in status.partitions.iter().filter(|partition| partition.under_replicated) {
+///     println!("partition {} has only {:?}", partition.partition, partition.replicas);
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, Serialize)]
 pub struct Status {
     /// The ring.
     pub ring: RingName,
     /// This node.
     pub node: NodeName,
-    /// The start number of this incarnation.
+    /// The start number of this incarnation, which increases each time a node of this name joins. Zero before the lease
+    /// is acquired.
     pub start: u64,
     /// This node's zone.
     pub zone: Option<String>,
     /// This node's lifecycle phase.
     pub phase: Phase,
-    /// Time since the process started.
+    /// Time since the node was started, across all its incarnations.
     pub uptime: Duration,
     /// The plan's version; zero before the first.
     pub plan_version: u64,
@@ -183,29 +227,29 @@ impl Status {
 
     /// The partitions this node owns.
     fn owned_here(&self) -> impl Iterator<Item = &PartitionStatus> {
-        self.partitions.iter().filter(|p| p.owner.as_ref() == Some(&self.node))
+        self.partitions.iter().filter(|partition| partition.owner.as_ref() == Some(&self.node))
     }
 
     /// Number of under-replicated partitions.
     pub fn under_replicated(&self) -> usize {
-        self.partitions.iter().filter(|p| p.under_replicated).count()
+        self.partitions.iter().filter(|partition| partition.under_replicated).count()
     }
 
     /// Number of under-replicated partitions that this node owns.
     pub fn under_replicated_here(&self) -> usize {
-        self.owned_here().filter(|p| p.under_replicated).count()
+        self.owned_here().filter(|partition| partition.under_replicated).count()
     }
 
     /// Number of learners that this node is catching up.
     pub fn learners(&self) -> usize {
-        self.partitions.iter().map(|p| p.learners.len()).sum()
+        self.partitions.iter().map(|partition| partition.learners.len()).sum()
     }
 
     /// Whether the partition is being served. Only its owner knows for certain.
     pub fn is_served(&self, partition: &PartitionStatus) -> bool {
         let served = matches!(partition.state, PartitionState::Serving | PartitionState::Moving);
-        let here = partition.owner.as_ref() == Some(&self.node);
-        match self.suspended.filter(|_| here) {
+        let is_owned_here = partition.owner.as_ref() == Some(&self.node);
+        match self.suspended.filter(|_| is_owned_here) {
             // A suspended node needs confirmations, so it cannot serve a partition without followers.
             Some(suspended) => served && suspended.serves_with_copies && partition.replicas.len() > 1,
             None => served,
@@ -214,28 +258,28 @@ impl Status {
 
     /// The partitions that are waiting because all their replicas are lost.
     pub fn waiting(&self) -> impl Iterator<Item = (PartitionId, &LossWait)> {
-        self.partitions.iter().filter_map(|p| Some((p.partition, p.waits.as_ref()?)))
+        self.partitions.iter().filter_map(|partition| Some((partition.partition, partition.waits.as_ref()?)))
     }
 
     /// The response to a status request sent to this node.
+    #[doc(hidden)]
     pub fn answer(&self) -> StatusAnswer {
-        let copies = self.partitions.iter().flat_map(|p| {
+        let learners = self.partitions.iter().flat_map(|partition| {
             let from = self.node.clone();
-            p.learners.iter().map(move |learner| PartitionLearner {
-                partition: p.partition,
+            partition.learners.iter().map(move |learner| PartitionLearner {
+                partition: partition.partition,
                 from: from.clone(),
                 learner: learner.clone(),
             })
         });
-        let waiting =
-            |(partition, waits): (PartitionId, &LossWait)| WaitingPartition { partition, waits: waits.clone() };
+        let waiting = |(partition, wait): (PartitionId, &LossWait)| WaitingPartition { partition, waits: wait.clone() };
         StatusAnswer {
             node: self.node.clone(),
             start: self.start,
             phase: self.phase.as_str().to_owned(),
             not_ready: self.not_ready.clone(),
             suspended: self.suspended,
-            copies_under_way: CatchUpProgress::of(copies, LISTED_MAX),
+            copies_under_way: CatchUpProgress::of(learners, LISTED_MAX),
             waiting_partitions: self.waiting().count(),
             waiting: self.waiting().take(LISTED_MAX).map(waiting).collect(),
         }

@@ -16,11 +16,12 @@ use crate::node::events::EventSender;
 use crate::ring::{Event, Input};
 use crate::types::{Clock, Process, Time};
 
-/// The node leaves if a task needs more restarts than this within [`WINDOW`].
+/// The node leaves if a task needs more restarts than this within [`RESTART_WINDOW`].
 const MAX_RESTARTS: usize = 3;
 /// See [`MAX_RESTARTS`].
-const WINDOW: Duration = Duration::from_secs(60);
-const FIRST_BACKOFF: Duration = Duration::from_millis(100);
+const RESTART_WINDOW: Duration = Duration::from_secs(60);
+/// The delay before a restart is this, doubled once for each failure within [`RESTART_WINDOW`].
+const BASE_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Spawns, restarts and stops an incarnation's tasks.
 #[derive(Clone)]
@@ -29,6 +30,7 @@ pub(in crate::node) struct Supervisor {
     process: Process,
     stop: CancellationToken,
     clock: Arc<dyn Clock>,
+    /// Tells the ring state machine to give up the lease when a task keeps failing.
     inputs: mpsc::Sender<Input>,
     events: EventSender,
 }
@@ -54,15 +56,15 @@ impl Supervisor {
         self.spawn(self.clone().run(name, start));
     }
 
-    /// Like [`Supervisor::supervise`], but drops the task when `ended` is cancelled.
-    pub(in crate::node) fn supervise_until<F, Fut>(&self, ended: CancellationToken, name: &'static str, start: F)
+    /// Like [`Supervisor::supervise`], but drops the task when `cancel` is cancelled.
+    pub(in crate::node) fn supervise_until<F, Fut>(&self, cancel: CancellationToken, name: &'static str, start: F)
     where
         F: Fn() -> Fut + Send + 'static,
         Fut: Future<Output = Result<(), String>> + Send + 'static,
     {
         let task = Box::pin(self.clone().run(name, start));
         self.spawn(async move {
-            ended.run_until_cancelled(task).await;
+            cancel.run_until_cancelled(task).await;
         });
     }
 
@@ -89,24 +91,26 @@ impl Supervisor {
             };
             let now = self.clock.now();
             restarts.push_back(now);
-            restarts.retain(|at| now.since(*at) < WINDOW);
+            restarts.retain(|failed_at| now.since(*failed_at) < RESTART_WINDOW);
             if restarts.len() > MAX_RESTARTS {
-                let reason =
-                    format!("task '{name}' failed {} times within {WINDOW:?}, last error: {reason}", restarts.len());
+                let reason = format!(
+                    "task '{name}' failed {} times within {RESTART_WINDOW:?}, last error: {reason}",
+                    restarts.len()
+                );
                 let _ = self.inputs.send(Input::GiveUp(reason)).await;
                 return;
             }
             let count = u32::try_from(restarts.len()).unwrap_or(u32::MAX);
             self.events.emit(Event::TaskRestarted { task: name, reason, restarts: count });
-            tokio::time::sleep(FIRST_BACKOFF * 2u32.pow(count)).await;
+            tokio::time::sleep(BASE_BACKOFF * 2u32.pow(count)).await;
         }
     }
 
-    /// Cancels all tasks, and waits up to `at_most` for them to stop.
-    pub(in crate::node) async fn close(self, at_most: Duration) {
+    /// Cancels all tasks, and waits up to `timeout` for them to stop.
+    pub(in crate::node) async fn close(self, timeout: Duration) {
         self.stop.cancel();
         self.tracker.close();
-        let _ = tokio::time::timeout(at_most, self.tracker.wait()).await;
+        let _ = tokio::time::timeout(timeout, self.tracker.wait()).await;
     }
 }
 
@@ -160,12 +164,12 @@ mod tests {
     #[tokio::test]
     async fn failures_a_minute_apart_never_make_the_node_leave() {
         let (supervisor, mut inputs, clock) = supervisor();
-        let (ran, mut runs) = mpsc::channel(1);
+        let (run_sender, mut runs) = mpsc::channel(1);
         supervisor.supervise("rare", move || {
-            let (ran, clock) = (ran.clone(), clock.clone());
+            let (run_sender, clock) = (run_sender.clone(), clock.clone());
             async move {
-                clock.advance(WINDOW);
-                ran.send(()).await.map_err(|error| error.to_string())
+                clock.advance(RESTART_WINDOW);
+                run_sender.send(()).await.map_err(|error| error.to_string())
             }
         });
         for _ in 0..6 {

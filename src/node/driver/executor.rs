@@ -35,7 +35,8 @@ const SERVER_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A state transfer to the target of a move.
 pub(super) struct OutgoingTransfer {
     stop: CancellationToken,
-    sent: Arc<Mutex<Option<TransferSummary>>>,
+    /// Set when all chunks have been acknowledged. The offer names their stream and number.
+    summary: Arc<Mutex<Option<TransferSummary>>>,
 }
 
 /// Executes actions for one incarnation.
@@ -51,7 +52,9 @@ pub(super) struct Executor {
     pub(super) gate: Arc<Gate>,
     pub(super) supervisor: Supervisor,
     pub(super) table: RouteTable,
-    pub(super) routes: Vec<(PartitionId, Option<(NodeId, Epoch)>)>,
+    /// Route changes that have not been published to `table` yet.
+    pub(super) pending_routes: Vec<(PartitionId, Option<(NodeId, Epoch)>)>,
+    /// The grant of each partition that this node holds, and the handle that revokes it.
     pub(super) grants: HashMap<PartitionId, (Grant, Arc<Validity>)>,
     /// State received with an accepted offer, and the epoch at which it will be claimed.
     pub(super) received_state: HashMap<PartitionId, (Epoch, TransferredState)>,
@@ -71,7 +74,7 @@ impl Executor {
             }
             Action::OpenGate(until) => self.gate.open_until(until),
             Action::CloseGate => self.gate.close(),
-            Action::Route { partition, owner } => self.routes.push((partition, owner)),
+            Action::Route { partition, owner } => self.pending_routes.push((partition, owner)),
             Action::Park { partition, epoch } => {
                 self.publish_routes();
                 self.ingress.server.park_partition(partition, epoch);
@@ -88,12 +91,16 @@ impl Executor {
             }
             Action::Unsubscribe { partition } => self.subscriptions.close_partition(&self.parts.ring, partition),
             Action::OnOwn { op, grants, origin } => self.own(op, &grants, origin),
-            Action::OnRelease { op, grants, why } => self.release(op, &grants, why),
+            Action::OnRelease { op, grants, why: reason } => self.release(op, &grants, reason),
             Action::Transfer { partition, epoch, to, in_sync: false } => self.transfer(partition, epoch, &to),
             Action::Transfer { partition, epoch, in_sync: true, .. } => self.await_replicas(partition, epoch),
-            Action::Replicate { op, partition, epoch, copies } => self.replicas.replicate(op, partition, epoch, copies),
+            Action::Replicate { op, partition, epoch, copies: replica_set } => {
+                self.replicas.replicate(op, partition, epoch, replica_set)
+            }
             Action::Recover { partition, epoch, survivors } => self.recover(partition, epoch, survivors),
-            Action::Copy { partition, epoch, wanted } => self.update_replica(partition, epoch, wanted),
+            Action::Copy { partition, epoch, wanted: is_assigned } => {
+                self.update_replica(partition, epoch, is_assigned)
+            }
             Action::SendOffer { to, offer } => self.send_offer(&to, offer),
             Action::AnswerOffer { op, result } => self.respond_to_offer(op, result),
             Action::LetGo { peers } => self.disconnect(peers),
@@ -104,24 +111,25 @@ impl Executor {
 
     /// Publishes the buffered route changes as one batch, and wakes the requests waiting for them.
     pub(super) fn publish_routes(&mut self) {
-        if self.routes.is_empty() {
+        if self.pending_routes.is_empty() {
             return;
         }
-        let changes = std::mem::take(&mut self.routes);
+        let changes = std::mem::take(&mut self.pending_routes);
         let partitions: Vec<PartitionId> = changes.iter().map(|(partition, _)| *partition).collect();
         self.table.update(changes);
         self.ingress.server.routes_changed(&partitions);
     }
 
     /// Publishes the changes batched during one iteration of the session loop.
-    pub(super) fn end_iteration(&mut self, more_to_come: bool) {
+    pub(super) fn end_iteration(&mut self, has_queued_inputs: bool) {
         self.publish_routes();
         // Each update lists all partitions, so publish once at the end of a burst.
-        if !more_to_come && std::mem::take(&mut self.partitions_changed) {
+        if !has_queued_inputs && std::mem::take(&mut self.partitions_changed) {
             self.publish_partitions();
         }
     }
 
+    /// Runs `input` as a task, and sends its result to the state machine.
     fn spawn_input(&self, input: impl Future<Output = Input> + Send + 'static) {
         let (inputs, input) = (self.ingress.inputs.clone(), Box::pin(input));
         self.supervisor.spawn(async move {
@@ -133,14 +141,16 @@ impl Executor {
         self.spawn_input(std::future::ready(input));
     }
 
-    fn cas(&self, write: CasWrite, heartbeat: bool, subscribe: Option<PartitionId>) {
+    /// Writes a record by compare-and-set. A heartbeat uses its own connection. `subscribe_to` is a partition being
+    /// claimed: its subject is subscribed to first, so that no request finds the new owner without a subscription.
+    fn cas(&self, write: CasWrite, is_heartbeat: bool, subscribe_to: Option<PartitionId>) {
         let parts = Arc::clone(&self.parts);
         let (subscriptions, position) = (Arc::clone(&self.subscriptions), self.position.clone());
-        let own_lease = matches!(&write.key, Key::Lease(node) if *node == self.me.node);
+        let is_own_lease = matches!(&write.key, Key::Lease(node) if *node == self.me.node);
         let inputs = self.ingress.inputs.clone();
         self.spawn_input(async move {
-            let store = if heartbeat { &parts.heartbeat_store } else { &parts.store };
-            if let Some(partition) = subscribe.filter(|_| guard::holds(Guard::SubscribeFirst))
+            let store = if is_heartbeat { &parts.heartbeat_store } else { &parts.store };
+            if let Some(partition) = subscribe_to.filter(|_| guard::holds(Guard::SubscribeFirst))
                 && let Err(error) = subscriptions.open_partition(&parts.ring, partition).await
             {
                 // Nothing was written. The machine retries, as for any write with an unknown outcome.
@@ -148,7 +158,7 @@ impl Executor {
             }
             let result = store.cas(&write.key.text(), write.expected, write.record.encode(), write.timeout).await;
             _ = result.as_ref().map(|revision| position.saw(*revision));
-            if own_lease && result == Err(CasError::Conflict) {
+            if is_own_lease && result == Err(CasError::Conflict) {
                 own_lease::look_up(
                     &**store,
                     &write.key,
@@ -160,7 +170,7 @@ impl Executor {
                 )
                 .await;
             }
-            if let Some(partition) = subscribe.filter(|_| !guard::holds(Guard::SubscribeFirst)) {
+            if let Some(partition) = subscribe_to.filter(|_| !guard::holds(Guard::SubscribeFirst)) {
                 let _ = subscriptions.open_partition(&parts.ring, partition).await;
             }
             Input::Cas { op: write.op, result }
@@ -204,6 +214,7 @@ impl Executor {
         }
     }
 
+    /// Creates the grants, restores any transferred state, and calls the service's `on_own`.
     fn own(&mut self, op: OpId, owned: &[(PartitionId, Epoch)], origin: Origin) {
         for (partition, _) in owned {
             if let Some(outgoing) = self.transfers.remove(partition) {
@@ -239,7 +250,7 @@ impl Executor {
     }
 
     fn lead(&mut self, partition: PartitionId, epoch: Epoch, origin: Origin) -> Result<Arc<LeaderHandle>, String> {
-        let transferred = self.received_state.get(&partition).is_some_and(|(at, _)| *at == epoch);
+        let transferred = self.received_state.get(&partition).is_some_and(|(state_epoch, _)| *state_epoch == epoch);
         let initial_state = match origin {
             Origin::Switch if transferred => InitialState::Transferred,
             Origin::Switch | Origin::Abandoned => InitialState::Replica,
@@ -262,20 +273,23 @@ impl Executor {
     /// Waits until every in-sync replica, including the handoff target, has all writes.
     fn await_replicas(&mut self, partition: PartitionId, epoch: Epoch) {
         let stop = CancellationToken::new();
-        self.transfers.insert(partition, OutgoingTransfer { stop: stop.clone(), sent: Arc::default() });
+        self.transfers.insert(partition, OutgoingTransfer { stop: stop.clone(), summary: Arc::default() });
         let leader = self.replicas.leader(partition, epoch);
         self.spawn_input(async move {
             let result = match leader {
-                Some(leader) => stop.run_until_cancelled(leader.settled()).await.unwrap_or(Err(NotCommitted)),
+                Some(leader) => {
+                    stop.run_until_cancelled(leader.wait_until_replicated()).await.unwrap_or(Err(NotCommitted))
+                }
                 None => Err(NotCommitted),
             };
             let result = result.map_err(|_| "the partition's replicas could not be brought up to date".to_owned());
+            // Zero bytes were transferred.
             Input::Transferred { partition, epoch, result: result.map(|_| 0) }
         });
     }
 
     /// Keeps the local data as a replica, or drops it, now that another node owns the partition.
-    fn update_replica(&mut self, partition: PartitionId, epoch: Epoch, wanted: bool) {
+    fn update_replica(&mut self, partition: PartitionId, epoch: Epoch, is_assigned: bool) {
         // This action supersedes any earlier drop.
         if let Some(task) = self.leave_tasks.remove(&partition) {
             task.cancel();
@@ -283,7 +297,7 @@ impl Executor {
         if self.grants.get(&partition).is_some_and(|(grant, _)| grant.epoch() < epoch) {
             self.end_grant(partition);
         }
-        if wanted || self.replicas.retains_replicas() {
+        if is_assigned || self.replicas.retains_replicas() {
             return self.replicas.follow(partition, epoch);
         }
         match self.replicas.drop_unwanted(partition, epoch) {
@@ -293,6 +307,7 @@ impl Executor {
         }
     }
 
+    /// Starts asking the owner for permission to drop the local replica.
     fn request_leave(&mut self, partition: PartitionId, epoch: Epoch) {
         // The route to the owner may still be buffered from this iteration.
         self.publish_routes();
@@ -331,49 +346,55 @@ impl Executor {
         };
         let transferred: Result<Vec<_>, String> = owned.iter().map(find).collect();
         // With no chunks, there is nothing to restore.
-        transferred.map(|all| all.into_iter().filter(|(_, transferred)| !transferred.chunks.is_empty()).collect())
+        transferred.map(|states| states.into_iter().filter(|(_, transferred)| !transferred.chunks.is_empty()).collect())
     }
 
-    fn release(&mut self, op: OpId, released: &[(PartitionId, Epoch)], why: Release) {
+    fn release(&mut self, op: OpId, released: &[(PartitionId, Epoch)], reason: Release) {
         let partitions: Vec<PartitionId> = released.iter().map(|(partition, _)| *partition).collect();
-        let grants = partitions.iter().filter_map(|p| self.grants.get(p)).map(|(grant, _)| grant.clone()).collect();
+        let grants = partitions
+            .iter()
+            .filter_map(|partition| self.grants.get(partition))
+            .map(|(grant, _)| grant.clone())
+            .collect();
         let hooks = Arc::clone(&self.hooks);
-        let work = async move { hooks.release(grants, why).await };
+        let work = async move { hooks.release(grants, reason).await };
         let call = self.hooks.enqueue(&partitions, work);
         self.spawn_input(async move { Input::Hook { op, result: call.await } });
     }
 
+    /// Streams the partition's state to a handoff target that has no in-sync replica.
     fn transfer(&mut self, partition: PartitionId, epoch: Epoch, to: &NodeId) {
         let Some((grant, _)) = self.grants.get(&partition).cloned() else { return };
         let stop = CancellationToken::new();
-        let sent = Arc::new(Mutex::new(None));
-        self.transfers.insert(partition, OutgoingTransfer { stop: stop.clone(), sent: Arc::clone(&sent) });
+        let summary = Arc::new(Mutex::new(None));
+        self.transfers.insert(partition, OutgoingTransfer { stop: stop.clone(), summary: Arc::clone(&summary) });
         let (bus, service) = (Arc::clone(&self.parts.bus), Arc::clone(self.hooks.service()));
         let subject = subject::node(&self.parts.ring, to);
         let stream = self.parts.chance.number();
         let clock = Arc::clone(&self.parts.clock);
         let work = async move {
             let sending = transfer::send(&*bus, &*service, &grant, &*clock, &subject, stream);
-            catch_panic(sending).await.map_err(|panic| format!("{SNAPSHOT_FAILED}{panic}")).and_then(|sent| sent)
+            catch_panic(sending).await.map_err(|panic| format!("{SNAPSHOT_FAILED}{panic}")).and_then(|result| result)
         };
         let call = self.hooks.enqueue(&[partition], stop.run_until_cancelled_owned(work));
         self.spawn_input(async move {
-            let result = call.await.unwrap_or_else(|| Err("the transfer was cancelled".to_owned())).map(|outcome| {
-                *sent.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(outcome);
-                outcome.bytes
+            let result = call.await.unwrap_or_else(|| Err("the transfer was cancelled".to_owned())).map(|completed| {
+                *summary.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(completed);
+                completed.bytes
             });
             Input::Transferred { partition, epoch, result }
         });
     }
 
+    /// Invites the target to claim the partition, after a state transfer or on the strength of its in-sync replica.
     fn send_offer(&self, to: &NodeId, offer: Offer) {
         if !offer.replicas.is_empty() {
             return self.send_handoff(to, offer);
         }
-        let sent = self.transfers.get(&offer.partition).map(|outgoing| Arc::clone(&outgoing.sent));
-        let sent = sent.and_then(|sent| *sent.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
+        let summary = self.transfers.get(&offer.partition).map(|outgoing| Arc::clone(&outgoing.summary));
+        let summary = summary.and_then(|summary| *summary.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
         let Offer { partition, epoch, revision, from, .. } = offer;
-        let Some(TransferSummary { stream, chunks, created_at, .. }) = sent else {
+        let Some(TransferSummary { stream, chunks, created_at, .. }) = summary else {
             let reason = "this node no longer has a record of the transfer".to_owned();
             return self.send_input(Input::OfferRefused { partition, epoch, reason });
         };
@@ -383,6 +404,7 @@ impl Executor {
         self.spawn_offer(to, Intent::Offer, partition, epoch, head);
     }
 
+    /// Offers the partition to an in-sync replica, which needs no state transfer.
     fn send_handoff(&self, to: &NodeId, offer: Offer) {
         let Offer { partition, epoch, revision, from, replicas } = offer;
         let Some(tail) = self.replicas.leader(partition, epoch).and_then(|leader| leader.tail()) else {
@@ -429,18 +451,19 @@ impl Executor {
         });
     }
 
-    /// Drops the partition's local data. `known` is the latest known owner epoch.
-    fn discard(&mut self, partition: PartitionId, known: Epoch) {
+    /// Drops the partition's local data. `known_epoch` is the latest known owner epoch.
+    fn discard(&mut self, partition: PartitionId, known_epoch: Epoch) {
         self.end_grant(partition);
         if !guard::holds(Guard::DiscardAfterLoss) {
             return;
         }
         if self.parts.service.replicates() {
-            return self.replicas.drop_replica(partition, known);
+            return self.replicas.drop_replica(partition, known_epoch);
         }
         self.hooks.discard(&self.parts.process, partition);
     }
 
+    /// The last step of a drain: ends the subscriptions, and waits until `peers` no longer route to this node.
     fn disconnect(&self, peers: Vec<NodeId>) {
         let (subscriptions, parts) = (Arc::clone(&self.subscriptions), Arc::clone(&self.parts));
         let epochs = self.table.epochs();

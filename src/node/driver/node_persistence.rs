@@ -1,5 +1,8 @@
-//! Maintains the data directory (`--keep`): loads it before the first incarnation, updates it during each, and saves
-//! after the last.
+//! Maintains the data directory (`--data-dir`): loads it before the first incarnation, updates it during each, and
+//! saves after the last.
+//!
+//! With the write-ahead log enabled, the ring file and the lease renewal count are updated while the node runs, because
+//! a killed process cannot save them. Start at `NodePersistence::load`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,12 +39,17 @@ impl NodePersistence {
         Self { parts, checkpoint_interval, wal: None, alert }
     }
 
+    /// The write-ahead log and its checkpoint interval, if the log is enabled and open.
     pub(super) fn wal(&self) -> Option<(Arc<Wal>, Duration)> {
         self.wal.clone().zip(self.checkpoint_interval)
     }
 
-    /// Loads the replicas saved by the previous process. `former` is that process's identity in the ring.
-    pub(super) async fn load(&mut self, shape: &RingShape, former: Option<&PreviousMembership>) -> RetainedReplicas {
+    /// Loads the replicas saved by the previous process. `previous_membership` is that process's identity in the ring.
+    pub(super) async fn load(
+        &mut self,
+        shape: &RingShape,
+        previous_membership: Option<&PreviousMembership>,
+    ) -> RetainedReplicas {
         let parts = &self.parts;
         let Some(path) = RingFile::path(parts) else { return RetainedReplicas::default() };
         let leases = read_leases(&*parts.store, WatchScope::Leases(vec![parts.node.clone()])).await;
@@ -50,7 +58,7 @@ impl NodePersistence {
         );
         let previous = PreviousIncarnation {
             lease: leases.unwrap_or_default().pop(),
-            start: former.map(|former| former.was.start),
+            start: previous_membership.map(|membership| membership.was.start),
         };
         let options =
             DataDirOptions { wal_enabled: self.checkpoint_interval.is_some(), previous, alert: self.alert.clone() };
@@ -78,7 +86,9 @@ impl NodePersistence {
             incarnation.await
         };
         // Separate futures, so that renewals are recorded while the ring file waits for the disk.
-        tokio::join!(incarnation, self.record_renewals(wal, &poller), self.record_ring(agreed, &poller)).0
+        let (outcome, (), ()) =
+            tokio::join!(incarnation, self.record_renewals(wal, &poller), self.update_ring_file(agreed, &poller));
+        outcome
     }
 
     async fn record_renewals(&self, wal: &Arc<Wal>, poller: &MachinePoller) {
@@ -88,17 +98,19 @@ impl NodePersistence {
         }
     }
 
-    async fn record_ring(&self, agreed: &AgreedMeta, poller: &MachinePoller) {
+    /// Rewrites the ring file whenever its content changes, until the incarnation ends.
+    async fn update_ring_file(&self, agreed: &AgreedMeta, poller: &MachinePoller) {
         let mut saved_version = None;
         loop {
             let changed = |machine: &Machine| {
                 // Rewrite periodically even without changes, in case the directory was emptied.
-                let round = self.parts.clock.now().as_nanos() / self.checkpoint_interval?.as_nanos().max(1) as u64;
-                let version = Some((machine.id()?, machine.backup_version(), round));
+                let period = self.parts.clock.now().as_nanos() / self.checkpoint_interval?.as_nanos().max(1) as u64;
+                let version = Some((machine.id()?, machine.backup_version(), period));
                 (version != saved_version).then(|| (version, machine.previous_membership(), machine.backup()))
             };
-            let Some((version, former, remembered)) = poller.next(changed).await else { return };
-            saved_version = if self.write_ring(agreed, former, remembered).await { version } else { None };
+            let Some((version, previous_membership, backup)) = poller.next(changed).await else { return };
+            saved_version =
+                if self.write_ring_file(agreed, previous_membership, backup).await { version } else { None };
         }
     }
 
@@ -115,16 +127,16 @@ impl NodePersistence {
     }
 
     /// Writes the ring file, and returns whether that succeeded.
-    async fn write_ring(
+    async fn write_ring_file(
         &self,
         agreed: &AgreedMeta,
-        former: Option<PreviousMembership>,
-        remembered: MetadataBackup,
+        previous_membership: Option<PreviousMembership>,
+        backup: MetadataBackup,
     ) -> bool {
         let (Some(path), alert) = (RingFile::path(&self.parts), self.alert.clone()) else { return false };
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
-        let (meta, reached) = (Meta { nonce, generation, partitions, key_hash }, agreed.position.get());
-        let file = RingFile { meta, reached, former, remembered };
+        let (meta, highest_revision) = (Meta { nonce, generation, partitions, key_hash }, agreed.position.get());
+        let file = RingFile { meta, highest_revision, previous_membership, backup };
         let write = move || file.write(&path).inspect_err(|error| alert.set(&path, error)).is_ok();
         self.parts.process.run_blocking(write).await.unwrap_or(false)
     }
@@ -135,8 +147,8 @@ impl NodePersistence {
         agreed: &AgreedMeta,
         incarnation: Option<uuid::Uuid>,
         retained: RetainedReplicas,
-        former: Option<PreviousMembership>,
-        remembered: MetadataBackup,
+        previous_membership: Option<PreviousMembership>,
+        backup: MetadataBackup,
     ) {
         match &self.wal {
             Some(wal) if self.has_logs() => {
@@ -148,7 +160,7 @@ impl NodePersistence {
             _ => data_dir::save(&self.parts, &agreed.shape, retained, incarnation.unwrap_or_default()).await,
         }
         if incarnation.is_some() || self.wal.is_some() {
-            self.write_ring(agreed, former, remembered).await;
+            self.write_ring_file(agreed, previous_membership, backup).await;
         }
     }
 }
@@ -165,8 +177,8 @@ impl MachinePoller {
         loop {
             self.ended.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await?;
             let machine = self.view.borrow().machine.clone();
-            if let Some(found) = machine.and_then(|machine| read(&machine.lock())) {
-                return Some(found);
+            if let Some(value) = machine.and_then(|machine| read(&machine.lock())) {
+                return Some(value);
             }
         }
     }

@@ -1,5 +1,7 @@
-//! A node's main task: runs successive incarnations, and rejoins after eviction or metadata loss. Start at
-//! `NodeRunner::run`.
+//! A node's main task: runs successive incarnations, and rejoins after eviction or metadata loss.
+//!
+//! Each incarnation is a `Session` with a new state machine. Only `CarriedState`, the retained replicas and the hook
+//! queues pass from one to the next. Start at `NodeRunner::run`.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -25,12 +27,24 @@ const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Why a node ended without leaving cleanly.
+///
+/// ```no_run
+/// use nats_ring::NodeError;
+///
+/// # async fn example(ring: nats_ring::Ring) {
+/// match ring.wait().await {
+///     Ok(()) => println!("left the ring"),
+///     Err(NodeError::NameLive { holder }) => eprintln!("{} is already running", holder.node),
+///     Err(error) => eprintln!("the node stopped: {error}"),
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeError {
-    /// The ring's `meta` is incompatible or cannot be accessed.
+    /// The ring's metadata is incompatible with this node's settings or cannot be accessed.
     #[error(transparent)]
     Meta(#[from] MetaError),
-    /// Another process holds the name.
+    /// Another running process has this node's name.
     #[error(
         "node name '{}' is in use by a running node (start {}): choose another name with --node, or stop that \
          process first",
@@ -49,7 +63,7 @@ pub enum NodeError {
     /// A service hook timed out.
     #[error("a service hook timed out; the node gave up its lease")]
     HookHung,
-    /// A background task kept failing.
+    /// The node stopped for the given reason, usually because a background task kept failing.
     #[error("{0}; the node gave up its lease")]
     GaveUp(String),
 }
@@ -75,9 +89,10 @@ pub(in crate::node) struct NodeRunner {
 #[derive(Default)]
 struct CarriedState {
     /// ID of the incarnation whose replicas are retained.
-    id: Option<Uuid>,
-    former: Option<PreviousMembership>,
-    remembered: MetadataBackup,
+    incarnation_id: Option<Uuid>,
+    previous_membership: Option<PreviousMembership>,
+    /// The ring's metadata as this node last saw it, for restoring it after metadata loss.
+    backup: MetadataBackup,
     /// When the lease was last acknowledged.
     last_renewal: Time,
 }
@@ -87,17 +102,23 @@ impl NodeRunner {
     pub(in crate::node) async fn run(
         mut self,
         mut agreed: AgreedMeta,
-        file: Option<RingFile>,
+        ring_file: Option<RingFile>,
     ) -> Result<(), NodeError> {
-        let file = file.filter(|file| file.meta.nonce == agreed.shape.nonce);
-        let (former, remembered) = file.map(|file| (file.former, file.remembered)).unwrap_or_default();
-        let loaded = self.persistence.load(&agreed.shape, former.as_ref()).await;
-        let mut carried = CarriedState { id: loaded.incarnation(), former, remembered, last_renewal: Time::ZERO };
+        let ring_file = ring_file.filter(|ring_file| ring_file.meta.nonce == agreed.shape.nonce);
+        let (previous_membership, backup) =
+            ring_file.map(|ring_file| (ring_file.previous_membership, ring_file.backup)).unwrap_or_default();
+        let loaded = self.persistence.load(&agreed.shape, previous_membership.as_ref()).await;
+        let mut carried = CarriedState {
+            incarnation_id: loaded.incarnation(),
+            previous_membership,
+            backup,
+            last_renewal: Time::ZERO,
+        };
         *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
         // The partition count is the same in every generation.
         let hooks = Hooks::new(Arc::clone(&self.parts.service), agreed.shape.partitions);
-        let ended = loop {
-            let session = Box::pin(self.incarnation(&agreed, &carried, &hooks).run());
+        let result = loop {
+            let session = Box::pin(self.new_session(&agreed, &carried, &hooks).run());
             let outcome = self.persistence.run_with(session, &agreed, self.view.subscribe()).await;
             carried = self.carry_over(&agreed.shape, &carried);
             match outcome {
@@ -113,22 +134,22 @@ impl NodeRunner {
                     tracing::warn!(reason, "ring metadata was lost or rolled back; resuming under a new generation");
                     // Other nodes act on the lost metadata until they see the new generation, so do not wait for the
                     // service to free its data first.
-                    let freed = RetainedReplicas::free_unusable(&self.retained, &*self.parts.service);
-                    let (first_agreement, ()) = tokio::join!(self.agree_again(&agreed.shape, &carried), freed);
+                    let freeing = RetainedReplicas::free_unusable(&self.retained, &*self.parts.service);
+                    let (first_agreement, ()) = tokio::join!(self.agree_after_reset(&agreed.shape, &carried), freeing);
                     if first_agreement?.is_none() {
                         break Ok(());
                     }
                     // Agree again: the store may have been replaced again while no watch was open.
-                    let Some(again) = self.agree_again(&agreed.shape, &carried).await? else { break Ok(()) };
-                    if again.shape.nonce != agreed.shape.nonce {
+                    let Some(next) = self.agree_after_reset(&agreed.shape, &carried).await? else { break Ok(()) };
+                    if next.shape.nonce != agreed.shape.nonce {
                         tracing::warn!(
                             "a different ring with the same name has replaced this one; dropping this node's data"
                         );
                         RetainedReplicas::drop_all(&self.retained, &*self.parts.service).await;
                         carried = CarriedState::default();
                     }
-                    self.identity.set(again.shape.clone());
-                    agreed = again;
+                    self.identity.set(next.shape.clone());
+                    agreed = next;
                 }
             }
         };
@@ -138,14 +159,14 @@ impl NodeRunner {
             self.persistence
                 .save(
                     &agreed,
-                    carried.id,
+                    carried.incarnation_id,
                     RetainedReplicas::take_all(&self.retained),
-                    carried.former,
-                    carried.remembered,
+                    carried.previous_membership,
+                    carried.backup,
                 )
                 .await;
         }
-        ended
+        result
     }
 
     fn is_leaving(&self) -> bool {
@@ -154,14 +175,18 @@ impl NodeRunner {
 
     /// Agrees on the next generation, retrying for as long as the store is unavailable. Returns `None` if the node is
     /// asked to leave meanwhile, which is safe because it owns nothing.
-    async fn agree_again(&self, shape: &RingShape, carried: &CarriedState) -> Result<Option<AgreedMeta>, MetaError> {
+    async fn agree_after_reset(
+        &self,
+        shape: &RingShape,
+        carried: &CarriedState,
+    ) -> Result<Option<AgreedMeta>, MetaError> {
         let known = KnownRing {
             shape: shape.clone(),
-            config: carried.remembered.config.clone(),
-            members: carried.former.as_ref().map_or(0, |former| former.members.len()),
+            config: carried.backup.config.clone(),
+            members: carried.previous_membership.as_ref().map_or(0, |membership| membership.members.len()),
             last_renewal: Some(carried.last_renewal),
         };
-        let mut pause = MIN_BACKOFF;
+        let mut backoff = MIN_BACKOFF;
         loop {
             let agreed = match self.parts.store.ensure().await {
                 Ok(()) => meta::agree(&self.parts, Some(&known)).await,
@@ -176,19 +201,19 @@ impl NodeRunner {
             if self.is_leaving() {
                 return Ok(None);
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
     /// The node's timing, including how long other nodes should wait for its return.
     fn timing(&self) -> Timing {
-        let returning = &self.parts.returning;
+        let rejoin = &self.parts.returning;
         let replicates = self.parts.service.replicates();
-        let only_if = |holds: bool, delay: Duration| if holds { delay } else { Duration::ZERO };
+        let delay_if = |applies: bool, delay: Duration| if applies { delay } else { Duration::ZERO };
         Timing {
-            returns_after_leaving: only_if(replicates && returning.keep.is_some(), returning.delay),
-            returns_after_eviction: only_if(replicates, returning.evicted_delay),
+            returns_after_leaving: delay_if(replicates && rejoin.keep.is_some(), rejoin.delay),
+            returns_after_eviction: delay_if(replicates, rejoin.evicted_delay),
             ..self.parts.timing.clone()
         }
     }
@@ -200,14 +225,18 @@ impl NodeRunner {
         let machine = machine.lock();
         let has_replicas = self.parts.service.replicates() && RetainedReplicas::belongs_to(&self.retained, shape);
         CarriedState {
-            id: machine.id().map(|id| id.incarnation.id).or(carried.id).filter(|_| has_replicas),
-            former: machine.previous_membership(),
-            remembered: machine.backup(),
+            incarnation_id: machine
+                .id()
+                .map(|id| id.incarnation.id)
+                .or(carried.incarnation_id)
+                .filter(|_| has_replicas),
+            previous_membership: machine.previous_membership(),
+            backup: machine.backup(),
             last_renewal: machine.lease_acked_at().unwrap_or(carried.last_renewal),
         }
     }
 
-    fn incarnation(&self, agreed: &AgreedMeta, carried: &CarriedState, hooks: &Arc<Hooks>) -> Session {
+    fn new_session(&self, agreed: &AgreedMeta, carried: &CarriedState, hooks: &Arc<Hooks>) -> Session {
         let AgreedMeta { shape, identity, position } = agreed;
         let parts = &self.parts;
         let random_id = parts.chance.uuid();
@@ -219,7 +248,9 @@ impl NodeRunner {
             position: position.clone(),
             node_identity: Identity {
                 node: parts.node.clone(),
-                incarnation_id: carried.id.map_or(random_id, |former| Incarnation::inheriting_id(former, random_id)),
+                incarnation_id: carried
+                    .incarnation_id
+                    .map_or(random_id, |previous_id| Incarnation::inheriting_id(previous_id, random_id)),
                 generation: shape.generation,
                 partitions: shape.partitions,
                 zone: parts.zone.clone(),
@@ -227,9 +258,9 @@ impl NodeRunner {
                 http: parts.http.clone(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 replicates: parts.service.replicates(),
-                former: carried.former.clone(),
+                former: carried.previous_membership.clone(),
             },
-            remembered: carried.remembered.clone(),
+            backup: carried.backup.clone(),
             timing: self.timing(),
             router: Arc::clone(&self.router),
             events: self.events.clone(),

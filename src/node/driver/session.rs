@@ -35,9 +35,9 @@ use crate::types::{NodeId, Throttle, Time};
 /// Capacity of the input channel. Senders wait when it is full.
 const INPUT_CAPACITY: usize = 4096;
 /// Maximum inputs handled per loop iteration.
-const BATCH: usize = 64;
+const MAX_INPUTS_PER_ITERATION: usize = 64;
 /// Interval between deadline checks while requests are parked.
-const EXPIRY_TICK: Duration = Duration::from_millis(50);
+const PARKED_EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Time allowed for tasks to stop.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -45,16 +45,18 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Session {
     pub(super) parts: Arc<NodeParts>,
     pub(super) shape: RingShape,
+    /// The instance of the store that this incarnation belongs to.
     pub(super) identity: StoreIdentity,
     /// The highest store revision seen.
     pub(super) position: Position,
     pub(super) node_identity: Identity,
     /// What earlier incarnations knew about the ring.
-    pub(super) remembered: MetadataBackup,
+    pub(super) backup: MetadataBackup,
     pub(super) timing: Timing,
     pub(super) router: Arc<Router>,
     pub(super) events: EventSender,
     pub(super) view: watch::Sender<IncarnationView>,
+    /// Publishes this incarnation's gate, which is open while the lease allows the node to act.
     pub(super) gates: watch::Sender<Arc<Gate>>,
     pub(super) commands: watch::Receiver<NodeCommand>,
     pub(super) queries: Arc<dyn LocalQueries>,
@@ -81,7 +83,7 @@ impl Session {
     pub(super) async fn run(self) -> IncarnationOutcome {
         let now = self.parts.clock.now();
         let machine = SharedMachine::new(
-            Machine::new(self.node_identity.clone(), self.timing.clone(), now).with_backup(self.remembered.clone()),
+            Machine::new(self.node_identity.clone(), self.timing.clone(), now).with_backup(self.backup.clone()),
         );
         self.view.send_replace(IncarnationView { machine: Some(machine.clone()), replicas: None });
         let (inputs, receiver) = mpsc::channel(INPUT_CAPACITY);
@@ -105,9 +107,9 @@ impl Session {
             inputs,
             supervisor,
             notices: Arc::new(Notices::default()),
-            drained: false,
-            gc: GcSchedule::from(now),
-            publisher: StatePublisher::from(now),
+            drain_requested: false,
+            gc: GcSchedule::new(now),
+            publisher: StatePublisher::new(now),
         };
         let outcome = event_loop.run().await;
         event_loop.close(&outcome).await;
@@ -115,7 +117,7 @@ impl Session {
     }
 
     fn spawn_watch(&self, supervisor: &Supervisor, scope: WatchScope, slot: WatchSlot, inputs: &mpsc::Sender<Input>) {
-        let ended = slot.stop.clone();
+        let stop_watch = slot.stop.clone();
         let task = Arc::new(WatchTask {
             store: Arc::clone(&self.parts.store),
             scope,
@@ -125,7 +127,7 @@ impl Session {
             rng: self.parts.chance.clone(),
             inputs: inputs.clone(),
         });
-        supervisor.supervise_until(ended, "watch", move || {
+        supervisor.supervise_until(stop_watch, "watch", move || {
             let task = Arc::clone(&task);
             async move {
                 task.run().await;
@@ -139,8 +141,8 @@ impl Session {
         let (mut connected, inputs) = (self.parts.connected.clone(), inputs.clone());
         supervisor.spawn(async move {
             loop {
-                let up = *connected.borrow_and_update();
-                if inputs.send(Input::Connection(up)).await.is_err() || connected.changed().await.is_err() {
+                let is_connected = *connected.borrow_and_update();
+                if inputs.send(Input::Connection(is_connected)).await.is_err() || connected.changed().await.is_err() {
                     return;
                 }
             }
@@ -149,11 +151,11 @@ impl Session {
 
     /// Retains the replicas for the next incarnation or process, depending on the outcome.
     async fn retain_replicas(&self, replicas: &ReplicaManager, outcome: &IncarnationOutcome) {
-        let returning = &self.parts.returning;
-        let wanted = match outcome {
-            IncarnationOutcome::Evicted => !returning.delay.is_zero(),
+        let rejoin = &self.parts.returning;
+        let should_retain = match outcome {
+            IncarnationOutcome::Evicted => !rejoin.delay.is_zero(),
             IncarnationOutcome::Left | IncarnationOutcome::DrainIncomplete => {
-                returning.keep.is_some() && !self.leave.is_permanent()
+                rejoin.keep.is_some() && !self.leave.is_permanent()
             }
             // After metadata loss, the ring recovers from the data that the nodes hold.
             IncarnationOutcome::StoreReset(_) => true,
@@ -161,7 +163,7 @@ impl Session {
         };
         let (followers, mut unusable) = replicas.close();
         let mut retained = RetainedReplicas::default();
-        if wanted {
+        if should_retain {
             retained = RetainedReplicas::new(&self.shape, followers);
         } else {
             unusable.extend(followers.into_keys());
@@ -176,6 +178,7 @@ impl Session {
     }
 }
 
+/// The running state of a [`Session`].
 struct SessionLoop {
     session: Session,
     machine: SharedMachine,
@@ -185,9 +188,10 @@ struct SessionLoop {
     receiver: mpsc::Receiver<Input>,
     inputs: mpsc::Sender<Input>,
     supervisor: Supervisor,
+    /// The server's reports about parked partitions.
     notices: Arc<Notices>,
     commands: watch::Receiver<NodeCommand>,
-    drained: bool,
+    drain_requested: bool,
     gc: GcSchedule,
     publisher: StatePublisher,
 }
@@ -196,32 +200,32 @@ impl SessionLoop {
     async fn run(&mut self) -> IncarnationOutcome {
         let first_scope = self.machine.lock().first_scope();
         self.watch_leases(first_scope);
-        let mut batch = Vec::with_capacity(BATCH);
+        let mut batch = Vec::with_capacity(MAX_INPUTS_PER_ITERATION);
         loop {
-            let sleep = self.sleep();
+            let sleep = self.time_to_next_wake();
             tokio::select! {
                 // Biased, to keep simulations deterministic. No branch starves another: a command arrives once, and
                 // notices stop when their moves end.
                 biased;
-                changed = self.commands.changed(), if !self.drained => {
+                changed = self.commands.changed(), if !self.drain_requested => {
                     // A dropped handle also drains the node.
-                    self.drained = changed.is_err() || *self.commands.borrow() == NodeCommand::Drain;
-                    if self.drained {
-                        self.retain_replicas();
+                    self.drain_requested = changed.is_err() || *self.commands.borrow() == NodeCommand::Drain;
+                    if self.drain_requested {
+                        self.stop_dropping_replicas();
                         batch.push(Input::Drain);
                     }
                 }
-                () = self.session.leave.requested.cancelled(), if !self.drained => {
-                    self.drained = true;
+                () = self.session.leave.requested.cancelled(), if !self.drain_requested => {
+                    self.drain_requested = true;
                     if self.session.leave.is_permanent() {
                         batch.push(Input::DrainForGood);
                     } else {
-                        self.retain_replicas();
+                        self.stop_dropping_replicas();
                         batch.push(Input::Drain);
                     }
                 }
-                notices = self.notices.next() => batch.extend(notices.into_iter().map(input_of)),
-                _ = self.receiver.recv_many(&mut batch, BATCH) => {}
+                notices = self.notices.next() => batch.extend(notices.into_iter().map(notice_to_input)),
+                _ = self.receiver.recv_many(&mut batch, MAX_INPUTS_PER_ITERATION) => {}
                 () = tokio::time::sleep(sleep) => {}
             }
             // Every step handles all due timers, so `Wake` is needed only without other input.
@@ -235,9 +239,9 @@ impl SessionLoop {
                     return outcome;
                 }
             }
-            let more_to_come = !self.receiver.is_empty();
+            let has_queued_inputs = !self.receiver.is_empty();
             if let Some(executor) = &mut self.executor {
-                executor.end_iteration(more_to_come);
+                executor.end_iteration(has_queued_inputs);
             }
             self.run_maintenance();
             let replicas = self.executor.as_ref().map(|executor| &*executor.replicas);
@@ -261,18 +265,19 @@ impl SessionLoop {
     }
 
     /// Stops dropping replicas if they will be saved for the next process.
-    fn retain_replicas(&self) {
+    fn stop_dropping_replicas(&self) {
         if let Some(executor) = self.executor.as_ref().filter(|_| self.session.parts.returning.keep.is_some()) {
             executor.replicas.retain_replicas();
         }
     }
 
-    fn sleep(&self) -> Duration {
+    fn time_to_next_wake(&self) -> Duration {
         let now: Time = self.session.parts.clock.now();
-        let longest = self.session.parts.clock.longest_sleep();
-        self.machine.lock().next_wake().map_or(longest, |at| at.since(now)).min(longest)
+        let max_sleep = self.session.parts.clock.longest_sleep();
+        self.machine.lock().next_wake().map_or(max_sleep, |wake_at| wake_at.since(now)).min(max_sleep)
     }
 
+    /// Executes the actions in order, and returns the outcome if one of them ends the incarnation.
     fn execute(&mut self, actions: Vec<Action>) -> Option<IncarnationOutcome> {
         for action in actions {
             match action {
@@ -312,6 +317,7 @@ impl SessionLoop {
         }
     }
 
+    /// Replaces the watch on leases with one that has the given scope.
     fn watch_leases(&mut self, scope: WatchScope) {
         self.lease_watch = self.lease_watch.next();
         self.session.spawn_watch(&self.supervisor, scope, self.lease_watch.clone(), &self.inputs);
@@ -321,8 +327,8 @@ impl SessionLoop {
     fn start_serving(&mut self, me: NodeId) -> Executor {
         let session = &self.session;
         let parts = &session.parts;
-        let suspended_for = session.timing.suspend_limit().saturating_sub(session.timing.act());
-        let gate = Gate::with_suspension(Arc::clone(&parts.clock), suspended_for);
+        let max_suspension = session.timing.suspend_limit().saturating_sub(session.timing.act());
+        let gate = Gate::with_suspension(Arc::clone(&parts.clock), max_suspension);
         session.gates.send_replace(Arc::clone(&gate));
         let server = Server::new(ServerParts {
             me: me.clone(),
@@ -372,7 +378,7 @@ impl SessionLoop {
             me: me.clone(),
             leave: session.leave.clone(),
             tasks: self.supervisor.clone(),
-            micro: self.micro(&me),
+            micro: self.micro_service(&me),
             malformed_throttle: Throttle::new(MALFORMED_LOG_INTERVAL),
         });
         self.listen(&me, &ingress);
@@ -388,7 +394,7 @@ impl SessionLoop {
             gate,
             supervisor: self.supervisor.clone(),
             table: session.router.table().clone(),
-            routes: Vec::new(),
+            pending_routes: Vec::new(),
             grants: HashMap::new(),
             received_state: HashMap::new(),
             transfers: HashMap::new(),
@@ -424,8 +430,9 @@ impl SessionLoop {
         replicas.prune_restored(&self.machine.lock());
         if let Some((wal, checkpoint_interval)) = session.wal.clone() {
             let (replicas, parts, shape) = (Arc::clone(&replicas), Arc::clone(parts), session.shape.clone());
-            let synced = (Arc::clone(&wal), Arc::clone(&parts));
-            self.supervisor.supervise("disk", move || sync_periodically(Arc::clone(&synced.0), Arc::clone(&synced.1)));
+            let (sync_wal, sync_parts) = (Arc::clone(&wal), Arc::clone(&parts));
+            self.supervisor
+                .supervise("disk", move || sync_periodically(Arc::clone(&sync_wal), Arc::clone(&sync_parts)));
             self.supervisor.supervise("snapshot writer", move || {
                 let replicas = Arc::clone(&replicas);
                 let position = move |partition| replicas.position(partition);
@@ -436,7 +443,7 @@ impl SessionLoop {
     }
 
     /// Describes this node's plain endpoints as a micro service, listed by `nats micro ls`.
-    fn micro(&self, me: &NodeId) -> Arc<MicroService> {
+    fn micro_service(&self, me: &NodeId) -> Arc<MicroService> {
         let parts = &self.session.parts;
         let operations = parts.service.operations();
         let endpoint = |name: &str| EndpointInfo {
@@ -459,13 +466,17 @@ impl SessionLoop {
         })
     }
 
+    /// Starts the tasks that read this node's own subject, serve discovery and expire parked requests.
     fn listen(&self, me: &NodeId, ingress: &Arc<Ingress>) {
-        let own = own_subject(&self.session.parts.ring, me);
+        let node_subject = own_subject(&self.session.parts.ring, me);
         let (bus, reader) = (Arc::clone(&self.session.parts.bus), Arc::clone(ingress));
         self.supervisor.supervise("node subject", move || {
-            let (bus, ingress, own) = (Arc::clone(&bus), Arc::clone(&reader), own.clone());
+            let (bus, ingress, node_subject) = (Arc::clone(&bus), Arc::clone(&reader), node_subject.clone());
             async move {
-                let messages = bus.subscribe(&own, None, SUBSCRIPTION_CAPACITY).await.map_err(|e| e.to_string())?;
+                let messages = bus
+                    .subscribe(&node_subject, None, SUBSCRIPTION_CAPACITY)
+                    .await
+                    .map_err(|error| error.to_string())?;
                 ingress.read_own(messages).await;
                 Ok(())
             }
@@ -482,7 +493,7 @@ impl SessionLoop {
             async move {
                 loop {
                     server.wait_for_parked().await;
-                    tokio::time::sleep(EXPIRY_TICK).await;
+                    tokio::time::sleep(PARKED_EXPIRY_INTERVAL).await;
                     server.expire_parked().await;
                 }
             }
@@ -505,7 +516,7 @@ impl SessionLoop {
     }
 }
 
-fn input_of(notice: Notice) -> Input {
+fn notice_to_input(notice: Notice) -> Input {
     match notice {
         Notice::Idle(partition, epoch) => Input::Idle { partition, epoch },
         Notice::Pressure(partition) => Input::Pressure { partition },

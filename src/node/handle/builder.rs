@@ -25,7 +25,7 @@ use crate::rpc::server::{RequestObserver, ServerLimits, Unobserved};
 use crate::service::{JournalBuffer, Service};
 use crate::types::{BootClock, Clock, KeyHash, NodeName, PartitionCount, Process, RandomSource, RingName};
 
-/// Default length of the lease.
+/// Default duration of a node's lease.
 pub const DEFAULT_LEASE: Duration = Duration::from_secs(3);
 /// Minimum heartbeat interval, because timers have millisecond resolution.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(1);
@@ -36,6 +36,18 @@ const REANNOUNCE_DELAYS: [Duration; 3] = [Duration::from_secs(2), Duration::from
 const DEFAULT_STAGING_BYTES: usize = 256 * 1024 * 1024;
 
 /// Why a node could not be started.
+///
+/// ```no_run
+/// # use std::sync::Arc;
+/// # use nats_ring::{NodeBuilder, Service, StartError};
+/// # async fn example(node: NodeBuilder, service: Arc<dyn Service>) {
+/// match node.start(service).await {
+///     Ok(ring) => println!("started {}", ring.name()),
+///     Err(StartError::Connect(error)) => eprintln!("check the NATS servers: {error}"),
+///     Err(error) => eprintln!("cannot start: {error}"),
+/// }
+/// # }
+/// ```
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A setting has a value with which the node could never join.
@@ -59,7 +71,21 @@ pub enum StartError {
     Node(#[from] NodeError),
 }
 
-/// Settings of a node. Every one but the names and the service has a default.
+/// Configures and starts a node. Every setting but the names and the service has a default.
+///
+/// ```no_run
+/// use nats_ring::{ConnectOptions, NodeBuilder, NodeName, PartitionCount, RingName};
+///
+/// # async fn example(service: std::sync::Arc<dyn nats_ring::Service>) -> Result<(), nats_ring::BoxError> {
+/// let nats = ConnectOptions::new(["nats://localhost:4222"]);
+/// let ring = NodeBuilder::new(nats, RingName::new("orders")?, NodeName::new("node-1")?)
+///     .zone(Some("rack-1".to_owned()))
+///     .partitions(PartitionCount::new(128).ok_or("invalid partition count")?)
+///     .start(service)
+///     .await?;
+/// ring.ready().await?;
+/// # Ok(()) }
+/// ```
 pub struct NodeBuilder {
     nats: Nats,
     ring: RingName,
@@ -70,14 +96,14 @@ pub struct NodeBuilder {
     partitions: PartitionCount,
     key_hash: KeyHash,
     kv_replicas: Option<usize>,
-    created_with: InitialRingSettings,
+    initial_settings: InitialRingSettings,
     timing: Timing,
     clock: Arc<dyn Clock>,
     staging_bytes: usize,
-    copying: FullSyncLimits,
-    returning: RejoinSettings,
-    keep_every: Option<Duration>,
-    journal: Option<Duration>,
+    full_sync_limits: FullSyncLimits,
+    rejoin_settings: RejoinSettings,
+    checkpoint_interval: Option<Duration>,
+    journal_retention: Option<Duration>,
     degraded_above: Option<f64>,
     queries: Vec<&'static str>,
     observer: Arc<dyn RequestObserver>,
@@ -97,21 +123,21 @@ impl NodeBuilder {
             partitions: PartitionCount::DEFAULT,
             key_hash: KeyHash::default(),
             kv_replicas: None,
-            created_with: InitialRingSettings::default(),
+            initial_settings: InitialRingSettings::default(),
             timing: Timing::for_lease(DEFAULT_LEASE),
             clock: Arc::new(BootClock),
             staging_bytes: DEFAULT_STAGING_BYTES,
-            copying: FullSyncLimits::default(),
-            returning: RejoinSettings::default(),
-            keep_every: None,
-            journal: None,
+            full_sync_limits: FullSyncLimits::default(),
+            rejoin_settings: RejoinSettings::default(),
+            checkpoint_interval: None,
+            journal_retention: None,
             degraded_above: Some(DEGRADED_ABOVE),
             queries: Vec::new(),
             observer: Arc::new(Unobserved),
         }
     }
 
-    /// Failure zone.
+    /// The node's failure zone; none by default. A partition's replicas are placed in different zones where possible.
     #[must_use]
     pub fn zone(mut self, zone: Option<String>) -> Self {
         self.zone = zone;
@@ -132,14 +158,15 @@ impl NodeBuilder {
         self
     }
 
-    /// Number of partitions, if this node creates the ring; 64 by default.
+    /// Number of partitions; 64 by default. It must match the ring's, unless this node creates the ring.
     #[must_use]
     pub fn partitions(mut self, partitions: PartitionCount) -> Self {
         self.partitions = partitions;
         self
     }
 
-    /// The hash that maps keys to partitions, if this node creates the ring; XXH3 by default.
+    /// The hash that maps keys to partitions; XXH3 by default. It must match the ring's, unless this node creates the
+    /// ring.
     #[must_use]
     pub fn key_hash(mut self, key_hash: KeyHash) -> Self {
         self.key_hash = key_hash;
@@ -156,7 +183,7 @@ impl NodeBuilder {
     /// Initial replication settings, if this node creates the ring. Use [`admin`](crate::admin) to change them later.
     #[must_use]
     pub fn initial_settings(mut self, settings: InitialRingSettings) -> Self {
-        self.created_with = settings;
+        self.initial_settings = settings;
         self
     }
 
@@ -168,7 +195,7 @@ impl NodeBuilder {
         self.initial_settings(settings)
     }
 
-    /// The lease duration and other timeouts.
+    /// The lease duration and other timeouts; by default, those for [`DEFAULT_LEASE`].
     #[must_use]
     pub fn timing(mut self, timing: Timing) -> Self {
         self.timing = timing;
@@ -182,7 +209,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Maximum bytes of inbound partition state in flight at once.
+    /// Maximum bytes of partition state that this node buffers while receiving handoffs; 256 MiB by default.
     #[must_use]
     pub fn staging_bytes(mut self, bytes: usize) -> Self {
         self.staging_bytes = bytes;
@@ -192,7 +219,7 @@ impl NodeBuilder {
     /// Limits on the full syncs that this node sends.
     #[must_use]
     pub fn full_sync_limits(mut self, limits: FullSyncLimits) -> Self {
-        self.copying = limits;
+        self.full_sync_limits = limits;
         self
     }
 
@@ -207,7 +234,7 @@ impl NodeBuilder {
     /// Settings for nodes that return after a short absence, including this one.
     #[must_use]
     pub fn rejoin_settings(mut self, settings: RejoinSettings) -> Self {
-        self.returning = settings;
+        self.rejoin_settings = settings;
         self
     }
 
@@ -224,7 +251,7 @@ impl NodeBuilder {
     /// when the node drains.
     #[must_use]
     pub fn keep_every(mut self, interval: Option<Duration>) -> Self {
-        self.keep_every = interval;
+        self.checkpoint_interval = interval;
         self
     }
 
@@ -232,7 +259,7 @@ impl NodeBuilder {
     /// journal. With `None`, the default, this node records nothing.
     #[must_use]
     pub fn journal(mut self, retention: Option<Duration>) -> Self {
-        self.journal = retention;
+        self.journal_retention = retention;
         self
     }
 
@@ -251,7 +278,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Plain subjects that any node answers locally: see [`Ring::answer_queries`].
+    /// Names of the queries that this node responds to itself. See [`Queries`](crate::node::Queries).
     #[must_use]
     pub fn queries(mut self, queries: Vec<&'static str>) -> Self {
         self.queries = queries;
@@ -268,12 +295,12 @@ impl NodeBuilder {
         #[allow(clippy::disallowed_methods)] // This deadline does not affect ownership.
         let deadline = Instant::now() + nats.data().wait();
         let operations: Vec<&str> = service.operations().into_iter().chain(self.queries.iter().copied()).collect();
-        stream_check::ensure_none(nats.data(), &self.ring, &operations).await?;
+        stream_check::ensure_absent(nats.data(), &self.ring, &operations).await?;
         let store = NatsStore::open(nats.data(), &self.ring, self.kv_replicas).await?;
         let heartbeat_store = NatsStore::open(nats.heartbeat(), &self.ring, self.kv_replicas).await?;
-        let journal = self.journal.map(|retention| (retention, Arc::new(JournalBuffer::default())));
+        let journal = self.journal_retention.map(|retention| (retention, Arc::new(JournalBuffer::default())));
         let observer = match &journal {
-            Some((_, notes)) => Arc::new(JournalObserver(self.observer, Arc::clone(notes))),
+            Some((_, buffer)) => Arc::new(JournalObserver { inner: self.observer, buffer: Arc::clone(buffer) }),
             None => self.observer,
         };
         let parts = NodeParts {
@@ -284,7 +311,7 @@ impl NodeBuilder {
             http: self.http,
             partitions: self.partitions,
             key_hash: self.key_hash,
-            created_with: self.created_with,
+            created_with: self.initial_settings,
             timing: self.timing,
             service,
             store: Arc::new(store),
@@ -296,15 +323,16 @@ impl NodeBuilder {
             chance: RandomSource::real(),
             limits: ServerLimits::default(),
             staging_bytes: self.staging_bytes,
-            copying: self.copying,
-            returning: self.returning,
+            copying: self.full_sync_limits,
+            returning: self.rejoin_settings,
             queries: self.queries,
             observer,
         };
-        let ring = retry_until(deadline, || Ring::start_with_checkpoints(parts.clone(), self.keep_every)).await?;
+        let ring =
+            retry_until(deadline, || Ring::start_with_checkpoints(parts.clone(), self.checkpoint_interval)).await?;
         let stream = JournalStream::new(nats.data(), &parts.ring).with_replicas(self.kv_replicas);
-        let written = journal.map(|(retention, notes)| write_journal(&ring, stream, retention, notes));
-        let _ = ring.inner.journal.set(NodeJournal { reader: Journal::of(nats.data(), &parts.ring), written });
+        let writer_finished = journal.map(|(retention, buffer)| write_journal(&ring, stream, retention, buffer));
+        let _ = ring.inner.journal.set(NodeJournal { reader: Journal::of(nats.data(), &parts.ring), writer_finished });
         let mut meter = Meter::new(parts.clock.now());
         ring.monitor(move |now| meter.read(now), self.degraded_above);
         ring.announce().await;
@@ -328,8 +356,8 @@ impl NodeBuilder {
         if self.weight == 0 {
             return invalid("weight", self.weight.to_string(), "1 or more");
         }
-        if let Some(above) = self.degraded_above.filter(|above| !(f64::EPSILON..=1.0).contains(above)) {
-            return invalid("degraded_above", above.to_string(), "a fraction above 0 and at most 1");
+        if let Some(threshold) = self.degraded_above.filter(|threshold| !(f64::EPSILON..=1.0).contains(threshold)) {
+            return invalid("degraded_above", threshold.to_string(), "a fraction above 0 and at most 1");
         }
         if self.timing.beat() < HEARTBEAT_INTERVAL_MIN {
             return invalid("timing.lease", format!("{lease:?}"), "6 ms or more; 1 s or more outside of tests");
@@ -338,18 +366,23 @@ impl NodeBuilder {
     }
 
     async fn connections(&self) -> Result<Connections, ConnectError> {
-        let beat = self.timing.beat();
+        let heartbeat_interval = self.timing.beat();
         match &self.nats {
             Nats::Own(options) => {
                 let name = format!("{} {}", self.ring, self.node);
-                Connections::open(&ConnectOptions { name, reconnect_delay_max: beat, ..(**options).clone() }).await
+                Connections::open(&ConnectOptions {
+                    name,
+                    reconnect_delay_max: heartbeat_interval,
+                    ..(**options).clone()
+                })
+                .await
             }
             Nats::Shared(connections) => {
                 let delay = connections.reconnect_delay_max();
-                if delay > beat {
+                if delay > heartbeat_interval {
                     tracing::warn!(
                         ?delay,
-                        ?beat,
+                        beat = ?heartbeat_interval,
                         "the shared NATS connections may take longer to reconnect than the heartbeat interval (a \
                          sixth of the lease); lower their maximum reconnect delay"
                     );
@@ -363,8 +396,8 @@ impl NodeBuilder {
 /// Repeats the announcement, because two rings of the same name that start together may each announce before the other
 /// subscribes.
 async fn reannounce(ring: WeakRing) {
-    for pause in REANNOUNCE_DELAYS {
-        tokio::time::sleep(pause).await;
+    for delay in REANNOUNCE_DELAYS {
+        tokio::time::sleep(delay).await;
         let Some(ring) = ring.upgrade() else { return };
         ring.announce().await;
     }
@@ -380,7 +413,7 @@ where
             Err(NodeError::Meta(MetaError::Store(reason))) if !has_passed(deadline) => {
                 tracing::info!(reason, "waiting for the ring's bucket");
             }
-            started => return started,
+            result => return result,
         }
         tokio::time::sleep(START_RETRY_DELAY).await;
     }
@@ -410,15 +443,15 @@ mod tests {
         assert!(error_of(lease(0)).starts_with("invalid timing.lease 0ns: expected 6 ms or more"));
     }
 
-    /// Returns whether startup succeeds, and how long it takes, if the bucket fails for `unreadable`.
+    /// Returns whether startup succeeds, and how long it takes, if the bucket fails for `unreadable_for`.
     #[allow(clippy::disallowed_methods)] // The clock is paused.
-    async fn started_after(unreadable: Duration, timeout: Duration, error: MetaError) -> (bool, Duration) {
-        let began = Instant::now();
-        let outcome = retry_until(began + timeout, || async {
+    async fn started_after(unreadable_for: Duration, timeout: Duration, error: MetaError) -> (bool, Duration) {
+        let started_at = Instant::now();
+        let outcome = retry_until(started_at + timeout, || async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            if began.elapsed() < unreadable { Err(error.clone().into()) } else { Ok(()) }
+            if started_at.elapsed() < unreadable_for { Err(error.clone().into()) } else { Ok(()) }
         });
-        (outcome.await.is_ok(), began.elapsed())
+        (outcome.await.is_ok(), started_at.elapsed())
     }
 
     /// A node must survive starting while its server is isolated from the stream's leader.

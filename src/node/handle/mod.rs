@@ -1,4 +1,4 @@
-//! The public face of a node: `NodeBuilder` starts it, and `Ring` provides calls, status, health and the journal.
+//! The public API of a node: `NodeBuilder` starts it, and `Ring` provides calls, status, health and the journal.
 //!
 //! A node drains when its last `Ring` is dropped, so its own tasks hold only a `WeakRing`. Start at `builder`, then
 //! `ring`.

@@ -22,13 +22,14 @@ use crate::rpc::{Bus, Message, subject};
 use crate::types::Time;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between the statistics entries in the journal.
 const STATS_INTERVAL: Duration = Duration::from_secs(60);
 /// Every report reaches every node, so the interval grows by this much per member. A node then receives about two
 /// reports per second in a ring of any size.
-const REPORT_PAUSE_PER_NODE: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL_PER_NODE: Duration = Duration::from_millis(500);
 /// Number of consecutive lost reports that is tolerated.
-const REPORTS_LOST_MAX: u32 = 2;
-const UNREAD_MAX: usize = 1024;
+const MAX_LOST_REPORTS: u32 = 2;
+const REPORT_SUBSCRIPTION_CAPACITY: usize = 1024;
 /// Large enough for all of a node's alerts.
 const REPORT_MAX_BYTES: usize = 32 * 1024;
 
@@ -40,12 +41,14 @@ impl Ring {
 
     /// Starts health monitoring for an in-memory node, using `meter` to measure resource usage.
     #[cfg(feature = "testing")]
+    #[doc(hidden)]
     pub fn monitor_by(&self, meter: impl FnMut(Time) -> Usage + Send + 'static) {
         self.monitor(meter, Some(crate::health::DEGRADED_ABOVE));
     }
 
     /// Makes an in-memory node treat `nodes` as degraded, regardless of their reports.
     #[cfg(feature = "testing")]
+    #[doc(hidden)]
     pub fn treat_as_degraded(&self, nodes: BTreeSet<crate::types::NodeName>) {
         if let Some(machine) = self.shared_machine() {
             machine.lock().set_degraded(nodes);
@@ -64,7 +67,10 @@ impl Ring {
     pub(super) fn monitor(&self, mut meter: impl FnMut(Time) -> Usage + Send + 'static, degraded_above: Option<f64>) {
         let (weak, parts) = (self.downgrade(), &self.inner.parts);
         let mut monitor = Monitor::new(self, degraded_above);
-        self.spawn_background("health reports", listen(weak.clone(), self.bus(), subject::health(&parts.ring)));
+        self.spawn_background(
+            "health reports",
+            receive_reports(weak.clone(), self.bus(), subject::health(&parts.ring)),
+        );
         self.spawn_background("health monitor", async move {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
@@ -81,10 +87,10 @@ impl Ring {
     }
 }
 
-/// Stores other nodes' reports on the health board.
-async fn listen(ring: WeakRing, bus: Arc<dyn Bus>, subject: String) {
+/// Stores other nodes' reports in the router's table of health reports.
+async fn receive_reports(ring: WeakRing, bus: Arc<dyn Bus>, subject: String) {
     loop {
-        if let Ok(mut reports) = bus.subscribe(&subject, None, UNREAD_MAX).await {
+        if let Ok(mut reports) = bus.subscribe(&subject, None, REPORT_SUBSCRIPTION_CAPACITY).await {
             while let Some(Message { payload, .. }) = reports.next().await {
                 let Some(ring) = ring.upgrade() else { return };
                 let report =
@@ -100,13 +106,14 @@ async fn listen(ring: WeakRing, bus: Arc<dyn Bus>, subject: String) {
     }
 }
 
+/// The state that one health check passes to the next.
 struct Monitor {
     events: Receiver<Arc<Event>>,
     degradation: Degradation,
     rules: AlertRules,
     alerts: AlertTracker,
-    report_at: Time,
-    stats_at: Time,
+    next_report_at: Time,
+    next_stats_at: Time,
 }
 
 impl Monitor {
@@ -116,8 +123,8 @@ impl Monitor {
             degradation: Degradation::new(degraded_above),
             rules: AlertRules::default(),
             alerts: AlertTracker::default(),
-            report_at: Time::ZERO,
-            stats_at: Time::ZERO,
+            next_report_at: Time::ZERO,
+            next_stats_at: Time::ZERO,
         }
     }
 
@@ -126,29 +133,29 @@ impl Monitor {
         let (signals, vitals, error) = (ring_signals(ring), ring.inner.parts.service.vitals(), self.last_error());
         let load = NodeLoad::new(ring.name().clone(), usage, self.degradation.evaluate(now, usage, error.as_deref()));
         for change in self.alerts.update(now, &self.rules.conditions(&signals, &vitals, &load)) {
-            self.report_at = now;
+            self.next_report_at = now;
             ring.inner.events.emit(match change {
                 AlertChange::Raised(alert, detail) => Event::AlertRaised { alert, detail },
                 AlertChange::Resolved(alert, after) => Event::AlertResolved { alert, after },
             });
         }
-        if now >= self.stats_at {
-            self.stats_at = now + STATS_INTERVAL;
+        if now >= self.next_stats_at {
+            self.next_stats_at = now + STATS_INTERVAL;
             record_stats(ring, &vitals, &load);
         }
-        let pause = REPORT_PAUSE_PER_NODE * u32::try_from(signals.active).unwrap_or(1);
-        let good_for_ms =
-            u32::try_from(((pause + CHECK_INTERVAL) * (REPORTS_LOST_MAX + 1)).as_millis()).unwrap_or(u32::MAX);
-        let mut report = HealthReport { load, alerts: self.alerts.list(now, ring.name()), good_for_ms };
+        let report_interval = REPORT_INTERVAL_PER_NODE * u32::try_from(signals.active).unwrap_or(1);
+        let valid_for_ms = u32::try_from(((report_interval + CHECK_INTERVAL) * (MAX_LOST_REPORTS + 1)).as_millis())
+            .unwrap_or(u32::MAX);
+        let mut report = HealthReport { load, alerts: self.alerts.list(now, ring.name()), good_for_ms: valid_for_ms };
         let board = ring.inner.router.health();
         board.put(now, report.clone());
         if let Some(machine) = ring.shared_machine() {
             machine.lock().set_degraded(board.degraded(now));
         }
-        if now < self.report_at {
+        if now < self.next_report_at {
             return None;
         }
-        self.report_at = now + pause;
+        self.next_report_at = now + report_interval;
         // Omit ring-wide alerts, which each node derives itself.
         report.alerts.retain(|alert| alert.node.is_some());
         let payload = serde_json::to_vec(&report).ok()?.into();
@@ -158,15 +165,18 @@ impl Monitor {
     /// The latest error since the previous check. Only local faults count, because NATS or database failures affect all
     /// nodes alike.
     fn last_error(&mut self) -> Option<String> {
-        let mut last = None;
+        let mut last_error = None;
         loop {
             match self.events.try_recv().as_deref() {
-                Ok(Event::HookFailed { hook: what, reason, .. } | Event::TaskRestarted { task: what, reason, .. }) => {
-                    last = Some(format!("{what}: {reason:.200}"));
+                // Reasons are truncated to 200 characters, to keep the report small.
+                Ok(
+                    Event::HookFailed { hook: source, reason, .. } | Event::TaskRestarted { task: source, reason, .. },
+                ) => {
+                    last_error = Some(format!("{source}: {reason:.200}"));
                 }
-                Ok(Event::RecoveryFailed { reason, .. }) => last = Some(format!("takeover: {reason:.200}")),
+                Ok(Event::RecoveryFailed { reason, .. }) => last_error = Some(format!("takeover: {reason:.200}")),
                 Ok(_) | Err(TryRecvError::Lagged(_)) => {}
-                Err(TryRecvError::Empty | TryRecvError::Closed) => return last,
+                Err(TryRecvError::Empty | TryRecvError::Closed) => return last_error,
             }
         }
     }
@@ -175,7 +185,7 @@ impl Monitor {
 /// Collects the inputs for the alert rules. Avoids `Ring::status`, which takes milliseconds with thousands of
 /// partitions.
 fn ring_signals(ring: &Ring) -> RingSignals {
-    let (view, margin) = (ring.inner.view.borrow().clone(), ring.inner.gates.borrow().margin());
+    let (view, lease_margin) = (ring.inner.view.borrow().clone(), ring.inner.gates.borrow().margin());
     let machine = view.machine.as_ref().map(|machine| machine.lock());
     let (report, under_replicated, moves_due) = machine
         .map(|machine| (machine.brief_report(), machine.under_replicated(), machine.moves_due()))
@@ -184,23 +194,24 @@ fn ring_signals(ring: &Ring) -> RingSignals {
     RingSignals {
         active: active.clone().count(),
         unreachable: report.members.iter().filter(|member| member.state == "unreachable").count(),
-        zones: active.filter_map(|active| active.member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
+        zones: active.filter_map(|report| report.member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
         under_replicated,
         moves_due,
-        copied_bytes: view.replicas.as_ref().map_or(0, |replicas| replicas.copied_bytes()),
-        lease_margin: (!matches!(phase(&report, margin), Phase::Joining | Phase::Left)).then_some(margin),
+        copied_bytes: view.replicas.as_ref().map_or(0, |replicas| replicas.full_sync_bytes()),
+        lease_margin: (!matches!(phase(&report, lease_margin), Phase::Joining | Phase::Left)).then_some(lease_margin),
         lease: ring.inner.parts.timing.lease,
         persistence_error: ring.inner.persistence_alert.get(),
     }
 }
 
+/// Adds the node's statistics to the journal, if it writes one.
 fn record_stats(ring: &Ring, vitals: &Vitals, load: &NodeLoad) {
-    let Some(notes) = ring.inner.router.notes() else { return };
+    let Some(journal_buffer) = ring.inner.router.notes() else { return };
     let status = ring.status();
     let Vitals { entries, bytes, hits, misses, evicted, .. } = vitals;
     let stats = json!({
         "cpu": load.cpu, "memory": load.memory, "owned": status.owned(), "under_replicated": status.under_replicated_here(),
         "entries": entries, "bytes": bytes, "hits": hits, "misses": misses, "evicted": evicted,
     });
-    notes.add("figures.snapshot", stats);
+    journal_buffer.add("figures.snapshot", stats);
 }

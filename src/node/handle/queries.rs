@@ -1,4 +1,7 @@
-//! Answers the plain queries that need the node's handle.
+//! Handles queries: plain NATS requests that any node can respond to itself, without routing them to an owner.
+//!
+//! `Ingress` receives them before the node's handle exists, so `QueryContext` is given the handle and the handler
+//! later.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,9 +13,29 @@ use crate::node::ingress::LocalQueries;
 use crate::rpc::Message;
 use crate::service::{ReadThrough, Request, ServiceError};
 
-/// Handles plain queries on `<ring>.<query>`, which any node can answer locally.
+/// Handles queries: plain NATS requests on `<ring>.<query>` that any node responds to itself, without routing.
+///
+/// Name the queries with [`NodeBuilder::queries`](crate::NodeBuilder::queries), and install the handler with
+/// [`Ring::answer_queries`].
+///
+/// ```no_run
+/// # use std::sync::Arc;
+/// # use nats_ring::{BoxError, Bytes, NodeBuilder, Ring, Service, ServiceError};
+/// struct Owned;
+///
+/// impl nats_ring::node::Queries for Owned {
+///     fn answer(&self, ring: &Ring, _query: &str, _payload: &[u8]) -> Result<Bytes, ServiceError> {
+///         Ok(ring.status().owned().to_string().into())
+///     }
+/// }
+///
+/// # async fn example(node: NodeBuilder, service: Arc<dyn Service>) -> Result<(), BoxError> {
+/// let ring = node.queries(vec!["owned"]).start(service).await?;
+/// ring.answer_queries(Arc::new(Owned));
+/// # Ok(()) }
+/// ```
 pub trait Queries: Send + Sync + 'static {
-    /// Returns the text response to one of [`NodeParts::queries`](crate::node::NodeParts::queries).
+    /// Returns the text response to `query`.
     ///
     /// `ring` is the node that received the query. Do not store it: a node drains only when its last handle is dropped.
     ///
@@ -26,17 +49,20 @@ pub trait Queries: Send + Sync + 'static {
     ///
     /// Called only for messages on `<ring>.<query>` itself, so permission to use keyed subjects does not grant access
     /// to these queries.
+    #[doc(hidden)]
     fn answer_later(&self, _ring: &Ring, _query: &str, _message: &Message) -> Option<LaterAnswer> {
         None
     }
 
     /// Whether a plain read asks for the nearest replica, even if that is stale. Defaults to `false`.
+    #[doc(hidden)]
     fn is_for_nearest(&self, _request: &Request) -> bool {
         false
     }
 
     /// Serves a plain read of another node's key through the near cache, with a staleness bound if the result may be
     /// stale. The default, `None`, sends the read to the owner.
+    #[doc(hidden)]
     fn read_through(&self, _request: &Request) -> Option<ReadThrough> {
         None
     }

@@ -1,4 +1,7 @@
 //! Converts the state machine's report into the node's [`Status`].
+//!
+//! The report is built on demand, under the machine's lock. `margin` is the lease margin throughout: how much longer
+//! the node may act without another heartbeat. Start at `Ring::status`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,12 +23,13 @@ impl Ring {
     }
 
     /// The reason why the partition is waiting, if all its replicas are lost.
+    #[doc(hidden)]
     pub fn waits(&self, partition: PartitionId) -> Option<LossWait> {
         if !self.inner.shape.partitions.contains(partition) {
             return None;
         }
         let machine = self.shared_machine();
-        machine.and_then(|machine| machine.lock().waits(partition)).map(|report| waits_status(&report))
+        machine.and_then(|machine| machine.lock().waits(partition)).map(|report| loss_wait(&report))
     }
 
     /// The node's suspension state, or `None` if it is not suspended.
@@ -62,9 +66,9 @@ impl Ring {
             partitions: partitions(&report, view.replicas.as_deref(), inner.shape.partitions.ids()),
             moves: moves(&report),
             rules: report.rules,
-            places_kept: report.places_kept.iter().map(reserved_assignments).collect(),
-            copied_bytes: view.replicas.as_ref().map_or(0, |manager| manager.copied_bytes()),
-            difference_bytes: view.replicas.as_ref().map_or(0, |manager| manager.difference_bytes()),
+            places_kept: report.places_kept.iter().map(reservation_status).collect(),
+            copied_bytes: view.replicas.as_ref().map_or(0, |manager| manager.full_sync_bytes()),
+            difference_bytes: view.replicas.as_ref().map_or(0, |manager| manager.catch_up_bytes()),
             lease_margin: margin,
             suspended,
             not_ready: not_ready(&report, phase, suspended, connected),
@@ -74,19 +78,20 @@ impl Ring {
 
 /// A suspended node can serve only if some partition has a follower, however much time remains.
 fn suspended(report: &MachineReport, remaining: Duration) -> Suspended {
-    let has_followers = report.copies.iter().any(|set| set.in_sync.len() > 1);
+    let has_followers = report.copies.iter().any(|replicas| replicas.in_sync.len() > 1);
     let remaining = if has_followers && report.joined && !report.draining { remaining } else { Duration::ZERO };
-    Suspended { serves_with_copies: !remaining.is_zero(), remaining_seconds: tenths(remaining) }
+    Suspended { serves_with_copies: !remaining.is_zero(), remaining_seconds: rounded_seconds(remaining) }
 }
 
 /// Converts to seconds, rounded to a tenth.
-fn tenths(span: Duration) -> f64 {
-    (span.as_secs_f64() * 10.0).round() / 10.0
+fn rounded_seconds(duration: Duration) -> f64 {
+    (duration.as_secs_f64() * 10.0).round() / 10.0
 }
 
 pub(super) fn phase(report: &MachineReport, margin: Duration) -> Phase {
     match report {
         _ if report.over => Phase::Left,
+        // No lease has been acquired yet.
         _ if report.start == 0 => Phase::Joining,
         _ if margin.is_zero() => Phase::Suspended,
         _ if report.draining => Phase::Draining,
@@ -131,7 +136,7 @@ fn member_status(member: &crate::ring::MemberReport) -> MemberStatus {
     }
 }
 
-fn reserved_assignments(report: &ReservationReport) -> ReservationStatus {
+fn reservation_status(report: &ReservationReport) -> ReservationStatus {
     // Rounded to milliseconds.
     let remaining_seconds = (report.remaining.as_secs_f64() * 1000.0).round() / 1000.0;
     ReservationStatus { node: report.node.clone(), places: report.places, remaining_seconds }
@@ -142,41 +147,43 @@ fn partitions(
     manager: Option<&ReplicaManager>,
     ids: impl Iterator<Item = PartitionId>,
 ) -> Vec<PartitionStatus> {
+    // The report is empty before the first incarnation, so pad it to one element per partition.
     let unknown = (None, Epoch::ZERO, OwnershipStatus::Unowned);
-    let none = CopiesReport::default();
-    let known = report.partitions.iter().cloned().chain(std::iter::repeat(unknown));
-    let waits: BTreeMap<PartitionId, &WaitReport> = report.waits.iter().map(|(p, report)| (*p, report)).collect();
-    let status = |(partition, (owner, epoch, standing)): (PartitionId, (Option<NodeName>, Epoch, OwnershipStatus))| {
-        let state = match standing {
+    let no_replicas = CopiesReport::default();
+    let owners = report.partitions.iter().cloned().chain(std::iter::repeat(unknown));
+    let waits: BTreeMap<PartitionId, &WaitReport> =
+        report.waits.iter().map(|(partition, report)| (*partition, report)).collect();
+    let status = |(partition, (owner, epoch, ownership)): (PartitionId, (Option<NodeName>, Epoch, OwnershipStatus))| {
+        let state = match ownership {
             OwnershipStatus::Unowned => PartitionState::Unowned,
             OwnershipStatus::Starting => PartitionState::Starting,
             OwnershipStatus::Serving => PartitionState::Serving,
             OwnershipStatus::Moving => PartitionState::Moving,
             OwnershipStatus::Orphaned => PartitionState::Orphaned,
         };
-        let set = report.copies.get(partition.index()).unwrap_or(&none);
+        let replica_set = report.copies.get(partition.index()).unwrap_or(&no_replicas);
         PartitionStatus {
             partition,
             owner,
             epoch,
             state,
-            replicas: set.in_sync.clone(),
-            learners: set
+            replicas: replica_set.in_sync.clone(),
+            learners: replica_set
                 .learners
                 .iter()
                 .map(|(node, caught_up)| learner_status(partition, node, *caught_up, manager))
                 .collect(),
             short_of_memory: short_of_memory(partition, manager),
-            under_replicated: set.live < report.copies_wanted,
-            waits: waits.get(&partition).map(|report| waits_status(report)),
+            under_replicated: replica_set.live < report.copies_wanted,
+            waits: waits.get(&partition).map(|report| loss_wait(report)),
         }
     };
-    ids.zip(known).map(status).collect()
+    ids.zip(owners).map(status).collect()
 }
 
-fn waits_status(WaitReport { wait, lost }: &WaitReport) -> LossWait {
+fn loss_wait(WaitReport { wait, lost }: &WaitReport) -> LossWait {
     match wait {
-        Wait::EmptyStart { left } => LossWait::until_empty_start(lost.clone(), tenths(*left)),
+        Wait::EmptyStart { left: remaining } => LossWait::until_empty_start(lost.clone(), rounded_seconds(*remaining)),
         Wait::Acceptance => LossWait::until_accepted(lost.clone()),
     }
 }
@@ -208,8 +215,13 @@ fn short_of_memory(partition: PartitionId, manager: Option<&ReplicaManager>) -> 
 }
 
 fn moves(report: &MachineReport) -> Vec<MoveStatus> {
-    let status = |m: &crate::ring::MoveReport| {
-        Some(MoveStatus { partition: m.partition, to: m.to.clone()?, step: m.step, elapsed: m.elapsed })
+    let status = |handoff: &crate::ring::MoveReport| {
+        Some(MoveStatus {
+            partition: handoff.partition,
+            to: handoff.to.clone()?,
+            step: handoff.step,
+            elapsed: handoff.elapsed,
+        })
     };
     report.moves.iter().filter_map(status).collect()
 }

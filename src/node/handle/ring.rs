@@ -1,4 +1,7 @@
-//! The handle to a running node, used by services and front ends. Start at `Ring::start`.
+//! The handle to a running node, used by services and front ends.
+//!
+//! The handle reads the node's state through watch channels, which outlive each incarnation. Start at
+//! `Ring::start_with_checkpoints`. `report` and `monitor` add the methods for status and health.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -26,15 +29,43 @@ use crate::types::{ErrorCode, NodeId, NodeName, PartitionCount, PartitionId, Rea
 /// Time allowed for writing the journal's last entries after the node has ended.
 pub(super) const JOURNAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The result of the node's main task, or `None` while it is running.
 type NodeExit = Option<Result<(), NodeError>>;
 
 /// A node of a ring, running in the background. Cheap to clone; when the last clone is dropped, the node drains.
+///
+/// [`NodeBuilder::start`](crate::NodeBuilder::start) returns it.
+///
+/// ```no_run
+/// # async fn example(ring: nats_ring::Ring) -> Result<(), nats_ring::BoxError> {
+/// ring.ready().await?;
+/// println!("partition {} is local: {}", ring.partition_for("user:1"), ring.owns_key("user:1"));
+///
+/// // Runs on the key's owner, whichever node that is.
+/// let reply = ring.call("user:1", "add", "1").await?;
+///
+/// // Hands off this node's partitions, then leaves.
+/// ring.shutdown().await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Ring {
     pub(super) inner: Arc<RingInner>,
 }
 
 /// A [`Ring`] that does not keep its node alive. Cheap to clone.
+///
+/// ```no_run
+/// # fn example(ring: nats_ring::Ring) {
+/// let weak = ring.downgrade();
+/// tokio::spawn(async move {
+///     while let Some(owned) = weak.upgrade().map(|ring| ring.status().owned()) {
+///         println!("{owned} partitions");
+///         tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+///     }
+/// });
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct WeakRing {
     inner: Weak<RingInner>,
@@ -53,6 +84,7 @@ pub(super) struct RingInner {
     pub(super) router: Arc<Router>,
     pub(super) events: EventSender,
     pub(super) view: watch::Receiver<IncarnationView>,
+    /// The current incarnation's gate, which is open while the lease allows the node to act.
     pub(super) gates: watch::Receiver<Arc<Gate>>,
     commands: watch::Sender<NodeCommand>,
     ended: watch::Receiver<NodeExit>,
@@ -66,7 +98,7 @@ pub(super) struct RingInner {
 pub(super) struct NodeJournal {
     pub(super) reader: Journal,
     /// Cancelled when the writer has finished. `None` if this node does not write to the journal.
-    pub(super) written: Option<CancellationToken>,
+    pub(super) writer_finished: Option<CancellationToken>,
 }
 
 impl Ring {
@@ -75,6 +107,7 @@ impl Ring {
     /// # Errors
     ///
     /// [`NodeError::Meta`] if the ring was created with different settings, or its bucket cannot be used.
+    #[doc(hidden)]
     pub async fn start(parts: NodeParts) -> Result<Self, NodeError> {
         Self::start_with_checkpoints(parts, None).await
     }
@@ -85,8 +118,8 @@ impl Ring {
         checkpoint_interval: Option<Duration>,
     ) -> Result<Self, NodeError> {
         let parts = Arc::new(parts);
-        let (file, persistence_alert) = (RingFile::read(&parts), PersistenceAlert::default());
-        let agreed = meta::agree_first(&parts, file.as_ref()).await?;
+        let (ring_file, persistence_alert) = (RingFile::read(&parts), PersistenceAlert::default());
+        let agreed = meta::agree_at_startup(&parts, ring_file.as_ref()).await?;
         let shape = agreed.shape.clone();
         let table = RouteTable::new(parts.ring.clone(), shape.partitions);
         let clock = Arc::clone(&parts.clock);
@@ -121,11 +154,11 @@ impl Ring {
             persistence: NodePersistence::new(Arc::clone(&parts), checkpoint_interval, persistence_alert.clone()),
         };
         let started = clock.now();
-        let loop_ended = parts.process.spawn_main(runner.run(agreed, file));
+        let main_task = parts.process.spawn_main(runner.run(agreed, ring_file));
         parts.process.spawn(async move {
-            let loop_ended = loop_ended.await;
+            let joined = main_task.await;
             identity_task.abort();
-            let result = match loop_ended {
+            let result = match joined {
                 Ok(Some(result)) => result,
                 Ok(None) => return,
                 Err(panic) => Err(NodeError::GaveUp(format!("the node's main loop stopped: {panic}"))),
@@ -172,8 +205,8 @@ impl Ring {
             }
             tokio::select! {
                 biased;
-                ended = self.wait() => {
-                    return ended.and_then(|()| Err(NodeError::GaveUp("the node has left the ring".to_owned())));
+                exit = self.wait() => {
+                    return exit.and_then(|()| Err(NodeError::GaveUp("the node has left the ring".to_owned())));
                 }
                 // The session loop publishes several times a second, until the node ends.
                 _ = view.changed() => {}
@@ -205,12 +238,12 @@ impl Ring {
     /// As [`Ring::wait`].
     pub async fn shutdown(&self) -> Result<(), NodeError> {
         self.drain();
-        let ended = self.wait().await;
+        let exit = self.wait().await;
         self.flush_journal().await;
-        ended
+        exit
     }
 
-    /// Installs the handler for plain queries. Only the first call has an effect.
+    /// Installs the handler for queries. Only the first call has an effect. See [`Queries`] for an example.
     pub fn answer_queries(&self, queries: Arc<dyn Queries>) {
         let _ = self.inner.queries.handler.set(queries);
     }
@@ -237,8 +270,8 @@ impl Ring {
         RingIdentity::new(shape.clone()).announce(&*parts.bus, &parts.ring).await;
     }
 
-    /// The node's current or last incarnation, or `None` before its first lease. A supervisor can use it to end the
-    /// lease after the process dies: see [`end_lease`](crate::coord::end_lease).
+    /// The node's current or last incarnation, or `None` before its first lease. It identifies the lease that a
+    /// supervising process must end if this one dies.
     pub fn node_id(&self) -> Option<NodeId> {
         self.inner.view.borrow().machine.as_ref()?.lock().id()
     }
@@ -251,6 +284,7 @@ impl Ring {
     }
 
     /// The node's core NATS connection.
+    #[doc(hidden)]
     pub fn bus(&self) -> Arc<dyn Bus> {
         Arc::clone(&self.inner.parts.bus)
     }
@@ -278,7 +312,12 @@ impl Ring {
     /// The partitions this node owns.
     pub fn owned_partitions(&self) -> Vec<PartitionId> {
         let status = self.status();
-        status.partitions.iter().filter(|p| p.owner.as_ref() == Some(&status.node)).map(|p| p.partition).collect()
+        status
+            .partitions
+            .iter()
+            .filter(|entry| entry.owner.as_ref() == Some(&status.node))
+            .map(|entry| entry.partition)
+            .collect()
     }
 
     /// Calls the key's owner, local or remote, in the service's native form. See [`RoutedCall`] for timeouts.
@@ -294,6 +333,7 @@ impl Ring {
     }
 
     /// The partition's owner and epoch.
+    #[doc(hidden)]
     pub fn route(&self, partition: PartitionId) -> Option<Route> {
         self.inner.router.table().route(partition)
     }
@@ -308,6 +348,7 @@ impl Ring {
     }
 
     /// The partitions that other nodes own and of which this node has an in-sync replica, as far as it knows.
+    #[doc(hidden)]
     pub fn copies_held(&self) -> Vec<PartitionId> {
         let machine = self.shared_machine();
         let Some(machine) = machine else { return Vec::new() };
@@ -319,6 +360,7 @@ impl Ring {
     }
 
     /// The ring's default read preference at *eventual* consistency.
+    #[doc(hidden)]
     pub fn reads_from(&self) -> ReadFrom {
         self.inner.router.table().reads_from()
     }
@@ -334,34 +376,45 @@ impl Ring {
 
     /// Waits briefly for the last entries to be written after the node has ended.
     pub(crate) async fn flush_journal(&self) {
-        if let Some(written) = self.inner.journal.get().and_then(|journal| journal.written.as_ref()) {
-            let _ = tokio::time::timeout(JOURNAL_FLUSH_TIMEOUT, written.cancelled()).await;
+        if let Some(writer_finished) = self.inner.journal.get().and_then(|journal| journal.writer_finished.as_ref()) {
+            let _ = tokio::time::timeout(JOURNAL_FLUSH_TIMEOUT, writer_finished.cancelled()).await;
         }
     }
 
     /// Messages dropped because a subscription's reader was too slow.
+    #[doc(hidden)]
     pub fn dropped_messages(&self) -> u64 {
         self.inner.parts.bus.dropped()
     }
 
     /// Number of requests that this node has resent because no response arrived.
+    #[doc(hidden)]
     pub fn resends(&self) -> u64 {
         self.inner.router.resends()
     }
 
-    /// The ring's shape.
+    /// The ring's identity and partitioning, as they were when this node started.
+    ///
+    /// ```no_run
+    /// # fn example(ring: nats_ring::Ring) {
+    /// for partition in ring.shape().partitions.ids() {
+    ///     println!("{partition}: {:?}", ring.replicas(partition));
+    /// }
+    /// # }
+    /// ```
     pub fn shape(&self) -> &RingShape {
         &self.inner.shape
     }
 
     /// Whether a request from this node to itself over NATS completes in time. This is the only quick way to detect a
     /// half-open connection, which gives neither responses nor errors.
-    pub async fn reaches_itself(&self, within: Duration) -> bool {
+    #[doc(hidden)]
+    pub async fn reaches_itself(&self, timeout: Duration) -> bool {
         let machine = self.shared_machine();
         let Some(me) = machine.and_then(|machine| machine.lock().id()) else { return false };
         let parts = &self.inner.parts;
         let subject = Intent::Status.at(&subject::node(&parts.ring, &me));
-        parts.bus.request(&subject, Vec::new(), Bytes::new(), within).await.is_ok()
+        parts.bus.request(&subject, Vec::new(), Bytes::new(), timeout).await.is_ok()
     }
 
     /// The records that this node would now remove from the ring's bucket with the given retention.
@@ -406,9 +459,9 @@ impl Caller for Ring {
         key: Bytes,
         operation: &str,
         payload: Bytes,
-        how: CallOptions,
+        options: CallOptions,
     ) -> Result<Reply, CallError> {
-        self.inner.router.call_owner(key, operation, payload, how).await
+        self.inner.router.call_owner(key, operation, payload, options).await
     }
 
     async fn read_from(
@@ -416,9 +469,9 @@ impl Caller for Ring {
         key: Bytes,
         operation: &str,
         payload: Bytes,
-        how: (ReadFrom, Duration),
+        (preference, timeout): (ReadFrom, Duration),
     ) -> Result<(Reply, Option<Duration>), CallError> {
-        self.inner.router.read(key, operation, payload, how.0, how.1).await
+        self.inner.router.read(key, operation, payload, preference, timeout).await
     }
 
     fn partitions(&self) -> Option<PartitionCount> {

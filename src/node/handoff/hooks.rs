@@ -18,12 +18,14 @@ use crate::service::{BoxError, Grant, Release, Service};
 use crate::types::guard::{self, Guard};
 use crate::types::{Clock, PartitionCount, PartitionId, Process};
 
-type Tail = Shared<oneshot::Receiver<()>>;
+/// Resolves when an enqueued call has finished or been dropped.
+type CallFinished = Shared<oneshot::Receiver<()>>;
 
 /// Per-partition queues of hook calls, shared by all incarnations of a node.
 pub(in crate::node) struct Hooks {
     service: Arc<dyn Service>,
-    tails: Mutex<Vec<Option<Tail>>>,
+    /// The last call enqueued for each partition, by index. The next call waits for it, which forms the queue.
+    last_calls: Mutex<Vec<Option<CallFinished>>>,
     /// Cancelled when the node ends, which aborts pending discards.
     shutdown: CancellationToken,
 }
@@ -36,8 +38,8 @@ impl Drop for Hooks {
 
 impl Hooks {
     pub(in crate::node) fn new(service: Arc<dyn Service>, partitions: PartitionCount) -> Arc<Self> {
-        let tails = Mutex::new(vec![None; usize::from(partitions.get())]);
-        Arc::new(Self { service, tails, shutdown: CancellationToken::new() })
+        let last_calls = Mutex::new(vec![None; usize::from(partitions.get())]);
+        Arc::new(Self { service, last_calls, shutdown: CancellationToken::new() })
     }
 
     pub(in crate::node) fn service(&self) -> &Arc<dyn Service> {
@@ -51,12 +53,14 @@ impl Hooks {
         partitions: &[PartitionId],
         work: F,
     ) -> impl Future<Output = T> + Send + use<T, F> {
-        let (done, tail) = oneshot::channel::<()>();
-        let tail = tail.shared();
-        let mut tails = self.tails.lock().unwrap_or_else(PoisonError::into_inner);
-        let earlier: Vec<Tail> =
-            partitions.iter().filter_map(|partition| tails.get_mut(partition.index())?.replace(tail.clone())).collect();
-        drop(tails);
+        let (done, finished) = oneshot::channel::<()>();
+        let finished = finished.shared();
+        let mut last_calls = self.last_calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let earlier: Vec<CallFinished> = partitions
+            .iter()
+            .filter_map(|partition| last_calls.get_mut(partition.index())?.replace(finished.clone()))
+            .collect();
+        drop(last_calls);
         async move {
             // A call that was dropped counts as finished.
             if guard::holds(Guard::HookOrder) {
@@ -94,8 +98,8 @@ impl Hooks {
     }
 
     /// Calls `on_release`.
-    pub(in crate::node) async fn release(&self, grants: Vec<Grant>, why: Release) -> Result<(), String> {
-        run_hook(self.service.on_release(&grants, why)).await
+    pub(in crate::node) async fn release(&self, grants: Vec<Grant>, reason: Release) -> Result<(), String> {
+        run_hook(self.service.on_release(&grants, reason)).await
     }
 }
 
@@ -111,10 +115,10 @@ mod tests {
     use async_trait::async_trait;
     use bytes::Bytes;
 
-    struct Nothing;
+    struct StubService;
 
     #[async_trait]
-    impl Service for Nothing {
+    impl Service for StubService {
         async fn on_own(&self, _: &[Grant]) -> Result<(), BoxError> {
             Ok(())
         }
@@ -128,25 +132,25 @@ mod tests {
 
     #[tokio::test]
     async fn calls_for_one_partition_run_in_enqueue_order() {
-        let hooks = Hooks::new(Arc::new(Nothing), PartitionCount::DEFAULT);
+        let hooks = Hooks::new(Arc::new(StubService), PartitionCount::DEFAULT);
         let order = Mutex::new(Vec::new());
-        let (one, two) = (PartitionId::new(1), PartitionId::new(2));
-        let first = hooks.enqueue(&[one, two], async { order.lock().unwrap().push(1) });
-        let second = hooks.enqueue(&[two], async { order.lock().unwrap().push(2) });
+        let (partition_1, partition_2) = (PartitionId::new(1), PartitionId::new(2));
+        let first = hooks.enqueue(&[partition_1, partition_2], async { order.lock().unwrap().push(1) });
+        let second = hooks.enqueue(&[partition_2], async { order.lock().unwrap().push(2) });
         tokio::join!(second, first);
         assert_eq!(*order.lock().unwrap(), [1, 2]);
     }
 
     #[tokio::test]
     async fn dropped_call_does_not_block_the_next() {
-        let hooks = Hooks::new(Arc::new(Nothing), PartitionCount::DEFAULT);
+        let hooks = Hooks::new(Arc::new(StubService), PartitionCount::DEFAULT);
         drop(hooks.enqueue(&[PartitionId::new(1)], std::future::pending::<()>()));
         hooks.enqueue(&[PartitionId::new(1)], async {}).await;
     }
 
     #[tokio::test]
     async fn hook_panic_is_reported_as_an_error() {
-        let hooks = Hooks::new(Arc::new(Nothing), PartitionCount::DEFAULT);
+        let hooks = Hooks::new(Arc::new(StubService), PartitionCount::DEFAULT);
         let error = hooks.release(Vec::new(), Release::Lost).await.unwrap_err();
         assert!(error.contains("on purpose"), "{error}");
     }

@@ -1,4 +1,7 @@
 //! Tracks handoff offers that the state machine has not yet responded to.
+//!
+//! An *offer* is the owner's invitation to the target of a handoff to claim the partition. The machine sees only an
+//! operation ID; the reply subject and the transferred state wait here.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,10 +12,10 @@ use crate::ring::OpId;
 use crate::types::{Epoch, PartitionId, Time};
 
 /// First operation ID for offers, far above the machine's own IDs, which start at zero.
-const FIRST: u64 = 1 << 62;
+const FIRST_OFFER_OP_ID: u64 = 1 << 62;
 /// Safety limit, beyond which the oldest offer is dropped. Not normally reached, because each offer is resolved in the
 /// step that receives it.
-const MAX: usize = 8192;
+const MAX_PENDING_OFFERS: usize = 8192;
 
 /// An offer, with the state that was transferred before it.
 #[derive(Debug)]
@@ -37,31 +40,31 @@ pub(in crate::node) struct TransferredState {
 
 #[derive(Debug, Default)]
 struct OfferTable {
-    count: u64,
+    total_added: u64,
     pending: BTreeMap<OpId, PendingOffer>,
 }
 
 /// Pending offers by operation ID.
 #[derive(Debug, Clone, Default)]
 pub(in crate::node) struct Offers {
-    all: Arc<Mutex<OfferTable>>,
+    table: Arc<Mutex<OfferTable>>,
 }
 
 impl Offers {
     /// Registers an offer and returns its operation ID.
     pub(in crate::node) fn add(&self, offer: PendingOffer) -> OpId {
-        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
-        all.count += 1;
-        let op = OpId(FIRST + all.count);
-        all.pending.insert(op, offer);
-        if all.pending.len() > MAX {
-            all.pending.pop_first();
+        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        table.total_added += 1;
+        let op = OpId(FIRST_OFFER_OP_ID + table.total_added);
+        table.pending.insert(op, offer);
+        if table.pending.len() > MAX_PENDING_OFFERS {
+            table.pending.pop_first();
         }
         op
     }
 
     /// Removes an offer in order to respond to it.
     pub(in crate::node) fn take(&self, op: OpId) -> Option<PendingOffer> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner).pending.remove(&op)
+        self.table.lock().unwrap_or_else(PoisonError::into_inner).pending.remove(&op)
     }
 }

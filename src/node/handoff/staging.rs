@@ -1,5 +1,8 @@
 //! Receives a state transfer: buffers chunks until an offer names their stream and count, or until they are replaced or
 //! time out.
+//!
+//! A *stream* is one attempt to transfer one partition, identified by a random number. At most one is buffered per
+//! partition. Start at `Staging::insert`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,17 +20,17 @@ const STALE_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 struct StagedStream {
-    stream: u64,
+    id: u64,
     chunks: BTreeMap<u32, StagedChunk>,
     bytes: usize,
-    touched: Time,
+    last_chunk_at: Time,
 }
 
 #[derive(Debug)]
 struct StagedChunk {
     payload: Bytes,
     /// When the chunk first arrived.
-    arrived: Time,
+    arrived_at: Time,
 }
 
 /// A bounded buffer for received chunks that are not yet installed.
@@ -53,30 +56,30 @@ impl Staging {
         }
         let now = self.clock.now();
         let mut streams = self.streams();
-        streams.retain(|_, stream| now.since(stream.touched) < STALE_AFTER);
+        streams.retain(|_, stream| now.since(stream.last_chunk_at) < STALE_AFTER);
         // Remove a replaced stream before checking the limit.
-        if streams.get(&head.partition).is_some_and(|stream| stream.stream != head.stream) {
+        if streams.get(&head.partition).is_some_and(|stream| stream.id != head.stream) {
             streams.remove(&head.partition);
         }
         // A duplicate needs no more space.
         if let Some(stream) = streams.get_mut(&head.partition)
             && stream.chunks.contains_key(&head.sequence)
         {
-            stream.touched = now;
+            stream.last_chunk_at = now;
             return Ok(());
         }
-        let held: usize = streams.values().map(|stream| stream.bytes).sum();
-        if held + payload.len() > self.max_bytes {
+        let staged_bytes: usize = streams.values().map(|stream| stream.bytes).sum();
+        if staged_bytes + payload.len() > self.max_bytes {
             return Err(format!(
-                "{held} bytes are already being transferred to this node; the limit is {}",
+                "{staged_bytes} bytes are already being transferred to this node; the limit is {}",
                 self.max_bytes
             ));
         }
-        let fresh = || StagedStream { stream: head.stream, chunks: BTreeMap::new(), bytes: 0, touched: now };
-        let stream = streams.entry(head.partition).or_insert_with(fresh);
-        stream.touched = now;
+        let new_stream = || StagedStream { id: head.stream, chunks: BTreeMap::new(), bytes: 0, last_chunk_at: now };
+        let stream = streams.entry(head.partition).or_insert_with(new_stream);
+        stream.last_chunk_at = now;
         stream.bytes += payload.len();
-        stream.chunks.insert(head.sequence, StagedChunk { payload, arrived: now });
+        stream.chunks.insert(head.sequence, StagedChunk { payload, arrived_at: now });
         Ok(())
     }
 
@@ -85,15 +88,16 @@ impl Staging {
     /// Both the offer's age and the last chunk's arrival time bound when that chunk was created. The earlier bound is
     /// the more accurate.
     pub(in crate::node) fn take_complete(&self, head: &OfferHead) -> Result<TransferredState, String> {
-        let by_offer = self.clock.now() - Duration::from_millis(u64::from(head.age_ms));
+        let created_by_offer = self.clock.now() - Duration::from_millis(u64::from(head.age_ms));
         let mut streams = self.streams();
-        let found = streams.get(&head.partition).filter(|stream| stream.stream == head.stream);
+        let found = streams.get(&head.partition).filter(|stream| stream.id == head.stream);
         let count = found.map_or(0, |stream| stream.chunks.len());
         if count != head.chunks as usize {
             return Err(format!("only {count} of {} chunks of partition {} have arrived", head.chunks, head.partition));
         }
         let chunks = streams.remove(&head.partition).map(|stream| stream.chunks).unwrap_or_default();
-        let created_at = chunks.values().next_back().map_or(by_offer, |last| last.arrived.min(by_offer));
+        let created_at =
+            chunks.values().next_back().map_or(created_by_offer, |last| last.arrived_at.min(created_by_offer));
         Ok(TransferredState { chunks: chunks.into_values().map(|chunk| chunk.payload).collect(), created_at })
     }
 }
@@ -130,7 +134,7 @@ mod tests {
         }
         assert!(staging.take_complete(&offer(9, 4)).is_err(), "a chunk is missing");
         assert!(staging.take_complete(&offer(8, 3)).is_err(), "another stream");
-        let out: Vec<u8> = staging.take_complete(&offer(9, 3)).unwrap().chunks.iter().map(|c| c[0]).collect();
+        let out: Vec<u8> = staging.take_complete(&offer(9, 3)).unwrap().chunks.iter().map(|chunk| chunk[0]).collect();
         assert_eq!(out, [0, 1, 2]);
         assert!(staging.take_complete(&offer(9, 3)).is_err(), "taken already");
     }
@@ -141,8 +145,8 @@ mod tests {
         assert!(staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abd")).unwrap_err().contains("corrupt"));
         staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
         assert!(staging.insert(&chunk(9, 1, b"de"), Bytes::from_static(b"de")).unwrap_err().contains("limit"));
-        let again = staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc"));
-        assert_eq!(again, Ok(()), "what is here already takes no room");
+        let duplicate = staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc"));
+        assert_eq!(duplicate, Ok(()), "a duplicate needs no more space");
     }
 
     #[test]

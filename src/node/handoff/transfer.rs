@@ -18,14 +18,14 @@ use crate::service::{Grant, Service};
 use crate::types::{Clock, Epoch, PartitionId, Time};
 
 /// Maximum chunks in flight.
-const WINDOW: usize = 8;
-/// Acknowledgement timeout and number of attempts per chunk.
+const MAX_CHUNKS_IN_FLIGHT: usize = 8;
+/// Timeout for each attempt to send a chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
-const CHUNK_TRIES: u32 = 3;
+const CHUNK_ATTEMPTS: u32 = 3;
 /// Time allowed for a peer to learn the new owners.
 const LEAVE_NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Upper bound on the size of a chunk's header.
-const HEAD_BYTES: usize = 1024;
+const HEADER_MAX_BYTES: usize = 1024;
 /// Maximum chunk size, even if the server accepts more. It fits the largest cache entry, and larger chunks are no
 /// faster.
 const MAX_CHUNK_BYTES: usize = 1024 * 1024;
@@ -52,7 +52,7 @@ pub(in crate::node) async fn send(
     subject: &str,
     stream: u64,
 ) -> Result<TransferSummary, String> {
-    let max_bytes = bus.max_payload().saturating_sub(HEAD_BYTES).min(MAX_CHUNK_BYTES);
+    let max_bytes = bus.max_payload().saturating_sub(HEADER_MAX_BYTES).min(MAX_CHUNK_BYTES);
     let chunks = service.snapshot(grant, max_bytes).await.map_err(|error| format!("{SNAPSHOT_FAILED}{error}"))?;
     let head = ChunkHead { partition: grant.partition, epoch: grant.epoch(), stream, sequence: 0, checksum: 0 };
     let subject = Intent::Chunk.at(subject);
@@ -62,7 +62,7 @@ pub(in crate::node) async fn send(
     let numbered = numbered.inspect(|_| created_at.store(clock.now().as_nanos(), Ordering::Relaxed));
     let acknowledged =
         numbered.map(|(chunk, sequence)| send_acknowledged(bus, &subject, ChunkHead { sequence, ..head }, chunk));
-    let sizes: Vec<u64> = acknowledged.buffered(WINDOW).try_collect().await?;
+    let sizes: Vec<u64> = acknowledged.buffered(MAX_CHUNKS_IN_FLIGHT).try_collect().await?;
     let count = u32::try_from(sizes.len()).map_err(|_| "too many chunks".to_owned())?;
     Ok(TransferSummary {
         stream,
@@ -80,22 +80,23 @@ async fn send_acknowledged(
     chunk: Result<Bytes, String>,
 ) -> Result<u64, String> {
     let payload = chunk?;
-    let message = seal(&ChunkHead { checksum: xxh3_64(&payload), ..head }, &payload).map_err(|e| e.to_string())?;
+    let message =
+        seal(&ChunkHead { checksum: xxh3_64(&payload), ..head }, &payload).map_err(|error| error.to_string())?;
     send_chunk(bus, subject, message).await?;
     Ok(payload.len() as u64)
 }
 
 async fn send_chunk(bus: &dyn Bus, subject: &str, message: Bytes) -> Result<(), String> {
-    let mut last = String::new();
-    for _ in 0..CHUNK_TRIES {
+    let mut last_error = String::new();
+    for _ in 0..CHUNK_ATTEMPTS {
         match bus.request(subject, Vec::new(), message.clone(), CHUNK_TIMEOUT).await {
-            Ok(answer) => return verdict(&answer.payload),
+            Ok(response) => return open_verdict(&response.payload),
             // Safe to retry: the receiver deduplicates by sequence number.
-            Err(error @ RequestError::Timeout(..)) => last = error.to_string(),
+            Err(error @ RequestError::Timeout(..)) => last_error = error.to_string(),
             Err(error) => return Err(error.to_string()),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Tells the target that the state is complete and that it may claim the partition. A timeout is not a rejection.
@@ -109,7 +110,7 @@ pub(in crate::node) async fn offer<T: Serialize>(
     let message = seal(head, &[]).map_err(|error| error.to_string())?;
     let subject = intent.at(subject);
     match bus.request(&subject, Vec::new(), message, timeout).await {
-        Ok(answer) => verdict(&answer.payload),
+        Ok(response) => open_verdict(&response.payload),
         // The offer may have arrived. The target's claim or the move's deadline decides.
         Err(RequestError::Timeout(..)) => Ok(()),
         Err(error) => Err(error.to_string()),
@@ -125,8 +126,10 @@ pub(in crate::node) async fn notify_leave(bus: &dyn Bus, subject: String, epochs
     let _ = bus.request(&subject, Vec::new(), message, LEAVE_NOTIFICATION_TIMEOUT).await;
 }
 
-fn verdict(payload: &Bytes) -> Verdict {
-    open::<Verdict>(payload).map_err(|error| error.to_string())?.0
+/// Decodes the response to a chunk or an offer: acceptance, or the reason for rejection.
+fn open_verdict(payload: &Bytes) -> Verdict {
+    let (verdict, _) = open::<Verdict>(payload).map_err(|error| error.to_string())?;
+    verdict
 }
 
 /// Encodes the response to a chunk or an offer.

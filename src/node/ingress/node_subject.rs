@@ -35,7 +35,7 @@ use crate::types::{Epoch, NodeId, Time};
 /// Minimum number of worker threads for spreading. With fewer, the connection and this task already keep them all busy.
 const MIN_THREADS_TO_SPREAD: usize = 3;
 /// Number of reads that justifies spawning a task.
-const GROUP_READS: usize = 16;
+const READS_PER_GROUP: usize = 16;
 /// Limit on spawned groups per thread. Beyond it this task executes the reads itself, so the excess stays in the
 /// bounded subscription.
 const GROUPS_PER_THREAD: usize = 4;
@@ -44,24 +44,33 @@ const MESSAGES_PER_PASS: usize = 256;
 /// How long to wait for the routes in a leave notification. The leaving node stops waiting after the same time.
 const LEAVE_NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Whether a routed request has been sent before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    First,
+    /// An earlier attempt may already have been executed.
+    Retry,
+}
+
 // Reading and dispatch.
 impl Ingress {
     /// Handles messages until the subscription ends.
     #[inline(never)] // With the box, this preserves the symbol that benches/table/cores.py looks for in profiles.
     pub(in crate::node) fn read_own(self: Arc<Self>, messages: Subscription) -> BoxFuture<'static, ()> {
         let threads = Handle::current().metrics().num_workers();
-        let (mut messages, groups) = (messages.fuse(), Arc::new(Semaphore::new(threads * GROUPS_PER_THREAD)));
+        let (mut messages, group_permits) = (messages.fuse(), Arc::new(Semaphore::new(threads * GROUPS_PER_THREAD)));
         Box::pin(async move {
             while let Some(message) = messages.next().await {
                 self.handle_node_message(message).await;
                 if threads >= MIN_THREADS_TO_SPREAD {
-                    self.spread_backlog(&mut messages, &groups).await;
+                    self.spread_backlog(&mut messages, &group_permits).await;
                 }
             }
         })
     }
 
-    async fn spread_backlog(self: &Arc<Self>, messages: &mut Fuse<Subscription>, groups: &Arc<Semaphore>) {
+    /// Takes the messages that are already queued. Reads are spawned in groups, and the rest are handled here in order.
+    async fn spread_backlog(self: &Arc<Self>, messages: &mut Fuse<Subscription>, group_permits: &Arc<Semaphore>) {
         let mut reads = Vec::new();
         for _ in 0..MESSAGES_PER_PASS {
             let Some(Some(message)) = messages.next().now_or_never() else { break };
@@ -70,18 +79,18 @@ impl Ingress {
             } else {
                 self.handle_node_message(message).await
             }
-            if reads.len() >= GROUP_READS
-                && let Ok(permit) = Arc::clone(groups).try_acquire_owned()
+            if reads.len() >= READS_PER_GROUP
+                && let Ok(permit) = Arc::clone(group_permits).try_acquire_owned()
             {
                 let (ingress, group) =
-                    (Arc::clone(self), std::mem::replace(&mut reads, Vec::with_capacity(GROUP_READS)));
+                    (Arc::clone(self), std::mem::replace(&mut reads, Vec::with_capacity(READS_PER_GROUP)));
                 self.server.spawn(async move {
-                    ingress.call_each(group).await;
+                    ingress.execute_reads(group).await;
                     drop(permit);
                 });
             }
         }
-        self.call_each(reads).await;
+        self.execute_reads(reads).await;
     }
 
     fn is_read(&self, message: &Message) -> bool {
@@ -89,24 +98,24 @@ impl Ingress {
             && operation_of(&message.payload).is_some_and(|operation| self.service.only_reads(operation))
     }
 
-    async fn call_each(&self, reads: Vec<Message>) {
+    async fn execute_reads(&self, reads: Vec<Message>) {
         for read in reads {
-            self.call(read, false).await;
+            self.handle_call(read, Attempt::First).await;
         }
     }
 
     /// Handles a message on this node's own subject.
     async fn handle_node_message(&self, message: Message) {
         match Intent::parse(subject::last_token(&message.subject)) {
-            Some(Intent::Call) => self.call(message, false).await,
-            Some(Intent::Again) => self.call(message, true).await,
-            Some(Intent::Chunk) => self.chunk(message).await,
-            Some(Intent::Offer) => self.offer(message).await,
-            Some(Intent::Copy) => self.replication(message).await,
-            Some(Intent::Switch) => self.handoff(message).await,
-            Some(Intent::Farewell) => self.leave_notification(message),
-            Some(Intent::Drain) => self.drain(message).await,
-            Some(Intent::Status) => self.status(message).await,
+            Some(Intent::Call) => self.handle_call(message, Attempt::First).await,
+            Some(Intent::Again) => self.handle_call(message, Attempt::Retry).await,
+            Some(Intent::Chunk) => self.handle_chunk(message).await,
+            Some(Intent::Offer) => self.handle_offer(message).await,
+            Some(Intent::Copy) => self.handle_replication(message).await,
+            Some(Intent::Switch) => self.handle_handoff(message).await,
+            Some(Intent::Farewell) => self.handle_leave_notification(message),
+            Some(Intent::Drain) => self.handle_drain(message).await,
+            Some(Intent::Status) => self.handle_status(message).await,
             None => self.relay_reply(message).await,
         }
     }
@@ -114,14 +123,15 @@ impl Ingress {
 
 // Routed requests.
 impl Ingress {
-    /// Handles a routed request. `is_retry` marks a retry, which may already have been executed.
-    async fn call(&self, message: Message, is_retry: bool) {
+    /// Handles a routed request.
+    async fn handle_call(&self, message: Message, attempt: Attempt) {
+        let is_retry = attempt == Attempt::Retry;
         let (head, payload) = match open::<CallHead>(&message.payload) {
             Ok(opened) => opened,
             Err(error) => return self.reject_undecodable(message.reply, &error).await,
         };
         if head.operation == BATCH_OPERATION {
-            return self.call_batch(message.reply, payload, head.trace);
+            return self.handle_batch(message.reply, payload, head.trace);
         }
         if let Some(operation) = head.operation.strip_prefix(REPLICA_READ_PREFIX).map(str::to_owned) {
             return self.read_replica(message.reply, operation, head, payload).await;
@@ -130,18 +140,18 @@ impl Ingress {
         if is_retry && head.once.is_none() {
             return self.reject_retry_without_id(message.reply, form).await;
         }
-        let answer = match (message.reply, form) {
+        let response_target = match (message.reply, form) {
             (Some(reply), Form::Plain) => ResponseTarget::Plain(reply),
             (Some(reply), Form::Native) => ResponseTarget::Native(reply),
             (None, _) => ResponseTarget::Nobody,
         };
-        let job = Job::from_head(head, payload, self.clock.now(), is_retry, answer);
+        let job = Job::from_head(head, payload, self.clock.now(), is_retry, response_target);
         self.server.dispatch(job).await;
     }
 
     /// Handles a batch of requests in a separate task, so that those waiting for replication do not block the
     /// subscription.
-    fn call_batch(&self, reply: Option<String>, payload: Bytes, trace: Option<String>) {
+    fn handle_batch(&self, reply: Option<String>, payload: Bytes, trace: Option<String>) {
         let Some(subject) = reply else { return };
         let (server, bus, node) = (Arc::clone(&self.server), Arc::clone(&self.bus), self.me.node.clone());
         self.tasks.spawn(async move {
@@ -202,8 +212,8 @@ impl Ingress {
     async fn relay_reply(&self, message: Message) {
         match parse_relay_token(subject::last_token(&message.subject)) {
             Some((partition, client)) => {
-                let lost = || self.table.lost(partition, self.clock.now(), Time::ZERO);
-                self.respond(relayed_response(client, message, lost)).await;
+                let loss = || self.table.lost(partition, self.clock.now(), Time::ZERO);
+                self.respond(relayed_response(client, message, loss)).await;
             }
             None => tracing::debug!(subject = message.subject, "ignoring a message on an unknown subject"),
         }
@@ -213,7 +223,7 @@ impl Ingress {
 // Replication, handoff and administration.
 impl Ingress {
     /// Handles a replication request, usually from the owner. The request is applied before the response is sent.
-    async fn replication(&self, message: Message) {
+    async fn handle_replication(&self, message: Message) {
         let _spans = replica_spans(&message);
         let Some(subject) = message.reply else { return };
         let now = self.clock.now();
@@ -222,9 +232,9 @@ impl Ingress {
             // Send no response. The owner treats this replica as silent, and keeps it out of the in-sync set.
             Err(error) => return self.log_undecodable(&error),
         };
-        let begins = matches!(request, ReplicationRequest::CopyBegin { .. });
+        let is_sync_start = matches!(request, ReplicationRequest::CopyBegin { .. });
         let response = self.replica_manager.handle_request(partition, request);
-        if begins && response.response == ReplicationResponse::Accepted {
+        if is_sync_start && response.response == ReplicationResponse::Accepted {
             let _ = self.inputs.send(Input::CopyBegun { partition }).await;
         }
         match encode_response(partition, &response, now) {
@@ -233,7 +243,8 @@ impl Ingress {
         }
     }
 
-    async fn chunk(&self, message: Message) {
+    /// Buffers one chunk of a state transfer, and acknowledges it.
+    async fn handle_chunk(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let verdict = match open::<ChunkHead>(&message.payload) {
             Ok((head, payload)) => self.staging.insert(&head, payload),
@@ -243,7 +254,7 @@ impl Ingress {
     }
 
     /// Checks that the offered state is complete. The state machine decides whether to accept the partition.
-    async fn offer(&self, message: Message) {
+    async fn handle_offer(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let checked = open::<OfferHead>(&message.payload).map_err(|error| error.to_string());
         let checked =
@@ -263,7 +274,7 @@ impl Ingress {
     }
 
     /// Handles a handoff offer to an in-sync replica. Rejects it unless the replica is at the owner's last write.
-    async fn handoff(&self, message: Message) {
+    async fn handle_handoff(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let checked = open::<HandoffHeader>(&message.payload).map_err(|error| error.to_string());
         let checked = checked.and_then(|(head, _)| match self.replica_manager.is_at(head.partition, head.tail) {
@@ -285,7 +296,7 @@ impl Ingress {
 
     /// Acknowledges a leave notification once the routing table has the listed epochs or later ones. From then on, this
     /// node sends nothing to the leaving node.
-    fn leave_notification(&self, message: Message) {
+    fn handle_leave_notification(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let head = match open::<FarewellHead>(&message.payload) {
             Ok((head, _)) => head,
@@ -303,17 +314,17 @@ impl Ingress {
 
     /// Handles a drain request and responds immediately, even to a duplicate. The drain's progress is visible in the
     /// store.
-    async fn drain(&self, message: Message) {
-        let for_good = DrainRequest::decode(&message.payload).for_good;
-        tracing::info!(node = %self.me.node, for_good, "drain requested over NATS");
-        self.leave.request(for_good);
+    async fn handle_drain(&self, message: Message) {
+        let permanent = DrainRequest::decode(&message.payload).for_good;
+        tracing::info!(node = %self.me.node, for_good = permanent, "drain requested over NATS");
+        self.leave.request(permanent);
         let Some(reply) = message.reply else { return };
         let payload = DrainAnswer { node: self.me.node.clone(), start: self.me.incarnation.start }.encode();
         self.send(Message { subject: reply, payload, ..Message::default() }).await;
     }
 
     /// Responds with this node's own status, or to a liveness probe.
-    async fn status(&self, message: Message) {
+    async fn handle_status(&self, message: Message) {
         if message.payload == LIVENESS_PROBE {
             if let Some(subject) = message.reply {
                 self.send(Message { subject, ..Message::default() }).await;

@@ -1,7 +1,7 @@
 //! Handles requests from plain NATS clients, on the ring's plain subjects and the partition subjects.
 //!
-//! Each request is validated, then answered locally if it is a query and dispatched otherwise. Start at
-//! `Ingress::handle_plain`.
+//! A *plain* client uses NATS directly, without this crate's envelope or routing table. Each request is validated, then
+//! handled locally if it is a query and dispatched otherwise. Start at `Ingress::handle_plain`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,16 +39,16 @@ impl Ingress {
         if header(&message, NOP_HEADER).is_some() {
             return;
         }
-        if let Some(what) = header(&message, UNREADABLE_HEADER) {
-            let error = ServiceError::bad_request(what);
+        if let Some(reason) = header(&message, UNREADABLE_HEADER) {
+            let error = ServiceError::bad_request(reason);
             return self.reject(message.reply, error).await;
         }
-        let began = self.clock.now();
+        let started_at = self.clock.now();
         let parsed = subject::parse_plain(&message.subject);
         let (operation, key) = (parsed.operation.to_owned(), parsed.key.map(str::to_owned));
         let rejection = self.plain_request(&operation, key.as_deref(), message).await;
         // For forwarded or still running requests, only the time spent here is recorded.
-        let elapsed = self.clock.now().since(began);
+        let elapsed = self.clock.now().since(started_at);
         self.micro.record(&operation, elapsed, rejection.as_ref().map(|error| error.message.as_str()));
     }
 
@@ -56,11 +56,11 @@ impl Ingress {
     /// any.
     async fn plain_request(&self, operation: &str, key: Option<&str>, message: Message) -> Option<ServiceError> {
         if self.query_names.contains(&operation) {
-            self.answer_query(operation, key, message).await;
+            self.handle_query(operation, key, message).await;
             return None;
         }
         let request = catch_service_panic(|| {
-            let (key, payload) = self.plain_parts(operation, key, &message)?;
+            let (key, payload) = self.key_and_payload(operation, key, &message)?;
             let id = request_id(operation, &key, &message)?;
             Ok(PlainRequest { key, payload, id, remaining: client_timeout(&message)? })
         });
@@ -85,8 +85,9 @@ impl Ingress {
 
     /// Dispatches a plain read to the near cache, a replica or the owner, with failover if the owner is down.
     async fn dispatch_read(&self, job: Job) {
-        let from = self.table.reads_from();
-        let route = self.table.route(job.partition).filter(|route| route.owner != self.me && from != ReadFrom::Owner);
+        let preference = self.table.reads_from();
+        let route =
+            self.table.route(job.partition).filter(|route| route.owner != self.me && preference != ReadFrom::Owner);
         if let (Some(route), ResponseTarget::Plain(client)) = (route, &job.answer) {
             let failover = Arc::clone(&self.read_failover);
             let cached_read = self.queries.read_through(&job.request);
@@ -100,7 +101,7 @@ impl Ingress {
                 });
             }
 
-            if (matches!(from, ReadFrom::Nearest | ReadFrom::Any) || self.queries.is_for_nearest(&job.request))
+            if (matches!(preference, ReadFrom::Nearest | ReadFrom::Any) || self.queries.is_for_nearest(&job.request))
                 && let Some((reply, age)) =
                     failover.router.read_local_replica(job.partition, &job.request, job.deadline)
             {
@@ -128,15 +129,15 @@ impl Ingress {
 
     /// Returns the key and payload in the form that the service expects. The partition in the subject is ignored,
     /// because a subject mapping or client may have derived it from another key or an old partition count.
-    fn plain_parts(
+    fn key_and_payload(
         &self,
         operation: &str,
         key: Option<&str>,
         message: &Message,
     ) -> Result<(Bytes, Bytes), ServiceError> {
         if !self.operations.contains(&operation) {
-            let known: Vec<_> = self.operations.iter().chain(&self.query_names).copied().collect();
-            let message = format!("unknown operation '{operation}'; expected one of: {}", known.join(", "));
+            let supported: Vec<_> = self.operations.iter().chain(&self.query_names).copied().collect();
+            let message = format!("unknown operation '{operation}'; expected one of: {}", supported.join(", "));
             return Err(ServiceError::new(ErrorCode::BadRequest, message));
         }
         let payload = message.payload.clone();
@@ -157,7 +158,7 @@ impl Ingress {
     }
 
     /// Handles a query. A key in the subject is passed to the handler as a key in the payload.
-    async fn answer_query(&self, query: &str, key: Option<&str>, message: Message) {
+    async fn handle_query(&self, query: &str, key: Option<&str>, message: Message) {
         let Some(reply) = message.reply.clone() else { return };
 
         if subject::is_plain(&message.subject)
@@ -199,13 +200,13 @@ impl Ingress {
     fn plain_job(&self, operation: String, request: PlainRequest, message: Message) -> Job {
         let PlainRequest { key, payload, id, remaining } = request;
         let now = self.clock.now();
-        let once = id.map(|id| DedupInfo { id, first_sent: now, again: false });
+        let dedup = id.map(|id| DedupInfo { id, first_sent: now, again: false });
         Job {
             partition: self.key_hash.partition(&key, self.partitions),
             epoch: Epoch::ZERO,
             hops: 0,
             trace: header(&message, TRACE_HEADER).and_then(parse_traceparent),
-            request: Request { operation, key, payload, form: Form::Plain, remaining, once },
+            request: Request { operation, key, payload, form: Form::Plain, remaining, once: dedup },
             deadline: now + remaining,
             answer: message.reply.map_or(ResponseTarget::Nobody, ResponseTarget::Plain),
         }
@@ -222,8 +223,8 @@ fn ingress_span(operation: &str, message: &Message) -> Span {
     Span::for_request(
         || format!("NATS {operation}"),
         |name| {
-            let lines = message.headers.iter().filter(|(known, _)| known.eq_ignore_ascii_case(name));
-            lines.map(|(_, line)| line.as_str()).collect()
+            let values = message.headers.iter().filter(|(header_name, _)| header_name.eq_ignore_ascii_case(name));
+            values.map(|(_, value)| value.as_str()).collect()
         },
     )
 }
@@ -243,9 +244,9 @@ fn catch_service_panic<T>(work: impl FnOnce() -> Result<T, ServiceError>) -> Res
 fn client_timeout(message: &Message) -> Result<Duration, ServiceError> {
     let Some(text) = header(message, TIMEOUT_HEADER) else { return Ok(DEFAULT_TIMEOUT) };
     let invalid = |_| {
-        let given = text.escape_debug();
+        let escaped = text.escape_debug();
         ServiceError::bad_request(format!(
-            "header \"{TIMEOUT_HEADER}\": expected a number of milliseconds, got '{given}'"
+            "header \"{TIMEOUT_HEADER}\": expected a number of milliseconds, got '{escaped}'"
         ))
     };
     text.trim().parse().map(Duration::from_millis).map(|requested| requested.min(MAX_TIMEOUT)).map_err(invalid)
@@ -260,5 +261,9 @@ fn request_id(operation: &str, key: &[u8], message: &Message) -> Result<Option<R
 }
 
 fn header<'a>(message: &'a Message, name: &str) -> Option<&'a str> {
-    message.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+    message
+        .headers
+        .iter()
+        .find(|(header_name, _)| header_name.eq_ignore_ascii_case(name))
+        .map(|(_, value)| value.as_str())
 }

@@ -20,8 +20,9 @@ use crate::types::{Clock, Epoch, NodeId, PartitionId, Time};
 
 /// Interval between probes of an owner.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// Timeout for each of two probe attempts. An owner sending full syncs on a busy machine may take half a second.
+/// Timeout for each probe attempt. An owner sending full syncs on a busy machine may take half a second.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_ATTEMPTS: u32 = 2;
 /// How long an owner is presumed down before reads are forwarded to it again.
 const PRESUMED_DOWN_FOR: Duration = Duration::from_millis(500);
 /// Maximum reads tracked per owner. Further reads are forwarded without failover.
@@ -37,10 +38,12 @@ const STALE_HEADER: &str = "Nats-Ring-Stale";
 /// status.
 pub(super) const LIVENESS_PROBE: &[u8] = b"?";
 
+/// A read that was forwarded to its owner, retained in case it must fail over.
 pub(super) struct ForwardedRead {
     partition: PartitionId,
     request: Request,
     deadline: Time,
+    /// The client's reply subject.
     client: String,
 }
 
@@ -53,6 +56,7 @@ struct OwnerProbeState {
     down_until: Time,
 }
 
+/// The probing state of the owners that this node forwards reads to.
 pub(in crate::node) struct ReadFailover {
     pub(super) router: Arc<Router>,
     bus: Arc<dyn Bus>,
@@ -65,9 +69,11 @@ pub(in crate::node) struct ReadFailover {
 
 /// How to route a read.
 pub(super) enum ReadRouting {
+    /// Forward the read to its owner, which is already being probed.
     Forward,
     /// Forward the read, and start a probe task for its owner.
     ForwardAndProbe,
+    /// The owner is presumed down, so read from a replica.
     ReadReplicas(Box<ForwardedRead>),
 }
 
@@ -88,6 +94,7 @@ impl ReadFailover {
         self.owners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Chooses the route for a read, and tracks the read if it is forwarded.
     pub(super) fn route_read(&self, owner: &NodeId, job: &Job, client: &str) -> ReadRouting {
         let (partition, deadline) = (job.partition, job.deadline);
         let read = || ForwardedRead { partition, request: job.request.clone(), deadline, client: client.to_owned() };
@@ -129,14 +136,16 @@ impl ReadFailover {
             return;
         }
         let ForwardedRead { partition, request, deadline, client } = read;
-        let answer = ResponseTarget::Plain(client);
-        server.dispatch(Job { partition, epoch: Epoch::ZERO, hops: 0, request, trace: None, deadline, answer }).await;
+        let target = ResponseTarget::Plain(client);
+        server
+            .dispatch(Job { partition, epoch: Epoch::ZERO, hops: 0, request, trace: None, deadline, answer: target })
+            .await;
     }
 
     /// Probes the owner. Only a second timeout counts as failure, because a busy node may respond late.
     async fn is_alive(&self, route: &Route) -> bool {
         let subject = Intent::Status.at(&route.subject);
-        for _ in 0..2 {
+        for _ in 0..PROBE_ATTEMPTS {
             let probe = Bytes::from_static(LIVENESS_PROBE);
             match self.bus.request(&subject, Vec::new(), probe, PROBE_TIMEOUT).await {
                 Ok(_) => return true,
@@ -164,8 +173,8 @@ impl ReadFailover {
     /// Serves a read from a replica, and returns whether one responded.
     pub(super) async fn read_replicas(&self, read: &ForwardedRead) -> bool {
         let Ok(_permit) = self.replica_permits.acquire().await else { return false };
-        let answer = self.router.read_from_replicas(read.partition, &read.request, read.deadline).await;
-        let Some((reply, age)) = answer else { return false };
+        let result = self.router.read_from_replicas(read.partition, &read.request, read.deadline).await;
+        let Some((reply, age)) = result else { return false };
         respond_to_read(&*self.bus, read.client.clone(), Ok((reply.payload, Some(age)))).await;
         true
     }
@@ -175,9 +184,9 @@ impl ReadFailover {
 pub(super) async fn respond_to_read(
     bus: &dyn Bus,
     client: String,
-    answer: Result<(Bytes, Option<Duration>), ServiceError>,
+    result: Result<(Bytes, Option<Duration>), ServiceError>,
 ) {
-    let message = match answer {
+    let message = match result {
         Ok((payload, Some(age))) => {
             let mut message = plain_message(client, Ok(with_stale(payload, age)));
             message.headers.push((STALE_HEADER.to_owned(), stale_seconds(age).to_string()));

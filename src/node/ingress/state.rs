@@ -97,8 +97,8 @@ impl Ingress {
 
     pub(super) fn log_undecodable(&self, error: &EnvelopeError) {
         // Throttled, because any publisher can trigger this.
-        if let Some(held_back) = self.malformed_throttle.pass(self.clock.now()) {
-            tracing::warn!(%error, held_back, "cannot decode a message from another node");
+        if let Some(suppressed) = self.malformed_throttle.pass(self.clock.now()) {
+            tracing::warn!(%error, held_back = suppressed, "cannot decode a message from another node");
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Manages the subscriptions for plain clients, and ends them without losing messages.
 //!
-//! A subscription ends after a set number of further messages. On a quiet subject, no-op messages make up that number.
+//! Unsubscribing at once would lose the requests that the server has already sent to this node. Instead, a subscription
+//! ends after a set number of further messages, more than can be in flight. On a quiet subject, the node publishes
+//! no-op messages (`NOP`) to make up that number. Start at `read_plain`.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -37,7 +39,9 @@ const SUBSCRIBE_RETRY: Duration = Duration::from_millis(200);
 /// The node's queue group subscriptions.
 pub(in crate::node) struct Subscriptions {
     ingress: Arc<Ingress>,
+    /// The subscriptions to the ring's plain subjects.
     plain: Mutex<Vec<UnsubscribeSignal>>,
+    /// The subscriptions to partition subjects, except those that are ending.
     partitions: Mutex<BTreeMap<PartitionId, UnsubscribeSignal>>,
     /// Number of active subscriptions per subject, including those that are ending.
     open: Mutex<BTreeMap<String, usize>>,
@@ -93,17 +97,17 @@ impl Subscriptions {
     pub(in crate::node) fn open_plain(self: &Arc<Self>, ring: &RingName) {
         let ingress = &self.ingress;
         let operations = ingress.operations.iter().chain(&ingress.query_names);
-        let entries = operations.map(|operation| subject::entry(ring, operation));
-        for subject in entries.chain([subject::keyed(ring)]) {
+        let subjects = operations.map(|operation| subject::entry(ring, operation));
+        for subject in subjects.chain([subject::keyed(ring)]) {
             let signal = UnsubscribeSignal::default();
             locked(&self.plain).push(signal.clone());
-            let (subscriptions, counted) = (Arc::clone(self), SubscriptionGuard::new(self, &subject));
+            let (subscriptions, count_guard) = (Arc::clone(self), SubscriptionGuard::new(self, &subject));
             self.spawn(async move {
                 while let Err(error) = subscriptions.read(&subject, signal.clone()).await {
                     tracing::warn!(subject, %error, "cannot subscribe for plain NATS clients; retrying");
                     tokio::time::sleep(SUBSCRIBE_RETRY).await;
                 }
-                drop(counted);
+                drop(count_guard);
             });
         }
     }
@@ -141,10 +145,10 @@ impl Subscriptions {
         match self.ingress.bus.listen(&subject, Some(subject::QUEUE), SUBSCRIPTION_CAPACITY).await {
             Ok(messages) => {
                 let ingress = Arc::clone(&self.ingress);
-                let counted = SubscriptionGuard::new(self, &subject);
+                let count_guard = SubscriptionGuard::new(self, &subject);
                 self.spawn(async move {
                     read_plain(ingress, messages, signal).await;
-                    drop(counted);
+                    drop(count_guard);
                 });
                 Ok(())
             }
@@ -166,8 +170,8 @@ impl Subscriptions {
             let mut pause = NOP_PAUSE;
             // If this node has resubscribed, the newer subscription takes a share of the no-ops.
             for _ in 0..NOP_ROUNDS_MAX {
-                let current = usize::from(locked(&subscriptions.partitions).contains_key(&partition));
-                if locked(&subscriptions.open).get(&subject).is_none_or(|count| *count <= current) {
+                let resubscribed = usize::from(locked(&subscriptions.partitions).contains_key(&partition));
+                if locked(&subscriptions.open).get(&subject).is_none_or(|count| *count <= resubscribed) {
                     return;
                 }
                 subscriptions.send_nop_round(std::slice::from_ref(&subject), &mut pause).await;
@@ -189,7 +193,7 @@ impl Subscriptions {
     pub(in crate::node) async fn unsubscribe_all(&self) {
         locked(&self.plain).drain(..).for_each(|signal| signal.unsubscribe());
         std::mem::take(&mut *locked(&self.partitions)).into_values().for_each(|signal| signal.unsubscribe());
-        let ending = async {
+        let wait_for_end = async {
             let mut pause = NOP_PAUSE;
             // Busy subscriptions may end without no-ops.
             tokio::time::sleep(pause).await;
@@ -201,7 +205,7 @@ impl Subscriptions {
                 self.send_nop_round(&subjects, &mut pause).await;
             }
         };
-        if tokio::time::timeout(UNSUBSCRIBE_TIMEOUT, ending).await.is_err() {
+        if tokio::time::timeout(UNSUBSCRIBE_TIMEOUT, wait_for_end).await.is_err() {
             tracing::warn!("timed out while unsubscribing; requests in flight may be lost");
         }
     }
@@ -225,7 +229,7 @@ async fn read_plain(ingress: Arc<Ingress>, mut messages: Subscription, signal: U
                 if !guard::holds(Guard::LetGoWithoutLoss) {
                     return;
                 }
-                messages.let_go(arrival_rate.in_flight_at_most());
+                messages.let_go(arrival_rate.max_in_flight());
                 unsubscribe.set(signal.unsubscribe_requested());
             }
             message = messages.next() => match message {
@@ -270,9 +274,9 @@ impl UnsubscribeSignal {
 
 /// Measures the message rate, to estimate how many messages can be in flight.
 struct ArrivalRate {
-    since: Time,
-    counted: u64,
-    previous: u64,
+    window_start: Time,
+    current_count: u64,
+    previous_count: u64,
 }
 
 impl ArrivalRate {
@@ -280,20 +284,20 @@ impl ArrivalRate {
     const WINDOW: Duration = Duration::from_millis(500);
     /// Minimum estimate, added to half a window's messages. A message is assumed to be in flight for less than half a
     /// window.
-    const AT_LEAST: u64 = 128;
+    const MIN_IN_FLIGHT: u64 = 128;
 
     fn new(now: Time) -> Self {
-        Self { since: now, counted: 0, previous: 0 }
+        Self { window_start: now, current_count: 0, previous_count: 0 }
     }
 
     fn count(&mut self, now: Time) {
-        if now.since(self.since) >= Self::WINDOW {
-            (self.since, self.previous, self.counted) = (now, self.counted, 0);
+        if now.since(self.window_start) >= Self::WINDOW {
+            (self.window_start, self.previous_count, self.current_count) = (now, self.current_count, 0);
         }
-        self.counted += 1;
+        self.current_count += 1;
     }
 
-    fn in_flight_at_most(&self) -> u64 {
-        Self::AT_LEAST + self.previous.max(self.counted) / 2
+    fn max_in_flight(&self) -> u64 {
+        Self::MIN_IN_FLIGHT + self.previous_count.max(self.current_count) / 2
     }
 }

@@ -17,18 +17,18 @@ const GC_INTERVAL: Duration = Duration::from_secs(300);
 
 #[derive(Debug)]
 pub(in crate::node) struct GcSchedule {
-    next: Time,
+    next_round_at: Time,
 }
 
 impl GcSchedule {
-    pub(in crate::node) fn from(now: Time) -> Self {
-        Self { next: now + GC_INTERVAL }
+    pub(in crate::node) fn new(now: Time) -> Self {
+        Self { next_round_at: now + GC_INTERVAL }
     }
 
     /// If a round is due, returns how long a record must have been unchanged to be removed.
     pub(in crate::node) fn due(&mut self, now: Time) -> Option<Duration> {
-        (now >= self.next).then(|| {
-            self.next = now + GC_INTERVAL;
+        (now >= self.next_round_at).then(|| {
+            self.next_round_at = now + GC_INTERVAL;
             RETENTION
         })
     }
@@ -40,9 +40,9 @@ pub(in crate::node) async fn remove(store: Arc<dyn Store>, stale: Vec<StaleRecor
         match remove_one(&*store, &record).await {
             Ok(()) => tracing::debug!(node = %record.node, "removed the records of a node that stopped long ago"),
             Err(error) => {
-                let why = "cannot remove the records of long-stopped nodes: give the NATS user permission to purge \
+                let advice = "cannot remove the records of long-stopped nodes: give the NATS user permission to purge \
                          the ring's bucket";
-                return tracing::warn!(%error, "{why}");
+                return tracing::warn!(%error, "{advice}");
             }
         }
     }

@@ -18,18 +18,19 @@ use crate::rpc::{Bus, Headers, Message, RequestError, subject};
 use crate::types::{BootClock, Clock, RingName, Throttle};
 
 /// Header with the sender's JetStream domain.
-const DOMAIN: &str = "Nats-Ring-Domain";
-const WARN_EVERY: Duration = Duration::from_secs(600);
+const DOMAIN_HEADER: &str = "Nats-Ring-Domain";
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 const DUPLICATE_RING_WARNING: &str = "another ring with the same name is reachable, for example over a leaf node or gateway \
          connection, so clients may get responses from the wrong ring; rename one ring (--platform), or \
          stop its subjects from crossing that connection";
-/// Timeout per request, and the minimum number of attempts.
+/// Timeout for each identity request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
-const TRIES: u128 = 2;
+/// After this many requests, `query` continues only if nodes are subscribed but silent.
+const MIN_ATTEMPTS: u128 = 2;
 /// Subscription buffer size.
-const CAPACITY: usize = 64;
+const SUBSCRIPTION_CAPACITY: usize = 64;
 /// Delay before resubscribing.
-const RETRY: Duration = Duration::from_millis(500);
+const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(500);
 
 /// This node's current view of the ring's identity. Clones share the value.
 #[derive(Debug, Clone)]
@@ -48,82 +49,82 @@ impl RingIdentity {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn text(&self) -> Bytes {
+    fn encode_meta(&self) -> Bytes {
         let RingShape { nonce, generation, partitions, key_hash } = self.shape().clone();
         Record::Meta(Meta { nonce, generation, partitions, key_hash }).encode()
     }
 
     /// Announces the identity to every reachable node that uses this ring's name.
     pub(in crate::node) async fn announce(&self, bus: &dyn Bus, ring: &RingName) {
-        let (subject, headers, payload) = (subject::identity(ring), domain_header(bus), self.text());
+        let (subject, headers, payload) = (subject::identity(ring), domain_header(bus), self.encode_meta());
         // An unreachable ring does no harm yet, and its nodes announce themselves when they start.
         let _ = bus.publish(Message { subject, headers, payload, ..Message::default() }).await;
     }
 
-    fn is_other(&self, announced: &Message) -> bool {
-        let other = Record::decode(&Key::Meta, &announced.payload);
-        matches!(other, Ok(Record::Meta(meta)) if meta.nonce != self.shape().nonce)
+    fn is_other_ring(&self, message: &Message) -> bool {
+        let record = Record::decode(&Key::Meta, &message.payload);
+        matches!(record, Ok(Record::Meta(meta)) if meta.nonce != self.shape().nonce)
     }
 
     /// Serves identity requests until the future is dropped.
     pub(in crate::node) async fn serve(self, bus: Arc<dyn Bus>, ring: RingName) {
-        let (warned, announced) = (Throttle::new(WARN_EVERY), Throttle::new(WARN_EVERY));
+        let (warning_throttle, announce_throttle) = (Throttle::new(WARNING_INTERVAL), Throttle::new(WARNING_INTERVAL));
         loop {
-            if let Ok(mut requests) = bus.subscribe(&subject::identity(&ring), None, CAPACITY).await {
+            if let Ok(mut requests) = bus.subscribe(&subject::identity(&ring), None, SUBSCRIPTION_CAPACITY).await {
                 while let Some(request) = requests.next().await {
                     let other_domain = is_from_other_domain(&*bus, &request);
-                    if other_domain || self.is_other(&request) {
-                        if warned.pass(BootClock.now()).is_some() {
+                    if other_domain || self.is_other_ring(&request) {
+                        if warning_throttle.pass(BootClock.now()).is_some() {
                             tracing::warn!(%ring, "{DUPLICATE_RING_WARNING}");
                         }
                         // An empty payload is a request, whose sender is not subscribed yet.
-                        if !request.payload.is_empty() && announced.pass(BootClock.now()).is_some() {
+                        if !request.payload.is_empty() && announce_throttle.pass(BootClock.now()).is_some() {
                             self.announce(&*bus, &ring).await;
                         }
                     }
                     let Some(subject) = request.reply else { continue };
-                    // A node in another domain has its own bucket. Send an empty reply, because it would wait on
-                    // silence.
-                    let payload = if other_domain { Bytes::new() } else { self.text() };
+                    // A node in another domain has its own bucket. Send an empty reply, because it would keep waiting
+                    // for a node that sends none.
+                    let payload = if other_domain { Bytes::new() } else { self.encode_meta() };
                     // The requester retries if the reply is lost.
                     let _ = bus.publish(Message { subject, payload, ..Message::default() }).await;
                 }
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RESUBSCRIBE_DELAY).await;
         }
     }
 }
 
 fn domain_header(bus: &dyn Bus) -> Headers {
-    bus.domain().map(|domain| (DOMAIN.to_owned(), domain)).into_iter().collect()
+    bus.domain().map(|domain| (DOMAIN_HEADER.to_owned(), domain)).into_iter().collect()
 }
 
 /// Whether the message is from another JetStream domain. Earlier releases send no domain, nor do nodes connected to a
 /// server of the same cluster that lacks JetStream.
 fn is_from_other_domain(bus: &dyn Bus, message: &Message) -> bool {
-    let from = message.headers.iter().find(|(name, _)| name == DOMAIN).map(|(_, domain)| domain);
-    from.zip(bus.domain().as_ref()).is_some_and(|(from, own)| from != own)
+    let sender_domain = message.headers.iter().find(|(name, _)| name == DOMAIN_HEADER).map(|(_, domain)| domain);
+    sender_domain.zip(bus.domain().as_ref()).is_some_and(|(sender_domain, own_domain)| sender_domain != own_domain)
 }
 
 /// Returns the identity from the first node that responds, or `None` if there is none. Waits up to `max_wait` for nodes
 /// that are subscribed but silent, because they may be paused and resume serving later.
 pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) -> Option<RingShape> {
     let subject = subject::identity(ring);
-    for attempt in 1..=TRIES.max(max_wait.as_millis().div_ceil(RESPONSE_TIMEOUT.as_millis())) {
-        let answer = bus.request(&subject, domain_header(bus), Bytes::new(), RESPONSE_TIMEOUT).await;
-        match &answer {
-            Ok(answer) => match Record::decode(&Key::Meta, &answer.payload) {
+    for attempt in 1..=MIN_ATTEMPTS.max(max_wait.as_millis().div_ceil(RESPONSE_TIMEOUT.as_millis())) {
+        let response = bus.request(&subject, domain_header(bus), Bytes::new(), RESPONSE_TIMEOUT).await;
+        match &response {
+            Ok(response) => match Record::decode(&Key::Meta, &response.payload) {
                 Ok(Record::Meta(Meta { nonce, generation, partitions, key_hash })) => {
                     return Some(RingShape { nonce, generation, partitions, key_hash });
                 }
-                _ if answer.payload.is_empty() => {}
+                _ if response.payload.is_empty() => {}
                 _ => tracing::warn!("cannot decode the response from another node of this ring"),
             },
             Err(RequestError::NoResponders(_)) => return None,
             Err(error) => tracing::debug!(%error, "no node of this ring responded"),
         }
-        if attempt == TRIES {
-            if answer.is_ok() || !has_no_wildcard_subscribers(bus, &subject).await {
+        if attempt == MIN_ATTEMPTS {
+            if response.is_ok() || !has_no_wildcard_subscribers(bus, &subject).await {
                 return None;
             }
             tracing::warn!(

@@ -12,23 +12,23 @@ use crate::coord::{CasError, Key, Record, Revision, RingConfig};
 use crate::node::base::{InitialRingSettings, NodeParts};
 use crate::types::ReplicationSettings;
 
-fn config_from(given: InitialRingSettings) -> RingConfig {
+fn config_from(node_settings: InitialRingSettings) -> RingConfig {
     let mut config = RingConfig::default();
-    config.replicas = given.replicas;
-    config.consistency = given.consistency.unwrap_or_default();
-    config.on_loss = given.on_loss.unwrap_or_default();
+    config.replicas = node_settings.replicas;
+    config.consistency = node_settings.consistency.unwrap_or_default();
+    config.on_loss = node_settings.on_loss.unwrap_or_default();
     config
 }
 
-/// Writes the initial `config`: `known` after metadata loss, and otherwise this node's settings, if it has any. Must
+/// Writes the initial `config`: `restored` after metadata loss, and otherwise this node's settings, if it has any. Must
 /// precede the write of `meta`, so that a ring never exists without its settings.
 ///
 /// # Errors
 ///
 /// Fails if the record is not known to exist afterwards.
-pub(super) async fn write(parts: &NodeParts, known: Option<RingConfig>, timeout: Duration) -> Result<(), CasError> {
-    let config = match known {
-        Some(known) => known,
+pub(super) async fn write(parts: &NodeParts, restored: Option<RingConfig>, timeout: Duration) -> Result<(), CasError> {
+    let config = match restored {
+        Some(restored) => restored,
         None if parts.created_with == InitialRingSettings::default() => return Ok(()),
         None => config_from(parts.created_with),
     };
@@ -42,13 +42,13 @@ pub(super) async fn write(parts: &NodeParts, known: Option<RingConfig>, timeout:
 
 /// Waits for the ring's settings, and warns about any that differ from this node's.
 pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut view: watch::Receiver<IncarnationView>) {
-    let Ok(known) = view.wait_for(|view| view.report().table_seen).await.map(|view| view.report().rules) else {
+    let Ok(ring_settings) = view.wait_for(|view| view.report().table_seen).await.map(|view| view.report().rules) else {
         return;
     };
-    for Difference { what, ring, node } in differences(&parts.created_with, &known) {
+    for Difference { setting, ring, node } in differences(&parts.created_with, &ring_settings) {
         tracing::warn!(
-            "{what} is a ring-wide setting: the ring uses {ring}, so this node's value {node} is ignored; run \
-             `nats-ring {what} {node}` to change it for the whole ring"
+            "{setting} is a ring-wide setting: the ring uses {ring}, so this node's value {node} is ignored; run \
+             `nats-ring {setting} {node}` to change it for the whole ring"
         );
     }
 }
@@ -56,21 +56,21 @@ pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut view: watch::Rec
 /// A setting that differs between this node and the ring.
 #[derive(Debug, PartialEq, Eq)]
 struct Difference {
-    /// The command that changes it.
-    what: &'static str,
+    /// The setting's name, which is also the command that changes it.
+    setting: &'static str,
     ring: String,
     node: String,
 }
 
-fn differences(given: &InitialRingSettings, known: &ReplicationSettings) -> Vec<Difference> {
-    fn one<T: PartialEq + ToString>(what: &'static str, given: Option<T>, known: &T) -> Option<Difference> {
-        let given = given.filter(|given| given != known)?;
-        Some(Difference { what, ring: known.to_string(), node: given.to_string() })
+fn differences(node_settings: &InitialRingSettings, ring_settings: &ReplicationSettings) -> Vec<Difference> {
+    fn difference<T: PartialEq + ToString>(setting: &'static str, node: Option<T>, ring: &T) -> Option<Difference> {
+        let node = node.filter(|node| node != ring)?;
+        Some(Difference { setting, ring: ring.to_string(), node: node.to_string() })
     }
     [
-        one("replicas", given.replicas, &known.replicas),
-        one("consistency", given.consistency, &known.consistency),
-        one("on-loss", given.on_loss, &known.on_loss),
+        difference("replicas", node_settings.replicas, &ring_settings.replicas),
+        difference("consistency", node_settings.consistency, &ring_settings.consistency),
+        difference("on-loss", node_settings.on_loss, &ring_settings.on_loss),
     ]
     .into_iter()
     .flatten()
@@ -85,15 +85,17 @@ mod tests {
 
     #[test]
     fn only_explicit_settings_that_differ_are_reported() {
-        let known = ReplicationSettings { consistency: Consistency::Quorum, ..ReplicationSettings::default() };
-        assert_eq!(differences(&InitialRingSettings::default(), &known), []);
-        let given = InitialRingSettings {
+        let ring_settings = ReplicationSettings { consistency: Consistency::Quorum, ..ReplicationSettings::default() };
+        assert_eq!(differences(&InitialRingSettings::default(), &ring_settings), []);
+        let node_settings = InitialRingSettings {
             replicas: Some(Factor::new(2).unwrap()),
             consistency: Some(Consistency::Quorum),
             on_loss: Some(OnLoss::Wait),
         };
-        let reported: Vec<_> =
-            differences(&given, &known).into_iter().map(|one| (one.what, one.ring, one.node)).collect();
+        let reported: Vec<_> = differences(&node_settings, &ring_settings)
+            .into_iter()
+            .map(|found| (found.setting, found.ring, found.node))
+            .collect();
         let text = |text: &str| text.to_owned();
         assert_eq!(reported, [("replicas", text("3"), text("2")), ("on-loss", text("accept"), text("wait"))]);
     }

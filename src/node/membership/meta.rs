@@ -1,4 +1,7 @@
-//! Creates or validates the ring's `meta` record, and starts a new generation after metadata loss. Start at `agree`.
+//! Creates or validates the ring's `meta` record, and starts a new generation after metadata loss.
+//!
+//! To *agree* on `meta` is to read it, or write it by compare-and-set and read it back, until the store holds one that
+//! this node accepts. All nodes therefore end up with the same one. Start at `agree`.
 
 use std::time::Duration;
 
@@ -20,17 +23,29 @@ pub(in crate::node) struct AgreedMeta {
     pub(in crate::node) shape: RingShape,
     /// Identifies this instance of the store.
     pub(in crate::node) identity: StoreIdentity,
-    /// The highest revision seen. A store that ends before it was rolled back.
+    /// The highest revision seen. A store whose latest revision is lower was rolled back.
     pub(in crate::node) position: Position,
 }
 
-/// Why a node cannot join the ring.
+/// Why a node cannot join the ring: a problem with the ring's metadata.
+///
+/// ```no_run
+/// use nats_ring::node::MetaError;
+/// use nats_ring::{NodeError, StartError};
+///
+/// # async fn example(node: nats_ring::NodeBuilder, service: std::sync::Arc<dyn nats_ring::Service>) {
+/// let started = node.start(service).await;
+/// if let Err(StartError::Node(NodeError::Meta(MetaError::Disagrees { what, ring, .. }))) = started {
+///     eprintln!("set {what} to {ring}");
+/// }
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetaError {
     /// The ring was created with a different setting.
     #[error("this ring was created with {what} = {ring}, this node is set to {what} = {node}: {hint}")]
     Disagrees {
-        /// `partitions` or `key hash`.
+        /// The setting: `partitions` or `key hash`.
         what: &'static str,
         /// The ring's value.
         ring: String,
@@ -39,7 +54,7 @@ pub enum MetaError {
         /// How to fix the mismatch.
         hint: &'static str,
     },
-    /// `meta` cannot be read by this release.
+    /// This release cannot read the ring's `meta` record.
     #[error("{0}")]
     Unreadable(String),
     /// The store did not respond. A retry may succeed.
@@ -72,23 +87,26 @@ pub(in crate::node) struct KnownRing {
 }
 
 /// Agrees on `meta` at process start, taking the saved ring file into account.
-pub(in crate::node) async fn agree_first(parts: &NodeParts, file: Option<&RingFile>) -> Result<AgreedMeta, MetaError> {
-    let Some(file) = file else { return agree(parts, None).await };
-    let config = file.remembered.config.clone();
-    let known = KnownRing { shape: check(parts, &file.meta)?, config, members: 0, last_renewal: None };
+pub(in crate::node) async fn agree_at_startup(
+    parts: &NodeParts,
+    ring_file: Option<&RingFile>,
+) -> Result<AgreedMeta, MetaError> {
+    let Some(ring_file) = ring_file else { return agree(parts, None).await };
+    let config = ring_file.backup.config.clone();
+    let known = KnownRing { shape: check(parts, &ring_file.meta)?, config, members: 0, last_renewal: None };
     let agreed = agree(parts, Some(&known)).await?;
     if agreed.shape != known.shape {
         return Ok(agreed);
     }
     // The store may have been rolled back while no node was running. Watches detect that from revisions, but not if
     // joining nodes have since written as many.
-    if file.remembered.is_ahead_of(read_records(&*parts.store, WatchScope::Ring).await?, known.shape.generation) {
+    if ring_file.backup.is_ahead_of(read_records(&*parts.store, WatchScope::Ring).await?, known.shape.generation) {
         tracing::warn!(
             "the ring's metadata in NATS is older than this node's data directory; resuming under the next generation"
         );
         return agree(parts, Some(&KnownRing { last_renewal: Some(parts.clock.now()), ..known })).await;
     }
-    agreed.position.saw(file.reached);
+    agreed.position.saw(ring_file.highest_revision);
     Ok(agreed)
 }
 
@@ -97,15 +115,15 @@ pub(in crate::node) async fn agree_first(parts: &NodeParts, file: Option<&RingFi
 pub(in crate::node) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Result<AgreedMeta, MetaError> {
     loop {
         let store = &*parts.store;
-        let found = read_meta(store).await?;
-        let wanted = match &found {
+        let stored = read_meta(store).await?;
+        let proposed = match &stored {
             Some((_, meta)) => match known {
                 Some(known) if should_restore(parts, known, meta).await? => next_generation(&known.shape),
                 _ => {
                     let shape = check(parts, meta)?;
                     let identity = store.identity().await.map_err(|error| MetaError::Store(error.to_string()))?;
                     let position = Position::default();
-                    found.iter().for_each(|(revision, _)| position.saw(*revision));
+                    stored.iter().for_each(|(revision, _)| position.saw(*revision));
                     return Ok(AgreedMeta { shape, identity, position });
                 }
             },
@@ -126,13 +144,13 @@ pub(in crate::node) async fn agree(parts: &NodeParts, known: Option<&KnownRing>)
                 }
             }
         };
-        let is_foreign = found.as_ref().is_some_and(|(_, meta)| meta.nonce != wanted.nonce);
-        let foreign = if is_foreign { replaced_ring::records(store).await? } else { Vec::new() };
-        let expected = found.map_or(Revision::NONE, |(revision, _)| revision);
-        let written = store.cas(&Key::Meta.text(), expected, Record::Meta(wanted).encode(), TIMEOUT).await;
-        match written {
+        let is_foreign = stored.as_ref().is_some_and(|(_, meta)| meta.nonce != proposed.nonce);
+        let foreign_records = if is_foreign { replaced_ring::records(store).await? } else { Vec::new() };
+        let expected = stored.map_or(Revision::NONE, |(revision, _)| revision);
+        let result = store.cas(&Key::Meta.text(), expected, Record::Meta(proposed).encode(), TIMEOUT).await;
+        match result {
             // Always read `meta` back, because another node may have written first.
-            Ok(_) => replaced_ring::void(store, foreign).await,
+            Ok(_) => replaced_ring::void(store, foreign_records).await,
             Err(CasError::Conflict) => {}
             Err(CasError::Refused(reason)) => return Err(MetaError::Refused(reason)),
             Err(error) => {
@@ -170,6 +188,7 @@ async fn should_restore_from_files(parts: &NodeParts, known: &RingShape, meta: &
     }
     check(parts, meta)?;
     let leases = read_leases(&*parts.store, WatchScope::AllLeases).await?;
+    // `held_since(0)` is the lease's age. A founder is a node in its first incarnation.
     let is_young = |lease: &Lease| lease.held_since(0) < parts.timing.set_ends_after();
     let is_founder = |lease: &Lease| lease.incarnation.start == 1 && lease.state == LeaseState::Live;
     Ok(leases.is_empty() || (leases.iter().all(is_young) && leases.iter().any(is_founder)))
@@ -183,14 +202,14 @@ fn next_generation(shape: &RingShape) -> Meta {
 
 /// Chooses `meta` for an empty store: the next generation of the ring known to running nodes or to this node's files,
 /// or else a new ring.
-async fn initial_meta(parts: &NodeParts, in_files: Option<RingShape>) -> Result<Meta, MetaError> {
+async fn initial_meta(parts: &NodeParts, from_files: Option<RingShape>) -> Result<Meta, MetaError> {
     if let Some(shape) = identity::query(&*parts.bus, &parts.ring, parts.timing.set_ends_after()).await {
         tracing::warn!(
             "NATS has no metadata for this ring, but its nodes are running; resuming under the next generation"
         );
         return Ok(next_generation(&shape));
     }
-    if let Some(shape) = in_files.or_else(|| last_ring(parts)) {
+    if let Some(shape) = from_files.or_else(|| last_ring(parts)) {
         tracing::warn!(
             "NATS has no metadata for this ring, but this node's data directory does; resuming under the next \
              generation"
@@ -208,6 +227,7 @@ async fn initial_meta(parts: &NodeParts, in_files: Option<RingShape>) -> Result<
     })
 }
 
+/// Checks that the ring has this node's partition count and key hash.
 fn check(parts: &NodeParts, meta: &Meta) -> Result<RingShape, MetaError> {
     if meta.partitions != parts.partitions {
         return Err(MetaError::Disagrees {

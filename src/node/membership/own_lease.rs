@@ -6,7 +6,7 @@
 //!
 //! The record is sent to the state machine like a watch update. A record older than one already seen means that the
 //! store was rolled back. A missing record means that the node was evicted long ago or removed by an operator, and
-//! counts as an eviction.
+//! counts as an eviction. Start at `look_up`.
 
 use std::time::Duration;
 
@@ -25,12 +25,12 @@ const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const ROLLBACK_CHECKS: u32 = 3;
 const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Reads the lease and sends it to the session loop. A stale result is harmless: the later revision wins, and the next
-/// renewal is a compare-and-set.
+/// Reads the lease and sends it to the session loop. `renewal` is the record that failed to replace revision
+/// `expected`. A stale result is harmless: the later revision wins, and the next renewal is a compare-and-set.
 pub(in crate::node) async fn look_up(
     store: &dyn Store,
     key: &Key,
-    renewed: &Record,
+    renewal: &Record,
     expected: Revision,
     timeout: Duration,
     position: &Position,
@@ -49,8 +49,8 @@ pub(in crate::node) async fn look_up(
             }
         }
         missing => {
-            position.saw(missing.map_or(Revision::NONE, |marker| marker.revision));
-            let check = tokio::time::timeout(REMOVAL_CHECK_TIMEOUT, check_missing_lease(store, key, renewed, position));
+            position.saw(missing.map_or(Revision::NONE, |tombstone| tombstone.revision));
+            let check = tokio::time::timeout(REMOVAL_CHECK_TIMEOUT, check_missing_lease(store, key, renewal, position));
             check.await.ok().flatten()
         }
     };
@@ -77,8 +77,8 @@ async fn is_rolled_back(store: &dyn Store, key: &str, expected: Revision, timeou
 
 /// Interprets a missing lease as an eviction or a store reset. Returns `None` if the record exists after all, or if the
 /// check fails.
-async fn check_missing_lease(store: &dyn Store, key: &Key, renewed: &Record, position: &Position) -> Option<Input> {
-    let (Key::Lease(node), Record::Lease(lease)) = (key, renewed) else { return None };
+async fn check_missing_lease(store: &dyn Store, key: &Key, renewal: &Record, position: &Position) -> Option<Input> {
+    let (Key::Lease(node), Record::Lease(lease)) = (key, renewal) else { return None };
     let scope = WatchScope::Leases(vec![node.clone()]);
     match store.watch_from(scope, position.clone()).await.ok()?.next().await? {
         WatchItem::Snapshot(leases) if leases.is_empty() => {
@@ -105,13 +105,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn older_lease_signals_a_rollback_and_newer_lease_is_forwarded() {
         let (store, key) = (MemStore::new(1), Key::Lease(NodeName::new("n").unwrap()));
-        let lease = |beat| {
+        let lease = |heartbeat| {
             let incarnation = Incarnation { start: 1, id: Uuid::nil() };
-            Record::Lease(Lease { incarnation, beat, state: LeaseState::Live, lease_ms: 3000, resumed: None })
+            Record::Lease(Lease {
+                incarnation,
+                beat: heartbeat,
+                state: LeaseState::Live,
+                lease_ms: 3000,
+                resumed: None,
+            })
         };
         let mut revision = Revision::NONE;
-        for beat in 0..5 {
-            revision = store.cas(&key.text(), revision, lease(beat).encode(), Duration::from_secs(1)).await.unwrap();
+        for heartbeat in 0..5 {
+            revision =
+                store.cas(&key.text(), revision, lease(heartbeat).encode(), Duration::from_secs(1)).await.unwrap();
         }
         let (inputs, mut received) = mpsc::channel(4);
         let timeout = Duration::from_secs(1);

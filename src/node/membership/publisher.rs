@@ -11,20 +11,20 @@ use crate::ring::{Wait, WaitReport};
 use crate::rpc::{Loss, RouteTable};
 use crate::types::{NodeName, Time};
 
-/// The first release that supports tags and invalidation.
-const TAGS_RELEASE: (u32, u32) = (0, 2);
+/// The first release that supports tags and invalidation, as (major, minor).
+const FIRST_RELEASE_WITH_TAGS: (u32, u32) = (0, 2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Polling state. The routing table may list losses from the previous incarnation, so the first poll always updates it.
 #[derive(Debug)]
 pub(in crate::node) struct StatePublisher {
-    next: Time,
+    next_poll_at: Time,
     table_has_losses: bool,
 }
 
 impl StatePublisher {
-    pub(in crate::node) fn from(now: Time) -> Self {
-        Self { next: now, table_has_losses: true }
+    pub(in crate::node) fn new(now: Time) -> Self {
+        Self { next_poll_at: now, table_has_losses: true }
     }
 
     pub(in crate::node) fn poll(
@@ -34,18 +34,23 @@ impl StatePublisher {
         table: &RouteTable,
         replicas: Option<&ReplicaManager>,
     ) {
-        if now < self.next {
+        if now < self.next_poll_at {
             return;
         }
-        self.next = now + POLL_INTERVAL;
-        let (waiting, outdated, (default_ttl, is_sliding), consistency) = {
+        self.next_poll_at = now + POLL_INTERVAL;
+        let (waiting, outdated_member, (default_ttl, is_sliding), consistency) = {
             let machine = machine.lock();
             replicas.inspect(|replicas| replicas.prune_restored(&machine));
             table.set_reads_from(machine.read_from());
-            (machine.all_waits(), machine.member_older_than(TAGS_RELEASE), machine.default_ttl(), machine.consistency())
+            (
+                machine.all_waits(),
+                machine.member_older_than(FIRST_RELEASE_WITH_TAGS),
+                machine.default_ttl(),
+                machine.consistency(),
+            )
         };
         if let Some(replicas) = replicas {
-            replicas.facts().set(outdated, default_ttl, is_sliding, consistency);
+            replicas.facts().set(outdated_member, default_ttl, is_sliding, consistency);
         }
         if !waiting.is_empty() || self.table_has_losses {
             self.table_has_losses = !waiting.is_empty();
@@ -55,10 +60,10 @@ impl StatePublisher {
 }
 
 fn loss(WaitReport { wait, lost }: &WaitReport, now: Time) -> Loss {
-    let with = lost.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ");
+    let nodes = lost.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ");
     let until = match wait {
-        Wait::EmptyStart { left } => Some(now + *left),
+        Wait::EmptyStart { left: remaining } => Some(now + *remaining),
         Wait::Acceptance => None,
     };
-    Loss { nodes: with, until }
+    Loss { nodes, until }
 }

@@ -1,6 +1,8 @@
-//! Voids the plan and claims of a ring that is being replaced by the restored earlier ring.
+//! Invalidates ("voids") the plan and claims of a short-lived ring that the original ring replaces.
 //!
-//! Records do not name their ring. If left unchanged, they would appear newer than the records that the nodes restore.
+//! After metadata loss, a starting node may find the store empty and create a new ring before the original ring's nodes
+//! restore theirs. Records do not name their ring, so if left unchanged, the new ring's would appear newer than the
+//! restored ones.
 
 use std::time::Duration;
 
@@ -21,14 +23,14 @@ pub(super) async fn records(store: &dyn Store) -> Result<Vec<Update>, ReadMetaEr
 pub(super) async fn void(store: &dyn Store, records: Vec<Update>) {
     let (generation, state) = (Generation::new(1), ClaimState::Released);
     let void_one = |Update { key, revision, record }| async move {
-        let void = match record {
+        let voided = match record {
             Record::Own(claim) => {
                 Record::Own(Claim { generation, epoch: Epoch::ZERO, replicas: Vec::new(), state, ..claim })
             }
             Record::Plan(plan) => Record::Plan(PlanRecord { generation, version: 0, ..plan }),
             _ => return,
         };
-        if let Err(error) = store.cas(&key.text(), revision, void.encode(), TIMEOUT).await {
+        if let Err(error) = store.cas(&key.text(), revision, voided.encode(), TIMEOUT).await {
             tracing::debug!(%error, ?key, "failed to clear a record of the replaced ring");
         }
     };

@@ -16,7 +16,7 @@ use crate::types::RingName;
 /// # Errors
 ///
 /// Fails if one does, with advice on how to fix it.
-pub(in crate::node) async fn ensure_none(
+pub(in crate::node) async fn ensure_absent(
     nats: &Connection,
     ring: &RingName,
     operations: &[&str],

@@ -1,4 +1,7 @@
 //! Converts store watch updates into state machine inputs.
+//!
+//! Each incarnation has one watch on the ring's records and one on leases, which is replaced when its scope changes.
+//! Start at `WatchTask::run`.
 
 use std::sync::Arc;
 
@@ -9,8 +12,9 @@ use crate::coord::{Position, RecordEvent, RecordWatcher, Store, StoreIdentity, U
 use crate::ring::Input;
 use crate::types::RandomSource;
 
-/// Maximum pending changes collected into one batch, and the minimum at which they are batched.
+/// Maximum number of queued claim changes collected into one batch.
 const BATCH_MAX: usize = 256;
+/// With fewer queued changes than this, each is sent as its own input.
 const BATCH_MIN: usize = 16;
 
 /// Coordinates the replacement of one watch by the next.
@@ -38,7 +42,8 @@ impl WatchSlot {
         Self { stop_previous, ..Self::default() }
     }
 
-    fn take_over(&self) {
+    /// Stops the previous watch, now that this one has delivered its snapshot.
+    fn replace_previous(&self) {
         self.stop_previous.cancel();
         self.snapshot_delivered.cancel();
     }
@@ -61,31 +66,31 @@ pub(in crate::node) struct WatchTask {
 impl WatchTask {
     /// Runs until the store is reset or the input channel closes.
     pub(in crate::node) async fn run(&self) {
-        let mut follower = RecordWatcher::new(Arc::clone(&self.store), self.scope.clone(), self.identity.clone())
+        let mut watcher = RecordWatcher::new(Arc::clone(&self.store), self.scope.clone(), self.identity.clone())
             .with_position(self.position.clone())
             .with_rng(self.rng.clone());
-        while let Some(followed) = follower.next().await {
-            let is_snapshot = matches!(followed, RecordEvent::Snapshot(_));
-            let change = self.scope == WatchScope::Ring && matches!(followed, RecordEvent::Change(_));
-            let waiting = if change { follower.take_queued_claims(BATCH_MAX) } else { Vec::new() };
-            for input in batch(self.input(followed), waiting) {
+        while let Some(event) = watcher.next().await {
+            let is_snapshot = matches!(event, RecordEvent::Snapshot(_));
+            let is_ring_change = self.scope == WatchScope::Ring && matches!(event, RecordEvent::Change(_));
+            let queued = if is_ring_change { watcher.take_queued_claims(BATCH_MAX) } else { Vec::new() };
+            for input in batch(self.input(event), queued) {
                 if self.inputs.send(input).await.is_err() {
                     return;
                 }
             }
             if is_snapshot {
-                self.slot.take_over();
+                self.slot.replace_previous();
             }
         }
     }
 
-    fn input(&self, followed: RecordEvent) -> Input {
-        let leases = self.scope != WatchScope::Ring;
+    fn input(&self, event: RecordEvent) -> Input {
+        let watches_leases = self.scope != WatchScope::Ring;
         let all = self.scope == WatchScope::AllLeases;
-        match followed {
-            RecordEvent::Snapshot(leases_seen) if leases => Input::LeaseSnapshot { all, leases: leases_seen },
+        match event {
+            RecordEvent::Snapshot(leases) if watches_leases => Input::LeaseSnapshot { all, leases },
             RecordEvent::Snapshot(updates) => Input::RingSnapshot(updates),
-            RecordEvent::Change(update) if leases => Input::LeaseChange(*update),
+            RecordEvent::Change(update) if watches_leases => Input::LeaseChange(*update),
             RecordEvent::Change(update) => Input::RingChange(*update),
             RecordEvent::Reset(reason) => Input::StoreReset(reason),
         }
@@ -94,12 +99,12 @@ impl WatchTask {
 
 /// Batches many changes into one input. The machine scans all members after each input, so in a large ring single
 /// changes would make a node lag, and starve others on its host, while partitions are being claimed.
-fn batch(first: Input, waiting: Vec<Update>) -> Vec<Input> {
+fn batch(first: Input, queued: Vec<Update>) -> Vec<Input> {
     match first {
-        Input::RingChange(first) if waiting.len() >= BATCH_MIN => {
-            vec![Input::RingSnapshot(std::iter::once(first).chain(waiting).collect())]
+        Input::RingChange(first) if queued.len() >= BATCH_MIN => {
+            vec![Input::RingSnapshot(std::iter::once(first).chain(queued).collect())]
         }
-        first => std::iter::once(first).chain(waiting.into_iter().map(Input::RingChange)).collect(),
+        first => std::iter::once(first).chain(queued.into_iter().map(Input::RingChange)).collect(),
     }
 }
 
@@ -119,8 +124,8 @@ mod tests {
     async fn many_pending_claim_changes_are_batched_and_few_are_not() {
         let store = MemStore::new(1);
         let identity = store.identity().await.unwrap();
-        let mut follower = RecordWatcher::new(Arc::new(store.clone()), WatchScope::Ring, identity);
-        follower.next().await.unwrap();
+        let mut watcher = RecordWatcher::new(Arc::new(store.clone()), WatchScope::Ring, identity);
+        watcher.next().await.unwrap();
         let owner =
             NodeId { node: NodeName::new("n").unwrap(), incarnation: Incarnation { start: 1, id: Uuid::nil() } };
         let (generation, epoch) = (Generation::new(1), Epoch::new(1));
@@ -130,8 +135,8 @@ mod tests {
                 let value = Record::Own(claim.clone()).encode();
                 store.cas(&format!("own.{n}"), Revision::NONE, value, Duration::from_secs(1)).await.unwrap();
             }
-            let Some(RecordEvent::Change(first)) = follower.next().await else { panic!("no change") };
-            batch(Input::RingChange(*first), follower.take_queued_claims(BATCH_MAX))
+            let Some(RecordEvent::Change(first)) = watcher.next().await else { panic!("no change") };
+            batch(Input::RingChange(*first), watcher.take_queued_claims(BATCH_MAX))
         };
         let few = inputs(0..5).await;
         assert!(few.len() == 5 && few.iter().all(|input| matches!(input, Input::RingChange(_))), "{few:?}");
@@ -142,11 +147,11 @@ mod tests {
     #[test]
     fn watch_runs_until_its_successor_has_delivered_a_snapshot() {
         let first = WatchSlot::default();
-        first.take_over();
+        first.replace_previous();
         let second = first.next();
         let third = second.next();
         assert!(second.stop.is_cancelled() && !first.stop.is_cancelled());
-        third.take_over();
+        third.replace_previous();
         assert!(first.stop.is_cancelled() && !third.stop.is_cancelled());
         assert!(!third.next().stop_previous.is_cancelled());
     }

@@ -1,4 +1,7 @@
 //! Writes checkpoints in the background: promptly for replicas that lack one, and periodically for all replicas.
+//!
+//! A *checkpoint* is a snapshot of one replica, with the log position from which later writes are replayed. A log is
+//! removed only when every replica that needs it has a newer checkpoint. Start at `write_checkpoints`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,21 +37,22 @@ pub(in crate::node) async fn write_checkpoints(
     shape: RingShape,
     interval: Duration,
 ) -> Result<(), String> {
-    let mut due = parts.clock.now() + interval;
+    let mut next_full_round_at = parts.clock.now() + interval;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let now = parts.clock.now();
         // After a reboot, entry ages are derived from the wall clock, so a clock step invalidates the recorded times.
-        let all = now >= due || wal.has_clock_stepped();
-        let (wal, position, own_parts, shape) = (Arc::clone(&wal), position.clone(), Arc::clone(&parts), shape.clone());
+        let is_full_round = now >= next_full_round_at || wal.has_clock_stepped();
+        let (wal, position, task_parts, shape) =
+            (Arc::clone(&wal), position.clone(), Arc::clone(&parts), shape.clone());
         let work = move || {
-            let begun = own_parts.clock.now();
-            let round = CheckpointRound { wal: &wal, position: &position, parts: &own_parts, shape: &shape };
-            if all { round.checkpoint_all(begun) } else { round.checkpoint_new() }
+            let started_at = task_parts.clock.now();
+            let round = CheckpointRound { wal: &wal, position: &position, parts: &task_parts, shape: &shape };
+            if is_full_round { round.checkpoint_all(started_at) } else { round.checkpoint_new() }
         };
         parts.process.run_blocking(work).await.map_err(|error| error.to_string())?;
-        if all {
-            due = parts.clock.now() + interval;
+        if is_full_round {
+            next_full_round_at = parts.clock.now() + interval;
         }
     }
 }
@@ -62,9 +66,10 @@ impl Wal {
             let Some(at) = follower.at().filter(|_| log.file.is_some() && !log.recoverable.contains(partition)) else {
                 continue;
             };
-            match dir
-                .write_checkpoint(*partition, SnapshotMeta { promised: follower.promised(), at, since: Some(log.at) })
-            {
+            match dir.write_checkpoint(
+                *partition,
+                SnapshotMeta { promised: follower.promised(), at, replay_from: Some(log.end) },
+            ) {
                 Ok(_) => _ = log.recoverable.insert(*partition),
                 Err(error) => tracing::warn!(
                     %partition, %error,
@@ -76,6 +81,7 @@ impl Wal {
     }
 }
 
+/// One pass over all partitions, on a blocking thread.
 struct CheckpointRound<'a> {
     wal: &'a Wal,
     position: &'a dyn Fn(PartitionId) -> Option<(Epoch, Version)>,
@@ -93,17 +99,18 @@ impl CheckpointRound<'_> {
     }
 
     /// Checkpoints every replica, then removes the older logs.
-    fn checkpoint_all(&self, begun: Time) {
+    fn checkpoint_all(&self, started_at: Time) {
         self.wal.alert.clear();
         // Sync first, to shorten the sync during log rotation, which blocks writes.
         self.wal.sync();
         let mut log = self.wal.log();
         self.wal.rotate(&mut log);
-        let (first, recoverable) = (log.at.log, log.recoverable.clone());
+        let (first_log, recoverable) = (log.end.log, log.recoverable.clone());
         drop(log);
         // After a disk failure, none of the replicas held here is recorded on disk.
-        let held = self.shape.partitions.ids().filter(|partition| (self.position)(*partition).is_some());
-        held.filter(|partition| !recoverable.contains(partition))
+        let complete = self.shape.partitions.ids().filter(|partition| (self.position)(*partition).is_some());
+        complete
+            .filter(|partition| !recoverable.contains(partition))
             .for_each(|partition| self.wal.log_full_sync_started(partition));
         let written: BTreeMap<_, u64> =
             self.shape.partitions.ids().filter_map(|id| Some((id, self.checkpoint(id)?))).collect();
@@ -111,14 +118,14 @@ impl CheckpointRound<'_> {
         if self.wal.log().recoverable.intersection(&recoverable).any(|partition| !written.contains_key(partition)) {
             return;
         }
-        self.remove_before(first);
+        self.remove_before(first_log);
         let bytes: u64 = written.values().sum();
-        tracing::debug!(bytes, took = ?self.parts.clock.now().since(begun), "checkpoint written");
+        tracing::debug!(bytes, took = ?self.parts.clock.now().since(started_at), "checkpoint written");
     }
 
-    /// Removes the logs numbered below `first`, and the checkpoints of partitions that are no longer held.
-    fn remove_before(&self, first: u64) {
-        let (folder, name) = (&self.wal.folder, &self.wal.name);
+    /// Removes the logs numbered below `first_log`, and the checkpoints of partitions that are no longer held.
+    fn remove_before(&self, first_log: u64) {
+        let (folder, name) = (&self.wal.folder, &self.wal.prefix);
         let recoverable = self.wal.log().recoverable.clone();
         let is_recoverable =
             |number: u64| u16::try_from(number).is_ok_and(|number| recoverable.contains(&PartitionId::new(number)));
@@ -128,7 +135,7 @@ impl CheckpointRound<'_> {
         let _ = std::fs::File::open(folder).and_then(|folder| folder.sync_all());
         let checkpoints =
             numbered_files(folder, name, "base").into_iter().filter(|(partition, _)| !is_recoverable(*partition));
-        let logs = numbered_files(folder, name, "log").into_iter().filter(|(number, _)| *number < first);
+        let logs = numbered_files(folder, name, "log").into_iter().filter(|(number, _)| *number < first_log);
         for (_, path) in checkpoints.chain(logs) {
             // A leftover file is harmless at the next start.
             let _ = std::fs::remove_file(path);
@@ -139,7 +146,7 @@ impl CheckpointRound<'_> {
     /// attempt fails.
     fn checkpoint(&self, partition: PartitionId) -> Option<u64> {
         let mut log = self.wal.log();
-        let since = log.file.is_some().then_some(log.at)?;
+        let replay_from = log.file.is_some().then_some(log.end)?;
         log.checkpointing = Some(partition);
         drop(log);
         // Read after taking the log position, so that every later write follows that position in the log.
@@ -150,7 +157,7 @@ impl CheckpointRound<'_> {
             parts: self.parts,
             shape: self.shape,
         };
-        let written = dir.write_checkpoint(partition, SnapshotMeta { promised, at, since: Some(since) });
+        let written = dir.write_checkpoint(partition, SnapshotMeta { promised, at, replay_from: Some(replay_from) });
         let mut log = self.wal.log();
         let still_valid = log.checkpointing.take() == Some(partition);
         match written {
@@ -162,8 +169,8 @@ impl CheckpointRound<'_> {
             Err(error) => {
                 self.wal.alert.set(&self.wal.folder, &error);
                 // Throttled: on a full disk, every checkpoint fails every second.
-                if let Some(held_back) = self.wal.warning_throttle.pass(self.parts.clock.now()) {
-                    tracing::warn!(%partition, %error, held_back, "failed to write a replica snapshot");
+                if let Some(suppressed) = self.wal.warning_throttle.pass(self.parts.clock.now()) {
+                    tracing::warn!(%partition, %error, held_back = suppressed, "failed to write a replica snapshot");
                 }
                 None
             }

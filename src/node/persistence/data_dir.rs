@@ -1,4 +1,4 @@
-//! Loads replicas from the data directory (`--keep`) at startup, and saves them at shutdown. Start at `load` and
+//! Loads replicas from the data directory (`--data-dir`) at startup, and saves them at shutdown. Start at `load` and
 //! `save`.
 
 use std::sync::Arc;
@@ -37,20 +37,21 @@ fn open_data_dir(
     let Some(wal) = has_log.then(|| Wal::open(parts, folder, alert)).flatten() else {
         return (dir.read_all(bounds).check_freshness(previous, folder), None);
     };
-    let found = match replay(dir, bounds, wal.stamp()).map(|found| found.check_freshness(previous, folder)) {
+    let recovered = match replay(dir, bounds, wal.stamp()).map(|recovered| recovered.check_freshness(previous, folder))
+    {
         // A release without write-ahead logs may have run since, and saved snapshots.
         Some(outdated) if outdated.freshness == Freshness::Outdated => {
             wal.remove();
-            let mut found = dir.read_all(bounds).check_freshness(previous, folder);
-            found
+            let mut recovered = dir.read_all(bounds).check_freshness(previous, folder);
+            recovered
                 .rejected
-                .extend(outdated.rejected.into_iter().filter(|partition| !found.followers.contains_key(partition)));
-            found
+                .extend(outdated.rejected.into_iter().filter(|partition| !recovered.followers.contains_key(partition)));
+            recovered
         }
-        Some(found) => {
-            shape.partitions.ids().for_each(|partition| _ = std::fs::remove_file(dir.file(partition)));
-            wal.resume_from(found.followers.keys().copied().collect(), found.ended);
-            found
+        Some(recovered) => {
+            shape.partitions.ids().for_each(|partition| _ = std::fs::remove_file(dir.snapshot_path(partition)));
+            wal.resume_from(recovered.followers.keys().copied().collect(), recovered.log_end);
+            recovered
         }
         None => dir.read_all(bounds).check_freshness(previous, folder),
     };
@@ -58,7 +59,7 @@ fn open_data_dir(
     if !wal_enabled {
         wal.remove();
     }
-    (found, wal_enabled.then_some(wal))
+    (recovered, wal_enabled.then_some(wal))
 }
 
 /// Checks that the directory is writable now, rather than failing during the drain.
@@ -104,10 +105,10 @@ pub(in crate::node) async fn load(
     let Some(folder) = parts.returning.keep.clone().filter(|_| parts.service.replicates()) else {
         return (RetainedReplicas::default(), None);
     };
-    let (own_parts, own_shape) = (Arc::clone(parts), shape.clone());
+    let (task_parts, task_shape) = (Arc::clone(parts), shape.clone());
     let work = move || {
         open_data_dir(
-            &SnapshotDir { incarnation: Uuid::nil(), folder: &folder, parts: &own_parts, shape: &own_shape },
+            &SnapshotDir { incarnation: Uuid::nil(), folder: &folder, parts: &task_parts, shape: &task_shape },
             &options,
         )
     };

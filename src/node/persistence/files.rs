@@ -1,12 +1,13 @@
-//! Names, lists, locks and removes the files in the data directory.
+//! Names, lists, locks and removes the files in the data directory. Several nodes may share a directory, so every file
+//! name contains the node's [`file_prefix`], which is the `name` parameter here.
 
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
 
 use crate::node::base::NodeParts;
 
-const LOCK_TRIES: u32 = 50;
-const LOCK_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
+const LOCK_RETRIES: u32 = 50;
+const LOCK_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// The prefix of this node's file names: `<ring>.<node>`.
 pub(super) fn file_prefix(parts: &NodeParts) -> String {
@@ -17,12 +18,12 @@ pub(super) fn file_prefix(parts: &NodeParts) -> String {
 // Runs on a blocking thread before the node joins, so the sleep affects no protocol timing.
 #[allow(clippy::disallowed_methods)]
 pub(super) fn lock_with_retry(file: &File) -> std::io::Result<()> {
-    let mut tries = 0;
+    let mut retries = 0;
     loop {
         match file.try_lock() {
-            Err(std::fs::TryLockError::WouldBlock) if tries < LOCK_TRIES => {
-                tries += 1;
-                std::thread::sleep(LOCK_PAUSE);
+            Err(std::fs::TryLockError::WouldBlock) if retries < LOCK_RETRIES => {
+                retries += 1;
+                std::thread::sleep(LOCK_RETRY_DELAY);
             }
             locked => return locked.map_err(std::io::Error::from),
         }
@@ -51,7 +52,7 @@ pub(super) fn create_private(path: &Path) -> std::io::Result<File> {
     options.open(path)
 }
 
-/// Lists the files `<name>.<number>.<ending>`, sorted by number.
+/// Lists the files `<name>.<number>.<extension>`, sorted by number.
 pub(super) fn numbered_files(folder: &Path, name: &str, extension: &str) -> Vec<(u64, PathBuf)> {
     let number = |path: &Path| {
         let file = path.file_name()?.to_str()?;

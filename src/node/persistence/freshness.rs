@@ -12,8 +12,10 @@ use crate::coord::{Lease, LeaseState};
 use crate::replica::Follower;
 use crate::types::PartitionId;
 
-/// How long a node may have outlived its files. Allows for the last second before a power failure, and a slow disk.
+/// How long a node may have outlived files that still count as complete. Allows for the last second before a power
+/// failure, and a slow disk.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(2);
+/// A node that outlived its files by more than this has [`Freshness::Outdated`] files.
 const OUTDATED_AFTER: Duration = Duration::from_secs(15);
 /// Heartbeats that may go unrecorded: one in flight, and one that releases the lease.
 const UNRECORDED_HEARTBEATS: u64 = 2;
@@ -60,7 +62,7 @@ impl PreviousIncarnation {
 
     /// The presumed writer of files that name none. The first release wrote such files, and only after releasing its
     /// lease.
-    pub(super) fn drained(&self) -> Option<Uuid> {
+    pub(super) fn drained_incarnation(&self) -> Option<Uuid> {
         self.lease.as_ref().filter(|lease| lease.state == LeaseState::Left).map(|lease| lease.incarnation.id)
     }
 }
@@ -69,7 +71,7 @@ impl PreviousIncarnation {
 #[derive(Default)]
 pub(super) struct RecoveredState {
     /// End of the readable part of the last log.
-    pub(super) ended: Option<WalPosition>,
+    pub(super) log_end: Option<WalPosition>,
     pub(super) followers: BTreeMap<PartitionId, Follower>,
     /// Partitions that may have been partly loaded and must be discarded.
     pub(super) rejected: Vec<PartitionId>,
@@ -84,7 +86,7 @@ impl RecoveredState {
     /// Checks the content's freshness against the last lease, and rejects all replicas if it is outdated.
     pub(super) fn check_freshness(mut self, previous: &PreviousIncarnation, folder: &Path) -> Self {
         let (count, folder) = (self.followers.len(), folder.display());
-        let incarnation = self.incarnation.or_else(|| previous.drained().filter(|_| count > 0));
+        let incarnation = self.incarnation.or_else(|| previous.drained_incarnation().filter(|_| count > 0));
         self.freshness = self
             .freshness
             .max(incarnation.map(|incarnation| previous.freshness(incarnation, self.heartbeat)).unwrap_or_default());
@@ -106,7 +108,7 @@ impl RecoveredState {
                      corrupt, or this node kept running after they were saved"
                 );
                 self.rejected.extend(std::mem::take(&mut self.followers).into_keys());
-                self.ended = None;
+                self.log_end = None;
             }
         }
         self
@@ -121,14 +123,14 @@ mod tests {
 
     #[test]
     fn freshness_falls_the_longer_the_node_outlived_its_files() {
-        let of = |(start, beat), heartbeat| {
+        let freshness_for = |(start, beat), heartbeat| {
             let incarnation = Incarnation { start, id: Uuid::from_u128(start.into()) };
             let lease = Lease { incarnation, state: LeaseState::Evicted, beat, lease_ms: 3000, resumed: None };
             PreviousIncarnation { lease: Some(lease), start: Some(5) }.freshness(Uuid::from_u128(5), heartbeat)
         };
-        let same_incarnation = [50, 106, 107, 132, 133].map(|beat| of((5, beat), Some(100)));
+        let same_incarnation = [50, 106, 107, 132, 133].map(|beat| freshness_for((5, beat), Some(100)));
         assert_eq!(same_incarnation, [Complete, Complete, Incomplete, Incomplete, Outdated]);
-        let drained = [(4, 900), (5, 900), (6, 0), (6, 1)].map(|lease| of(lease, None));
-        assert_eq!(drained, [Complete, Complete, Complete, Outdated]);
+        let after_drain = [(4, 900), (5, 900), (6, 0), (6, 1)].map(|lease| freshness_for(lease, None));
+        assert_eq!(after_drain, [Complete, Complete, Complete, Outdated]);
     }
 }

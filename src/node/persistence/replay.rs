@@ -21,25 +21,29 @@ use crate::types::{BootClock, Clock, PartitionId, Time};
 
 /// Hard limit on a record's size. Generous, because a write may exceed its nominal limit.
 const RECORD_BYTES_MAX: usize = 1 << 30;
+const NANOS_PER_MILLI: u64 = 1_000_000;
 
+/// The state of a recovery in progress.
 struct Replay<'a> {
     dir: &'a SnapshotDir<'a>,
     bounds: Bounds,
     /// The replicas recovered so far, each with the position from which log records apply to it.
     replicas: BTreeMap<PartitionId, (Follower, WalPosition)>,
+    /// Partitions of which the service may hold data that must be discarded.
     rejected: Vec<PartitionId>,
     /// A replica could not be recovered, so other nodes may expect more than this node has.
     is_incomplete: bool,
     /// Writes to unknown partitions are missing.
     has_gap: bool,
     /// Number of the oldest log present.
-    first: u64,
+    first_log: u64,
     /// Earlier logs existed, and no record so far says that checkpoints superseded them.
     missing_earlier_logs: bool,
     /// Position after the last record read.
-    ended: Option<WalPosition>,
+    log_end: Option<WalPosition>,
     /// Partitions whose full sync had started, with the position of that record.
     syncing: BTreeMap<PartitionId, WalPosition>,
+    /// The last header read, which describes the records that follow it.
     header: Option<WalHeader>,
     /// ID of the current boot.
     boot: String,
@@ -49,7 +53,7 @@ struct Replay<'a> {
 pub(super) fn replay(dir: &SnapshotDir<'_>, bounds: Bounds, stamp: Stamp) -> Option<RecoveredState> {
     let name = file_prefix(dir.parts);
     let logs = numbered_files(dir.folder, &name, "log");
-    let (first, _) = *logs.first()?;
+    let (first_log, _) = *logs.first()?;
 
     let mut replay = Replay {
         dir,
@@ -58,9 +62,9 @@ pub(super) fn replay(dir: &SnapshotDir<'_>, bounds: Bounds, stamp: Stamp) -> Opt
         rejected: Vec::new(),
         is_incomplete: false,
         has_gap: false,
-        first,
+        first_log,
         missing_earlier_logs: false,
-        ended: None,
+        log_end: None,
         syncing: BTreeMap::new(),
         header: None,
         boot: boot_id(),
@@ -69,15 +73,18 @@ pub(super) fn replay(dir: &SnapshotDir<'_>, bounds: Bounds, stamp: Stamp) -> Opt
         replay.load_checkpoint(number, &path);
     }
     for (number, path) in &logs {
-        if let Err(what) = replay.replay_log(*number, path) {
-            tracing::warn!(what, file = %path.display(), "write-ahead log is corrupt; skipping the rest of the file");
+        if let Err(reason) = replay.replay_log(*number, path) {
+            tracing::warn!(
+                what = reason, file = %path.display(),
+                "write-ahead log is corrupt; skipping the rest of the file"
+            );
             // After a power failure, the last log is expected to end with whatever reached the disk.
             let lost_power = replay.header.as_ref().is_some_and(|header| header.boot != replay.boot);
             // A gap in an earlier log is detected from the next log's header.
             replay.has_gap |= !lost_power && logs.last().is_some_and(|(last, _)| last == number);
         }
     }
-    Some(replay.end(stamp))
+    Some(replay.finish(stamp))
 }
 
 /// Reads the ring's identity from the header of the last log. Used after metadata loss when no running node can supply
@@ -91,20 +98,22 @@ pub(in crate::node) fn last_ring(parts: &NodeParts) -> Option<RingShape> {
     let length = u32::from_le_bytes(head[MAGIC.len()..][..4].try_into().ok()?);
     let mut body = Vec::new();
     reader.take(length.into()).read_to_end(&mut body).ok()?;
-    let WalRecord::<Vec<ReplicatedChange>>::Begins(header) = postcard::from_bytes(&body).ok()? else { return None };
+    let WalRecord::<Vec<ReplicatedChange>>::Header(header) = postcard::from_bytes(&body).ok()? else { return None };
     let WalHeader { ring: nonce, generation, partitions, key_hash, .. } = header;
-    let fits = (partitions, key_hash) == (parts.partitions, parts.key_hash);
-    fits.then_some(RingShape { nonce, generation, partitions, key_hash })
+    let matches_settings = (partitions, key_hash) == (parts.partitions, parts.key_hash);
+    matches_settings.then_some(RingShape { nonce, generation, partitions, key_hash })
 }
 
 impl Replay<'_> {
-    fn end(self, stamp: Stamp) -> RecoveredState {
-        let Self { replicas, rejected, syncing, ended, .. } = self;
+    fn finish(self, stamp: Stamp) -> RecoveredState {
+        let Self { replicas, rejected, syncing, log_end, .. } = self;
         let incarnation = self.header.map(|header| header.incarnation);
         let stamp = Some(stamp).filter(|stamp| Some(stamp.incarnation) == incarnation);
         // Other nodes may also rely on a replica whose full sync was not yet checkpointed.
-        let was_syncing = syncing.iter().any(|(id, at)| replicas.get(id).is_none_or(|(_, since)| since < at));
-        let freshness = if self.has_gap || stamp.is_some_and(|stamp| ended < stamp.synced) {
+        let was_syncing = syncing.iter().any(|(partition, sync_position)| {
+            replicas.get(partition).is_none_or(|(_, replay_from)| replay_from < sync_position)
+        });
+        let freshness = if self.has_gap || stamp.is_some_and(|stamp| log_end < stamp.synced) {
             Freshness::Outdated
         } else if self.is_incomplete || self.missing_earlier_logs || was_syncing {
             Freshness::Incomplete
@@ -113,7 +122,7 @@ impl Replay<'_> {
         };
         let followers = replicas.into_iter().map(|(partition, (follower, _))| (partition, follower)).collect();
         RecoveredState {
-            ended,
+            log_end,
             followers,
             rejected,
             incarnation,
@@ -127,9 +136,9 @@ impl Replay<'_> {
         if !self.dir.shape.partitions.contains(partition) {
             return;
         }
-        let read = File::open(path).map_err(Into::into).and_then(|file| self.dir.read(file, partition, self.bounds));
-        match read.map(|read| (read.follower, read.since)) {
-            Ok((_, Some(since))) if since.log < self.first => {
+        let loaded = File::open(path).map_err(Into::into).and_then(|file| self.dir.read(file, partition, self.bounds));
+        match loaded.map(|loaded| (loaded.follower, loaded.replay_from)) {
+            Ok((_, Some(replay_from))) if replay_from.log < self.first_log => {
                 tracing::warn!(
                     %partition, file = %path.display(),
                     "snapshot ignored: the write-ahead log that follows it is missing"
@@ -137,7 +146,7 @@ impl Replay<'_> {
                 self.is_incomplete = true;
                 self.rejected.push(partition);
             }
-            Ok((follower, Some(since))) => _ = self.replicas.insert(partition, (follower, since)),
+            Ok((follower, Some(replay_from))) => _ = self.replicas.insert(partition, (follower, replay_from)),
             Ok((_, None)) => self.rejected.push(partition),
             Err(error) => {
                 tracing::warn!(
@@ -150,13 +159,14 @@ impl Replay<'_> {
         }
     }
 
+    /// Applies one log's records up to the first corrupt one. A torn last record is not an error.
     fn replay_log(&mut self, number: u64, path: &Path) -> Result<(), &'static str> {
         let mut reader = BufReader::new(File::open(path).map_err(|_| "cannot read the file")?);
         let mut magic = [0; MAGIC.len()];
         if read_exact_or_eof(&mut reader, &mut magic)? && magic != MAGIC {
             return Err("not a write-ahead log, or written in a newer format");
         }
-        let mut at = WalPosition { log: number, bytes: MAGIC.len() as u64 };
+        let mut log_position = WalPosition { log: number, bytes: MAGIC.len() as u64 };
         let mut head = [0; RECORD_HEAD_BYTES];
         while read_exact_or_eof(&mut reader, &mut head)? {
             let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
@@ -164,53 +174,56 @@ impl Replay<'_> {
                 return Err("invalid record length");
             }
             let mut body = Vec::new();
-            let read =
+            let bytes_read =
                 reader.by_ref().take(length as u64).read_to_end(&mut body).map_err(|_| "cannot read the file")?;
-            if read < length {
+            if bytes_read < length {
                 return Ok(());
             }
             if xxh3_64(&body).to_le_bytes() != head[4..] {
                 return Err("record checksum mismatch");
             }
-            self.record(at, postcard::from_bytes(&body).map_err(|_| "cannot decode a record")?);
-            at.bytes += (RECORD_HEAD_BYTES + length) as u64;
-            self.ended = Some(at);
+            self.apply_record(log_position, postcard::from_bytes(&body).map_err(|_| "cannot decode a record")?);
+            log_position.bytes += (RECORD_HEAD_BYTES + length) as u64;
+            self.log_end = Some(log_position);
         }
         Ok(())
     }
 
-    fn record(&mut self, at: WalPosition, record: WalRecord<Vec<ReplicatedChange>>) {
+    fn apply_record(&mut self, log_position: WalPosition, record: WalRecord<Vec<ReplicatedChange>>) {
         match record {
-            WalRecord::Begins(header) => {
-                let follows = header.after.is_none() || header.after == self.ended;
-                self.missing_earlier_logs =
-                    if at.log == self.first { !follows } else { self.missing_earlier_logs && header.after.is_some() };
-                self.has_gap |= at.log > self.first && !follows;
+            WalRecord::Header(header) => {
+                let is_contiguous = header.previous_end.is_none() || header.previous_end == self.log_end;
+                self.missing_earlier_logs = if log_position.log == self.first_log {
+                    !is_contiguous
+                } else {
+                    self.missing_earlier_logs && header.previous_end.is_some()
+                };
+                self.has_gap |= log_position.log > self.first_log && !is_contiguous;
                 self.header = Some(header);
             }
             _ if !self.is_of_this_ring() => {}
-            WalRecord::Changes { partition, made_ns, mut changes } => {
-                for (change, made_ns) in changes.iter_mut().zip(made_ns) {
-                    change.made = self.write_time(made_ns);
+            WalRecord::Changes { partition, write_times_ns, mut changes } => {
+                for (change, time_ns) in changes.iter_mut().zip(write_times_ns) {
+                    change.made = self.write_time(time_ns);
                 }
-                self.changes(at, partition, changes);
+                self.apply_changes(log_position, partition, changes);
             }
-            WalRecord::Arrives { partition } => {
-                self.syncing.insert(partition, at);
-                if self.replicas.get(&partition).is_some_and(|(_, since)| *since <= at) {
+            WalRecord::FullSyncStarted { partition } => {
+                self.syncing.insert(partition, log_position);
+                if self.replicas.get(&partition).is_some_and(|(_, replay_from)| *replay_from <= log_position) {
                     self.reject(partition);
                 }
             }
-            WalRecord::Gone { partition } => {
+            WalRecord::Dropped { partition } => {
                 self.syncing.remove(&partition);
-                if self.replicas.get(&partition).is_some_and(|(_, since)| *since <= at) {
+                if self.replicas.get(&partition).is_some_and(|(_, replay_from)| *replay_from <= log_position) {
                     self.reject(partition);
                 }
             }
             WalRecord::Empty { partition, promised, at: version } => {
-                if self.replicas.get(&partition).is_none_or(|(_, since)| *since <= at) {
+                if self.replicas.get(&partition).is_none_or(|(_, replay_from)| *replay_from <= log_position) {
                     self.dir.parts.service.clear(partition);
-                    self.replicas.insert(partition, (Follower::restored(promised, version, self.bounds), at));
+                    self.replicas.insert(partition, (Follower::restored(promised, version, self.bounds), log_position));
                 }
             }
         }
@@ -226,14 +239,18 @@ impl Replay<'_> {
         self.rejected.push(partition);
     }
 
-    fn changes(&mut self, at: WalPosition, partition: PartitionId, mut changes: Vec<ReplicatedChange>) {
-        let Some((follower, _)) = self.replicas.get_mut(&partition).filter(|(_, since)| *since <= at) else { return };
-        let Some(position) = follower.at() else { return };
+    fn apply_changes(&mut self, log_position: WalPosition, partition: PartitionId, mut changes: Vec<ReplicatedChange>) {
+        let Some((follower, _)) =
+            self.replicas.get_mut(&partition).filter(|(_, replay_from)| *replay_from <= log_position)
+        else {
+            return;
+        };
+        let Some(replica_version) = follower.at() else { return };
         // A checkpoint taken during writes already contains some of them.
-        changes.retain(|change| change.version > position);
+        changes.retain(|change| change.version > replica_version);
         let Some(last) = changes.last().map(|change| change.version) else { return };
         follower.promise(last.epoch);
-        let apply = follower.fetched(position, changes);
+        let apply = follower.fetched(replica_version, changes);
         let service = &self.dir.parts.service;
         let applied = apply.into_iter().all(|apply| match apply {
             Apply::Changes(changes) => service.copy_changes(partition, &changes).is_ok(),
@@ -247,22 +264,23 @@ impl Replay<'_> {
     }
 
     /// Converts a logged write time to the clock of the current boot.
-    fn write_time(&self, made_ns: u64) -> Time {
+    fn write_time(&self, time_ns: u64) -> Time {
         let is_other_boot = |header: &&WalHeader| header.boot.is_empty() || header.boot != self.boot;
         let Some(header) = self.header.as_ref().filter(is_other_boot) else {
-            return Time::from_nanos(made_ns);
+            return Time::from_nanos(time_ns);
         };
         // Only the wall clock spans a reboot.
-        let offset_ms = (header.since_boot_ms * 1_000_000).abs_diff(made_ns) / 1_000_000;
-        let older = header.since_boot_ms * 1_000_000 > made_ns;
-        let wall_ms = if older { header.wall_ms.saturating_sub(offset_ms) } else { header.wall_ms + offset_ms };
+        let offset_ms = (header.since_boot_ms * NANOS_PER_MILLI).abs_diff(time_ns) / NANOS_PER_MILLI;
+        let is_before_header = header.since_boot_ms * NANOS_PER_MILLI > time_ns;
+        let wall_ms =
+            if is_before_header { header.wall_ms.saturating_sub(offset_ms) } else { header.wall_ms + offset_ms };
         BootClock.now() - Duration::from_millis(wall_clock_ms().saturating_sub(wall_ms))
     }
 }
 
-/// Fills `into`. Returns `false` at end of file, which includes a record torn by a kill.
-fn read_exact_or_eof(reader: &mut impl Read, into: &mut [u8]) -> Result<bool, &'static str> {
-    match reader.read_exact(into) {
+/// Fills `buffer`. Returns `false` at end of file, which includes a record torn by a kill.
+fn read_exact_or_eof(reader: &mut impl Read, buffer: &mut [u8]) -> Result<bool, &'static str> {
+    match reader.read_exact(buffer) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),
         Err(_) => Err("cannot read the file"),

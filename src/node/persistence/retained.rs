@@ -20,7 +20,7 @@ use crate::types::PartitionId;
 /// Replicas retained between two incarnations, or loaded from the previous process's files.
 #[derive(Default)]
 pub(in crate::node) struct RetainedReplicas {
-    /// The ring's nonce.
+    /// The ring that the replicas belong to. `None` if nothing is retained.
     ring_nonce: Option<Uuid>,
     pub(in crate::node) followers: BTreeMap<PartitionId, Follower>,
     /// Partitions without a resumable replica, whose data must be freed.

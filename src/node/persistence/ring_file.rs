@@ -23,9 +23,12 @@ const MAGIC: [u8; 5] = *b"NRRG\x01";
 pub(in crate::node) struct RingFile {
     pub(in crate::node) meta: Meta,
     /// Highest revision seen. A store of the same generation with a lower revision was rolled back.
-    pub(in crate::node) reached: Revision,
-    pub(in crate::node) former: Option<PreviousMembership>,
-    pub(in crate::node) remembered: MetadataBackup,
+    #[serde(rename = "reached")]
+    pub(in crate::node) highest_revision: Revision,
+    #[serde(rename = "former")]
+    pub(in crate::node) previous_membership: Option<PreviousMembership>,
+    #[serde(rename = "remembered")]
+    pub(in crate::node) backup: MetadataBackup,
 }
 
 impl RingFile {
@@ -78,10 +81,10 @@ mod tests {
     #[test]
     fn format_1_round_trips_and_any_truncation_or_corruption_is_rejected() {
         assert_eq!(RingFile::decode(FORMAT_1).unwrap().encode().unwrap(), FORMAT_1);
-        for at in 0..FORMAT_1.len() {
-            let mut changed = FORMAT_1.to_vec();
-            changed[at] ^= 1;
-            assert!(RingFile::decode(&changed).or(RingFile::decode(&FORMAT_1[..at])).is_none(), "{at}");
+        for offset in 0..FORMAT_1.len() {
+            let mut corrupted = FORMAT_1.to_vec();
+            corrupted[offset] ^= 1;
+            assert!(RingFile::decode(&corrupted).or(RingFile::decode(&FORMAT_1[..offset])).is_none(), "{offset}");
         }
     }
 }

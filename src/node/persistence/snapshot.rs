@@ -7,8 +7,8 @@
 //! # Format 1
 //!
 //! `NRCP`, `1`; a length (4 bytes) and the postcard-encoded [`SnapshotHeader`] followed by [`SnapshotOrigin`], which
-//! earlier releases ignore and do not write; the length and bytes of each chunk; a zero length; the XXH3-64 of
-//! everything before. Numbers are little-endian.
+//! earlier releases ignore and do not write, and in a checkpoint by its [`WalPosition`]; the length and bytes of each
+//! chunk; a zero length; the XXH3-64 of everything before. Numbers are little-endian.
 //!
 //! A file's age is measured with this machine's clocks only: the boot clock within one boot, and otherwise the wall
 //! clock.
@@ -68,7 +68,7 @@ pub(super) struct SnapshotMeta {
     pub(super) promised: Epoch,
     pub(super) at: Version,
     /// For a checkpoint, the log position from which to replay.
-    pub(super) since: Option<WalPosition>,
+    pub(super) replay_from: Option<WalPosition>,
 }
 
 /// A replica loaded from a snapshot.
@@ -76,7 +76,7 @@ pub(super) struct LoadedSnapshot {
     pub(super) follower: Follower,
     /// The incarnation that wrote the file.
     pub(super) incarnation: Option<Uuid>,
-    pub(super) since: Option<WalPosition>,
+    pub(super) replay_from: Option<WalPosition>,
 }
 
 /// An error reading or writing a snapshot.
@@ -85,7 +85,7 @@ pub(super) enum FileError {
     #[error("{0}")]
     Io(#[from] std::io::Error),
     #[error("the file is corrupt: {0}")]
-    Damaged(&'static str),
+    Corrupt(&'static str),
     #[error("the file has format {0}, which this release cannot read")]
     Format(u8),
     #[error("the file belongs to another ring, or to an earlier generation of this ring")]
@@ -110,33 +110,34 @@ impl<T> Hashed<T> {
 }
 
 impl<T: Write> Hashed<T> {
-    fn put(&mut self, bytes: &[u8]) -> Result<(), FileError> {
+    fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), FileError> {
         self.hash.update(bytes);
         self.bytes += bytes.len() as u64;
         Ok(self.inner.write_all(bytes)?)
     }
 
-    fn put_sized(&mut self, bytes: &[u8]) -> Result<(), FileError> {
-        self.put(&u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes())?;
-        self.put(bytes)
+    /// Writes the length in four bytes, then the bytes.
+    fn write_sized(&mut self, bytes: &[u8]) -> Result<(), FileError> {
+        self.write_bytes(&u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes())?;
+        self.write_bytes(bytes)
     }
 }
 
 impl<T: io::Read> Hashed<T> {
-    fn take(&mut self, length: usize) -> Result<Vec<u8>, FileError> {
+    fn read_bytes(&mut self, length: usize) -> Result<Vec<u8>, FileError> {
         let mut bytes = vec![0; length];
-        self.inner.read_exact(&mut bytes).map_err(|_| FileError::Damaged("unexpected end of file"))?;
+        self.inner.read_exact(&mut bytes).map_err(|_| FileError::Corrupt("unexpected end of file"))?;
         self.hash.update(&bytes);
         Ok(bytes)
     }
 
-    fn take_sized(&mut self) -> Result<Vec<u8>, FileError> {
-        let length = self.take(4)?;
+    fn read_sized(&mut self) -> Result<Vec<u8>, FileError> {
+        let length = self.read_bytes(4)?;
         let length = u32::from_le_bytes(length.try_into().unwrap_or_default()) as usize;
         if length > CHUNK_BYTES_MAX {
-            return Err(FileError::Damaged("a chunk is too long"));
+            return Err(FileError::Corrupt("a chunk is too long"));
         }
-        self.take(length)
+        self.read_bytes(length)
     }
 }
 
@@ -150,17 +151,20 @@ pub(super) struct SnapshotDir<'a> {
 }
 
 impl SnapshotDir<'_> {
-    pub(super) fn file(&self, partition: PartitionId) -> PathBuf {
+    pub(super) fn snapshot_path(&self, partition: PartitionId) -> PathBuf {
         self.folder.join(format!("{}.{}.{partition}.copy", self.parts.ring, self.parts.node))
     }
 
-    /// Writes a checkpoint, without a size or time limit. Concurrent writes are covered by the log.
+    /// Writes a checkpoint, without a size or time limit, and returns its size. Concurrent writes are covered by the
+    /// log.
     pub(super) fn write_checkpoint(&self, partition: PartitionId, meta: SnapshotMeta) -> Result<u64, FileError> {
         let path = self.folder.join(format!("{}.{}.{partition}.base", self.parts.ring, self.parts.node));
-        let never = Time::from_nanos(u64::MAX);
-        self.write(partition, &meta, &path, u64::MAX, never)
+        let no_deadline = Time::from_nanos(u64::MAX);
+        self.write(partition, &meta, &path, u64::MAX, no_deadline)
     }
 
+    /// Writes one snapshot file atomically, and returns its size without the checksum. Writes nothing and returns zero
+    /// if the service has no data to offer for the partition.
     fn write(
         &self,
         partition: PartitionId,
@@ -169,50 +173,51 @@ impl SnapshotDir<'_> {
         max_bytes: u64,
         deadline: Time,
     ) -> Result<u64, FileError> {
-        let SnapshotMeta { promised, at, since } = *meta;
+        let SnapshotMeta { promised, at, replay_from } = *meta;
         let Some(chunks) = self.parts.service.copy_chunks(partition, CHUNK_BYTES) else { return Ok(0) };
         let RingShape { nonce: ring, generation, .. } = *self.shape;
         let head = SnapshotHeader { ring, generation, partition, promised, at, written_ms: wall_clock_ms() };
         let origin = SnapshotOrigin { incarnation: self.incarnation, boot: boot_id(), since_boot_ms: since_boot_ms() };
-        let written = postcard::to_stdvec(&head).and_then(|head| postcard::to_extend(&origin, head));
-        let written = written.and_then(|head| match since {
-            Some(since) => postcard::to_extend(&since, head),
+        let encoded = postcard::to_stdvec(&head).and_then(|head| postcard::to_extend(&origin, head));
+        let encoded = encoded.and_then(|head| match replay_from {
+            Some(replay_from) => postcard::to_extend(&replay_from, head),
             None => Ok(head),
         });
-        let head = written.map_err(|_| FileError::Damaged("cannot encode the header"))?;
+        let head = encoded.map_err(|_| FileError::Corrupt("cannot encode the header"))?;
         // A temporary file is readable only by this user, which matters because entries are stored unencrypted.
         let prefix = temp_file_prefix(&file_prefix(self.parts));
         let mut file = tempfile::Builder::new().prefix(&prefix).tempfile_in(self.folder)?;
-        let mut out = Hashed::new(BufWriter::new(file.as_file_mut()));
-        out.put(&MAGIC)?;
-        out.put_sized(&head)?;
+        let mut writer = Hashed::new(BufWriter::new(file.as_file_mut()));
+        writer.write_bytes(&MAGIC)?;
+        writer.write_sized(&head)?;
         for chunk in chunks {
             let chunk = chunk.map_err(FileError::Rejected)?;
-            out.put_sized(&chunk)?;
-            if out.bytes > max_bytes || self.parts.clock.now() > deadline {
+            writer.write_sized(&chunk)?;
+            if writer.bytes > max_bytes || self.parts.clock.now() > deadline {
                 return Err(FileError::LimitExceeded);
             }
         }
-        out.put_sized(&[])?;
-        let (checksum, bytes) = (out.hash.digest(), out.bytes);
-        out.inner.write_all(&checksum.to_le_bytes())?;
-        out.inner.flush()?;
-        drop(out);
+        writer.write_sized(&[])?;
+        let (checksum, bytes) = (writer.hash.digest(), writer.bytes);
+        writer.inner.write_all(&checksum.to_le_bytes())?;
+        writer.inner.flush()?;
+        drop(writer);
         file.as_file().sync_all()?;
         file.persist(path).map_err(|error| error.error)?;
         Ok(bytes)
     }
 
+    /// Saves every complete replica, within the limits on size and time. Failures are logged.
     pub(super) fn write_all(&self, retained: &RetainedReplicas) {
-        let begun = self.parts.clock.now();
-        let (deadline, mut bytes, mut count) = (begun + SAVE_TIME_LIMIT, 0, 0_usize);
+        let started_at = self.parts.clock.now();
+        let (deadline, mut bytes, mut count) = (started_at + SAVE_TIME_LIMIT, 0, 0_usize);
         for (partition, follower) in &retained.followers {
             let Some(at) = follower.at() else { continue };
-            let meta = SnapshotMeta { promised: follower.promised(), at, since: None };
+            let meta = SnapshotMeta { promised: follower.promised(), at, replay_from: None };
             let max_bytes = SNAPSHOT_BYTES_MAX.saturating_sub(bytes);
-            match self.write(*partition, &meta, &self.file(*partition), max_bytes, deadline) {
+            match self.write(*partition, &meta, &self.snapshot_path(*partition), max_bytes, deadline) {
                 Ok(0) => {}
-                Ok(written) => (bytes, count) = (bytes + written, count + 1),
+                Ok(file_bytes) => (bytes, count) = (bytes + file_bytes, count + 1),
                 Err(error) => tracing::warn!(
                     %partition, %error,
                     "failed to save the replica to disk; it will not be available after a restart"
@@ -221,22 +226,23 @@ impl SnapshotDir<'_> {
         }
         // Sync the directory so that the file names survive a power failure. If this fails, the cost is a full sync.
         let _ = File::open(self.folder).and_then(|folder| folder.sync_all());
-        let took = self.parts.clock.now().since(begun);
+        let took = self.parts.clock.now().since(started_at);
         tracing::info!(copies = count, bytes, ?took, folder = %self.folder.display(), "saved replicas to disk");
     }
 
+    /// Loads one snapshot into the service. After an error the service may hold part of it, which must be discarded.
     pub(super) fn read(&self, file: File, partition: PartitionId, bounds: Bounds) -> Result<LoadedSnapshot, FileError> {
         let mut reader = Hashed::new(BufReader::new(file));
-        match reader.take(MAGIC.len())?[..] {
+        match reader.read_bytes(MAGIC.len())?[..] {
             ref magic if *magic == MAGIC => {}
             [b'N', b'R', b'C', b'P', format] => return Err(FileError::Format(format)),
-            _ => return Err(FileError::Damaged("not a snapshot file")),
+            _ => return Err(FileError::Corrupt("not a snapshot file")),
         }
-        let bytes = reader.take_sized()?;
-        let (head, more): (SnapshotHeader, _) =
-            postcard::take_from_bytes(&bytes).map_err(|_| FileError::Damaged("cannot decode the header"))?;
-        let origin = postcard::take_from_bytes::<SnapshotOrigin>(more).ok();
-        let since = origin.as_ref().and_then(|(_, more)| postcard::from_bytes(more).ok());
+        let bytes = reader.read_sized()?;
+        let (head, rest): (SnapshotHeader, _) =
+            postcard::take_from_bytes(&bytes).map_err(|_| FileError::Corrupt("cannot decode the header"))?;
+        let origin = postcard::take_from_bytes::<SnapshotOrigin>(rest).ok();
+        let replay_from = origin.as_ref().and_then(|(_, rest)| postcard::from_bytes(rest).ok());
         let origin = origin.map(|(origin, _)| origin);
         if (head.ring, head.partition) != (self.shape.nonce, partition) || head.generation > self.shape.generation {
             return Err(FileError::Foreign);
@@ -244,25 +250,26 @@ impl SnapshotDir<'_> {
         let (service, age) = (&*self.parts.service, snapshot_age(&head, origin.as_ref()));
         service.clear(partition);
         loop {
-            let chunk = reader.take_sized()?;
+            let chunk = reader.read_sized()?;
             if chunk.is_empty() {
                 break;
             }
             service.copy_chunk(partition, Bytes::from(chunk), age).map_err(FileError::Rejected)?;
         }
-        let (found, mut written) = (reader.hash.digest().to_le_bytes(), [0; 8]);
-        reader.inner.read_exact(&mut written).map_err(|_| FileError::Damaged("unexpected end of file"))?;
-        if found != written {
-            return Err(FileError::Damaged("checksum mismatch"));
+        let (computed, mut stored) = (reader.hash.digest().to_le_bytes(), [0; 8]);
+        reader.inner.read_exact(&mut stored).map_err(|_| FileError::Corrupt("unexpected end of file"))?;
+        if computed != stored {
+            return Err(FileError::Corrupt("checksum mismatch"));
         }
         let follower = Follower::restored(head.promised, head.at, bounds);
-        Ok(LoadedSnapshot { follower, incarnation: origin.map(|origin| origin.incarnation), since })
+        Ok(LoadedSnapshot { follower, incarnation: origin.map(|origin| origin.incarnation), replay_from })
     }
 
+    /// Loads and removes the snapshots that a drain saved.
     pub(super) fn read_all(&self, bounds: Bounds) -> RecoveredState {
         let (mut followers, mut rejected, mut incarnation) = (BTreeMap::new(), Vec::new(), None);
         for partition in self.shape.partitions.ids() {
-            let path = self.file(partition);
+            let path = self.snapshot_path(partition);
             let Ok(file) = File::open(&path) else { continue };
             match self.read(file, partition, bounds) {
                 Ok(LoadedSnapshot { follower, incarnation: writer, .. }) => {
@@ -301,12 +308,13 @@ pub(super) fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned()).unwrap_or_default()
 }
 
+/// Milliseconds on the boot clock, which is never stepped but restarts at each boot.
 pub(super) fn since_boot_ms() -> u64 {
     BootClock.now().as_nanos() / 1_000_000
 }
 
 #[allow(clippy::disallowed_methods)] // No other clock spans a reboot. The value only affects remaining TTLs.
 pub(super) fn wall_clock_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }

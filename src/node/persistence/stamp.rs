@@ -12,20 +12,25 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
+/// Space for the encoded stamp, enough for the largest.
 const BODY_BYTES: usize = 56;
+const CHECKSUM_BYTES: usize = 8;
 
 /// A position in the logs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct WalPosition {
+    /// The number in the log file's name.
     pub(super) log: u64,
+    /// Offset in that file.
     pub(super) bytes: u64,
 }
 
 impl WalPosition {
-    /// Beyond the end of any log.
+    /// Beyond the end of any log. As [`Stamp::synced`], it marks all logs as outdated.
     pub(super) const NEVER: Self = Self { log: u64::MAX, bytes: u64::MAX };
 }
 
+/// How far an incarnation got. See the [module](self).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stamp {
     pub(super) incarnation: Uuid,
@@ -37,9 +42,9 @@ pub(super) struct Stamp {
 
 impl Stamp {
     pub(super) fn read(file: &File) -> Option<Self> {
-        let mut bytes = [0; 8 + BODY_BYTES];
+        let mut bytes = [0; CHECKSUM_BYTES + BODY_BYTES];
         file.read_exact_at(&mut bytes, 0).ok()?;
-        let (checksum, body) = bytes.split_at(8);
+        let (checksum, body) = bytes.split_at(CHECKSUM_BYTES);
         (xxh3_64(body).to_le_bytes() == checksum).then(|| postcard::from_bytes(body).ok())?
     }
 

@@ -1,4 +1,4 @@
-//! Write-ahead log (`--keep-every`), from which a killed node recovers its replicas.
+//! Write-ahead log (`--snapshot-interval`), from which a killed node recovers its replicas.
 //!
 //! Every change to a replica is logged before it is acknowledged. All partitions share one log. Each partition is
 //! checkpointed periodically, and logs that precede all checkpoints are removed. Start at `Wal::begin` and
@@ -43,14 +43,15 @@ const CLOCK_STEP_MS: u64 = 1000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum WalRecord<C> {
     /// Identifies the incarnation that wrote the following records.
-    Begins(WalHeader),
+    Header(WalHeader),
     /// Writes in order, with the time of each in nanoseconds on the boot clock.
-    Changes { partition: PartitionId, made_ns: Vec<u64>, changes: C },
+    Changes { partition: PartitionId, write_times_ns: Vec<u64>, changes: C },
     /// The replica was dropped.
-    Gone { partition: PartitionId },
+    Dropped { partition: PartitionId },
     /// A full sync has started. Until it is complete and checkpointed, the disk holds less than other nodes may expect.
-    Arrives { partition: PartitionId },
-    /// The replica is empty. Equivalent to a checkpoint at this position.
+    FullSyncStarted { partition: PartitionId },
+    /// The replica is empty at version `at`, and follows the owner at epoch `promised`. Equivalent to a checkpoint at
+    /// this position.
     Empty { partition: PartitionId, promised: Epoch, at: Version },
 }
 
@@ -62,12 +63,15 @@ pub(super) struct WalHeader {
     pub(super) partitions: PartitionCount,
     pub(super) key_hash: KeyHash,
     pub(super) incarnation: Uuid,
+    /// The operating system's boot ID, or empty if the platform has none.
     pub(super) boot: String,
+    /// The boot clock when the log was started.
     pub(super) since_boot_ms: u64,
+    /// The wall clock at the same moment, which dates the log's writes after a reboot.
     pub(super) wall_ms: u64,
     /// End of the previous log, as written or replayed. If that log now ends elsewhere, it is damaged. `None` if no
     /// earlier log is needed. A later header in the same log overrides this value.
-    pub(super) after: Option<WalPosition>,
+    pub(super) previous_end: Option<WalPosition>,
 }
 
 impl WalHeader {
@@ -82,7 +86,7 @@ impl WalHeader {
 pub(in crate::node) struct Wal {
     pub(super) folder: PathBuf,
     /// File name prefix: `<ring>.<node>`.
-    pub(super) name: String,
+    pub(super) prefix: String,
     log: Mutex<WalState>,
     pub(super) warning_throttle: Throttle,
     /// Locked for as long as this process writes to the directory.
@@ -92,14 +96,17 @@ pub(in crate::node) struct Wal {
     pub(super) alert: PersistenceAlert,
 }
 
+/// The mutable state of a [`Wal`].
 #[derive(Debug)]
 pub(super) struct WalState {
     /// `None` after a write failure. Logging resumes with the next full checkpoint round.
     pub(super) file: Option<File>,
-    pub(super) at: WalPosition,
+    /// Where the next record will be written.
+    pub(super) end: WalPosition,
+    /// The current incarnation's header. `None` until `begin` is called.
     header: Option<WalHeader>,
     /// End of the previous process's last log.
-    ended: Option<WalPosition>,
+    replayed_end: Option<WalPosition>,
     /// Partitions recoverable from disk: a checkpoint or an `Empty` record, plus all later changes.
     pub(super) recoverable: BTreeSet<PartitionId>,
     /// The partition being checkpointed. Cleared if its replica is dropped or replaced meanwhile.
@@ -115,14 +122,14 @@ impl Wal {
     /// Opens the directory to continue after the existing logs. Returns `None` if it is locked by another process or
     /// not writable.
     pub(super) fn open(parts: &NodeParts, folder: &Path, alert: &PersistenceAlert) -> Option<Self> {
-        let name = file_prefix(parts);
+        let prefix = file_prefix(parts);
         let opened = std::fs::create_dir_all(folder).and_then(|()| {
             File::options()
                 .read(true)
                 .write(true)
                 .create(true)
                 .truncate(false)
-                .open(folder.join(format!("{name}.lock")))
+                .open(folder.join(format!("{prefix}.lock")))
         });
         let lock = opened.and_then(|file| lock_with_retry(&file).map(|()| file));
         let lock = match lock {
@@ -138,14 +145,20 @@ impl Wal {
                 return None;
             }
         };
-        remove_temp_files(folder, &name);
-        let last = log_numbers(folder, &name).last().copied().unwrap_or(0);
-        let at = WalPosition { log: last, bytes: 0 };
-        let log =
-            WalState { file: None, at, header: None, ended: None, recoverable: BTreeSet::new(), checkpointing: None };
+        remove_temp_files(folder, &prefix);
+        let last = log_numbers(folder, &prefix).last().copied().unwrap_or(0);
+        let end = WalPosition { log: last, bytes: 0 };
+        let log = WalState {
+            file: None,
+            end,
+            header: None,
+            replayed_end: None,
+            recoverable: BTreeSet::new(),
+            checkpointing: None,
+        };
         Some(Self {
             folder: folder.to_owned(),
-            name,
+            prefix,
             log: Mutex::new(log),
             warning_throttle: Throttle::new(WARNING_INTERVAL),
             stamp: Mutex::new(Stamp::read(&lock).unwrap_or_default()),
@@ -163,7 +176,7 @@ impl Wal {
         *self.stamp.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn restamp(&self, change: impl FnOnce(&mut Stamp)) {
+    fn update_stamp(&self, change: impl FnOnce(&mut Stamp)) {
         let mut stamp = self.stamp.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut stamp);
         // If this write fails, the stale stamp reveals the failure to the next process.
@@ -172,7 +185,7 @@ impl Wal {
 
     /// Records the incarnation's lease renewal count.
     pub(in crate::node) fn record_renewal(&self, incarnation: Uuid, heartbeat: u64) {
-        self.restamp(|stamp| {
+        self.update_stamp(|stamp| {
             if stamp.incarnation == incarnation {
                 stamp.heartbeat = heartbeat
             }
@@ -186,17 +199,17 @@ impl Wal {
 
     /// Removes all logs and checkpoints.
     pub(in crate::node) fn remove(&self) {
-        remove_all(&self.folder, &self.name);
+        remove_all(&self.folder, &self.prefix);
     }
 
     /// Marks the replayed partitions as recoverable, and records where the last log ended.
-    pub(super) fn resume_from(&self, replayed: BTreeSet<PartitionId>, ended: Option<WalPosition>) {
+    pub(super) fn resume_from(&self, replayed: BTreeSet<PartitionId>, replayed_end: Option<WalPosition>) {
         let mut log = self.log();
-        (log.recoverable, log.ended) = (replayed, ended);
+        (log.recoverable, log.replayed_end) = (replayed, replayed_end);
     }
 
-    /// Starts a log for a new incarnation that holds replicas of `held`.
-    pub(in crate::node) fn begin(&self, shape: &RingShape, incarnation: Uuid, held: &BTreeSet<PartitionId>) {
+    /// Starts a log for a new incarnation that holds replicas of `held_partitions`.
+    pub(in crate::node) fn begin(&self, shape: &RingShape, incarnation: Uuid, held_partitions: &BTreeSet<PartitionId>) {
         let RingShape { nonce: ring, generation, partitions, key_hash } = shape.clone();
         let (boot, since_boot_ms, wall_ms) = (boot_id(), since_boot_ms(), wall_clock_ms());
         let mut log = self.log();
@@ -209,12 +222,12 @@ impl Wal {
             boot,
             since_boot_ms,
             wall_ms,
-            after: None,
+            previous_end: None,
         });
-        self.restamp(|stamp| *stamp = Stamp { incarnation, ..Stamp::default() });
+        self.update_stamp(|stamp| *stamp = Stamp { incarnation, ..Stamp::default() });
         self.rotate(&mut log);
-        let dropped: Vec<PartitionId> = log.recoverable.difference(held).copied().collect();
-        let unsaved: Vec<PartitionId> = held.difference(&log.recoverable).copied().collect();
+        let dropped: Vec<PartitionId> = log.recoverable.difference(held_partitions).copied().collect();
+        let unsaved: Vec<PartitionId> = held_partitions.difference(&log.recoverable).copied().collect();
         drop(log);
         // If killed before these are checkpointed, the node would recover less than other nodes expect.
         unsaved.into_iter().for_each(|partition| self.log_full_sync_started(partition));
@@ -223,35 +236,36 @@ impl Wal {
 
     /// Logs writes to one partition, in order.
     pub(in crate::node) fn log_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) {
-        let made_ns = changes.iter().map(|change| change.made.as_nanos()).collect();
-        self.put(&mut self.log(), &WalRecord::Changes { partition, made_ns, changes });
+        let write_times_ns = changes.iter().map(|change| change.made.as_nanos()).collect();
+        self.append_record(&mut self.log(), &WalRecord::Changes { partition, write_times_ns, changes });
     }
 
     /// Logs that the replica was dropped.
     pub(in crate::node) fn log_dropped(&self, partition: PartitionId) {
-        self.mark_unrecoverable(partition, &WalRecord::Gone { partition });
+        self.mark_unrecoverable(partition, &WalRecord::Dropped { partition });
     }
 
     /// Logs that a full sync is replacing the replica.
     pub(in crate::node) fn log_full_sync_started(&self, partition: PartitionId) {
-        self.mark_unrecoverable(partition, &WalRecord::Arrives { partition });
+        self.mark_unrecoverable(partition, &WalRecord::FullSyncStarted { partition });
     }
 
     fn mark_unrecoverable(&self, partition: PartitionId, record: &WalRecord<&[ReplicatedChange]>) {
         let mut log = self.log();
         log.checkpointing.take_if(|current| *current == partition);
         log.recoverable.remove(&partition);
-        self.put(&mut log, record);
+        self.append_record(&mut log, record);
     }
 
     /// Logs that the replica starts empty.
     pub(in crate::node) fn log_empty(&self, partition: PartitionId, promised: Epoch, at: Version) {
         let mut log = self.log();
-        self.put(&mut log, &WalRecord::<&[ReplicatedChange]>::Empty { partition, promised, at });
+        self.append_record(&mut log, &WalRecord::<&[ReplicatedChange]>::Empty { partition, promised, at });
         log.recoverable.insert(partition);
     }
 
-    fn put(&self, log: &mut WalState, record: &WalRecord<&[ReplicatedChange]>) {
+    /// Appends a record, unless logging is disabled. A failure disables logging.
+    fn append_record(&self, log: &mut WalState, record: &WalRecord<&[ReplicatedChange]>) {
         let Some(file) = &mut log.file else { return };
         let written = postcard::to_io(record, vec![0; RECORD_HEAD_BYTES]).map_err(std::io::Error::other);
         let written = written.and_then(|mut bytes| {
@@ -261,7 +275,7 @@ impl Wal {
             file.write_all(&bytes).map(|()| bytes.len() as u64)
         });
         match written {
-            Ok(bytes) => log.at.bytes += bytes,
+            Ok(bytes) => log.end.bytes += bytes,
             Err(error) => self.disable(log, &error),
         }
     }
@@ -276,22 +290,23 @@ impl Wal {
         log.recoverable.clear();
         self.alert.set(&self.folder, error);
         // The removal may fail too, so mark the files as outdated first.
-        self.restamp(|stamp| stamp.synced = Some(WalPosition::NEVER));
-        remove_all(&self.folder, &self.name);
+        self.update_stamp(|stamp| stamp.synced = Some(WalPosition::NEVER));
+        remove_all(&self.folder, &self.prefix);
     }
 
+    /// Syncs the current log file, if any, and starts the next.
     pub(super) fn rotate(&self, log: &mut WalState) {
         let Some(header) = &mut log.header else { return };
         (header.since_boot_ms, header.wall_ms) = (since_boot_ms(), wall_clock_ms());
-        let mut header = WalHeader { after: log.ended.take(), ..header.clone() };
+        let mut header = WalHeader { previous_end: log.replayed_end.take(), ..header.clone() };
         if let Some(file) = log.file.take() {
-            header.after = Some(log.at);
+            header.previous_end = Some(log.end);
             if let Err(error) = file.sync_data() {
                 return self.disable(log, &error);
             }
         }
-        log.at = WalPosition { log: log.at.log + 1, bytes: 0 };
-        let path = self.folder.join(format!("{}.{}.log", self.name, log.at.log));
+        log.end = WalPosition { log: log.end.log + 1, bytes: 0 };
+        let path = self.folder.join(format!("{}.{}.log", self.prefix, log.end.log));
         let opened = std::fs::create_dir_all(&self.folder).and_then(|()| create_private(&path));
         let opened = opened.and_then(|mut file| file.write_all(&MAGIC).map(|()| file));
         // Sync the directory so that the file name also survives a power failure.
@@ -299,9 +314,9 @@ impl Wal {
         match opened {
             Ok(file) => {
                 log.file = Some(file);
-                log.at.bytes = MAGIC.len() as u64;
-                self.restamp(|stamp| _ = stamp.synced.take_if(|synced| *synced == WalPosition::NEVER));
-                self.put(log, &WalRecord::Begins(header));
+                log.end.bytes = MAGIC.len() as u64;
+                self.update_stamp(|stamp| _ = stamp.synced.take_if(|synced| *synced == WalPosition::NEVER));
+                self.append_record(log, &WalRecord::Header(header));
             }
             Err(error) => self.disable(log, &error),
         }
@@ -311,17 +326,17 @@ impl Wal {
     pub(super) fn log_checkpoint_complete(&self) {
         let mut log = self.log();
         if let Some(header) = log.header.clone() {
-            self.put(&mut log, &WalRecord::Begins(WalHeader { after: None, ..header }));
+            self.append_record(&mut log, &WalRecord::Header(WalHeader { previous_end: None, ..header }));
         }
     }
 
     /// Flushes the log to disk. The mutex is released during the fsync so that writes are not blocked.
     pub(super) fn sync(&self) {
         let log = self.log();
-        let (file, at) = (log.file.as_ref().and_then(|file| file.try_clone().ok()), log.at);
+        let (file, end) = (log.file.as_ref().and_then(|file| file.try_clone().ok()), log.end);
         drop(log);
         match file.map(|file| file.sync_data()) {
-            Some(Ok(())) => self.restamp(|stamp| stamp.synced = stamp.synced.max(Some(at))),
+            Some(Ok(())) => self.update_stamp(|stamp| stamp.synced = stamp.synced.max(Some(end))),
             Some(Err(error)) => self.disable(&mut self.log(), &error),
             None => {}
         }
@@ -344,7 +359,7 @@ mod tests {
             boot: String::new(),
             since_boot_ms: 5_000,
             wall_ms: 900_000,
-            after: None,
+            previous_end: None,
         };
         let a_minute_later =
             [840_000, 959_500, 960_500, 1_080_000].map(|wall_ms| header.has_clock_stepped(65_000, wall_ms));

@@ -34,10 +34,10 @@ pub(super) struct ReplicationContext {
     pub(super) full_sync_permits: Semaphore,
     pub(super) rate_limiter: SyncRateLimiter,
     /// Full-sync bytes that other nodes have acknowledged.
-    pub(super) copied_bytes: AtomicU64,
+    pub(super) full_sync_bytes: AtomicU64,
     /// Bytes of writes sent to nodes that missed them.
-    pub(super) difference_bytes: AtomicU64,
-    /// Writes retained for offline nodes.
+    pub(super) catch_up_bytes: AtomicU64,
+    /// Limits the memory of all partitions' replication logs.
     pub(super) log_budget: LogBudget,
     pub(super) write_rate: WriteRate,
 }
@@ -72,7 +72,7 @@ impl ReplicationContext {
             headers.clear();
         }
         match self.bus.request(&subject, headers, message, timeout).await {
-            Ok(answer) => decode_response(&answer.payload, self.clock.now()).map_err(|error| {
+            Ok(response) => decode_response(&response.payload, self.clock.now()).map_err(|error| {
                 ReplicationFailure::Told(ReplicationResponse::Refused(format!(
                     "cannot decode the response from {}: {error}",
                     to.node

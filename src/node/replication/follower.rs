@@ -15,34 +15,39 @@ use crate::types::PartitionId;
 impl ReplicaManager {
     /// Handles a replication request from another node. The service has applied the request when this returns.
     pub(in crate::node) fn handle_request(&self, partition: PartitionId, request: ReplicationRequest) -> WireResponse {
-        let (begins, ends) = (
+        let (is_sync_start, is_sync_end) = (
             matches!(request, ReplicationRequest::CopyBegin { .. }),
             matches!(request, ReplicationRequest::CopyEnd { .. }),
         );
         let response = self.respond(partition, request);
         let shortage = match &response {
-            ReplicationResponse::Accepted if begins => self.record_sync_start(partition),
-            ReplicationResponse::At(_) if ends => self.shortage(partition),
+            ReplicationResponse::Accepted if is_sync_start => {
+                self.record_sync_start(partition);
+                None
+            }
+            ReplicationResponse::At(_) if is_sync_end => self.shortage(partition),
             _ => None,
         };
         WireResponse { response, shortage }
     }
 
     /// Records the eviction count at the start of a full sync. A duplicate `CopyBegin` does not reset it.
-    fn record_sync_start(&self, partition: PartitionId) -> Option<MemoryShortage> {
-        let evicted = self.service.memory()?.evicted;
+    fn record_sync_start(&self, partition: PartitionId) {
+        let Some(evicted) = self.service.memory().map(|memory| memory.evicted) else { return };
         self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).entry(partition).or_insert(evicted);
-        None
     }
 
     /// The evictions since the full sync began, if any.
     fn shortage(&self, partition: PartitionId) -> Option<MemoryShortage> {
         let memory = self.service.memory()?;
-        let before = *self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).get(&partition)?;
-        let evicted = memory.evicted.saturating_sub(before);
+        let evicted_at_start =
+            *self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).get(&partition)?;
+        let evicted = memory.evicted.saturating_sub(evicted_at_start);
         (evicted > 0).then_some(MemoryShortage { evicted, bound_bytes: memory.bound_bytes })
     }
 
+    /// Passes the request to the partition's leader or follower. A request from a newer owner ends this node's
+    /// ownership.
     pub(super) fn respond(&self, partition: PartitionId, request: ReplicationRequest) -> ReplicationResponse {
         let Some(mut slot) = self.slot(partition) else {
             return ReplicationResponse::Refused(format!("there is no partition {partition}"));
@@ -68,9 +73,9 @@ impl ReplicaManager {
             self.restored().remove(&partition);
         }
         let ReplicaSlot::Follows(follower) = &mut *slot else { return ReplicationResponse::Elsewhere { at: None } };
-        let (apply, response) = follower.handle(self.clock.now(), request);
+        let (operations, response) = follower.handle(self.clock.now(), request);
         self.context.log_budget.set_follower_bytes(partition, follower.memory_bytes());
-        match self.apply(partition, apply) {
+        match self.apply(partition, operations) {
             Ok(()) => response,
             Err(error) => {
                 tracing::warn!(%partition, %error, "failed to update a replica; it needs a full sync");
@@ -81,13 +86,13 @@ impl ReplicaManager {
     }
 
     /// Applies the operations in order. A panic in the service is treated as an error, so nothing is acknowledged.
-    pub(super) fn apply(&self, partition: PartitionId, apply: Vec<Apply>) -> Result<(), BoxError> {
-        catch_panic_sync(|| self.apply_unguarded(partition, apply))?
+    pub(super) fn apply(&self, partition: PartitionId, operations: Vec<Apply>) -> Result<(), BoxError> {
+        catch_panic_sync(|| self.apply_unguarded(partition, operations))?
     }
 
-    fn apply_unguarded(&self, partition: PartitionId, apply: Vec<Apply>) -> Result<(), BoxError> {
-        for apply in apply {
-            match apply {
+    fn apply_unguarded(&self, partition: PartitionId, operations: Vec<Apply>) -> Result<(), BoxError> {
+        for operation in operations {
+            match operation {
                 Apply::Clear => {
                     self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).remove(&partition);
                     self.service.clear(partition);

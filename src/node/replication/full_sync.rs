@@ -29,11 +29,14 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Interval between progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
+/// One attempt at a full sync to one learner.
 struct FullSyncSender<'a> {
     leader: &'a LeaderHandle,
     context: &'a ReplicationContext,
     to: &'a NodeId,
+    /// Identifies this attempt, so that the receiver can ignore the chunks of earlier ones.
     stream: u64,
+    /// The owner's last version when the full sync began. Later writes are sent from the log.
     since: Version,
     last_ack: Mutex<Time>,
     progress_throttle: Throttle,
@@ -78,26 +81,26 @@ impl FullSyncSender<'_> {
     /// Sends a message until it gets a response; the receiver ignores duplicates. `build_request` is called for each
     /// attempt so that its age is current.
     async fn send(&self, build_request: impl Fn() -> ReplicationRequest) -> Result<WireResponse, ReplicationFailure> {
-        let begun = self.now();
+        let started_at = self.now();
         loop {
             if let Some(response) = self.request(&build_request()).await? {
                 *self.last_ack.lock().unwrap_or_else(PoisonError::into_inner) = self.now();
                 return Ok(response);
             }
-            self.wait_for_peer(begun).await?;
+            self.wait_for_peer(started_at).await?;
         }
     }
 
     /// Probes the peer with a duplicate `CopyBegin`, which is much cheaper than resending the chunk.
-    async fn wait_for_peer(&self, begun: Time) -> Result<(), ReplicationFailure> {
-        let mut pause = MIN_BACKOFF;
+    async fn wait_for_peer(&self, started_at: Time) -> Result<(), ReplicationFailure> {
+        let mut backoff = MIN_BACKOFF;
         loop {
             let last_ack = *self.last_ack.lock().unwrap_or_else(PoisonError::into_inner);
-            if self.now().since(last_ack.max(begun)) >= STALLED_AFTER {
+            if self.now().since(last_ack.max(started_at)) >= STALLED_AFTER {
                 return Err(ReplicationFailure::Timeout);
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
             if let Some(reply) = self.request(&self.begin()).await? {
                 return expect_accepted(reply.response);
             }
@@ -110,7 +113,7 @@ impl FullSyncSender<'_> {
             || ReplicationRequest::chunk(epoch, stream, number, self.now().since(created_at), body.clone());
         expect_accepted(self.send(build_request).await?.response)?;
         let progress = self.leader.record_synced_bytes(self.to, self.now(), body.len());
-        self.context.copied_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
+        self.context.full_sync_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
         if let Some(progress) = progress.filter(|progress| progress.elapsed() >= PROGRESS_INTERVAL)
             && self.progress_throttle.pass(self.now()).is_some()
         {
@@ -134,15 +137,16 @@ impl FullSyncSender<'_> {
     async fn send_all(&self) -> Result<u32, ReplicationFailure> {
         let context = self.context;
         let max_bytes = context.bus.max_payload().saturating_sub(CHUNK_OVERHEAD_BYTES);
-        let chunks = context.service.copy_snapshot(&self.leader.grant, max_bytes).await.map_err(failed)?;
-        let numbered = chunks.map_err(failed).boxed().zip(futures::stream::iter(0_u32..));
-        let paced = numbered.then(|(chunk, number)| async move {
+        let chunks = context.service.copy_snapshot(&self.leader.grant, max_bytes).await.map_err(snapshot_failure)?;
+        let numbered = chunks.map_err(snapshot_failure).boxed().zip(futures::stream::iter(0_u32..));
+        let rate_limited = numbered.then(|(chunk, number)| async move {
             let body = chunk?;
             let created_at = context.clock.now();
             context.rate_limiter.take(body.len()).await;
             Ok::<_, ReplicationFailure>((number, created_at, body))
         });
-        let acknowledged = paced.boxed().map_ok(|(number, created_at, body)| self.send_chunk(number, created_at, body));
+        let acknowledged =
+            rate_limited.boxed().map_ok(|(number, created_at, body)| self.send_chunk(number, created_at, body));
         let window = CHUNK_WINDOW as usize;
         acknowledged.try_buffered(window).try_fold(0_u32, |count, ()| async move { Ok(count + 1) }).await
     }
@@ -167,7 +171,7 @@ impl FullSyncSender<'_> {
         match result {
             Ok(()) => self.context.events.emit(Event::CopyDone { partition, to: to.clone(), bytes, took }),
             Err(failure) => {
-                let reason = reason(failure);
+                let reason = describe_failure(failure);
                 if reason.starts_with(SNAPSHOT_FAILED) {
                     let (partitions, reason) = (vec![partition], reason.clone());
                     self.context.events.emit(Event::HookFailed { hook: "snapshot", partitions, reason });
@@ -193,9 +197,9 @@ pub(super) async fn full_sync(
     let Ok(_permit) = context.full_sync_permits.acquire().await else { return Err(ReplicationFailure::Timeout) };
     let since = leader.begin_full_sync(to, stream).ok_or(ReplicationFailure::Timeout)?;
     let (now, partition) = (context.clock.now(), leader.partition());
-    let of_bytes = catch_panic_sync(|| context.service.held_bytes(partition)).unwrap_or_default();
-    leader.track_full_sync(to, FullSyncProgress::new(now, of_bytes, context.rate_limiter.bytes_per_second));
-    context.events.emit(Event::CopyStarted { partition, to: to.node.clone(), of_bytes });
+    let estimated_bytes = catch_panic_sync(|| context.service.held_bytes(partition)).unwrap_or_default();
+    leader.track_full_sync(to, FullSyncProgress::new(now, estimated_bytes, context.rate_limiter.bytes_per_second));
+    context.events.emit(Event::CopyStarted { partition, to: to.node.clone(), of_bytes: estimated_bytes });
     let sender = FullSyncSender {
         leader,
         context,
@@ -206,14 +210,14 @@ pub(super) async fn full_sync(
         progress_throttle: Throttle::new(PROGRESS_INTERVAL),
     };
     // A panic in the service's snapshot is an ordinary failure, and the full sync is retried.
-    let result = catch_panic(sender.run()).await.unwrap_or_else(|panic| Err(failed(panic.into())));
+    let result = catch_panic(sender.run()).await.unwrap_or_else(|panic| Err(snapshot_failure(panic.into())));
     sender.emit_result(&result);
     result
 }
 
-fn reason(failure: &ReplicationFailure) -> String {
+fn describe_failure(failure: &ReplicationFailure) -> String {
     match failure {
-        ReplicationFailure::Told(ReplicationResponse::Refused(why)) => why.clone(),
+        ReplicationFailure::Told(ReplicationResponse::Refused(reason)) => reason.clone(),
         ReplicationFailure::Told(ReplicationResponse::Stale { promised }) => {
             format!("the replica knows a newer owner, at epoch {promised}")
         }
@@ -231,6 +235,6 @@ fn expect_accepted(response: ReplicationResponse) -> Result<(), ReplicationFailu
     }
 }
 
-fn failed(error: crate::service::BoxError) -> ReplicationFailure {
+fn snapshot_failure(error: crate::service::BoxError) -> ReplicationFailure {
     ReplicationFailure::Told(ReplicationResponse::Refused(format!("{SNAPSHOT_FAILED}{error}")))
 }

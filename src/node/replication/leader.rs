@@ -31,6 +31,7 @@ use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time, Version};
 /// The result of a message sent to a follower.
 pub(super) struct SendOutcome {
     pub(super) to: NodeId,
+    /// The number that the leader gave the message or full sync.
     pub(super) number: u64,
     pub(super) result: SendResult,
 }
@@ -42,12 +43,14 @@ pub(super) enum SendResult {
 
 /// The work for one step of the replication task.
 pub(super) struct LeaderStep {
+    /// The messages and full syncs to send now.
     pub(super) due: Vec<ScheduledSend>,
     /// Each report with the ID of the replica set that it refers to.
     pub(super) reports: Vec<(LeaderReport, Option<OpId>)>,
-    pub(super) wake: Option<Time>,
+    /// When the next step is due, if nothing happens earlier.
+    pub(super) wake_at: Option<Time>,
     /// Bytes of writes in `due` for replicas outside the in-sync set.
-    pub(super) difference_bytes: u64,
+    pub(super) catch_up_bytes: u64,
     /// Number of writes since the previous step.
     pub(super) writes: u64,
 }
@@ -60,23 +63,24 @@ pub(super) struct LogUsage {
     /// Size of the writes that some replica still lacks.
     pub(super) lacking_bytes: usize,
     /// For writes retained only for offline nodes: the earliest return deadline, and their size.
-    pub(super) absent: Option<(Time, usize)>,
+    pub(super) offline_retention: Option<(Time, usize)>,
 }
 
 struct LeaderState {
     /// `None` once ownership has ended.
     leader: Option<Leader>,
     /// Replica counts that a new request may rely on. During a set change, those of the smaller set.
-    copies: ReplicationState,
+    replication: ReplicationState,
     /// Size of the last settled in-sync set. While the set shrinks, all its members still have every committed write.
-    settled: usize,
-    /// ID of the current replica set.
-    set: Option<OpId>,
+    settled_replicas: usize,
+    /// ID of the state machine operation that supplied the current replica set. `None` before the first, and during a
+    /// takeover.
+    set_op: Option<OpId>,
     /// Reports that were pending when the set changed.
-    reported: Vec<(LeaderReport, Option<OpId>)>,
+    pending_reports: Vec<(LeaderReport, Option<OpId>)>,
     /// Nodes that the pending set adds. The ring waits for them to be reported as caught up again, now that both sets
     /// apply.
-    to_confirm: BTreeSet<NodeId>,
+    awaiting_catch_up: BTreeSet<NodeId>,
     /// Number of writes since the last step.
     writes: u64,
 }
@@ -87,7 +91,7 @@ pub(in crate::node) struct LeaderHandle {
     pub(super) grant: Grant,
     state: Mutex<LeaderState>,
     /// Wakes the replication task.
-    pub(super) woken: Notify,
+    pub(super) wakeup: Notify,
     /// The committed version. Waiters must also watch `ended`.
     committed: Watermark<Version>,
     /// The latest confirmation by all members.
@@ -96,7 +100,7 @@ pub(in crate::node) struct LeaderHandle {
     /// Progress of the current or last full sync to each learner.
     full_syncs: Mutex<BTreeMap<NodeId, FullSyncProgress>>,
     /// The error that made further replication impossible.
-    broken: OnceLock<String>,
+    fatal_error: OnceLock<String>,
     /// Whether unreplicated writes use too much memory.
     is_far_ahead: AtomicBool,
     /// Receives each write before it is acknowledged.
@@ -121,19 +125,19 @@ impl LeaderHandle {
             grant,
             state: Mutex::new(LeaderState {
                 leader: Some(leader),
-                copies: ReplicationState::ONE,
-                settled: ReplicationState::ONE.in_sync,
-                set: None,
-                reported: Vec::new(),
-                to_confirm: BTreeSet::new(),
+                replication: ReplicationState::ONE,
+                settled_replicas: ReplicationState::ONE.in_sync,
+                set_op: None,
+                pending_reports: Vec::new(),
+                awaiting_catch_up: BTreeSet::new(),
                 writes: 0,
             }),
-            woken: Notify::new(),
+            wakeup: Notify::new(),
             committed: Watermark::new(Version::default()),
             confirmed: Watermark::new(Confirmed::default()),
             ended: CancellationToken::new(),
             full_syncs: Mutex::default(),
-            broken: OnceLock::new(),
+            fatal_error: OnceLock::new(),
             is_far_ahead: AtomicBool::new(false),
             wal: OnceLock::new(),
             facts: OnceLock::new(),
@@ -142,7 +146,7 @@ impl LeaderHandle {
         })
     }
 
-    pub(super) fn set_facts(&self, facts: Arc<RingFacts>) {
+    pub(super) fn set_ring_facts(&self, facts: Arc<RingFacts>) {
         let _ = self.facts.set(facts);
     }
 
@@ -170,16 +174,17 @@ impl LeaderHandle {
     }
 
     /// Sets the partition's replica set.
-    pub(super) fn set(&self, op: OpId, set: &CopySet, me: &NodeId) {
+    pub(super) fn set_replicas(&self, op: OpId, set: &CopySet, me: &NodeId) {
         let others = |nodes: &[NodeId]| nodes.iter().filter(|node| *node != me).cloned().collect::<BTreeSet<NodeId>>();
         let members = Members {
             in_sync: others(&set.in_sync),
             pending: set.pending.as_deref().map(others),
             learners: others(&set.learners),
         };
-        let smaller = members.pending.as_ref().map_or(usize::MAX, BTreeSet::len).min(members.in_sync.len());
-        let copies = ReplicationState { in_sync: 1 + smaller, factor: set.factor, consistency: set.consistency };
-        self.set_members(Some(op), &members, copies);
+        let min_followers = members.pending.as_ref().map_or(usize::MAX, BTreeSet::len).min(members.in_sync.len());
+        let replication =
+            ReplicationState { in_sync: 1 + min_followers, factor: set.factor, consistency: set.consistency };
+        self.set_members(Some(op), &members, replication);
     }
 
     /// Sets the in-sync set during a takeover, before any request is executed.
@@ -187,42 +192,42 @@ impl LeaderHandle {
         self.set_members(None, &Members { in_sync, ..Members::default() }, ReplicationState::ONE);
     }
 
-    fn set_members(&self, op: Option<OpId>, members: &Members, copies: ReplicationState) {
+    fn set_members(&self, op: Option<OpId>, members: &Members, replication: ReplicationState) {
         let mut guard = self.state();
         let state = &mut *guard;
-        let before = std::mem::replace(&mut state.set, op);
-        (state.copies, state.settled) = (copies, 1 + members.in_sync.len());
-        state.to_confirm =
+        let previous_op = std::mem::replace(&mut state.set_op, op);
+        (state.replication, state.settled_replicas) = (replication, 1 + members.in_sync.len());
+        state.awaiting_catch_up =
             members.pending.iter().flatten().filter(|node| !members.in_sync.contains(node)).cloned().collect();
         if let Some(leader) = &mut state.leader {
-            // `CaughtUp` was earned as a learner of the previous set and says nothing about the new one. Silence
+            // `CaughtUp` refers to a learner of the previous set and says nothing about the new one. Silence
             // applies to any set.
             for report in leader.reports() {
-                let of = if matches!(report, LeaderReport::CaughtUp(_)) { before } else { op };
-                state.reported.push((report, of));
+                let set_op = if matches!(report, LeaderReport::CaughtUp(_)) { previous_op } else { op };
+                state.pending_reports.push((report, set_op));
             }
             leader.set_members(members);
         }
         self.publish(state);
         drop(guard);
-        self.woken.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Returns the work that is due, or `None` once ownership has ended.
     pub(super) fn step(&self, now: Time) -> Option<LeaderStep> {
         let mut state = self.state();
-        let LeaderState { leader, set, to_confirm, reported, writes, .. } = &mut *state;
+        let LeaderState { leader, set_op, awaiting_catch_up, pending_reports, writes, .. } = &mut *state;
         let leader = leader.as_mut()?;
         let due = leader.due(now);
         let missed = due.iter().filter(|due| !leader.is_member(&due.to)).map(|due| written_bytes(&due.send));
-        let difference_bytes = missed.sum();
-        let mut reports = std::mem::take(reported);
-        reports.extend(leader.reports().into_iter().map(|report| (report, *set)));
+        let catch_up_bytes = missed.sum();
+        let mut reports = std::mem::take(pending_reports);
+        reports.extend(leader.reports().into_iter().map(|report| (report, *set_op)));
         for node in leader.joined() {
-            reports.extend(to_confirm.take(node).map(|node| (LeaderReport::CaughtUp(node), *set)));
+            reports.extend(awaiting_catch_up.take(node).map(|node| (LeaderReport::CaughtUp(node), *set_op)));
         }
         let step =
-            LeaderStep { due, reports, wake: leader.next_wake(), difference_bytes, writes: std::mem::take(writes) };
+            LeaderStep { due, reports, wake_at: leader.next_wake(), catch_up_bytes, writes: std::mem::take(writes) };
         self.publish(&state);
         Some(step)
     }
@@ -237,6 +242,7 @@ impl LeaderHandle {
         self.publish(&state);
     }
 
+    /// Wakes the requests that are waiting for a commit or a confirmation.
     fn publish(&self, state: &LeaderState) {
         if let Some(leader) = &state.leader {
             self.committed.set(leader.committed());
@@ -316,12 +322,12 @@ impl LeaderHandle {
     }
 
     pub(super) fn log_usage(&self) -> LogUsage {
-        let of = |leader: &Leader| LogUsage {
+        let usage_of = |leader: &Leader| LogUsage {
             log_bytes: leader.memory_bytes(),
             lacking_bytes: leader.lacking_bytes(),
-            absent: leader.retained_for_absent(),
+            offline_retention: leader.retained_for_absent(),
         };
-        self.state().leader.as_ref().map(of).unwrap_or_default()
+        self.state().leader.as_ref().map(usage_of).unwrap_or_default()
     }
 
     /// Sets whether unreplicated writes use too much memory.
@@ -333,6 +339,7 @@ impl LeaderHandle {
         self.is_far_ahead.load(Ordering::Relaxed)
     }
 
+    /// Drops the writes that are retained only for offline nodes.
     pub(super) fn forget_absent(&self) {
         if let Some(leader) = &mut self.state().leader {
             leader.forget_absent();
@@ -340,8 +347,8 @@ impl LeaderHandle {
     }
 
     /// The error that made further replication impossible, if any.
-    pub(super) fn broken(&self) -> Option<&str> {
-        self.broken.get().map(String::as_str)
+    pub(super) fn fatal_error(&self) -> Option<&str> {
+        self.fatal_error.get().map(String::as_str)
     }
 
     /// Version of the last write, or `None` once ownership has ended.
@@ -363,7 +370,7 @@ impl LeaderHandle {
     }
 
     /// Waits until all members have every write so far. Fails if ownership ends first.
-    pub(in crate::node) async fn settled(&self) -> Result<Version, NotCommitted> {
+    pub(in crate::node) async fn wait_until_replicated(&self) -> Result<Version, NotCommitted> {
         let tail = self.tail().ok_or(NotCommitted)?;
         self.wait_committed(tail).await.map(|()| tail)
     }
@@ -372,19 +379,20 @@ impl LeaderHandle {
     /// still wait for them.
     fn committed_replicas(&self) -> ReplicationState {
         let state = self.state();
-        ReplicationState { in_sync: state.settled, ..state.copies }
+        ReplicationState { in_sync: state.settled_replicas, ..state.replication }
     }
 
     async fn wait_committed(&self, version: Version) -> Result<(), NotCommitted> {
         let _waiter = self.waiters.register();
-        let reached = self.committed.wait_for(|upto| *upto >= version);
+        let reached = self.committed.wait_for(|committed| *committed >= version);
         self.ended.run_until_cancelled(reached).await.map(|_| ()).ok_or(NotCommitted)
     }
 
-    /// Takes a confirmation ticket immediately, and returns a future for its result.
+    /// Asks all members to confirm that they still follow this owner, which a suspended node needs for each response.
+    /// The ticket is taken immediately, so only later confirmations count.
     fn confirm(self: Arc<Self>) -> BoxFuture<'static, Result<(), NotCommitted>> {
         let ticket = self.state().leader.as_mut().and_then(Leader::ticket);
-        self.woken.notify_one();
+        self.wakeup.notify_one();
         async move {
             let ticket = ticket.ok_or(NotCommitted)?;
             let _waiter = self.waiters.register();
@@ -411,21 +419,21 @@ pub(in crate::node) struct LeaderChangeLog(pub(in crate::node) Arc<LeaderHandle>
 
 impl ChangeLog for LeaderChangeLog {
     fn append(&self, change: ReplicatedChange) {
-        self.0.traces.note(change.version);
+        self.0.traces.record(change.version);
         let mut state = self.0.state();
         // Ownership has ended. A request that is still running has lost its grant, and its response is withheld.
         let Some(leader) = &mut state.leader else { return };
         let wal = self.0.wal.get().map(|wal| (wal, change.clone()));
         if let Err(error) = leader.append(change) {
             // A gap would propagate to every replica, so stop leading.
-            let _ = self.0.broken.set(format!("partition {}: {error}", self.0.partition()));
+            let _ = self.0.fatal_error.set(format!("partition {}: {error}", self.0.partition()));
             self.0.ended.cancel();
             return;
         }
         state.writes += 1;
         self.0.publish(&state);
         drop(state);
-        self.0.woken.notify_one();
+        self.0.wakeup.notify_one();
         // The service serialises writes to a partition, so the log order is correct even outside the lock.
         if let Some((wal, change)) = wal {
             wal.log_changes(self.0.partition(), &[change]);
@@ -433,7 +441,7 @@ impl ChangeLog for LeaderChangeLog {
     }
 
     fn copies(&self) -> ReplicationState {
-        self.0.state().copies
+        self.0.state().replication
     }
 
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {

@@ -20,12 +20,13 @@ pub(super) async fn drive(leader: Arc<LeaderHandle>, context: Arc<ReplicationCon
     let (partition, epoch) = (leader.partition(), leader.epoch());
     let mut in_flight = FuturesUnordered::new();
     let mut ended = std::pin::pin!(leader.ended.cancelled());
-    let should_linger = |writes| context.write_rate.is_busy_with(writes, context.clock.now()) && leader.may_linger();
-    while let Some(LeaderStep { due, reports, wake, difference_bytes, writes }) = leader.step(context.clock.now()) {
-        context.difference_bytes.fetch_add(difference_bytes, Ordering::Relaxed);
+    let should_linger =
+        |writes| context.write_rate.record_and_check_busy(writes, context.clock.now()) && leader.may_linger();
+    while let Some(LeaderStep { due, reports, wake_at, catch_up_bytes, writes }) = leader.step(context.clock.now()) {
+        context.catch_up_bytes.fetch_add(catch_up_bytes, Ordering::Relaxed);
         context.log_budget.update(&leader, context.service.as_ref());
-        for (report, set) in reports {
-            let input = match (report, set) {
+        for (report, set_op) in reports {
+            let input = match (report, set_op) {
                 (LeaderReport::CaughtUp(node), Some(op)) => Input::CaughtUp { partition, epoch, node, op },
                 (LeaderReport::Silent(node), Some(_)) => Input::Silent { partition, epoch, node },
                 (LeaderReport::Heard(node), Some(_)) => Input::Heard { partition, epoch, node },
@@ -42,8 +43,8 @@ pub(super) async fn drive(leader: Arc<LeaderHandle>, context: Arc<ReplicationCon
             linger(&leader, &context, &mut in_flight).await;
             continue;
         }
-        let longest = context.clock.longest_sleep();
-        let sleep = wake.map_or(longest, |at| at.since(context.clock.now())).min(longest);
+        let max_sleep = context.clock.longest_sleep();
+        let sleep = wake_at.map_or(max_sleep, |deadline| deadline.since(context.clock.now())).min(max_sleep);
         tokio::select! {
             biased;
             () = &mut ended => break,
@@ -54,18 +55,18 @@ pub(super) async fn drive(leader: Arc<LeaderHandle>, context: Arc<ReplicationCon
                     leader.on_outcome(context.clock.now(), outcome);
                 }
             }
-            () = leader.woken.notified() => {
+            () = leader.wakeup.notified() => {
                 if should_linger(0) {
                     linger(&leader, &context, &mut in_flight).await;
                 }
             }
             // Without a deadline, no timer is needed.
-            () = tokio::time::sleep(sleep), if wake.is_some() => {}
+            () = tokio::time::sleep(sleep), if wake_at.is_some() => {}
         }
     }
     context.log_budget.remove(partition);
-    if let Some(why) = leader.broken() {
-        let _ = context.inputs.send(Input::GiveUp(why.to_owned())).await;
+    if let Some(reason) = leader.fatal_error() {
+        let _ = context.inputs.send(Input::GiveUp(reason.to_owned())).await;
     }
 }
 

@@ -15,9 +15,9 @@ use crate::types::Time;
 const MAX_LINGER: Duration = Duration::from_millis(10);
 /// A batch of this size is sent without further delay.
 pub(super) const FULL_BATCH_BYTES: usize = 16 * 1024;
+const RATE_WINDOW: Duration = Duration::from_millis(100);
 /// A node counts as busy from 2,500 writes per second.
-const WINDOW: Duration = Duration::from_millis(100);
-const BUSY_WRITES: u64 = 250;
+const BUSY_WRITES_PER_WINDOW: u64 = 250;
 
 /// Write rate across all partitions that a node owns.
 #[derive(Default)]
@@ -25,19 +25,22 @@ pub(super) struct WriteRate(Mutex<WriteWindow>);
 
 #[derive(Default)]
 struct WriteWindow {
-    began: Time,
+    started_at: Time,
     writes: u64,
     was_busy: bool,
 }
 
 impl WriteRate {
     /// Counts `writes`, and returns whether the previous window was busy.
-    pub(super) fn is_busy_with(&self, writes: u64, now: Time) -> bool {
+    pub(super) fn record_and_check_busy(&self, writes: u64, now: Time) -> bool {
         let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let lasted = now.since(window.began);
-        if lasted >= WINDOW {
-            *window =
-                WriteWindow { began: now, writes: 0, was_busy: window.writes >= BUSY_WRITES && lasted < 2 * WINDOW };
+        let elapsed = now.since(window.started_at);
+        if elapsed >= RATE_WINDOW {
+            *window = WriteWindow {
+                started_at: now,
+                writes: 0,
+                was_busy: window.writes >= BUSY_WRITES_PER_WINDOW && elapsed < 2 * RATE_WINDOW,
+            };
         }
         window.writes += writes;
         window.was_busy
@@ -65,14 +68,14 @@ impl ReplicaWaiters {
         self.waiting.load(Ordering::SeqCst) > 0
     }
 
-    /// Waits until the linger period ends or a waiter registers. Periods are aligned across partitions so that their
-    /// messages share bundles.
+    /// Waits until the linger period ends or a waiter registers. Periods are aligned across partitions so that the bus
+    /// can combine their messages to the same node.
     pub(super) async fn linger(&self, now: Time) {
-        let left = MAX_LINGER - Duration::from_nanos(now.as_nanos() % MAX_LINGER.as_nanos() as u64);
+        let remaining = MAX_LINGER - Duration::from_nanos(now.as_nanos() % MAX_LINGER.as_nanos() as u64);
         // Created before the check, so that a waiter registering just after it is not missed.
         let waiter_added = self.waiter_added.notified();
         if !self.has_waiters() {
-            let _ = tokio::time::timeout(left, waiter_added).await;
+            let _ = tokio::time::timeout(remaining, waiter_added).await;
         }
     }
 }

@@ -15,20 +15,28 @@ use crate::types::{PartitionId, Time};
 /// writes too.
 const FAR_AHEAD_DIVISOR: usize = 2;
 
+/// The size of one partition's log.
+#[derive(Clone, Copy, Default)]
+struct LogSize {
+    bytes: usize,
+    /// The part that some follower still lacks.
+    lacking_bytes: usize,
+}
+
+/// The part of a partition's log that is retained only for offline nodes.
 struct OfflineRetention {
     leader: Weak<LeaderHandle>,
-    /// When the first awaited node is given up. The oldest retention has the earliest deadline.
+    /// The earliest deadline for one of those nodes to return. The oldest retention has the earliest deadline.
     until: Time,
     bytes: usize,
 }
 
-/// Per-partition sizes with running totals, because the totals are read on every turn of every partition.
+/// Per-partition sizes with running totals, because every step of every partition's replication task reads the totals.
 #[derive(Default)]
 struct LogBudgetUsage {
     offline: BTreeMap<PartitionId, OfflineRetention>,
     offline_bytes: usize,
-    /// Log bytes per partition, and how many of them followers lack.
-    logs: BTreeMap<PartitionId, (usize, usize)>,
+    logs: BTreeMap<PartitionId, LogSize>,
     logs_bytes: usize,
     lacking_bytes: usize,
 }
@@ -36,8 +44,8 @@ struct LogBudgetUsage {
 impl LogBudgetUsage {
     fn insert(&mut self, partition: PartitionId, retention: OfflineRetention) {
         self.offline_bytes += retention.bytes;
-        if let Some(before) = self.offline.insert(partition, retention) {
-            self.offline_bytes -= before.bytes;
+        if let Some(previous) = self.offline.insert(partition, retention) {
+            self.offline_bytes -= previous.bytes;
         }
     }
 
@@ -49,9 +57,9 @@ impl LogBudgetUsage {
 
     /// Records a partition's total log size, including the part for offline nodes, and how much of it followers lack.
     fn set_log_size(&mut self, partition: PartitionId, bytes: usize, lacking_bytes: usize) {
-        let before = self.logs.insert(partition, (bytes, lacking_bytes)).unwrap_or_default();
-        self.logs_bytes = self.logs_bytes + bytes - before.0;
-        self.lacking_bytes = self.lacking_bytes + lacking_bytes - before.1;
+        let previous = self.logs.insert(partition, LogSize { bytes, lacking_bytes }).unwrap_or_default();
+        self.logs_bytes = self.logs_bytes + bytes - previous.bytes;
+        self.lacking_bytes = self.lacking_bytes + lacking_bytes - previous.lacking_bytes;
     }
 
     /// Log bytes retained for live nodes.
@@ -74,26 +82,31 @@ impl LogBudget {
 
     /// Updates the log size of an owned partition and enforces the budget.
     pub(super) fn update(&self, leader: &Arc<LeaderHandle>, service: &dyn Service) {
-        let LogUsage { log_bytes, lacking_bytes, absent } = leader.log_usage();
+        let LogUsage { log_bytes, lacking_bytes, offline_retention } = leader.log_usage();
         let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
         usage.set_log_size(leader.partition(), log_bytes, lacking_bytes);
-        match absent {
+        match offline_retention {
             Some((until, bytes)) => {
                 usage.insert(leader.partition(), OfflineRetention { leader: Arc::downgrade(leader), until, bytes })
             }
             None => _ = usage.remove(leader.partition()),
         }
         let live_bytes = usage.live_bytes();
-        let left =
-            service.share_memory(usage.logs_bytes as u64).map(|left| usize::try_from(left).unwrap_or(usize::MAX));
-        leader.set_far_ahead(left.is_some_and(|left| usage.lacking_bytes > left / FAR_AHEAD_DIVISOR));
-        let max_bytes = left.map_or(self.max_bytes, |left| self.max_bytes.min(left.saturating_sub(live_bytes)));
+        let budget_bytes =
+            service.share_memory(usage.logs_bytes as u64).map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+        leader.set_far_ahead(budget_bytes.is_some_and(|budget| usage.lacking_bytes > budget / FAR_AHEAD_DIVISOR));
+        let max_bytes =
+            budget_bytes.map_or(self.max_bytes, |budget| self.max_bytes.min(budget.saturating_sub(live_bytes)));
         let mut evicted = Vec::new();
         while usage.offline_bytes > max_bytes {
-            let oldest = usage.offline.iter().filter(|(_, usage)| usage.bytes > 0).min_by_key(|(_, usage)| usage.until);
+            let oldest = usage
+                .offline
+                .iter()
+                .filter(|(_, retention)| retention.bytes > 0)
+                .min_by_key(|(_, retention)| retention.until);
             let Some(partition) = oldest.map(|(partition, _)| *partition) else { break };
             let Some(dropped) = usage.remove(partition) else { break };
-            let (log_bytes, lacking_bytes) = usage.logs.get(&partition).copied().unwrap_or_default();
+            let LogSize { bytes: log_bytes, lacking_bytes } = usage.logs.get(&partition).copied().unwrap_or_default();
             usage.set_log_size(partition, log_bytes.saturating_sub(dropped.bytes), lacking_bytes);
             evicted.push((partition, dropped));
         }
@@ -139,7 +152,7 @@ mod tests {
 
     const WRITES: u64 = 100;
     const WRITE_BYTES: usize = 10_000;
-    const ALL_BYTES: usize = WRITES as usize * WRITE_BYTES;
+    const TOTAL_BYTES: usize = WRITES as usize * WRITE_BYTES;
 
     /// A service that leaves this many bytes to the ring.
     struct FixedBudgetService(u64);
@@ -164,12 +177,12 @@ mod tests {
     }
 
     /// A leader with a megabyte of writes that its former owner, which may return, has missed.
-    fn leader_handle(partition: u16, begun_ms: u64) -> Arc<LeaderHandle> {
+    fn leader_handle(partition: u16, started_ms: u64) -> Arc<LeaderHandle> {
         let epoch = Epoch::new(2);
         let bounds = Bounds {
             batch_max_bytes: 128 * 1024,
             log_bytes: WRITE_BYTES,
-            pinned_max_bytes: 2 * ALL_BYTES,
+            pinned_max_bytes: 2 * TOTAL_BYTES,
             held_max_bytes: 0,
             silent_after: Duration::from_secs(1),
             resend_after: Duration::from_secs(1),
@@ -191,7 +204,7 @@ mod tests {
         };
         let gate = Gate::closed(Arc::new(ManualClock::default()));
         let handle = LeaderHandle::new(Grant::new(PartitionId::new(partition), token, Validity::new(gate)), leader);
-        handle.step(Time::ZERO + Duration::from_millis(begun_ms));
+        handle.step(Time::ZERO + Duration::from_millis(started_ms));
         handle
     }
 
@@ -199,25 +212,25 @@ mod tests {
     fn the_oldest_offline_log_is_dropped_first_and_owners_far_ahead_are_flagged() {
         let budget = LogBudget::new(usize::MAX);
         let (older, newer) = (leader_handle(1, 0), leader_handle(2, 5));
-        let kept = |handle: &LeaderHandle| handle.log_usage().log_bytes > ALL_BYTES;
-        let enough = FixedBudgetService(3 * ALL_BYTES as u64);
+        let retains_log = |handle: &LeaderHandle| handle.log_usage().log_bytes > TOTAL_BYTES;
+        let enough = FixedBudgetService(3 * TOTAL_BYTES as u64);
         budget.update(&older, &enough);
         budget.update(&newer, &enough);
-        assert!(kept(&older) && kept(&newer));
-        budget.update(&newer, &FixedBudgetService(ALL_BYTES as u64 * 3 / 2));
-        assert!(!kept(&older) && kept(&newer));
+        assert!(retains_log(&older) && retains_log(&newer));
+        budget.update(&newer, &FixedBudgetService(TOTAL_BYTES as u64 * 3 / 2));
+        assert!(!retains_log(&older) && retains_log(&newer));
         // A follower replica uses up the budget.
-        budget.set_follower_bytes(PartitionId::new(3), ALL_BYTES);
-        budget.update(&newer, &FixedBudgetService(ALL_BYTES as u64 * 3 / 2));
-        assert!(!kept(&newer) && !newer.is_far_ahead());
+        budget.set_follower_bytes(PartitionId::new(3), TOTAL_BYTES);
+        budget.update(&newer, &FixedBudgetService(TOTAL_BYTES as u64 * 3 / 2));
+        assert!(!retains_log(&newer) && !newer.is_far_ahead());
         // Add a live member that lacks the whole log.
-        let behind = leader_handle(4, 0);
+        let lagging = leader_handle(4, 0);
         let node =
             NodeId { node: NodeName::new("behind").unwrap(), incarnation: Incarnation { start: 1, id: Uuid::nil() } };
-        behind.set_survivors(std::iter::once(node).collect());
-        budget.update(&behind, &FixedBudgetService(ALL_BYTES as u64 * 3 / 2));
-        assert!(behind.is_far_ahead() && kept(&behind), "what lives keeps what it needs");
-        budget.update(&behind, &FixedBudgetService(ALL_BYTES as u64 * 3));
-        assert!(!behind.is_far_ahead());
+        lagging.set_survivors(std::iter::once(node).collect());
+        budget.update(&lagging, &FixedBudgetService(TOTAL_BYTES as u64 * 3 / 2));
+        assert!(lagging.is_far_ahead() && retains_log(&lagging), "the log that a live member needs is not dropped");
+        budget.update(&lagging, &FixedBudgetService(TOTAL_BYTES as u64 * 3));
+        assert!(!lagging.is_far_ahead());
     }
 }

@@ -45,6 +45,13 @@ impl ReplicaSlot {
     }
 }
 
+/// A replica set that arrived before this node started leading the partition at `epoch`.
+pub(super) struct PendingReplicaSet {
+    op: OpId,
+    epoch: Epoch,
+    set: CopySet,
+}
+
 /// The replicas of all partitions during one incarnation.
 pub(in crate::node) struct ReplicaManager {
     pub(super) me: NodeId,
@@ -60,10 +67,9 @@ pub(in crate::node) struct ReplicaManager {
     pub(super) retains_replicas: AtomicBool,
     /// Set when the incarnation ends.
     pub(super) closed: AtomicBool,
-    /// Replica sets received before this node started leading the partition.
-    pub(super) pending_sets: Mutex<HashMap<PartitionId, (OpId, Epoch, CopySet)>>,
-    /// Replicas restored from disk that no owner has since updated or moved on from. A last resort if no other replica
-    /// survives.
+    pub(super) pending_sets: Mutex<HashMap<PartitionId, PendingReplicaSet>>,
+    /// Replicas restored from disk that no owner has since updated or left out of its claim. They are the last resort
+    /// if no other replica survives.
     pub(super) restored: Mutex<BTreeSet<PartitionId>>,
     /// The write-ahead log, if enabled.
     pub(super) wal: Option<Arc<Wal>>,
@@ -107,8 +113,8 @@ impl ReplicaManager {
             chunk_timeout: parts.timing.lease / 2,
             full_sync_permits: Semaphore::new(parts.copying.parallel),
             rate_limiter: SyncRateLimiter::new(parts.copying.bytes_per_second, Arc::clone(&parts.clock)),
-            copied_bytes: AtomicU64::new(0),
-            difference_bytes: AtomicU64::new(0),
+            full_sync_bytes: AtomicU64::new(0),
+            catch_up_bytes: AtomicU64::new(0),
             write_rate: Default::default(),
             log_budget: LogBudget::new(parts.returning.max_bytes),
         });
@@ -147,6 +153,7 @@ impl ReplicaManager {
         }
     }
 
+    /// Locks the partition's slot. Returns `None` if there is no such partition or the incarnation has ended.
     pub(super) fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, ReplicaSlot>> {
         let slot = self.slots.get(partition.index())?.lock().unwrap_or_else(PoisonError::into_inner);
         // Checked under the lock: earlier holders' changes are included in what `close` retains, and later callers
@@ -185,10 +192,10 @@ impl ReplicaManager {
             initial_state
         };
         self.restored().remove(&partition);
-        let former = std::mem::replace(&mut *slot, ReplicaSlot::follows(Follower::new(epoch, self.bounds)));
-        let leader = match (initial_state, former) {
-            (InitialState::None | InitialState::Transferred, former) => {
-                end(former);
+        let previous_slot = std::mem::replace(&mut *slot, ReplicaSlot::follows(Follower::new(epoch, self.bounds)));
+        let leader = match (initial_state, previous_slot) {
+            (InitialState::None | InitialState::Transferred, previous_slot) => {
+                end_if_leading(previous_slot);
                 // Do not start from leftover data.
                 catch_panic_sync(|| self.service.clear(partition))?;
                 if let Some(wal) = &self.wal {
@@ -196,8 +203,9 @@ impl ReplicaManager {
                 }
                 // Start at a position unique to this epoch: transferred data precedes it, and no other replica can be
                 // at it.
-                let begins_at = Version { epoch, sequence: 0 };
-                let mut leader = Leader::new(epoch, Log::starting_at(begins_at, self.bounds.log_bytes), self.bounds);
+                let start_version = Version { epoch, sequence: 0 };
+                let mut leader =
+                    Leader::new(epoch, Log::starting_at(start_version, self.bounds.log_bytes), self.bounds);
                 // No offline replica can resume from this position, so retain no writes for one.
                 leader.forget_absent();
                 leader
@@ -217,7 +225,7 @@ impl ReplicaManager {
             },
         };
         let handle = LeaderHandle::new(grant.clone(), leader);
-        handle.set_facts(Arc::clone(&self.facts));
+        handle.set_ring_facts(Arc::clone(&self.facts));
         if let Some(wal) = &self.wal {
             if initial_state == InitialState::None {
                 wal.log_empty(partition, epoch, Version { epoch, sequence: 0 });
@@ -226,14 +234,14 @@ impl ReplicaManager {
         }
         *slot = ReplicaSlot::Leads(Arc::clone(&handle));
         drop(slot);
-        if let Some((op, _, set)) = self.pending_sets().remove(&partition).filter(|(_, of, _)| *of == epoch) {
-            handle.set(op, &set, &self.me);
+        if let Some(pending) = self.pending_sets().remove(&partition).filter(|pending| pending.epoch == epoch) {
+            handle.set_replicas(pending.op, &pending.set, &self.me);
         }
         let (task_handle, context) = (Arc::clone(&handle), Arc::clone(&self.context));
         self.supervisor.spawn(async move {
             if let Err(panic) = catch_panic(drive(task_handle, Arc::clone(&context))).await {
-                let why = format!("replication of partition {partition} stopped: {panic}");
-                let _ = context.inputs.send(Input::GiveUp(why)).await;
+                let reason = format!("replication of partition {partition} stopped: {panic}");
+                let _ = context.inputs.send(Input::GiveUp(reason)).await;
             }
         });
         Ok(handle)
@@ -279,25 +287,25 @@ impl ReplicaManager {
     }
 
     /// Total full-sync bytes sent to other nodes.
-    pub(in crate::node) fn copied_bytes(&self) -> u64 {
-        self.context.copied_bytes.load(Ordering::Relaxed)
+    pub(in crate::node) fn full_sync_bytes(&self) -> u64 {
+        self.context.full_sync_bytes.load(Ordering::Relaxed)
     }
 
     /// Total bytes of missed writes sent to nodes outside the in-sync set.
-    pub(in crate::node) fn difference_bytes(&self) -> u64 {
-        self.context.difference_bytes.load(Ordering::Relaxed)
+    pub(in crate::node) fn catch_up_bytes(&self) -> u64 {
+        self.context.catch_up_bytes.load(Ordering::Relaxed)
     }
 
     /// Sets the replica set of an owned partition.
     pub(in crate::node) fn replicate(&self, op: OpId, partition: PartitionId, epoch: Epoch, set: CopySet) {
         match self.leader(partition, epoch) {
-            Some(handle) => handle.set(op, &set, &self.me),
+            Some(handle) => handle.set_replicas(op, &set, &self.me),
             // Ownership is about to begin; `lead` applies the set.
-            None => _ = self.pending_sets().insert(partition, (op, epoch, set)),
+            None => _ = self.pending_sets().insert(partition, PendingReplicaSet { op, epoch, set }),
         }
     }
 
-    fn pending_sets(&self) -> MutexGuard<'_, HashMap<PartitionId, (OpId, Epoch, CopySet)>> {
+    fn pending_sets(&self) -> MutexGuard<'_, HashMap<PartitionId, PendingReplicaSet>> {
         self.pending_sets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -311,6 +319,7 @@ impl ReplicaManager {
         }
     }
 
+    /// Ends ownership, and returns the follower that replaces the leader.
     pub(super) fn step_down(&self, handle: &LeaderHandle) -> Follower {
         match self.end_ownership(handle) {
             Some(leader) => Follower::from_leader(handle.epoch(), leader),
@@ -324,9 +333,9 @@ impl ReplicaManager {
     /// can fail, and would otherwise consider its data stale.
     fn end_ownership(&self, handle: &LeaderHandle) -> Option<Leader> {
         let partition = handle.partition();
-        let follows = catch_panic_sync(|| self.service.follow(partition));
+        let result = catch_panic_sync(|| self.service.follow(partition));
         let leader = handle.end();
-        if let Err(error) = follows {
+        if let Err(error) = result {
             tracing::warn!(
                 %partition, %error,
                 "the service could not turn the released partition into a replica; dropping its data"
@@ -337,25 +346,25 @@ impl ReplicaManager {
         leader
     }
 
-    /// Drops the local data so that this node starts empty. `known` is the latest known owner epoch.
-    pub(in crate::node) fn drop_replica(&self, partition: PartitionId, known: Epoch) {
+    /// Drops the local data so that this node starts empty. `known_epoch` is the latest known owner epoch.
+    pub(in crate::node) fn drop_replica(&self, partition: PartitionId, known_epoch: Epoch) {
         // A replica restored from disk is kept, as it may be the only data left.
         if let Some(mut slot) = self.slot(partition).filter(|slot| !self.is_restored(partition, slot)) {
-            self.reset_slot(partition, &mut slot, known);
+            self.reset_slot(partition, &mut slot, known_epoch);
         }
     }
 
     /// Resets the slot and clears the service under the same lock. Clearing later could erase a full sync that had
     /// started since.
-    pub(super) fn reset_slot(&self, partition: PartitionId, slot: &mut ReplicaSlot, known: Epoch) {
+    pub(super) fn reset_slot(&self, partition: PartitionId, slot: &mut ReplicaSlot, known_epoch: Epoch) {
         let emptied = match slot {
             ReplicaSlot::Follows(follower) => {
                 self.context.log_budget.set_follower_bytes(partition, 0);
-                follower.without_replica(known)
+                follower.without_replica(known_epoch)
             }
-            ReplicaSlot::Leads(handle) => Follower::new(handle.epoch().max(known), self.bounds),
+            ReplicaSlot::Leads(handle) => Follower::new(handle.epoch().max(known_epoch), self.bounds),
         };
-        end(std::mem::replace(slot, ReplicaSlot::follows(emptied)));
+        end_if_leading(std::mem::replace(slot, ReplicaSlot::follows(emptied)));
         self.clear(partition);
     }
 
@@ -377,7 +386,7 @@ impl ReplicaManager {
             && matches!(slot, ReplicaSlot::Follows(follower) if follower.is_consistent())
     }
 
-    /// Stops using restored replicas as a fallback for partitions that moved on without this node, as they could
+    /// Stops using restored replicas as a fallback for partitions whose claim omits this node, as they could
     /// resurrect deleted entries. An owner can still bring them up to date.
     pub(in crate::node) fn prune_restored(&self, machine: &Machine) {
         self.restored().retain(|partition| !machine.claim_omits_me(*partition));
@@ -414,7 +423,7 @@ impl ReplicaManager {
     }
 }
 
-fn end(slot: ReplicaSlot) {
+fn end_if_leading(slot: ReplicaSlot) {
     if let ReplicaSlot::Leads(handle) = slot {
         handle.end();
     }

@@ -6,6 +6,11 @@
 //!
 //! A partition's role changes only under its slot lock. Start at `manager`, then `leader_task` for the owner's side and
 //! `follower` for the other.
+//!
+//! The *leader* is the owner's side of a partition's replication, and a *follower* is any other node's side. The
+//! *members* are the in-sync set, and the *replica set* is the members and the learners. A write is *committed* once
+//! every member has it. A follower *promises* an epoch by rejecting all earlier ones from then on. The *tail* is the
+//! version of the leader's last write.
 
 mod context;
 mod follower;

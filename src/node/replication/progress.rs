@@ -16,8 +16,8 @@ pub(in crate::node) struct MemoryShortage {
 /// Progress of the current or last full sync to a node.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::node) struct FullSyncProgress {
-    begun: Time,
-    last: Time,
+    started_at: Time,
+    updated_at: Time,
     /// Acknowledged so far.
     pub(in crate::node) bytes: u64,
     /// The partition's size as reported by the service, which approximates the bytes to send.
@@ -31,20 +31,20 @@ pub(in crate::node) struct FullSyncProgress {
 
 impl FullSyncProgress {
     pub(super) fn new(now: Time, estimate: Option<u64>, max_bytes_per_second: u64) -> Self {
-        Self { begun: now, last: now, bytes: 0, estimate, max_bytes_per_second, done: false, shortage: None }
+        Self { started_at: now, updated_at: now, bytes: 0, estimate, max_bytes_per_second, done: false, shortage: None }
     }
 
     pub(super) fn acknowledged(&mut self, now: Time, bytes: usize) {
-        (self.last, self.bytes) = (now, self.bytes + bytes as u64);
+        (self.updated_at, self.bytes) = (now, self.bytes + bytes as u64);
     }
 
     pub(super) fn finish(&mut self, now: Time, shortage: Option<MemoryShortage>) {
-        (self.last, self.done, self.shortage) = (now, true, shortage);
+        (self.updated_at, self.done, self.shortage) = (now, true, shortage);
     }
 
     /// Time from the start to the last acknowledgement or to completion.
     pub(super) fn elapsed(self) -> Duration {
-        self.last.since(self.begun)
+        self.updated_at.since(self.started_at)
     }
 
     /// Total size: an estimate until the full sync completes, then exact.
@@ -66,8 +66,8 @@ impl FullSyncProgress {
     /// Estimated time remaining at the average rate, if known.
     pub(in crate::node) fn remaining(self) -> Option<Duration> {
         let rate = self.bytes_per_second().filter(|rate| *rate > 0)?;
-        let left = self.total_bytes()?.saturating_sub(self.bytes);
-        Some(Duration::from_millis(left.saturating_mul(1000) / rate))
+        let remaining_bytes = self.total_bytes()?.saturating_sub(self.bytes);
+        Some(Duration::from_millis(remaining_bytes.saturating_mul(1000) / rate))
     }
 }
 
@@ -78,9 +78,9 @@ mod tests {
     #[test]
     fn remaining_time_follows_the_rate_and_total_is_exact_once_done() {
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
-        let mut paced = FullSyncProgress::new(at(0), None, 100);
-        paced.acknowledged(at(1), 500);
-        assert_eq!(paced.bytes_per_second(), Some(100));
+        let mut rate_limited = FullSyncProgress::new(at(0), None, 100);
+        rate_limited.acknowledged(at(1), 500);
+        assert_eq!(rate_limited.bytes_per_second(), Some(100));
         let mut progress = FullSyncProgress::new(at(10), Some(1000), 500);
         assert_eq!((progress.bytes_per_second(), progress.remaining()), (None, None));
         progress.acknowledged(at(12), 250);
@@ -90,7 +90,7 @@ mod tests {
         assert_eq!(
             (progress.total_bytes(), progress.remaining()),
             (Some(1200), Some(Duration::ZERO)),
-            "it was an estimate"
+            "the total grows beyond the estimate"
         );
         progress.finish(at(16), None);
         assert_eq!((progress.total_bytes(), progress.elapsed()), (Some(1200), Duration::from_secs(6)));

@@ -9,6 +9,7 @@ use crate::types::{Clock, Time};
 pub(super) struct SyncRateLimiter {
     pub(super) bytes_per_second: u64,
     clock: Arc<dyn Clock>,
+    /// When the bytes admitted so far will have been sent at the permitted rate.
     free_at: Mutex<Time>,
 }
 
@@ -22,10 +23,10 @@ impl SyncRateLimiter {
         let wait = {
             let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
             let now = self.clock.now();
-            let begins = (*free_at).max(now);
+            let starts_at = (*free_at).max(now);
             let nanos = (bytes as u64).saturating_mul(1_000_000_000) / self.bytes_per_second;
-            *free_at = begins + Duration::from_nanos(nanos);
-            begins.since(now)
+            *free_at = starts_at + Duration::from_nanos(nanos);
+            starts_at.since(now)
         };
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
@@ -43,15 +44,19 @@ mod tests {
     async fn rate_is_shared_and_unused_capacity_does_not_accumulate() {
         let clock = Arc::new(ManualClock::default());
         let limiter = SyncRateLimiter::new(1_000, clock.clone());
-        let begun = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         for _ in 0..3 {
             limiter.take(500).await;
         }
-        assert_eq!(begun.elapsed(), Duration::from_millis(1_500), "none, 500 ms, 1 s: the clock stands");
+        assert_eq!(
+            started_at.elapsed(),
+            Duration::from_millis(1_500),
+            "waits of 0, 500 ms and 1 s, because the limiter's clock is stopped"
+        );
         clock.advance(Duration::from_secs(100));
-        let begun = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         limiter.take(500).await;
         limiter.take(500).await;
-        assert_eq!(begun.elapsed(), Duration::from_millis(500));
+        assert_eq!(started_at.elapsed(), Duration::from_millis(500));
     }
 }

@@ -18,13 +18,14 @@ use crate::rpc::{InSyncLookup, LocalReplicaReader, ReplicaResponse};
 use crate::service::{Gate, Request, ServiceError};
 use crate::types::{ErrorCode, NodeId, PartitionId};
 
+/// Serves reads from this node's replicas, each with a staleness bound. See the [module](self).
 pub(in crate::node) struct ReplicaReads {
     replicas: Arc<ReplicaManager>,
     gate: Arc<Gate>,
     in_sync: InSyncLookup,
     lease: Duration,
     /// Time from sending a heartbeat until the gate closes.
-    open_for: Duration,
+    gate_open_for: Duration,
 }
 
 impl ReplicaReads {
@@ -34,14 +35,15 @@ impl ReplicaReads {
         timing: &Timing,
         in_sync: InSyncLookup,
     ) -> Arc<Self> {
-        Arc::new(Self { replicas, gate, in_sync, lease: timing.lease, open_for: timing.act() })
+        Arc::new(Self { replicas, gate, in_sync, lease: timing.lease, gate_open_for: timing.act() })
     }
 
-    /// Staleness bound for a replica that lags by `behind`.
-    fn age(&self, behind: Duration) -> Option<Duration> {
+    /// Staleness bound for a replica that lags by `lag`.
+    fn staleness(&self, lag: Duration) -> Option<Duration> {
         let until = self.gate.until()?;
-        let since_heartbeat = (self.replicas.clock.now() + self.open_for).since(until);
-        Some(since_heartbeat + self.lease * 4 / 3 + behind)
+        let since_heartbeat = (self.replicas.clock.now() + self.gate_open_for).since(until);
+        // A dead owner's lease takes one lease duration to expire, and replacing the owner takes a third of one more.
+        Some(since_heartbeat + self.lease * 4 / 3 + lag)
     }
 
     /// Maximum lag behind a live owner, or `None` if the replica is incomplete.
@@ -65,17 +67,17 @@ impl LocalReplicaReader for ReplicaReads {
 
     fn read(&self, partition: PartitionId, request: &Request) -> Result<ReplicaResponse, ServiceError> {
         let unavailable =
-            |why: &str| ServiceError::new(ErrorCode::Unavailable, format!("partition {partition}: {why}"));
-        let none = || unavailable("this node has no complete replica");
-        let behind = self.max_lag(partition).ok_or_else(none)?;
+            |reason: &str| ServiceError::new(ErrorCode::Unavailable, format!("partition {partition}: {reason}"));
+        let no_replica = || unavailable("this node has no complete replica");
+        let lag = self.max_lag(partition).ok_or_else(no_replica)?;
         if !(self.in_sync)(partition).contains(&self.replicas.me) {
             return Err(unavailable("this node's replica is not in sync"));
         }
-        let age = self.age(behind).ok_or_else(|| unavailable("this node has no lease"))?;
+        let age = self.staleness(lag).ok_or_else(|| unavailable("this node has no lease"))?;
         let default_consistency = self.replicas.facts.consistency();
         let payload = catch_panic_sync(|| self.replicas.service.read_copy(partition, request, default_consistency))
-            .map_err(|why| unavailable(&why))??;
+            .map_err(|reason| unavailable(&reason))??;
         // If the replica was cleared meanwhile, the read may have seen a partial full sync.
-        if self.max_lag(partition).is_some() { Ok(ReplicaResponse { payload, age }) } else { Err(none()) }
+        if self.max_lag(partition).is_some() { Ok(ReplicaResponse { payload, age }) } else { Err(no_replica()) }
     }
 }

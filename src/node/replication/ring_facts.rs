@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use crate::types::{Consistency, NodeName};
 
+/// A copy of ring-wide state that can be read without locking the state machine. `StatePublisher` refreshes it.
 #[derive(Debug, Default)]
 pub(in crate::node) struct RingFacts {
-    /// A member that runs an earlier release, if any.
-    outdated: Mutex<Option<NodeName>>,
-    /// In milliseconds; 0 means no default TTL.
-    default_ttl: AtomicU64,
+    /// A member whose release predates tags and invalidation, if any.
+    outdated_member: Mutex<Option<NodeName>>,
+    /// Zero means no default TTL.
+    default_ttl_ms: AtomicU64,
     is_sliding: AtomicBool,
     /// Default for requests that specify no consistency level.
     consistency: Mutex<Consistency>,
@@ -20,17 +21,17 @@ pub(in crate::node) struct RingFacts {
 impl RingFacts {
     pub(in crate::node) fn set(
         &self,
-        outdated: Option<NodeName>,
+        outdated_member: Option<NodeName>,
         default_ttl: Option<Duration>,
         is_sliding: bool,
         default_consistency: Consistency,
     ) {
         // A sliding TTL is marked by a tag that members on an earlier release would reject.
-        self.is_sliding.store(is_sliding && outdated.is_none(), Ordering::Relaxed);
+        self.is_sliding.store(is_sliding && outdated_member.is_none(), Ordering::Relaxed);
         *self.consistency.lock().unwrap_or_else(PoisonError::into_inner) = default_consistency;
-        *self.outdated.lock().unwrap_or_else(PoisonError::into_inner) = outdated;
+        *self.outdated_member.lock().unwrap_or_else(PoisonError::into_inner) = outdated_member;
         let ttl_ms = default_ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-        self.default_ttl.store(ttl_ms, Ordering::Relaxed);
+        self.default_ttl_ms.store(ttl_ms, Ordering::Relaxed);
     }
 
     pub(super) fn consistency(&self) -> Consistency {
@@ -38,7 +39,7 @@ impl RingFacts {
     }
 
     pub(super) fn outdated(&self) -> Option<NodeName> {
-        self.outdated.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.outdated_member.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(super) fn sliding_ttl(&self) -> Option<Duration> {
@@ -46,7 +47,7 @@ impl RingFacts {
     }
 
     pub(super) fn default_ttl(&self) -> Option<Duration> {
-        let ttl_ms = self.default_ttl.load(Ordering::Relaxed);
+        let ttl_ms = self.default_ttl_ms.load(Ordering::Relaxed);
         (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms))
     }
 }

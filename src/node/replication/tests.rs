@@ -40,7 +40,7 @@ fn id(name: &str) -> NodeId {
     NodeId { node: NodeName::new(name).unwrap(), incarnation: Incarnation { start: 1, id: Uuid::from_u128(1) } }
 }
 
-fn v(epoch: u64, sequence: u64) -> Version {
+fn version(epoch: u64, sequence: u64) -> Version {
     Version { epoch: Epoch::new(epoch), sequence }
 }
 
@@ -61,7 +61,7 @@ fn node(service: Arc<dyn Service>) -> ReplicaManager {
 
 /// Like `node`, but also returns the network.
 fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
-    let switch = MemSwitch::new(1);
+    let network = MemSwitch::new(1);
     let (inputs, _) = mpsc::channel(8);
     let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
     let events = EventSender::new(NodeName::new("me").unwrap());
@@ -71,7 +71,7 @@ fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
     let bounds = replica_bounds(&Timing::for_lease(lease), Duration::ZERO, MAX_PAYLOAD_BYTES, PartitionCount::DEFAULT);
     let context = ReplicationContext {
         ring: RingName::new("ring").unwrap(),
-        bus: Arc::new(switch.bus()),
+        bus: Arc::new(network.bus()),
         service: service.clone(),
         clock: clock.clone(),
         inputs,
@@ -80,8 +80,8 @@ fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
         chunk_timeout: Duration::from_millis(10),
         full_sync_permits: Semaphore::new(1),
         rate_limiter: SyncRateLimiter::new(u64::MAX, clock.clone()),
-        copied_bytes: AtomicU64::new(0),
-        difference_bytes: AtomicU64::new(0),
+        full_sync_bytes: AtomicU64::new(0),
+        catch_up_bytes: AtomicU64::new(0),
         write_rate: Default::default(),
         log_budget: LogBudget::new(0),
     };
@@ -101,7 +101,7 @@ fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
         wal: None,
         facts: Arc::default(),
     };
-    (node, switch)
+    (node, network)
 }
 
 /// A stateless service that panics once in a chosen method.
@@ -115,7 +115,7 @@ impl PanickingService {
 
     fn called(&self, call: &'static str) {
         let mut panics = self.0.lock().unwrap();
-        let panics = panics.take_if(|over| *over == call).is_some();
+        let panics = panics.take_if(|method| *method == call).is_some();
         assert!(!panics, "on purpose, over {call}");
     }
 }
@@ -174,7 +174,7 @@ fn full_sync_empty(node: &ReplicaManager, epoch: u64, at: Version) {
     );
 }
 
-fn at(node: &ReplicaManager) -> Option<Version> {
+fn replica_version(node: &ReplicaManager) -> Option<Version> {
     match &*node.slot(PARTITION).unwrap() {
         ReplicaSlot::Follows(follower) => follower.at(),
         ReplicaSlot::Leads(leader) => leader.tail(),
@@ -184,14 +184,17 @@ fn at(node: &ReplicaManager) -> Option<Version> {
 #[tokio::test]
 async fn stale_drop_does_not_remove_a_replica_the_owner_relies_on() {
     let node = node(Arc::<PanickingService>::default());
-    full_sync_empty(&node, 1, v(1, 3));
+    full_sync_empty(&node, 1, version(1, 3));
     // A drop from an earlier plan arrives after the next owner has learnt the replica's position.
-    assert_eq!(node.respond(PARTITION, append(2, 1, v(1, 3), Vec::new())), ReplicationResponse::At(v(1, 3)));
+    assert_eq!(
+        node.respond(PARTITION, append(2, 1, version(1, 3), Vec::new())),
+        ReplicationResponse::At(version(1, 3))
+    );
     assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(2)), DropDecision::AskOwner { received: 1 });
-    assert_eq!(at(&node), Some(v(1, 3)));
+    assert_eq!(replica_version(&node), Some(version(1, 3)));
     // A replica that no current owner uses is dropped immediately, so the owner's next request finds it gone.
     assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(3)), DropDecision::Drop);
-    let response = node.respond(PARTITION, append(3, 1, v(1, 3), Vec::new()));
+    let response = node.respond(PARTITION, append(3, 1, version(1, 3), Vec::new()));
     assert_eq!(response, ReplicationResponse::Elsewhere { at: None });
 }
 
@@ -201,7 +204,7 @@ async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
         let node = node(Arc::<PanickingService>::default());
         let leader = node.lead(&grant(3), initial_state).unwrap();
         leader.set_survivors(std::iter::once(id("other")).collect());
-        let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("it leads") };
+        let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("the node should be the leader") };
         let [ScheduledSend { number, send: SendKind::Append(request), .. }] = &due[..] else { panic!("{due:?}") };
         let epoch = Epoch::new(3);
         let mut follower = Follower::restored(Epoch::new(1), Version::default(), node.bounds);
@@ -209,15 +212,15 @@ async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
         assert_eq!(
             response,
             ReplicationResponse::Elsewhere { at: Some(Version::default()) },
-            "it has nothing of what was handed over"
+            "an empty replica lacks the transferred state"
         );
         let outcome =
             |response| SendOutcome { to: id("other"), number: *number, result: SendResult::Response(Ok(response)) };
         leader.on_outcome(Time::ZERO, outcome(ReplicationResponse::At(Version { epoch, sequence: 0 })));
         let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
         // Transferred entries keep the versions of earlier owners.
-        let committed = log.committed(v(2, 900)).now_or_never();
-        assert!(committed.is_some_and(|copies| copies.is_ok()), "{initial_state:?}");
+        let committed = log.committed(version(2, 900)).now_or_never();
+        assert!(committed.is_some_and(|replication| replication.is_ok()), "{initial_state:?}");
         assert_eq!(leader.tail().map(Version::next), Some(Version::first_of(epoch)));
         leader.end();
     }
@@ -226,45 +229,45 @@ async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
 #[tokio::test]
 async fn leading_at_a_stale_epoch_leaves_replica_and_promise_unchanged() {
     let node = node(Arc::<PanickingService>::default());
-    full_sync_empty(&node, 5, v(5, 7));
+    full_sync_empty(&node, 5, version(5, 7));
     for initial_state in [InitialState::None, InitialState::Replica, InitialState::Transferred] {
         assert!(node.lead(&grant(4), initial_state).is_err());
         assert_eq!(
-            node.respond(PARTITION, append(4, 9, v(5, 7), Vec::new())),
+            node.respond(PARTITION, append(4, 9, version(5, 7), Vec::new())),
             ReplicationResponse::Stale { promised: Epoch::new(5) }
         );
-        assert_eq!(at(&node), Some(v(5, 7)));
+        assert_eq!(replica_version(&node), Some(version(5, 7)));
     }
 }
 
 #[tokio::test]
 async fn request_is_not_acknowledged_if_the_service_panics() {
-    let change = |sequence| ReplicatedChange { version: v(1, sequence), made: Time::ZERO, body: Bytes::new() };
+    let change = |sequence| ReplicatedChange { version: version(1, sequence), made: Time::ZERO, body: Bytes::new() };
     let manager = node(PanickingService::panicking_in("copy_changes"));
-    full_sync_empty(&manager, 1, v(1, 0));
-    let writes = append(1, 2, v(1, 0), vec![change(1)]);
+    full_sync_empty(&manager, 1, version(1, 0));
+    let writes = append(1, 2, version(1, 0), vec![change(1)]);
     for _ in 0..2 {
         assert_eq!(
             manager.respond(PARTITION, writes.clone()),
             ReplicationResponse::Elsewhere { at: None },
-            "sent again, it is not there"
+            "a retry is not acknowledged either"
         );
     }
     let manager = node(PanickingService::panicking_in("copy_chunk"));
     let (epoch, stream) = (Epoch::new(1), 1);
     assert_eq!(
-        manager.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: v(1, 0) }),
+        manager.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: version(1, 0) }),
         ReplicationResponse::Accepted
     );
     let chunk = ReplicationRequest::chunk(epoch, stream, 0, Duration::ZERO, Bytes::new());
     assert_eq!(manager.respond(PARTITION, chunk), ReplicationResponse::Elsewhere { at: None });
     assert!(matches!(
-        manager.respond(PARTITION, ReplicationRequest::CopyEnd { epoch, stream, chunks: 1, until: v(1, 0) }),
+        manager.respond(PARTITION, ReplicationRequest::CopyEnd { epoch, stream, chunks: 1, until: version(1, 0) }),
         ReplicationResponse::Refused(_)
     ));
     let manager = node(PanickingService::panicking_in("clear"));
     assert_eq!(
-        manager.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: v(1, 0) }),
+        manager.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: version(1, 0) }),
         ReplicationResponse::Elsewhere { at: None }
     );
 }
@@ -274,20 +277,20 @@ async fn service_panic_during_a_role_change_leaves_no_replica() {
     let manager = node(PanickingService::panicking_in("follow"));
     manager.lead(&grant(2), InitialState::None).unwrap();
     manager.follow(PARTITION, Epoch::new(3));
-    assert_eq!(at(&manager), None);
+    assert_eq!(replica_version(&manager), None);
     let manager = node(PanickingService::panicking_in("follow"));
     manager.lead(&grant(2), InitialState::None).unwrap();
-    assert!(manager.lead(&grant(3), InitialState::Replica).is_err(), "it goes on with nothing");
-    assert_eq!(at(&manager), None);
+    assert!(manager.lead(&grant(3), InitialState::Replica).is_err(), "no replica remains to lead from");
+    assert_eq!(replica_version(&manager), None);
     let manager = node(PanickingService::panicking_in("clear"));
-    assert!(manager.lead(&grant(2), InitialState::None).is_err_and(|why| why.contains("on purpose")));
-    assert_eq!(at(&manager), None);
+    assert!(manager.lead(&grant(2), InitialState::None).is_err_and(|reason| reason.contains("on purpose")));
+    assert_eq!(replica_version(&manager), None);
     let service = Arc::<PanickingService>::default();
     let manager = node(service.clone());
-    full_sync_empty(&manager, 1, v(1, 0));
+    full_sync_empty(&manager, 1, version(1, 0));
     *service.0.lock().unwrap() = Some("clear");
     assert_eq!(manager.drop_unwanted(PARTITION, Epoch::new(2)), DropDecision::Drop);
-    assert_eq!(at(&manager), None);
+    assert_eq!(replica_version(&manager), None);
 }
 
 #[tokio::test]
@@ -297,17 +300,17 @@ async fn abandoned_handoff_keeps_the_log_for_lagging_members() {
     leader.set_survivors(std::iter::once(id("other")).collect());
     let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
     for sequence in 1..=1000 {
-        log.append(ReplicatedChange { version: v(1, sequence), made: Time::ZERO, body: vec![0; 1000].into() });
+        log.append(ReplicatedChange { version: version(1, sequence), made: Time::ZERO, body: vec![0; 1000].into() });
     }
     let leader = node.lead(&grant(2), InitialState::Replica).unwrap();
     leader.set_survivors(std::iter::once(id("other")).collect());
     let next = || leader.step(Time::ZERO).unwrap().due.pop().unwrap();
     let ScheduledSend { to, number, .. } = next();
-    let behind = SendResult::Response(Ok(ReplicationResponse::Elsewhere { at: Some(v(1, 100)) }));
+    let behind = SendResult::Response(Ok(ReplicationResponse::Elsewhere { at: Some(version(1, 100)) }));
     leader.on_outcome(Time::ZERO, SendOutcome { to, number, result: behind });
     let due = next();
     let SendKind::Append(ReplicationRequest::Append { prev, changes, .. }) = &due.send else { panic!("{due:?}") };
-    assert_eq!((*prev, changes[0].version), (v(1, 100), v(1, 101)), "it goes on from where it is");
+    assert_eq!((*prev, changes[0].version), (version(1, 100), version(1, 101)), "the member resumes from its position");
 }
 
 #[tokio::test]
@@ -332,7 +335,7 @@ async fn data_survives_epochs_in_which_on_own_failed() {
     for epoch in [3, 4] {
         assert_eq!(recover(&node, &grant(epoch), vec![id("me")]).await, Ok(vec![id("me")]));
     }
-    assert_eq!(at(&node), Some(v(1, 1)), "it vouches for what was written");
+    assert_eq!(replica_version(&node), Some(version(1, 1)), "the replica still has the write");
     cache.on_own(&[with_log(4)]).await.unwrap();
     assert_eq!(cache.stats().owned.entries, 1);
 }
@@ -346,14 +349,14 @@ async fn catch_up_messages_fit_the_server_payload_limit() {
         let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
         for sequence in 1..=1000 {
             log.append(ReplicatedChange {
-                version: v(1, sequence),
+                version: version(1, sequence),
                 made: Time::ZERO,
                 body: vec![0; body_bytes].into(),
             });
         }
-        let mut acknowledged = v(1, 100);
-        while acknowledged != v(1, 1000) {
-            let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("it leads") };
+        let mut acknowledged = version(1, 100);
+        while acknowledged != version(1, 1000) {
+            let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("the node should be the leader") };
             let [ScheduledSend { number, send: SendKind::Append(request), .. }] = &due[..] else { panic!("{due:?}") };
             let message = encode_request(PARTITION, request, Time::ZERO).unwrap();
             assert!(message.len() < MAX_PAYLOAD_BYTES - 1024, "{} bytes with bodies of {body_bytes}", message.len());
@@ -386,14 +389,14 @@ async fn caught_up_report_refers_to_the_set_in_which_it_was_made() {
         consistency: crate::types::Consistency::Eventual,
     };
     let (first, second, third) = (OpId(1), OpId(2), OpId(3));
-    leader.set(first, &set(std::slice::from_ref(&other)), &id("me"));
-    let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("it leads") };
-    let outcome = SendResult::Response(Ok(ReplicationResponse::At(v(1, 0))));
+    leader.set_replicas(first, &set(std::slice::from_ref(&other)), &id("me"));
+    let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("the node should be the leader") };
+    let outcome = SendResult::Response(Ok(ReplicationResponse::At(version(1, 0))));
     leader.on_outcome(Time::ZERO, SendOutcome { to: other.clone(), number: due[0].number, result: outcome });
     // The learner is removed and re-added before the report is delivered. The report must not count for the new set.
-    leader.set(second, &set(&[]), &id("me"));
-    leader.set(third, &set(std::slice::from_ref(&other)), &id("me"));
-    let Some(LeaderStep { reports, .. }) = leader.step(Time::ZERO) else { panic!("it leads") };
+    leader.set_replicas(second, &set(&[]), &id("me"));
+    leader.set_replicas(third, &set(std::slice::from_ref(&other)), &id("me"));
+    let Some(LeaderStep { reports, .. }) = leader.step(Time::ZERO) else { panic!("the node should be the leader") };
     assert_eq!(reports, [(LeaderReport::CaughtUp(other), Some(first))]);
     leader.end();
 }
@@ -407,19 +410,23 @@ async fn write_during_a_set_shrink_commits_on_both_sets() {
     let set = |op, in_sync: &[&str], pending: Option<&[&str]>| {
         let (in_sync, pending) = (all(in_sync), pending.map(all));
         let consistency = crate::types::Consistency::Strong;
-        leader.set(OpId(op), &CopySet { in_sync, pending, learners: Vec::new(), factor: 3, consistency }, &id("me"));
+        leader.set_replicas(
+            OpId(op),
+            &CopySet { in_sync, pending, learners: Vec::new(), factor: 3, consistency },
+            &id("me"),
+        );
     };
     set(1, &["me", "one", "two"], None);
-    log.append(ReplicatedChange { version: v(1, 1), made: Time::ZERO, body: Bytes::new() });
+    log.append(ReplicatedChange { version: version(1, 1), made: Time::ZERO, body: Bytes::new() });
     // Two of four nodes drain.
     set(2, &["me", "one", "two"], Some(&["me", "new"]));
-    assert_eq!(log.copies().in_sync, 2, "what begins now may end with the smaller set");
-    let reached = || log.committed(v(1, 1)).now_or_never().map(|copies| copies.unwrap().in_sync);
+    assert_eq!(log.copies().in_sync, 2, "a new request may commit on the smaller set");
+    let reached = || log.committed(version(1, 1)).now_or_never().map(|replication| replication.unwrap().in_sync);
     for ScheduledSend { to, number, .. } in leader.step(Time::ZERO).unwrap().due {
         assert_eq!(reached(), None, "{to:?} does not have it");
         leader.on_outcome(
             Time::ZERO,
-            SendOutcome { to, number, result: SendResult::Response(Ok(ReplicationResponse::At(v(1, 1)))) },
+            SendOutcome { to, number, result: SendResult::Response(Ok(ReplicationResponse::At(version(1, 1)))) },
         );
     }
     assert_eq!(reached(), Some(3));
@@ -430,12 +437,12 @@ async fn write_during_a_set_shrink_commits_on_both_sets() {
 
 #[tokio::test(start_paused = true)]
 async fn leave_is_retried_until_the_owner_agrees() {
-    let (node, switch) = node_with_network(Arc::<PanickingService>::default());
-    full_sync_empty(&node, 1, v(1, 0));
-    let owner = switch.bus();
+    let (node, network) = node_with_network(Arc::<PanickingService>::default());
+    full_sync_empty(&node, 1, version(1, 0));
+    let owner = network.bus();
     let subject = format!("{}.*", crate::rpc::subject::node(&node.context.ring, &id("owner")));
     let mut requests = owner.subscribe(&subject, None, 8).await.unwrap();
-    let answers = async {
+    let respond_forever = async {
         for count in 1.. {
             let message = requests.next().await.unwrap();
             let response = if count < 25 {
@@ -447,10 +454,10 @@ async fn leave_is_retried_until_the_owner_agrees() {
             owner.publish(Message { subject: message.reply.unwrap(), payload, ..Message::default() }).await.unwrap();
         }
     };
-    let leaves = node.leave(PARTITION, Epoch::new(1), || Some(id("owner")));
+    let leaving = node.leave(PARTITION, Epoch::new(1), || Some(id("owner")));
     tokio::select! {
-        () = answers => panic!("it is asked for ever"),
-        () = leaves => {}
+        () = respond_forever => panic!("the owner responds indefinitely"),
+        () = leaving => {}
     }
-    assert_eq!(at(&node), None);
+    assert_eq!(replica_version(&node), None);
 }

@@ -11,20 +11,21 @@ use crate::types::Version;
 /// Carries one serialised trace context, with tabs in place of newlines.
 const HEADER: &str = "Nats-Ring-Trace";
 /// With more traced writes in flight than this, the oldest get no span at the replicas.
-const REMEMBERED_MAX: usize = 16;
+const MAX_TRACED_WRITES: usize = 16;
 /// Upper bound on the size of a message's trace headers.
 pub(super) const HEADERS_MAX_BYTES: usize = 20 * 1024;
 
+/// The serialised trace contexts of the latest sampled writes, newest first.
 #[derive(Default)]
 pub(super) struct WriteTraces(Mutex<VecDeque<(Version, String)>>);
 
 impl WriteTraces {
     /// Associates the write with the current task's trace, if that is sampled.
-    pub(super) fn note(&self, version: Version) {
-        if let Some(carried) = trace::sampled() {
+    pub(super) fn record(&self, version: Version) {
+        if let Some(trace_context) = trace::sampled() {
             let mut traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            traces.truncate(REMEMBERED_MAX - 1);
-            traces.push_front((version, carried.replace(['\t', '\r'], " ").replace('\n', "\t")));
+            traces.truncate(MAX_TRACED_WRITES - 1);
+            traces.push_front((version, trace_context.replace(['\t', '\r'], " ").replace('\n', "\t")));
         }
     }
 
@@ -36,14 +37,14 @@ impl WriteTraces {
         let traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let sent =
             traces.iter().filter(|(version, _)| changes.binary_search_by_key(version, |change| change.version).is_ok());
-        sent.map(|(_, carried)| (HEADER.to_owned(), carried.clone())).collect()
+        sent.map(|(_, trace_context)| (HEADER.to_owned(), trace_context.clone())).collect()
     }
 }
 
 /// Opens a span at the replica for each traced write in the message.
 pub(in crate::node) fn replica_spans(message: &Message) -> Vec<Span> {
-    let carried = message.headers.iter().filter(|(name, _)| name == HEADER).take(REMEMBERED_MAX);
-    carried
+    let headers = message.headers.iter().filter(|(name, _)| name == HEADER).take(MAX_TRACED_WRITES);
+    headers
         .map(|(_, text)| {
             Span::child_of(Some(&text.replace('\t', "\n")), SpanRole::Internal, || "apply at copy".to_owned())
         })

@@ -39,15 +39,15 @@ impl ReplicaManager {
     /// The check and the drop happen under one lock, or the owner could start relying on the replica in between.
     pub(in crate::node) fn drop_unwanted(&self, partition: PartitionId, epoch: Epoch) -> DropDecision {
         let Some(mut slot) = self.slot(partition) else { return DropDecision::Keep };
-        let decision = unwanted(&slot, epoch);
+        let decision = drop_decision(&slot, epoch);
         if decision == DropDecision::Drop && holds(Guard::DiscardAfterLoss) {
             self.reset_slot(partition, &mut slot, epoch);
         }
         decision
     }
 
-    fn unwanted(&self, partition: PartitionId, epoch: Epoch) -> DropDecision {
-        self.slot(partition).map_or(DropDecision::Keep, |slot| unwanted(&slot, epoch))
+    fn drop_decision(&self, partition: PartitionId, epoch: Epoch) -> DropDecision {
+        self.slot(partition).map_or(DropDecision::Keep, |slot| drop_decision(&slot, epoch))
     }
 
     /// Asks the owner, once known, until the replica is dropped or a newer owner contacts it. Never gives up, because
@@ -76,18 +76,18 @@ impl ReplicaManager {
     /// Asks the owner whether the replica may be dropped, and drops it if the owner agrees and has sent nothing
     /// meanwhile. Returns `false` if a retry is needed.
     async fn request_leave(&self, partition: PartitionId, epoch: Epoch, owner: &NodeId) -> bool {
-        let DropDecision::AskOwner { received } = self.unwanted(partition, epoch) else { return true };
+        let DropDecision::AskOwner { received } = self.drop_decision(partition, epoch) else { return true };
         let request = ReplicationRequest::Leave { epoch, node: self.me.clone() };
         let accepted = self.context.request(partition, owner, &request).await == Ok(ReplicationResponse::Accepted);
         let unchanged =
-            |slot: &MutexGuard<'_, ReplicaSlot>| unwanted(slot, epoch) == DropDecision::AskOwner { received };
+            |slot: &MutexGuard<'_, ReplicaSlot>| drop_decision(slot, epoch) == DropDecision::AskOwner { received };
         let Some(mut slot) = self.slot(partition).filter(|slot| accepted && unchanged(slot)) else { return false };
         self.reset_slot(partition, &mut slot, epoch);
         true
     }
 }
 
-fn unwanted(slot: &ReplicaSlot, epoch: Epoch) -> DropDecision {
+fn drop_decision(slot: &ReplicaSlot, epoch: Epoch) -> DropDecision {
     match slot {
         ReplicaSlot::Leads(leader) if leader.epoch() < epoch => DropDecision::Drop,
         ReplicaSlot::Leads(_) => DropDecision::Keep,

@@ -55,7 +55,8 @@ impl From<ReplicationResponse> for WireResponse {
 
 #[derive(Serialize, Deserialize)]
 struct WireBody<T> {
-    what: T,
+    /// The request or response.
+    content: T,
     /// Age of each change in the message, in order.
     ages_ms: Vec<u32>,
 }
@@ -87,9 +88,9 @@ pub(in crate::node) fn encode_response(
     seal(&ReplicationHeader { partition }, &body)
 }
 
-fn encode_body<T: Serialize>(what: &T, changes: &[ReplicatedChange], now: Time) -> Result<Vec<u8>, EnvelopeError> {
+fn encode_body<T: Serialize>(content: &T, changes: &[ReplicatedChange], now: Time) -> Result<Vec<u8>, EnvelopeError> {
     let age = |change: &ReplicatedChange| u32::try_from(now.since(change.made).as_millis()).unwrap_or(u32::MAX);
-    let body = WireBody { what, ages_ms: changes.iter().map(age).collect() };
+    let body = WireBody { content, ages_ms: changes.iter().map(age).collect() };
     let bytes: usize = changes.iter().map(|change| change.body.len() + OVERHEAD_BYTES_HINT).sum();
     postcard::to_io(&body, Vec::with_capacity(OVERHEAD_BYTES_HINT + bytes)).map_err(malformed)
 }
@@ -103,24 +104,24 @@ pub(in crate::node) fn decode_request(
     now: Time,
 ) -> Result<(PartitionId, ReplicationRequest), EnvelopeError> {
     let (ReplicationHeader { partition }, payload) = open(message)?;
-    let (WireBody { mut what, ages_ms }, rest) = decode_body::<ReplicationRequest>(&payload)?;
-    if let ReplicationRequest::Append { changes, committed, .. } = &mut what {
+    let (WireBody { mut content, ages_ms }, rest) = decode_body::<ReplicationRequest>(&payload)?;
+    if let ReplicationRequest::Append { changes, committed, .. } = &mut content {
         set_write_times(changes, &ages_ms, now);
         if !rest.is_empty() {
             *committed = postcard::take_from_bytes(rest).map_err(malformed)?.0;
         }
     }
-    Ok((partition, what))
+    Ok((partition, content))
 }
 
 pub(super) fn decode_response(message: &Bytes, now: Time) -> Result<WireResponse, EnvelopeError> {
     let (ReplicationHeader { .. }, payload) = open(message)?;
-    let (WireBody { mut what, ages_ms }, rest) = decode_body::<ReplicationResponse>(&payload)?;
-    if let ReplicationResponse::Fetched(changes) = &mut what {
+    let (WireBody { mut content, ages_ms }, rest) = decode_body::<ReplicationResponse>(&payload)?;
+    if let ReplicationResponse::Fetched(changes) = &mut content {
         set_write_times(changes, &ages_ms, now);
     }
     let shortage = if rest.is_empty() { None } else { Some(postcard::take_from_bytes(rest).map_err(malformed)?.0) };
-    Ok(WireResponse { response: what, shortage })
+    Ok(WireResponse { response: content, shortage })
 }
 
 /// Decodes the body. The remaining bytes are fields added by later releases.
@@ -158,10 +159,10 @@ mod tests {
         assert_eq!(decode_request(&message, now), Ok((partition, request(version(6)))));
         // Decode and encode as a release that does not know the field.
         let (ReplicationHeader { .. }, payload) = open(&message).unwrap();
-        assert_eq!(decode_body::<ReplicationRequest>(&payload).unwrap().0.what, request(Version::default()));
-        let before =
+        assert_eq!(decode_body::<ReplicationRequest>(&payload).unwrap().0.content, request(Version::default()));
+        let old_format =
             seal(&ReplicationHeader { partition }, &encode_body(&request(version(6)), &[], now).unwrap()).unwrap();
-        assert_eq!(decode_request(&before, now), Ok((partition, request(Version::default()))));
+        assert_eq!(decode_request(&old_format, now), Ok((partition, request(Version::default()))));
     }
 
     /// An earlier release ignores the trailing field, and does not send it.
@@ -176,8 +177,8 @@ mod tests {
             let message = encode_response(partition, &sent, now).unwrap();
             assert_eq!(decode_response(&message, now), Ok(sent.clone()));
             let (ReplicationHeader { .. }, payload) = open(&message).unwrap();
-            let (WireBody { what, .. }, rest) = decode_body::<ReplicationResponse>(&payload).unwrap();
-            assert_eq!((what, rest.is_empty()), (sent.response, sent.shortage.is_none()));
+            let (WireBody { content, .. }, rest) = decode_body::<ReplicationResponse>(&payload).unwrap();
+            assert_eq!((content, rest.is_empty()), (sent.response, sent.shortage.is_none()));
         }
     }
 }

@@ -15,7 +15,8 @@ use crate::service::Release;
 use crate::types::{NodeName, PartitionId};
 
 /// The server timestamps entries on arrival, so an entry delayed this long records its delay.
-const LATE_FROM: Duration = Duration::from_secs(1);
+const LATE_THRESHOLD: Duration = Duration::from_secs(1);
+/// Maximum size of an entry's additional fields, as JSON.
 const FIELDS_MAX_BYTES: usize = 32 * 1024;
 
 /// A journal entry that has not been written yet.
@@ -45,13 +46,13 @@ impl JournalDraft {
         self.fields["sliding"] = json!(config.sliding);
     }
 
-    /// Serialises the entry. `late` is the time since the event.
-    pub(super) fn json(&self, late: Duration) -> Bytes {
+    /// Serialises the entry. `delay` is the time since the event.
+    pub(super) fn json(&self, delay: Duration) -> Bytes {
         let mut entry = if self.fields.is_object() { self.fields.clone() } else { json!({}) };
         entry["type"] = json!(self.kind);
         entry["node"] = json!(self.node);
-        if late >= LATE_FROM {
-            entry["late_seconds"] = json!(seconds(late));
+        if delay >= LATE_THRESHOLD {
+            entry["late_seconds"] = json!(seconds(delay));
         }
         entry.to_string().into()
     }
@@ -61,7 +62,7 @@ impl JournalDraft {
 pub(super) struct EntryBuilder {
     node: NodeName,
     is_coordinator: bool,
-    /// The last start number recorded.
+    /// The start number of the last `node.started` entry, so that each incarnation is recorded once.
     start: Option<u64>,
     /// Nodes that this node evicted and that are still in the plan.
     evicted: BTreeSet<NodeName>,
@@ -72,21 +73,24 @@ impl EntryBuilder {
         Self { node, is_coordinator, start: None, evicted: BTreeSet::new() }
     }
 
-    /// Records the number of events dropped because of overload or a stream outage.
-    pub(super) fn missed(&self, events: u64) -> JournalDraft {
+    /// An entry that records the number of events dropped because of overload or a stream outage.
+    pub(super) fn missed_entry(&self, events: u64) -> JournalDraft {
         self.local_entry("journal.missed", json!({ "events": events }))
     }
 
+    /// An entry about this node.
     pub(super) fn local_entry(&self, kind: &'static str, fields: Value) -> JournalDraft {
         JournalDraft { kind, node: self.node.clone(), fields }
     }
 
-    /// Returns `None` if the event is not journalled, or if another node records it.
+    /// Returns `None` if the event is not journalled, or if another node records it. `was_evicted` says whether a
+    /// removed member's lease was ended for it, as opposed to released.
     pub(super) fn entry(&mut self, event: &Event, was_evicted: impl Fn(&NodeName) -> bool) -> Option<JournalDraft> {
         match event {
-            Event::Coordinating(plans) => self.is_coordinator = *plans,
+            Event::Coordinating(is_coordinator) => self.is_coordinator = *is_coordinator,
             Event::Evicted { node, .. } => _ = self.evicted.insert(node.clone()),
-            // A supervisor that saw the process die ended its lease, but supervisors do not write to the journal.
+            // The node's supervising process (`--supervise`) saw it die and ended its lease. That process does not
+            // write to the journal, so the coordinator does.
             Event::Member { node, change: MemberChange::Gone }
                 if !self.evicted.remove(node) && self.is_coordinator && was_evicted(node) =>
             {
@@ -159,47 +163,51 @@ impl EntryBuilder {
     }
 
     fn partition_entry(&self, event: &Event) -> Option<JournalDraft> {
-        let of = |kind, partition: &PartitionId, mut fields: Value| {
+        let entry = |kind, partition: &PartitionId, mut fields: Value| {
             fields["partition"] = json!(partition);
             Some(self.local_entry(kind, fields))
         };
         match event {
             Event::Owned { partition, epoch, origin } => {
-                of("partition.owned", partition, json!({ "epoch": epoch, "why": why_owned(*origin) }))
+                entry("partition.owned", partition, json!({ "epoch": epoch, "why": ownership_reason(*origin) }))
             }
-            Event::Released { partition, epoch, why } => {
-                let why = match why {
+            Event::Released { partition, epoch, why: reason } => {
+                let reason = match reason {
                     Release::Handoff => "handed over",
                     Release::Lost => "lost",
                 };
-                of("partition.released", partition, json!({ "epoch": epoch, "why": why }))
+                entry("partition.released", partition, json!({ "epoch": epoch, "why": reason }))
             }
-            Event::MoveFinished { partition, to, pause, bytes } => {
-                of("partition.moved", partition, json!({ "to": to, "pause_seconds": seconds(*pause), "bytes": bytes }))
-            }
+            Event::MoveFinished { partition, to, pause, bytes } => entry(
+                "partition.moved",
+                partition,
+                json!({ "to": to, "pause_seconds": seconds(*pause), "bytes": bytes }),
+            ),
             Event::MoveAbandoned { partition, to, reason, .. } => {
-                of("partition.move-failed", partition, json!({ "to": to, "reason": reason }))
+                entry("partition.move-failed", partition, json!({ "to": to, "reason": reason }))
             }
             Event::RecoveryFailed { partition, reason } => {
-                of("partition.recovery-failed", partition, json!({ "reason": reason }))
+                entry("partition.recovery-failed", partition, json!({ "reason": reason }))
             }
-            Event::Lost { partition, accepted } => of("partition.lost", partition, json!({ "starts_empty": accepted })),
-            Event::ReplicaAdded { partition, node } => of("copy.added", partition, json!({ "to": node })),
-            Event::ReplicaRemoved { partition, node, why } => {
-                of("copy.removed", partition, json!({ "from": node, "why": why_removed(*why) }))
+            Event::Lost { partition, accepted } => {
+                entry("partition.lost", partition, json!({ "starts_empty": accepted }))
+            }
+            Event::ReplicaAdded { partition, node } => entry("copy.added", partition, json!({ "to": node })),
+            Event::ReplicaRemoved { partition, node, why: reason } => {
+                entry("copy.removed", partition, json!({ "from": node, "why": removal_reason(*reason) }))
             }
             Event::CopyFailed { partition, to, reason, .. } => {
-                of("copy.failed", partition, json!({ "to": to, "reason": reason }))
+                entry("copy.failed", partition, json!({ "to": to, "reason": reason }))
             }
             Event::CopyShort { partition, to, evicted, .. } => {
-                of("copy.short-of-memory", partition, json!({ "to": to, "evicted": evicted }))
+                entry("copy.short-of-memory", partition, json!({ "to": to, "evicted": evicted }))
             }
             _ => None,
         }
     }
 }
 
-fn why_owned(origin: Origin) -> &'static str {
+fn ownership_reason(origin: Origin) -> &'static str {
     match origin {
         Origin::Initial => "nobody had it",
         Origin::Takeover => "its owner is gone",
@@ -208,16 +216,17 @@ fn why_owned(origin: Origin) -> &'static str {
     }
 }
 
-fn why_removed(why: RemovalReason) -> &'static str {
-    match why {
+fn removal_reason(reason: RemovalReason) -> &'static str {
+    match reason {
         RemovalReason::Gone => "it is gone",
         RemovalReason::Silent => "it does not answer",
         RemovalReason::Unplanned => "it is planned elsewhere",
     }
 }
 
-fn seconds(span: Duration) -> f64 {
-    span.as_millis() as f64 / 1000.0
+/// Converts to seconds, truncated to milliseconds.
+fn seconds(duration: Duration) -> f64 {
+    duration.as_millis() as f64 / 1000.0
 }
 
 #[cfg(test)]
@@ -229,7 +238,7 @@ mod tests {
         NodeName::new(name).unwrap()
     }
 
-    fn written(entries: &mut EntryBuilder, event: &Event) -> Option<Value> {
+    fn entry_json(entries: &mut EntryBuilder, event: &Event) -> Option<Value> {
         entries.entry(event, |_| true).map(|entry| serde_json::from_slice(&entry.json(Duration::ZERO)).unwrap())
     }
 
@@ -237,17 +246,20 @@ mod tests {
     fn only_the_coordinator_records_ring_wide_events() {
         let mut entries = EntryBuilder::new(name("a"), false);
         let joined = Event::Member { node: name("b"), change: MemberChange::Joined };
-        assert_eq!(written(&mut entries, &joined), None);
-        assert_eq!(written(&mut entries, &Event::Coordinating(true)), None);
-        assert_eq!(written(&mut entries, &joined), Some(json!({ "type": "node.joined", "node": "b" })));
+        assert_eq!(entry_json(&mut entries, &joined), None);
+        assert_eq!(entry_json(&mut entries, &Event::Coordinating(true)), None);
+        assert_eq!(entry_json(&mut entries, &joined), Some(json!({ "type": "node.joined", "node": "b" })));
     }
 
     #[test]
     fn invalid_or_oversized_entries_are_rejected() {
-        let can = |kind, bytes| {
+        let is_writable = |kind, bytes| {
             EntryBuilder::new(name("a"), false).local_entry(kind, json!({ "x": "x".repeat(bytes) })).can_be_written()
         };
-        assert_eq!([can("job.failed", 9), can("job failed", 9), can("job.failed", 1 << 20)], [true, false, false]);
+        assert_eq!(
+            [is_writable("job.failed", 9), is_writable("job failed", 9), is_writable("job.failed", 1 << 20)],
+            [true, false, false]
+        );
     }
 
     #[test]
@@ -255,12 +267,12 @@ mod tests {
         let mut entries = EntryBuilder::new(name("a"), true);
         let evicted = Event::Evicted { node: name("b"), silent: Duration::from_millis(3_100) };
         let expected = json!({ "type": "node.failed", "node": "b", "detected_by": "a", "silent_seconds": 3.1 });
-        assert_eq!(written(&mut entries, &evicted), Some(expected));
-        let gone = |node| Event::Member { node: name(node), change: MemberChange::Gone };
-        assert_eq!(written(&mut entries, &gone("b")), None, "it is written once");
-        assert_eq!(written(&mut entries, &gone("c")).unwrap()["detected_by"], "its supervisor");
+        assert_eq!(entry_json(&mut entries, &evicted), Some(expected));
+        let removed = |node| Event::Member { node: name(node), change: MemberChange::Gone };
+        assert_eq!(entry_json(&mut entries, &removed("b")), None, "it is written once");
+        assert_eq!(entry_json(&mut entries, &removed("c")).unwrap()["detected_by"], "its supervisor");
         let lost = Event::Lost { partition: PartitionId::new(7), accepted: true };
         let expected = json!({ "type": "partition.lost", "node": "a", "partition": 7, "starts_empty": true });
-        assert_eq!(written(&mut entries, &lost), Some(expected));
+        assert_eq!(entry_json(&mut entries, &lost), Some(expected));
     }
 }

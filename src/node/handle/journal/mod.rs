@@ -1,7 +1,8 @@
-//! Writes a node's events and its service's notes to the ring's journal.
+//! Writes a node's events to the ring's journal, along with the records that its service, router and server add to a
+//! `JournalBuffer`.
 //!
 //! `entry` selects and formats the events. Nothing blocks on the stream: during an outage a bounded queue fills, and
-//! further entries are counted as missed.
+//! further entries are counted as missed. Start at `write_journal`, which connects a `Collector` to a `StreamWriter`.
 
 mod entry;
 
@@ -28,10 +29,11 @@ use entry::{EntryBuilder, JournalDraft};
 /// Backoff range for failed writes.
 const MIN_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
-const COLLECT_EVERY: Duration = Duration::from_secs(1);
-/// Queue capacity. Notes are accepted only while it is at most half full, so that a flood of requests cannot displace
-/// ring events.
-const QUEUED_MAX: usize = 8192;
+/// Interval at which the `JournalBuffer` is emptied.
+const COLLECT_INTERVAL: Duration = Duration::from_secs(1);
+/// Queue capacity. Records from the `JournalBuffer` are accepted only while it is at most half full, so that a flood of
+/// requests cannot displace ring events.
+const QUEUE_CAPACITY: usize = 8192;
 /// Maximum number of entries in flight.
 const MAX_IN_FLIGHT: usize = 64;
 
@@ -41,25 +43,25 @@ pub(super) fn write_journal(
     ring: &Ring,
     stream: JournalStream,
     retention: Duration,
-    notes: Arc<JournalBuffer>,
+    buffer: Arc<JournalBuffer>,
 ) -> CancellationToken {
     let parts = &ring.inner.parts;
-    ring.inner.router.set_notes(Arc::clone(&notes));
-    parts.service.note_in(Arc::clone(&notes));
-    let (queue, queued) = mpsc::channel(QUEUED_MAX);
+    ring.inner.router.set_notes(Arc::clone(&buffer));
+    parts.service.note_in(Arc::clone(&buffer));
+    let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
     let (events, status, clock) = (ring.events(), ring.status(), Arc::clone(&parts.clock));
     let is_coordinator = status.members.iter().any(|member| member.node == status.node && member.coordinator);
     let writer = StreamWriter { stream, retention, clock: Arc::clone(&clock), rng: parts.chance.clone() };
     let entries = EntryBuilder::new(status.node, is_coordinator);
-    let mut collector = Collector { ring: ring.downgrade(), entries, notes, queue, clock, missed: 0 };
+    let mut collector = Collector { ring: ring.downgrade(), entries, buffer, queue, clock, missed: 0 };
     // The lease may have been acquired before the subscription to events.
     if let Some(id) = ring.node_id() {
         collector.event(&Event::LeaseAcquired { incarnation: id.incarnation });
     }
-    let written = CancellationToken::new();
-    let (done, ended) = (written.clone().drop_guard(), ring.ended());
+    let finished = CancellationToken::new();
+    let (finish_guard, ended) = (finished.clone().drop_guard(), ring.ended());
     parts.process.spawn(log_panic("journal", async move {
-        let _done = done;
+        let _finish_guard = finish_guard;
         let collecting = async {
             collector.run(events, ended).await;
             tokio::time::sleep(JOURNAL_FLUSH_TIMEOUT).await;
@@ -69,21 +71,23 @@ pub(super) fn write_journal(
             () = writer.run(queued) => {}
         }
     }));
-    written
+    finished
 }
 
+/// Turns events and buffered records into entries, and queues them for the [`StreamWriter`].
 struct Collector {
     ring: WeakRing,
     entries: EntryBuilder,
-    notes: Arc<JournalBuffer>,
+    buffer: Arc<JournalBuffer>,
     queue: mpsc::Sender<(Time, JournalDraft)>,
     clock: Arc<dyn Clock>,
+    /// Number of entries dropped since the last `journal.missed` entry.
     missed: u64,
 }
 
 impl Collector {
     async fn run(mut self, mut events: Receiver<Arc<Event>>, ended: impl Future<Output = ()>) {
-        let (mut ticks, mut ended) = (tokio::time::interval(COLLECT_EVERY), std::pin::pin!(ended));
+        let (mut ticks, mut ended) = (tokio::time::interval(COLLECT_INTERVAL), std::pin::pin!(ended));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -94,10 +98,10 @@ impl Collector {
                     Err(RecvError::Closed) => break,
                 },
                 () = &mut ended => break,
-                _ = ticks.tick() => self.collect_notes(),
+                _ = ticks.tick() => self.collect_buffered(),
             }
         }
-        self.collect_notes();
+        self.collect_buffered();
     }
 
     fn event(&mut self, event: &Event) {
@@ -110,19 +114,19 @@ impl Collector {
         self.enqueue(draft);
     }
 
-    fn collect_notes(&mut self) {
-        let (notes, missed) = self.notes.take();
+    fn collect_buffered(&mut self) {
+        let (records, missed) = self.buffer.take();
         self.missed += missed;
-        if self.queue.capacity() < QUEUED_MAX / 2 {
-            self.missed += notes.len() as u64;
+        if self.queue.capacity() < QUEUE_CAPACITY / 2 {
+            self.missed += records.len() as u64;
             return;
         }
-        for (kind, fields) in notes {
+        for (kind, fields) in records {
             self.enqueue(self.entries.local_entry(kind, fields));
         }
         if self.missed > 0 {
-            let missed = self.entries.missed(std::mem::take(&mut self.missed));
-            self.enqueue(missed);
+            let draft = self.entries.missed_entry(std::mem::take(&mut self.missed));
+            self.enqueue(draft);
         }
     }
 
@@ -132,6 +136,7 @@ impl Collector {
     }
 }
 
+/// Appends the queued entries to the journal's stream, retrying until each is acknowledged.
 struct StreamWriter {
     stream: JournalStream,
     retention: Duration,
@@ -139,24 +144,33 @@ struct StreamWriter {
     rng: RandomSource,
 }
 
-/// A deduplication ID, the time of the event, and the entry. Retries reuse the ID, so the entry is stored once.
-type PendingEntry = (String, Time, JournalDraft);
+/// An entry that the stream has not acknowledged yet.
+struct PendingEntry {
+    /// Retries reuse this ID, so that the entry is stored once.
+    dedup_id: String,
+    queued_at: Time,
+    draft: JournalDraft,
+}
 
 impl StreamWriter {
     async fn run(self, mut queued: mpsc::Receiver<(Time, JournalDraft)>) {
         let mut batch = Vec::new();
         while queued.recv_many(&mut batch, MAX_IN_FLIGHT).await > 0 {
-            let identified = batch.drain(..).map(|(at, draft)| (RequestId::generate(&self.rng).to_string(), at, draft));
-            let (mut pending, mut pause) = (identified.collect(), MIN_BACKOFF);
+            let identified = batch.drain(..).map(|(queued_at, draft)| PendingEntry {
+                dedup_id: RequestId::generate(&self.rng).to_string(),
+                queued_at,
+                draft,
+            });
+            let (mut pending, mut backoff) = (identified.collect(), MIN_BACKOFF);
             while let Err(reason) = self.write(&mut pending).await {
-                if pause == MIN_BACKOFF {
+                if backoff == MIN_BACKOFF {
                     tracing::warn!(
                         %reason,
                         "cannot write the journal at the moment; the ring keeps running without it"
                     );
                 }
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(MAX_BACKOFF);
+                tokio::time::sleep(backoff).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
             }
         }
     }
@@ -172,34 +186,37 @@ impl StreamWriter {
     /// Appends the entries, and leaves the unacknowledged ones in `pending`.
     async fn append(&self, pending: &mut Vec<PendingEntry>) -> Result<(), StoreError> {
         let now = self.clock.now();
-        let results = join_all(
-            pending.iter().map(|(id, at, draft)| self.stream.append(draft.kind, id, draft.json(now.since(*at)))),
-        )
+        let results = join_all(pending.iter().map(|PendingEntry { dedup_id, queued_at, draft }| {
+            self.stream.append(draft.kind, dedup_id, draft.json(now.since(*queued_at)))
+        }))
         .await;
-        let mut each = results.iter();
-        pending.retain(|_| each.next().is_some_and(Result::is_err));
+        let mut outcomes = results.iter();
+        pending.retain(|_| outcomes.next().is_some_and(Result::is_err));
         results.into_iter().collect()
     }
 }
 
-/// Records rejections as journal notes, and forwards every call to the inner observer.
-pub(super) struct JournalObserver(pub(super) Arc<dyn RequestObserver>, pub(super) Arc<JournalBuffer>);
+/// Records rejections in the journal, and forwards every call to the inner observer.
+pub(super) struct JournalObserver {
+    pub(super) inner: Arc<dyn RequestObserver>,
+    pub(super) buffer: Arc<JournalBuffer>,
+}
 
 impl RequestObserver for JournalObserver {
     fn answered(&self, operation: &str, code: &str, elapsed: Duration) {
-        self.0.answered(operation, code, elapsed);
+        self.inner.answered(operation, code, elapsed);
     }
 
     fn confirmed(&self) {
-        self.0.confirmed();
+        self.inner.confirmed();
     }
 
     fn held_back(&self, partition: PartitionId, held: usize) {
-        self.0.held_back(partition, held);
+        self.inner.held_back(partition, held);
     }
 
     fn refused(&self, operation: &str, partition: PartitionId, refusal: &Refusal) {
-        self.1.record_rejection(operation, partition, refusal.code(), &refusal.message());
-        self.0.refused(operation, partition, refusal);
+        self.buffer.record_rejection(operation, partition, refusal.code(), &refusal.message());
+        self.inner.refused(operation, partition, refusal);
     }
 }

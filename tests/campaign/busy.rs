@@ -16,7 +16,7 @@ use crate::common::node::NodeProcess;
 use crate::history::{Clock, History, Moment};
 use crate::minutes;
 use crate::observer::Observer;
-use crate::plant::Recorded;
+use crate::planted_violations::Recorded;
 use crate::round::PARTITIONS;
 
 const NODES: usize = 3;

@@ -17,10 +17,10 @@ mod common;
 mod busy;
 mod checker;
 mod clients;
-mod ground;
+mod environment;
 mod history;
 mod observer;
-mod plant;
+mod planted_violations;
 mod report;
 mod round;
 mod schedule;
@@ -30,7 +30,7 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
 
-use plant::Plant;
+use planted_violations::Plant;
 use report::{Kept, Summary};
 use schedule::Topology;
 

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::checker::Evidence;
 use crate::history::{Action, Counts, Moment, Outcome as Told};
-use crate::plant::{Plant, Recorded};
+use crate::planted_violations::{Plant, Recorded};
 use crate::schedule::{Kind, Planned, Step, Topology};
 
 /// Maximum number of failure reasons printed.

@@ -13,10 +13,10 @@ use crate::checker::ownership::Ownership;
 use crate::checker::{Evidence, judge};
 use crate::clients::{CACHE_RING, Clients, WRITERS_RING, read_all};
 use crate::common::sink::{HoldUp, Sink};
-use crate::ground::Ground;
+use crate::environment::Ground;
 use crate::history::{Clock, History};
 use crate::observer::Observer;
-use crate::plant::{Plant, Recorded, planted};
+use crate::planted_violations::{Plant, Recorded, planted};
 use crate::report::{Figures, KeptRound, Outcome};
 use crate::schedule::{LEASE, Step, Topology, steps};
 

@@ -9,8 +9,8 @@ use nats_ring::types::{Consistency, KeyHash, PartitionCount};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use crate::account::{Failure, KeyAccount, Tally};
-use crate::doors::Door;
+use crate::clients::Door;
+use crate::observations::{Failure, KeyAccount, Tally};
 
 /// Number of clients per interface.
 const CLIENTS: usize = 12;

@@ -6,25 +6,25 @@
 //! must not lose an acknowledged `quorum` or `strong` write.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
-mod account;
+mod clients;
 #[path = "../common/mod.rs"]
 mod common;
-mod doors;
-mod ground;
+mod harness;
 mod load;
+mod observations;
 
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use account::{Failure, Figures, KeyAccount};
+use clients::{Door, PATIENCE, Plain};
 use common::eventually::eventually;
 use common::node::NodeProcess;
-use doors::{Door, PATIENCE, Plain};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use ground::{Ground, lines};
+use harness::{Ground, lines};
 use load::Load;
 use nats_ring::types::Consistency;
+use observations::{Failure, Figures, KeyAccount};
 use serde_json::json;
 use tokio::sync::Mutex;
 

@@ -8,14 +8,14 @@
 mod common;
 
 mod cluster;
+mod concurrent_drains;
 mod crash;
 mod databases;
 mod fencing;
-mod forgotten;
 mod freeze;
-mod leaving;
 mod links;
-mod lost;
+mod metadata_loss;
 mod outage;
-mod watched;
+mod replica_loss;
+mod supervision;
 mod world;

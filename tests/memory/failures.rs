@@ -2,7 +2,7 @@
 //! memory, in simulated time.
 #![allow(clippy::unwrap_used)]
 
-use crate::recorded;
+use crate::recording_service;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use nats_ring::ring::Timing;
 use nats_ring::testing::TestRing;
 use nats_ring::types::guard::{Guard, without};
-use recorded::{Counter, History};
+use recording_service::{Counter, History};
 
 const MILLI: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);

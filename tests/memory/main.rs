@@ -21,35 +21,35 @@ mod common;
 mod history;
 #[path = "../common/one_node.rs"]
 mod one_node;
-#[path = "../campaign/plant.rs"]
+#[path = "../campaign/planted_violations.rs"]
 #[allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
-mod plant;
-mod recorded;
+mod planted_violations;
+mod recording_service;
 #[path = "../campaign/schedule.rs"]
 #[allow(dead_code, unreachable_pub)]
 mod schedule;
 
+mod anti_entropy;
 mod appending;
 mod backing;
 mod backing_writes;
-mod campaign_judge;
-mod comparing;
-mod copy_reads;
-mod copying;
+mod campaign_checker;
+mod catch_up;
 mod costs;
 mod determinism;
 mod failures;
+mod full_sync;
+mod garbage_collection;
 mod health;
 mod http_contract;
-mod http_shown;
+mod http_degraded_states;
 mod http_shutdown;
 mod key_hash;
 mod loading;
 mod planner;
+mod replica_reads;
 mod rest;
-mod returning;
 mod sliding;
 mod testing_faults;
 mod testing_kit;
-mod tidying;
 mod warm_start;

@@ -1,7 +1,7 @@
 //! Fault injection in the in-memory ring: each kind of fault and its observable effect.
 #![allow(clippy::unwrap_used)]
 
-use crate::recorded;
+use crate::recording_service;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use nats_ring::Bytes;
 use nats_ring::testing::{BusFaults, FaultKind, Link, Observed, Observer, StoreFaults, TestRing, TestRingBuilder};
 use nats_ring::types::NodeName;
-use recorded::{Counter, History};
+use recording_service::{Counter, History};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MS: Duration = Duration::from_millis(1);

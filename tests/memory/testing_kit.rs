@@ -1,7 +1,7 @@
 //! Exercises the test kit as an embedding application would: hooks, handoffs, TTLs and faults, all in simulated time.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
-use crate::recorded;
+use crate::recording_service;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use nats_ring::rpc::Caller;
 use nats_ring::service::Release;
 use nats_ring::testing::{TestNode, TestRing};
 use nats_ring::types::{Epoch, NodeName, PartitionId};
-use recorded::{Call, Counter, History};
+use recording_service::{Call, Counter, History};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use crate::fired::Fired;
+use crate::fault_counts::Fired;
 use crate::run::{Outcome, run_seed};
 
 const WORKERS: usize = 2;

@@ -15,10 +15,10 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
-use crate::fired::Kind;
+use crate::change_log::expires;
+use crate::fault_counts::Kind;
 use crate::generator::{Load, one_of, percent};
 use crate::history::{Answered, Asked, What, Witness};
-use crate::told::expires;
 use crate::world::{Through, World};
 
 pub(crate) const LIMITS: Limits = Limits { max_value_bytes: 4096 };

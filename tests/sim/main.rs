@@ -8,9 +8,10 @@
 //! - `make sim SEED=n` replays one seed and prints its timeline (`SIM_SEED=n`).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
-mod agree;
 mod campaign;
-mod fired;
+mod change_log;
+mod convergence;
+mod fault_counts;
 #[allow(dead_code)]
 #[path = "../memory/planner/flow.rs"]
 mod flow;
@@ -26,7 +27,6 @@ mod regressions;
 mod run;
 mod schedule;
 mod service;
-mod told;
 mod world;
 
 use campaign::Campaign;

@@ -64,7 +64,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         "the store's twin: a process stopped for longer than its connection was away lost what was on its way to a watch, and \
          never saw the lease it waited for",
     ),
-    // `a_rollback_is_announced_before_the_service_discards_its_partitions` of tests/memory/returning.rs
+    // `a_rollback_is_announced_before_the_service_discards_its_partitions` of tests/memory/catch_up.rs
     (
         1699,
         "two nodes knew that the store had gone back, and told nobody for 14 s, while their services let go of what they held",
@@ -110,7 +110,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     ),
     // A bug in the simulation: `invariants::owners::tests::no_change_counts_during_the_grace_period`
     (8407, "the only changes of ownership came so soon after the store had gone back that none was counted"),
-    // `a_discard_interrupted_by_a_rollback_still_completes` of tests/memory/returning.rs
+    // `a_discard_interrupted_by_a_rollback_still_completes` of tests/memory/catch_up.rs
     (10455, "what a service without copies was letting go of as an incarnation ended stayed for ever"),
     (10696, "the same"),
     // `cache::tests::dedup::a_replica_gets_all_records_however_small_the_chunks`
@@ -129,7 +129,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         17098,
         "a partition moved once more by a plan that one owner had heard of late, and its former copy was taken for left behind",
     ),
-    // `a_node_starting_during_a_rollback_begins_the_next_generation` of tests/memory/returning.rs
+    // `a_node_starting_during_a_rollback_begins_the_next_generation` of tests/memory/catch_up.rs
     (
         10362,
         "the store lost `meta` between a node's agreement on it and its first watch, and the node owned in a ring that was not there",
@@ -160,7 +160,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         33662,
         "a node began a ring in a bucket made anew, and an owner cut off since before was judged by the claims and versions of that one",
     ),
-    // `a_node_discards_partitions_concurrently_before_rejoining` of tests/memory/returning.rs
+    // `a_node_discards_partitions_concurrently_before_rejoining` of tests/memory/catch_up.rs
     (
         41529,
         "the store went back, and nodes let go of 64 partitions one after the other before they took a lease again: for 14 s",
@@ -195,7 +195,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         93308,
         "a write that others had read was lost with its bucket and executed anew, and its time to live was judged from before",
     ),
-    // A bug in the simulation: `invariants::copies::tests::a_delete_by_the_former_owner_...`
+    // A bug in the simulation: `invariants::replicas::tests::a_delete_by_the_former_owner_...`
     (
         31532,
         "an owner deleted a key after the claim that took its partition over, before its members promised: its entry was missed",
@@ -206,7 +206,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         57154,
         "a node that had not heard of a bucket made anew sent a heartbeat, which met its own next lease at a revision that came again",
     ),
-    // A bug in the simulation: `agree::tests::a_plan_counts_once_it_matches_the_config_and_every_node_knows_it`
+    // A bug in the simulation: `convergence::tests::a_plan_counts_once_it_matches_the_config_and_every_node_knows_it`
     (
         81730,
         "operators wanted three copies instead of one, who plans had not heard of it yet, and two nodes were asked for all of them",

@@ -10,8 +10,8 @@ use nats_ring::node::RejoinSettings;
 use nats_ring::testing::{Observer, TestRing};
 use nats_ring::types::{KeyHash, PartitionCount, PartitionId};
 
-use crate::agree::{copies_agree, show_the_store, strongest};
-use crate::fired::{Fired, Kind};
+use crate::convergence::{copies_agree, show_the_store, strongest};
+use crate::fault_counts::{Fired, Kind};
 use crate::generator::{Climate, Scenario};
 use crate::history::{Answered, Line, Timeline, Witness};
 use crate::invariants::{Broken, Judge, ensure, is_best};

@@ -12,10 +12,10 @@ use nats_ring::service::{BoxError, Chunks, Grant, Release, Request, Service, Ser
 use nats_ring::testing::NodeProcess;
 use nats_ring::types::{Clock, Consistency, PartitionId};
 
+use crate::change_log::Told;
 use crate::history::{CopyDone, Hook, ProcessId, Term, What, Witness};
 use crate::invariants::Execution;
 use crate::schedule::HookTrouble;
-use crate::told::Told;
 
 /// The fault currently injected into a process's hooks, and counts of those fired.
 #[derive(Default)]

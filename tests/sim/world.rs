@@ -2,7 +2,7 @@
 //!
 //! Starts processes and provides nodes to send requests through. `acts` applies the scheduled actions.
 
-mod acts;
+mod actions;
 mod degraded;
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::fired::{Fired, Kind};
+use crate::fault_counts::{Fired, Kind};
 use crate::generator::{NodeSpec, Scenario};
 use crate::history::{ProcessId, What, Witness};
 use crate::load::{Figures, LIMITS};

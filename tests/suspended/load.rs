@@ -9,8 +9,8 @@ use nats_ring::types::Consistency;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use crate::account::{Failure, KeyAccount};
-use crate::doors::Door;
+use crate::clients::Door;
+use crate::observations::{Failure, KeyAccount};
 
 /// Number of clients per front end.
 const CLIENTS: usize = 6;

@@ -5,23 +5,23 @@
 //! killed server are counted separately, because a lost response leaves their outcome unknown.
 #![allow(unreachable_pub, dead_code, clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
-#[path = "../drill/account.rs"]
-mod account;
+#[path = "../drill/clients.rs"]
+mod clients;
 #[path = "../common/mod.rs"]
 mod common;
-#[path = "../drill/doors.rs"]
-mod doors;
 mod load;
+#[path = "../drill/observations.rs"]
+mod observations;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use clients::{Door, Front, Library, Plain};
 use common::eventually::eventually;
 use common::http::Http;
 use common::nats_server::NatsCluster;
 use common::node::NodeProcess;
-use doors::{Door, Front, Library, Plain};
 use load::Load;
 use nats_ring::cache::{CacheClient, Limits};
 use nats_ring::client::RingClient;

@@ -1,7 +1,7 @@
 //! Determinism: a seed fixes the history bit for bit, including every write, message payload, hook call and timestamp.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
-mod scene;
+mod scenario;
 mod trace;
 
 use std::process::Command;
@@ -11,7 +11,7 @@ use trace::History;
 
 const SEEDS: std::ops::Range<u64> = 0..20;
 /// Computed once and shared by all tests.
-static PLAYED: LazyLock<Vec<History>> = LazyLock::new(|| SEEDS.map(scene::play).collect());
+static PLAYED: LazyLock<Vec<History>> = LazyLock::new(|| SEEDS.map(scenario::play).collect());
 /// Set in the child process of [`another_process_gives_the_same_history`], which runs the same test but only prints
 /// digests.
 const CHILD: &str = "NATS_RING_DETERMINISM_CHILD";
@@ -29,7 +29,7 @@ fn assert_same(seed: u64, one: &[String], two: &[String]) {
 #[test]
 fn the_same_seed_twice_gives_the_same_history_to_the_byte() {
     for (seed, one) in SEEDS.zip(&*PLAYED) {
-        assert_same(seed, &one.lines, &scene::play(seed).lines);
+        assert_same(seed, &one.lines, &scenario::play(seed).lines);
     }
     assert_ne!(PLAYED[1].digest(), PLAYED[2].digest());
 }

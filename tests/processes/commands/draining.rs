@@ -1,6 +1,6 @@
 //! `drain` and `safe-to-stop`: remote drain with progress reports, and protection against stopping the last node.
 
-use super::ground::{Ground, READY};
+use super::fixture::{Ground, READY};
 
 #[tokio::test]
 async fn nodes_drain_remotely_and_the_last_requires_force() {

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::ground::{Ground, finish};
+use super::fixture::{Ground, finish};
 
 #[tokio::test]
 async fn an_entry_is_set_found_at_its_owner_and_deleted() {

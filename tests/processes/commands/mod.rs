@@ -3,12 +3,12 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::common;
-mod copies;
+mod bench;
 mod draining;
-mod ground;
+mod errors;
+mod fixture;
+mod inspection;
 mod keys;
-mod looking;
-mod measuring;
-mod refusals;
-mod steering;
+mod placement;
+mod replication_settings;
 mod watching;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::common::node::NodeProcess;
-use super::ground::{Ground, READY, program};
+use super::fixture::{Ground, READY, program};
 
 /// Spawns a command in the background, so that a test can wait for its output.
 fn background(ring: &Ground, arguments: &[&str]) -> NodeProcess {

@@ -2,19 +2,19 @@
 //! from a node's own reports. Start at `HistoryChecker::saw`.
 
 mod claims;
-mod copies;
 mod frozen;
 mod gate;
 mod grants;
 mod hooks;
 mod leases;
+mod metadata_loss;
 mod outage;
 mod owners;
-mod past;
 mod plans;
-mod recalled;
 mod register;
-mod sizes;
+mod replicas;
+mod set_sizes;
+mod value_history;
 
 use std::fmt;
 use std::time::Duration;
@@ -28,7 +28,6 @@ use nats_ring::types::{DedupInfo, Epoch, FencingToken, NodeId, NodeName, Partiti
 use crate::generator::{Climate, Scenario};
 use crate::history::{ProcessId, Term};
 use claims::Claims;
-use copies::{Beginning, Came, Copies, Written};
 use gate::Gates;
 use grants::Grants;
 use hooks::Hooks;
@@ -38,7 +37,8 @@ use owners::Owners;
 use plans::Plans;
 pub(crate) use plans::is_best;
 use register::Register;
-use sizes::SetSizes;
+use replicas::{Beginning, Came, Copies, Written};
+use set_sizes::SetSizes;
 
 /// All keys come from the simulation, so a fast hasher is safe.
 type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;

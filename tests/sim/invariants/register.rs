@@ -11,7 +11,7 @@ use nats_ring::cache::Version;
 use nats_ring::types::{Epoch, PartitionId};
 
 use super::frozen::Frozen;
-use super::past::Past;
+use super::value_history::Past;
 use super::{Beginning, HashMap, Held, ensure};
 use crate::history::{Answered, Asked, ProcessId, Term};
 

@@ -1,6 +1,6 @@
 //! `bench`: every transport can be measured, a fixed rate is honoured, and the benchmark's entries expire.
 
-use super::ground::{Ground, Run};
+use super::fixture::{Ground, Run};
 
 /// Runs a benchmark that must succeed. Its stderr has the build notice in an unoptimised build, and nothing else.
 async fn bench(ring: &Ground, flags: &[&str]) -> Run {

@@ -12,10 +12,10 @@ use nats_ring::client::RingClient;
 use nats_ring::coord::{Claim, ClaimState, Key, PlanRecord, Record};
 use nats_ring::types::{NodeId, PartitionCount, PartitionId, RingName};
 
+use crate::clients::{Door, Front, Library, Plain};
 use crate::common::eventually::eventually;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
-use crate::doors::{Door, Front, Library, Plain};
 
 const BUCKET: &str = "ring-cache-platform";
 /// The binary's default replication factor.

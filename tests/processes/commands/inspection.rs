@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::ground::{Ground, finish};
+use super::fixture::{Ground, finish};
 
 /// The owner of each partition, according to the first node's `/ring` endpoint.
 async fn owners(ring: &Ground) -> Vec<String> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nats_ring::testing::TestRing;
 
-use crate::recorded::{Counter, History};
+use crate::recording_service::{Counter, History};
 
 const LEASE: Duration = Duration::from_secs(3);
 const HOUR: Duration = Duration::from_secs(3600);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::ground::Ground;
+use super::fixture::Ground;
 
 /// Timeout for a change to take effect.
 const WAIT: &str = "40s";

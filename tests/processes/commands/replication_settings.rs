@@ -6,7 +6,7 @@ use super::common::eventually::eventually;
 use super::common::http::Http;
 use super::common::nats_server::NatsServer;
 use super::common::node::NodeProcess;
-use super::ground::{Ground, READY};
+use super::fixture::{Ground, READY};
 
 const WAIT: &str = "40s";
 

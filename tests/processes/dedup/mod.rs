@@ -3,7 +3,7 @@
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stderr)]
 
 use crate::common;
-mod doors;
+mod clients;
 mod router;
 
 use std::collections::BTreeMap;
@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use clients::{Bases, Door, Front, Library, Plain};
 use common::eventually::eventually;
 use common::http::Http;
 use common::nats_server::NatsServer;
 use common::node::NodeProcess;
-use doors::{Bases, Door, Front, Library, Plain};
 use hyper::Method;
 use nats_ring::RingClient;
 use nats_ring::cache::{CacheClient, Limits};

@@ -11,7 +11,7 @@ use crate::checker::register::{Loss, check};
 use crate::checker::{Evidence, appends, judge};
 use crate::common::sink::Write;
 use crate::history::{Action, Operation, Outcome, Value, Version};
-use crate::plant::{Plant, Recorded, planted, stale_read};
+use crate::planted_violations::{Plant, Recorded, planted, stale_read};
 
 const OK: Outcome = Outcome::Ok { found: None };
 /// Time between consecutive events of a generated execution.

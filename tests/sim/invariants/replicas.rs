@@ -15,7 +15,7 @@ use nats_ring::testing::NodeProcess;
 use nats_ring::types::{Epoch, Generation, NodeId, PartitionId};
 
 use super::leases::Leases;
-use super::recalled::Recalled;
+use super::metadata_loss::Recalled;
 use super::{HashMap, Held, ensure};
 use crate::history::{CopyDone, Term};
 

@@ -1,7 +1,7 @@
 //! A failing command prints one line and exits with a code that identifies the cause.
 
 use super::common::nats_server::{NatsServer, ServerOptions};
-use super::ground::{finish, program};
+use super::fixture::{finish, program};
 
 /// Every command that needs a ring.
 const COMMANDS: &[&[&str]] = &[

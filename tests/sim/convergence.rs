@@ -7,9 +7,9 @@ use std::time::Duration;
 use nats_ring::coord::{Claim, ClaimState, Key, PlanRecord, Record, RingConfig, Store};
 use nats_ring::types::{Consistency, NodeId, NodeName, PartitionId};
 
+use crate::change_log::expires;
 use crate::invariants::{Broken, Judge, ensure};
 use crate::run::AT_REST_WITHIN;
-use crate::told::expires;
 use crate::world::World;
 
 const AGREE: &str = "copies agree after the faults";

@@ -18,8 +18,8 @@ use nats_ring::rpc::CallError;
 use nats_ring::types::Consistency;
 use serde_json::{Value, json};
 
-use crate::account::Failure;
 use crate::common::http::query;
+use crate::observations::Failure;
 
 /// Deadline for one request, including retries.
 pub const PATIENCE: Duration = Duration::from_secs(5);

@@ -8,7 +8,7 @@ use nats_ring::testing::{Link, StoreFaults, TestRing};
 use nats_ring::types::{Factor, NodeName, PartitionId};
 
 use super::{End, Member, NODES_MAX, World, usual_bus, usual_store};
-use crate::fired::Kind;
+use crate::fault_counts::Kind;
 use crate::history::{Asked, ProcessId, What};
 use crate::invariants::Outage;
 use crate::load::{self, Wanted};

@@ -37,55 +37,57 @@
 //! `examples/` has one program per idea, such as state that follows its partition (`counter`), a fencing token that a
 //! database checks (`external_store`), and background work on a partition's owner (`sharded_worker`).
 //!
-//! # Layout
-//! Each layer uses only earlier ones. `tests/architecture.rs` enforces this.
-//! - [`types`]: identifiers, time and the key hash.
-//! - `host`: the container's resource limits, and PEM and text files.
-//! - [`health`]: load measurement and alerts.
-//! - [`metrics`]: counters and their Prometheus text format.
-//! - [`config`]: the program's settings and their validation.
-//! - [`replica`]: replication of one partition, as pure state machines for the leader and its followers.
-//! - [`connect`]: NATS connections. [`Connections`] is the pair that a process shares.
-//! - [`coord`]: the coordination store (JetStream KV) behind a trait, its records and its watches.
+//! # Modules
 //! - [`service`]: the trait that a service implements, and the grant that permits it to act.
-//! - [`journal`]: the ring's event history.
-//! - [`ring`]: leases, planning and partition ownership, as the pure state machine [`ring::Machine`].
-//! - [`rpc`]: the message bus (core NATS) behind a trait, subjects, the router and the server.
+//! - [`node`]: [`NodeBuilder`], the [`Ring`] handle and its [`Status`].
 //! - [`client`]: [`RingClient`], which routes requests without joining the ring.
-//! - [`node`]: the loop that drives the state machine, [`NodeBuilder`], and the [`Ring`] handle.
+//! - [`connect`]: NATS connections. [`Connections`] is the pair that a process shares.
+//! - [`rpc`]: the [`Caller`] trait, the results of calls, and tracing.
 //! - [`cache`]: the cache service and its client. [`CacheNode`] runs that service as a node.
 //! - [`sql`]: SQLite and PostgreSQL as databases behind the cache.
+//! - [`http`] and [`metrics`]: the cache's HTTP API, and its Prometheus metrics.
 //! - [`admin`]: inspects and controls a ring without joining it.
-//! - [`http`]: the HTTP API.
-//! - [`cli`]: the `nats-ring` program.
+//! - [`health`] and [`journal`]: load and alerts, and the ring's event history.
+//! - [`types`]: identifiers, time and the key hash.
 //! - `testing` (with the feature of that name): in-memory rings on a simulated clock.
 //!
-//! # The path of a request
+//! # Internals
+//! These modules are not part of this documentation. Items that a release exported from them still compile.
+//! - `ring`: leases, planning and partition ownership, as a pure state machine.
+//! - `replica`: replication of one partition, as pure state machines for the leader and its followers.
+//! - `coord`: the coordination store (JetStream KV) behind a trait, its records and its watches.
+//! - `cli` and `config`: the `nats-ring` program and its settings.
+//! - `host`: the container's resource limits, and PEM and text files.
+//!
+//! `docs/internals/architecture.md` shows how the modules are layered.
+//!
+//! ## The path of a request
 //! 1. The request arrives over [`http`], as a plain NATS message, or from [`Ring::call`] or [`RingClient::call`].
-//! 2. The key's hash selects the partition. The [`rpc::RouteTable`], built from the claims, gives its owner and epoch.
-//! 3. [`rpc::Router`] passes the request to the owner's [`rpc::server::Server`]: directly if that is in this process,
-//!    otherwise in an [`rpc::envelope`] on the owner's subject.
-//! 4. The server checks the [`service::Gate`], calls [`Service::handle`], and checks the gate again.
+//! 2. The key's hash selects the partition. The `RouteTable`, built from the claims, gives its owner and epoch.
+//! 3. The `Router` passes the request to the owner's `Server`: directly if that is in this process, otherwise on the
+//!    owner's subject.
+//! 4. The server checks the gate, which is open only while the node may act as owner. It calls [`Service::handle`],
+//!    and checks the gate again.
 //! 5. The response goes directly to the caller.
 //!
-//! # The path of a partition
-//! 1. [`ring::plan`] computes which node should own the partition, and the coordinator writes that plan to the store.
-//! 2. On each node, [`ring::Machine`] moves the claims towards the plan, and [`node`] executes its actions: it parks
+//! ## The path of a partition
+//! 1. `ring::plan` computes which node should own the partition, and the coordinator writes that plan to the store.
+//! 2. On each node, `ring::Machine` moves the claims towards the plan, and `node` executes its actions: it parks
 //!    requests, calls the hooks, transfers the state and writes the claim by compare-and-set.
-//! 3. Every node and client sees the new claim in its watch ([`coord::RecordWatcher`]) and updates its routes.
-
-// Code that the front ends share is compiled even if a feature leaves a front end out.
-#![cfg_attr(not(feature = "cli"), allow(dead_code, unused_imports))]
+//! 3. Every node and client sees the new claim in its watch (`coord::RecordWatcher`) and updates its routes.
 
 pub mod admin;
 pub mod cache;
 mod cache_node;
 #[cfg(feature = "cli")]
+#[doc(hidden)]
 pub mod cli;
 pub mod client;
 #[cfg(feature = "cli")]
+#[doc(hidden)]
 pub mod config;
 pub mod connect;
+#[doc(hidden)]
 pub mod coord;
 pub mod health;
 mod host;
@@ -95,7 +97,9 @@ pub mod journal;
 #[cfg(feature = "http")]
 pub mod metrics;
 pub mod node;
+#[doc(hidden)]
 pub mod replica;
+#[doc(hidden)]
 pub mod ring;
 pub mod rpc;
 pub mod service;
@@ -113,6 +117,7 @@ pub use cache_node::CacheNode;
 pub use client::{ClientError, RingClient};
 pub use connect::{ConnectError, ConnectOptions, Connections, Credentials};
 pub use node::{NodeBuilder, NodeError, Ring, StartError, Status, WeakRing};
+#[doc(inline)]
 pub use ring::{Event, Timing};
 pub use rpc::{CallError, Caller, Reply, RoutedCall};
 pub use service::{BoxError, Chunks, Form, Grant, Release, Request, Service, ServiceError, json};

@@ -35,10 +35,12 @@ pub(in crate::cache) struct CommandContext<'a> {
 
 /// A write's prepared bookkeeping. See [`CommandContext::prepare`].
 pub(super) struct PreparedChange {
+    /// The deduplication record, if the request has an ID.
     executed: Option<ExecutedWrite>,
+    /// The encoded change, if the partition is replicated.
     body: Option<Bytes>,
     /// The value and content type to write to the database, or `Some(None)` for a deletion.
-    due: Option<Option<(Bytes, Bytes)>>,
+    backing_write: Option<Option<(Bytes, Bytes)>>,
 }
 
 impl CommandContext<'_> {
@@ -66,7 +68,7 @@ impl CommandContext<'_> {
     }
 
     /// The recorded outcome, if this request was already executed.
-    pub(super) fn executed_before(
+    pub(super) fn recorded_outcome(
         &self,
         data: &PartitionData,
     ) -> Result<Option<(Version, DedupOutcome)>, ServiceError> {
@@ -81,12 +83,12 @@ impl CommandContext<'_> {
 
     /// Completes a write that changed nothing. `entry` is the existing entry's version, if any. If the write must be
     /// recorded, returns the version assigned to it, which its response depends on.
-    pub(super) fn finish_no_op(&self, data: &mut PartitionData, at: Time, entry: Option<Version>) -> Option<Version> {
+    pub(super) fn finish_no_op(&self, data: &mut PartitionData, now: Time, entry: Option<Version>) -> Option<Version> {
         if !self.records_no_op() {
             return None;
         }
         let version = data.next_version(self.grant.epoch());
-        self.finish(data, version, at, DedupOutcome::Nothing { entry }, &Effect::NOTHING);
+        self.finish(data, version, now, DedupOutcome::Nothing { entry }, &Effect::NOTHING);
         Some(version)
     }
 
@@ -100,7 +102,7 @@ impl CommandContext<'_> {
     }
 
     /// Drops a rejected write from the outbox, here and, through the log, on the replicas and on disk.
-    pub(super) fn log_rejection(&self, data: &mut PartitionData, at: Time, rejection: &DatabaseRejection) {
+    pub(super) fn log_rejection(&self, data: &mut PartitionData, now: Time, rejection: &DatabaseRejection) {
         let (prefix, upto) = (&*rejection.prefix, rejection.version);
         data.outbox.mark_rejected(prefix, upto, &rejection.reason);
         data.outbox.mark_flushed(prefix, upto);
@@ -108,7 +110,7 @@ impl CommandContext<'_> {
             let version = data.next_version(self.grant.epoch());
             data.record_write(version);
             let body = Effect::Flushed { prefix, upto }.encode(None, u16::try_from(prefix.len()).ok());
-            log.append(ReplicatedChange { version, made: at, body });
+            log.append(ReplicatedChange { version, made: now, body });
         }
     }
 
@@ -117,11 +119,11 @@ impl CommandContext<'_> {
         &self,
         data: &mut PartitionData,
         version: Version,
-        at: Time,
+        now: Time,
         outcome: DedupOutcome,
         effect: &Effect<'_>,
     ) {
-        self.commit(data, version, at, self.prepare(outcome, effect));
+        self.commit(data, version, now, self.prepare(outcome, effect));
     }
 
     /// Prepares a write's deduplication record, its database write and, if the partition is replicated, its encoded
@@ -132,7 +134,7 @@ impl CommandContext<'_> {
             fingerprint: dedup_key.fingerprint,
             outcome,
         });
-        let due = self.backing_prefix_len.and_then(|_| match (outcome, effect) {
+        let backing_write = self.backing_prefix_len.and_then(|_| match (outcome, effect) {
             // Writes that leave the value unchanged do not reach the database.
             (DedupOutcome::Lifetime | DedupOutcome::Nothing { .. }, _) => None,
             (_, Effect::Set { value, content_type, .. }) => {
@@ -141,8 +143,12 @@ impl CommandContext<'_> {
             (_, Effect::Delete { .. }) => Some(None),
             _ => None,
         });
-        let backing_prefix_len = self.backing_prefix_len.filter(|_| due.is_some());
-        PreparedChange { executed, body: self.grant.log().map(|_| effect.encode(executed, backing_prefix_len)), due }
+        let backing_prefix_len = self.backing_prefix_len.filter(|_| backing_write.is_some());
+        PreparedChange {
+            executed,
+            body: self.grant.log().map(|_| effect.encode(executed, backing_prefix_len)),
+            backing_write,
+        }
     }
 
     /// Commits an executed write: advances the partition's version, queues the database write, records the request ID
@@ -152,21 +158,21 @@ impl CommandContext<'_> {
         &self,
         data: &mut PartitionData,
         version: Version,
-        at: Time,
-        PreparedChange { executed, body, due }: PreparedChange,
+        now: Time,
+        PreparedChange { executed, body, backing_write }: PreparedChange,
     ) {
         data.record_write(version);
         data.recent.record_write(version, self.key);
-        if let (Some(prefix_len), Some(due)) = (self.backing_prefix_len, due) {
-            let entry = due.as_ref().map(|(value, content_type)| (&value[..], &content_type[..]));
+        if let (Some(prefix_len), Some(backing_write)) = (self.backing_prefix_len, backing_write) {
+            let entry = backing_write.as_ref().map(|(value, content_type)| (&value[..], &content_type[..]));
             data.outbox.add(&self.key[..usize::from(prefix_len)], version, self.key, entry);
         }
         if let Some(executed) = executed {
-            data.dedup.expire(at);
-            data.dedup.record(DedupRecord { version, at, executed });
+            data.dedup.expire(now);
+            data.dedup.record(DedupRecord { version, at: now, executed });
         }
         if let (Some(log), Some(body)) = (self.grant.log(), body) {
-            log.append(ReplicatedChange { version, made: at, body });
+            log.append(ReplicatedChange { version, made: now, body });
         }
     }
 }

@@ -36,7 +36,9 @@ pub(in crate::cache) fn execute(
 ) -> Result<(Bytes, Version), RejectedRequest> {
     let CommandContext { grant, .. } = *context;
     let stored = |Stored { version, created }| Ok((encode(&CacheResponse::Stored { version, created })?, version));
-    let modify = |what: Modification<'_>| modify::modify(store, context, &what, command.condition(), limits, encode);
+    let modify = |modification: Modification<'_>| {
+        modify::modify(store, context, &modification, command.condition(), limits, encode)
+    };
     match *command {
         Command::Get => {
             ttl::slide(store, context);
@@ -66,7 +68,7 @@ pub(in crate::cache) fn execute(
             let value = NewValue { bytes: value, content_type, ttl: context.ttl_or_default(ttl_duration(ttl_ms)) };
             let respond = |item: &Item<'_>, now| encode(&CacheResponse::Got(Some(found_entry(item, now))));
             match writes::get_or_set(store, context, value, respond)? {
-                (Some(got), version) => Ok((got, version)),
+                (Some(response), version) => Ok((response, version)),
                 (None, version) => stored(Stored { version, created: true }),
             }
         }
@@ -75,12 +77,12 @@ pub(in crate::cache) fn execute(
             Ok((encode(&CacheResponse::Deleted { existed, version })?, version))
         }
         Command::Touch { ttl_ms, ref condition } => {
-            let (version, upto) = ttl::set_ttl(store, context, ttl_duration(Some(ttl_ms)), condition)?;
-            Ok((encode(&CacheResponse::Changed(version))?, upto))
+            let (version, depends_on) = ttl::set_ttl(store, context, ttl_duration(Some(ttl_ms)), condition)?;
+            Ok((encode(&CacheResponse::Changed(version))?, depends_on))
         }
         Command::Persist { ref condition } => {
-            let (version, upto) = ttl::set_ttl(store, context, None, condition)?;
-            Ok((encode(&CacheResponse::Changed(version))?, upto))
+            let (version, depends_on) = ttl::set_ttl(store, context, None, condition)?;
+            Ok((encode(&CacheResponse::Changed(version))?, depends_on))
         }
         Command::GetAndTouch { ttl_ms } => ttl::get_and_touch(store, context, Duration::from_millis(ttl_ms), encode),
         Command::List { selector, after, limit } => {
@@ -93,8 +95,8 @@ pub(in crate::cache) fn execute(
         }
         Command::Changes { since } => {
             let (keys, upto) = reads::changes_since(store, grant, since)?;
-            let usual = consistency::replica_status(grant).consistency;
-            Ok((encode(&CacheResponse::Changes { upto, keys, usual })?, upto))
+            let default_level = consistency::replica_status(grant).consistency;
+            Ok((encode(&CacheResponse::Changes { upto, keys, usual: default_level })?, upto))
         }
         Command::Arrived { prefix, upto } => writes::record_flushed(store, context, prefix, upto, encode),
         Command::Invalidate(selector) => {

@@ -19,13 +19,16 @@ const BUFFER_MAX_BYTES: usize = 4 * 1024 * 1024;
 pub(in crate::cache) struct ChangeFeed {
     pub(in crate::cache) is_watched: AtomicBool,
     buffer: Mutex<BufferedChanges>,
+    /// Notified when a change is buffered.
     pub(in crate::cache) wake: Notify,
 }
 
 #[derive(Debug, Default)]
 pub(in crate::cache) struct BufferedChanges {
+    /// One JSON object per change.
     pub(in crate::cache) changes: Vec<String>,
     bytes: usize,
+    /// Changes were dropped because the buffer was full.
     pub(in crate::cache) missed: bool,
 }
 
@@ -41,9 +44,9 @@ impl ChangeFeed {
         if !self.is_watched() {
             return;
         }
-        let text = |bytes: &[u8]| json_string(&String::from_utf8_lossy(bytes));
-        let tags: Vec<String> = tags_of(content_type).map(text).collect();
-        let (key, partition, tags) = (text(context.key), context.grant.partition, tags.join(","));
+        let quote = |bytes: &[u8]| json_string(&String::from_utf8_lossy(bytes));
+        let tags: Vec<String> = tags_of(content_type).map(quote).collect();
+        let (key, partition, tags) = (quote(context.key), context.grant.partition, tags.join(","));
         self.add(format!(
             r#"{{"event":"{event}","key":{key},"partition":{partition},"version":"{version}","tags":[{tags}]}}"#
         ));
@@ -53,14 +56,14 @@ impl ChangeFeed {
         if !self.is_watched() {
             return;
         }
-        let text = |bytes: &[u8]| json_string(&String::from_utf8_lossy(bytes));
-        let what = match selector {
+        let quote = |bytes: &[u8]| json_string(&String::from_utf8_lossy(bytes));
+        let selector_field = match selector {
             Selector::All => r#""all":true"#.to_owned(),
-            Selector::Prefix(prefix) => format!(r#""prefix":{}"#, text(prefix)),
-            Selector::Tag(tag) => format!(r#""tag":{}"#, text(tag)),
+            Selector::Prefix(prefix) => format!(r#""prefix":{}"#, quote(prefix)),
+            Selector::Tag(tag) => format!(r#""tag":{}"#, quote(tag)),
         };
         let partition = context.grant.partition;
-        self.add(format!(r#"{{"event":"invalidate",{what},"partition":{partition},"version":"{version}"}}"#));
+        self.add(format!(r#"{{"event":"invalidate",{selector_field},"partition":{partition},"version":"{version}"}}"#));
     }
 
     pub(super) fn is_watched(&self) -> bool {

@@ -15,9 +15,9 @@ const SAMPLE_INTERVAL: u64 = 16;
 const WINDOW: Duration = Duration::from_secs(5);
 /// Number of tracked keys. With the sketch dimensions below, this takes about 100 KiB.
 const KEYS_MAX: usize = 64;
-const WIDTH: usize = 256;
-const DEPTH: usize = 4;
-const DECAY: f64 = 0.9;
+const SKETCH_WIDTH: usize = 256;
+const SKETCH_DEPTH: usize = 4;
+const SKETCH_DECAY: f64 = 0.9;
 /// Lower rates are sampling noise and are not reported.
 const PER_SECOND_MIN: u64 = 10;
 
@@ -31,10 +31,18 @@ pub(in crate::cache) struct HotKeys {
 
 #[derive(Default)]
 struct Windows {
-    began: Time,
-    counted: Option<Sketch>,
+    /// The start of the current window.
+    started_at: Time,
+    /// The counts of the current window.
+    sketch: Option<Sketch>,
     /// Requests per second in the previous window.
-    rates: Vec<(PartitionId, Bytes, u64)>,
+    rates: Vec<KeyRate>,
+}
+
+struct KeyRate {
+    partition: PartitionId,
+    key: Bytes,
+    per_second: u64,
 }
 
 /// Deterministic pseudo-random sampling, using the mixing function of SplitMix64.
@@ -50,9 +58,12 @@ impl HotKeys {
         if is_sampled(self.requests.local().fetch_add(1, Ordering::Relaxed)) {
             let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
             windows.rotate(now());
-            let new = || Sketch::with_seed(KEYS_MAX, WIDTH, DEPTH, DECAY, 0);
+            let new_sketch = || Sketch::with_seed(KEYS_MAX, SKETCH_WIDTH, SKETCH_DEPTH, SKETCH_DECAY, 0);
             // Copy the key, so that it does not keep its message's buffer alive.
-            windows.counted.get_or_insert_with(new).add(&(partition, Bytes::copy_from_slice(key)), SAMPLE_INTERVAL);
+            windows
+                .sketch
+                .get_or_insert_with(new_sketch)
+                .add(&(partition, Bytes::copy_from_slice(key)), SAMPLE_INTERVAL);
         }
     }
 
@@ -60,8 +71,8 @@ impl HotKeys {
     pub(super) fn for_partition(&self, partition: PartitionId, now: Time) -> Vec<(Bytes, u64)> {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
         windows.rotate(now);
-        let hot = windows.rates.iter().filter(|(of, ..)| *of == partition);
-        hot.map(|(_, key, per_second)| (key.clone(), *per_second)).collect()
+        let hot = windows.rates.iter().filter(|rate| rate.partition == partition);
+        hot.map(|rate| (rate.key.clone(), rate.per_second)).collect()
     }
 
     /// Requests per second of the most requested key.
@@ -69,31 +80,32 @@ impl HotKeys {
         self.hottest_key(now).map_or(0, |(_, per_second)| per_second)
     }
 
+    /// The most requested key, with its requests per second.
     pub(in crate::cache) fn hottest_key(&self, now: Time) -> Option<(Bytes, u64)> {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
         windows.rotate(now);
-        windows
-            .rates
-            .iter()
-            .max_by_key(|(.., per_second)| *per_second)
-            .map(|(_, key, per_second)| (key.clone(), *per_second))
+        windows.rates.iter().max_by_key(|rate| rate.per_second).map(|rate| (rate.key.clone(), rate.per_second))
     }
 }
 
 impl Windows {
+    /// If the current window has ended, converts its counts to rates and starts a new one.
     fn rotate(&mut self, now: Time) {
-        let since = now.since(self.began);
-        if since < WINDOW {
+        let elapsed = now.since(self.started_at);
+        if elapsed < WINDOW {
             return;
         }
-        let counted = self.counted.take().map(|sketch| sketch.list()).unwrap_or_default();
-        let seconds = since.as_secs_f64();
+        let counts = self.sketch.take().map(|sketch| sketch.list()).unwrap_or_default();
+        let seconds = elapsed.as_secs_f64();
         // Discard the counts of a window that ended long ago.
-        let counted = counted.into_iter().filter(|_| since < 2 * WINDOW);
+        let counts = counts.into_iter().filter(|_| elapsed < 2 * WINDOW);
         let per_second = |count: u64| (count as f64 / seconds) as u64;
-        let rates = counted.map(|node| (node.item.0, node.item.1, per_second(node.count)));
-        self.rates = rates.filter(|(.., per_second)| *per_second >= PER_SECOND_MIN).collect();
-        self.began = now;
+        let rates = counts.map(|node| {
+            let (partition, key) = node.item;
+            KeyRate { partition, key, per_second: per_second(node.count) }
+        });
+        self.rates = rates.filter(|rate| rate.per_second >= PER_SECOND_MIN).collect();
+        self.started_at = now;
     }
 }
 

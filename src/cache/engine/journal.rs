@@ -17,28 +17,31 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 pub(in crate::cache) struct CacheJournal {
     /// Set only if the node has a journal.
     pub(in crate::cache) notes: OnceLock<Arc<JournalBuffer>>,
-    /// When the next miss and the next hit are due, in nanoseconds.
-    due: [AtomicU64; 2],
+    /// When the next miss and the next hit may be journalled, in nanoseconds on the local clock.
+    next_sample_ns: [AtomicU64; 2],
 }
 
 impl CacheJournal {
     pub(super) fn sample_read(&self, partition: PartitionId, key: &[u8], is_hit: bool, now: Time) {
-        let Some(notes) = self.notes.get() else { return };
-        let next = |due| (now.as_nanos() >= due).then(|| (now + SAMPLE_EVERY).as_nanos());
-        if self.due[usize::from(is_hit)].fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {
+        let Some(buffer) = self.notes.get() else { return };
+        let advance_if_due = |due_ns| (now.as_nanos() >= due_ns).then(|| (now + SAMPLE_EVERY).as_nanos());
+        if self.next_sample_ns[usize::from(is_hit)]
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance_if_due)
+            .is_ok()
+        {
             let fields = json!({ "key": String::from_utf8_lossy(key), "partition": partition });
-            notes.add(if is_hit { "cache.hit" } else { "cache.miss" }, fields);
+            buffer.add(if is_hit { "cache.hit" } else { "cache.miss" }, fields);
         }
     }
 
     /// Records that one partition has applied an invalidation.
     pub(super) fn invalidated(&self, selector: Selector<'_>) {
-        let Some(notes) = self.notes.get() else { return };
+        let Some(buffer) = self.notes.get() else { return };
         let fields = match selector {
             Selector::All => json!({ "all": true }),
             Selector::Prefix(prefix) => json!({ "prefix": String::from_utf8_lossy(prefix) }),
             Selector::Tag(tag) => json!({ "tag": String::from_utf8_lossy(tag) }),
         };
-        notes.count("cache.invalidated", &fields.to_string(), || fields);
+        buffer.count("cache.invalidated", &fields.to_string(), || fields);
     }
 }

@@ -36,25 +36,27 @@ pub(super) fn list(
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), ServiceError> {
     let (now, partition) = (store.now(), store.owned(grant)?);
-    let known = after.and_then(|at| Some((at.listing, store.listings.find(at.listing, grant.partition, now)?)));
-    let (listing, entries) = known.map_or_else(|| start_listing(store, &partition, selector, now), Ok)?;
-    let begin = after.map_or(0, |at| entries.partition_point(|(hash, _)| *hash <= at.hash));
-    let (mut keys, mut bytes, mut last) = (Vec::new(), 0, None);
-    let left = entries[begin..].chunks(SCAN_BATCH_ENTRIES).flat_map(|chunk| {
+    let cached =
+        after.and_then(|cursor| Some((cursor.listing, store.listings.find(cursor.listing, grant.partition, now)?)));
+    let (listing, entries) = cached.map_or_else(|| start_listing(store, &partition, selector, now), Ok)?;
+    let start = after.map_or(0, |cursor| entries.partition_point(|(hash, _)| *hash <= cursor.hash));
+    let (mut keys, mut bytes, mut last_hash) = (Vec::new(), 0, None);
+    let remaining = entries[start..].chunks(SCAN_BATCH_ENTRIES).flat_map(|chunk| {
         let data = partition.read();
         let live = |(hash, digest): &(u64, KeyDigest)| Some((*hash, data.map.peek(*digest, now)?.key.to_vec()));
         chunk.iter().filter_map(live).collect::<Vec<_>>()
     });
     // Keys with equal hashes must share a page, because the next page starts after that hash.
-    for (hash, key) in left {
+    for (hash, key) in remaining {
         let is_full = keys.len() >= limit || bytes >= max_bytes;
-        if let Some(last) = last.filter(|last| is_full && hash != *last) {
-            let next = Some(ListCursor { hash: last, listing });
+        if let Some(last_hash) = last_hash.filter(|last_hash| is_full && hash != *last_hash) {
+            let next = Some(ListCursor { hash: last_hash, listing });
             return encode_page(&partition, &keys, next, encode);
         }
+        // Allow for the key's length prefix.
         bytes += key.len() + 4;
         keys.push(key);
-        last = Some(hash);
+        last_hash = Some(hash);
     }
     encode_page(&partition, &keys, None, encode)
 }
@@ -70,6 +72,7 @@ fn encode_page(
     Ok((encode(&CacheResponse::Listed { keys, next })?, version))
 }
 
+/// Scans the partition, caches the matching entries, and returns them with the new listing's ID.
 fn start_listing(
     store: &CacheStore,
     partition: &Partition,
@@ -114,7 +117,7 @@ pub(super) fn invalidate(
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
     ensure_serving(&data, grant)?;
-    let version = match context.executed_before(&data)? {
+    let version = match context.recorded_outcome(&data)? {
         Some((version, _)) => version,
         None if data.map.has_too_many_invalidations() => {
             let message = "not executed: too many invalidations are in progress; retry in a few seconds";
@@ -136,9 +139,9 @@ pub(super) fn invalidate(
 /// Visits all live entries, releasing the lock between batches.
 fn for_each_live(partition: &Partition, now: Time, mut visit: impl FnMut(KeyDigest, &Item<'_>)) {
     let digests = partition.read().map.digests();
-    for some in digests.chunks(SCAN_BATCH_ENTRIES) {
+    for batch in digests.chunks(SCAN_BATCH_ENTRIES) {
         let data = partition.read();
-        for digest in some {
+        for digest in batch {
             if let Some(item) = data.map.peek(*digest, now) {
                 visit(*digest, &item);
             }

@@ -29,13 +29,13 @@ const MAX_WAITERS: usize = 4096;
 pub(super) fn get_or_permit(
     store: &CacheStore,
     context: &CommandContext<'_>,
-    lasts: Duration,
-    refresh: Option<Duration>,
+    permit_duration: Duration,
+    refresh_ahead: Option<Duration>,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
     let (CommandContext { grant, key, dedup_key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
-    let is_due = |item: &Item<'_>| refresh.is_some_and(|before| needs_refresh(item, before, now));
+    let is_due = |item: &Item<'_>| refresh_ahead.is_some_and(|refresh_ahead| needs_refresh(item, refresh_ahead, now));
     let data = partition.read();
     ensure_serving(&data, grant)?;
     if let Some(item) = data.map.get(key, now).filter(|item| !is_due(item)) {
@@ -48,9 +48,9 @@ pub(super) fn get_or_permit(
     let mut guard = partition.write();
     ensure_serving(&guard, grant)?;
     let data = &mut *guard;
-    let last = data.last_version();
+    let last_version = data.last_version();
     let item = data.map.get(key, now);
-    let version = item.map_or(last, |item| item.version);
+    let version = item.map_or(last_version, |item| item.version);
     if item.is_none() && data.permits.is_missing(key, now) {
         add(store.counters.misses.local(), 1);
         return Ok((encode(&CacheResponse::Got(None))?, version));
@@ -60,9 +60,9 @@ pub(super) fn get_or_permit(
         key,
         request_id: dedup_key.map(|dedup_key| dedup_key.once.id),
         now,
-        lasts,
+        duration: permit_duration,
         epoch: grant.epoch(),
-        number: store.random_u64(),
+        nonce: store.random_u64(),
     };
     let permit = match is_due.then(|| data.permits.acquire(&permit_request)).transpose() {
         // No permit is available for a refresh, but the current entry can still be served.
@@ -72,20 +72,20 @@ pub(super) fn get_or_permit(
     add(if item.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
     let old = item.map(|item| found_entry(&item, now));
     let response = match (permit, old) {
-        (Some(permit), old) => CacheResponse::Permitted { permit, lasts_ms: lasts.as_millis() as u64, old },
+        (Some(permit), old) => CacheResponse::Permitted { permit, lasts_ms: permit_duration.as_millis() as u64, old },
         (None, Some(found)) => CacheResponse::Got(Some(found)),
         (None, None) => return Err(loading().into()),
     };
     Ok((encode(&response).map_err(RejectedRequest::based_on(version))?, version))
 }
 
-/// Releases an unused permit and reports whether it was still valid. With `missing`, remembers the key as
-/// absent for that long.
+/// Releases an unused permit and reports whether it was still valid. With `negative_ttl`, caches the key as absent for
+/// that long.
 pub(super) fn release_permit(
     store: &CacheStore,
     context: &CommandContext<'_>,
     condition: &Condition,
-    missing: Option<Duration>,
+    negative_ttl: Option<Duration>,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
     let (CommandContext { grant, key, .. }, now) = (*context, store.now());
@@ -95,8 +95,8 @@ pub(super) fn release_permit(
     let existed = data.permits.is_held(condition, key, now);
     if existed {
         data.permits.revoke(key);
-        if let Some(missing) = missing {
-            data.permits.mark_missing(key, now, now + missing);
+        if let Some(negative_ttl) = negative_ttl {
+            data.permits.mark_missing(key, now, now + negative_ttl);
         }
     }
     let version = data.last_version();
@@ -122,43 +122,46 @@ pub(in crate::cache) async fn wait_for_load(store: &CacheStore, context: &Comman
     let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let Some(partition) = store.partition(grant.partition) else { return };
     let in_flight = || partition.read().permits.in_flight(key, now);
-    let Some((ended, until)) = in_flight() else { return };
+    let Some((ended, expires_at)) = in_flight() else { return };
     // Waiters are limited, because each occupies a slot that another request could use.
-    let waiting = LoadWaiterGuard::of(&store.waiting);
-    if waiting.number > MAX_WAITERS {
+    let waiter = LoadWaiterGuard::new(&store.load_waiters);
+    if waiter.position > MAX_WAITERS {
         return;
     }
     let ended = ended.notified();
     // Check again, because the load may have finished before the waiter was registered.
     if in_flight().is_some() {
-        let _ = tokio::time::timeout(until.since(now).min(MAX_WAIT_AT_OWNER), ended).await;
+        let _ = tokio::time::timeout(expires_at.since(now).min(MAX_WAIT_AT_OWNER), ended).await;
     }
 }
 
-/// Whether the entry is due for a refresh. Jitter of up to 10% of its fresh time, derived from key and version, keeps
-/// entries that were loaded together from being refreshed together.
-fn needs_refresh(item: &Item<'_>, before: Duration, now: Time) -> bool {
-    let Some(left) = item.remaining(now) else { return false };
-    let fresh = (item.written.age(now) + left).saturating_sub(before);
-    let jitter = fresh / 10_000 * (xxh3_64_with_seed(item.key, item.version.sequence) % 1000) as u32;
-    left < before.saturating_add(jitter)
+/// Whether the entry expires within `refresh_ahead`, plus jitter. The jitter, derived from key and version, keeps
+/// entries that were loaded together from being refreshed together. It is up to 10% of the *fresh time*, which runs
+/// from the write until the refresh is due.
+fn needs_refresh(item: &Item<'_>, refresh_ahead: Duration, now: Time) -> bool {
+    let Some(remaining) = item.remaining(now) else { return false };
+    let fresh_time = (item.written.age(now) + remaining).saturating_sub(refresh_ahead);
+    // 0 to 999 ten-thousandths of the fresh time.
+    let jitter = fresh_time / 10_000 * (xxh3_64_with_seed(item.key, item.version.sequence) % 1000) as u32;
+    remaining < refresh_ahead.saturating_add(jitter)
 }
 
 /// Counts a waiting request until it is dropped.
 struct LoadWaiterGuard<'a> {
-    all: &'a AtomicUsize,
-    number: usize,
+    waiter_count: &'a AtomicUsize,
+    /// The number of waiters when this one was added, including itself.
+    position: usize,
 }
 
 impl<'a> LoadWaiterGuard<'a> {
-    fn of(all: &'a AtomicUsize) -> Self {
-        Self { all, number: all.fetch_add(1, Ordering::Relaxed) + 1 }
+    fn new(waiter_count: &'a AtomicUsize) -> Self {
+        Self { waiter_count, position: waiter_count.fetch_add(1, Ordering::Relaxed) + 1 }
     }
 }
 
 impl Drop for LoadWaiterGuard<'_> {
     fn drop(&mut self) {
-        self.all.fetch_sub(1, Ordering::Relaxed);
+        self.waiter_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -167,6 +170,6 @@ fn loading() -> ServiceError {
 }
 
 /// Whether the request must wait for another caller's load.
-pub(in crate::cache) fn is_loading<T>(executed: &Result<T, RejectedRequest>) -> bool {
-    matches!(executed, Err(rejected) if rejected.error.code == LOADING)
+pub(in crate::cache) fn is_loading<T>(result: &Result<T, RejectedRequest>) -> bool {
+    matches!(result, Err(rejected) if rejected.error.code == LOADING)
 }

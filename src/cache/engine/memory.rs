@@ -1,9 +1,11 @@
 //! Keeps the store within its memory limit, by moving capacity between partitions and evicting entries.
 //!
-//! The limit also covers deduplication records, and the data that the ring retains beside the cache.
+//! The limit also covers deduplication records, and the data that the ring retains beside the cache, such as
+//! replication logs.
 //!
 //! Entries are evicted to fit the deduplication records, and ring data up to an eighth of the limit. Beyond that, the
-//! ring may use only memory that no entry needs, and must release it first.
+//! ring may use only memory that no entry needs, and must release it when entries do. `storage::budget` does the
+//! accounting.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,6 +29,7 @@ const RING_SHARE_DIVISOR: u64 = 8;
 const DEDUP_SHARE_DIVISOR: u64 = 12;
 
 impl CacheStore {
+    /// Inserts an entry into a locked partition, whose capacity the caller has already adjusted.
     pub(in crate::cache) fn insert(
         &self,
         data: &mut PartitionData,
@@ -45,14 +48,16 @@ impl CacheStore {
         ))
     }
 
+    /// Rejects an entry that would not fit even with the node's whole memory. `content_len` is the total length of its
+    /// key, content type and value.
     pub(super) fn ensure_can_ever_fit(&self, content_len: usize, value_len: usize) -> Result<(), ServiceError> {
-        let needed = BoundedMap::capacity_to_hold(max_weight(content_len));
+        let needed = BoundedMap::min_capacity_for(max_weight(content_len));
         if needed <= self.bound_bytes {
             return Ok(());
         }
-        let bound = self.bound_bytes;
+        let limit = self.bound_bytes;
         Err(too_large(format!(
-            "field \"value\": a value of {value_len} bytes needs {needed} bytes of memory, over the limit of {bound} \
+            "field \"value\": a value of {value_len} bytes needs {needed} bytes of memory, over the limit of {limit} \
              bytes for this node's cache (--memory)"
         )))
     }
@@ -60,7 +65,7 @@ impl CacheStore {
     /// Prepares a partition for an entry of this weight by sweeping it and then growing it. The insertion covers any
     /// shortfall by eviction.
     pub(in crate::cache) fn prepare_room(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
-        let required = BoundedMap::capacity_to_hold(weight);
+        let required = BoundedMap::min_capacity_for(weight);
         let fits = |data: &PartitionData| {
             let capacity = data.map.capacity();
             data.map.weight() + weight <= capacity && required <= capacity
@@ -71,17 +76,20 @@ impl CacheStore {
         let mut data = partition.write();
         let swept = data.map.sweep(now, SWEPT_BEFORE_EVICTION);
         add(&self.counters.expired, swept as u64);
-        let (fits, wanted, large) = (fits(&data), data.map.weight() + weight, required > data.map.capacity());
+        let (fits, wanted, entry_exceeds_capacity) =
+            (fits(&data), data.map.weight() + weight, required > data.map.capacity());
         drop(data);
-        let already_denied = !large && *partition.denied_at() == Some(self.freed.load(Ordering::SeqCst));
+        let already_denied =
+            !entry_exceeds_capacity && *partition.denied_at() == Some(self.release_count.load(Ordering::SeqCst));
         if !fits && !already_denied {
             self.grow(partition, wanted, required, now);
         }
     }
 
+    /// Grows a partition as [`MemoryBudget::grow`] allows, shrinking others first, and records whether it was denied.
     fn grow(&self, partition: &Arc<Partition>, wanted: u64, required: u64, now: Time) {
         let mut budget = self.budget();
-        let freed = self.freed.load(Ordering::SeqCst);
+        let release_count = self.release_count.load(Ordering::SeqCst);
         let shrunk = budget.grow(partition.id, wanted.max(required), required);
         let capacity = budget.capacity(partition.id);
         self.shrink(&budget, shrunk, now);
@@ -91,7 +99,7 @@ impl CacheStore {
             self.counters.record_removals(data.map.resize(capacity, now));
         }
         drop(data);
-        *partition.denied_at() = (capacity < wanted).then_some(freed);
+        *partition.denied_at() = (capacity < wanted).then_some(release_count);
     }
 
     /// Shrinks these partitions to their current budgets.
@@ -102,13 +110,14 @@ impl CacheStore {
         }
     }
 
+    /// Returns a partition's spare capacity to the budget.
     pub(super) fn release_unused(&self, partition: &Arc<Partition>, now: Time) {
         let mut budget = self.budget();
         let mut data = partition.write();
         self.counters.record_removals(data.map.shrink_tables(now));
         if budget.release_unused(partition.id, data.map.weight()) {
             self.counters.record_removals(data.map.resize(budget.capacity(partition.id), now));
-            self.freed.fetch_add(1, Ordering::SeqCst);
+            self.release_count.fetch_add(1, Ordering::SeqCst);
         }
     }
 
@@ -121,11 +130,11 @@ impl CacheStore {
     /// Updates the reservation for deduplication records and ring data, evicting entries if necessary.
     pub(super) fn update_reservation(&self, now: Time) {
         let partitions = self.partitions();
-        let each = self.bound_bytes / DEDUP_SHARE_DIVISOR / (partitions.len().max(1) as u64);
+        let dedup_budget = self.bound_bytes / DEDUP_SHARE_DIVISOR / (partitions.len().max(1) as u64);
         let mut dedup_bytes = 0;
         for partition in partitions {
             let dedup = &mut partition.write().dedup;
-            dedup.set_budget(each);
+            dedup.set_budget(dedup_budget);
             dedup_bytes += dedup.bytes();
         }
         let retained_bytes =
@@ -135,7 +144,7 @@ impl CacheStore {
         let shrunk = budget.reserve(dedup_bytes + retained_bytes);
         self.shrink(&budget, shrunk, now);
         if budget.free() > free_before {
-            self.freed.fetch_add(1, Ordering::SeqCst);
+            self.release_count.fetch_add(1, Ordering::SeqCst);
         }
         self.reservation.set_unused(budget.free());
     }

@@ -29,7 +29,9 @@ use crate::service::ServiceError;
 use crate::types::{Decimal, ErrorCode, Time, Version};
 
 /// Headroom for a number that grows between the two evaluations.
-const DIGITS_BYTES: usize = 32;
+const NUMBER_HEADROOM_BYTES: usize = 32;
+/// Longest value that an error message quotes.
+const QUOTED_MAX_BYTES: usize = 40;
 
 /// An operation that computes a new entry from the current one.
 pub(super) enum Modification<'a> {
@@ -45,6 +47,22 @@ pub(super) enum Modification<'a> {
     Replace(NewValue<'a>),
 }
 
+/// The numbers that an addition accepts as the current value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NumberKind {
+    Integer,
+    /// Integers and decimal fractions.
+    Decimal,
+}
+
+/// The result of evaluating a modification against the current entry.
+enum Evaluation<'a> {
+    /// The request was already executed. Holds its response and the version of its write.
+    Replayed(Bytes, Version),
+    /// The write to make.
+    Write { modified: ModifiedEntry<'a>, response: Bytes, outcome: DedupOutcome },
+}
+
 /// The entry that results from a modification.
 struct ModifiedEntry<'a> {
     value: Cow<'a, [u8]>,
@@ -53,95 +71,104 @@ struct ModifiedEntry<'a> {
 }
 
 impl<'a> Modification<'a> {
-    fn next(
+    /// Computes the new entry from `item`, the current one.
+    fn apply(
         &self,
         context: &CommandContext<'_>,
         item: Option<&Item<'_>>,
         now: Time,
     ) -> Result<ModifiedEntry<'a>, ServiceError> {
-        let remaining = |ttl: Option<Duration>| match item {
+        let effective_ttl = |ttl: Option<Duration>| match item {
             Some(item) => ttl.or_else(|| item.remaining(now)),
             None => context.ttl_or_default(ttl),
         };
         let current_type = || Cow::Owned(item.map_or(Vec::new(), |item| item.content_type.to_vec()));
-        let mut next = match *self {
+        let mut modified = match *self {
             Self::Increment { by, ttl } => {
-                let sum = sum(item, Decimal::from(by), true)?;
-                ModifiedEntry { value: digits(sum), content_type: current_type(), ttl: remaining(ttl) }
+                let sum = sum(item, Decimal::from(by), NumberKind::Integer)?;
+                ModifiedEntry { value: encode_number(sum), content_type: current_type(), ttl: effective_ttl(ttl) }
             }
             Self::Add { by, ttl, new_ttl } => {
-                let ttl = remaining(if item.is_none() { ttl.or(new_ttl) } else { ttl });
-                ModifiedEntry { value: digits(sum(item, by, false)?), content_type: current_type(), ttl }
+                let ttl = effective_ttl(if item.is_none() { ttl.or(new_ttl) } else { ttl });
+                ModifiedEntry {
+                    value: encode_number(sum(item, by, NumberKind::Decimal)?),
+                    content_type: current_type(),
+                    ttl,
+                }
             }
-            Self::Append(new) => {
+            Self::Append(operand) => {
                 let value = match item {
-                    Some(item) => Cow::Owned(appended(item, &new)?),
-                    None => Cow::Borrowed(new.bytes),
+                    Some(item) => Cow::Owned(appended(item, &operand)?),
+                    None => Cow::Borrowed(operand.bytes),
                 };
-                let content_type = if item.is_some() { current_type() } else { Cow::Borrowed(new.content_type) };
-                ModifiedEntry { value, content_type, ttl: remaining(new.ttl) }
+                let content_type = if item.is_some() { current_type() } else { Cow::Borrowed(operand.content_type) };
+                ModifiedEntry { value, content_type, ttl: effective_ttl(operand.ttl) }
             }
             Self::Merge(patch) => {
-                let target = item.map(json_of).transpose()?;
+                let target = item.map(entry_json).transpose()?;
                 // JSON that was stored with another content type becomes JSON. An existing entry keeps its tags.
                 let tagged = item.map_or(patch.content_type, |item| item.content_type);
                 let content_type = item
                     .filter(|item| content_type::is_json(item.content_type))
                     .map_or_else(|| tagged[type_of(tagged).len()..].to_vec(), |item| item.content_type.to_vec());
                 let value = merge_patch(target, patch.bytes)?.into();
-                ModifiedEntry { value, content_type: content_type.into(), ttl: remaining(patch.ttl) }
+                ModifiedEntry { value, content_type: content_type.into(), ttl: effective_ttl(patch.ttl) }
             }
-            Self::Replace(new) => {
-                let ttl = context.ttl_or_default(new.ttl);
-                ModifiedEntry { value: Cow::Borrowed(new.bytes), content_type: Cow::Borrowed(new.content_type), ttl }
+            Self::Replace(operand) => {
+                let ttl = context.ttl_or_default(operand.ttl);
+                ModifiedEntry {
+                    value: Cow::Borrowed(operand.bytes),
+                    content_type: Cow::Borrowed(operand.content_type),
+                    ttl,
+                }
             }
         };
-        if let Some(fixed) = self.ttl().and_then(|_| without_tag(&next.content_type, SLIDING)) {
-            next.content_type = fixed.into();
+        if let Some(non_sliding_type) = self.ttl().and_then(|_| without_tag(&modified.content_type, SLIDING)) {
+            modified.content_type = non_sliding_type.into();
         }
-        Ok(next)
+        Ok(modified)
     }
 
     /// The explicit TTL of the operation, if any.
     fn ttl(&self) -> Option<Duration> {
         match *self {
             Self::Increment { ttl, .. } | Self::Add { ttl, .. } => ttl,
-            Self::Append(new) | Self::Merge(new) | Self::Replace(new) => new.ttl,
+            Self::Append(operand) | Self::Merge(operand) | Self::Replace(operand) => operand.ttl,
         }
     }
 
     fn response<'n>(
         &self,
-        before: Option<&Item<'n>>,
-        next: &ModifiedEntry<'_>,
+        previous: Option<&Item<'n>>,
+        modified: &ModifiedEntry<'_>,
         version: Version,
         now: Time,
     ) -> CacheResponse<'n> {
         match self {
             Self::Increment { .. } => {
-                CacheResponse::Incremented { value: number(&next.value).unwrap_or_default(), version }
+                CacheResponse::Incremented { value: parse_number(&modified.value).unwrap_or_default(), version }
             }
             Self::Add { .. } => {
-                let value = number(&next.value).unwrap_or(Decimal::from(0));
+                let value = parse_number(&modified.value).unwrap_or(Decimal::from(0));
                 CacheResponse::Sum { value, version }
             }
-            Self::Append(_) | Self::Merge(_) => CacheResponse::Stored { version, created: before.is_none() },
-            Self::Replace(_) => CacheResponse::Replaced { old: before.map(|item| found_entry(item, now)), version },
+            Self::Append(_) | Self::Merge(_) => CacheResponse::Stored { version, created: previous.is_none() },
+            Self::Replace(_) => CacheResponse::Replaced { old: previous.map(|item| found_entry(item, now)), version },
         }
     }
 
     /// The stored content type of the operand.
     fn content_type(&self) -> &'a [u8] {
         match self {
-            Self::Append(new) | Self::Merge(new) | Self::Replace(new) => new.content_type,
+            Self::Append(operand) | Self::Merge(operand) | Self::Replace(operand) => operand.content_type,
             Self::Increment { .. } | Self::Add { .. } => b"",
         }
     }
 
-    fn outcome(&self, created: bool, next: &ModifiedEntry<'_>) -> DedupOutcome {
+    fn outcome(&self, created: bool, modified: &ModifiedEntry<'_>) -> DedupOutcome {
         match self {
             Self::Increment { .. } | Self::Add { .. } => {
-                number::<i64>(&next.value).map_or(DedupOutcome::Stored { created }, DedupOutcome::Incremented)
+                parse_number::<i64>(&modified.value).map_or(DedupOutcome::Stored { created }, DedupOutcome::Incremented)
             }
             _ => DedupOutcome::Stored { created },
         }
@@ -155,7 +182,7 @@ impl<'a> Modification<'a> {
         context: &CommandContext<'_>,
         now: Time,
     ) -> Result<Option<(CacheResponse<'static>, Version)>, ServiceError> {
-        let Some((version, outcome)) = context.executed_before(data)? else { return Ok(None) };
+        let Some((version, outcome)) = context.recorded_outcome(data)? else { return Ok(None) };
         let response = match (self, outcome) {
             (Self::Increment { .. }, DedupOutcome::Incremented(value)) => CacheResponse::Incremented { value, version },
             (Self::Add { .. }, DedupOutcome::Incremented(value)) => {
@@ -169,17 +196,17 @@ impl<'a> Modification<'a> {
             }
             (Self::Add { .. }, _) => {
                 let item = data.map.peek_key(context.key, now).filter(|item| item.version == version);
-                let value = item.and_then(|item| number(item.value)).ok_or_else(response_gone)?;
+                let value = item.and_then(|item| parse_number(item.value)).ok_or_else(response_unavailable)?;
                 CacheResponse::Sum { value, version }
             }
-            _ => return Err(response_gone()),
+            _ => return Err(response_unavailable()),
         };
         Ok(Some((response, version)))
     }
 }
 
 /// The error for a retry whose original response is no longer available.
-fn response_gone() -> ServiceError {
+fn response_unavailable() -> ServiceError {
     ServiceError::new(
         ErrorCode::AnswerGone,
         "already executed: an earlier attempt succeeded, but its response is no longer available",
@@ -202,32 +229,32 @@ pub(super) fn modify(
     let evaluate = |data: &PartitionData| {
         context.ensure_serving(data, now)?;
         if let Some((response, version)) = modification.replay_response(data, context, now)? {
-            return Ok::<_, RejectedRequest>(Err((encode(&response)?, version)));
+            return Ok::<_, RejectedRequest>(Evaluation::Replayed(encode(&response)?, version));
         }
         let item = data.map.peek_key(key, now);
         check_condition_or_permit(data, loaded, condition, item.map(|item| item.version))?;
-        let next = modification.next(context, item.as_ref(), now).map_err(rejection_based_on(data, item))?;
-        limits.check_value(&next.value).map_err(rejection_based_on(data, item))?;
+        let modified = modification.apply(context, item.as_ref(), now).map_err(rejection_based_on(data, item))?;
+        limits.check_value(&modified.value).map_err(rejection_based_on(data, item))?;
         let version = data.next_version(grant.epoch());
         // Encode before changing anything, so that an encoding failure leaves the entry untouched.
-        let response = encode(&modification.response(item.as_ref(), &next, version, now))
+        let response = encode(&modification.response(item.as_ref(), &modified, version, now))
             .map_err(rejection_based_on(data, item))?;
-        let outcome = modification.outcome(item.is_none(), &next);
-        Ok(Ok((next, response, outcome)))
+        let outcome = modification.outcome(item.is_none(), &modified);
+        Ok(Evaluation::Write { modified, response, outcome })
     };
-    let next = match evaluate(&partition.read())? {
-        Ok((next, ..)) => next,
-        Err(repeated) => return Ok(repeated),
+    let modified = match evaluate(&partition.read())? {
+        Evaluation::Write { modified, .. } => modified,
+        Evaluation::Replayed(response, version) => return Ok((response, version)),
     };
-    let content_len = key.len() + next.content_type.len() + next.value.len() + DIGITS_BYTES;
-    store.ensure_can_ever_fit(content_len, next.value.len())?;
+    let content_len = key.len() + modified.content_type.len() + modified.value.len() + NUMBER_HEADROOM_BYTES;
+    store.ensure_can_ever_fit(content_len, modified.value.len())?;
     store.prepare_room(&partition, max_weight(content_len), now);
     let mut data = partition.write();
-    let (next, response, outcome) = match evaluate(&data)? {
-        Ok(evaluated) => evaluated,
-        Err(repeated) => return Ok(repeated),
+    let (modified, response, outcome) = match evaluate(&data)? {
+        Evaluation::Write { modified, response, outcome } => (modified, response, outcome),
+        Evaluation::Replayed(response, version) => return Ok((response, version)),
     };
-    let value = NewValue { bytes: &next.value, content_type: &next.content_type, ttl: next.ttl };
+    let value = NewValue { bytes: &modified.value, content_type: &modified.content_type, ttl: modified.ttl };
     let version = writes::replace(store, &mut data, context, value, now, outcome)?;
     Ok((response, version))
 }
@@ -243,11 +270,11 @@ pub(super) fn take_entry(
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
     context.ensure_serving(&data, now)?;
-    match context.executed_before(&data)? {
+    match context.recorded_outcome(&data)? {
         Some((version, DedupOutcome::Deleted { existed: false } | DedupOutcome::Nothing { .. })) => {
             return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
         }
-        Some(_) => return Err(response_gone().into()),
+        Some(_) => return Err(response_unavailable().into()),
         None => {}
     }
     let Some(item) = data.map.peek_key(key, now) else {
@@ -268,22 +295,22 @@ pub(super) fn take_entry(
     Ok((response, version))
 }
 
-fn digits(sum: Decimal) -> Cow<'static, [u8]> {
+fn encode_number(sum: Decimal) -> Cow<'static, [u8]> {
     Cow::Owned(sum.to_string().into_bytes())
 }
 
-fn number<N: std::str::FromStr>(value: &[u8]) -> Option<N> {
+fn parse_number<N: std::str::FromStr>(value: &[u8]) -> Option<N> {
     std::str::from_utf8(value).ok()?.trim_ascii().parse().ok()
 }
 
 /// Adds `by` to the entry's number, checking the range.
-fn sum(item: Option<&Item<'_>>, by: Decimal, integers_only: bool) -> Result<Decimal, ServiceError> {
-    let before = item.map_or(Ok(Decimal::from(0)), |item| number_of(item, integers_only))?;
+fn sum(item: Option<&Item<'_>>, by: Decimal, kind: NumberKind) -> Result<Decimal, ServiceError> {
+    let current = item.map_or(Ok(Decimal::from(0)), |item| entry_number(item, kind))?;
     // An integer result must fit in an `i64`.
-    let sum = before.checked_add(by).filter(|sum| !sum.is_integer() || sum.to_i64().is_some());
+    let sum = current.checked_add(by).filter(|sum| !sum.is_integer() || sum.to_i64().is_some());
     sum.ok_or_else(|| {
         bad_request(format!(
-            "not executed: the sum of {before} and {by} is out of range; integers must be from {} to {}, and \
+            "not executed: the sum of {current} and {by} is out of range; integers must be from {} to {}, and \
              decimals can have at most 28 digits",
             i64::MIN,
             i64::MAX
@@ -292,20 +319,20 @@ fn sum(item: Option<&Item<'_>>, by: Decimal, integers_only: bool) -> Result<Deci
 }
 
 /// Parses the entry as a number, regardless of its content type.
-fn number_of(item: &Item<'_>, integers_only: bool) -> Result<Decimal, ServiceError> {
-    let known = number::<Decimal>(item.value).filter(|number| match number.is_integer() {
+fn entry_number(item: &Item<'_>, kind: NumberKind) -> Result<Decimal, ServiceError> {
+    let parsed = parse_number::<Decimal>(item.value).filter(|number| match number.is_integer() {
         true => number.to_i64().is_some(),
-        false => !integers_only,
+        false => kind == NumberKind::Decimal,
     });
-    known.ok_or_else(|| {
-        let text = std::str::from_utf8(item.value).ok().filter(|text| text.len() <= 40);
-        let shown = text.map_or(String::new(), |text| format!(" ({})", text.escape_debug()).replace("\\\"", "\""));
-        let expected = match integers_only {
-            true => format!("an integer from {} to {}", i64::MIN, i64::MAX),
-            false => expected_number(std::str::from_utf8(item.value).unwrap_or_default().trim_ascii()),
+    parsed.ok_or_else(|| {
+        let text = std::str::from_utf8(item.value).ok().filter(|text| text.len() <= QUOTED_MAX_BYTES);
+        let quoted = text.map_or(String::new(), |text| format!(" ({})", text.escape_debug()).replace("\\\"", "\""));
+        let expected = match kind {
+            NumberKind::Integer => format!("an integer from {} to {}", i64::MIN, i64::MAX),
+            NumberKind::Decimal => expected_number(std::str::from_utf8(item.value).unwrap_or_default().trim_ascii()),
         };
         bad_request(format!(
-            "not executed: incrementing or decrementing needs {expected}, but the entry is {} bytes of {}{shown}",
+            "not executed: incrementing or decrementing needs {expected}, but the entry is {} bytes of {}{quoted}",
             item.value.len(),
             content_type::as_str(item.content_type)
         ))
@@ -313,36 +340,40 @@ fn number_of(item: &Item<'_>, integers_only: bool) -> Result<Decimal, ServiceErr
 }
 
 /// Appends between plain text (as `curl` stores it) and a JSON string (as the CLI does). The entry keeps its format.
-fn append_mixed_text(item: &Item<'_>, new: &NewValue<'_>) -> Option<Vec<u8>> {
-    let string = |content_type, value| {
+fn append_mixed_text(item: &Item<'_>, operand: &NewValue<'_>) -> Option<Vec<u8>> {
+    let as_json_string = |content_type, value| {
         serde_json::from_slice::<String>(value).ok().filter(|_| content_type::is_json_text(content_type, value))
     };
     if content_type::is_text(item.content_type) {
-        return Some([item.value, string(new.content_type, new.bytes)?.as_bytes()].concat());
+        return Some([item.value, as_json_string(operand.content_type, operand.bytes)?.as_bytes()].concat());
     }
-    let more = std::str::from_utf8(new.bytes).ok().filter(|_| content_type::is_text(new.content_type))?;
-    serde_json::to_vec(&(string(item.content_type, item.value)? + more)).ok()
+    let suffix = std::str::from_utf8(operand.bytes).ok().filter(|_| content_type::is_text(operand.content_type))?;
+    serde_json::to_vec(&(as_json_string(item.content_type, item.value)? + suffix)).ok()
 }
 
-fn appended(item: &Item<'_>, new: &NewValue<'_>) -> Result<Vec<u8>, ServiceError> {
-    let is_json = [(item.content_type, item.value), (new.content_type, new.bytes)]
+/// The entry's value with the operand appended, if their content types are compatible.
+fn appended(item: &Item<'_>, operand: &NewValue<'_>) -> Result<Vec<u8>, ServiceError> {
+    let is_json = [(item.content_type, item.value), (operand.content_type, operand.bytes)]
         .map(|(content_type, value)| content_type::is_json_text(content_type, value));
-    if is_json != [true; 2] && !content_type::same_media_type(item.content_type, new.content_type) {
-        if let Some(text) = append_mixed_text(item, new) {
+    if is_json != [true; 2] && !content_type::same_media_type(item.content_type, operand.content_type) {
+        if let Some(text) = append_mixed_text(item, operand) {
             return Ok(text);
         }
-        let (before, added) = (content_type::as_str(item.content_type), content_type::as_str(new.content_type));
-        return Err(bad_request(format!("not executed: cannot append {added} to an entry of type {before}")));
+        let (entry_type, operand_type) =
+            (content_type::as_str(item.content_type), content_type::as_str(operand.content_type));
+        return Err(bad_request(format!(
+            "not executed: cannot append {operand_type} to an entry of type {entry_type}"
+        )));
     }
     if is_json != [true; 2] {
-        return Ok([item.value, new.bytes].concat());
+        return Ok([item.value, operand.bytes].concat());
     }
-    concat_json(item.value, new.bytes)
+    concat_json(item.value, operand.bytes)
         .ok_or_else(|| bad_request("not executed: a JSON append needs two strings or two arrays"))
 }
 
 /// The entry's value, if it is JSON.
-fn json_of<'i>(item: &Item<'i>) -> Result<&'i [u8], ServiceError> {
+fn entry_json<'i>(item: &Item<'i>) -> Result<&'i [u8], ServiceError> {
     if content_type::is_json_text(item.content_type, item.value) {
         return Ok(item.value);
     }

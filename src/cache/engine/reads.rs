@@ -59,7 +59,8 @@ pub(super) fn hot_keys(
     Ok((encode(&CacheResponse::Hot(hot))?, version))
 }
 
-/// Returns the keys written to a partition since `position`, and the current position.
+/// Returns the hashes of the keys written to a partition since `position`, or `None` if they are unknown, and the
+/// version of its last write.
 pub(super) fn changes_since(
     store: &CacheStore,
     grant: &Grant,

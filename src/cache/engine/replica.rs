@@ -35,27 +35,28 @@ pub(in crate::cache) fn apply_changes(
 ) -> Result<(), ChangeDecodeError> {
     let now = store.now();
     let partition = replica_partition(store, id);
-    for ReplicatedChange { version, made, body } in changes {
+    for ReplicatedChange { version, made: made_at, body } in changes {
         let (effect, dedup, backing_prefix_len) = Effect::decode(body)?;
         if let Some(prefix_len) = backing_prefix_len {
             record_pending(&mut partition.write().outbox, &effect, usize::from(prefix_len), *version);
         }
-        apply_change(store, &partition, effect, *version, now.since(*made), now);
+        apply_change(store, &partition, effect, *version, now.since(*made_at), now);
         let records = &mut partition.write().dedup;
         match dedup {
             Ok(executed) => {
-                records.mark_ids_from(*made);
+                records.mark_ids_from(*made_at);
                 if let Some(executed) = executed {
-                    records.record(DedupRecord { version: *version, at: *made, executed });
+                    records.record(DedupRecord { version: *version, at: *made_at, executed });
                 }
             }
-            Err(DedupUnsupported) => records.mark_no_ids_until(*made),
+            Err(DedupUnsupported) => records.mark_no_ids_until(*made_at),
         }
     }
     partition.write().dedup.expire(now);
     Ok(())
 }
 
+/// Applies one change that the owner made `age` ago.
 fn apply_change(
     store: &CacheStore,
     partition: &Arc<Partition>,
@@ -69,13 +70,13 @@ fn apply_change(
     let expiry = |ttl_ns: Option<u64>| deadline(ttl_ns.map(|ns| Duration::from_nanos(ns).saturating_sub(age)), now);
     match effect {
         Effect::Set { key, value, content_type, ttl_ns, age_ns } => {
-            let of_value = age.saturating_add(Duration::from_nanos(age_ns));
-            let (deadline, written) = (expiry(ttl_ns), WrittenAt::before(now, of_value));
+            let value_age = age.saturating_add(Duration::from_nanos(age_ns));
+            let (deadline, written) = (expiry(ttl_ns), WrittenAt::before(now, value_age));
             apply_item(store, partition, &Item { key, value, content_type, version, deadline, written }, now);
         }
         Effect::Delete { key } => {
             let mut data = partition.write();
-            if live_version(&data, key, now).is_some_and(|known| known < version) {
+            if live_version(&data, key, now).is_some_and(|stored_version| stored_version < version) {
                 data.map.remove(key, now);
             }
         }
@@ -86,8 +87,8 @@ fn apply_change(
         Effect::Flushed { prefix, upto } => partition.write().outbox.mark_flushed(prefix, upto),
         Effect::Lifetime { key, ttl_ns } => {
             let mut data = partition.write();
-            if live_version(&data, key, now).is_some_and(|known| known < version) {
-                let removals = data.map.change_lifetime(key, version, expiry(ttl_ns), now);
+            if live_version(&data, key, now).is_some_and(|stored_version| stored_version < version) {
+                let removals = data.map.change_expiry(key, version, expiry(ttl_ns), now);
                 store.counters.record_removals(removals);
             }
         }
@@ -96,8 +97,9 @@ fn apply_change(
 
 /// Stores a replicated entry unless a newer one exists. An entry that does not fit in memory counts as evicted.
 fn apply_item(store: &CacheStore, partition: &Arc<Partition>, item: &Item<'_>, now: Time) {
-    let newer = live_version(&partition.read(), item.key, now).is_some_and(|known| known >= item.version);
-    if newer {
+    let is_superseded =
+        live_version(&partition.read(), item.key, now).is_some_and(|stored_version| stored_version >= item.version);
+    if is_superseded {
         return;
     }
     if item.is_expired(now) {
@@ -118,7 +120,7 @@ pub(in crate::cache) fn apply_chunk(
 ) -> Result<(), SnapshotError> {
     let now = store.now();
     let partition = replica_partition(store, id);
-    if snapshot::each_pending(chunk, |context| partition.write().outbox.add_synced(&context))? {
+    if snapshot::each_pending(chunk, |write| partition.write().outbox.add_synced(&write))? {
         return Ok(());
     }
     if let Some(received) = snapshot::dedup_records(chunk, now, age)? {
@@ -130,7 +132,7 @@ pub(in crate::cache) fn apply_chunk(
             records.mark_unrecorded_until(now);
         }
     }
-    partition.write().map.expect_older_until(now + CHUNK_IN_FLIGHT_TIMEOUT);
+    partition.write().map.defer_sweep_until(now + CHUNK_IN_FLIGHT_TIMEOUT);
     snapshot::each_entry(chunk, now, age, |item| {
         apply_item(store, &partition, &item, now);
         Ok(())
@@ -145,23 +147,24 @@ pub(in crate::cache) fn read_replica(
     command: &Command<'_>,
     encode: &Encode<'_>,
 ) -> Result<Bytes, ServiceError> {
-    let rejected =
+    let owner_only =
         || ServiceError::new(UNAVAILABLE, format!("only the owner of partition {id} can serve this request"));
-    let (partition, now) = (store.partition(id).ok_or_else(rejected)?, store.now());
+    let (partition, now) = (store.partition(id).ok_or_else(owner_only)?, store.now());
     let data = partition.read();
     if !data.is_readable() {
-        return Err(rejected());
+        return Err(owner_only());
     }
     let item = data.map.peek_key(key, now);
     let response = match command {
         Command::Get => CacheResponse::Got(item.map(|item| found_entry(&item, now))),
         Command::Inspect => CacheResponse::Inspected(item.map(|item| entry_metadata(&item, now))),
         Command::Exists => CacheResponse::Exists(item.is_some()),
-        _ => return Err(rejected()),
+        _ => return Err(owner_only()),
     };
     encode(&response)
 }
 
+/// Returns the partition, installing an empty replica if this node does not hold it.
 fn replica_partition(store: &CacheStore, id: PartitionId) -> Arc<Partition> {
     store.partition(id).unwrap_or_else(|| store.install(id, PartitionRole::Replica))
 }

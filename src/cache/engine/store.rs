@@ -23,23 +23,26 @@ use crate::cache::storage::stats::{self, CacheStats, Counters, RepairCounters, a
 use crate::service::{Grant, Memory, ServiceError};
 use crate::types::{Clock, PartitionId, RandomSource, Time, Version};
 
-/// Maximum entries swept per lock acquisition, which bounds how long sweeping blocks requests.
-const SWEPT_AT_ONCE: usize = 256;
+/// Maximum expired entries swept per lock acquisition, which bounds how long sweeping blocks requests.
+const EXPIRY_BATCH_ENTRIES: usize = 256;
 
 /// Maximum entries of a partition that one sweeper tick checks against invalidations.
-const SWEEP_ENTRIES_PER_TICK: usize = 1024;
+const INVALIDATION_ENTRIES_PER_TICK: usize = 1024;
 
-const SWEEP_BATCH_ENTRIES: usize = 256;
+/// Maximum entries checked against invalidations per lock acquisition.
+const INVALIDATION_BATCH_ENTRIES: usize = 256;
 
+/// The cache's state on one node.
 pub(in crate::cache) struct CacheStore {
+    /// The node's memory limit.
     pub(in crate::cache) bound_bytes: u64,
     clock: Arc<dyn Clock>,
-    /// Seeds the maps.
+    /// The source of map seeds, listing IDs and permit versions.
     rng: RandomSource,
     table: PartitionTable,
     budget: Mutex<MemoryBudget>,
     /// Counts the times that memory became available to other partitions.
-    pub(super) freed: AtomicU64,
+    pub(super) release_count: AtomicU64,
     /// The partition swept last.
     swept_last: Mutex<Option<PartitionId>>,
     pub(in crate::cache) counters: Counters,
@@ -50,7 +53,7 @@ pub(in crate::cache) struct CacheStore {
     pub(in crate::cache) hot: HotKeys,
     pub(in crate::cache) repairs: RepairCounters,
     /// Number of requests waiting for a load.
-    pub(super) waiting: AtomicUsize,
+    pub(super) load_waiters: AtomicUsize,
     pub(in crate::cache) pending_writes: Arc<PendingWrites>,
 }
 
@@ -62,7 +65,7 @@ impl CacheStore {
             rng,
             table: PartitionTable::default(),
             budget: Mutex::new(MemoryBudget::new(bound_bytes)),
-            freed: AtomicU64::new(0),
+            release_count: AtomicU64::new(0),
             swept_last: Mutex::new(None),
             counters: Counters::default(),
             reservation: RingReservation::default(),
@@ -71,12 +74,11 @@ impl CacheStore {
             journal: CacheJournal::default(),
             hot: HotKeys::default(),
             repairs: RepairCounters::default(),
-            waiting: AtomicUsize::new(0),
+            load_waiters: AtomicUsize::new(0),
             pending_writes: Arc::default(),
         }
     }
 
-    /// A random number.
     pub(in crate::cache) fn random_u64(&self) -> u64 {
         self.rng.number()
     }
@@ -96,7 +98,7 @@ impl CacheStore {
     /// Whether the request is a retry of an executed write.
     pub(in crate::cache) fn was_executed(&self, context: &CommandContext<'_>) -> bool {
         let partition = self.partition(context.grant.partition);
-        partition.is_some_and(|partition| matches!(context.executed_before(&partition.read()), Ok(Some(_))))
+        partition.is_some_and(|partition| matches!(context.recorded_outcome(&partition.read()), Ok(Some(_))))
     }
 
     /// Starts a grant with the data restored or retained for it, or else with an empty partition.
@@ -146,12 +148,12 @@ impl CacheStore {
     }
 
     /// Frees a removed partition. Its budget is released only after the memory is.
-    pub(in crate::cache) fn free(&self, id: PartitionId, taken: Option<Arc<Partition>>) {
-        drop(taken);
+    pub(in crate::cache) fn free(&self, id: PartitionId, removed: Option<Arc<Partition>>) {
+        drop(removed);
         let mut budget = self.budget();
         if self.table.get(id).is_none() {
             budget.remove(id);
-            self.freed.fetch_add(1, Ordering::SeqCst);
+            self.release_count.fetch_add(1, Ordering::SeqCst);
         }
     }
 
@@ -161,10 +163,10 @@ impl CacheStore {
         let mut swept = 0;
         for partition in self.partitions_to_sweep() {
             while swept < max_entries {
-                let at_once = SWEPT_AT_ONCE.min(max_entries - swept);
-                let found = partition.write().map.sweep(now, at_once);
-                swept += found;
-                if found < at_once {
+                let batch_size = EXPIRY_BATCH_ENTRIES.min(max_entries - swept);
+                let removed = partition.write().map.sweep(now, batch_size);
+                swept += removed;
+                if removed < batch_size {
                     break;
                 }
             }
@@ -208,9 +210,9 @@ impl CacheStore {
             let totals = if data.is_replica() { &mut stats.copied } else { &mut stats.owned };
             totals.add(stats::EntryTotals { entries, with_ttl, bytes: data.map.weight() });
         }
-        let mut all = stats.owned;
-        all.add(stats.copied);
-        CacheStats { entries: all.entries, with_ttl: all.with_ttl, bytes: all.bytes, ..stats }
+        let mut totals = stats.owned;
+        totals.add(stats.copied);
+        CacheStats { entries: totals.entries, with_ttl: totals.with_ttl, bytes: totals.bytes, ..stats }
     }
 
     /// Installs an empty partition, replacing any existing one.
@@ -219,7 +221,7 @@ impl CacheStore {
         let partition = Arc::new(Partition::new(id, role, self.rng.number(), self.clock.now(), &self.pending_writes));
         let mut budget = self.budget();
         budget.add(id);
-        self.freed.fetch_add(1, Ordering::SeqCst);
+        self.release_count.fetch_add(1, Ordering::SeqCst);
         self.table.insert(partition.clone());
         partition
     }
@@ -227,10 +229,10 @@ impl CacheStore {
     /// All partitions, beginning after the one swept last.
     fn partitions_to_sweep(&self) -> Vec<Arc<Partition>> {
         let last = *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut all = self.table.all();
-        let swept = all.partition_point(|partition| Some(partition.id) <= last);
-        all.rotate_left(swept);
-        all
+        let mut partitions = self.table.all();
+        let start = partitions.partition_point(|partition| Some(partition.id) <= last);
+        partitions.rotate_left(start);
+        partitions
     }
 
     pub(super) fn partitions(&self) -> Vec<Arc<Partition>> {
@@ -247,12 +249,12 @@ impl CacheStore {
 
     /// Removes a bounded number of invalidated entries.
     pub(super) fn sweep_invalidated(&self, partition: &Partition, now: Time) {
-        for _ in 0..SWEEP_ENTRIES_PER_TICK / SWEEP_BATCH_ENTRIES {
+        for _ in 0..INVALIDATION_ENTRIES_PER_TICK / INVALIDATION_BATCH_ENTRIES {
             let map = &mut partition.write().map;
-            let before = map.len();
+            let len_before = map.len();
             // A pass that frees nothing is not urgent, so leave the CPU to requests.
-            if map.sweep_invalidated(now, SWEEP_BATCH_ENTRIES) == 0
-                || map.len() == before && !map.has_many_invalidations()
+            if map.sweep_invalidated(now, INVALIDATION_BATCH_ENTRIES) == 0
+                || map.len() == len_before && !map.has_many_invalidations()
             {
                 return;
             }
@@ -289,7 +291,8 @@ impl CacheStore {
             return data.map.remove(key, now) == Some(crate::cache::storage::bounded_map::Liveness::Live);
         };
         let Some(Item { version, deadline, written, .. }) = data.map.peek_key(key, now) else { return false };
-        data.map.insert(&Item { key, value, content_type: b"", version, deadline, written }, now).1
+        let (_, admitted) = data.map.insert(&Item { key, value, content_type: b"", version, deadline, written }, now);
+        admitted
     }
 
     /// The memory weight of the partition's entries.

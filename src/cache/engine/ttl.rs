@@ -1,4 +1,7 @@
 //! TTL changes: touch, persist and sliding expiry. The owner executes each as a write under the partition's lock.
+//!
+//! An entry *slides* if reads renew its TTL. That applies to entries that took the ring's default TTL while sliding was
+//! enabled, and the `SLIDING` tag marks them.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -10,7 +13,7 @@ use super::store::CacheStore;
 use super::writes::{check_condition, rejection_based_on};
 use crate::cache::model::condition::Condition;
 use crate::cache::model::encoding::nanos;
-use crate::cache::model::item::{Item, LIFETIME_MAX_BYTES, NEVER, deadline};
+use crate::cache::model::item::{EXPIRY_CHANGE_MAX_BYTES, Item, NEVER, deadline};
 use crate::cache::model::rejection::RejectedRequest;
 use crate::cache::model::tags::{SLIDING, tags_of, with_tag, without_tag};
 use crate::cache::protocol::command::{CacheResponse, Encode, found_entry};
@@ -30,10 +33,14 @@ impl CommandContext<'_> {
     }
 
     /// Adds the sliding tag if the value has no TTL and the ring's default TTL slides; otherwise removes the tag.
-    pub(super) fn stored_type<'t>(&self, given: &'t [u8], ttl_ms: Option<u64>) -> Result<Cow<'t, [u8]>, ServiceError> {
+    pub(super) fn stored_type<'t>(
+        &self,
+        content_type: &'t [u8],
+        ttl_ms: Option<u64>,
+    ) -> Result<Cow<'t, [u8]>, ServiceError> {
         Ok(match ttl_ms {
-            None if self.sliding_ttl().is_some() => with_tag(given, SLIDING)?.into(),
-            _ => without_tag(given, SLIDING).map_or(given.into(), Cow::from),
+            None if self.sliding_ttl().is_some() => with_tag(content_type, SLIDING)?.into(),
+            _ => without_tag(content_type, SLIDING).map_or(content_type.into(), Cow::from),
         })
     }
 }
@@ -45,14 +52,14 @@ pub(super) fn slide(store: &CacheStore, context: &CommandContext<'_>) {
     let is_due = |data: &PartitionData| {
         let sliding =
             data.map.peek_key(context.key, now).filter(|item| tags_of(item.content_type).any(|tag| tag == SLIDING));
-        sliding.and_then(|item| item.remaining(now)).is_some_and(|left| left < ttl - ttl / RENEWAL_DIVISOR)
+        sliding.and_then(|item| item.remaining(now)).is_some_and(|remaining| remaining < ttl - ttl / RENEWAL_DIVISOR)
     };
     if !is_due(&partition.read()) {
         return;
     }
     let mut data = partition.write();
     if is_due(&data) && context.ensure_serving(&data, now).is_ok() {
-        write_lifetime(store, &mut data, &CommandContext { dedup_key: None, ..*context }, Some(ttl), None, now);
+        write_expiry(store, &mut data, &CommandContext { dedup_key: None, ..*context }, Some(ttl), None, now);
     }
 }
 
@@ -67,31 +74,31 @@ pub(super) fn set_ttl(
     let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
     if ttl.is_some() {
-        store.prepare_room(&partition, LIFETIME_MAX_BYTES, now);
+        store.prepare_room(&partition, EXPIRY_CHANGE_MAX_BYTES, now);
     }
     let mut data = partition.write();
     context.ensure_serving(&data, now)?;
-    match context.executed_before(&data)? {
+    match context.recorded_outcome(&data)? {
         Some((version, DedupOutcome::Nothing { entry })) => return Ok((entry, version)),
         Some((version, _)) => return Ok((Some(version), version)),
         None => {}
     }
     let Some(item) = data.map.peek_key(key, now) else {
-        let upto = context.finish_no_op(&mut data, now, None);
-        return Ok((None, upto.unwrap_or(data.last_version())));
+        let no_op_version = context.finish_no_op(&mut data, now, None);
+        return Ok((None, no_op_version.unwrap_or(data.last_version())));
     };
-    let (found, has_none) = (item.version, item.deadline == NEVER);
-    check_condition(&data, condition, Some(found))?;
-    if ttl.is_none() && has_none {
-        let upto = context.finish_no_op(&mut data, now, Some(found));
-        return Ok((Some(found), upto.unwrap_or(found)));
+    let (current_version, has_no_ttl) = (item.version, item.deadline == NEVER);
+    check_condition(&data, condition, Some(current_version))?;
+    if ttl.is_none() && has_no_ttl {
+        let no_op_version = context.finish_no_op(&mut data, now, Some(current_version));
+        return Ok((Some(current_version), no_op_version.unwrap_or(current_version)));
     }
-    let version = change_lifetime(store, &mut data, context, ttl, now);
-    Ok((version, version.unwrap_or(found)))
+    let version = change_expiry(store, &mut data, context, ttl, now);
+    Ok((version, version.unwrap_or(current_version)))
 }
 
 /// Changes a live entry's expiry and returns the version of that write.
-fn change_lifetime(
+fn change_expiry(
     store: &CacheStore,
     data: &mut PartitionData,
     context: &CommandContext<'_>,
@@ -99,12 +106,12 @@ fn change_lifetime(
     now: Time,
 ) -> Option<Version> {
     // An explicit TTL stops the entry from sliding.
-    let fixed = without_tag(data.map.peek_key(context.key, now)?.content_type, SLIDING);
-    write_lifetime(store, data, context, ttl, fixed.as_deref(), now)
+    let non_sliding_type = without_tag(data.map.peek_key(context.key, now)?.content_type, SLIDING);
+    write_expiry(store, data, context, ttl, non_sliding_type.as_deref(), now)
 }
 
 /// Writes the new expiry, and replaces the stored content type if `new_content_type` is given.
-fn write_lifetime(
+fn write_expiry(
     store: &CacheStore,
     data: &mut PartitionData,
     context: &CommandContext<'_>,
@@ -123,9 +130,10 @@ fn write_lifetime(
     let removals = match new_content_type {
         Some(content_type) => {
             let value = &value.to_vec();
-            data.map.insert(&Item { key, value, content_type, version, deadline, written }, now).0
+            let (removals, _) = data.map.insert(&Item { key, value, content_type, version, deadline, written }, now);
+            removals
         }
-        None => data.map.change_lifetime(key, version, deadline, now),
+        None => data.map.change_expiry(key, version, deadline, now),
     };
     context.commit(data, version, now, change);
     store.feed.record_change("touch", context, version, &tags);
@@ -142,7 +150,7 @@ pub(super) fn get_and_touch(
 ) -> Result<(Bytes, Version), RejectedRequest> {
     let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
-    store.prepare_room(&partition, LIFETIME_MAX_BYTES, now);
+    store.prepare_room(&partition, EXPIRY_CHANGE_MAX_BYTES, now);
     let mut data = partition.write();
     context.ensure_serving(&data, now)?;
     let found = data.map.get(key, now);
@@ -152,6 +160,6 @@ pub(super) fn get_and_touch(
     let renewed = Item { version, deadline: now + ttl, ..item };
     let response = encode(&CacheResponse::Got(Some(found_entry(&renewed, now))));
     let response = response.map_err(rejection_based_on(&data, Some(item)))?;
-    change_lifetime(store, &mut data, context, Some(ttl), now);
+    change_expiry(store, &mut data, context, Some(ttl), now);
     Ok((response, version))
 }

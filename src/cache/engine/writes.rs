@@ -66,7 +66,7 @@ pub(super) fn set(
         // authoritative.
         let data = partition.read();
         context.ensure_serving(&data, now)?;
-        if let Some((version, outcome)) = context.executed_before(&data)? {
+        if let Some((version, outcome)) = context.recorded_outcome(&data)? {
             return Ok(Stored::replayed(version, outcome));
         }
         check_condition_or_permit(&data, loaded, condition, live_version(&data, key, now))?;
@@ -74,12 +74,12 @@ pub(super) fn set(
     store.prepare_room(&partition, max_weight(content_len), now);
     let mut data = partition.write();
     context.ensure_serving(&data, now)?;
-    if let Some((version, outcome)) = context.executed_before(&data)? {
+    if let Some((version, outcome)) = context.recorded_outcome(&data)? {
         return Ok(Stored::replayed(version, outcome));
     }
-    let before = live_version(&data, key, now);
-    check_condition_or_permit(&data, loaded, condition, before)?;
-    let created = before.is_none();
+    let current_version = live_version(&data, key, now);
+    check_condition_or_permit(&data, loaded, condition, current_version)?;
+    let created = current_version.is_none();
     let version = replace(store, &mut data, context, value, now, DedupOutcome::Stored { created })?;
     Ok(Stored { version, created })
 }
@@ -116,7 +116,7 @@ pub(in crate::cache) fn delete(
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
     context.ensure_serving(&data, now)?;
-    if let Some((version, outcome)) = context.executed_before(&data)? {
+    if let Some((version, outcome)) = context.recorded_outcome(&data)? {
         return Ok((outcome == DedupOutcome::Deleted { existed: true }, version));
     }
     let rejection = context.rejection(&data, condition);
@@ -159,8 +159,8 @@ pub(super) fn get_or_set<T>(
     }
     let mut data = partition.write();
     if let Some((found, version)) = existing_result(&data, context, now, &respond)? {
-        let recorded = found.as_ref().and_then(|_| context.finish_no_op(&mut data, now, Some(version)));
-        return Ok(count_hit(store, found, recorded.unwrap_or(version)));
+        let no_op_version = found.as_ref().and_then(|_| context.finish_no_op(&mut data, now, Some(version)));
+        return Ok(count_hit(store, found, no_op_version.unwrap_or(version)));
     }
     add(store.counters.misses.local(), 1);
     Ok((None, replace(store, &mut data, context, value, now, DedupOutcome::Stored { created: true })?))
@@ -181,15 +181,15 @@ fn existing_result<T>(
     respond: impl Fn(&Item<'_>, Time) -> Result<T, ServiceError>,
 ) -> Result<Option<(Option<T>, Version)>, RejectedRequest> {
     context.ensure_serving(data, now)?;
-    let before = context.executed_before(data)?;
-    if let Some((version, DedupOutcome::Stored { .. })) = before {
+    let recorded = context.recorded_outcome(data)?;
+    if let Some((version, DedupOutcome::Stored { .. })) = recorded {
         return Ok(Some((None, version)));
     }
-    match (data.map.get(context.key, now), before) {
-        (Some(item), before) => {
-            let version = before.map_or(item.version, |(version, _)| version.max(item.version));
-            let respond = respond(&item, now).map_err(RejectedRequest::based_on(version))?;
-            Ok(Some((Some(respond), version)))
+    match (data.map.get(context.key, now), recorded) {
+        (Some(item), recorded) => {
+            let version = recorded.map_or(item.version, |(version, _)| version.max(item.version));
+            let response = respond(&item, now).map_err(RejectedRequest::based_on(version))?;
+            Ok(Some((Some(response), version)))
         }
         (None, None) => Ok(None),
         // Storing now would undo whatever removed the entry after the first attempt.
@@ -224,6 +224,7 @@ pub(super) fn record_flushed(
     Ok((encode(&CacheResponse::Stored { version, created: false })?, version))
 }
 
+/// Checks the condition against `current`, the entry's version, and notes which write a rejection is based on.
 pub(super) fn check_condition(
     data: &PartitionData,
     condition: &Condition,

@@ -1,4 +1,7 @@
 //! Preconditions on writes. The owner evaluates them atomically with the write.
+//!
+//! A condition can also name a *load permit*: the exclusive right to load a missing key (see `storage::permits`). A
+//! permit is written as a version, so it travels wherever an expected version does.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,16 +17,45 @@ pub const MAX_VERSIONS: usize = 64;
 /// Marks a permit's number as a version that no entry can have, so that a permit can be used in any condition.
 pub(in crate::cache) const PERMIT_BIT: u64 = 1 << 63;
 
-/// Which entries count as a match.
+/// The entries that a [`Condition`]'s `if_match` or `if_none_match` refers to.
+///
+/// # Examples
+/// ```
+/// use nats_ring::cache::{Condition, Matching};
+///
+/// // Write only if the key exists, like `If-Match: *`.
+/// let if_present = Condition { if_match: Some(Matching::Any), ..Condition::NONE };
+/// assert!(if_present.check(Some("4.17".parse().unwrap())).is_ok());
+/// assert!(if_present.check(None).is_err());
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Matching {
     /// Any existing entry.
     Any,
-    /// An entry with one of these versions.
+    /// An entry with one of these versions. A request may list up to [`MAX_VERSIONS`].
     OneOf(Vec<Version>),
 }
 
 /// A request's precondition, with the semantics of HTTP's `If-Match` and `If-None-Match`. Unconditional by default.
+///
+/// The owner evaluates the condition atomically with the write. If it does not hold, nothing is written and the
+/// request fails with the code [`PRECONDITION_FAILED`].
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(cache: nats_ring::cache::CacheClient) -> Result<(), nats_ring::BoxError> {
+/// use nats_ring::cache::{Condition, ContentType, NewEntry};
+///
+/// let paid = NewEntry { value: "paid".into(), content_type: ContentType::TEXT, ttl: None };
+/// // Compare-and-set: fails if another client writes the key after this read.
+/// let condition = match cache.get("order:7".into()).await?.found {
+///     Some(entry) => Condition::if_version(entry.version),
+///     None => Condition::if_absent(),
+/// };
+/// cache.put("order:7".into(), paid, condition).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Condition {
     /// The entry must match.
@@ -67,10 +99,10 @@ impl Condition {
             } else {
                 "the expected version does not match"
             };
-            return Err(failed(current, reason));
+            return Err(precondition_failed(current, reason));
         }
         if self.if_none_match.as_ref().is_some_and(matches) {
-            return Err(failed(current, "a matching entry already exists"));
+            return Err(precondition_failed(current, "a matching entry already exists"));
         }
         Ok(())
     }
@@ -96,9 +128,10 @@ impl Condition {
     }
 }
 
-fn failed(current: Option<Version>, reason: &str) -> ServiceError {
-    let is = current.map_or("the key does not exist".to_owned(), |version| format!("the entry has version {version}"));
-    ServiceError::new(PRECONDITION_FAILED, format!("not executed: {reason} ({is})"))
+fn precondition_failed(current: Option<Version>, reason: &str) -> ServiceError {
+    let state =
+        current.map_or("the key does not exist".to_owned(), |version| format!("the entry has version {version}"));
+    ServiceError::new(PRECONDITION_FAILED, format!("not executed: {reason} ({state})"))
 }
 
 /// Whether this is the number of a permit, not the version of an entry.

@@ -15,12 +15,12 @@ pub(in crate::cache) fn replica_status(grant: &Grant) -> ReplicationState {
 
 /// Returns the effective level, or rejects the request if too few replicas are in sync. Call it before executing.
 pub(in crate::cache) fn check(grant: &Grant, requested: Option<Consistency>) -> Result<Consistency, ServiceError> {
-    let copies = replica_status(grant);
-    let level = requested.unwrap_or(copies.consistency);
-    if copies.suffice_for(level) {
+    let replicas = replica_status(grant);
+    let level = requested.unwrap_or(replicas.consistency);
+    if replicas.suffice_for(level) {
         return Ok(level);
     }
-    let ReplicationState { in_sync, factor, .. } = copies;
+    let ReplicationState { in_sync, factor, .. } = replicas;
     let (partition, needed) = (grant.partition, level.replicas_needed(factor));
     Err(ServiceError::new(
         NOT_ENOUGH_REPLICAS,
@@ -56,7 +56,7 @@ pub(in crate::cache) async fn await_replication(
     let partition = grant.partition;
     let _span = Span::in_current_trace(SpanRole::Internal, "wait for copies");
     match log.committed(version).await {
-        Ok(copies) if copies.suffice_for(level) => Ok(()),
+        Ok(replicas) if replicas.suffice_for(level) => Ok(()),
         Ok(ReplicationState { in_sync, factor, .. }) => Err(ServiceError::new(
             UNKNOWN,
             format!(
@@ -89,7 +89,7 @@ pub(in crate::cache) async fn confirm_rejection(
     ServiceError::new(NOT_ENOUGH_REPLICAS, message)
 }
 
-/// Parses a consistency level. `what` names the field or header in the error.
-pub(in crate::cache) fn parse(what: &str, text: &str) -> Result<Consistency, ServiceError> {
-    text.parse().map_err(|error| bad_request(format!("{what}: {error}")))
+/// Parses a consistency level. `source` names the field or header in the error.
+pub(in crate::cache) fn parse(source: &str, text: &str) -> Result<Consistency, ServiceError> {
+    text.parse().map_err(|error| bad_request(format!("{source}: {error}")))
 }

@@ -1,6 +1,7 @@
 //! The media type of a value, which is stored with the entry and returned with it.
 //!
-//! Every internal format stores JSON as the empty string, so the common case takes no space.
+//! Records, messages and files hold the *stored form*: the media type, followed by the entry's tags if it has any (see
+//! `tags`). JSON is stored as the empty string, so the common case takes no space.
 
 use std::fmt;
 
@@ -19,6 +20,18 @@ const BINARY: &str = "application/octet-stream";
 const FORM: &str = "application/x-www-form-urlencoded";
 
 /// An HTTP media type with its parameters, such as `text/html; charset=utf-8`.
+///
+/// # Examples
+/// ```
+/// use nats_ring::cache::ContentType;
+///
+/// let html = ContentType::new("text/html; charset=utf-8")?;
+/// assert_eq!(html.as_str(), "text/html; charset=utf-8");
+/// assert!(!html.is_json());
+/// assert!(ContentType::new("application/problem+json")?.is_json());
+/// assert!(ContentType::new("html").is_err());
+/// # Ok::<(), nats_ring::ServiceError>(())
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ContentType {
     /// Visible ASCII and spaces; empty for JSON.
@@ -26,7 +39,7 @@ pub struct ContentType {
 }
 
 impl ContentType {
-    /// `application/json`: the value was checked to be JSON text.
+    /// `application/json`: a value of this type must be valid JSON.
     pub const JSON: Self = Self { stored: Bytes::new() };
     /// `application/octet-stream`: bytes of unspecified type.
     pub const BINARY: Self = Self { stored: Bytes::from_static(BINARY.as_bytes()) };
@@ -41,7 +54,7 @@ impl ContentType {
         if text == JSON {
             return Ok(Self::JSON);
         }
-        Self::from_stored(Bytes::copy_from_slice(checked(text)?.as_bytes()))
+        Self::from_stored(Bytes::copy_from_slice(validate(text)?.as_bytes()))
     }
 
     /// Validates and wraps the stored form without copying.
@@ -110,29 +123,31 @@ pub(in crate::cache) fn is_json(stored: &[u8]) -> bool {
 /// Whether the value is JSON, even if labelled as a form. `curl -d` labels everything a form, and no real form starts
 /// like a JSON object, array or string.
 pub(crate) fn is_json_text(stored: &[u8], value: &[u8]) -> bool {
-    let begins = matches!(value.trim_ascii_start().first(), Some(b'{' | b'[' | b'"'));
-    is_json(stored) || begins && essence(as_str(stored)).eq_ignore_ascii_case(FORM) && check_json(value).is_ok()
+    let starts_like_json = matches!(value.trim_ascii_start().first(), Some(b'{' | b'[' | b'"'));
+    is_json(stored)
+        || starts_like_json && essence(as_str(stored)).eq_ignore_ascii_case(FORM) && check_json(value).is_ok()
 }
 
 /// Whether two stored types are equal apart from their parameters.
-pub(in crate::cache) fn same_media_type(one: &[u8], other: &[u8]) -> bool {
-    essence(as_str(one)).eq_ignore_ascii_case(essence(as_str(other)))
+pub(in crate::cache) fn same_media_type(first: &[u8], second: &[u8]) -> bool {
+    essence(as_str(first)).eq_ignore_ascii_case(essence(as_str(second)))
 }
 
 /// Whether values of a stored content type are human-readable and may be UTF-8: `text/*`, forms and XML.
 pub(in crate::cache) fn is_text(stored: &[u8]) -> bool {
     let mut parameters = as_str(stored).split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
     let charset = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("charset"));
-    let begins_with =
-        |text: &str, start: &str| text.get(..start.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(start));
-    let is_foreign = |set: &str| ["utf-16", "utf-32", "utf-7", "ucs-"].iter().any(|foreign| begins_with(set, foreign));
-    if charset.is_some_and(|(_, set)| is_foreign(set.trim().trim_matches('"'))) {
+    let has_prefix =
+        |text: &str, prefix: &str| text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
+    let is_incompatible_with_utf8 =
+        |name: &str| ["utf-16", "utf-32", "utf-7", "ucs-"].iter().any(|prefix| has_prefix(name, prefix));
+    if charset.is_some_and(|(_, name)| is_incompatible_with_utf8(name.trim().trim_matches('"'))) {
         return false;
     }
     let essence = essence(as_str(stored));
-    let known = [FORM, "application/xml"];
-    begins_with(essence, "text/")
-        || known.iter().any(|name| essence.eq_ignore_ascii_case(name))
+    let text_types = [FORM, "application/xml"];
+    has_prefix(essence, "text/")
+        || text_types.iter().any(|name| essence.eq_ignore_ascii_case(name))
         || has_suffix(essence, "+xml")
 }
 
@@ -156,25 +171,25 @@ pub(in crate::cache) fn check_stored(stored: &[u8]) -> Result<(), ServiceError> 
         return Ok(());
     }
     let text = std::str::from_utf8(stored).map_err(|_| bad_request("field \"content_type\": not valid ASCII"))?;
-    checked(text).map(|_| ())
+    validate(text).map(|_| ())
 }
 
 /// Validates a content type and returns its stored form.
-fn checked(text: &str) -> Result<&str, ServiceError> {
+fn validate(text: &str) -> Result<&str, ServiceError> {
     let size = text.len();
     if size > MAX_CONTENT_TYPE_BYTES {
         let limit = MAX_CONTENT_TYPE_BYTES;
         return Err(too_large(format!("field \"content_type\": {size} bytes is over the limit of {limit} bytes")));
     }
-    let token = |part: &str| {
-        let allowed = |b: u8| b.is_ascii_alphanumeric() || b"!#$&-^_.+".contains(&b);
-        !part.is_empty() && part.bytes().all(allowed)
+    let is_token = |part: &str| {
+        let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"!#$&-^_.+".contains(&b);
+        !part.is_empty() && part.bytes().all(is_allowed)
     };
     let printable = text.bytes().all(|b| matches!(b, b' '..=b'~'));
-    let well_formed = essence(text).split_once('/').is_some_and(|(kind, sub)| token(kind) && token(sub));
+    let well_formed = essence(text).split_once('/').is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype));
     if !printable || !well_formed {
-        let given = text.escape_debug();
-        return Err(bad_request(format!("field \"content_type\": '{given}' is not of the form type/subtype")));
+        let escaped = text.escape_debug();
+        return Err(bad_request(format!("field \"content_type\": '{escaped}' is not of the form type/subtype")));
     }
     Ok(if text == JSON { "" } else { text })
 }
@@ -196,18 +211,18 @@ mod tests {
 
     #[test]
     fn json_and_text_are_detected_by_type_and_suffix_ignoring_case() {
-        let is = |text: &str| {
+        let classify = |text: &str| {
             let content_type = ContentType::new(text).unwrap();
             (content_type.is_json(), is_text(content_type.stored()))
         };
         for json in ["application/json", "Application/Json;charset=utf-8", "application/problem+json"] {
-            assert_eq!(is(json), (true, false), "{json}");
+            assert_eq!(classify(json), (true, false), "{json}");
         }
         for text in ["text/plain", "TEXT/html ; charset=x", "application/xml", "image/svg+xml"] {
-            assert_eq!(is(text), (false, true), "{text}");
+            assert_eq!(classify(text), (false, true), "{text}");
         }
         for other in ["application/octet-stream", "image/png", "application/jsonl", "x/json"] {
-            assert_eq!(is(other), (false, false), "{other}");
+            assert_eq!(classify(other), (false, false), "{other}");
         }
     }
 

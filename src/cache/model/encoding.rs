@@ -9,12 +9,13 @@ use super::limits::bad_request;
 use crate::service::ServiceError;
 
 /// Serialises a byte slice as one block instead of as a sequence of `u8`.
-pub(in crate::cache) fn as_bytes<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_bytes(bytes)
+pub(in crate::cache) fn as_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
 }
 
-pub(in crate::cache) fn nanos(span: Duration) -> u64 {
-    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
+/// A duration in nanoseconds, saturating at `u64::MAX`.
+pub(in crate::cache) fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Quotes text as a JSON string. Serialising to memory cannot fail.
@@ -46,7 +47,7 @@ pub(crate) fn wrong_encoding_hint(bytes: &[u8]) -> Option<&'static str> {
 pub fn check_json(value: &[u8]) -> Result<(), ServiceError> {
     let parsed: Result<&RawValue, _> = serde_json::from_slice(value);
     parsed.map(|_| ()).map_err(|error| {
-        let why = wrong_encoding_hint(value).map_or_else(|| error.to_string(), str::to_owned);
-        bad_request(format!("field \"value\" is not JSON: {why}"))
+        let reason = wrong_encoding_hint(value).map_or_else(|| error.to_string(), str::to_owned);
+        bad_request(format!("field \"value\" is not JSON: {reason}"))
     })
 }

@@ -26,7 +26,8 @@ impl KeyDigest {
 
 impl Hash for KeyDigest {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        hasher.write_u64(u64::from(self.0[1]) << 32 | u64::from(self.0[0]));
+        let Self([low, middle, _]) = *self;
+        hasher.write_u64(u64::from(middle) << 32 | u64::from(low));
     }
 }
 

@@ -1,4 +1,7 @@
 //! A cache entry, its record format in the in-memory log, and its memory weight.
+//!
+//! The *log* here is the `storage::segment_log` that holds a partition's entries, not the replication log. An entry's
+//! *weight* is the number of bytes that it counts against the memory limit. Start at `Item`.
 
 use std::time::Duration;
 
@@ -10,9 +13,10 @@ const SLOT_BYTES: u64 = 96;
 /// Extra overhead of an entry with a TTL: its slot in the deadline index.
 const DEADLINE_BYTES: u64 = 64;
 /// The most weight that an entry can gain from a new version and deadline.
-pub(in crate::cache) const LIFETIME_MAX_BYTES: u64 = DEADLINE_BYTES + (HEAD_MAX_BYTES - head_len(0)) as u64;
+pub(in crate::cache) const EXPIRY_CHANGE_MAX_BYTES: u64 = DEADLINE_BYTES + (HEADER_MAX_BYTES - header_len(0)) as u64;
 
-/// A write time on the local clock. It is signed, because an entry can be older than this machine's uptime.
+/// A write time on the local clock, in nanoseconds. It is signed, because an entry can be older than this machine's
+/// uptime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cache) struct WrittenAt(i64);
 
@@ -39,15 +43,18 @@ const NARROW: Widths = [2, 4, 1, 1, 2];
 const WIDE: Widths = [8, 8, 2, 2, 4];
 const IS_WIDE: u8 = 1;
 const HAS_DEADLINE: u8 = 2;
-const HEAD_MAX_BYTES: usize = head_len(IS_WIDE | HAS_DEADLINE);
+const HEADER_MAX_BYTES: usize = header_len(IS_WIDE | HAS_DEADLINE);
 
+/// The widths in bytes of the epoch, the sequence, and the lengths of the key, content type and value.
 type Widths = [usize; 5];
 
-const fn head_len(flags: u8) -> usize {
+/// The length of a header with these flags: the flags byte, the variable-width fields, the write time and the deadline.
+const fn header_len(flags: u8) -> usize {
     let [epoch, sequence, key, content_type, value] = if flags & IS_WIDE == 0 { NARROW } else { WIDE };
     1 + epoch + sequence + key + content_type + value + 8 + if flags & HAS_DEADLINE == 0 { 0 } else { 8 }
 }
 
+/// Reads a little-endian number of `width` bytes, and advances `bytes` past it.
 #[inline(always)] // Compiles to a single load when the width is constant.
 fn take_number(bytes: &mut &[u8], width: usize) -> u64 {
     let mut number = [0; 8];
@@ -88,36 +95,37 @@ impl<'a> Item<'a> {
         (self.deadline != NEVER).then(|| self.deadline.since(now))
     }
 
-    fn numbers(&self) -> [u64; 5] {
+    /// The variable-width header fields, in the order of [`Widths`].
+    fn header_numbers(&self) -> [u64; 5] {
         let Self { version, key, content_type, value, .. } = self;
         [version.epoch.get(), version.sequence, key.len() as u64, content_type.len() as u64, value.len() as u64]
     }
 
     fn flags(&self) -> u8 {
-        let is_wide = self.numbers().into_iter().zip(NARROW).any(|(number, width)| number >> (8 * width) != 0);
+        let is_wide = self.header_numbers().into_iter().zip(NARROW).any(|(number, width)| number >> (8 * width) != 0);
         u8::from(is_wide) * IS_WIDE + u8::from(self.deadline != NEVER) * HAS_DEADLINE
     }
 
     pub(in crate::cache) fn record_len(&self) -> usize {
-        head_len(self.flags()) + self.key.len() + self.content_type.len() + self.value.len()
+        header_len(self.flags()) + self.key.len() + self.content_type.len() + self.value.len()
     }
 
-    /// Encodes the header. Only the first `head_len` bytes are valid.
-    fn head(&self) -> [u8; HEAD_MAX_BYTES] {
-        let (mut head, mut at) = ([self.flags(); HEAD_MAX_BYTES], 1);
-        let numbers = self.numbers().into_iter().zip(if head[0] & IS_WIDE == 0 { NARROW } else { WIDE });
+    /// Encodes the header. Only the first `header_len` bytes are valid.
+    fn header(&self) -> [u8; HEADER_MAX_BYTES] {
+        let (mut header, mut offset) = ([self.flags(); HEADER_MAX_BYTES], 1);
+        let numbers = self.header_numbers().into_iter().zip(if header[0] & IS_WIDE == 0 { NARROW } else { WIDE });
         for (number, width) in numbers.chain([(self.written.0 as u64, 8), (self.deadline.as_nanos(), 8)]) {
             // The next field overwrites the bytes beyond this one's width.
-            head[at..at + 8].copy_from_slice(&number.to_le_bytes());
-            at += width;
+            header[offset..offset + 8].copy_from_slice(&number.to_le_bytes());
+            offset += width;
         }
-        head
+        header
     }
 
-    /// Appends it as a record.
+    /// Appends the entry to `out` as a record.
     pub(in crate::cache) fn write(&self, out: &mut Vec<u8>) {
-        let head = self.head();
-        for part in [&head[..head_len(head[0])], self.key, self.content_type, self.value] {
+        let header = self.header();
+        for part in [&header[..header_len(header[0])], self.key, self.content_type, self.value] {
             out.extend_from_slice(part);
         }
     }
@@ -143,11 +151,11 @@ impl<'a> Item<'a> {
 
 /// Rewrites a record's version and deadline in place. Returns `false`, changing nothing, if the header's length would
 /// change.
-pub(in crate::cache) fn rewrite_lifetime(record: &mut [u8], version: Version, deadline: Time) -> bool {
-    let head = Item { version, deadline, ..Item::read(record) }.head();
-    let (fits, len) = (head[0] == record[0], head_len(head[0]));
+pub(in crate::cache) fn rewrite_expiry(record: &mut [u8], version: Version, deadline: Time) -> bool {
+    let header = Item { version, deadline, ..Item::read(record) }.header();
+    let (fits, len) = (header[0] == record[0], header_len(header[0]));
     if fits {
-        record[..len].copy_from_slice(&head[..len]);
+        record[..len].copy_from_slice(&header[..len]);
     }
     fits
 }
@@ -159,12 +167,13 @@ pub(in crate::cache) fn weight_of_record(record_len: u64, has_deadline: bool) ->
 
 /// The maximum weight of an entry whose key, content type and value total `content_len` bytes.
 pub(in crate::cache) fn max_weight(content_len: usize) -> u64 {
-    weight_of_record((HEAD_MAX_BYTES + content_len) as u64, true)
+    weight_of_record((HEADER_MAX_BYTES + content_len) as u64, true)
 }
 
 /// The deadline of an entry without a TTL: over 580 years of uptime.
 pub(in crate::cache) const NEVER: Time = Time::from_nanos(u64::MAX);
 
+/// The expiry time of an entry that is given this TTL at `now`.
 pub(in crate::cache) fn deadline(ttl: Option<Duration>, now: Time) -> Time {
     ttl.map_or(NEVER, |ttl| now + ttl)
 }
@@ -190,25 +199,29 @@ mod tests {
         longest.write(&mut record_of_longest);
         assert_eq!(Item::read(&record_of_longest), longest);
         let (version, deadline) = (version.next(), Time::from_nanos(78));
-        assert!(rewrite_lifetime(&mut record, version, deadline));
-        assert!(!rewrite_lifetime(&mut record, version, NEVER));
-        assert!(!rewrite_lifetime(&mut record, Version::default(), deadline));
+        assert!(rewrite_expiry(&mut record, version, deadline));
+        assert!(!rewrite_expiry(&mut record, version, NEVER));
+        assert!(!rewrite_expiry(&mut record, Version::default(), deadline));
         assert_eq!(Item::read(&record), Item { version, deadline, ..item });
     }
 
     #[test]
     fn header_takes_19_bytes_unless_a_field_overflows_the_narrow_form() {
         let bytes = vec![7; 1 << 16];
-        for larger in 0..=5 {
+        for overflowing_field in 0..=5 {
+            // Every field has its largest narrow value, except one that is greater by 1. Index 5 selects no field.
             let [epoch, sequence, key, content_type, value] =
-                std::array::from_fn(|at| (1_u64 << (8 * NARROW[at])) - u64::from(at != larger));
+                std::array::from_fn(|field| (1_u64 << (8 * NARROW[field])) - u64::from(field != overflowing_field));
             let [key, content_type, value] = [key, content_type, value].map(|len| &bytes[..len as usize]);
             let version = Version { epoch: Epoch::new(epoch), sequence };
             let item = Item { key, value, content_type, version, deadline: NEVER, written: WrittenAt(-1) };
             let mut record = Vec::new();
             item.write(&mut record);
             assert_eq!(Item::read(&record), item);
-            assert_eq!(record.len() - key.len() - content_type.len() - value.len(), if larger == 5 { 19 } else { 33 });
+            assert_eq!(
+                record.len() - key.len() - content_type.len() - value.len(),
+                if overflowing_field == 5 { 19 } else { 33 }
+            );
         }
     }
 

@@ -27,7 +27,7 @@ pub(in crate::cache) const BAD_REQUEST: &str = ErrorCode::BadRequest.as_str();
 const TOO_LARGE: &str = ErrorCode::TooLarge.as_str();
 /// Error code for a request that reached a node without the partition.
 pub(in crate::cache) const UNAVAILABLE: &str = ErrorCode::Unavailable.as_str();
-/// Another caller is loading the entry.
+/// Error code for a request whose entry another caller is loading.
 pub(in crate::cache) const LOADING: &str = ErrorCode::Loading.as_str();
 
 pub(in crate::cache) fn bad_request(message: impl Into<String>) -> ServiceError {
@@ -38,7 +38,18 @@ pub(in crate::cache) fn too_large(message: impl Into<String>) -> ServiceError {
     ServiceError::new(TOO_LARGE, message)
 }
 
-/// The limits that depend on where the cache runs.
+/// The size limits that depend on the NATS server. The default suits the server's default `max_payload` of 1 MiB.
+///
+/// # Examples
+/// ```
+/// use nats_ring::cache::Limits;
+///
+/// // For a NATS server that is configured with `max_payload: 64KB`.
+/// let limits = Limits::within_payload(64 * 1024);
+/// assert!(limits.max_value_bytes < 64 * 1024);
+/// assert!(limits.check_value(b"small").is_ok());
+/// assert_eq!(limits.check_value(&[0; 64 * 1024]).unwrap_err().code, "too_large");
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Longest accepted value, in bytes.
@@ -87,6 +98,7 @@ impl Limits {
 ///
 /// # Errors
 /// `bad_request` if it is empty, `too_large` if it is too long.
+#[doc(hidden)]
 pub fn check_key(key: &[u8]) -> Result<(), ServiceError> {
     match key.len() {
         0 => Err(bad_request(format!("field \"key\" is empty; 1 to {MAX_KEY_BYTES} bytes are allowed"))),
@@ -99,6 +111,7 @@ pub fn check_key(key: &[u8]) -> Result<(), ServiceError> {
 ///
 /// # Errors
 /// `bad_request` if it is negative, NaN or longer than [`MAX_TTL_SECONDS`].
+#[doc(hidden)]
 pub fn ttl_from_seconds(seconds: f64) -> Result<Option<Duration>, ServiceError> {
     // Also false for NaN.
     if !(0.0..=MAX_TTL_SECONDS as f64).contains(&seconds) {
@@ -113,18 +126,19 @@ pub fn ttl_from_seconds(seconds: f64) -> Result<Option<Duration>, ServiceError> 
 ///
 /// # Errors
 /// `bad_request` if it is zero or longer than [`MAX_TTL_SECONDS`].
+#[doc(hidden)]
 pub fn check_ttl(ttl: Duration) -> Result<(), ServiceError> {
     if ttl.is_zero() || ttl > Duration::from_secs(MAX_TTL_SECONDS) {
-        let given = ttl.as_secs_f64();
+        let seconds = ttl.as_secs_f64();
         return Err(bad_request(format!(
-            "field \"ttl\": {given:?} s must be above 0 and at most {MAX_TTL_SECONDS} s (10 years)"
+            "field \"ttl\": {seconds:?} s must be above 0 and at most {MAX_TTL_SECONDS} s (10 years)"
         )));
     }
     Ok(())
 }
 
-fn ttl_out_of_range(given: f64) -> ServiceError {
-    bad_request(format!("field \"ttl\": {given:?} s is outside 0 to {MAX_TTL_SECONDS} s (10 years)"))
+fn ttl_out_of_range(seconds: f64) -> ServiceError {
+    bad_request(format!("field \"ttl\": {seconds:?} s is outside 0 to {MAX_TTL_SECONDS} s (10 years)"))
 }
 
 /// Validates a TTL and converts it to milliseconds, rounding up.

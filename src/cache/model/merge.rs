@@ -24,39 +24,42 @@ pub(crate) fn ensure_object(patch: &[u8]) -> Result<(), ServiceError> {
 
 /// Applies `patch` to `target`. Both must be JSON.
 pub(in crate::cache) fn merge_patch(target: Option<&[u8]>, patch: &[u8]) -> Result<Vec<u8>, ServiceError> {
-    let raw = |text| serde_json::from_slice::<&RawValue>(text).map_err(|error| bad_request(format!("merge: {error}")));
+    let parse =
+        |text| serde_json::from_slice::<&RawValue>(text).map_err(|error| bad_request(format!("merge: {error}")));
     let mut out = String::new();
-    merge(target.map(raw).transpose()?, raw(patch)?, DEPTH_MAX, &mut out)?;
+    merge(target.map(parse).transpose()?, parse(patch)?, DEPTH_MAX, &mut out)?;
     Ok(out.into_bytes())
 }
 
-fn merge(target: Option<&RawValue>, patch: &RawValue, depth: usize, out: &mut String) -> Result<(), ServiceError> {
-    let Some(changes) = object(patch)? else {
+/// Appends the result of patching `target` to `out`, descending at most `depth_left` levels.
+fn merge(target: Option<&RawValue>, patch: &RawValue, depth_left: usize, out: &mut String) -> Result<(), ServiceError> {
+    let Some(OrderedFields(changes)) = parse_object(patch)? else {
         out.push_str(patch.get());
         return Ok(());
     };
-    let depth = depth
+    let depth_left = depth_left
         .checked_sub(1)
         .ok_or_else(|| bad_request(format!("merge: the patch is nested more than {DEPTH_MAX} levels deep")))?;
-    let existing = target.map(object).transpose()?.flatten().unwrap_or_default();
-    let changed: HashMap<&str, &RawValue> = changes.0.iter().map(|(name, value)| (name.as_str(), *value)).collect();
-    let before: HashMap<&str, &RawValue> = existing.0.iter().map(|(name, value)| (name.as_str(), *value)).collect();
-    let added = changes.0.iter().filter(|(name, _)| !before.contains_key(name.as_str()));
+    let OrderedFields(existing) = target.map(parse_object).transpose()?.flatten().unwrap_or_default();
+    let patch_by_name: HashMap<&str, &RawValue> = changes.iter().map(|(name, value)| (name.as_str(), *value)).collect();
+    let target_by_name: HashMap<&str, &RawValue> =
+        existing.iter().map(|(name, value)| (name.as_str(), *value)).collect();
+    let added = changes.iter().filter(|(name, _)| !target_by_name.contains_key(name.as_str()));
     out.push('{');
-    let begin = out.len();
-    for (name, value) in existing.0.iter().chain(added) {
-        let change = changed.get(name.as_str());
+    let fields_start = out.len();
+    for (name, value) in existing.iter().chain(added) {
+        let change = patch_by_name.get(name.as_str());
         if change.is_some_and(|change| change.get() == "null") {
             continue;
         }
-        if out.len() > begin {
+        if out.len() > fields_start {
             out.push(',');
         }
         // Serialising a string to memory cannot fail.
         out.push_str(&serde_json::to_string(name).unwrap_or_default());
         out.push(':');
         match change {
-            Some(change) => merge(before.get(name.as_str()).copied(), change, depth, out)?,
+            Some(change) => merge(target_by_name.get(name.as_str()).copied(), change, depth_left, out)?,
             None => out.push_str(value.get()),
         }
     }
@@ -66,16 +69,16 @@ fn merge(target: Option<&RawValue>, patch: &RawValue, depth: usize, out: &mut St
 
 /// Concatenates two JSON strings or two JSON arrays. Returns `None` for any other pair.
 pub(in crate::cache) fn concat_json(first: &[u8], second: &[u8]) -> Option<Vec<u8>> {
-    let within = |text: &'_ [u8], ends: [u8; 2]| {
+    let contents = |text: &'_ [u8], delimiters: [u8; 2]| {
         let text = text.trim_ascii();
-        (text.len() >= 2 && text.first() == Some(&ends[0]) && text.last() == Some(&ends[1]))
+        (text.len() >= 2 && text.first() == Some(&delimiters[0]) && text.last() == Some(&delimiters[1]))
             .then(|| text[1..text.len() - 1].to_vec())
     };
-    for (ends, between) in [([b'"', b'"'], &b""[..]), ([b'[', b']'], b",")] {
-        if let (Some(first), Some(second)) = (within(first, ends), within(second, ends)) {
+    for (delimiters, separator) in [([b'"', b'"'], &b""[..]), ([b'[', b']'], b",")] {
+        if let (Some(first), Some(second)) = (contents(first, delimiters), contents(second, delimiters)) {
             let is_empty = |part: &[u8]| part.trim_ascii().is_empty();
-            let between = if is_empty(&first) || is_empty(&second) { b"" } else { between };
-            return Some([&ends[..1], &first, between, &second, &ends[1..]].concat());
+            let separator = if is_empty(&first) || is_empty(&second) { b"" } else { separator };
+            return Some([&delimiters[..1], &first, separator, &second, &delimiters[1..]].concat());
         }
     }
     None
@@ -85,7 +88,8 @@ pub(in crate::cache) fn concat_json(first: &[u8], second: &[u8]) -> Option<Vec<u
 #[derive(Default)]
 struct OrderedFields<'a>(Vec<(String, &'a RawValue)>);
 
-fn object(value: &RawValue) -> Result<Option<OrderedFields<'_>>, ServiceError> {
+/// Returns the fields of `value`, or `None` if it is not an object.
+fn parse_object(value: &RawValue) -> Result<Option<OrderedFields<'_>>, ServiceError> {
     if !value.get().starts_with('{') {
         return Ok(None);
     }
@@ -93,7 +97,7 @@ fn object(value: &RawValue) -> Result<Option<OrderedFields<'_>>, ServiceError> {
 }
 
 impl<'de> Deserialize<'de> for OrderedFields<'de> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct OrderedFieldsVisitor;
         impl<'de> Visitor<'de> for OrderedFieldsVisitor {
             type Value = OrderedFields<'de>;
@@ -116,7 +120,7 @@ impl<'de> Deserialize<'de> for OrderedFields<'de> {
                 Ok(OrderedFields(fields))
             }
         }
-        from.deserialize_map(OrderedFieldsVisitor)
+        deserializer.deserialize_map(OrderedFieldsVisitor)
     }
 }
 
@@ -161,7 +165,7 @@ mod tests {
             patched(target, r#"{"a":{"y":2},"\u0022":3}"#),
             r#"{"z":12345678901234567890.10,"a":{"x":1e2,"y":2},"\"":3}"#
         );
-        assert_eq!(patched(r#"{"a":1,"a":2}"#, "{}"), r#"{"a":2}"#, "as every reader takes it");
+        assert_eq!(patched(r#"{"a":1,"a":2}"#, "{}"), r#"{"a":2}"#, "the last duplicate wins");
         let deep = "{\"a\":".repeat(65) + "1" + &"}".repeat(65);
         assert!(merge_patch(None, deep.as_bytes()).unwrap_err().message.contains("64 levels deep"));
     }
@@ -169,15 +173,15 @@ mod tests {
     #[test]
     fn texts_and_lists_are_joined_and_nothing_else() {
         let join = |first: &str, second: &str| {
-            concat_json(first.as_bytes(), second.as_bytes()).map(|concat_json| String::from_utf8(concat_json).unwrap())
+            concat_json(first.as_bytes(), second.as_bytes()).map(|bytes| String::from_utf8(bytes).unwrap())
         };
-        for (first, second, both) in [
+        for (first, second, joined) in [
             (r#""a\"""#, r#" "b" "#, r#""a\"b""#),
             ("[1]", "[2,3]", "[1,2,3]"),
             ("[ ]", "[2]", "[ 2]"),
             ("[1]", "[]", "[1]"),
         ] {
-            assert_eq!(join(first, second).as_deref(), Some(both));
+            assert_eq!(join(first, second).as_deref(), Some(joined));
         }
         assert_eq!((join("1", "2"), join("[1]", "\"a\""), join("{}", "{}")), (None, None, None));
     }

@@ -2,9 +2,8 @@
 
 use crate::types::Decimal;
 
-/// The limits of [`Decimal`](crate::types::Decimal).
+// The limits of `Decimal`, repeated here for error messages.
 const DECIMAL_PLACES_MAX: usize = 18;
-
 const DIGITS_MAX: usize = 28;
 
 /// Parses an addend: a 64-bit integer or a decimal fraction.
@@ -16,10 +15,10 @@ pub(crate) fn number(text: &str) -> Option<Decimal> {
 pub(crate) fn expected_number(rejected: &str) -> String {
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     let unsigned = rejected.strip_prefix('-').unwrap_or(rejected);
-    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
-    if !is_digits(whole) || !is_digits(fraction) {
+    let (integer_part, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
+    if !is_digits(integer_part) || !is_digits(fraction) {
         "a number such as 5, -3 or 12.5 (no exponent)".to_owned()
-    } else if whole.len() > 1 && whole.starts_with('0') {
+    } else if integer_part.len() > 1 && integer_part.starts_with('0') {
         "a number without leading zeros".to_owned()
     } else if fraction.len() > DECIMAL_PLACES_MAX {
         format!("a number with at most {DECIMAL_PLACES_MAX} decimal places (this one has {})", fraction.len())
@@ -52,7 +51,7 @@ mod tests {
 
     #[test]
     fn the_stated_limits_are_accepted() {
-        let (whole, fraction) = ("9".repeat(DIGITS_MAX - DECIMAL_PLACES_MAX), "9".repeat(DECIMAL_PLACES_MAX));
-        assert!(number(&format!("{whole}.{fraction}")).is_some());
+        let (integer_part, fraction) = ("9".repeat(DIGITS_MAX - DECIMAL_PLACES_MAX), "9".repeat(DECIMAL_PLACES_MAX));
+        assert!(number(&format!("{integer_part}.{fraction}")).is_some());
     }
 }

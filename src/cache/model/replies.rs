@@ -9,7 +9,7 @@ use super::limits::checked_ttl_ms;
 use crate::service::ServiceError;
 use crate::types::{Decimal, NodeName, PartitionId, Version};
 
-/// An entry of the cache.
+/// An entry of the cache, as returned in a [`GetReply`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CacheEntry {
     /// The value, exactly as stored.
@@ -24,10 +24,10 @@ pub struct CacheEntry {
     pub remaining_ttl: Option<Duration>,
 }
 
-/// An entry of the cache without its value.
+/// An entry's metadata without its value, as returned in an [`InspectReply`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EntryInfo {
-    /// Length of the value.
+    /// Length of the value, in bytes.
     pub bytes: u64,
     /// The media type of the value.
     pub content_type: ContentType,
@@ -40,13 +40,30 @@ pub struct EntryInfo {
 }
 
 /// A value to be stored, of any content type.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(cache: nats_ring::cache::CacheClient) -> Result<(), nats_ring::BoxError> {
+/// use std::time::Duration;
+/// use nats_ring::cache::{Condition, ContentType, NewEntry};
+///
+/// let page = NewEntry {
+///     value: "<h1>Hello</h1>".into(),
+///     content_type: ContentType::new("text/html")?,
+///     ttl: Some(Duration::from_secs(60)),
+/// };
+/// cache.put("page:home".into(), page, Condition::NONE).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewEntry {
     /// The value. Must be valid JSON if the content type is JSON.
     pub value: Bytes,
     /// The media type of the value.
     pub content_type: ContentType,
-    /// Time to live; `None` for no expiry.
+    /// Time to live. With `None`, the entry gets the ring's default TTL, or never expires if there is no default.
+    /// An append with `None` keeps the expiry of an existing entry.
     pub ttl: Option<Duration>,
 }
 
@@ -58,8 +75,20 @@ impl NewEntry {
 
 /// Reply to [`CacheClient::get`](crate::cache::CacheClient::get),
 /// [`CacheClient::get_and_touch`](crate::cache::CacheClient::get_and_touch),
-/// [`CacheClient::get_and_set`](crate::cache::CacheClient::get_and_set)  and
+/// [`CacheClient::get_and_set`](crate::cache::CacheClient::get_and_set) and
 /// [`CacheClient::take`](crate::cache::CacheClient::take).
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(cache: nats_ring::cache::CacheClient) -> Result<(), nats_ring::BoxError> {
+/// let reply = cache.get("user:1".into()).await?;
+/// match reply.found {
+///     Some(entry) => println!("{} bytes at version {}", entry.value.len(), entry.version),
+///     None => println!("not found on {}", reply.node),
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetReply {
     /// The node that responded.
@@ -69,6 +98,16 @@ pub struct GetReply {
 }
 
 /// Reply to [`CacheClient::set`](crate::cache::CacheClient::set).
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(cache: nats_ring::cache::CacheClient) -> Result<(), nats_ring::BoxError> {
+/// let reply = cache.set("user:1".into(), r#""Alice""#.into(), None).await?;
+/// let action = if reply.created { "created" } else { "replaced" };
+/// println!("{action} at version {}", reply.version);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetReply {
     /// The node that stored the value.
@@ -101,6 +140,18 @@ pub struct ChangeReply {
 }
 
 /// Reply to [`CacheClient::inspect`](crate::cache::CacheClient::inspect).
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(cache: nats_ring::cache::CacheClient) -> Result<(), nats_ring::BoxError> {
+/// let reply = cache.inspect("user:1".into()).await?;
+/// println!("{} owns partition {}", reply.node, reply.partition);
+/// if let Some(info) = reply.found {
+///     println!("{} bytes, expires in {:?}", info.bytes, info.remaining_ttl);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InspectReply {
     /// The node that responded, which is the owner.
@@ -116,7 +167,7 @@ pub struct InspectReply {
 pub struct IncrementReply {
     /// The node that executed the write.
     pub node: NodeName,
-    /// The sum.
+    /// The entry's value after the addition.
     pub value: i64,
     /// Version of this write.
     pub version: Version,
@@ -127,7 +178,7 @@ pub struct IncrementReply {
 pub struct AddReply {
     /// The node that executed the write.
     pub node: NodeName,
-    /// The sum.
+    /// The entry's value after the addition.
     pub value: Decimal,
     /// Version of this write.
     pub version: Version,

@@ -21,7 +21,7 @@ impl Selector<'_> {
         match self {
             Self::All => true,
             Self::Prefix(prefix) => item.key.starts_with(prefix),
-            Self::Tag(tag) => tags_of(item.content_type).any(|known| known == *tag),
+            Self::Tag(tag) => tags_of(item.content_type).any(|entry_tag| entry_tag == *tag),
         }
     }
 }

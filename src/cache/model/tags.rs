@@ -2,11 +2,12 @@
 //!
 //! The stored content type ends at the first [`SEPARATOR`], and each tag follows one, so records, messages and files
 //! need no field for tags. Releases up to 0.1 reject such a content type, so tags are rejected while any member runs
-//! one.
+//! one of those releases.
 
 use super::limits::{bad_request, too_large};
 use crate::service::ServiceError;
 
+/// The ASCII unit separator. It is a control character, so no content type or tag contains it.
 const SEPARATOR: u8 = 0x1f;
 /// Maximum number of tags per entry.
 pub const MAX_TAGS: usize = 16;
@@ -16,12 +17,12 @@ pub const MAX_TAG_BYTES: usize = 128;
 /// Marks entries whose TTL is renewed by reads. As a tag, it needs no field in records, messages or files.
 pub(in crate::cache) const SLIDING: &[u8] = b"ring:sliding";
 
-/// The content type alone.
+/// The media type of a stored content type, without its tags.
 pub(crate) fn type_of(stored: &[u8]) -> &[u8] {
     stored.split(|byte| *byte == SEPARATOR).next().unwrap_or_default()
 }
 
-/// The tags, if there are any.
+/// The tags of a stored content type.
 pub(in crate::cache) fn tags_of(stored: &[u8]) -> impl Iterator<Item = &[u8]> {
     stored.split(|byte| *byte == SEPARATOR).skip(1)
 }
@@ -33,23 +34,26 @@ pub(crate) fn split_tags(text: &str) -> impl Iterator<Item = &str> {
 
 /// Adds a tag to a stored content type, unless it is present.
 pub(in crate::cache) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, ServiceError> {
-    let tagged =
-        if tags_of(stored).any(|has| has == tag) { stored.to_vec() } else { [stored, &[SEPARATOR], tag].concat() };
-    let one_more = || {
+    let tagged = if tags_of(stored).any(|existing| existing == tag) {
+        stored.to_vec()
+    } else {
+        [stored, &[SEPARATOR], tag].concat()
+    };
+    let message = || {
         format!(
             "field \"tags\": specify at most {} tags, or set a TTL; the ring adds the tag '{}' itself",
             MAX_TAGS - 1,
             tag.escape_ascii()
         )
     };
-    check_number(&tagged).map(|()| tagged).map_err(|_| too_large(one_more()))
+    check_count(&tagged).map(|()| tagged).map_err(|_| too_large(message()))
 }
 
 /// Removes a tag from a stored content type; `None` if it is absent.
 pub(in crate::cache) fn without_tag(stored: &[u8], tag: &[u8]) -> Option<Vec<u8>> {
-    tags_of(stored).any(|has| has == tag).then(|| {
+    tags_of(stored).any(|existing| existing == tag).then(|| {
         let parts: Vec<&[u8]> =
-            [type_of(stored)].into_iter().chain(tags_of(stored).filter(|has| *has != tag)).collect();
+            [type_of(stored)].into_iter().chain(tags_of(stored).filter(|existing| *existing != tag)).collect();
         parts.join(&SEPARATOR)
     })
 }
@@ -69,20 +73,20 @@ pub(crate) fn suffix<'t>(tags: impl IntoIterator<Item = &'t str>) -> Result<Vec<
         suffix.push(SEPARATOR);
         suffix.extend_from_slice(tag.as_bytes());
     }
-    check_number(&suffix)?;
+    check_count(&suffix)?;
     Ok(suffix)
 }
 
 /// Validates the tags of a stored content type.
 pub(super) fn check_stored(stored: &[u8]) -> Result<(), ServiceError> {
-    check_number(stored)?;
+    check_count(stored)?;
     tags_of(stored).try_for_each(check)
 }
 
-fn check_number(stored: &[u8]) -> Result<(), ServiceError> {
-    let number = tags_of(stored).count();
-    if number > MAX_TAGS {
-        return Err(too_large(format!("field \"tags\": {number} tags are over the limit of {MAX_TAGS}")));
+fn check_count(stored: &[u8]) -> Result<(), ServiceError> {
+    let count = tags_of(stored).count();
+    if count > MAX_TAGS {
+        return Err(too_large(format!("field \"tags\": {count} tags are over the limit of {MAX_TAGS}")));
     }
     Ok(())
 }
@@ -91,10 +95,10 @@ fn check_number(stored: &[u8]) -> Result<(), ServiceError> {
 pub(in crate::cache) fn check(tag: &[u8]) -> Result<(), ServiceError> {
     let text = std::str::from_utf8(tag).ok().filter(|text| !text.is_empty() && !text.contains(char::is_control));
     let Some(text) = text else {
-        let given = String::from_utf8_lossy(tag);
+        let lossy = String::from_utf8_lossy(tag);
         return Err(bad_request(format!(
             "field \"tags\": invalid tag '{}'; a tag must be non-empty UTF-8 without control characters",
-            given.escape_debug()
+            lossy.escape_debug()
         )));
     };
     if text.len() > MAX_TAG_BYTES {

@@ -1,7 +1,10 @@
 //! The commands that a key's owner executes, and their responses.
 //!
 //! Both enums are also the wire format between nodes (`native`), so variants must keep their order and new ones go
-//! last. `table` lists the arguments of each command.
+//! last. `table` lists the arguments of each command, and docs/reference/commands.md describes their effects.
+//!
+//! Most commands address a key. The others address a whole partition; see `Command::targets_partition`. For load
+//! permits see `storage::permits`, and for the comparison of replicas (anti-entropy) see `summary`.
 
 use std::time::Duration;
 
@@ -19,7 +22,7 @@ use crate::cache::model::tags::{is_tagged, type_of};
 use crate::service::ServiceError;
 use crate::types::{Consistency, Decimal, Time, Version};
 
-/// A request to the owner. An empty `content_type` means JSON.
+/// A request to the owner. Each `content_type` is in stored form: empty for JSON, and followed by any tags.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Command<'a> {
     Get,
@@ -34,15 +37,17 @@ pub(crate) enum Command<'a> {
     Delete {
         condition: Condition,
     },
+    /// Sets the TTL, counted from now.
     Touch {
         ttl_ms: u64,
         condition: Condition,
     },
+    /// Removes the TTL.
     Persist {
         condition: Condition,
     },
     Inspect,
-    /// Requires an integer entry; see [`Command::Add`].
+    /// Adds to an entry that must be an integer. [`Command::Add`] also accepts decimals.
     Increment {
         by: i64,
         ttl_ms: Option<u64>,
@@ -55,7 +60,7 @@ pub(crate) enum Command<'a> {
         content_type: &'a [u8],
         ttl_ms: Option<u64>,
     },
-    // The oldest versions support only the variants above.
+    // The oldest releases support only the variants above.
     Exists,
     GetAndTouch {
         ttl_ms: u64,
@@ -68,6 +73,7 @@ pub(crate) enum Command<'a> {
         ttl_ms: Option<u64>,
         condition: Condition,
     },
+    /// Deletes the entry and returns it.
     Take {
         condition: Condition,
     },
@@ -88,6 +94,7 @@ pub(crate) enum Command<'a> {
         ttl_ms: Option<u64>,
         condition: Condition,
     },
+    /// Adds to a number. A missing entry counts as 0.
     Add {
         by: Decimal,
         ttl_ms: Option<u64>,
@@ -106,13 +113,16 @@ pub(crate) enum Command<'a> {
     // Addressed to a key.
     /// Returns the entry, or a permit to load it.
     GetOrLoad {
+        /// How long the permit is valid.
         lasts_ms: u64,
         /// Reload an entry that expires within this time.
         refresh_ms: Option<u64>,
     },
+    /// Releases the load permit that the condition names, without storing a value.
     GiveUp {
         condition: Condition,
     },
+    // Addressed to a partition.
     /// Lists a partition's writes since this version, for near caches.
     Changes {
         since: Option<Version>,
@@ -130,6 +140,7 @@ pub(crate) enum Command<'a> {
     Entries {
         keys: Vec<u64>,
     },
+    // Addressed to a key.
     /// The holder of a load permit found no value for the key. Suppresses further loads for `ttl_ms`.
     Missing {
         condition: Condition,
@@ -139,7 +150,9 @@ pub(crate) enum Command<'a> {
     Evict {
         condition: Condition,
     },
-    /// Reports that the backing database has all of a partition's writes to this prefix up to `upto`.
+    // Addressed to a partition.
+    /// Reports a flush: the backing database has all of a partition's writes to this prefix, up to and including
+    /// `upto`.
     Arrived {
         #[serde(serialize_with = "as_bytes")]
         prefix: &'a [u8],
@@ -161,6 +174,7 @@ pub(crate) struct WireKey<'a>(#[serde(serialize_with = "as_bytes")] pub(crate) &
 /// The owner's response to a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CacheResponse<'a> {
+    /// The entry that was read, if there is one.
     #[serde(borrow)]
     Got(Option<FoundEntry<'a>>),
     Stored {
@@ -179,7 +193,7 @@ pub(crate) enum CacheResponse<'a> {
         value: i64,
         version: Version,
     },
-    // The oldest versions support only the variants above.
+    // The oldest releases support only the variants above.
     Exists(bool),
     /// The entry that this write replaced.
     Replaced {
@@ -187,6 +201,7 @@ pub(crate) enum CacheResponse<'a> {
         old: Option<FoundEntry<'a>>,
         version: Version,
     },
+    /// Response to [`Command::Add`].
     Sum {
         value: Decimal,
         version: Version,
@@ -216,6 +231,7 @@ pub(crate) enum CacheResponse<'a> {
     },
     #[serde(borrow)]
     Hot(Vec<HotKeyRate<'a>>),
+    /// One digest per key group, in the order of the group numbers.
     Digests(Vec<u64>),
     Summaries {
         entries: Vec<EntrySummary>,
@@ -239,7 +255,7 @@ pub(crate) struct HotKeyRate<'a> {
 }
 
 impl<'a> CacheResponse<'a> {
-    /// Strips the tags from the content type, for previous versions and typed callers.
+    /// Strips the tags from the content type, for previous releases and typed callers.
     pub(in crate::cache) fn without_tags(&self) -> std::borrow::Cow<'_, CacheResponse<'a>> {
         match self {
             Self::Inspected(Some(metadata)) if is_tagged(metadata.content_type) => {
@@ -317,7 +333,6 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Whether the command is read-only.
     pub(in crate::cache) fn is_read_only(&self) -> bool {
         matches!(self, Self::Get | Self::Inspect | Self::Exists)
             || self.targets_partition() && !matches!(self, Self::Invalidate(_) | Self::Arrived { .. })
@@ -342,12 +357,12 @@ impl<'a> Command<'a> {
         matches!(self, Self::Digests { .. } | Self::Summaries(_) | Self::Entries { .. })
     }
 
-    /// Whether a member running version 0.1 or older would lose the command's effect.
+    /// Whether a member running release 0.1 or older would lose the command's effect.
     pub(in crate::cache) fn needs_all_members(&self) -> bool {
         matches!(self, Self::Invalidate(_)) || self.value().is_some_and(|(_, stored)| is_tagged(stored))
     }
 
-    /// Whether the command is idempotent.
+    /// Whether a retry may execute the command again, so that it needs no deduplication.
     pub(in crate::cache) fn is_idempotent(&self) -> bool {
         self.is_read_only() || matches!(self, Self::GetAndTouch { .. } | Self::Arrived { .. })
     }
@@ -391,6 +406,7 @@ impl<'a> Command<'a> {
         }
     }
 
+    /// The durations that must be valid TTLs: the command's TTL or permit duration, then its TTL for new entries.
     pub(super) fn ttls_ms(&self) -> [Option<u64>; 2] {
         match self {
             Self::Set { ttl_ms, .. }
@@ -416,8 +432,10 @@ impl<'a> Command<'a> {
         if let Self::GetOrLoad { lasts_ms, .. } = self
             && Duration::from_millis(*lasts_ms) > MAX_PERMIT
         {
-            let (given, most) = (Duration::from_millis(*lasts_ms).as_secs_f64(), MAX_PERMIT.as_secs());
-            return Err(bad_request(format!("get-or-load: a permit can last at most {most} s, got {given} s")));
+            let (requested_secs, max_secs) = (Duration::from_millis(*lasts_ms).as_secs_f64(), MAX_PERMIT.as_secs());
+            return Err(bad_request(format!(
+                "get-or-load: a permit can last at most {max_secs} s, got {requested_secs} s"
+            )));
         }
         if self.name() == "give-up" && self.condition().if_match.is_none() {
             return Err(bad_request(
@@ -446,7 +464,8 @@ impl<'a> Command<'a> {
     }
 }
 
-/// Encodes a response.
+/// Encodes a response in the requester's format. It is a callback, so that a response can borrow from a locked
+/// partition.
 pub(in crate::cache) type Encode<'e> = dyn Fn(&CacheResponse<'_>) -> Result<Bytes, ServiceError> + 'e;
 
 /// Converts an entry for a response.
@@ -457,7 +476,7 @@ pub(in crate::cache) fn found_entry<'a>(item: &Item<'a>, now: Time) -> FoundEntr
 
 pub(in crate::cache) fn entry_metadata<'a>(item: &Item<'a>, now: Time) -> EntryMetadata<'a> {
     // Round up, so that a live entry never reports a TTL of zero.
-    let remaining_ttl_ms = item.remaining(now).map(|left| left.as_nanos().div_ceil(1_000_000) as u64);
+    let remaining_ttl_ms = item.remaining(now).map(|remaining| remaining.as_nanos().div_ceil(1_000_000) as u64);
     let Item { value, content_type, version, written, .. } = *item;
     let age_ms = written.age(now).as_millis() as u64;
     EntryMetadata { bytes: value.len() as u64, content_type, version, age_ms, remaining_ttl_ms }

@@ -45,33 +45,33 @@ pub(in crate::cache) fn body(
     reject_misnamed(spec, headers)?;
     let Spec { takes, ttl: takes_ttl, .. } = spec;
     let takes_ttl = *takes_ttl != TakesTtl::No;
-    let consistency = header(headers, CONSISTENCY_HEADER).map(consistency).transpose()?.unwrap_or_default();
-    let seconds = |name, field| header(headers, name).map(|text| ttl(field, text)).transpose();
-    let ttl = if takes_ttl { seconds(TTL_HEADER, "ttl")?.unwrap_or_default() } else { String::new() };
-    let ttl = ttl + &seconds(NEW_TTL_HEADER, "new_ttl")?.unwrap_or_default();
+    let consistency = header(headers, CONSISTENCY_HEADER).map(consistency_field).transpose()?.unwrap_or_default();
+    let ttl_from_header = |name, field| header(headers, name).map(|text| ttl_field(field, text)).transpose();
+    let ttl = if takes_ttl { ttl_from_header(TTL_HEADER, "ttl")?.unwrap_or_default() } else { String::new() };
+    let ttl = ttl + &ttl_from_header(NEW_TTL_HEADER, "new_ttl")?.unwrap_or_default();
     let read_from =
         header(headers, READ_FROM_HEADER).map(|text| format!(r#","read_from":{}"#, json_string(text.trim())));
     let read_from = read_from.unwrap_or_default();
-    let begin = format!(r#"{{"key":{}{consistency}{ttl}{read_from}"#, json_string(key));
+    let json_start = format!(r#"{{"key":{}{consistency}{ttl}{read_from}"#, json_string(key));
     if *takes == Takes::Value {
-        let lines = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(TAGS_HEADER));
-        let tags: Vec<_> = lines.flat_map(|(_, line)| split_tags(line)).collect();
+        let tag_headers = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(TAGS_HEADER));
+        let tags: Vec<_> = tag_headers.flat_map(|(_, line)| split_tags(line)).collect();
         let tags = if tags.is_empty() { String::new() } else { format!(r#","tags":{}"#, serde_json::json!(tags)) };
-        let begin = begin + &tags;
-        let value = value(&payload, header(headers, CONTENT_TYPE))?;
+        let json_start = json_start + &tags;
+        let value = value_json(&payload, header(headers, CONTENT_TYPE))?;
         limits.check_value(&value)?;
-        return Ok([begin.as_bytes(), br#","value":"#, &value, b"}"].concat().into());
+        return Ok([json_start.as_bytes(), br#","value":"#, &value, b"}"].concat().into());
     }
-    let object = payload.trim_ascii();
-    if *takes == Takes::Number && !object.starts_with(b"{") {
-        let by = if object.is_empty() { Decimal::from(1) } else { number_of(object)? };
-        return Ok(format!(r#"{begin},"by":{by}}}"#).into());
+    let trimmed = payload.trim_ascii();
+    if *takes == Takes::Number && !trimmed.starts_with(b"{") {
+        let by = if trimmed.is_empty() { Decimal::from(1) } else { parse_amount(trimmed)? };
+        return Ok(format!(r#"{json_start},"by":{by}}}"#).into());
     }
     // Other operations take their usual JSON object, without the key.
-    match object.strip_prefix(b"{").map(<[u8]>::trim_ascii_start) {
-        _ if object.is_empty() => Ok((begin + "}").into()),
-        Some(b"}") => Ok((begin + "}").into()),
-        Some(fields) => Ok([begin.as_bytes(), b",", fields].concat().into()),
+    match trimmed.strip_prefix(b"{").map(<[u8]>::trim_ascii_start) {
+        _ if trimmed.is_empty() => Ok((json_start + "}").into()),
+        Some(b"}") => Ok((json_start + "}").into()),
+        Some(fields) => Ok([json_start.as_bytes(), b",", fields].concat().into()),
         None => {
             Err(bad_request(format!("{operation}: expected no payload, or a JSON object without the field \"key\"")))
         }
@@ -79,7 +79,7 @@ pub(in crate::cache) fn body(
 }
 
 /// The JSON text of the value: the payload where it is JSON, else the payload as a string.
-fn value<'a>(payload: &'a [u8], content_type: Option<&str>) -> Result<Cow<'a, [u8]>, ServiceError> {
+fn value_json<'a>(payload: &'a [u8], content_type: Option<&str>) -> Result<Cow<'a, [u8]>, ServiceError> {
     let payload = strip_bom(payload);
     let essence = content_type.map(|text| text.split(';').next().unwrap_or(text).trim().to_ascii_lowercase());
     match essence.as_deref() {
@@ -97,7 +97,7 @@ fn value<'a>(payload: &'a [u8], content_type: Option<&str>) -> Result<Cow<'a, [u
 }
 
 /// Parses the payload of an `incr`.
-fn number_of(text: &[u8]) -> Result<Decimal, ServiceError> {
+fn parse_amount(text: &[u8]) -> Result<Decimal, ServiceError> {
     std::str::from_utf8(text).ok().and_then(number).ok_or_else(|| {
         let expected = expected_number(&String::from_utf8_lossy(text));
         bad_request(format!(
@@ -108,14 +108,14 @@ fn number_of(text: &[u8]) -> Result<Decimal, ServiceError> {
 
 /// Rejects headers that look like misnamed options, so that they are not silently ignored.
 fn reject_misnamed(spec: &Spec, headers: &[(String, String)]) -> Result<(), ServiceError> {
-    let known = |name: &str| {
-        let is = |other: &str| name.eq_ignore_ascii_case(other);
-        is(TTL_HEADER)
-            || is(CONSISTENCY_HEADER)
-            || is(TAGS_HEADER) && spec.takes == Takes::Value
-            || is(NEW_TTL_HEADER) && spec.new_ttl
+    let is_supported = |name: &str| {
+        let matches_header = |header_name: &str| name.eq_ignore_ascii_case(header_name);
+        matches_header(TTL_HEADER)
+            || matches_header(CONSISTENCY_HEADER)
+            || matches_header(TAGS_HEADER) && spec.takes == Takes::Value
+            || matches_header(NEW_TTL_HEADER) && spec.new_ttl
     };
-    let names = headers.iter().map(|(name, _)| &**name).filter(|name| !known(name));
+    let names = headers.iter().map(|(name, _)| &**name).filter(|name| !is_supported(name));
     let misnamed = names
         .filter_map(|name| Some((name, IntendedOption::from_name(name).filter(|intended| intended.affects(spec))?)))
         .next();
@@ -133,8 +133,8 @@ fn reject_misnamed(spec: &Spec, headers: &[(String, String)]) -> Result<(), Serv
     Err(bad_request(format!("unsupported header \"{}\"; {advice}", name.escape_debug())))
 }
 
-/// `,"<field>":<seconds>`.
-fn ttl(field: &str, text: &str) -> Result<String, ServiceError> {
+/// Converts a TTL header to the JSON fragment `,"<field>":<seconds>`.
+fn ttl_field(field: &str, text: &str) -> Result<String, ServiceError> {
     let seconds: f64 = text
         .trim()
         .parse()
@@ -144,14 +144,14 @@ fn ttl(field: &str, text: &str) -> Result<String, ServiceError> {
     Ok(format!(r#","{field}":{seconds}"#))
 }
 
-/// `,"consistency":"<level>"`.
-fn consistency(text: &str) -> Result<String, ServiceError> {
+/// Converts a consistency header to the JSON fragment `,"consistency":"<level>"`.
+fn consistency_field(text: &str) -> Result<String, ServiceError> {
     let level = consistency::parse(&format!("header \"{CONSISTENCY_HEADER}\""), text.trim())?;
     Ok(format!(r#","consistency":"{level}""#))
 }
 
 fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
-    headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+    headers.iter().find(|(candidate, _)| candidate.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
 }
 
 #[cfg(test)]
@@ -189,22 +189,22 @@ mod tests {
 
     #[test]
     fn content_type_header_overrides_detection() {
-        let with =
+        let set_with =
             |payload: &str, kind: &str| set(payload.as_bytes(), &[("content-type", kind)]).map(|(value, _)| value);
-        assert_eq!(with("12", "text/plain; charset=utf-8").unwrap(), r#""12""#);
-        assert_eq!(with("12", "application/json").unwrap(), "12");
-        assert!(with("Alice", "application/json").unwrap_err().message.contains("not JSON"));
-        assert!(with("Alice", "image/png").unwrap_err().message.contains("image/png"));
+        assert_eq!(set_with("12", "text/plain; charset=utf-8").unwrap(), r#""12""#);
+        assert_eq!(set_with("12", "application/json").unwrap(), "12");
+        assert!(set_with("Alice", "application/json").unwrap_err().message.contains("not JSON"));
+        assert!(set_with("Alice", "image/png").unwrap_err().message.contains("image/png"));
     }
 
     #[test]
     fn ttl_header_is_in_seconds_and_invalid_values_are_rejected() {
-        let with = |ttl: &str| set(b"1", &[(TTL_HEADER, ttl)]).map(|(_, ttl)| ttl);
-        assert_eq!(with("1.5").unwrap(), Some(Duration::from_millis(1500)));
-        assert_eq!(with("1e2").unwrap(), Some(Duration::from_secs(100)));
-        assert_eq!(with("0").unwrap(), None);
+        let set_with = |ttl: &str| set(b"1", &[(TTL_HEADER, ttl)]).map(|(_, ttl)| ttl);
+        assert_eq!(set_with("1.5").unwrap(), Some(Duration::from_millis(1500)));
+        assert_eq!(set_with("1e2").unwrap(), Some(Duration::from_secs(100)));
+        assert_eq!(set_with("0").unwrap(), None);
         for bad in ["soon", "-1", "nan", "inf", "1e300", ""] {
-            let rejected = with(bad).unwrap_err();
+            let rejected = set_with(bad).unwrap_err();
             assert!(
                 rejected.code == "bad_request" && rejected.message.to_lowercase().contains("ttl"),
                 "{bad}: {rejected}"
@@ -221,31 +221,31 @@ mod tests {
 
     #[test]
     fn incr_accepts_a_number_an_empty_payload_or_an_object() {
-        let of =
+        let translate =
             |payload: &'static str, headers: &[(String, String)]| body("incr", "k", payload.into(), headers, &LIMITS);
         for (payload, expected) in [
             ("", r#"{"key":"k","by":1}"#),
             (" -5\n", r#"{"key":"k","by":-5}"#),
             (r#"{"by":2,"ttl":1}"#, r#"{"key":"k","by":2,"ttl":1}"#),
         ] {
-            assert_eq!(of(payload, &[]).unwrap(), expected, "{payload}");
+            assert_eq!(translate(payload, &[]).unwrap(), expected, "{payload}");
         }
         let ttl = [(TTL_HEADER.to_owned(), "1.5".to_owned())];
-        assert_eq!(of("7", &ttl).unwrap(), r#"{"key":"k","ttl":1.5,"by":7}"#);
+        assert_eq!(translate("7", &ttl).unwrap(), r#"{"key":"k","ttl":1.5,"by":7}"#);
         for bad in ["1e3", "one", "9223372036854775808", "\"1\""] {
-            let rejected = of(bad, &[]).unwrap_err();
+            let rejected = translate(bad, &[]).unwrap_err();
             assert!(rejected.code == "bad_request" && rejected.message.contains("number"), "{bad}: {rejected}");
         }
     }
 
     #[test]
     fn other_operations_take_their_object_without_the_key() {
-        let of = |payload: &'static str| body("touch", "k", payload.into(), &[], &LIMITS);
+        let translate = |payload: &'static str| body("touch", "k", payload.into(), &[], &LIMITS);
         for (payload, expected) in
             [("", r#"{"key":"k"}"#), (" { } ", r#"{"key":"k"}"#), (r#"{ "ttl":1}"#, r#"{"key":"k","ttl":1}"#)]
         {
-            assert_eq!(of(payload).unwrap(), expected, "{payload}");
+            assert_eq!(translate(payload).unwrap(), expected, "{payload}");
         }
-        assert!(of("60").is_err());
+        assert!(translate("60").is_err());
     }
 }

@@ -83,12 +83,14 @@ impl IntendedOption {
 
 /// Rejects a parameter or header that accompanies a JSON body and names an option that only a field can set. It is
 /// tolerated if `json` has that field too.
+///
+/// Each item of `options` is a kind, such as "header", for the error message, and a name.
 pub(crate) fn reject_options_outside_body<'n>(
     spec: &Spec,
     json: &[u8],
-    given: impl IntoIterator<Item = (&'n str, &'n str)>,
+    options: impl IntoIterator<Item = (&'n str, &'n str)>,
 ) -> Result<(), ServiceError> {
-    for (kind, name) in given {
+    for (kind, name) in options {
         let fields: &[&str] = match IntendedOption::from_name(name).filter(|intended| intended.affects(spec)) {
             Some(IntendedOption::Ttl) => &["ttl"],
             Some(IntendedOption::Condition) => &["if_absent", "if_version"],
@@ -96,8 +98,8 @@ pub(crate) fn reject_options_outside_body<'n>(
             Some(IntendedOption::Consistency) => &["consistency"],
             None => continue,
         };
-        let has: BTreeMap<String, IgnoredAny> = serde_json::from_slice(json).unwrap_or_default();
-        if !fields.iter().any(|field| has.contains_key(*field)) {
+        let body_fields: BTreeMap<String, IgnoredAny> = serde_json::from_slice(json).unwrap_or_default();
+        if !fields.iter().any(|field| body_fields.contains_key(*field)) {
             let (name, fields) = (name.escape_debug(), fields.join("\" or \""));
             return Err(ServiceError::bad_request(format!(
                 "{kind} \"{name}\" is not supported here; set the field \"{fields}\" in the command instead"

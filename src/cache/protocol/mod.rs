@@ -12,6 +12,7 @@ pub(crate) mod json;
 pub(super) mod keyed;
 pub(crate) mod misnamed_fields;
 pub(super) mod native;
+#[doc(hidden)]
 pub mod plain;
 pub(super) mod subjects;
 pub(super) mod summary;

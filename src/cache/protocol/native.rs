@@ -15,7 +15,7 @@ const FORMAT: u8 = 1;
 /// The format of requests with a consistency level: one byte for the level, then the same body as [`FORMAT`].
 const FORMAT_WITH_CONSISTENCY: u8 = 2;
 
-/// Clients match on this text to detect an unsupported command. It must not change, because older versions send it too.
+/// Clients match on this text to detect an unsupported command. It must not change, because older releases send it too.
 pub(in crate::cache) const UNKNOWN_COMMAND: &str = "unknown operation";
 
 /// Encodes a [`Command`] and its optional consistency level.
@@ -26,7 +26,7 @@ pub(in crate::cache) fn encode_command(
 ) -> Result<Bytes, ServiceError> {
     match consistency {
         None => encode(command, size_hint),
-        Some(level) => encode_after(&[FORMAT_WITH_CONSISTENCY, level as u8], command, size_hint),
+        Some(level) => encode_with_prefix(&[FORMAT_WITH_CONSISTENCY, level as u8], command, size_hint),
     }
 }
 
@@ -48,12 +48,13 @@ pub(in crate::cache) fn body(payload: &[u8]) -> &[u8] {
 
 /// Encodes a [`Command`] or a response.
 pub(in crate::cache) fn encode<T: Serialize>(message: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
-    encode_after(&[FORMAT], message, size_hint)
+    encode_with_prefix(&[FORMAT], message, size_hint)
 }
 
-fn encode_after<T: Serialize>(format: &[u8], message: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
+fn encode_with_prefix<T: Serialize>(prefix: &[u8], message: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
+    // `size_hint` is the length of the message's value. The extra bytes are for its other fields.
     let mut out = Vec::with_capacity(size_hint + 64);
-    out.extend_from_slice(format);
+    out.extend_from_slice(prefix);
     let out = postcard::to_io(message, out)
         .map_err(|e| ServiceError::new(ErrorCode::Internal, format!("cannot encode a cache message: {e}")))?;
     Ok(out.into())
@@ -61,19 +62,22 @@ fn encode_after<T: Serialize>(format: &[u8], message: &T, size_hint: usize) -> R
 
 /// Decodes a [`Command`] or a response, borrowing from `payload`.
 pub(in crate::cache) fn decode<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Result<T, ServiceError> {
-    let (format, rest) = payload.split_first().ok_or_else(|| bad_request("cache message is empty"))?;
+    let (format, body) = payload.split_first().ok_or_else(|| bad_request("cache message is empty"))?;
     if *format != FORMAT {
-        let known = format!("{FORMAT} and, for requests, {FORMAT_WITH_CONSISTENCY}");
-        return Err(bad_request(format!("cache message: unsupported format {format}; supported: {known}")));
+        let supported = format!("{FORMAT} and, for requests, {FORMAT_WITH_CONSISTENCY}");
+        return Err(bad_request(format!("cache message: unsupported format {format}; supported: {supported}")));
     }
-    decode_body(rest)
+    decode_body(body)
 }
 
-fn decode_body<'a, T: Deserialize<'a>>(rest: &'a [u8]) -> Result<T, ServiceError> {
-    let (message, left) = postcard::take_from_bytes(rest)
+fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ServiceError> {
+    let (message, trailing) = postcard::take_from_bytes(body)
         .map_err(|e| bad_request(format!("cache message of format {FORMAT}: {UNKNOWN_COMMAND} or malformed: {e}")))?;
-    if !left.is_empty() {
-        return Err(bad_request(format!("cache message of format {FORMAT}: {} unexpected trailing bytes", left.len())));
+    if !trailing.is_empty() {
+        return Err(bad_request(format!(
+            "cache message of format {FORMAT}: {} unexpected trailing bytes",
+            trailing.len()
+        )));
     }
     Ok(message)
 }
@@ -118,10 +122,10 @@ mod tests {
             (&set[..4], "malformed"),
             (&padded, "trailing bytes"),
         ];
-        for (payload, names) in cases {
+        for (payload, fragment) in cases {
             let error = decode::<Command<'_>>(payload).unwrap_err();
             assert_eq!(error.code, "bad_request");
-            assert!(error.message.contains(names), "{error}");
+            assert!(error.message.contains(fragment), "{error}");
         }
     }
 }

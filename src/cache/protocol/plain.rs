@@ -200,9 +200,9 @@ pub fn inspected(
     entry: Option<&EntryInfo>,
     partition: PartitionId,
     node: &NodeName,
-    copies: &ReplicationState,
+    replicas: &ReplicationState,
 ) -> Bytes {
-    let milliseconds = |span: Duration| span.as_millis() as u64;
+    let milliseconds = |duration: Duration| duration.as_millis() as u64;
     let metadata = entry.map(|entry| EntryMetadata {
         bytes: entry.bytes,
         content_type: entry.content_type.stored(),
@@ -213,6 +213,6 @@ pub fn inspected(
     json::render_response(
         &Command::Inspect,
         &CacheResponse::Inspected(metadata),
-        &ResponseOrigin { node, partition, copies: *copies },
+        &ResponseOrigin { node, partition, copies: *replicas },
     )
 }

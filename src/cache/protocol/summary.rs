@@ -1,4 +1,7 @@
 //! What a replica and its owner exchange to compare their entries: groups of keys, and a summary of each entry.
+//!
+//! The comparison (anti-entropy) has two steps. The nodes first compare one digest per group, and then the summaries of
+//! the entries in each group that differs. `service::repair` drives it.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -16,6 +19,7 @@ pub(in crate::cache) const BITS_MAX: u8 = 12;
 /// The fingerprint of an entry that is used for comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EntrySummary {
+    /// The key's [`key_hash`].
     pub(in crate::cache) key: u64,
     pub(in crate::cache) version: Version,
     /// Covers the value and content type.
@@ -31,10 +35,11 @@ impl EntrySummary {
         Self { key: key_hash(item.key), version: item.version, checksum: hash.digest() as u32 }
     }
 
+    /// A hash of the summary. A group's digest is the wrapping sum of these.
     pub(in crate::cache) fn digest(&self) -> u64 {
         let numbers = [self.key, self.version.epoch.get(), self.version.sequence, u64::from(self.checksum)];
         let mut bytes = [0; 32];
-        bytes.chunks_exact_mut(8).zip(numbers).for_each(|(to, number)| to.copy_from_slice(&number.to_le_bytes()));
+        bytes.chunks_exact_mut(8).zip(numbers).for_each(|(slot, number)| slot.copy_from_slice(&number.to_le_bytes()));
         xxh3_64(&bytes)
     }
 }
@@ -47,13 +52,14 @@ pub(crate) struct KeyGroup {
 }
 
 impl KeyGroup {
-    pub(in crate::cache) fn of(bits: u8, key: u64) -> u32 {
+    /// The number of the group that contains this key hash.
+    pub(in crate::cache) fn of(bits: u8, hash: u64) -> u32 {
         // Two shifts, because a single shift by 64 would overflow when `bits` is 0.
-        (key >> 32 >> (32 - bits.min(BITS_MAX))) as u32
+        (hash >> 32 >> (32 - bits.min(BITS_MAX))) as u32
     }
 
-    pub(in crate::cache) fn has(self, key: u64) -> bool {
-        Self::of(self.bits, key) == self.number
+    pub(in crate::cache) fn has(self, hash: u64) -> bool {
+        Self::of(self.bits, hash) == self.number
     }
 }
 

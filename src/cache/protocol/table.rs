@@ -17,8 +17,10 @@ pub(crate) struct CommandInput<'a> {
     pub(crate) value: Option<&'a [u8]>,
     /// Empty for JSON.
     pub(crate) content_type: &'a [u8],
+    /// The amount of an `incr`.
     pub(crate) by: Option<Decimal>,
     pub(crate) ttl: Option<Duration>,
+    /// A TTL that applies only if the entry is created.
     pub(crate) new_ttl: Option<Duration>,
     /// How long before its expiry an entry is reloaded.
     pub(crate) refresh: Option<Duration>,
@@ -84,7 +86,8 @@ pub(crate) struct Spec {
     build: for<'a> fn(CommandInput<'a>) -> Command<'a>,
 }
 
-const READ: Spec = Spec {
+// Templates from which the entries of `COMMANDS` take the fields that they do not set.
+const READ_DEFAULTS: Spec = Spec {
     name: "",
     about: "",
     takes: Takes::Nothing,
@@ -98,8 +101,8 @@ const READ: Spec = Spec {
     examples: &[],
     build: |_| Command::Get,
 };
-const WRITE: Spec = Spec { condition: true, reads: false, ..READ };
-const STORE: Spec = Spec { takes: Takes::Value, ttl: TakesTtl::Yes, ..WRITE };
+const WRITE_DEFAULTS: Spec = Spec { condition: true, reads: false, ..READ_DEFAULTS };
+const STORE_DEFAULTS: Spec = Spec { takes: Takes::Value, ttl: TakesTtl::Yes, ..WRITE_DEFAULTS };
 
 /// Every key command.
 pub(crate) static COMMANDS: [Spec; 17] = [
@@ -115,7 +118,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "user:1 || echo 'not found, or failed: see exit codes 10 to 14'",
         ],
         build: |_| Command::Get,
-        ..READ
+        ..READ_DEFAULTS
     },
     Spec {
         name: "set",
@@ -130,13 +133,13 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "job:7 done --if-version 4.17      # only if the version is still 4.17",
             "below -- -5                       # a value that starts with a dash",
         ],
-        build: |given| Command::Set {
-            value: given.value(),
-            content_type: given.content_type,
-            ttl_ms: given.ttl_ms(),
-            condition: given.condition,
+        build: |input| Command::Set {
+            value: input.value(),
+            content_type: input.content_type,
+            ttl_ms: input.ttl_ms(),
+            condition: input.condition,
         },
-        ..STORE
+        ..STORE_DEFAULTS
     },
     Spec {
         name: "delete",
@@ -146,8 +149,8 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "user:1 --json | jq .deleted    # false if the key did not exist",
             "user:1 --consistency quorum",
         ],
-        build: |given| Command::Delete { condition: given.condition },
-        ..WRITE
+        build: |input| Command::Delete { condition: input.condition },
+        ..WRITE_DEFAULTS
     },
     Spec {
         name: "evict",
@@ -155,23 +158,23 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         details: "The next read loads the key from the backing database again. Without a database, this is the same \
                   as `delete`.",
         examples: &["product:7                         # after the row changed in the database"],
-        build: |given| Command::Evict { condition: given.condition },
-        ..WRITE
+        build: |input| Command::Evict { condition: input.condition },
+        ..WRITE_DEFAULTS
     },
     Spec {
         name: "touch",
         about: "Set a key's TTL, counted from now",
         ttl: TakesTtl::Required,
         examples: &["session:7 --ttl 30m"],
-        build: |given| Command::Touch { ttl_ms: given.ttl_ms().unwrap_or(0), condition: given.condition },
-        ..WRITE
+        build: |input| Command::Touch { ttl_ms: input.ttl_ms().unwrap_or(0), condition: input.condition },
+        ..WRITE_DEFAULTS
     },
     Spec {
         name: "persist",
         about: "Remove a key's TTL",
         examples: &["session:7"],
-        build: |given| Command::Persist { condition: given.condition },
-        ..WRITE
+        build: |input| Command::Persist { condition: input.condition },
+        ..WRITE_DEFAULTS
     },
     Spec {
         name: "inspect",
@@ -179,7 +182,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         batched: false,
         examples: &["user:1", "user:1 --json | jq .ttl"],
         build: |_| Command::Inspect,
-        ..READ
+        ..READ_DEFAULTS
     },
     Spec {
         name: "incr",
@@ -196,12 +199,12 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "calls:7 --new-ttl 60s            # rate limit: a new counter expires after 60 s",
             "visits 10 --json | jq .version",
         ],
-        build: |given| Command::Add {
-            by: given.by.unwrap_or(Decimal::from(1)),
-            ttl_ms: given.ttl_ms(),
-            new_ttl_ms: given.new_ttl.map(milliseconds),
+        build: |input| Command::Add {
+            by: input.by.unwrap_or(Decimal::from(1)),
+            ttl_ms: input.ttl_ms(),
+            new_ttl_ms: input.new_ttl.map(milliseconds),
         },
-        ..WRITE
+        ..WRITE_DEFAULTS
     },
     Spec {
         name: "get-or-set",
@@ -213,19 +216,19 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "lock:42 \"$HOSTNAME\" --ttl 30s",
             "user:1 Alice --json | jq .stored",
         ],
-        build: |given| Command::GetOrSet {
-            value: given.value(),
-            content_type: given.content_type,
-            ttl_ms: given.ttl_ms(),
+        build: |input| Command::GetOrSet {
+            value: input.value(),
+            content_type: input.content_type,
+            ttl_ms: input.ttl_ms(),
         },
-        ..STORE
+        ..STORE_DEFAULTS
     },
     Spec {
         name: "exists",
         about: "Check whether a key exists",
         examples: &["user:1", "user:1 > /dev/null && echo found"],
         build: |_| Command::Exists,
-        ..READ
+        ..READ_DEFAULTS
     },
     Spec {
         name: "get-and-touch",
@@ -233,21 +236,21 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         ttl: TakesTtl::Required,
         condition: false,
         examples: &["session:7 --ttl 30m       # expires 30 minutes after the last read"],
-        build: |given| Command::GetAndTouch { ttl_ms: given.ttl_ms().unwrap_or(0) },
-        ..WRITE
+        build: |input| Command::GetAndTouch { ttl_ms: input.ttl_ms().unwrap_or(0) },
+        ..WRITE_DEFAULTS
     },
     Spec {
         name: "get-and-set",
         about: "Store a value and return the previous one",
         batched: false,
         examples: &["leader node-2", "token \"$NEW\" --ttl 1h --json | jq .value"],
-        build: |given| Command::GetAndSet {
-            value: given.value(),
-            content_type: given.content_type,
-            ttl_ms: given.ttl_ms(),
-            condition: given.condition,
+        build: |input| Command::GetAndSet {
+            value: input.value(),
+            content_type: input.content_type,
+            ttl_ms: input.ttl_ms(),
+            condition: input.condition,
         },
-        ..STORE
+        ..STORE_DEFAULTS
     },
     Spec {
         name: "take",
@@ -256,33 +259,33 @@ pub(crate) static COMMANDS: [Spec; 17] = [
                   have been deleted.",
         batched: false,
         examples: &["code:7"],
-        build: |given| Command::Take { condition: given.condition },
-        ..WRITE
+        build: |input| Command::Take { condition: input.condition },
+        ..WRITE_DEFAULTS
     },
     Spec {
         name: "append",
         about: "Append text to a string, or elements to an array",
         details: "Creates the key if it does not exist.",
         examples: &["log:7 ' and then'", "cart:7 '[\"apples\"]'  # append these elements to the array"],
-        build: |given| Command::Append {
-            value: given.value(),
-            content_type: given.content_type,
-            ttl_ms: given.ttl_ms(),
-            condition: given.condition,
+        build: |input| Command::Append {
+            value: input.value(),
+            content_type: input.content_type,
+            ttl_ms: input.ttl_ms(),
+            condition: input.condition,
         },
-        ..STORE
+        ..STORE_DEFAULTS
     },
     Spec {
         name: "merge",
         about: "Update fields of a JSON object (RFC 7396 merge patch)",
         examples: &["user:2 '{\"age\":43,\"nickname\":null}'  # null removes a field"],
-        build: |given| Command::Merge {
-            value: given.value(),
-            content_type: given.content_type,
-            ttl_ms: given.ttl_ms(),
-            condition: given.condition,
+        build: |input| Command::Merge {
+            value: input.value(),
+            content_type: input.content_type,
+            ttl_ms: input.ttl_ms(),
+            condition: input.condition,
         },
-        ..STORE
+        ..STORE_DEFAULTS
     },
     Spec {
         name: "get-or-load",
@@ -298,11 +301,11 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "report:7    # on exit code 10, run `set report:7 VALUE --if-version PERMIT`",
             "report:7 --ttl 1m --json | jq -r .permit",
         ],
-        build: |given| Command::GetOrLoad {
-            lasts_ms: given.ttl_ms().unwrap_or(DEFAULT_PERMIT_TTL.as_millis() as u64),
-            refresh_ms: given.refresh.map(milliseconds),
+        build: |input| Command::GetOrLoad {
+            lasts_ms: input.ttl_ms().unwrap_or(DEFAULT_PERMIT_TTL.as_millis() as u64),
+            refresh_ms: input.refresh.map(milliseconds),
         },
-        ..WRITE
+        ..WRITE_DEFAULTS
     },
     Spec {
         name: "give-up",
@@ -315,11 +318,11 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "report:7 --if-version 4.9223372036854775811",
             "report:8 --if-version 4.9223372036854775812 --ttl 30s # cache \"not found\"",
         ],
-        build: |given| match given.ttl_ms() {
-            Some(ttl_ms) => Command::Missing { condition: given.condition, ttl_ms },
-            None => Command::GiveUp { condition: given.condition },
+        build: |input| match input.ttl_ms() {
+            Some(ttl_ms) => Command::Missing { condition: input.condition, ttl_ms },
+            None => Command::GiveUp { condition: input.condition },
         },
-        ..WRITE
+        ..WRITE_DEFAULTS
     },
 ];
 
@@ -329,8 +332,8 @@ pub(crate) static COMMANDS: [Spec; 17] = [
 /// `bad_request`, listing the valid names.
 pub(crate) fn find(name: &str) -> Result<&'static Spec, ServiceError> {
     COMMANDS.iter().find(|spec| spec.name == name).ok_or_else(|| {
-        let known = names().join(", ");
-        bad_request(format!("operation '{name}' is not supported; expected one of: {known}"))
+        let supported = names().join(", ");
+        bad_request(format!("operation '{name}' is not supported; expected one of: {supported}"))
     })
 }
 
@@ -341,8 +344,8 @@ pub(crate) fn names() -> Vec<&'static str> {
 
 /// Whether the named key or partition command is read-only.
 pub(in crate::cache) fn only_reads(name: &str) -> bool {
-    let of_partitions = ["list", "count", "changes", "hot", "digests", "summaries", "entries"];
-    find(name).map_or(of_partitions.contains(&name), |spec| spec.reads)
+    let partition_reads = ["list", "count", "changes", "hot", "digests", "summaries", "entries"];
+    find(name).map_or(partition_reads.contains(&name), |spec| spec.reads)
 }
 
 impl Spec {

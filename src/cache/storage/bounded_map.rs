@@ -3,8 +3,8 @@
 //! Eviction uses CLOCK-Pro, similar to S3-FIFO (crate `quick_cache`): entries accessed once are evicted before those
 //! accessed again. The map reads no clock and draws no random numbers; callers pass in the time.
 //!
-//! The tables hold only key digests and record locations; the bytes are in the log. Every entry that leaves the tables
-//! must also be released from the log and the expiry index.
+//! The *tables* (`quick_cache`'s) hold only key digests and record locations; the bytes are in the segment log.
+//! Every entry that leaves the tables must also be released from the log and the expiry index.
 
 use std::fmt;
 use std::hash::BuildHasherDefault;
@@ -85,14 +85,21 @@ impl RemovalCounts {
     }
 }
 
+/// A partition's entries. Weights and the capacity are in bytes.
+///
+/// An expired or invalidated entry is not *live*: lookups ignore it, but it counts towards the length and the weight
+/// until it is swept or evicted.
 pub(in crate::cache) struct BoundedMap {
     entries: EntryTable,
     log: SegmentLog,
     evicted: EvictionCollector,
     deadlines: Deadlines,
+    /// Seeds the key digests.
     seed: u64,
     capacity: u64,
-    built_for: u64,
+    /// The capacity when the tables were last rebuilt.
+    built_for_capacity: u64,
+    /// Resizes since the tables were last rebuilt.
     resizes: u32,
     invalidations: Invalidations,
     /// The invalidation sweep in progress.
@@ -103,9 +110,16 @@ pub(in crate::cache) struct BoundedMap {
     has_evicted: bool,
 }
 
+struct InsertAttempt {
+    /// The new entry is in the map.
+    admitted: bool,
+    /// A live entry with the same key was removed.
+    replaced: bool,
+}
+
 /// An incremental pass over all entries.
 struct InvalidationPass {
-    left: Vec<KeyDigest>,
+    unscanned: Vec<KeyDigest>,
     /// The newest invalidation when the pass began.
     upto: Version,
 }
@@ -115,13 +129,13 @@ impl BoundedMap {
     pub(in crate::cache) fn new(seed: u64) -> Self {
         let collector = EvictionCollector::default();
         Self {
-            entries: build(1, ASSUMED_WEIGHT, collector.clone()),
+            entries: build_table(1, ASSUMED_WEIGHT, collector.clone()),
             log: SegmentLog::default(),
             evicted: collector,
             deadlines: Deadlines::default(),
             seed,
             capacity: 0,
-            built_for: 0,
+            built_for_capacity: 0,
             resizes: 0,
             invalidations: Invalidations::default(),
             sweep_pass: None,
@@ -131,7 +145,8 @@ impl BoundedMap {
     }
 
     /// The least capacity at which an entry of this weight is admitted.
-    pub(in crate::cache) fn capacity_to_hold(weight: u64) -> u64 {
+    pub(in crate::cache) fn min_capacity_for(weight: u64) -> u64 {
+        // An entry must fit in the hot share of the capacity, and 9/8 is just over 1 / `HOT_SHARE`.
         weight + weight / 8 + 1
     }
 
@@ -151,7 +166,7 @@ impl BoundedMap {
         self.deadlines.len()
     }
 
-    /// The live entry with this key.
+    /// The live entry with this key. Counts as a use of it, which delays its eviction.
     pub(in crate::cache) fn get(&self, key: &[u8], now: Time) -> Option<Item<'_>> {
         let location = *self.entries.get(&self.digest(key))?;
         Some(self.log.read(location)).filter(|item| item.key == key && !self.is_dead(item, now))
@@ -183,11 +198,12 @@ impl BoundedMap {
         self.invalidations.add(selector, version);
     }
 
-    /// Keeps invalidations active until `moment`, so that they also cover snapshot entries that are still in flight.
-    pub(in crate::cache) fn expect_older_until(&mut self, moment: Time) {
-        self.sweep_not_before = moment;
+    /// Keeps invalidations active until `time`, so that they also cover snapshot entries that are still in flight.
+    pub(in crate::cache) fn defer_sweep_until(&mut self, time: Time) {
+        self.sweep_not_before = time;
     }
 
+    /// Whether so many invalidations are active that sweeping them is urgent.
     pub(in crate::cache) fn has_many_invalidations(&self) -> bool {
         self.invalidations.needs_sweep()
     }
@@ -206,9 +222,9 @@ impl BoundedMap {
         let mut pass = self
             .sweep_pass
             .take()
-            .unwrap_or_else(|| InvalidationPass { left: self.digests(), upto: self.invalidations.newest() });
-        let scanned = max_scanned.min(pass.left.len());
-        for digest in pass.left.split_off(pass.left.len() - scanned) {
+            .unwrap_or_else(|| InvalidationPass { unscanned: self.digests(), upto: self.invalidations.newest() });
+        let scanned = max_scanned.min(pass.unscanned.len());
+        for digest in pass.unscanned.split_off(pass.unscanned.len() - scanned) {
             if let Some(location) = self.entries.peek(&digest).copied()
                 && self.invalidations.covers(&self.log.read(location))
             {
@@ -216,7 +232,7 @@ impl BoundedMap {
                 self.release_entry(location, now);
             }
         }
-        if pass.left.is_empty() {
+        if pass.unscanned.is_empty() {
             self.invalidations.retire(pass.upto);
         } else {
             self.sweep_pass = Some(pass);
@@ -230,9 +246,9 @@ impl BoundedMap {
         let mut removals = RemovalCounts::default();
         let digest = self.digest(item.key);
         // An entry that grows in place can evict itself. A second, fresh insert frees the space first.
-        let (mut admitted, replaced) = self.insert_once(digest, item, now, &mut removals);
+        let InsertAttempt { mut admitted, replaced } = self.insert_once(digest, item, now, &mut removals);
         if !admitted {
-            (admitted, _) = self.insert_once(digest, item, now, &mut removals);
+            admitted = self.insert_once(digest, item, now, &mut removals).admitted;
             // If the new entry was not admitted, the one it replaced counts as evicted.
             removals.evicted += u64::from(replaced && !admitted);
         }
@@ -249,24 +265,24 @@ impl BoundedMap {
         self.has_evicted
     }
 
-    /// Returns whether the entry was admitted, and whether it replaced a live one.
+    /// Makes one attempt to insert, and adds the entries that it displaced to `removals`.
     fn insert_once(
         &mut self,
         digest: KeyDigest,
         item: &Item<'_>,
         now: Time,
         removals: &mut RemovalCounts,
-    ) -> (bool, bool) {
+    ) -> InsertAttempt {
         let location = self.log.append(item);
         self.entries.insert(digest, location);
         let (mut admitted, mut replaced) = (true, false);
-        for (old_digest, old) in self.evicted.take() {
-            if old == location {
+        for (old_digest, old_location) in self.evicted.take() {
+            if old_location == location {
                 admitted = false;
                 self.log.release(location);
                 continue;
             }
-            let liveness = self.release_entry(old, now);
+            let liveness = self.release_entry(old_location, now);
             // The entry it replaces was not evicted.
             if old_digest != digest || liveness != Liveness::Live {
                 removals.count(liveness);
@@ -274,7 +290,7 @@ impl BoundedMap {
                 replaced = true;
             }
         }
-        (admitted, replaced)
+        InsertAttempt { admitted, replaced }
     }
 
     /// Removes an entry, if stored, and returns the state it was in.
@@ -292,8 +308,9 @@ impl BoundedMap {
 
     /// Removes the entry with this key hash and version, for callers that lack the key itself. Scans all entries.
     pub(in crate::cache) fn remove_hashed(&mut self, hash: u64, version: Version, now: Time) -> bool {
-        let is_it = |item: &Item<'_>| item.version == version && key_hash(item.key) == hash;
-        let found = self.digests().into_iter().find(|digest| self.peek(*digest, now).is_some_and(|item| is_it(&item)));
+        let is_target = |item: &Item<'_>| item.version == version && key_hash(item.key) == hash;
+        let found =
+            self.digests().into_iter().find(|digest| self.peek(*digest, now).is_some_and(|item| is_target(&item)));
         let Some(location) = found.and_then(|digest| self.entries.remove(&digest)).map(|(_, location)| location) else {
             return false;
         };
@@ -304,7 +321,7 @@ impl BoundedMap {
 
     /// Sets a live entry's version and deadline; counts as a use of it. Returns the counts of entries removed if the
     /// added weight exceeds the capacity.
-    pub(in crate::cache) fn change_lifetime(
+    pub(in crate::cache) fn change_expiry(
         &mut self,
         key: &[u8],
         version: Version,
@@ -319,7 +336,7 @@ impl BoundedMap {
             if location.has_deadline() {
                 self.deadlines.mark_one_stale();
             }
-            *location = self.log.rewrite_lifetime(*location, version, deadline);
+            *location = self.log.rewrite_expiry(*location, version, deadline);
         }
         if deadline != NEVER {
             self.deadlines.add(deadline, digest);
@@ -353,12 +370,12 @@ impl BoundedMap {
         self.capacity = capacity;
         self.resizes += 1;
         self.log.size_for(capacity);
-        let grows_far = capacity > self.built_for.saturating_mul(2);
-        if !grows_far {
+        let more_than_doubled = capacity > self.built_for_capacity.saturating_mul(2);
+        if !more_than_doubled {
             self.entries.set_capacity(capacity.max(1));
         }
-        let shrank_far = capacity < self.built_for / 2;
-        if grows_far || shrank_far || self.resizes >= RESIZES_UNTIL_REBUILD || self.tables_too_large() {
+        let more_than_halved = capacity < self.built_for_capacity / 2;
+        if more_than_doubled || more_than_halved || self.resizes >= RESIZES_UNTIL_REBUILD || self.tables_too_large() {
             self.rebuild();
         }
         self.collect_evicted(now)
@@ -404,8 +421,8 @@ impl BoundedMap {
                 entries.peek(&digest).is_some_and(|location| log.read(*location).deadline == deadline)
             });
         }
-        while let Some(taken) = self.log.take_sparse() {
-            for (location, item) in taken.records() {
+        while let Some(segment) = self.log.take_sparse() {
+            for (location, item) in segment.records() {
                 let digest = self.digest(item.key);
                 let is_live = self.entries.peek(&digest).is_some_and(|current| *current == location);
                 if is_live && let Some(mut location) = self.entries.peek_mut(&digest) {
@@ -421,8 +438,8 @@ impl BoundedMap {
 
     fn tables_too_large(&self) -> bool {
         // The tables also hold the evicted-key history.
-        let sized_for = self.entries.len() + ghost_capacity(self.capacity, self.average_weight());
-        self.entries.memory_used().total() > TABLE_BYTES_IGNORED + TABLE_BYTES_PER_ENTRY * sized_for
+        let expected_entries = self.entries.len() + ghost_capacity(self.capacity, self.average_weight());
+        self.entries.memory_used().total() > TABLE_BYTES_IGNORED + TABLE_BYTES_PER_ENTRY * expected_entries
     }
 
     fn average_weight(&self) -> u64 {
@@ -431,24 +448,24 @@ impl BoundedMap {
 
     /// Moves all entries into tables sized for the current capacity and average weight.
     fn rebuild(&mut self) {
-        let entries = build(self.capacity, self.average_weight(), self.evicted.clone());
+        let entries = build_table(self.capacity, self.average_weight(), self.evicted.clone());
         let mut old = std::mem::replace(&mut self.entries, entries);
         for (digest, location) in old.drain() {
             self.entries.insert(digest, location);
         }
-        (self.built_for, self.resizes) = (self.capacity, 0);
+        (self.built_for_capacity, self.resizes) = (self.capacity, 0);
     }
 }
 
-/// The size of the evicted-key history: half the number of entries that fit.
+/// The size of the evicted-key history: half the number of entries that fit, and at least 32.
 fn ghost_capacity(capacity: u64, average_weight: u64) -> usize {
     (usize::try_from(capacity / average_weight.max(1)).unwrap_or(usize::MAX) / 2).max(32)
 }
 
-fn build(capacity: u64, average_weight: u64, collector: EvictionCollector) -> EntryTable {
-    let remembered = ghost_capacity(capacity, average_weight);
+fn build_table(capacity: u64, average_weight: u64, collector: EvictionCollector) -> EntryTable {
+    let ghost_entries = ghost_capacity(capacity, average_weight);
     let options = OptionsBuilder::new()
-        .estimated_items_capacity(remembered)
+        .estimated_items_capacity(ghost_entries)
         .weight_capacity(capacity.max(1))
         .hot_allocation(HOT_SHARE)
         .ghost_allocation(1.0)
@@ -456,7 +473,7 @@ fn build(capacity: u64, average_weight: u64, collector: EvictionCollector) -> En
     match options {
         Ok(options) => Cache::with_options(options, ByWeight, BuildHasherDefault::default(), collector),
         // Building fails only if a capacity is missing, and both are set above.
-        Err(_) => Cache::with(remembered, capacity.max(1), ByWeight, BuildHasherDefault::default(), collector),
+        Err(_) => Cache::with(ghost_entries, capacity.max(1), ByWeight, BuildHasherDefault::default(), collector),
     }
 }
 

@@ -16,9 +16,10 @@ use crate::types::PartitionId;
 /// Capacity moves in steps of this fraction (1/n) of a fair share, so that it moves rarely.
 const STEPS_PER_SHARE: u64 = 8;
 
+/// The division of the memory limit. All amounts are in bytes.
 #[derive(Debug)]
 pub(in crate::cache) struct MemoryBudget {
-    bound: u64,
+    limit_bytes: u64,
     free: u64,
     /// Memory used by anything other than entries.
     reserved: u64,
@@ -26,8 +27,8 @@ pub(in crate::cache) struct MemoryBudget {
 }
 
 impl MemoryBudget {
-    pub(in crate::cache) fn new(bound: u64) -> Self {
-        Self { bound, free: bound, reserved: 0, capacities: BTreeMap::new() }
+    pub(in crate::cache) fn new(limit_bytes: u64) -> Self {
+        Self { limit_bytes, free: limit_bytes, reserved: 0, capacities: BTreeMap::new() }
     }
 
     /// Registers a partition with zero capacity.
@@ -47,28 +48,29 @@ impl MemoryBudget {
 
     /// A quantum of memory: an eighth of an equal share.
     pub(super) fn step(&self) -> u64 {
-        (self.bound / (self.capacities.len().max(1) as u64) / STEPS_PER_SHARE).max(1)
+        (self.limit_bytes / (self.capacities.len().max(1) as u64) / STEPS_PER_SHARE).max(1)
     }
 
     /// Grows a partition towards `wanted` as far as is fair, and to `required` even at the expense of smaller
     /// partitions. Returns the partitions that must first shrink to their new [`MemoryBudget::capacity`].
     pub(in crate::cache) fn grow(&mut self, partition: PartitionId, wanted: u64, required: u64) -> Vec<PartitionId> {
-        let Some(&before) = self.capacities.get(&partition) else { return Vec::new() };
+        let Some(&old_capacity) = self.capacities.get(&partition) else { return Vec::new() };
         let step = self.step();
-        let from_free = self.free.min(wanted.saturating_sub(before).max(step));
+        let from_free = self.free.min(wanted.saturating_sub(old_capacity).max(step));
         self.free -= from_free;
-        let mut capacity = before + from_free;
+        let mut capacity = old_capacity + from_free;
         let mut shrunk = Vec::new();
         while capacity < wanted.max(required) {
-            let Some((victim, most)) = self.largest_other(partition) else { break };
-            let taken = if most >= capacity.saturating_add(2 * step) {
-                (wanted.max(required) - capacity).max(step).min((most - capacity) / 2)
+            let Some((victim, victim_capacity)) = self.largest_other(partition) else { break };
+            // A clearly larger partition gives up at most half the difference. Any other gives only towards `required`.
+            let taken = if victim_capacity >= capacity.saturating_add(2 * step) {
+                (wanted.max(required) - capacity).max(step).min((victim_capacity - capacity) / 2)
             } else if capacity < required {
-                (required - capacity).max(step).min(most)
+                (required - capacity).max(step).min(victim_capacity)
             } else {
                 break;
             };
-            self.capacities.insert(victim, most - taken);
+            self.capacities.insert(victim, victim_capacity - taken);
             capacity += taken;
             if !shrunk.contains(&victim) {
                 shrunk.push(victim);
@@ -85,13 +87,13 @@ impl MemoryBudget {
 
     /// Memory available to all partitions together.
     pub(in crate::cache) fn for_entries(&self) -> u64 {
-        self.bound - self.reserved
+        self.limit_bytes - self.reserved
     }
 
     /// Sets the reservation, capped at half the limit. It comes from free memory first, then from the largest
     /// partitions. Returns the partitions that must shrink to their new [`MemoryBudget::capacity`].
     pub(in crate::cache) fn reserve(&mut self, bytes: u64) -> Vec<PartitionId> {
-        let (bytes, step) = (bytes.min(self.bound / 2), self.step());
+        let (bytes, step) = (bytes.min(self.limit_bytes / 2), self.step());
         let mut shrunk = Vec::new();
         while self.free + self.reserved < bytes {
             let largest = self.capacities.iter_mut().max_by_key(|(_, capacity)| **capacity);
@@ -102,9 +104,9 @@ impl MemoryBudget {
                 shrunk.push(*partition);
             }
         }
-        let all = self.free + self.reserved;
-        self.reserved = bytes.min(all);
-        self.free = all - self.reserved;
+        let available = self.free + self.reserved;
+        self.reserved = bytes.min(available);
+        self.free = available - self.reserved;
         shrunk
     }
 
@@ -112,12 +114,12 @@ impl MemoryBudget {
     pub(in crate::cache) fn release_unused(&mut self, partition: PartitionId, weight: u64) -> bool {
         let step = self.step();
         let Some(capacity) = self.capacities.get_mut(&partition) else { return false };
-        let enough = weight.saturating_add(step);
-        if *capacity <= enough.saturating_add(step) {
+        let target = weight.saturating_add(step);
+        if *capacity <= target.saturating_add(step) {
             return false;
         }
-        self.free += *capacity - enough;
-        *capacity = enough;
+        self.free += *capacity - target;
+        *capacity = target;
         true
     }
 
@@ -130,9 +132,10 @@ impl MemoryBudget {
     }
 }
 
-/// The ring's memory use, and the spare memory available to it.
+/// Memory shared with the ring layer, which retains data of its own, such as replication logs, within the same limit.
 #[derive(Debug, Default)]
 pub(in crate::cache) struct RingReservation {
+    /// The memory that the ring last reported using.
     pub(in crate::cache) retained_bytes: AtomicU64,
     /// The unused part of the limit.
     pub(in crate::cache) unused_bytes: AtomicU64,
@@ -151,23 +154,23 @@ mod tests {
 
     use super::*;
 
-    const BOUND: u64 = 64_000;
+    const LIMIT: u64 = 64_000;
 
-    fn p(number: u16) -> PartitionId {
+    fn partition_id(number: u16) -> PartitionId {
         PartitionId::new(number)
     }
 
     fn budget(partitions: u16) -> MemoryBudget {
-        let mut budget = MemoryBudget::new(BOUND);
-        (0..partitions).for_each(|n| budget.add(p(n)));
+        let mut budget = MemoryBudget::new(LIMIT);
+        (0..partitions).for_each(|n| budget.add(partition_id(n)));
         budget
     }
 
     fn grow_to_limit(budget: &mut MemoryBudget, partition: PartitionId) {
         loop {
-            let before = budget.capacity(partition);
-            budget.grow(partition, before + 1, 0);
-            if budget.capacity(partition) == before {
+            let old_capacity = budget.capacity(partition);
+            budget.grow(partition, old_capacity + 1, 0);
+            if budget.capacity(partition) == old_capacity {
                 return;
             }
         }
@@ -176,43 +179,47 @@ mod tests {
     #[test]
     fn one_busy_partition_may_use_everything_and_gives_up_half_to_a_second() {
         let mut budget = budget(8);
-        grow_to_limit(&mut budget, p(0));
-        assert_eq!(budget.capacity(p(0)), BOUND);
-        grow_to_limit(&mut budget, p(1));
-        let difference = budget.capacity(p(0)).abs_diff(budget.capacity(p(1)));
+        grow_to_limit(&mut budget, partition_id(0));
+        assert_eq!(budget.capacity(partition_id(0)), LIMIT);
+        grow_to_limit(&mut budget, partition_id(1));
+        let difference = budget.capacity(partition_id(0)).abs_diff(budget.capacity(partition_id(1)));
         assert!(difference <= 2 * budget.step(), "{budget:?}");
     }
 
     #[test]
     fn required_capacity_is_taken_even_from_smaller_partitions() {
         let mut budget = budget(4);
-        (0..4).for_each(|n| grow_to_limit(&mut budget, p(n)));
-        let shrunk = budget.grow(p(0), 0, BOUND / 2);
-        assert!(budget.capacity(p(0)) >= BOUND / 2 && !shrunk.is_empty());
+        (0..4).for_each(|n| grow_to_limit(&mut budget, partition_id(n)));
+        let shrunk = budget.grow(partition_id(0), 0, LIMIT / 2);
+        assert!(budget.capacity(partition_id(0)) >= LIMIT / 2 && !shrunk.is_empty());
     }
 
     #[test]
     fn unused_capacity_and_removed_partitions_free_memory() {
         let mut budget = budget(2);
-        grow_to_limit(&mut budget, p(0));
+        grow_to_limit(&mut budget, partition_id(0));
         assert_eq!(budget.free, 0);
-        assert!(budget.release_unused(p(0), 100));
-        assert_eq!(budget.capacity(p(0)), 100 + budget.step());
-        budget.remove(p(0));
-        assert_eq!(budget.free, BOUND);
+        assert!(budget.release_unused(partition_id(0), 100));
+        assert_eq!(budget.capacity(partition_id(0)), 100 + budget.step());
+        budget.remove(partition_id(0));
+        assert_eq!(budget.free, LIMIT);
     }
 
     #[test]
     fn reservation_takes_free_memory_then_shrinks_the_largest_and_is_reversible() {
         let mut budget = budget(2);
-        budget.grow(p(0), BOUND / 2, 0);
-        assert!(budget.reserve(BOUND / 4).is_empty());
-        grow_to_limit(&mut budget, p(0));
-        assert_eq!((budget.capacity(p(0)), budget.for_entries()), (BOUND * 3 / 4, BOUND * 3 / 4));
-        assert_eq!(budget.reserve(BOUND), [p(0)], "and half of it stays for entries");
-        assert!(budget.capacity(p(0)) <= BOUND / 2 && budget.capacity(p(0)) + budget.step() > BOUND / 2, "{budget:?}");
+        budget.grow(partition_id(0), LIMIT / 2, 0);
+        assert!(budget.reserve(LIMIT / 4).is_empty());
+        grow_to_limit(&mut budget, partition_id(0));
+        assert_eq!((budget.capacity(partition_id(0)), budget.for_entries()), (LIMIT * 3 / 4, LIMIT * 3 / 4));
+        assert_eq!(budget.reserve(LIMIT), [partition_id(0)], "half of the limit stays available to entries");
+        assert!(
+            budget.capacity(partition_id(0)) <= LIMIT / 2
+                && budget.capacity(partition_id(0)) + budget.step() > LIMIT / 2,
+            "{budget:?}"
+        );
         budget.reserve(0);
-        assert_eq!(budget.for_entries(), BOUND);
+        assert_eq!(budget.for_entries(), LIMIT);
     }
 
     proptest! {
@@ -221,16 +228,16 @@ mod tests {
             steps in prop::collection::vec((0u8..6, 0u16..6, 0u64..80_000), 1..200),
         ) {
             let mut budget = budget(3);
-            for (what, partition, amount) in steps {
-                match what {
-                    0 => budget.add(p(partition)),
-                    1 => budget.remove(p(partition)),
-                    2 => { budget.release_unused(p(partition), amount); }
-                    3 => { budget.grow(p(partition), amount, 0); }
+            for (operation, partition, amount) in steps {
+                match operation {
+                    0 => budget.add(partition_id(partition)),
+                    1 => budget.remove(partition_id(partition)),
+                    2 => { budget.release_unused(partition_id(partition), amount); }
+                    3 => { budget.grow(partition_id(partition), amount, 0); }
                     4 => { budget.reserve(amount); }
-                    _ => { budget.grow(p(partition), 0, amount.min(BOUND)); }
+                    _ => { budget.grow(partition_id(partition), 0, amount.min(LIMIT)); }
                 }
-                prop_assert_eq!(budget.free + budget.reserved + budget.capacities.values().sum::<u64>(), BOUND);
+                prop_assert_eq!(budget.free + budget.reserved + budget.capacities.values().sum::<u64>(), LIMIT);
             }
         }
     }

@@ -3,7 +3,7 @@
 //! A change is one format byte followed by these postcard values:
 //!
 //! 1. The effect.
-//! 2. The optional dedup record. A change that ends before it comes from a version without request IDs.
+//! 2. The optional dedup record. A change that ends before it comes from a release without request IDs.
 //! 3. For a `Set`, the value's age; otherwise the dedup record of a no-op. Omitted if zero or absent and nothing
 //!    follows.
 //! 4. If the write is pending for a backing database, the length of that store's prefix (see `outbox`).
@@ -13,8 +13,8 @@
 //! A replica applies a change unconditionally, and its effect depends on no clock except the change's own age. A change
 //! that applied only to live entries would be lost on a lagging replica that considers the entry expired.
 //!
-//! Ages and TTLs are relative to the time the change was made ([`Change::made`](crate::replica::ReplicatedChange)). The replica
-//! adjusts them by the time elapsed since.
+//! Ages and TTLs are relative to the time the change was made (`ReplicatedChange::made`). The replica adjusts them
+//! by the time elapsed since.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -46,14 +46,14 @@ pub(in crate::cache) enum Effect<'a> {
         #[serde(serialize_with = "as_bytes")]
         key: &'a [u8],
     },
-    /// Changes the TTL and keeps the value and age. Only previous versions send this, because it is lost if the replica
+    /// Changes the TTL and keeps the value and age. Only previous releases send this, because it is lost if the replica
     /// considers the entry expired.
     Lifetime {
         #[serde(serialize_with = "as_bytes")]
         key: &'a [u8],
         ttl_ns: Option<u64>,
     },
-    /// Invalidates the selected entries written earlier. Not used while any member runs version 0.1 or older.
+    /// Invalidates the selected entries written earlier. Not used while any member runs release 0.1 or older.
     Invalidate(#[serde(borrow)] Selector<'a>),
     /// The backing database has all writes to this prefix up to `upto`. Sent only if all members support it.
     ///
@@ -69,7 +69,7 @@ pub(in crate::cache) enum Effect<'a> {
 /// A write's dedup record, if it has one; `Err` if the sender does not support request IDs.
 pub(super) type ChangeDedup = Result<Option<ExecutedWrite>, DedupUnsupported>;
 
-/// Marks a change from a version that does not support request IDs.
+/// Marks a change from a release that does not support request IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cache) struct DedupUnsupported;
 
@@ -82,17 +82,20 @@ impl<'a> Effect<'a> {
     /// A no-op, because no entry has an empty key.
     pub(in crate::cache) const NOTHING: Self = Self::Delete { key: b"" };
 
-    /// `backing_prefix_len` is the prefix length of the backing store that must receive the write.
+    /// Encodes the change. `executed` is its dedup record, and `backing_prefix_len` is the prefix length of the backing
+    /// store that must receive the write.
     pub(in crate::cache) fn encode(&self, executed: Option<ExecutedWrite>, backing_prefix_len: Option<u16>) -> Bytes {
-        let hint = match self {
+        let content_len = match self {
             Self::Set { key, value, content_type, .. } => key.len() + value.len() + content_type.len(),
             Self::Delete { key } | Self::Lifetime { key, .. } => key.len(),
             Self::Invalidate(_) | Self::Flushed { .. } => 0,
         };
-        let mut out = Vec::with_capacity(hint + if executed.is_some() { 72 } else { 24 });
+        // The extra bytes are estimates for the fixed fields, with and without a dedup record.
+        let mut out = Vec::with_capacity(content_len + if executed.is_some() { 72 } else { 24 });
         out.push(FORMAT);
-        let changed_nothing = executed.filter(|executed| matches!(executed.outcome, DedupOutcome::Nothing { .. }));
-        let legacy_record = executed.filter(|_| changed_nothing.is_none());
+        // Earlier releases cannot decode the record of a no-op, so it goes in the third value, which they ignore.
+        let no_op_record = executed.filter(|executed| matches!(executed.outcome, DedupOutcome::Nothing { .. }));
+        let legacy_record = executed.filter(|_| no_op_record.is_none());
         // Serialising bytes and numbers to memory cannot fail. If it did, the reader would reject the empty change.
         let encoded = postcard::to_io(&(self, legacy_record), out);
         let encoded = match self {
@@ -100,8 +103,8 @@ impl<'a> Effect<'a> {
                 encoded.and_then(|out| postcard::to_extend(age_ns, out))
             }
             Self::Set { .. } => encoded,
-            _ if changed_nothing.is_some() || backing_prefix_len.is_some() => {
-                encoded.and_then(|out| postcard::to_extend(&changed_nothing, out))
+            _ if no_op_record.is_some() || backing_prefix_len.is_some() => {
+                encoded.and_then(|out| postcard::to_extend(&no_op_record, out))
             }
             _ => encoded,
         };
@@ -120,25 +123,25 @@ impl<'a> Effect<'a> {
         if *format != FORMAT {
             return Err(ChangeDecodeError(format!("unsupported format {format}; supported: {FORMAT}")));
         }
-        let unreadable = |error: postcard::Error| ChangeDecodeError(error.to_string());
-        let (mut effect, rest) = postcard::take_from_bytes(rest).map_err(unreadable)?;
+        let decode_error = |error: postcard::Error| ChangeDecodeError(error.to_string());
+        let (mut effect, rest) = postcard::take_from_bytes(rest).map_err(decode_error)?;
         let (mut dedup, rest) = match rest {
             [] => (Err(DedupUnsupported), rest),
-            _ => postcard::take_from_bytes(rest).map(|(dedup, rest)| (Ok(dedup), rest)).map_err(unreadable)?,
+            _ => postcard::take_from_bytes(rest).map(|(dedup, rest)| (Ok(dedup), rest)).map_err(decode_error)?,
         };
-        let mut left = rest;
+        let mut tail = rest;
         if !rest.is_empty() {
             if let Self::Set { age_ns, .. } = &mut effect {
-                (*age_ns, left) = postcard::take_from_bytes(rest).map_err(unreadable)?;
+                (*age_ns, tail) = postcard::take_from_bytes(rest).map_err(decode_error)?;
             } else {
-                let (changed_nothing, more) =
-                    postcard::take_from_bytes::<Option<ExecutedWrite>>(rest).map_err(unreadable)?;
-                dedup = changed_nothing.map_or(dedup, |executed| Ok(Some(executed)));
-                left = more;
+                let (no_op_record, after_record) =
+                    postcard::take_from_bytes::<Option<ExecutedWrite>>(rest).map_err(decode_error)?;
+                dedup = no_op_record.map_or(dedup, |executed| Ok(Some(executed)));
+                tail = after_record;
             }
         }
         let backing_prefix_len =
-            if left.is_empty() { None } else { Some(postcard::from_bytes(left).map_err(unreadable)?) };
+            if tail.is_empty() { None } else { Some(postcard::from_bytes(tail).map_err(decode_error)?) };
         if let Self::Set { content_type, .. } = &effect {
             content_type::check_stored(content_type).map_err(|error| ChangeDecodeError(error.message))?;
         }
@@ -171,26 +174,27 @@ mod tests {
                     assert_eq!(Effect::decode(&body).unwrap(), (effect.clone(), Ok(executed), backing_prefix_len));
                 }
                 let body = effect.encode(executed, None);
-                // The previous version ignores everything after the effect, and writes only the effect.
+                // The previous release ignores everything after the effect, and writes only the effect.
                 assert_eq!(postcard::from_bytes::<Effect<'_>>(&body[1..]).unwrap(), effect);
-                let before = postcard::to_extend(&effect, vec![FORMAT]).unwrap();
-                assert_eq!(Effect::decode(&before).unwrap(), (effect.clone(), Err(DedupUnsupported), None));
+                let legacy = postcard::to_extend(&effect, vec![FORMAT]).unwrap();
+                assert_eq!(Effect::decode(&legacy).unwrap(), (effect.clone(), Err(DedupUnsupported), None));
             }
         }
         let outcome = DedupOutcome::Nothing { entry: Some(Version { epoch: Epoch::new(7), sequence: u64::MAX }) };
         let no_op = ExecutedWrite { id: RequestId::named(b"n", "touch", b"k").unwrap(), fingerprint: 7, outcome };
         let body = Effect::NOTHING.encode(Some(no_op), None);
         assert_eq!(Effect::decode(&body).unwrap(), (Effect::NOTHING, Ok(Some(no_op)), None));
-        // Decode as the previous version does.
-        let before: (Effect<'_>, Option<ExecutedWrite>) = postcard::from_bytes(&body[1..]).unwrap();
-        assert_eq!(before, (Effect::NOTHING, None));
+        // Decode as the previous release does.
+        let legacy: (Effect<'_>, Option<ExecutedWrite>) = postcard::from_bytes(&body[1..]).unwrap();
+        assert_eq!(legacy, (Effect::NOTHING, None));
         let set = Effect::Set { key: b"k", value: b"[1]", content_type: b"", ttl_ns: Some(7), age_ns: 0 };
         let set = set.encode(None, None);
         for bad in [&b""[..], &[9, 0], &[FORMAT, 77], &set[..4]] {
             assert!(Effect::decode(bad).is_err(), "{bad:?}");
         }
     }
-    /// The previous version decodes everything except the age, with or without a request ID.
+
+    /// The previous release decodes everything except the age, with or without a request ID.
     #[test]
     fn value_age_is_encoded_after_the_fields_older_versions_read() {
         let executed = ExecutedWrite {

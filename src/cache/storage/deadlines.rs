@@ -10,7 +10,7 @@ use crate::cache::model::hashing::KeyDigest;
 use crate::types::Time;
 
 /// Up to this many stale deadlines never trigger a compaction.
-const STALE_IGNORED: usize = 64;
+const STALE_TOLERATED: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
@@ -41,23 +41,23 @@ impl Deadlines {
         if *deadline > now {
             return None;
         }
-        self.heap.pop().map(|Reverse(first)| first)
+        self.heap.pop().map(|Reverse(earliest)| earliest)
     }
 
     /// Whether it is time to [`Deadlines::retain`].
     pub(super) fn is_mostly_stale(&self) -> bool {
-        self.heap.len() > 2 * self.live + STALE_IGNORED
+        self.heap.len() > 2 * self.live + STALE_TOLERATED
     }
 
     /// Compacts the heap, keeping the deadlines for which `is_live` returns true.
     pub(super) fn retain(&mut self, is_live: impl Fn(Time, KeyDigest) -> bool) {
-        let mut all = std::mem::take(&mut self.heap).into_vec();
-        all.retain(|Reverse((deadline, digest))| is_live(*deadline, *digest));
+        let mut deadlines = std::mem::take(&mut self.heap).into_vec();
+        deadlines.retain(|Reverse((deadline, digest))| is_live(*deadline, *digest));
         // Setting the same deadline again creates duplicates. If kept, they would trigger another compaction at once.
-        all.sort_unstable();
-        all.dedup();
-        all.shrink_to_fit();
-        self.heap = all.into();
+        deadlines.sort_unstable();
+        deadlines.dedup();
+        deadlines.shrink_to_fit();
+        self.heap = deadlines.into();
     }
 }
 
@@ -68,14 +68,14 @@ mod tests {
     #[test]
     fn compaction_removes_duplicate_deadlines() {
         let mut deadlines = Deadlines::default();
-        let (end, digest) = (Time::from_nanos(7), KeyDigest::default());
+        let (deadline, digest) = (Time::from_nanos(7), KeyDigest::default());
         for _ in 0..1000 {
-            deadlines.add(end, digest);
+            deadlines.add(deadline, digest);
         }
         (0..999).for_each(|_| deadlines.mark_one_stale());
         assert!(deadlines.is_mostly_stale());
         deadlines.retain(|_, _| true);
         assert!(!deadlines.is_mostly_stale());
-        assert_eq!((deadlines.pop_due(end), deadlines.pop_due(end)), (Some((end, digest)), None));
+        assert_eq!((deadlines.pop_due(deadline), deadlines.pop_due(deadline)), (Some((deadline, digest)), None));
     }
 }

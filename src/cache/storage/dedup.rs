@@ -33,6 +33,7 @@ const TRANSIT_TIME_MAX: Duration = WRITE_TIMEOUT;
 /// Identifies a write that must be executed at most once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cache) struct DedupKey {
+    /// The request ID, when it was first sent, and whether this attempt is a retry.
     pub(in crate::cache) once: DedupInfo,
     /// XXH3-64 of the request's content.
     pub(in crate::cache) fingerprint: u64,
@@ -61,6 +62,7 @@ pub(in crate::cache) enum DedupOutcome {
     Deleted {
         existed: bool,
     },
+    /// The write changed a TTL, or was an invalidation.
     Lifetime,
     Incremented(i64),
     /// The write changed nothing. `entry` is the version of the existing entry, if any. Earlier releases do not know
@@ -98,7 +100,7 @@ pub(in crate::cache) struct DedupTable {
     dropped_until: Option<Time>,
     /// Writes executed up to this time were never recorded here.
     unrecorded_until: Option<Time>,
-    /// The partition's owner so far may run a release without request IDs.
+    /// The partition's latest known owner may run a release without request IDs.
     owner_lacks_ids: bool,
 }
 
@@ -130,17 +132,17 @@ impl DedupTable {
         &self,
         dedup_key: &DedupKey,
     ) -> Result<Option<(Version, DedupOutcome)>, ServiceError> {
-        let DedupKey { once: DedupInfo { id, first_sent, again }, fingerprint } = *dedup_key;
-        if let Some(known) = self.by_id.get(&id).and_then(|version| self.find(*version)) {
-            if known.executed.fingerprint == fingerprint {
-                return Ok(Some((known.version, known.executed.outcome)));
+        let DedupKey { once: DedupInfo { id, first_sent, again: is_retry }, fingerprint } = *dedup_key;
+        if let Some(record) = self.by_id.get(&id).and_then(|version| self.find(*version)) {
+            if record.executed.fingerprint == fingerprint {
+                return Ok(Some((record.version, record.executed.outcome)));
             }
             let message =
                 "not executed: the request ID was already used for a different request; use a unique ID per request";
             return Err(ServiceError::new(REQUEST_ID_REUSED, message));
         }
         let unknown_until = self.dropped_until.max(self.unrecorded_until);
-        let too_old = match again {
+        let too_old = match is_retry {
             true => unknown_until.is_some_and(|until| first_sent <= until + TRANSIT_TIME_MAX),
             // A delayed first attempt can arrive after its retry was executed and the record was dropped.
             false => self.dropped_until.is_some_and(|until| first_sent < until),
@@ -155,12 +157,12 @@ impl DedupTable {
 
     /// Records a write that was executed here or replicated from the owner.
     pub(in crate::cache) fn record(&mut self, record: DedupRecord) {
-        if let Some(known) = self.by_id.get(&record.executed.id).copied() {
-            if known >= record.version {
+        if let Some(recorded_version) = self.by_id.get(&record.executed.id).copied() {
+            if recorded_version >= record.version {
                 return;
             }
             // The owner had dropped its record and executed the request again.
-            if let Ok(index) = self.records.binary_search_by(|records| records.version.cmp(&known)) {
+            if let Ok(index) = self.records.binary_search_by(|other| other.version.cmp(&recorded_version)) {
                 self.records.remove(index);
             }
         }
@@ -170,7 +172,7 @@ impl DedupTable {
         }
         match self.records.back() {
             Some(newest) if newest.version >= record.version => {
-                let index = self.records.partition_point(|records| records.version < record.version);
+                let index = self.records.partition_point(|other| other.version < record.version);
                 self.records.insert(index, record);
             }
             _ => self.records.push_back(record),
@@ -180,8 +182,8 @@ impl DedupTable {
 
     /// Sets the record limit from a memory budget.
     pub(in crate::cache) fn set_budget(&mut self, bytes: u64) {
-        let fit = usize::try_from(bytes).unwrap_or(usize::MAX) / DEDUP_RECORD_BYTES;
-        self.max_records = fit.clamp(DEDUP_RECORDS_MIN, DEDUP_RECORDS_MAX);
+        let affordable_records = usize::try_from(bytes).unwrap_or(usize::MAX) / DEDUP_RECORD_BYTES;
+        self.max_records = affordable_records.clamp(DEDUP_RECORDS_MIN, DEDUP_RECORDS_MAX);
     }
 
     /// Estimated memory use.
@@ -189,31 +191,31 @@ impl DedupTable {
         (self.records.len() * DEDUP_RECORD_BYTES) as u64
     }
 
-    /// Marks writes executed up to `moment` as unknown.
-    pub(in crate::cache) fn mark_unrecorded_until(&mut self, moment: Time) {
-        self.unrecorded_until = self.unrecorded_until.max(Some(moment));
+    /// Marks writes executed up to `time` as unknown.
+    pub(in crate::cache) fn mark_unrecorded_until(&mut self, time: Time) {
+        self.unrecorded_until = self.unrecorded_until.max(Some(time));
     }
 
-    /// Notes that the owner does not support request IDs. Writes that it executed up to `moment`, or has forwarded
+    /// Notes that the owner does not support request IDs. Writes that it executed up to `time`, or has forwarded
     /// since, are unknown.
-    pub(in crate::cache) fn mark_no_ids_until(&mut self, moment: Time) {
+    pub(in crate::cache) fn mark_no_ids_until(&mut self, time: Time) {
         self.owner_lacks_ids = true;
-        self.mark_unrecorded_until(moment);
+        self.mark_unrecorded_until(time);
     }
 
-    /// Notes that the owner supports request IDs from `moment` on. If the previous owner did not, the writes that it
+    /// Notes that the owner supports request IDs from `time` on. If the previous owner did not, the writes that it
     /// executed or forwarded are unknown.
-    pub(in crate::cache) fn mark_ids_from(&mut self, moment: Time) {
+    pub(in crate::cache) fn mark_ids_from(&mut self, time: Time) {
         if std::mem::take(&mut self.owner_lacks_ids) {
-            self.mark_unrecorded_until(moment);
+            self.mark_unrecorded_until(time);
         }
     }
 
     /// Merges a batch of the owner's records. After the last batch the table is complete.
-    pub(super) fn merge(&mut self, all: Vec<DedupRecord>, dropped_until: Option<Time>) {
+    pub(super) fn merge(&mut self, records: Vec<DedupRecord>, dropped_until: Option<Time>) {
         self.dropped_until = self.dropped_until.max(dropped_until);
         (self.unrecorded_until, self.owner_lacks_ids) = (None, false);
-        all.into_iter().for_each(|record| self.record(record));
+        records.into_iter().for_each(|record| self.record(record));
     }
 
     /// Drops expired records.
@@ -230,7 +232,7 @@ impl DedupTable {
     /// missing from them.
     pub(in crate::cache) fn newest(&self, max_records: usize) -> (impl Iterator<Item = &DedupRecord>, Option<Time>) {
         let skipped = self.records.len().saturating_sub(max_records);
-        let last_skipped = skipped.checked_sub(1).and_then(|at| self.records.get(at)).map(|records| records.at);
+        let last_skipped = skipped.checked_sub(1).and_then(|index| self.records.get(index)).map(|record| record.at);
         (self.records.range(skipped..), self.dropped_until.max(self.unrecorded_until).max(last_skipped))
     }
 
@@ -242,7 +244,7 @@ impl DedupTable {
     }
 
     fn find(&self, version: Version) -> Option<&DedupRecord> {
-        let at = self.records.binary_search_by(|records| records.version.cmp(&version)).ok()?;
-        self.records.get(at)
+        let index = self.records.binary_search_by(|other| other.version.cmp(&version)).ok()?;
+        self.records.get(index)
     }
 }

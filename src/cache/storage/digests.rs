@@ -18,10 +18,10 @@ impl Partition {
     /// Calls `visit` for each live entry, releasing the lock between small batches.
     fn for_each_live(&self, now: Time, mut visit: impl FnMut(KeyDigest, &Item<'_>)) {
         let digests = self.read().map.digests();
-        let mut left = digests.iter().peekable();
-        while left.peek().is_some() {
+        let mut unvisited = digests.iter().peekable();
+        while unvisited.peek().is_some() {
             let (data, mut bytes) = (self.read(), 0);
-            for digest in left.by_ref().take(SCAN_BATCH_ENTRIES) {
+            for digest in unvisited.by_ref().take(SCAN_BATCH_ENTRIES) {
                 if let Some(item) = data.map.peek(*digest, now) {
                     bytes += item.value.len();
                     visit(*digest, &item);
@@ -58,10 +58,10 @@ impl Partition {
     }
 
     /// Finds the entries with these key hashes.
-    pub(in crate::cache) fn with_hashes(&self, keys: &[u64], now: Time) -> Vec<KeyDigest> {
+    pub(in crate::cache) fn with_hashes(&self, key_hashes: &[u64], now: Time) -> Vec<KeyDigest> {
         let mut found = Vec::new();
         self.for_each_live(now, |digest, item| {
-            if keys.contains(&key_hash(item.key)) {
+            if key_hashes.contains(&key_hash(item.key)) {
                 found.push(digest);
             }
         });

@@ -42,17 +42,19 @@ impl Invalidations {
     /// Adds an invalidation. `Selector::All` is stored as the empty prefix.
     pub(super) fn add(&mut self, selector: Selector<'_>, version: Version) {
         self.newest = self.newest.max(version);
-        let (invalidations, what) = match selector {
+        let (invalidations, pattern) = match selector {
             Selector::All => (&mut self.prefixes, &b""[..]),
             Selector::Prefix(prefix) => (&mut self.prefixes, prefix),
             Selector::Tag(tag) => (&mut self.tags, tag),
         };
-        let known = invalidations.entry(what.into()).or_default();
-        *known = version.max(*known);
+        let latest = invalidations.entry(pattern.into()).or_default();
+        *latest = version.max(*latest);
         if let Selector::All | Selector::Prefix(_) = selector {
-            self.prefix_lengths.insert(what.len());
+            self.prefix_lengths.insert(pattern.len());
             // Drop older, longer prefixes that this one subsumes.
-            self.prefixes.retain(|known, of| *of >= version || known.len() == what.len() || !known.starts_with(what));
+            self.prefixes.retain(|prefix, prefix_version| {
+                *prefix_version >= version || prefix.len() == pattern.len() || !prefix.starts_with(pattern)
+            });
         }
     }
 
@@ -100,9 +102,9 @@ mod tests {
         Version { epoch: Epoch::new(1), sequence }
     }
 
-    fn item<'a>(key: &'a [u8], content_type: &'a [u8], at: u64) -> Item<'a> {
+    fn item<'a>(key: &'a [u8], content_type: &'a [u8], sequence: u64) -> Item<'a> {
         let written = WrittenAt::before(Time::ZERO, Duration::ZERO);
-        Item { key, value: b"", content_type, version: version(at), deadline: NEVER, written }
+        Item { key, value: b"", content_type, version: version(sequence), deadline: NEVER, written }
     }
 
     proptest! {
@@ -112,18 +114,20 @@ mod tests {
             added in prop::collection::vec((prop::collection::vec(0_u8..3, 0..4), any::<bool>()), 0..20),
             entries in prop::collection::vec((prop::collection::vec(0_u8..3, 0..6), 0_u64..22, 0_u8..3), 0..40),
         ) {
-            let mut known = Invalidations::default();
+            let mut invalidations = Invalidations::default();
             let selectors: Vec<Selector<'_>> =
-                added.iter().map(|(what, tag)| if *tag { Selector::Tag(what) } else { Selector::Prefix(what) }).collect();
+                added.iter()
+                    .map(|(pattern, is_tag)| if *is_tag { Selector::Tag(pattern) } else { Selector::Prefix(pattern) })
+                    .collect();
             for (number, selector) in selectors.iter().enumerate() {
-                known.add(*selector, version(number as u64 + 1));
+                invalidations.add(*selector, version(number as u64 + 1));
             }
-            for (key, at, tag) in &entries {
+            for (key, sequence, tag) in &entries {
                 let stored = [0x1f, *tag];
-                let item = item(key, &stored, *at);
-                let later = selectors.iter().enumerate().filter(|(number, _)| *at < *number as u64 + 1);
+                let item = item(key, &stored, *sequence);
+                let later = selectors.iter().enumerate().filter(|(number, _)| *sequence < *number as u64 + 1);
                 let expected = later.into_iter().any(|(_, selector)| selector.matches(&item));
-                prop_assert_eq!(known.covers(&item), expected, "{:?} {:?}", item, known);
+                prop_assert_eq!(invalidations.covers(&item), expected, "{:?} {:?}", item, invalidations);
             }
         }
     }

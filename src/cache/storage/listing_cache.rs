@@ -10,9 +10,10 @@ use crate::types::{PartitionId, Time};
 /// Maximum number of listings cached for their next page.
 const MAX_CACHED_LISTINGS: usize = 8;
 
+/// How long a listing stays cached after its last use.
 const LISTING_TTL: Duration = Duration::from_secs(30);
 
-/// A partition's matching entries, sorted by key hash.
+/// A partition's matching entries, as pairs of key hash and digest, sorted by hash.
 pub(in crate::cache) type ListingEntries = Arc<Vec<(u64, KeyDigest)>>;
 
 /// The entries that matched when the first page was requested, in hash order.
@@ -20,7 +21,7 @@ pub(in crate::cache) struct CachedListing {
     pub(in crate::cache) id: u64,
     pub(in crate::cache) partition: PartitionId,
     pub(in crate::cache) last_used: Time,
-    pub(in crate::cache) entries: Arc<Vec<(u64, KeyDigest)>>,
+    pub(in crate::cache) entries: ListingEntries,
 }
 
 #[derive(Default)]

@@ -3,6 +3,9 @@
 //!
 //! Only the latest write of each key is retained. Progress is replicated as a watermark: a version up to which every
 //! write is in the database. The watermark also covers rejected writes, so that no later owner sends them again.
+//!
+//! To *flush* a write is to send it to the database, which `backing::flush` does. Each database serves one key prefix
+//! and has its own queue and watermark. Start at `Outbox`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,12 +42,12 @@ impl PendingWrites {
 
     /// Pending bytes of the keys with this prefix.
     pub(in crate::cache) fn bytes_of(&self, prefix: &[u8]) -> u64 {
-        self.share(prefix).load(Ordering::Relaxed)
+        self.prefix_counter(prefix).load(Ordering::Relaxed)
     }
 
-    fn share(&self, prefix: &[u8]) -> Arc<AtomicU64> {
-        let mut shares = self.by_prefix.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(shares.entry(prefix.into()).or_default())
+    fn prefix_counter(&self, prefix: &[u8]) -> Arc<AtomicU64> {
+        let mut counters = self.by_prefix.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(counters.entry(prefix.into()).or_default())
     }
 
     pub(in crate::cache) fn schedule_flush(&self, partition: PartitionId) {
@@ -63,8 +66,8 @@ impl PendingWrites {
         }
     }
 
-    fn release(&self, share: &AtomicU64, bytes: u64) {
-        share.fetch_sub(bytes, Ordering::Relaxed);
+    fn release(&self, prefix_bytes: &AtomicU64, bytes: u64) {
+        prefix_bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.shrunk.notify_waiters();
     }
@@ -87,6 +90,7 @@ struct QueuedWrite {
 impl QueuedWrite {
     fn bytes(&self) -> u64 {
         let entry = self.entry.as_ref().map_or(0, |(value, content_type)| value.len() + content_type.len());
+        // The key is stored twice: here and in `PrefixQueue::by_key`.
         (WRITE_OVERHEAD_BYTES + 2 * self.key.len() + entry) as u64
     }
 }
@@ -97,9 +101,11 @@ pub(in crate::cache) struct PendingWrite<'a> {
     #[serde(serialize_with = "as_bytes")]
     pub(super) prefix: &'a [u8],
     version: Version,
+    /// See [`QueuedWrite::since`].
     since: Version,
     #[serde(serialize_with = "as_bytes")]
     key: &'a [u8],
+    /// `false` for a deletion.
     exists: bool,
     #[serde(serialize_with = "as_bytes")]
     value: &'a [u8],
@@ -107,6 +113,7 @@ pub(in crate::cache) struct PendingWrite<'a> {
     content_type: &'a [u8],
 }
 
+/// How far a write has got towards the database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::cache) enum WriteStatus {
     Pending,
@@ -132,6 +139,16 @@ pub(in crate::cache) struct DatabaseRejection {
     pub(in crate::cache) reason: String,
 }
 
+/// A rejection that is retained for callers that are still waiting. It covers the key's writes from `since` to
+/// `version`, because the rejected write superseded them.
+#[derive(Debug)]
+struct RecentRejection {
+    key: Box<[u8]>,
+    since: Version,
+    version: Version,
+    reason: String,
+}
+
 /// One partition's pending writes to one database, that is, for one key prefix.
 #[derive(Debug, Default)]
 struct PrefixQueue {
@@ -142,9 +159,10 @@ struct PrefixQueue {
     /// The database has rejected this write, the oldest pending one, for this reason. It stays pending until the owner
     /// has logged the rejection.
     rejected: Option<(Version, String)>,
-    recent_rejections: VecDeque<(Box<[u8]>, Version, Version, String)>,
+    /// Newest first.
+    recent_rejections: VecDeque<RecentRejection>,
     /// Node-wide pending bytes for this prefix.
-    share: Arc<AtomicU64>,
+    prefix_bytes: Arc<AtomicU64>,
 }
 
 /// The pending writes of one partition.
@@ -199,20 +217,22 @@ impl Outbox {
 
     fn enqueue(&mut self, prefix: &[u8], version: Version, since: Version, key: &[u8], entry: OutboxEntry<'_>) {
         if !self.queues.contains_key(prefix) {
-            self.queues
-                .insert(prefix.into(), PrefixQueue { share: self.node_totals.share(prefix), ..PrefixQueue::default() });
+            self.queues.insert(
+                prefix.into(),
+                PrefixQueue { prefix_bytes: self.node_totals.prefix_counter(prefix), ..PrefixQueue::default() },
+            );
         }
         let Some(queue) = self.queues.get_mut(prefix) else { return };
-        if version <= queue.flushed || queue.by_key.get(key).is_some_and(|known| *known >= version) {
+        if version <= queue.flushed || queue.by_key.get(key).is_some_and(|queued_version| *queued_version >= version) {
             return;
         }
-        let before = queue.by_key.insert(key.into(), version).and_then(|version| queue.pending.remove(&version));
-        let since = before.as_ref().map_or(since, |before| before.since.min(since));
+        let superseded = queue.by_key.insert(key.into(), version).and_then(|version| queue.pending.remove(&version));
+        let since = superseded.as_ref().map_or(since, |superseded| superseded.since.min(since));
         let entry = entry.map(|(value, content_type)| (value.into(), content_type.into()));
         let pending = QueuedWrite { key: key.into(), since, entry };
-        for total in [&queue.share, &self.node_totals.bytes as &AtomicU64] {
+        for total in [&queue.prefix_bytes, &self.node_totals.bytes as &AtomicU64] {
             total.fetch_add(pending.bytes(), Ordering::Relaxed);
-            total.fetch_sub(before.as_ref().map_or(0, QueuedWrite::bytes), Ordering::Relaxed);
+            total.fetch_sub(superseded.as_ref().map_or(0, QueuedWrite::bytes), Ordering::Relaxed);
         }
         queue.pending.insert(version, pending);
     }
@@ -228,8 +248,8 @@ impl Outbox {
 
     /// The prefixes that have pending writes.
     pub(in crate::cache) fn prefixes(&self) -> Vec<Box<[u8]>> {
-        let scheduled = self.queues.iter().filter(|(_, queue)| !queue.pending.is_empty());
-        scheduled.map(|(prefix, _)| prefix.clone()).collect()
+        let non_empty = self.queues.iter().filter(|(_, queue)| !queue.pending.is_empty());
+        non_empty.map(|(prefix, _)| prefix.clone()).collect()
     }
 
     /// The oldest pending writes, in order. Once they are flushed, the watermark can advance to the last of them.
@@ -237,9 +257,9 @@ impl Outbox {
         let Some(queue) = self.queues.get(prefix) else { return Vec::new() };
         let mut bytes = 0;
         let fits = |(_, pending): &(&Version, &QueuedWrite)| {
-            let first = bytes == 0;
+            let is_first = bytes == 0;
             bytes += pending.bytes();
-            first || bytes <= max_bytes
+            is_first || bytes <= max_bytes
         };
         let due = queue.pending.iter().take(max_writes).take_while(fits);
         due.map(|(version, pending)| DueWrite {
@@ -253,8 +273,8 @@ impl Outbox {
     /// Advances the watermark: every write up to `upto` is in the database.
     pub(in crate::cache) fn mark_flushed(&mut self, prefix: &[u8], upto: Version) {
         let node_totals = &self.node_totals;
-        let new = || PrefixQueue { share: node_totals.share(prefix), ..PrefixQueue::default() };
-        let queue = self.queues.entry(prefix.into()).or_insert_with(new);
+        let new_queue = || PrefixQueue { prefix_bytes: node_totals.prefix_counter(prefix), ..PrefixQueue::default() };
+        let queue = self.queues.entry(prefix.into()).or_insert_with(new_queue);
         queue.flushed = queue.flushed.max(upto);
         let later = queue.pending.split_off(&Version { sequence: upto.sequence + 1, ..upto });
         let mut bytes = 0;
@@ -262,7 +282,7 @@ impl Outbox {
             queue.by_key.remove(&pending.key);
             bytes += pending.bytes();
         }
-        self.node_totals.release(&queue.share, bytes);
+        self.node_totals.release(&queue.prefix_bytes, bytes);
         self.settled.notify_waiters();
     }
 
@@ -286,7 +306,7 @@ impl Outbox {
     pub(super) fn rejected_versions(&self) -> BTreeSet<Version> {
         self.queues
             .values()
-            .flat_map(|queue| queue.recent_rejections.iter().map(|(_, _, version, _)| *version))
+            .flat_map(|queue| queue.recent_rejections.iter().map(|rejection| rejection.version))
             .collect()
     }
 
@@ -295,9 +315,14 @@ impl Outbox {
         let Some(queue) = self.queues.get_mut(prefix) else { return };
         if let Some(pending) = queue.pending.remove(&version) {
             queue.by_key.remove(&pending.key);
-            self.node_totals.release(&queue.share, pending.bytes());
+            self.node_totals.release(&queue.prefix_bytes, pending.bytes());
             queue.recent_rejections.truncate(REJECTIONS_MAX - 1);
-            queue.recent_rejections.push_front((pending.key, pending.since, version, reason.to_owned()));
+            queue.recent_rejections.push_front(RecentRejection {
+                key: pending.key,
+                since: pending.since,
+                version,
+                reason: reason.to_owned(),
+            });
         }
         self.settled.notify_waiters();
     }
@@ -308,8 +333,8 @@ impl Outbox {
         let rejected = queue
             .recent_rejections
             .iter()
-            .find(|(rejected, since, upto, _)| **rejected == *key && (*since..=*upto).contains(&version));
-        if let Some((.., reason)) = rejected {
+            .find(|rejection| *rejection.key == *key && (rejection.since..=rejection.version).contains(&version));
+        if let Some(RecentRejection { reason, .. }) = rejected {
             return WriteStatus::Rejected(reason.clone());
         }
         let pending = queue.by_key.get(key).and_then(|version| queue.pending.get(version));
@@ -322,9 +347,11 @@ impl Outbox {
 
     /// Serialises all pending writes for a full sync.
     pub(super) fn for_full_sync(&self) -> Vec<Vec<u8>> {
-        let writes = self.queues.iter().flat_map(|(prefix, queue)| queue.pending.iter().map(|one| (&**prefix, one)));
+        let writes =
+            self.queues.iter().flat_map(|(prefix, queue)| queue.pending.iter().map(|write| (&**prefix, write)));
         let encode = |(prefix, (version, pending)): (&[u8], (&Version, &QueuedWrite))| {
-            let (value, content_type) = pending.entry.as_ref().map_or((&[][..], &[][..]), |(a, b)| (a, b));
+            let (value, content_type) =
+                pending.entry.as_ref().map_or((&[][..], &[][..]), |(value, content_type)| (value, content_type));
             let (version, since, exists) = (*version, pending.since, pending.entry.is_some());
             postcard::to_stdvec(&PendingWrite {
                 prefix,
@@ -349,7 +376,7 @@ impl Outbox {
 impl Drop for Outbox {
     fn drop(&mut self) {
         for queue in self.queues.values() {
-            self.node_totals.release(&queue.share, queue.pending.values().map(QueuedWrite::bytes).sum());
+            self.node_totals.release(&queue.prefix_bytes, queue.pending.values().map(QueuedWrite::bytes).sum());
         }
         // Wake the waiters, which then find that the partition is gone.
         self.settled.notify_waiters();
@@ -362,7 +389,7 @@ mod tests {
     use super::*;
     use crate::types::Epoch;
 
-    fn at(sequence: u64) -> Version {
+    fn version(sequence: u64) -> Version {
         Version { epoch: Epoch::new(2), sequence }
     }
 
@@ -379,43 +406,43 @@ mod tests {
         let node_totals = Arc::new(PendingWrites::default());
         let mut outbox = Outbox::new(PartitionId::new(0), Arc::clone(&node_totals));
         for (sequence, key) in [(1, "p:a"), (2, "p:b"), (3, "p:a"), (4, "p:c")] {
-            outbox.add(b"p:", at(sequence), key.as_bytes(), value(key));
+            outbox.add(b"p:", version(sequence), key.as_bytes(), value(key));
         }
-        let status = |outbox: &Outbox, key: &str, sequence| outbox.status(b"p:", key.as_bytes(), at(sequence));
+        let status = |outbox: &Outbox, key: &str, sequence| outbox.status(b"p:", key.as_bytes(), version(sequence));
         assert_eq!(keys(&outbox.due(b"p:", 9, 9999)), [(2, "p:b"), (3, "p:a"), (4, "p:c")]);
-        assert_eq!(keys(&outbox.due(b"p:", 9, 1)), [(2, "p:b")], "one at least");
-        outbox.mark_flushed(b"p:", at(2));
+        assert_eq!(keys(&outbox.due(b"p:", 9, 1)), [(2, "p:b")], "at least one write is due");
+        outbox.mark_flushed(b"p:", version(2));
         assert_eq!(
             (status(&outbox, "p:b", 2), status(&outbox, "p:a", 1)),
             (WriteStatus::Flushed, WriteStatus::Pending)
         );
-        outbox.mark_rejected(b"p:", at(3), "no");
+        outbox.mark_rejected(b"p:", version(3), "no");
         assert_eq!(
             (status(&outbox, "p:a", 1), status(&outbox, "p:a", 3)),
             (WriteStatus::Rejected("no".into()), WriteStatus::Rejected("no".into()))
         );
         assert_eq!((outbox.pending(b"p:a"), outbox.pending(b"p:c")), (None, Some(value("p:c"))));
-        outbox.add(b"p:", at(4), b"p:c", None);
-        assert_eq!(outbox.pending(b"p:c"), Some(value("p:c")), "told twice");
-        outbox.mark_flushed(b"p:", at(9));
+        outbox.add(b"p:", version(4), b"p:c", None);
+        assert_eq!(outbox.pending(b"p:c"), Some(value("p:c")), "a duplicate write is ignored");
+        outbox.mark_flushed(b"p:", version(9));
         assert!(outbox.is_empty() && node_totals.bytes() == 0);
-        outbox.add(b"p:", at(8), b"p:d", None);
-        assert!(outbox.is_empty(), "it was told late");
+        outbox.add(b"p:", version(8), b"p:d", None);
+        assert!(outbox.is_empty(), "a write below the watermark is ignored");
     }
 
     #[test]
     fn a_full_sync_carries_all_pending_writes_and_dropping_releases_their_bytes() {
         let node_totals = Arc::new(PendingWrites::default());
         let mut outbox = Outbox::new(PartitionId::new(0), Arc::clone(&node_totals));
-        outbox.add(b"", at(1), b"a", value("1"));
-        outbox.add(b"", at(2), b"a", value("2"));
-        outbox.add(b"b:", at(3), b"b:1", None);
+        outbox.add(b"", version(1), b"a", value("1"));
+        outbox.add(b"", version(2), b"a", value("2"));
+        outbox.add(b"b:", version(3), b"b:1", None);
         let mut replica = Outbox::new(PartitionId::new(0), Arc::clone(&node_totals));
         for write in outbox.for_full_sync() {
             replica.add_synced(&postcard::from_bytes(&write).unwrap());
         }
         assert_eq!((replica.pending(b"a"), replica.pending(b"b:1")), (Some(value("2")), Some(None)));
-        assert_eq!(replica.status(b"", b"a", at(1)), WriteStatus::Pending);
+        assert_eq!(replica.status(b"", b"a", version(1)), WriteStatus::Pending);
         drop(replica);
         drop(outbox);
         assert_eq!(node_totals.bytes(), 0);

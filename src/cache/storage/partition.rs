@@ -1,4 +1,7 @@
 //! A locally held partition: its entries, its ownership state and the version of its last write.
+//!
+//! A *grant* is this node's right to own the partition for one epoch. The data can outlive a grant, so every command
+//! checks under the lock that the node still serves the partition at the command's epoch (`ensure_serving`).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
@@ -52,7 +55,7 @@ pub(in crate::cache) struct PartitionData {
     pub(in crate::cache) map: BoundedMap,
     role: PartitionRole,
     /// Version of the last write applied to the map.
-    last: Version,
+    last_version: Version,
     /// Deduplication records of writes with a request ID.
     pub(in crate::cache) dedup: DedupTable,
     pub(in crate::cache) permits: Permits,
@@ -93,10 +96,10 @@ impl PartitionData {
         if !self.role.carries_over_to(&grant.token) {
             return false;
         }
-        let repeated = self.role == PartitionRole::Owned(grant.token.clone());
-        if !repeated {
+        let is_same_grant = self.role == PartitionRole::Owned(grant.token.clone());
+        if !is_same_grant {
             self.permits.revoke_all();
-            self.recent.end();
+            self.recent.stop_tracking();
             self.role = PartitionRole::Owned(grant.token.clone());
             self.outbox.begin();
         }
@@ -123,40 +126,43 @@ impl PartitionData {
     pub(in crate::cache) fn follow(&mut self) {
         self.role = PartitionRole::Replica;
         self.permits.revoke_all();
-        self.recent.end();
+        self.recent.stop_tracking();
     }
 
     /// The version of the next write by the owner of this epoch.
     pub(in crate::cache) fn next_version(&self, epoch: Epoch) -> Version {
-        let sequence = if self.last.epoch == epoch { self.last.sequence } else { 0 };
+        let sequence = if self.last_version.epoch == epoch { self.last_version.sequence } else { 0 };
         Version { epoch, sequence: sequence + 1 }
     }
 
     /// Records `version` as the last write.
     pub(in crate::cache) fn record_write(&mut self, version: Version) {
-        self.last = version;
+        self.last_version = version;
     }
 
     pub(in crate::cache) fn last_version(&self) -> Version {
-        self.last
+        self.last_version
     }
 
+    /// Returns the hashes of the keys written since `position`, or `None` if they are unknown, and the version of the
+    /// last write.
     pub(in crate::cache) fn changes_since(
         &mut self,
         position: Option<Version>,
         now: Time,
     ) -> (Option<Vec<u64>>, Version) {
-        let last = self.last_version();
-        (self.recent.since(position, last, now), last)
+        let last_version = self.last_version();
+        (self.recent.since(position, last_version, now), last_version)
     }
 }
 
+/// A partition that this node holds, as owner or replica.
 #[derive(Debug)]
 pub(in crate::cache) struct Partition {
     pub(in crate::cache) id: PartitionId,
     data: RwLock<PartitionData>,
     /// The store's count of memory releases when this partition was last denied memory. While the count is unchanged,
-    /// asking again is pointless.
+    /// requesting more is pointless.
     denied_at: Mutex<Option<u64>>,
 }
 
@@ -174,10 +180,10 @@ impl Partition {
         } else {
             DedupTable::with_unknown_history(now)
         };
-        let (map, last) = (BoundedMap::new(seed), Version::default());
+        let (map, last_version) = (BoundedMap::new(seed), Version::default());
         let (permits, recent) = Default::default();
         let outbox = Outbox::new(id, Arc::clone(pending_writes));
-        let data = PartitionData { map, role, last, dedup, permits, recent, outbox, log: None };
+        let data = PartitionData { map, role, last_version, dedup, permits, recent, outbox, log: None };
         Self { id, data: RwLock::new(data), denied_at: Mutex::new(None) }
     }
 
@@ -194,10 +200,12 @@ impl Partition {
     }
 }
 
+/// The version of the key's live entry, if there is one.
 pub(in crate::cache) fn live_version(data: &PartitionData, key: &[u8], now: Time) -> Option<Version> {
     data.map.peek_key(key, now).map(|item| item.version)
 }
 
+/// Fails with `unavailable` unless this node owns the partition at the grant's epoch.
 pub(in crate::cache) fn ensure_serving(data: &PartitionData, grant: &Grant) -> Result<(), ServiceError> {
     if data.serves(grant.epoch()) { Ok(()) } else { Err(not_held(grant)) }
 }

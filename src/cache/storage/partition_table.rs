@@ -25,11 +25,11 @@ impl PartitionTable {
 
     /// All partitions, sorted by ID.
     pub(in crate::cache) fn all(&self) -> Vec<Arc<Partition>> {
-        let mut pending_writes = Vec::new();
+        let mut partitions = Vec::new();
         for stripe in self.0.iter() {
-            pending_writes.extend(stripe.read().unwrap_or_else(PoisonError::into_inner).values().cloned());
+            partitions.extend(stripe.read().unwrap_or_else(PoisonError::into_inner).values().cloned());
         }
-        pending_writes.sort_unstable_by_key(|partition| partition.id);
-        pending_writes
+        partitions.sort_unstable_by_key(|partition| partition.id);
+        partitions
     }
 }

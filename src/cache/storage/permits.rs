@@ -3,6 +3,8 @@
 //! The owner holds at most one permit per key. A write, deletion or invalidation of the key revokes the permit, as does
 //! a change of owner, so a value loaded before such an event is never stored after it. An entry's tags are known only
 //! when it is stored, so tags invalidated during a load are retained until then.
+//!
+//! This module also holds the negative cache: keys for which a load found no value. Start at `Permits::acquire`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +20,7 @@ use crate::types::{Epoch, ErrorCode, RequestId, Time, Version};
 
 /// Maximum outstanding permits per partition.
 const PERMITS_MAX: usize = 4096;
-/// Maximum negatively cached keys per partition. Beyond this, other keys are dropped.
+/// Maximum negatively cached keys per partition. Beyond this, the first keys in sort order are dropped.
 const MISSING_MAX: usize = 1024;
 /// Maximum invalidated tags retained. Beyond this, all permits are revoked.
 const TAGS_MAX: usize = 4096;
@@ -28,18 +30,20 @@ const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 struct Permit {
-    number: Version,
+    /// The pseudo-version that the holder passes as its condition. It has [`PERMIT_BIT`] set.
+    version: Version,
     /// The holder's request ID, so that a retry gets the same permit.
     holder: Option<RequestId>,
-    until: Time,
+    expires_at: Time,
     /// Number of tags invalidated before the permit was issued.
-    since: u64,
+    first_tag_sequence: u64,
+    /// Notified when the permit is revoked, which storing the value also does.
     ended: Arc<Notify>,
 }
 
 impl Permit {
     fn is_valid(&self, now: Time) -> bool {
-        now < self.until + GRACE_PERIOD
+        now < self.expires_at + GRACE_PERIOD
     }
 }
 
@@ -48,7 +52,7 @@ impl Permit {
 pub(in crate::cache) struct Permits {
     outstanding: BTreeMap<Box<[u8]>, Permit>,
     /// Tags invalidated while permits were outstanding, with sequence numbers.
-    tags: VecDeque<(u64, Box<[u8]>)>,
+    invalidated_tags: VecDeque<(u64, Box<[u8]>)>,
     tag_sequence: u64,
     /// Negative cache: keys known not to exist, with their expiry.
     missing: BTreeMap<Box<[u8]>, Time>,
@@ -69,62 +73,62 @@ pub(in crate::cache) struct PermitRequest<'a> {
     pub(in crate::cache) request_id: Option<RequestId>,
     pub(in crate::cache) now: Time,
     /// How long the permit lasts.
-    pub(in crate::cache) lasts: Duration,
+    pub(in crate::cache) duration: Duration,
     pub(in crate::cache) epoch: Epoch,
-    /// A random number.
-    pub(in crate::cache) number: u64,
+    /// A random number, from which the permit's version is derived.
+    pub(in crate::cache) nonce: u64,
 }
 
 impl Permits {
     /// Issues a permit, or returns `None` if another caller holds it.
     pub(in crate::cache) fn acquire(&mut self, request: &PermitRequest<'_>) -> Result<Option<Version>, ServiceError> {
-        let PermitRequest { now, lasts, .. } = *request;
-        if let Some(permit) = self.outstanding.get(request.key).filter(|permit| permit.until > now) {
-            let again = permit.holder.is_some() && permit.holder == request.request_id;
-            return Ok(again.then_some(permit.number));
+        let PermitRequest { now, duration, .. } = *request;
+        if let Some(permit) = self.outstanding.get(request.key).filter(|permit| permit.expires_at > now) {
+            let is_retry = permit.holder.is_some() && permit.holder == request.request_id;
+            return Ok(is_retry.then_some(permit.version));
         }
         self.revoke(request.key);
         if self.outstanding.len() >= PERMITS_MAX {
-            self.outstanding.retain(|_, permit| permit.until > now);
+            self.outstanding.retain(|_, permit| permit.expires_at > now);
         }
         if self.outstanding.len() >= PERMITS_MAX {
             let message =
                 format!("not executed: {PERMITS_MAX} keys of this partition are already being loaded; retry later");
             return Err(ServiceError::new(ErrorCode::Overloaded, message));
         }
-        let number = Version { epoch: request.epoch, sequence: request.number | PERMIT_BIT };
+        let version = Version { epoch: request.epoch, sequence: request.nonce | PERMIT_BIT };
         let permit = Permit {
-            number,
+            version,
             holder: request.request_id,
-            until: now + lasts,
-            since: self.tag_sequence,
+            expires_at: now + duration,
+            first_tag_sequence: self.tag_sequence,
             ended: Arc::default(),
         };
         self.outstanding.insert(request.key.into(), permit);
-        Ok(Some(number))
+        Ok(Some(version))
     }
 
     /// Whether the key is negatively cached, and so need not be loaded.
     pub(in crate::cache) fn is_missing(&self, key: &[u8], now: Time) -> bool {
-        !self.missing.is_empty() && self.missing.get(key).is_some_and(|until| *until > now)
+        !self.missing.is_empty() && self.missing.get(key).is_some_and(|expires_at| *expires_at > now)
     }
 
     /// Negatively caches the key. A write or invalidation clears this, just as it revokes a permit.
-    pub(in crate::cache) fn mark_missing(&mut self, key: &[u8], now: Time, until: Time) {
+    pub(in crate::cache) fn mark_missing(&mut self, key: &[u8], now: Time, expires_at: Time) {
         if self.missing.len() >= MISSING_MAX {
-            self.missing.retain(|_, until| *until > now);
+            self.missing.retain(|_, expires_at| *expires_at > now);
         }
         while self.missing.len() >= MISSING_MAX {
             self.missing.pop_first();
         }
-        self.missing.insert(key.into(), until);
+        self.missing.insert(key.into(), expires_at);
     }
 
     /// Whether the condition names the key's valid permit.
     pub(in crate::cache) fn is_held(&self, condition: &Condition, key: &[u8], now: Time) -> bool {
         let Some(Matching::OneOf(versions)) = &condition.if_match else { return false };
         let permit = if self.outstanding.is_empty() { None } else { self.outstanding.get(key) };
-        permit.is_some_and(|permit| permit.is_valid(now) && versions.contains(&permit.number))
+        permit.is_some_and(|permit| permit.is_valid(now) && versions.contains(&permit.version))
     }
 
     /// Whether the value may be stored under the permit that the condition names.
@@ -134,9 +138,9 @@ impl Permits {
         LoadedValue { key, content_type, now }: LoadedValue<'_>,
     ) -> bool {
         self.is_held(condition, key, now) && {
-            let since = self.outstanding.get(key).map_or(0, |permit| permit.since);
-            let mut invalidated = self.tags.iter().filter(|(number, _)| *number >= since);
-            !invalidated.any(|(_, tag)| tags_of(content_type).any(|known| known == &**tag))
+            let first_tag_sequence = self.outstanding.get(key).map_or(0, |permit| permit.first_tag_sequence);
+            let mut invalidated = self.invalidated_tags.iter().filter(|(sequence, _)| *sequence >= first_tag_sequence);
+            !invalidated.any(|(_, tag)| tags_of(content_type).any(|entry_tag| entry_tag == &**tag))
         }
     }
 
@@ -150,8 +154,8 @@ impl Permits {
             return;
         }
         match selector {
-            Selector::Tag(tag) if self.tags.len() < TAGS_MAX => {
-                self.tags.push_back((self.tag_sequence, tag.into()));
+            Selector::Tag(tag) if self.invalidated_tags.len() < TAGS_MAX => {
+                self.invalidated_tags.push_back((self.tag_sequence, tag.into()));
                 self.tag_sequence += 1;
             }
             Selector::All | Selector::Tag(_) => self.revoke_all(),
@@ -164,20 +168,21 @@ impl Permits {
 
     /// If the key is being loaded, returns a notifier for the end of the load and the permit's expiry.
     pub(in crate::cache) fn in_flight(&self, key: &[u8], now: Time) -> Option<(Arc<Notify>, Time)> {
-        let permit = self.outstanding.get(key).filter(|permit| permit.until > now)?;
-        Some((Arc::clone(&permit.ended), permit.until))
+        let permit = self.outstanding.get(key).filter(|permit| permit.expires_at > now)?;
+        Some((Arc::clone(&permit.ended), permit.expires_at))
     }
 
     /// Drops expired state. Call periodically.
     pub(in crate::cache) fn expire(&mut self, now: Time) {
         self.outstanding.retain(|_, permit| permit.is_valid(now));
-        self.missing.retain(|_, until| *until > now);
-        let oldest = self.outstanding.values().map(|permit| permit.since).min().unwrap_or(u64::MAX);
-        while self.tags.front().is_some_and(|(number, _)| *number < oldest) {
-            self.tags.pop_front();
+        self.missing.retain(|_, expires_at| *expires_at > now);
+        let oldest = self.outstanding.values().map(|permit| permit.first_tag_sequence).min().unwrap_or(u64::MAX);
+        while self.invalidated_tags.front().is_some_and(|(sequence, _)| *sequence < oldest) {
+            self.invalidated_tags.pop_front();
         }
     }
 
+    /// Revokes the key's permit, wakes its waiters, and clears its negative entry.
     pub(in crate::cache) fn revoke(&mut self, key: &[u8]) {
         if !self.missing.is_empty() {
             self.missing.remove(key);
@@ -190,7 +195,7 @@ impl Permits {
     }
 
     pub(super) fn revoke_all(&mut self) {
-        self.tags.clear();
+        self.invalidated_tags.clear();
         self.missing.clear();
         std::mem::take(&mut self.outstanding).into_values().for_each(|permit| permit.ended.notify_waiters());
     }
@@ -203,7 +208,7 @@ mod tests {
     use crate::cache::model::condition::is_permit;
     use crate::types::RandomSource;
 
-    const LASTS: Duration = Duration::from_secs(10);
+    const DURATION: Duration = Duration::from_secs(10);
 
     fn at(seconds: u64) -> Time {
         Time::ZERO + Duration::from_secs(seconds)
@@ -211,7 +216,9 @@ mod tests {
 
     fn acquire(permits: &mut Permits, key: &str, now: u64, request_id: Option<RequestId>) -> Option<Version> {
         let (key, epoch) = (key.as_bytes(), Epoch::new(3));
-        permits.acquire(&PermitRequest { key, request_id, now: at(now), lasts: LASTS, epoch, number: now }).unwrap()
+        permits
+            .acquire(&PermitRequest { key, request_id, now: at(now), duration: DURATION, epoch, nonce: now })
+            .unwrap()
     }
 
     #[test]
@@ -224,16 +231,16 @@ mod tests {
             (None, Some(first))
         );
         assert!(acquire(&mut permits, "b", 2, None).is_some());
-        let with = |permit| Condition::if_version(permit);
-        assert!(permits.is_held(&with(first), b"a", at(5)) && !permits.is_held(&with(first), b"b", at(5)));
-        assert!(permits.is_held(&with(first), b"a", at(11)), "it has run out, but nobody else has one");
-        assert!(!permits.is_held(&with(first), b"a", at(71)));
+        let condition = |permit| Condition::if_version(permit);
+        assert!(permits.is_held(&condition(first), b"a", at(5)) && !permits.is_held(&condition(first), b"b", at(5)));
+        assert!(permits.is_held(&condition(first), b"a", at(11)), "expired, but no other permit was issued");
+        assert!(!permits.is_held(&condition(first), b"a", at(71)));
         let second = acquire(&mut permits, "a", 11, None).unwrap();
-        assert!(!permits.is_held(&with(first), b"a", at(12)) && permits.is_held(&with(second), b"a", at(12)));
+        assert!(!permits.is_held(&condition(first), b"a", at(12)) && permits.is_held(&condition(second), b"a", at(12)));
         permits.expire(at(80));
-        assert!(permits.is_held(&with(second), b"a", at(80)) && permits.outstanding.len() == 1);
+        assert!(permits.is_held(&condition(second), b"a", at(80)) && permits.outstanding.len() == 1);
         permits.revoke(b"a");
-        assert!(!permits.is_held(&with(second), b"a", at(80)));
+        assert!(!permits.is_held(&condition(second), b"a", at(80)));
     }
 
     #[test]
@@ -263,19 +270,23 @@ mod tests {
         permits.invalidate(Selector::Tag(b"red"));
         let tagged = crate::cache::model::tags::suffix(["red"]).unwrap();
         let other = crate::cache::model::tags::suffix(["blue"]).unwrap();
-        let may = |permits: &Permits, number: usize, key: &str, content_type: &[u8]| {
+        let allows_store = |permits: &Permits, number: usize, key: &str, content_type: &[u8]| {
             let loaded = LoadedValue { key: key.as_bytes(), content_type, now: at(2) };
             permits.allows(&Condition::if_version(issued[number]), loaded)
         };
         assert_eq!(
-            [may(&permits, 0, "shop:1", &tagged), may(&permits, 0, "shop:1", &other), may(&permits, 0, "shop:1", b"")],
+            [
+                allows_store(&permits, 0, "shop:1", &tagged),
+                allows_store(&permits, 0, "shop:1", &other),
+                allows_store(&permits, 0, "shop:1", b"")
+            ],
             [false, true, true]
         );
-        assert!(!may(&permits, 1, "shop:2", b"") && may(&permits, 2, "page:1", b""));
+        assert!(!allows_store(&permits, 1, "shop:2", b"") && allows_store(&permits, 2, "page:1", b""));
         let later = acquire(&mut permits, "shop:3", 1, None).unwrap();
         let loaded = LoadedValue { key: b"shop:3", content_type: &tagged, now: at(2) };
         assert!(permits.allows(&Condition::if_version(later), loaded), "invalidated before it began to load");
         permits.invalidate(Selector::All);
-        assert!(!may(&permits, 2, "page:1", b"") && permits.tags.is_empty());
+        assert!(!allows_store(&permits, 2, "page:1", b"") && permits.invalidated_tags.is_empty());
     }
 }

@@ -21,8 +21,9 @@ pub(in crate::cache) struct RecentWrites(Option<TrackedWrites>);
 struct TrackedWrites {
     /// Every write after this version is in `writes`.
     after: Version,
+    /// The version and key hash of each write, oldest first.
     writes: VecDeque<(Version, u64)>,
-    until: Time,
+    track_until: Time,
 }
 
 impl RecentWrites {
@@ -44,33 +45,33 @@ impl RecentWrites {
 
     /// Stops tracking if there has been no recent poll.
     pub(in crate::cache) fn expire(&mut self, now: Time) {
-        if self.0.as_ref().is_some_and(|recent| now > recent.until) {
+        if self.0.as_ref().is_some_and(|recent| now > recent.track_until) {
             self.0 = None;
         }
     }
 
     /// Stops tracking on a change of owner, whose writes would not be seen here.
-    pub(super) fn end(&mut self) {
+    pub(super) fn stop_tracking(&mut self) {
         self.0 = None;
     }
 
     /// Returns the hashes of the keys written since `position`, or `None` if they are unknown or `position` is not in
     /// this history. Starts or extends tracking.
-    pub(super) fn since(&mut self, position: Option<Version>, last: Version, now: Time) -> Option<Vec<u64>> {
-        let until = now + TRACK_AFTER_POLL;
-        let Some(recent) = self.0.as_mut().filter(|recent| now <= recent.until) else {
-            self.0 = Some(TrackedWrites { after: last, writes: VecDeque::new(), until });
+    pub(super) fn since(&mut self, position: Option<Version>, last_version: Version, now: Time) -> Option<Vec<u64>> {
+        let track_until = now + TRACK_AFTER_POLL;
+        let Some(recent) = self.0.as_mut().filter(|recent| now <= recent.track_until) else {
+            self.0 = Some(TrackedWrites { after: last_version, writes: VecDeque::new(), track_until });
             return None;
         };
-        recent.until = until;
+        recent.track_until = track_until;
         let position = position?;
-        let from = match recent.writes.binary_search_by_key(&position, |(version, _)| *version) {
-            Ok(at) => at + 1,
+        let start = match recent.writes.binary_search_by_key(&position, |(version, _)| *version) {
+            Ok(index) => index + 1,
             // Any other unknown position may be a write that was lost with the previous owner.
             Err(_) if position == recent.after => 0,
             Err(_) => return None,
         };
-        let mut keys: Vec<u64> = recent.writes.range(from..).map(|(_, hash)| *hash).collect();
+        let mut keys: Vec<u64> = recent.writes.range(start..).map(|(_, hash)| *hash).collect();
         keys.sort_unstable();
         keys.dedup();
         Some(keys)
@@ -101,7 +102,7 @@ mod tests {
         assert_eq!(recent.since(Some(version(4, 1)), version(4, 4), NOW), Some(both));
         assert_eq!(recent.since(Some(version(4, 3)), version(4, 4), NOW), Some(vec![key_hash(b"b")]));
         assert_eq!(recent.since(Some(version(4, 4)), version(4, 4), NOW), Some(vec![]));
-        assert_eq!(recent.since(None, version(4, 4), NOW), None, "a newcomer");
+        assert_eq!(recent.since(None, version(4, 4), NOW), None, "a first poll");
     }
 
     #[test]
@@ -109,11 +110,11 @@ mod tests {
         let mut recent = RecentWrites::default();
         recent.since(None, version(4, 9), NOW);
         recent.record_write(version(5, 1), b"a");
-        // 4.10 was written by the owner before, and lost with it.
+        // 4.10 was written by the previous owner, and lost with it.
         assert_eq!(recent.since(Some(version(4, 10)), version(5, 1), NOW), None);
         assert_eq!(recent.since(Some(version(4, 9)), version(5, 1), NOW), Some(vec![key_hash(b"a")]));
         recent.record_write(version(5, 2), b"");
-        assert_eq!(recent.since(Some(version(5, 1)), version(5, 2), NOW), None, "all keys were concerned");
+        assert_eq!(recent.since(Some(version(5, 1)), version(5, 2), NOW), None, "the write affected all keys");
         assert_eq!(recent.since(Some(version(5, 2)), version(5, 2), NOW), Some(vec![]));
     }
 
@@ -121,11 +122,11 @@ mod tests {
     fn tracking_is_bounded_and_stops_without_polls() {
         let mut recent = RecentWrites::default();
         recent.since(None, version(1, 0), NOW);
-        let last = 2 + WRITES_MAX as u64;
-        (1..=last).for_each(|sequence| recent.record_write(version(1, sequence), &sequence.to_le_bytes()));
-        assert_eq!(recent.since(Some(version(1, 1)), version(1, last), NOW), None);
-        let known = recent.since(Some(version(1, 2)), version(1, last), NOW);
-        assert_eq!(known.map(|keys| keys.len()), Some(WRITES_MAX));
+        let last_version = 2 + WRITES_MAX as u64;
+        (1..=last_version).for_each(|sequence| recent.record_write(version(1, sequence), &sequence.to_le_bytes()));
+        assert_eq!(recent.since(Some(version(1, 1)), version(1, last_version), NOW), None);
+        let keys = recent.since(Some(version(1, 2)), version(1, last_version), NOW);
+        assert_eq!(keys.map(|keys| keys.len()), Some(WRITES_MAX));
         let later = NOW + TRACK_AFTER_POLL + Duration::from_secs(1);
         recent.expire(later);
         assert!(recent.0.is_none());

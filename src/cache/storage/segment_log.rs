@@ -3,8 +3,10 @@
 //! Allocating each entry on the heap cannot honour a memory limit, because surviving entries pin pages that are
 //! otherwise empty. After a change in value sizes, resident memory doubled (measured with three allocators). The log
 //! instead packs live records together and frees whole segments.
+//!
+//! A record is *live* until it is released, and *dead* from then until its segment is freed. Start at `SegmentLog`.
 
-use crate::cache::model::item::{Item, NEVER, rewrite_lifetime};
+use crate::cache::model::item::{Item, NEVER, rewrite_expiry};
 use crate::types::{Time, Version};
 
 /// Approximate number of segments in a full log: few enough for large allocations, and enough that the segments being
@@ -46,7 +48,7 @@ impl RecordLocation {
 #[derive(Debug, Default)]
 struct Segment {
     bytes: Vec<u8>,
-    live: usize,
+    live_bytes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -56,9 +58,10 @@ pub(super) struct SegmentLog {
     vacant: Vec<u32>,
     /// The segment being filled.
     open: Option<u32>,
-    live: u64,
+    live_bytes: u64,
     /// Bytes of dead records in segments that also have live ones.
-    dead: u64,
+    dead_bytes: u64,
+    /// The size of new shared segments.
     segment_bytes: usize,
 }
 
@@ -75,27 +78,27 @@ impl SegmentLog {
         let segment = &mut self.segments[index as usize];
         let offset = segment.bytes.len();
         item.write(&mut segment.bytes);
-        segment.live += len;
-        self.live += len as u64;
+        segment.live_bytes += len;
+        self.live_bytes += len as u64;
         RecordLocation::of(item, index, offset)
     }
 
     /// Reads a record, which must not have been released.
     pub(super) fn read(&self, location: RecordLocation) -> Item<'_> {
-        let from = location.offset as usize;
-        Item::read(&self.segments[location.segment as usize].bytes[from..from + location.len() as usize])
+        let start = location.offset as usize;
+        Item::read(&self.segments[location.segment as usize].bytes[start..start + location.len() as usize])
     }
 
     /// Changes a record's version and deadline, and returns its possibly new location.
-    pub(super) fn rewrite_lifetime(
+    pub(super) fn rewrite_expiry(
         &mut self,
         location: RecordLocation,
         version: Version,
         deadline: Time,
     ) -> RecordLocation {
-        let from = location.offset as usize;
-        let record = &mut self.segments[location.segment as usize].bytes[from..from + location.len() as usize];
-        if rewrite_lifetime(record, version, deadline) {
+        let start = location.offset as usize;
+        let record = &mut self.segments[location.segment as usize].bytes[start..start + location.len() as usize];
+        if rewrite_expiry(record, version, deadline) {
             return location;
         }
         let record = record.to_vec();
@@ -106,10 +109,10 @@ impl SegmentLog {
     /// Marks a record as dead, and frees its segment if no live records remain.
     pub(super) fn release(&mut self, location: RecordLocation) {
         let segment = &mut self.segments[location.segment as usize];
-        segment.live -= location.len() as usize;
-        self.live -= location.len();
-        self.dead += location.len();
-        if segment.live == 0 {
+        segment.live_bytes -= location.len() as usize;
+        self.live_bytes -= location.len();
+        self.dead_bytes += location.len();
+        if segment.live_bytes == 0 {
             self.vacate(location.segment);
         }
     }
@@ -118,25 +121,26 @@ impl SegmentLog {
     /// records become invalid; the caller must re-add the live ones with [`SegmentLog::append`].
     pub(super) fn take_sparse(&mut self) -> Option<DetachedSegment> {
         // Count dead records and not unused space, so that each step makes progress and compaction terminates.
-        if self.dead <= self.live / DEAD_BYTES_DIVISOR + self.segment_bytes as u64 {
+        if self.dead_bytes <= self.live_bytes / DEAD_BYTES_DIVISOR + self.segment_bytes as u64 {
             return None;
         }
         let index = (0..self.segments.len() as u32)
-            .filter(|index| Some(*index) != self.open && self.dead_in(*index) > 0)
-            .max_by_key(|index| self.dead_in(*index))?;
-        let live = self.segments[index as usize].live as u64;
+            .filter(|index| Some(*index) != self.open && self.dead_bytes_in(*index) > 0)
+            .max_by_key(|index| self.dead_bytes_in(*index))?;
+        let live_bytes = self.segments[index as usize].live_bytes as u64;
         let bytes = self.vacate(index);
-        self.live -= live;
+        self.live_bytes -= live_bytes;
         Some(DetachedSegment { segment: index, bytes })
     }
 
-    fn dead_in(&self, index: u32) -> usize {
+    fn dead_bytes_in(&self, index: u32) -> usize {
         let segment = &self.segments[index as usize];
-        segment.bytes.len() - segment.live
+        segment.bytes.len() - segment.live_bytes
     }
 
+    /// Takes a segment's bytes, and makes its index available for reuse.
     fn vacate(&mut self, index: u32) -> Vec<u8> {
-        self.dead -= self.dead_in(index) as u64;
+        self.dead_bytes -= self.dead_bytes_in(index) as u64;
         let segment = std::mem::take(&mut self.segments[index as usize]);
         if self.open == Some(index) {
             self.open = None;
@@ -162,7 +166,7 @@ impl SegmentLog {
     }
 
     fn add_segment(&mut self, bytes: usize) -> u32 {
-        let segment = Segment { bytes: Vec::with_capacity(bytes), live: 0 };
+        let segment = Segment { bytes: Vec::with_capacity(bytes), live_bytes: 0 };
         if let Some(index) = self.vacant.pop() {
             self.segments[index as usize] = segment;
             return index;
@@ -213,8 +217,8 @@ mod tests {
     }
 
     fn compact(log: &mut SegmentLog, locations: &mut HashMap<u8, (RecordLocation, usize)>) {
-        while let Some(taken) = log.take_sparse() {
-            for (location, item) in taken.records() {
+        while let Some(segment) = log.take_sparse() {
+            for (location, item) in segment.records() {
                 let (current, _) = locations.get_mut(&item.key[0]).unwrap();
                 if *current == location {
                     *current = log.append(&item);
@@ -238,14 +242,14 @@ mod tests {
                     log.release(old);
                 }
                 compact(&mut log, &mut locations);
-                prop_assert!(log.dead <= log.live / DEAD_BYTES_DIVISOR + log.segment_bytes as u64);
+                prop_assert!(log.dead_bytes <= log.live_bytes / DEAD_BYTES_DIVISOR + log.segment_bytes as u64);
             }
             for (key, (location, len)) in &locations {
                 let (key, value) = ([*key], vec![*key; *len]);
                 prop_assert_eq!(log.read(*location), item(&key, &value));
             }
             locations.values().for_each(|(location, _)| log.release(*location));
-            prop_assert_eq!((log.live, log.dead), (0, 0));
+            prop_assert_eq!((log.live_bytes, log.dead_bytes), (0, 0));
             prop_assert!(log.segments.iter().all(|segment| segment.bytes.capacity() == 0));
         }
     }

@@ -33,9 +33,12 @@ use crate::cache::model::item::{Item, NEVER, WrittenAt};
 use crate::types::{Clock, Time, Version};
 
 const FORMAT: u8 = 1;
+// The second byte of a chunk, its tag, gives its kind.
 const ENTRIES: u8 = 0;
 const TRAILER: u8 = 1;
 const PENDING: u8 = 2;
+/// The format byte and the tag.
+const CHUNK_PREFIX_BYTES: usize = 2;
 const CHECKSUM_BYTES: usize = 8;
 /// Target chunk size. Several chunks are in flight at once, and requests queue behind them.
 const TARGET_CHUNK_BYTES: usize = 128 * 1024;
@@ -46,6 +49,7 @@ const CHUNK_OVERHEAD_BYTES: usize = 32;
 const WIRE_RECORD_BYTES: usize = 96;
 
 /// Why a snapshot could not be written or was rejected. A rejected snapshot installs nothing.
+#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// An entry is larger than a chunk may be.
@@ -81,7 +85,7 @@ pub enum SnapshotError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct SnapshotChunkHead {
+struct SnapshotChunkHeader {
     number: u32,
     age_ns: u64,
 }
@@ -97,12 +101,13 @@ struct Trailer {
 #[derive(Serialize, Deserialize)]
 struct WireDedupRecords {
     /// Age of the newest executed write that is not included, if there is one.
-    forgotten_ns: Option<u64>,
+    #[serde(rename = "forgotten_ns")]
+    dropped_age_ns: Option<u64>,
     /// Oldest first.
     writes: Vec<WireDedupRecord>,
     /// Records of no-op writes, which are encoded separately.
     #[serde(skip)]
-    changed_nothing: Vec<WireDedupRecord>,
+    no_ops: Vec<WireDedupRecord>,
 }
 
 /// Version, age in nanoseconds, and the write.
@@ -110,7 +115,7 @@ type WireDedupRecord = (Version, u64, ExecutedWrite);
 
 /// Received deduplication records, with times on the local clock.
 pub(in crate::cache) struct ReceivedDedupRecords {
-    all: Vec<DedupRecord>,
+    records: Vec<DedupRecord>,
     dropped_until: Option<Time>,
 }
 
@@ -131,10 +136,10 @@ struct SnapshotEntry<'a> {
 pub(in crate::cache) struct SnapshotWriter {
     partition: Arc<Partition>,
     /// Entries still to be written.
-    left: Vec<KeyDigest>,
+    unwritten: Vec<KeyDigest>,
     max_bytes: usize,
     clock: Arc<dyn Clock>,
-    began: Time,
+    started_at: Time,
     hash: Xxh3,
     chunks: u32,
     entries: u64,
@@ -151,21 +156,34 @@ pub(in crate::cache) struct SnapshotWriter {
 impl SnapshotWriter {
     /// Starts a snapshot of the entries that the partition has now.
     pub(in crate::cache) fn new(partition: Arc<Partition>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
-        let began = clock.now();
-        let left = partition.read().map.digests();
+        let started_at = clock.now();
+        let unwritten = partition.read().map.digests();
         let (hash, chunks, entries, done) = (Xxh3::new(), 0, 0, false);
         let (for_replica, pending, dedup) = (false, None, None);
-        Self { partition, left, max_bytes, clock, began, hash, chunks, entries, done, for_replica, pending, dedup }
+        Self {
+            partition,
+            unwritten,
+            max_bytes,
+            clock,
+            started_at,
+            hash,
+            chunks,
+            entries,
+            done,
+            for_replica,
+            pending,
+            dedup,
+        }
     }
 
     /// Starts a snapshot of the given entries only.
     pub(in crate::cache) fn of(
         partition: Arc<Partition>,
-        left: Vec<KeyDigest>,
+        unwritten: Vec<KeyDigest>,
         max_bytes: usize,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { left, pending: Some(VecDeque::new()), ..Self::new(partition, max_bytes, clock) }
+        Self { unwritten, pending: Some(VecDeque::new()), ..Self::new(partition, max_bytes, clock) }
     }
 
     /// Makes this a snapshot for a replica's full sync.
@@ -174,33 +192,34 @@ impl SnapshotWriter {
     }
 
     fn age_ns(&self, now: Time) -> u64 {
-        nanos(now.since(self.began))
+        nanos(now.since(self.started_at))
     }
 
-    fn write(&mut self) -> Result<Bytes, SnapshotError> {
+    /// Returns the next chunk: entries while any remain, then pending writes, then trailers.
+    fn next_chunk(&mut self) -> Result<Bytes, SnapshotError> {
         let now = self.clock.now();
-        let mut out = begin(ENTRIES, &SnapshotChunkHead { number: self.chunks, age_ns: self.age_ns(now) });
+        let mut out = start_chunk(ENTRIES, &SnapshotChunkHeader { number: self.chunks, age_ns: self.age_ns(now) });
         let empty_len = out.len();
         // The lock is held for one chunk at a time.
         let data = self.partition.read();
-        while let Some(digest) = self.left.last() {
+        while let Some(digest) = self.unwritten.last() {
             if let Some(item) = data.map.peek(*digest, now) {
                 let size = item.key.len() + item.content_type.len() + item.value.len() + ENTRY_OVERHEAD_BYTES;
                 if size + CHUNK_OVERHEAD_BYTES > self.max_bytes {
                     return Err(SnapshotError::EntryTooLarge { size, limit: self.max_bytes });
                 }
-                let full = out.len() + size > self.max_bytes.min(TARGET_CHUNK_BYTES);
-                if full && out.len() > empty_len {
+                let is_full = out.len() + size > self.max_bytes.min(TARGET_CHUNK_BYTES);
+                if is_full && out.len() > empty_len {
                     break;
                 }
                 out = append(out, &SnapshotEntry::of(&item, now));
                 self.entries += 1;
             }
-            self.left.pop();
+            self.unwritten.pop();
         }
         drop(data);
         if out.len() == empty_len {
-            return Ok(self.pending().unwrap_or_else(|| self.close(now)));
+            return Ok(self.next_pending_chunk().unwrap_or_else(|| self.next_trailer(now)));
         }
         self.chunks += 1;
         self.hash.update(&out);
@@ -208,67 +227,65 @@ impl SnapshotWriter {
     }
 
     /// Returns the next chunk of pending database writes, if any remain.
-    fn pending(&mut self) -> Option<Bytes> {
+    fn next_pending_chunk(&mut self) -> Option<Bytes> {
         let partition = &self.partition;
-        let left = self.pending.get_or_insert_with(|| partition.read().outbox.for_full_sync().into());
+        let remaining_writes = self.pending.get_or_insert_with(|| partition.read().outbox.for_full_sync().into());
         let mut out = vec![FORMAT, PENDING];
-        while let Some(write) = left.front() {
-            if out.len() > 2 && out.len() + write.len() > self.max_bytes.min(TARGET_CHUNK_BYTES) {
+        while let Some(write) = remaining_writes.front() {
+            if out.len() > CHUNK_PREFIX_BYTES && out.len() + write.len() > self.max_bytes.min(TARGET_CHUNK_BYTES) {
                 break;
             }
-            out.extend(left.pop_front()?);
+            out.extend(remaining_writes.pop_front()?);
         }
-        (out.len() > 2).then(|| out.into())
+        (out.len() > CHUNK_PREFIX_BYTES).then(|| out.into())
     }
 
-    fn close(&mut self, now: Time) -> Bytes {
+    fn next_trailer(&mut self, now: Time) -> Bytes {
         let trailer = Trailer { chunks: self.chunks, entries: self.entries, age_ns: self.age_ns(now) };
         let records = self.next_records(now);
-        let mut out = append(begin(TRAILER, &trailer), &records);
-        if !records.changed_nothing.is_empty() {
-            out = append(out, &records.changed_nothing);
+        let mut out = append(start_chunk(TRAILER, &trailer), &records);
+        if !records.no_ops.is_empty() {
+            out = append(out, &records.no_ops);
         }
         self.hash.update(&out);
         out.extend_from_slice(&self.hash.digest().to_le_bytes());
         out.into()
     }
-}
 
-impl SnapshotWriter {
     /// Takes the records for one trailer, and ends the snapshot if none remain.
     fn next_records(&mut self, now: Time) -> WireDedupRecords {
-        let fit = self.max_bytes.saturating_sub(2 * CHUNK_OVERHEAD_BYTES + CHECKSUM_BYTES) / WIRE_RECORD_BYTES;
-        let (mut left, dropped_until) = self.dedup.take().unwrap_or_else(|| {
+        let max_records = self.max_bytes.saturating_sub(2 * CHUNK_OVERHEAD_BYTES + CHECKSUM_BYTES) / WIRE_RECORD_BYTES;
+        let (mut remaining_records, dropped_until) = self.dedup.take().unwrap_or_else(|| {
             let data = self.partition.read();
-            let (newest, dropped_until) = data.dedup.newest(if self.for_replica { usize::MAX } else { fit });
+            let (newest, dropped_until) = data.dedup.newest(if self.for_replica { usize::MAX } else { max_records });
             // The receiver does not learn of past rejections, and would acknowledge a retry without executing it.
             let rejected = data.outbox.rejected_versions();
             (newest.filter(|record| !rejected.contains(&record.version)).copied().collect(), dropped_until)
         });
-        let batch = left.drain(..left.len().min(fit.max(1)));
+        let batch = remaining_records.drain(..remaining_records.len().min(max_records.max(1)));
         let batch = batch.map(|record| (record.version, nanos(now.since(record.at)), record.executed));
-        let (changed_nothing, writes) =
+        let (no_ops, writes) =
             batch.partition(|(_, _, executed)| matches!(executed.outcome, DedupOutcome::Nothing { .. }));
-        self.done = left.is_empty();
-        self.dedup = Some((left, dropped_until));
-        WireDedupRecords { forgotten_ns: dropped_until.map(|until| nanos(now.since(until))), writes, changed_nothing }
+        self.done = remaining_records.is_empty();
+        self.dedup = Some((remaining_records, dropped_until));
+        WireDedupRecords { dropped_age_ns: dropped_until.map(|until| nanos(now.since(until))), writes, no_ops }
     }
 }
 
 impl WireDedupRecords {
     /// Converts ages to local times, given that the records were encoded `waited` before `now`.
-    fn at(self, now: Time, waited: Duration) -> ReceivedDedupRecords {
+    fn into_local_times(self, now: Time, waited: Duration) -> ReceivedDedupRecords {
         let ago = |ns: u64| now - Duration::from_nanos(ns).saturating_add(waited);
-        let data = |(version, age_ns, executed)| DedupRecord { version, at: ago(age_ns), executed };
-        let mut all: Vec<_> = self.writes.into_iter().chain(self.changed_nothing).map(data).collect();
-        all.sort_unstable_by_key(|record| record.version);
-        ReceivedDedupRecords { all, dropped_until: self.forgotten_ns.map(ago) }
+        let to_record = |(version, age_ns, executed)| DedupRecord { version, at: ago(age_ns), executed };
+        let mut records: Vec<_> = self.writes.into_iter().chain(self.no_ops).map(to_record).collect();
+        records.sort_unstable_by_key(|record| record.version);
+        ReceivedDedupRecords { records, dropped_until: self.dropped_age_ns.map(ago) }
     }
 }
 
 impl ReceivedDedupRecords {
     pub(in crate::cache) fn merge_into(self, dedup: &mut DedupTable) {
-        dedup.merge(self.all, self.dropped_until);
+        dedup.merge(self.records, self.dropped_until);
     }
 }
 
@@ -279,7 +296,7 @@ impl Iterator for SnapshotWriter {
         if self.done {
             return None;
         }
-        let chunk = self.write();
+        let chunk = self.next_chunk();
         self.done |= chunk.is_err();
         Some(chunk)
     }
@@ -298,13 +315,13 @@ impl<'a> SnapshotEntry<'a> {
     }
 }
 
-fn begin(tag: u8, head: &impl Serialize) -> Vec<u8> {
-    append(vec![FORMAT, tag], head)
+fn start_chunk(tag: u8, header: &impl Serialize) -> Vec<u8> {
+    append(vec![FORMAT, tag], header)
 }
 
-fn append(out: Vec<u8>, what: &impl Serialize) -> Vec<u8> {
+fn append(out: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     // Writing integers and bytes to memory cannot fail. If it did, the reader would report a damaged chunk.
-    postcard::to_io(what, out).unwrap_or_default()
+    postcard::to_io(value, out).unwrap_or_default()
 }
 
 /// A snapshot verified to be complete and intact.
@@ -316,55 +333,65 @@ pub(in crate::cache) struct VerifiedSnapshot<'a> {
 
 /// Verifies all chunks first, so that no part of an incomplete snapshot is installed.
 pub(in crate::cache) fn check(chunks: &[Bytes]) -> Result<VerifiedSnapshot<'_>, SnapshotError> {
-    let Some((last, before)) = chunks.split_last() else { return Err(SnapshotError::Missing { expected: 0 }) };
-    let (trailer, records) = check_trailer(last, before)?;
-    let checked = VerifiedSnapshot { chunks: before, age_ns: trailer.age_ns, records };
+    let Some((last_chunk, preceding)) = chunks.split_last() else { return Err(SnapshotError::Missing { expected: 0 }) };
+    let (trailer, records) = check_trailer(last_chunk, preceding)?;
+    let verified = VerifiedSnapshot { chunks: preceding, age_ns: trailer.age_ns, records };
     let mut entries = 0;
-    checked.for_each(Time::ZERO, Duration::ZERO, |_| {
+    verified.for_each(Time::ZERO, Duration::ZERO, |_| {
         entries += 1;
         Ok(())
     })?;
     if entries != trailer.entries {
         let what = format!("read {entries} entries, expected {}", trailer.entries);
-        return Err(SnapshotError::Damaged { position: before.len(), what });
+        return Err(SnapshotError::Damaged { position: preceding.len(), what });
     }
-    Ok(checked)
+    Ok(verified)
 }
 
-fn check_trailer(last: &Bytes, before: &[Bytes]) -> Result<(Trailer, Option<WireDedupRecords>), SnapshotError> {
-    let position = before.len();
+fn check_trailer(
+    last_chunk: &Bytes,
+    preceding: &[Bytes],
+) -> Result<(Trailer, Option<WireDedupRecords>), SnapshotError> {
+    let position = preceding.len();
     let damaged = |what: &str| SnapshotError::Damaged { position, what: what.to_owned() };
     // If the snapshot is truncated, the last chunk holds entries and this fails.
-    let (trailer, records, checksum) = read_trailer(last, position)?;
+    let TrailerChunk { trailer, records, checksum } = read_trailer(last_chunk, position)?;
     if trailer.chunks as usize != position {
         return Err(SnapshotError::Missing { expected: position.min(trailer.chunks as usize) });
     }
     let mut hash = Xxh3::new();
-    before.iter().for_each(|chunk| hash.update(chunk));
-    hash.update(&last[..last.len() - CHECKSUM_BYTES]);
+    preceding.iter().for_each(|chunk| hash.update(chunk));
+    hash.update(&last_chunk[..last_chunk.len() - CHECKSUM_BYTES]);
     if hash.digest().to_le_bytes() != checksum {
         return Err(damaged("the snapshot checksum does not match"));
     }
     Ok((trailer, records))
 }
 
-/// Parses a trailer, its deduplication records if it has that section, and the checksum.
-fn read_trailer(chunk: &Bytes, position: usize) -> Result<(Trailer, Option<WireDedupRecords>, &[u8]), SnapshotError> {
+/// The parsed contents of a trailer chunk.
+struct TrailerChunk<'a> {
+    trailer: Trailer,
+    /// `None` if the sender's release does not support request IDs.
+    records: Option<WireDedupRecords>,
+    checksum: &'a [u8],
+}
+
+fn read_trailer(chunk: &Bytes, position: usize) -> Result<TrailerChunk<'_>, SnapshotError> {
     let damaged = |what: String| SnapshotError::Damaged { position, what };
-    let body = open(chunk, TRAILER, position)?;
+    let body = chunk_body(chunk, TRAILER, position)?;
     let split = body.len().checked_sub(CHECKSUM_BYTES).ok_or_else(|| damaged("the chunk is too short".to_owned()))?;
     let (body, checksum) = body.split_at(split);
     let (trailer, rest) = postcard::take_from_bytes(body).map_err(|error| damaged(error.to_string()))?;
     if rest.is_empty() {
-        return Ok((trailer, None, checksum));
+        return Ok(TrailerChunk { trailer, records: None, checksum });
     }
     let (mut records, rest): (WireDedupRecords, _) =
         postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
     if !rest.is_empty() {
         // Any remaining bytes are fields of a later release.
-        records.changed_nothing = postcard::from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
+        records.no_ops = postcard::from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
     }
-    Ok((trailer, Some(records), checksum))
+    Ok(TrailerChunk { trailer, records: Some(records), checksum })
 }
 
 /// Returns the deduplication records of a chunk created `age` ago. Only trailers have them.
@@ -374,28 +401,28 @@ pub(in crate::cache) fn dedup_records(
     age: Duration,
 ) -> Result<Option<ReceivedDedupRecords>, SnapshotError> {
     let [FORMAT, TRAILER, ..] = chunk.as_ref() else { return Ok(None) };
-    let (_, records, _) = read_trailer(chunk, 0)?;
-    Ok(records.map(|records| records.at(now, age)))
+    let TrailerChunk { records, .. } = read_trailer(chunk, 0)?;
+    Ok(records.map(|records| records.into_local_times(now, age)))
 }
 
-/// Passes each pending database write in the chunk to `take`. Returns whether it is a pending chunk.
+/// Passes each pending database write in the chunk to `visit`. Returns whether it is a pending chunk.
 pub(in crate::cache) fn each_pending(
     chunk: &Bytes,
-    mut take: impl FnMut(PendingWrite<'_>),
+    mut visit: impl FnMut(PendingWrite<'_>),
 ) -> Result<bool, SnapshotError> {
     let [FORMAT, PENDING, rest @ ..] = chunk.as_ref() else { return Ok(false) };
     let mut rest = rest;
     while !rest.is_empty() {
-        let (write, left) = postcard::take_from_bytes(rest)
+        let (write, tail) = postcard::take_from_bytes(rest)
             .map_err(|error| SnapshotError::Damaged { position: 0, what: error.to_string() })?;
-        take(write);
-        rest = left;
+        visit(write);
+        rest = tail;
     }
     Ok(true)
 }
 
 /// Checks the format and tag, and returns the rest of the chunk.
-fn open(chunk: &Bytes, tag: u8, position: usize) -> Result<&[u8], SnapshotError> {
+fn chunk_body(chunk: &Bytes, tag: u8, position: usize) -> Result<&[u8], SnapshotError> {
     match chunk.as_ref() {
         [FORMAT, found, body @ ..] if *found == tag => Ok(body),
         [FORMAT, ..] => Err(SnapshotError::Missing { expected: position }),
@@ -407,72 +434,73 @@ fn open(chunk: &Bytes, tag: u8, position: usize) -> Result<&[u8], SnapshotError>
 impl VerifiedSnapshot<'_> {
     /// Takes the deduplication records, given that the last chunk was created `waited` before `now`.
     pub(in crate::cache) fn dedup_records(&mut self, now: Time, waited: Duration) -> Option<ReceivedDedupRecords> {
-        self.records.take().map(|records| records.at(now, waited))
+        self.records.take().map(|records| records.into_local_times(now, waited))
     }
 
-    /// Passes each entry to `take`, with its times adjusted for a last chunk created `waited` before `now`. Entries
+    /// Passes each entry to `visit`, with its times adjusted for a last chunk created `waited` before `now`. Entries
     /// whose TTL has elapsed are passed as expired.
     pub(in crate::cache) fn for_each(
         &self,
         now: Time,
         waited: Duration,
-        mut take: impl FnMut(Item<'_>) -> Result<(), SnapshotError>,
+        mut visit: impl FnMut(Item<'_>) -> Result<(), SnapshotError>,
     ) -> Result<(), SnapshotError> {
         for (position, chunk) in self.chunks.iter().enumerate() {
-            let (head, body) = chunk_head(chunk, position)?;
-            let waited_ns = self.age_ns.saturating_sub(head.age_ns).saturating_add(nanos(waited));
-            entries(body, position, now, waited_ns, &mut take)?;
+            let (header, body) = chunk_header(chunk, position)?;
+            let waited_ns = self.age_ns.saturating_sub(header.age_ns).saturating_add(nanos(waited));
+            decode_entries(body, position, now, waited_ns, &mut visit)?;
         }
         Ok(())
     }
 }
 
 /// Splits an entry chunk into its header and its encoded entries.
-fn chunk_head(chunk: &Bytes, position: usize) -> Result<(SnapshotChunkHead, &[u8]), SnapshotError> {
-    let body = open(chunk, ENTRIES, position)?;
-    let (head, rest): (SnapshotChunkHead, _) = postcard::take_from_bytes(body)
+fn chunk_header(chunk: &Bytes, position: usize) -> Result<(SnapshotChunkHeader, &[u8]), SnapshotError> {
+    let body = chunk_body(chunk, ENTRIES, position)?;
+    let (header, rest): (SnapshotChunkHeader, _) = postcard::take_from_bytes(body)
         .map_err(|error| SnapshotError::Damaged { position, what: error.to_string() })?;
-    if head.number as usize != position {
+    if header.number as usize != position {
         return Err(SnapshotError::Missing { expected: position });
     }
-    Ok((head, rest))
+    Ok((header, rest))
 }
 
-fn entries(
+/// Passes each encoded entry to `visit`, aged by `waited_ns`. `position` is the chunk number, for errors.
+fn decode_entries(
     mut rest: &[u8],
     position: usize,
     now: Time,
     waited_ns: u64,
-    mut take: impl FnMut(Item<'_>) -> Result<(), SnapshotError>,
+    mut visit: impl FnMut(Item<'_>) -> Result<(), SnapshotError>,
 ) -> Result<(), SnapshotError> {
     let damaged = |what: String| SnapshotError::Damaged { position, what };
     while !rest.is_empty() {
-        let (entry, left): (SnapshotEntry<'_>, _) =
+        let (entry, tail): (SnapshotEntry<'_>, _) =
             postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
-        rest = left;
+        rest = tail;
         content_type::check_stored(entry.content_type).map_err(|error| damaged(error.message))?;
-        let left = |remaining: u64| Duration::from_nanos(remaining.saturating_sub(waited_ns));
-        let deadline = entry.remaining_ns.map_or(NEVER, |remaining| now + left(remaining));
+        let ttl = |remaining_ns: u64| Duration::from_nanos(remaining_ns.saturating_sub(waited_ns));
+        let deadline = entry.remaining_ns.map_or(NEVER, |remaining_ns| now + ttl(remaining_ns));
         let written = WrittenAt::before(now, Duration::from_nanos(entry.age_ns.saturating_add(waited_ns)));
         let SnapshotEntry { key, value, content_type, version, .. } = entry;
-        take(Item { key, value, content_type, version, deadline, written })?;
+        visit(Item { key, value, content_type, version, deadline, written })?;
     }
     Ok(())
 }
 
-/// Passes each entry of a chunk created `age` ago to `take`. A trailer has none. For receivers that apply chunks as
+/// Passes each entry of a chunk created `age` ago to `visit`. A trailer has none. For receivers that apply chunks as
 /// they arrive, and verify completeness and integrity by other means.
 pub(in crate::cache) fn each_entry(
     chunk: &Bytes,
     now: Time,
     age: Duration,
-    take: impl FnMut(Item<'_>) -> Result<(), SnapshotError>,
+    visit: impl FnMut(Item<'_>) -> Result<(), SnapshotError>,
 ) -> Result<(), SnapshotError> {
     if let [FORMAT, TRAILER, ..] = chunk.as_ref() {
         return Ok(());
     }
-    let body = open(chunk, ENTRIES, 0)?;
-    let (head, rest): (SnapshotChunkHead, _) = postcard::take_from_bytes(body)
+    let body = chunk_body(chunk, ENTRIES, 0)?;
+    let (header, rest): (SnapshotChunkHeader, _) = postcard::take_from_bytes(body)
         .map_err(|error| SnapshotError::Damaged { position: 0, what: error.to_string() })?;
-    entries(rest, head.number as usize, now, nanos(age), take)
+    decode_entries(rest, header.number as usize, now, nanos(age), visit)
 }

@@ -8,6 +8,16 @@ use super::bounded_map::RemovalCounts;
 use crate::types::Striped;
 
 /// Statistics of one node's cache. Counters run from the start of the process.
+///
+/// # Examples
+/// ```no_run
+/// # fn example(service: &nats_ring::cache::CacheService) {
+/// let stats = service.stats();
+/// println!("{} of {} bytes used", stats.bytes, stats.capacity_bytes);
+/// println!("{} entries owned, {} replicated", stats.owned.entries, stats.copied.entries);
+/// println!("hit rate: {:.1}%", 100.0 * stats.hit_rate);
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
 pub struct CacheStats {
     /// Entries held, including expired ones that have not been swept yet.
@@ -28,22 +38,22 @@ pub struct CacheStats {
     pub evicted: u64,
     /// Requests that failed with an error.
     pub failures: u64,
-    /// The bound on `bytes`.
+    /// The limit on `bytes`: the node's memory limit, less what is reserved for other data.
     pub capacity_bytes: u64,
-    /// The share in partitions that this node owns or is about to own.
+    /// Totals for the partitions that this node owns or is about to own.
     pub owned: EntryTotals,
-    /// The share in replicas of other nodes' partitions.
+    /// Totals for this node's replicas of other nodes' partitions.
     pub copied: EntryTotals,
 }
 
-/// Totals for a subset of a node's entries.
+/// Totals for a subset of a node's entries. See [`CacheStats`] for an example.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct EntryTotals {
-    /// Entries.
+    /// Number of entries.
     pub entries: u64,
     /// Entries that have a time to live.
     pub with_ttl: u64,
-    /// Total size of the entries.
+    /// Total size of the entries, in bytes.
     pub bytes: u64,
 }
 

@@ -36,6 +36,10 @@ pub(crate) use crate::cache::model::number::number;
 
 /// Maximum number of misnamed fields recorded. One is enough to reject the request.
 const MISNAMED_MAX: usize = 8;
+/// Longest value that an error message quotes.
+const QUOTED_MAX_BYTES: usize = 40;
+/// Buffer space allocated for the fields that surround the value in a response.
+const RESPONSE_FIELDS_BYTES: usize = 160;
 
 /// A request's raw fields. They are parsed one by one later, so that an error can name its field.
 #[derive(Default)]
@@ -75,7 +79,7 @@ impl<'a> RequestFields<'a> {
     pub(crate) fn read(operation: &str, body: &'a [u8]) -> Result<Self, ServiceError> {
         let body = strip_bom(body);
         let malformed =
-            |why: &str| bad_request(format!("{operation}: expected a JSON object with a field \"key\"{why}"));
+            |detail: &str| bad_request(format!("{operation}: expected a JSON object with a field \"key\"{detail}"));
         match body.trim_ascii_start().first() {
             Some(b'{') => {}
             // Only objects are accepted, never a positional array.
@@ -92,7 +96,7 @@ impl<'a> RequestFields<'a> {
     /// The command name of a batch item.
     pub(in crate::cache) fn command(&self) -> Result<String, ServiceError> {
         let missing = || bad_request("batch: field \"command\" is missing; expected a command name such as \"get\"");
-        text_of("command", self.command.ok_or_else(missing)?)
+        parse_string("command", self.command.ok_or_else(missing)?)
     }
 
     /// Parses and validates the key.
@@ -101,7 +105,7 @@ impl<'a> RequestFields<'a> {
     /// `bad_request` or `too_large`, naming the field.
     pub(crate) fn key(&self, operation: &str) -> Result<Bytes, ServiceError> {
         let missing = || bad_request(format!("{operation}: field \"key\" is missing; it must be a string"));
-        let key = text_of("key", self.key.ok_or_else(missing)?)?;
+        let key = parse_string("key", self.key.ok_or_else(missing)?)?;
         check_key(key.as_bytes())?;
         Ok(Bytes::from(key))
     }
@@ -113,17 +117,18 @@ impl<'a> RequestFields<'a> {
     pub(crate) fn parse_command(&self, spec: &Spec, limits: &Limits) -> Result<ParsedRequest<'_>, ServiceError> {
         self.reject_misnamed(spec)?;
         self.reads_from_nearest()?;
-        let ttl = |field, raw: Option<&RawValue>| raw.map_or(Ok(None), |raw| ttl_of(field, raw));
+        let ttl = |field, raw: Option<&RawValue>| raw.map_or(Ok(None), |raw| parse_ttl(field, raw));
         let command = spec.command(CommandInput {
             value: self.value.map(|value| value.get().as_bytes()),
             content_type: self.stored_type()?,
-            by: self.by.map_or(Ok(None), by_of)?,
+            by: self.by.map_or(Ok(None), parse_amount)?,
             ttl: ttl("ttl", self.ttl.filter(|_| spec.ttl != TakesTtl::No))?,
             new_ttl: ttl("new_ttl", self.new_ttl.filter(|_| spec.new_ttl))?,
             refresh: ttl("refresh", self.refresh.filter(|_| spec.refresh))?,
             condition: if spec.reads { Condition::NONE } else { self.condition()? },
         })?;
-        command.check(limits, true)?;
+        let is_json_checked = true; // The value was parsed as part of the body.
+        command.check(limits, is_json_checked)?;
         if let Command::Merge { value, .. } = command {
             ensure_object(value)?;
         }
@@ -164,8 +169,8 @@ impl<'a> RequestFields<'a> {
 
     /// Parses `if_version` (one version or a list) and `if_absent`.
     pub(super) fn condition(&self) -> Result<Condition, ServiceError> {
-        let if_match = self.if_version.map_or(Ok(None), versions_of)?;
-        let condition = Condition { if_match, if_none_match: self.if_absent.map_or(Ok(None), absent_of)? };
+        let if_match = self.if_version.map_or(Ok(None), parse_if_version)?;
+        let condition = Condition { if_match, if_none_match: self.if_absent.map_or(Ok(None), parse_if_absent)? };
         condition.check_size()?;
         Ok(condition)
     }
@@ -189,14 +194,14 @@ impl<'a> RequestFields<'a> {
     }
 
     pub(super) fn request_id(&self) -> Result<Option<Bytes>, ServiceError> {
-        let name = self.request_id.filter(|raw| raw.get() != "null");
-        name.map(|raw| text_of("request_id", raw).map(Bytes::from)).transpose()
+        let raw_id = self.request_id.filter(|raw| raw.get() != "null");
+        raw_id.map(|raw| parse_string("request_id", raw).map(Bytes::from)).transpose()
     }
 }
 
 impl<'de> Deserialize<'de> for RequestFields<'de> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_map(FieldsVisitor)
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(FieldsVisitor)
     }
 }
 
@@ -216,7 +221,7 @@ impl<'de> Visitor<'de> for FieldsVisitor {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<RequestFields<'de>, A::Error> {
         let mut fields = RequestFields::default();
         while let Some(FieldName(name)) = map.next_key()? {
-            let (slot, known) = match &*name {
+            let (slot, canonical_name) = match &*name {
                 "command" => (&mut fields.command, "command"),
                 "key" => (&mut fields.key, "key"),
                 "value" => (&mut fields.value, "value"),
@@ -241,7 +246,7 @@ impl<'de> Visitor<'de> for FieldsVisitor {
                 }
             };
             if slot.replace(map.next_value()?).is_some() {
-                return Err(A::Error::duplicate_field(known));
+                return Err(A::Error::duplicate_field(canonical_name));
             }
         }
         Ok(fields)
@@ -256,17 +261,17 @@ pub fn parse_version(text: &str) -> Result<Version, ServiceError> {
     text.parse().map_err(|e| bad_request(format!("field \"if_version\" is '{}': {e}", text.escape_debug())))
 }
 
-fn text_of(field: &str, raw: &RawValue) -> Result<String, ServiceError> {
+fn parse_string(field: &str, raw: &RawValue) -> Result<String, ServiceError> {
     serde_json::from_str(raw.get()).map_err(|error| {
         let (got, is_text) = (describe(raw), raw.get().starts_with('"'));
-        let is_half = is_text && raw.get().to_ascii_lowercase().contains("\\ud");
-        let why = if is_half { "an unpaired UTF-16 surrogate".to_owned() } else { error.to_string() };
-        let got = if is_text { format!("an invalid one: {why}") } else { got };
+        let has_lone_surrogate = is_text && raw.get().to_ascii_lowercase().contains("\\ud");
+        let reason = if has_lone_surrogate { "an unpaired UTF-16 surrogate".to_owned() } else { error.to_string() };
+        let got = if is_text { format!("an invalid one: {reason}") } else { got };
         bad_request(format!("field \"{field}\": expected a string, got {got}"))
     })
 }
 
-fn ttl_of(field: &str, raw: &RawValue) -> Result<Option<Duration>, ServiceError> {
+fn parse_ttl(field: &str, raw: &RawValue) -> Result<Option<Duration>, ServiceError> {
     let text = raw.get();
     if text == "null" {
         return Ok(None);
@@ -278,7 +283,7 @@ fn ttl_of(field: &str, raw: &RawValue) -> Result<Option<Duration>, ServiceError>
     }
 }
 
-fn by_of(raw: &RawValue) -> Result<Option<Decimal>, ServiceError> {
+fn parse_amount(raw: &RawValue) -> Result<Option<Decimal>, ServiceError> {
     if raw.get() == "null" {
         return Ok(None);
     }
@@ -288,8 +293,8 @@ fn by_of(raw: &RawValue) -> Result<Option<Decimal>, ServiceError> {
     })
 }
 
-/// One version or a list of them.
-fn versions_of(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
+/// Parses one version or a list of them.
+fn parse_if_version(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Versions {
@@ -297,11 +302,11 @@ fn versions_of(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
         One(String),
         Several(Vec<String>),
     }
-    let given = serde_json::from_str(raw.get()).map_err(|_| {
+    let parsed = serde_json::from_str(raw.get()).map_err(|_| {
         let got = describe(raw);
         bad_request(format!("field \"if_version\": expected a version such as \"4.17\", or a list of them, got {got}"))
     })?;
-    let texts = match given {
+    let texts = match parsed {
         Versions::None(()) => return Ok(None),
         Versions::One(text) => vec![text],
         Versions::Several(texts) => texts,
@@ -310,7 +315,7 @@ fn versions_of(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
     Ok(Some(Matching::OneOf(versions?)))
 }
 
-fn absent_of(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
+fn parse_if_absent(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
     match raw.get() {
         "true" => Ok(Some(Matching::Any)),
         "false" | "null" => Ok(None),
@@ -329,7 +334,7 @@ fn describe(raw: &RawValue) -> String {
         Some(b'n') => "null",
         _ => "a number",
     };
-    if text.len() <= 40 && name != "null" { format!("{name} ({text})") } else { name.to_owned() }
+    if text.len() <= QUOTED_MAX_BYTES && name != "null" { format!("{name} ({text})") } else { name.to_owned() }
 }
 
 /// The responding node, partition and replica counts, as reported by `inspect`.
@@ -348,22 +353,24 @@ pub(crate) fn render_response(
     let node = origin.node;
     let text = match (command, response) {
         (Command::GetOrSet { .. }, CacheResponse::Got(Some(found))) => {
-            return with_value(br#"{"stored":false,"value":"#, found, node, found.version);
+            return render_with_value(br#"{"stored":false,"value":"#, found, node, found.version);
         }
         (Command::GetOrSet { value, content_type, .. }, CacheResponse::Stored { version, .. }) => {
             let found = FoundEntry { value, content_type, version: *version, age_ms: 0, remaining_ttl_ms: None };
-            return with_value(br#"{"stored":true,"value":"#, &found, node, *version);
+            return render_with_value(br#"{"stored":true,"value":"#, &found, node, *version);
         }
-        (_, CacheResponse::Got(Some(found))) => return with_value(FOUND, found, node, found.version),
-        (_, CacheResponse::Replaced { old: Some(found), version }) => return with_value(FOUND, found, node, *version),
+        (_, CacheResponse::Got(Some(found))) => return render_with_value(FOUND_PREFIX, found, node, found.version),
+        (_, CacheResponse::Replaced { old: Some(found), version }) => {
+            return render_with_value(FOUND_PREFIX, found, node, *version);
+        }
         (_, CacheResponse::Permitted { old: Some(found), permit, lasts_ms }) => {
-            let begin =
+            let prefix =
                 format!(r#"{{"found":true,"permit":"{permit}","permit_seconds":{},"value":"#, seconds(*lasts_ms));
-            return with_value(begin.as_bytes(), found, node, found.version);
+            return render_with_value(prefix.as_bytes(), found, node, found.version);
         }
         (_, CacheResponse::Permitted { permit, lasts_ms, .. }) => {
-            let lasts = seconds(*lasts_ms);
-            format!(r#"{{"found":false,"permit":"{permit}","permit_seconds":{lasts},"node":"{node}"}}"#)
+            let permit_seconds = seconds(*lasts_ms);
+            format!(r#"{{"found":false,"permit":"{permit}","permit_seconds":{permit_seconds},"node":"{node}"}}"#)
         }
         (Command::GiveUp { .. } | Command::Missing { .. }, CacheResponse::Deleted { existed, .. }) => {
             format!(r#"{{"given_up":{existed},"node":"{node}"}}"#)
@@ -379,12 +386,12 @@ pub(crate) fn render_response(
             format!(r#"{{"success":true,"node":"{node}","version":"{version}"}}"#)
         }
         (_, CacheResponse::Deleted { existed, .. }) => format!(r#"{{"deleted":{existed},"node":"{node}"}}"#),
-        (Command::Persist { .. }, CacheResponse::Changed(version)) => changed("persisted", *version, node),
-        (_, CacheResponse::Changed(version)) => changed("touched", *version, node),
-        (_, CacheResponse::Inspected(metadata)) => inspected(metadata.as_ref(), origin),
+        (Command::Persist { .. }, CacheResponse::Changed(version)) => render_changed("persisted", *version, node),
+        (_, CacheResponse::Changed(version)) => render_changed("touched", *version, node),
+        (_, CacheResponse::Inspected(metadata)) => render_inspected(metadata.as_ref(), origin),
         (_, CacheResponse::Exists(exists)) => format!(r#"{{"exists":{exists},"node":"{node}"}}"#),
-        (_, CacheResponse::Incremented { value, version }) => sum(value, node, *version),
-        (_, CacheResponse::Sum { value, version }) => sum(value, node, *version),
+        (_, CacheResponse::Incremented { value, version }) => render_sum(value, node, *version),
+        (_, CacheResponse::Sum { value, version }) => render_sum(value, node, *version),
         // Partition-level commands exist only in the native protocol.
         (
             _,
@@ -400,22 +407,22 @@ pub(crate) fn render_response(
     text.into()
 }
 
-const FOUND: &[u8] = br#"{"found":true,"value":"#;
+const FOUND_PREFIX: &[u8] = br#"{"found":true,"value":"#;
 
-/// Renders a response that starts with `begin` and contains a value. A non-JSON value becomes a string with a
+/// Renders a response that starts with `prefix` and contains a value. A non-JSON value becomes a string with a
 /// `content_type` field, plus `"encoding":"base64"` if it is not text.
-fn with_value(begin: &[u8], found: &FoundEntry<'_>, node: &NodeName, version: Version) -> Bytes {
+fn render_with_value(prefix: &[u8], found: &FoundEntry<'_>, node: &NodeName, version: Version) -> Bytes {
     let FoundEntry { value, content_type, .. } = *found;
-    let mut body = Vec::with_capacity(value.len() + 160);
-    body.extend_from_slice(begin);
+    let mut body = Vec::with_capacity(value.len() + RESPONSE_FIELDS_BYTES);
+    body.extend_from_slice(prefix);
     if is_json(content_type) {
         // Already validated when it was stored.
         body.extend_from_slice(value);
     } else {
         let text = std::str::from_utf8(value).ok().filter(|_| is_text(content_type));
         let encoding = if text.is_some() { "" } else { r#","encoding":"base64""# };
-        let shown = text.map_or_else(|| json_string(&STANDARD.encode(value)), json_string);
-        body.extend_from_slice(shown.as_bytes());
+        let quoted = text.map_or_else(|| json_string(&STANDARD.encode(value)), json_string);
+        body.extend_from_slice(quoted.as_bytes());
         let content_type = json_string(content_type::as_str(content_type));
         body.extend_from_slice(format!(r#","content_type":{content_type}{encoding}"#).as_bytes());
     }
@@ -428,26 +435,27 @@ fn with_value(begin: &[u8], found: &FoundEntry<'_>, node: &NodeName, version: Ve
     body.into()
 }
 
-fn sum(value: &impl fmt::Display, node: &NodeName, version: Version) -> String {
+fn render_sum(value: &impl fmt::Display, node: &NodeName, version: Version) -> String {
     format!(r#"{{"value":{value},"node":"{node}","version":"{version}"}}"#)
 }
 
-/// Omits the version if there was no entry.
-fn changed(what: &str, version: Option<Version>, node: &NodeName) -> String {
+/// Renders a `touch` or `persist` response, in which `field` says whether there was an entry. If not, the version is
+/// omitted.
+fn render_changed(field: &str, version: Option<Version>, node: &NodeName) -> String {
     let version_field = version.map_or(String::new(), |version| format!(r#","version":"{version}""#));
-    format!(r#"{{"{what}":{},"node":"{node}"{version_field}}}"#, version.is_some())
+    format!(r#"{{"{field}":{},"node":"{node}"{version_field}}}"#, version.is_some())
 }
 
 /// Renders an `inspect` response. Times are in seconds, and `ttl` is null if there is none. `"replicas"` is the
 /// configured count, `"in_sync"` the actual count, and `"consistency"` the level in effect.
-fn inspected(
+fn render_inspected(
     entry: Option<&EntryMetadata<'_>>,
     ResponseOrigin { node, partition, copies }: &ResponseOrigin<'_>,
 ) -> String {
     let ReplicationState { in_sync, factor, consistency } = copies;
-    let copies = format!(r#""replicas":{factor},"in_sync":{in_sync},"consistency":"{consistency}""#);
+    let replica_fields = format!(r#""replicas":{factor},"in_sync":{in_sync},"consistency":"{consistency}""#);
     let Some(entry) = entry else {
-        return format!(r#"{{"found":false,"partition":{partition},"node":"{node}",{copies}}}"#);
+        return format!(r#"{{"found":false,"partition":{partition},"node":"{node}",{replica_fields}}}"#);
     };
     let ttl = entry.remaining_ttl_ms.map_or("null".to_owned(), seconds);
     let content_type = json_string(content_type::as_str(entry.content_type));
@@ -456,12 +464,13 @@ fn inspected(
     let tags = if tags.is_empty() { String::new() } else { format!(r#""tags":[{}],"#, tags.join(",")) };
     let (version, age, bytes) = (entry.version, seconds(entry.age_ms), entry.bytes);
     format!(
-        r#"{{"found":true,"partition":{partition},"node":"{node}","version":"{version}","age":{age},"ttl":{ttl},"bytes":{bytes},"content_type":{content_type},{tags}{copies}}}"#
+        r#"{{"found":true,"partition":{partition},"node":"{node}","version":"{version}","age":{age},"ttl":{ttl},"bytes":{bytes},"content_type":{content_type},{tags}{replica_fields}}}"#
     )
 }
 
-fn seconds(span_ms: u64) -> String {
-    format!("{}.{:03}", span_ms / 1000, span_ms % 1000)
+/// Formats milliseconds as seconds with three decimal places.
+fn seconds(duration_ms: u64) -> String {
+    format!("{}.{:03}", duration_ms / 1000, duration_ms % 1000)
 }
 
 #[cfg(test)]

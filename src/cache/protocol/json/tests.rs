@@ -7,10 +7,10 @@ use crate::types::Epoch;
 
 const LIMITS: Limits = Limits { max_value_bytes: 40 };
 
-fn parse<T>(operation: &str, body: &str, look: impl Fn(&Bytes, &Command<'_>) -> T) -> Result<T, ServiceError> {
+fn parse<T>(operation: &str, body: &str, extract: impl Fn(&Bytes, &Command<'_>) -> T) -> Result<T, ServiceError> {
     let fields = RequestFields::read(operation, body.as_bytes())?;
     let key = fields.key(operation)?;
-    Ok(look(&key, &fields.parse_command(find(operation)?, &LIMITS)?.command))
+    Ok(extract(&key, &fields.parse_command(find(operation)?, &LIMITS)?.command))
 }
 
 fn version(sequence: u64) -> Version {
@@ -20,10 +20,10 @@ fn version(sequence: u64) -> Version {
 #[test]
 fn a_value_is_kept_as_the_text_that_was_given() {
     for value in ["12345678901234567890.000", r#"{ "b":1, "a" : [1e3] }"#, "null", "\"\\u00e9\"", "-0"] {
-        let kept = parse("set", &format!(r#"{{"key":"k","value": {value} }}"#), |_, command| {
+        let stored = parse("set", &format!(r#"{{"key":"k","value": {value} }}"#), |_, command| {
             String::from_utf8(command.value().unwrap().0.to_vec()).unwrap()
         });
-        assert_eq!(kept.unwrap(), value);
+        assert_eq!(stored.unwrap(), value);
     }
 }
 
@@ -38,27 +38,27 @@ fn absent_null_and_zero_ttl_mean_none_and_unknown_fields_are_ignored() {
     for none in ["", r#","ttl":null"#, r#","ttl":0"#, r#","ttl":0.0,"colour":"red""#] {
         assert_eq!(ttl(none).unwrap(), (b"k\n".to_vec(), None));
     }
-    for given in [r#","ttl":1.25"#, r#","TTL":1.25"#] {
-        assert_eq!(ttl(given).unwrap().1, Some(1250));
+    for fields in [r#","ttl":1.25"#, r#","TTL":1.25"#] {
+        assert_eq!(ttl(fields).unwrap().1, Some(1250));
     }
     for misnamed in ["ex", "EX", "expires", "expire_in", "max-age", "ttl_ms"] {
         let rejected = ttl(&format!(r#","{misnamed}":60"#)).unwrap_err();
         assert!(rejected.message.contains(misnamed) && rejected.message.contains("\"ttl\""), "{rejected}");
     }
-    assert!(parse("delete", r#"{"key":"k","expires":1}"#, |_, _| ()).is_ok(), "it has none");
+    assert!(parse("delete", r#"{"key":"k","expires":1}"#, |_, _| ()).is_ok(), "delete takes no TTL");
 }
 
 #[test]
 fn conditions_are_one_version_several_or_absence() {
-    let of = |fields: &str| {
+    let condition_of = |fields: &str| {
         parse("set", &format!(r#"{{"key":"k","value":1{fields}}}"#), |_, command| command.condition().clone()).unwrap()
     };
-    assert_eq!(of(""), Condition::NONE);
-    assert_eq!(of(r#","if_version":null,"if_absent":false"#), Condition::NONE);
-    assert_eq!(of(r#","if_absent":true"#), Condition::if_absent());
-    assert_eq!(of(r#","if_version":"4.1""#), Condition::if_version(version(1)));
+    assert_eq!(condition_of(""), Condition::NONE);
+    assert_eq!(condition_of(r#","if_version":null,"if_absent":false"#), Condition::NONE);
+    assert_eq!(condition_of(r#","if_absent":true"#), Condition::if_absent());
+    assert_eq!(condition_of(r#","if_version":"4.1""#), Condition::if_version(version(1)));
     let both = Some(Matching::OneOf(vec![version(1), version(2)]));
-    assert_eq!(of(r#","if_version":["4.1","4.2"]"#).if_match, both);
+    assert_eq!(condition_of(r#","if_version":["4.1","4.2"]"#).if_match, both);
     assert_eq!(RequestFields::read_without_key("delete", b" ").unwrap().condition().unwrap(), Condition::NONE);
     for bad in [r#"{"key":"k"}"#, r#"{"key":"k","ttl":0}"#, r#"{"key":"k","ttl":null}"#, r#"{"key":"k","ttl":-1}"#] {
         assert!(parse("touch", bad, |_, _| ()).unwrap_err().message.contains("\"ttl\""), "{bad}");
@@ -117,10 +117,10 @@ fn bad_bodies_are_rejected_with_the_field_and_the_reason() {
         (r#"{"key":"k","value":1,"ttl":315360001}"#, "bad_request", "315360000 s (10 years)"),
         (r#"{"key":"k","value":"0123456789012345678901234567890123456789"}"#, "too_large", "42 bytes"),
     ];
-    for (body, code, names) in cases {
+    for (body, code, fragment) in cases {
         let rejected = parse("set", body, |_, _| ()).unwrap_err();
         assert_eq!(rejected.code, code, "{body}: {rejected}");
-        assert!(rejected.message.contains(names), "{body}: {rejected}");
+        assert!(rejected.message.contains(fragment), "{body}: {rejected}");
     }
     let long = format!(r#"{{"key":"{}","value":1}}"#, "k".repeat(1025));
     assert_eq!(parse("set", &long, |_, _| ()).unwrap_err().code, "too_large");
@@ -131,10 +131,10 @@ fn bad_bodies_are_rejected_with_the_field_and_the_reason() {
 #[test]
 fn a_byte_order_mark_is_accepted_and_other_encodings_are_named() {
     assert!(parse("get", "\u{feff}{\"key\":\"k\"}", |_, _| ()).is_ok());
-    for (bytes, names) in [(&b"\xff\xfe{\0"[..], "UTF-16"), (b"{\0\"\0k\0", "UTF-16"), (b"\x1f\x8b\x08", "gzip")] {
+    for (bytes, fragment) in [(&b"\xff\xfe{\0"[..], "UTF-16"), (b"{\0\"\0k\0", "UTF-16"), (b"\x1f\x8b\x08", "gzip")] {
         let read = RequestFields::read("get", bytes).map(drop);
         for rejected in [read.unwrap_err(), check_json(bytes).unwrap_err()] {
-            assert!(rejected.message.contains(names) || bytes.starts_with(b"{"), "{rejected}");
+            assert!(rejected.message.contains(fragment) || bytes.starts_with(b"{"), "{rejected}");
         }
     }
 }
@@ -144,22 +144,22 @@ fn responses_have_the_documented_json_fields() {
     let node = NodeName::new("node-2").unwrap();
     let version = Version { epoch: Epoch::new(3), sequence: 9 };
     let origin = ResponseOrigin { node: &node, partition: PartitionId::new(0), copies: ReplicationState::ONE };
-    let encode = |command: &Command<'_>, answered: &CacheResponse<'_>| {
-        String::from_utf8(render_response(command, answered, &origin).to_vec()).unwrap()
+    let encode = |command: &Command<'_>, response: &CacheResponse<'_>| {
+        String::from_utf8(render_response(command, response, &origin).to_vec()).unwrap()
     };
-    let got = |value: &[u8], content_type: &[u8]| {
+    let render_found = |value: &[u8], content_type: &[u8]| {
         let found = FoundEntry { value, content_type, version, age_ms: 0, remaining_ttl_ms: None };
         encode(&Command::Get, &CacheResponse::Got(Some(found)))
     };
-    let around = |middle: &str| format!(r#"{{"found":true,{middle},"node":"node-2","version":"3.9"}}"#);
-    assert_eq!(got(br#"{"a":1}"#, b""), around(r#""value":{"a":1}"#));
-    assert_eq!(got(b"[1]", b"x/y+json"), around(r#""value":[1]"#));
-    assert_eq!(got(b"a\"b", b"text/plain"), around(r#""value":"a\"b","content_type":"text/plain""#));
+    let found_response = |middle: &str| format!(r#"{{"found":true,{middle},"node":"node-2","version":"3.9"}}"#);
+    assert_eq!(render_found(br#"{"a":1}"#, b""), found_response(r#""value":{"a":1}"#));
+    assert_eq!(render_found(b"[1]", b"x/y+json"), found_response(r#""value":[1]"#));
+    assert_eq!(render_found(b"a\"b", b"text/plain"), found_response(r#""value":"a\"b","content_type":"text/plain""#));
     for (value, content_type) in
         [(&b"\xff\0"[..], "text/plain"), (b"\xff\0", "image/png"), (b"\xff\0", "text/plain; charset=utf-16le")]
     {
         let base64 = format!(r#""value":"/wA=","content_type":"{content_type}","encoding":"base64""#);
-        assert_eq!(got(value, content_type.as_bytes()), around(&base64));
+        assert_eq!(render_found(value, content_type.as_bytes()), found_response(&base64));
     }
     let condition = Condition::NONE;
     for (command, response, expected) in [

@@ -25,12 +25,11 @@ const FORM: &str = "application/x-www-form-urlencoded";
 /// ```
 /// use nats_ring::cache::ContentType;
 ///
-/// let html = ContentType::new("text/html; charset=utf-8")?;
+/// let html = ContentType::new("text/html; charset=utf-8").unwrap();
 /// assert_eq!(html.as_str(), "text/html; charset=utf-8");
 /// assert!(!html.is_json());
-/// assert!(ContentType::new("application/problem+json")?.is_json());
+/// assert!(ContentType::new("application/problem+json").unwrap().is_json());
 /// assert!(ContentType::new("html").is_err());
-/// # Ok::<(), nats_ring::ServiceError>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ContentType {

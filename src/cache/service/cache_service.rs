@@ -85,7 +85,6 @@ impl CacheService {
 
     /// Like `new`, with an explicit process for blocking work and an explicit RNG. For simulation: see
     /// `nats_ring::testing`.
-    #[doc(hidden)]
     pub fn new_in(config: CacheConfig, clock: Arc<dyn Clock>, process: Process, rng: RandomSource) -> Self {
         let limits = Limits { max_value_bytes: config.max_value_bytes };
         let store = Arc::new(CacheStore::new(config.memory_bytes, clock, rng));

@@ -32,13 +32,14 @@ impl Bounds {
     const PINNED_MIN_BYTES: usize = 4 * 1024 * 1024;
     const LOG_MIN_BYTES: usize = 8 * 1024;
 
-    /// Scales the log limits down to suit `memory_bytes` shared by `partitions` partitions.
+    /// Scales the log limits down to suit `memory_bytes` shared by `partitions` partitions: one pinned log may use 1/32
+    /// of it, and all unpinned logs together 1/64.
     #[must_use]
     pub fn scaled_to_memory(self, memory_bytes: u64, partitions: PartitionCount) -> Self {
-        let part = |of: u64| usize::try_from(memory_bytes / of).unwrap_or(usize::MAX);
+        let fraction = |divisor: u64| usize::try_from(memory_bytes / divisor).unwrap_or(usize::MAX);
         Self {
-            pinned_max_bytes: self.pinned_max_bytes.min(part(32).max(Self::PINNED_MIN_BYTES)),
-            log_bytes: self.log_bytes.min(part(64 * u64::from(partitions.get())).max(Self::LOG_MIN_BYTES)),
+            pinned_max_bytes: self.pinned_max_bytes.min(fraction(32).max(Self::PINNED_MIN_BYTES)),
+            log_bytes: self.log_bytes.min(fraction(64 * u64::from(partitions.get())).max(Self::LOG_MIN_BYTES)),
             ..self
         }
     }

@@ -64,10 +64,11 @@ impl Leader {
 
     /// The current confirmation state.
     pub fn confirmed(&self) -> Confirmed {
-        let counted = self.peers.values().filter(|peer| peer.required_for_commit()).map(|peer| peer.last_acked_number);
+        let acked_numbers =
+            self.peers.values().filter(|peer| peer.required_for_commit()).map(|peer| peer.last_acked_number);
         let (number, committed) = match holds(Guard::ConfirmByAll) {
-            true => (counted.min(), self.committed()),
-            false => (counted.max(), self.log.tail()),
+            true => (acked_numbers.min(), self.committed()),
+            false => (acked_numbers.max(), self.log.tail()),
         };
         let can_confirm = !self.replaced && !self.is_alone();
         Confirmed { number: number.filter(|_| can_confirm).unwrap_or_default(), committed, replaced: self.replaced }
@@ -75,7 +76,7 @@ impl Leader {
 
     /// Whether the current or the pending set contains only the owner.
     fn is_alone(&self) -> bool {
-        let no_peer = |of: fn(&Peer) -> bool| !self.peers.values().any(of);
+        let no_peer = |in_set: fn(&Peer) -> bool| !self.peers.values().any(in_set);
         no_peer(|peer| peer.in_sync) || (self.confirming.is_changing && no_peer(|peer| peer.pending))
     }
 }

@@ -1,7 +1,7 @@
 //! The follower's side of replication, as a pure state machine. Start at `Follower::handle`.
 //!
-//! A follower rejects epochs below its promise, and superseded messages from its owner. A replica that is not yet
-//! consistent is discarded when the owner changes.
+//! A follower's *promise* is the highest epoch that it has seen. It rejects epochs below that, and superseded messages
+//! from its owner. A replica that is not yet consistent is discarded when the owner changes.
 
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ struct CompleteReplica {
     log: Log,
     /// The full sync overlapped with writes. Until the replica reaches this version, it may contain parts of later
     /// writes.
-    fuzzy_until: Option<Version>,
+    consistent_from: Option<Version>,
     /// ID of the current owner's full sync that produced this replica.
     stream: Option<u64>,
 }
@@ -57,7 +57,7 @@ struct CompleteReplica {
 impl CompleteReplica {
     /// Whether the replica holds exactly the writes up to its position.
     fn is_consistent(&self) -> bool {
-        self.fuzzy_until.is_none_or(|until| self.log.tail() >= until)
+        self.consistent_from.is_none_or(|version| self.log.tail() >= version)
     }
 }
 
@@ -71,7 +71,7 @@ pub struct Follower {
     /// Lower epochs are rejected.
     promised: Epoch,
     /// Highest message number received from the current owner. Lower numbers are late.
-    newest: u64,
+    last_message_number: u64,
     state: ReplicaState,
     /// When writes were last received, and the age of the newest at that time.
     last_received: Option<(Time, Duration)>,
@@ -80,16 +80,16 @@ pub struct Follower {
 impl Follower {
     /// Creates an empty follower that rejects epochs below `promised`.
     pub fn new(promised: Epoch, bounds: Bounds) -> Self {
-        Self { bounds, promised, newest: 0, state: ReplicaState::Empty, last_received: None }
+        Self { bounds, promised, last_message_number: 0, state: ReplicaState::Empty, last_received: None }
     }
 
     /// Returns the empty follower that remains when the replica is dropped.
     ///
-    /// It rejects epochs below `known`. An earlier owner may not know that it was replaced, and any data it sent would
-    /// never be dropped.
+    /// It rejects epochs below `known_epoch`. An earlier owner may not know that it was replaced, and any data it sent
+    /// would never be dropped.
     #[must_use]
-    pub fn without_replica(&self, known: Epoch) -> Self {
-        Self::new(self.promised.max(known), self.bounds)
+    pub fn without_replica(&self, known_epoch: Epoch) -> Self {
+        Self::new(self.promised.max(known_epoch), self.bounds)
     }
 
     /// Converts a former owner into a follower of the owner at `promised`.
@@ -97,14 +97,15 @@ impl Follower {
         let committed = leader.committed();
         let (mut log, bounds) = leader.into_log();
         pin_uncommitted(&mut log, committed, &bounds);
-        let replica = CompleteReplica { log, fuzzy_until: None, stream: None };
-        Self { bounds, promised, newest: 0, state: ReplicaState::Complete(replica), last_received: None }
+        let replica = CompleteReplica { log, consistent_from: None, stream: None };
+        Self { bounds, promised, last_message_number: 0, state: ReplicaState::Complete(replica), last_received: None }
     }
 
     /// Creates a follower for retained data that contains all writes up to `at`.
     pub fn restored(promised: Epoch, at: Version, bounds: Bounds) -> Self {
-        let replica = CompleteReplica { log: Log::starting_at(at, bounds.log_bytes), fuzzy_until: None, stream: None };
-        Self { bounds, promised, newest: 0, state: ReplicaState::Complete(replica), last_received: None }
+        let replica =
+            CompleteReplica { log: Log::starting_at(at, bounds.log_bytes), consistent_from: None, stream: None };
+        Self { bounds, promised, last_message_number: 0, state: ReplicaState::Complete(replica), last_received: None }
     }
 
     /// Carries the replica into the node's next incarnation, which cannot receive messages sent to this one. Returns
@@ -112,8 +113,8 @@ impl Follower {
     pub fn into_next(self) -> Option<Self> {
         match self.state {
             ReplicaState::Complete(replica) if replica.is_consistent() => {
-                let replica = CompleteReplica { fuzzy_until: None, stream: None, ..replica };
-                Some(Self { newest: 0, state: ReplicaState::Complete(replica), ..self })
+                let replica = CompleteReplica { consistent_from: None, stream: None, ..replica };
+                Some(Self { last_message_number: 0, state: ReplicaState::Complete(replica), ..self })
             }
             _ => None,
         }
@@ -156,7 +157,7 @@ impl Follower {
 
     /// The highest message number received from the current owner.
     pub fn last_message_number(&self) -> u64 {
-        self.newest
+        self.last_message_number
     }
 
     /// How far a responsive but slow replica may lag. One that has received no writes for `silent_after` is up to date,
@@ -217,11 +218,11 @@ impl Follower {
                     }
                     self.append(epoch, prev, changes)
                 }
-                Err(late) => respond_only(late),
+                Err(rejection) => respond_only(rejection),
             },
             ReplicationRequest::CopyBegin { stream, since, .. } => match self.check_order(stream) {
                 Ok(()) => self.begin(stream, since),
-                Err(late) => respond_only(late),
+                Err(rejection) => respond_only(rejection),
             },
             ReplicationRequest::CopyChunk { stream, number, checksum, age_ms, body, .. } => {
                 if xxh3_64(&body) != checksum {
@@ -244,10 +245,10 @@ impl Follower {
         if epoch <= self.promised {
             return;
         }
-        (self.promised, self.newest) = (epoch, 0);
+        (self.promised, self.last_message_number) = (epoch, 0);
         match &mut self.state {
             ReplicaState::Complete(replica) if replica.is_consistent() || !holds(Guard::ReplicaWhole) => {
-                (replica.fuzzy_until, replica.stream) = (None, None)
+                (replica.consistent_from, replica.stream) = (None, None)
             }
             _ => self.state = ReplicaState::Empty,
         }
@@ -256,10 +257,10 @@ impl Follower {
     /// Rejects a message older than the newest one received. Its sender no longer awaits the response and its content
     /// may be outdated. Above all, it must not clear a replica that has since been completed.
     fn check_order(&mut self, number: u64) -> Result<(), ReplicationResponse> {
-        if number < self.newest && holds(Guard::ReplicaLate) {
+        if number < self.last_message_number && holds(Guard::ReplicaLate) {
             return Err(rejected("superseded by a later message from the same owner; no action needed"));
         }
-        self.newest = number;
+        self.last_message_number = number;
         Ok(())
     }
 
@@ -270,26 +271,27 @@ impl Follower {
         mut changes: Vec<ReplicatedChange>,
     ) -> (Vec<Apply>, ReplicationResponse) {
         let versions = || std::iter::once(prev).chain(changes.iter().map(|change| change.version));
-        if let Some((before, next)) = versions().zip(versions().skip(1)).find(|(before, next)| !follows(*before, *next))
+        if let Some((previous, next)) =
+            versions().zip(versions().skip(1)).find(|(previous, next)| !follows(*previous, *next))
         {
             return respond_only(rejected(&format!(
-                "write {next} cannot directly follow {before}: this is a bug in the sender"
+                "write {next} cannot directly follow {previous}: this is a bug in the sender"
             )));
         }
         let ReplicaState::Complete(replica) = &mut self.state else {
             return respond_only(ReplicationResponse::Elsewhere { at: None });
         };
-        let at = replica.log.tail();
+        let tail = replica.log.tail();
         let last = changes.last().map_or(prev, |change| change.version);
-        let already = match versions().position(|version| version == at) {
-            Some(already) => already,
-            None if !holds(Guard::ReplicaPrev) => changes.iter().filter(|change| change.version <= at).count(),
+        let already_applied = match versions().position(|version| version == tail) {
+            Some(already_applied) => already_applied,
+            None if !holds(Guard::ReplicaPrev) => changes.iter().filter(|change| change.version <= tail).count(),
             // One owner's writes form a single sequence, so at this epoch the replica has them all already. Otherwise
             // its history has diverged.
-            None if at.epoch == epoch && prev < at => return respond_only(ReplicationResponse::At(at)),
-            None => return respond_only(ReplicationResponse::Elsewhere { at: Some(at) }),
+            None if tail.epoch == epoch && prev < tail => return respond_only(ReplicationResponse::At(tail)),
+            None => return respond_only(ReplicationResponse::Elsewhere { at: Some(tail) }),
         };
-        changes.drain(..already);
+        changes.drain(..already_applied);
         for change in &changes {
             replica.log.push(change.clone());
         }
@@ -315,11 +317,11 @@ impl Follower {
         match &mut self.state {
             ReplicaState::Syncing(incoming) if incoming.stream == stream => {
                 match incoming.receive(now, number, chunk) {
-                    Ok(due) => {
-                        let apply = due.into_iter().map(|SyncChunk { body, age }| Apply::Chunk { body, age });
+                    Ok(ready) => {
+                        let apply = ready.into_iter().map(|SyncChunk { body, age }| Apply::Chunk { body, age });
                         (apply.collect(), ReplicationResponse::Accepted)
                     }
-                    Err(why) => respond_only(rejected(&why)),
+                    Err(reason) => respond_only(rejected(&reason)),
                 }
             }
             ReplicaState::Complete(replica) if replica.stream == Some(stream) => {
@@ -332,13 +334,13 @@ impl Follower {
     fn end(&mut self, stream: u64, chunks: u32, until: Version) -> ReplicationResponse {
         match &self.state {
             ReplicaState::Syncing(incoming) if incoming.stream == stream => {
-                if let Err(why) = incoming.check_complete(chunks) {
-                    return rejected(&why);
+                if let Err(reason) = incoming.check_complete(chunks) {
+                    return rejected(&reason);
                 }
                 let log = Log::starting_at(incoming.since, self.bounds.log_bytes);
                 let at = log.tail();
                 self.state =
-                    ReplicaState::Complete(CompleteReplica { log, fuzzy_until: Some(until), stream: Some(stream) });
+                    ReplicaState::Complete(CompleteReplica { log, consistent_from: Some(until), stream: Some(stream) });
                 ReplicationResponse::At(at)
             }
             ReplicaState::Complete(replica) if replica.stream == Some(stream) => {
@@ -371,8 +373,8 @@ fn respond_only(response: ReplicationResponse) -> (Vec<Apply>, ReplicationRespon
     (Vec::new(), response)
 }
 
-fn rejected(why: &str) -> ReplicationResponse {
-    ReplicationResponse::Refused(why.to_owned())
+fn rejected(reason: &str) -> ReplicationResponse {
+    ReplicationResponse::Refused(reason.to_owned())
 }
 
 fn unknown_full_sync() -> ReplicationResponse {

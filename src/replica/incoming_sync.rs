@@ -26,7 +26,9 @@ struct BufferedChunk {
 /// A full sync in progress.
 #[derive(Debug, Clone)]
 pub(super) struct IncomingSync {
+    /// The ID of the full sync.
     pub(super) stream: u64,
+    /// The owner's tail when its snapshot began. The replica's log starts here.
     pub(super) since: Version,
     /// Number of the next chunk to pass to the service.
     next: u32,
@@ -49,14 +51,14 @@ impl IncomingSync {
             self.buffer(now, number, chunk)?;
             return Ok(Vec::new());
         }
-        let mut due = vec![chunk];
+        let mut ready = vec![chunk];
         self.next += 1;
         while let Some(buffered) = self.buffered.remove(&self.next) {
             self.buffered_bytes -= buffered.chunk.body.len();
-            due.push(SyncChunk { age: buffered.chunk.age + now.since(buffered.arrived), ..buffered.chunk });
+            ready.push(SyncChunk { age: buffered.chunk.age + now.since(buffered.arrived), ..buffered.chunk });
             self.next += 1;
         }
-        Ok(due)
+        Ok(ready)
     }
 
     fn buffer(&mut self, now: Time, number: u32, chunk: SyncChunk) -> Result<(), String> {

@@ -2,6 +2,9 @@
 //!
 //! A write is committed once every member of the current and pending sets has it. The committed version never
 //! decreases. Start at `Leader::append`, `Leader::due` and `Leader::on_response`.
+//!
+//! The *current* set is the in-sync set that the claim records, and the *pending* set is one that is being written to
+//! replace it. A *member* is a follower in either. A *peer* is a member or a learner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,7 +95,9 @@ pub struct Leader {
     pub(super) peers: BTreeMap<NodeId, Peer>,
     offline: OfflineReplicas,
     committed: Version,
+    /// Number of the last message sent to any follower.
     pub(super) last_number: u64,
+    /// A follower reported a later epoch, so nothing more is sent.
     pub(super) replaced: bool,
     pub(super) confirming: ConfirmationState,
     reports: Vec<LeaderReport>,
@@ -145,20 +150,22 @@ impl Leader {
     pub fn set_members(&mut self, members: &Members) {
         let tail = self.log.tail();
         let in_pending = |node: &NodeId| members.pending.as_ref().is_some_and(|pending| pending.contains(node));
-        let listed =
+        let is_listed =
             |node: &NodeId| members.in_sync.contains(node) || in_pending(node) || members.learners.contains(node);
-        let gone = self.peers.iter().filter(|(node, peer)| !listed(node) && (peer.is_member() || peer.joining));
-        let gone: Vec<_> = gone.filter_map(|(node, peer)| Some((node.node.clone(), peer.acknowledged()?))).collect();
-        for (node, at) in gone.into_iter().filter(|_| !self.bounds.return_delay.is_zero()) {
+        let departed = self.peers.iter().filter(|(node, peer)| !is_listed(node) && (peer.is_member() || peer.joining));
+        let departed: Vec<_> =
+            departed.filter_map(|(node, peer)| Some((node.node.clone(), peer.acknowledged()?))).collect();
+        for (node, at) in departed.into_iter().filter(|_| !self.bounds.return_delay.is_zero()) {
             self.offline.record_departure(Some(node), at);
         }
-        self.peers.retain(|node, _| listed(node));
+        self.peers.retain(|node, _| is_listed(node));
         self.confirming.is_changing = members.pending.is_some();
         for node in members.in_sync.iter().chain(members.pending.iter().flatten()).chain(&members.learners) {
             let peer = self.peers.entry(node.clone()).or_insert_with(Peer::new);
             let was_member = peer.is_member();
             (peer.in_sync, peer.pending) = (members.in_sync.contains(node), in_pending(node));
-            peer.added_after = (peer.pending && !peer.in_sync).then(|| peer.added_after.unwrap_or(self.last_number));
+            peer.added_after_number =
+                (peer.pending && !peer.in_sync).then(|| peer.added_after_number.unwrap_or(self.last_number));
             if peer.is_member() {
                 peer.joining = false;
                 // A member must never be cleared, so cancel its full sync.
@@ -172,10 +179,10 @@ impl Leader {
                 if peer.joining {
                     self.reports.push(LeaderReport::CaughtUp(node.clone()));
                 }
-                (peer.goal, peer.unacked_since, peer.silent) = (tail, None, false);
+                (peer.catch_up_target, peer.unacked_since, peer.silent) = (tail, None, false);
             }
         }
-        self.settle();
+        self.recompute();
     }
 
     /// Logs a write that the service has executed. Writes must be appended in version order.
@@ -188,7 +195,7 @@ impl Leader {
             return Err(OutOfOrder { given: change.version, epoch: self.epoch, tail: self.log.tail() });
         }
         self.log.push(change);
-        self.settle();
+        self.recompute();
         Ok(())
     }
 
@@ -198,19 +205,19 @@ impl Leader {
             return Vec::new();
         }
         if self.offline.expire(now, self.bounds.return_delay) {
-            self.pin();
+            self.update_log_pin();
         }
         self.check_silence(now);
-        let (tail, requested) = (self.log.tail(), self.confirming.requested);
-        let due = self.peers.iter().filter(|(_, peer)| peer.sends_at(tail, requested).is_some_and(|at| now >= at));
+        let (tail, confirm_after) = (self.log.tail(), self.confirming.requested);
+        let due = self.peers.iter().filter(|(_, peer)| peer.sends_at(tail, confirm_after).is_some_and(|at| now >= at));
         let nodes: Vec<NodeId> = due.map(|(node, _)| node.clone()).collect();
         nodes.into_iter().filter_map(|node| self.due_for(now, node)).collect()
     }
 
     fn due_for(&mut self, now: Time, to: NodeId) -> Option<ScheduledSend> {
-        let (tail, requested) = (self.log.tail(), self.confirming.requested);
+        let (tail, confirm_after) = (self.log.tail(), self.confirming.requested);
         let peer = self.peers.get_mut(&to)?;
-        if peer.sends_at(tail, requested).is_none_or(|at| now < at) {
+        if peer.sends_at(tail, confirm_after).is_none_or(|at| now < at) {
             return None;
         }
         let number = self.last_number + 1;
@@ -268,7 +275,7 @@ impl Leader {
             Ok(ReplicationResponse::Stale { promised }) if promised > self.epoch => self.mark_replaced(promised),
             Ok(_) | Err(_) => peer.not_before = now + self.bounds.resend_after,
         }
-        self.settle();
+        self.recompute();
     }
 
     /// Starts a full sync, and returns the version to send as `since`, or `None` if it was cancelled.
@@ -278,7 +285,7 @@ impl Leader {
     pub fn begin_full_sync(&mut self, to: &NodeId, stream: u64) -> Option<Version> {
         let tail = self.full_sync_tail(to, stream)?;
         self.peers.get_mut(to)?.in_flight = Some(InFlightRequest::FullSync { stream, since: Some(tail) });
-        self.settle();
+        self.recompute();
         Some(tail)
     }
 
@@ -319,14 +326,14 @@ impl Leader {
         peer.back_off_full_sync(now, &self.bounds);
         match (result, since.filter(|since| self.log.contains(*since))) {
             (Ok(()), Some(since)) => {
-                (peer.position, peer.goal, peer.unacked_since) = (PeerPosition::At(since), tail, None);
+                (peer.position, peer.catch_up_target, peer.unacked_since) = (PeerPosition::At(since), tail, None);
             }
             (Err(ReplicationFailure::Told(ReplicationResponse::Stale { promised })), _) if promised > self.epoch => {
                 self.mark_replaced(promised);
             }
             _ => {}
         }
-        self.settle();
+        self.recompute();
     }
 
     /// The version up to which every member of the current and pending sets has all writes.
@@ -341,24 +348,24 @@ impl Leader {
 
     /// The next time at which [`Leader::due`] has work even if no response arrives.
     pub fn next_wake(&self) -> Option<Time> {
-        let (tail, requested) = (self.log.tail(), self.confirming.requested);
-        let of = |peer: &Peer| {
-            peer.sends_at(tail, requested).into_iter().chain(peer.silent_at(self.bounds.silent_after)).min()
+        let (tail, confirm_after) = (self.log.tail(), self.confirming.requested);
+        let wake_time = |peer: &Peer| {
+            peer.sends_at(tail, confirm_after).into_iter().chain(peer.silent_at(self.bounds.silent_after)).min()
         };
-        let wakes = self.peers.values().filter_map(of).chain(self.offline.next_deadline());
+        let wakes = self.peers.values().filter_map(wake_time).chain(self.offline.next_deadline());
         if self.replaced { None } else { wakes.min() }
     }
 
     /// The progress of each follower and learner.
     pub fn progress(&self) -> Vec<Progress> {
-        let of = |(node, peer): (&NodeId, &Peer)| Progress {
+        let peer_progress = |(node, peer): (&NodeId, &Peer)| Progress {
             node: node.clone(),
             member: peer.is_member(),
-            standing: peer.standing(),
+            standing: peer.state(),
             acknowledged: peer.acknowledged(),
             behind_bytes: peer.acknowledged().and_then(|version| self.log.bytes_after(version)),
         };
-        self.peers.iter().map(of).collect()
+        self.peers.iter().map(peer_progress).collect()
     }
 
     /// Responds to a request that treats this owner as a follower.
@@ -385,9 +392,14 @@ impl Leader {
     /// The nodes added by the pending set that have every committed write, and have responded since the set named them.
     /// An earlier response does not count, because the replica may have been dropped since.
     pub fn joined(&self) -> impl Iterator<Item = &NodeId> {
-        let has_all = |peer: &Peer| peer.acknowledged().is_some_and(|at| at >= self.committed);
-        let since = |peer: &Peer| peer.added_after.is_some_and(|added_after| peer.last_acked_number > added_after);
-        self.peers.iter().filter(move |(_, peer)| since(peer) && has_all(peer)).map(|(node, _)| node)
+        let has_committed_writes = |peer: &Peer| peer.acknowledged().is_some_and(|at| at >= self.committed);
+        let acked_since_added = |peer: &Peer| {
+            peer.added_after_number.is_some_and(|added_after_number| peer.last_acked_number > added_after_number)
+        };
+        self.peers
+            .iter()
+            .filter(move |(_, peer)| acked_since_added(peer) && has_committed_writes(peer))
+            .map(|(node, _)| node)
     }
 
     /// The earliest return deadline of an offline node, and the bytes of writes retained only for offline nodes.
@@ -399,7 +411,7 @@ impl Leader {
     /// Stops retaining writes for offline nodes.
     pub fn forget_absent(&mut self) {
         self.offline.clear();
-        self.pin();
+        self.update_log_pin();
     }
 
     /// Memory used by the log.
@@ -422,13 +434,13 @@ impl Leader {
     fn record_position(&mut self, node: &NodeId, at: Version) {
         let tail = self.log.tail();
         let Some(peer) = self.peers.get_mut(node) else { return };
-        let before = peer.acknowledged();
-        let known = before == Some(at) || (before.is_none_or(|before| at > before) && self.log.contains(at));
-        if !known {
+        let previous = peer.acknowledged();
+        let is_valid = previous == Some(at) || (previous.is_none_or(|previous| at > previous) && self.log.contains(at));
+        if !is_valid {
             return self.mark_needs_full_sync(node);
         }
-        if before.is_none() {
-            peer.goal = tail;
+        if previous.is_none() {
+            peer.catch_up_target = tail;
         }
         if peer.silent && peer.is_member() {
             self.reports.push(LeaderReport::Heard(node.clone()));
@@ -464,26 +476,27 @@ impl Leader {
     }
 
     /// Recomputes the committed version, the caught-up learners and the log's retention. Called after every change.
-    fn settle(&mut self) {
-        let counted = self.peers.values().filter(|peer| peer.required_for_commit());
-        let all_have =
-            counted.map(Peer::acknowledged).try_fold(self.log.tail(), |least, at| at.map(|at| least.min(at)));
-        self.committed = self.committed.max(all_have.unwrap_or_default());
+    fn recompute(&mut self) {
+        let required = self.peers.values().filter(|peer| peer.required_for_commit());
+        let acked_by_all =
+            required.map(Peer::acknowledged).try_fold(self.log.tail(), |lowest, at| at.map(|at| lowest.min(at)));
+        self.committed = self.committed.max(acked_by_all.unwrap_or_default());
         for (node, peer) in &mut self.peers {
             let Some(at) = peer.acknowledged().filter(|_| peer.may_be_cleared() && peer.in_flight.is_none()) else {
                 continue;
             };
-            let near = self.log.bytes_after(at).is_some_and(|bytes| bytes <= self.bounds.batch_max_bytes);
-            if near && at >= peer.goal && at >= self.committed {
+            let is_within_one_batch =
+                self.log.bytes_after(at).is_some_and(|bytes| bytes <= self.bounds.batch_max_bytes);
+            if is_within_one_batch && at >= peer.catch_up_target && at >= self.committed {
                 (peer.joining, peer.full_syncs) = (true, 0);
                 self.offline.returned(&node.node);
                 self.reports.push(LeaderReport::CaughtUp(node.clone()));
             }
         }
-        self.pin();
+        self.update_log_pin();
     }
 
-    fn pin(&mut self) {
+    fn update_log_pin(&mut self) {
         let needed = self.needed_after().into_iter().chain(self.offline.retain_after(&self.log)).min();
         self.log.pin(needed, self.bounds.pinned_max_bytes);
     }

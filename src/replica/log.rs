@@ -36,10 +36,10 @@ impl ReplicatedChange {
     }
 }
 
-/// Whether `next` can directly follow `before`: it is the next sequence number of the same epoch, or the first version
-/// of a later epoch.
-pub(super) fn follows(before: Version, next: Version) -> bool {
-    next == before.next() || (next.epoch > before.epoch && next == Version::first_of(next.epoch))
+/// Whether `next` can directly follow `previous`: it is the next sequence number of the same epoch, or the first
+/// version of a later epoch.
+pub(super) fn follows(previous: Version, next: Version) -> bool {
+    next == previous.next() || (next.epoch > previous.epoch && next == Version::first_of(next.epoch))
 }
 
 /// A contiguous run of a partition's latest writes, bounded in bytes. The newest write is retained whatever its size.
@@ -48,8 +48,8 @@ pub struct Log {
     /// The version just before the oldest retained write.
     base: Version,
     entries: VecDeque<LogEntry>,
-    /// The running byte total at `base`; see [`LogEntry::up_to`].
-    up_to_base: u64,
+    /// The running byte total at `base`; see [`LogEntry::total_bytes`].
+    total_at_base: u64,
     max_bytes: usize,
     pin: Option<Pin>,
 }
@@ -58,7 +58,7 @@ pub struct Log {
 struct LogEntry {
     change: ReplicatedChange,
     /// Running total of bytes appended, including this write. Subtracting two totals gives the size of a range.
-    up_to: u64,
+    total_bytes: u64,
 }
 
 /// Retains writes beyond the log's normal bound, because a follower still needs them.
@@ -71,7 +71,7 @@ struct Pin {
 impl Log {
     /// Creates an empty log for a replica that has every write up to `base`.
     pub fn starting_at(base: Version, max_bytes: usize) -> Self {
-        Self { base, entries: VecDeque::new(), up_to_base: 0, max_bytes, pin: None }
+        Self { base, entries: VecDeque::new(), total_at_base: 0, max_bytes, pin: None }
     }
 
     /// The newest version, or the base if the log is empty.
@@ -86,7 +86,7 @@ impl Log {
 
     /// Total weight of the retained writes.
     pub fn bytes(&self) -> usize {
-        (self.up_to_tail() - self.up_to_base) as usize
+        (self.total_at_tail() - self.total_at_base) as usize
     }
 
     /// Estimated memory use, including heap overhead.
@@ -106,8 +106,8 @@ impl Log {
 
     /// Appends a write and trims the oldest ones. The caller must have checked [`Log::accepts`].
     pub fn push(&mut self, change: ReplicatedChange) {
-        let up_to = self.up_to_tail() + change.weight() as u64;
-        self.entries.push_back(LogEntry { change, up_to });
+        let total_bytes = self.total_at_tail() + change.weight() as u64;
+        self.entries.push_back(LogEntry { change, total_bytes });
         self.trim();
     }
 
@@ -115,15 +115,15 @@ impl Log {
     /// if the log does not contain `version`.
     pub fn after(&self, version: Version, max_bytes: usize) -> Option<Vec<ReplicatedChange>> {
         let start = self.index_after(version)?;
-        let limit = self.up_to(start).saturating_add(max_bytes as u64);
-        let fits = |(nth, entry): &(usize, &LogEntry)| *nth == 0 || entry.up_to <= limit;
+        let limit = self.total_before(start).saturating_add(max_bytes as u64);
+        let fits = |(nth, entry): &(usize, &LogEntry)| *nth == 0 || entry.total_bytes <= limit;
         let batch = self.entries.range(start..).enumerate().take_while(fits);
         Some(batch.map(|(_, entry)| entry.change.clone()).collect())
     }
 
     /// Total weight of the writes after `version`, or `None` if the log does not contain it.
     pub fn bytes_after(&self, version: Version) -> Option<usize> {
-        Some((self.up_to_tail() - self.up_to(self.index_after(version)?)) as usize)
+        Some((self.total_at_tail() - self.total_before(self.index_after(version)?)) as usize)
     }
 
     /// Retains the writes after `after` beyond the normal bound, up to `max_bytes` in total. `None` removes the pin.
@@ -135,11 +135,11 @@ impl Log {
     fn trim(&mut self) {
         while self.bytes() > self.max_bytes && self.entries.len() > 1 {
             let Some(oldest) = self.entries.front() else { return };
-            let (version, up_to) = (oldest.change.version, oldest.up_to);
+            let (version, total_bytes) = (oldest.change.version, oldest.total_bytes);
             if self.pin.is_some_and(|pin| pin.after < version && self.bytes() <= pin.max_bytes) {
                 return;
             }
-            (self.base, self.up_to_base) = (version, up_to);
+            (self.base, self.total_at_base) = (version, total_bytes);
             self.entries.pop_front();
             // Release capacity left over from a burst or a pin.
             if self.entries.capacity() > SHRINK_THRESHOLD.max(4 * self.entries.len()) {
@@ -149,12 +149,15 @@ impl Log {
     }
 
     /// The running byte total just before index `start`.
-    fn up_to(&self, start: usize) -> u64 {
-        start.checked_sub(1).and_then(|at| self.entries.get(at)).map_or(self.up_to_base, |entry| entry.up_to)
+    fn total_before(&self, start: usize) -> u64 {
+        start
+            .checked_sub(1)
+            .and_then(|index| self.entries.get(index))
+            .map_or(self.total_at_base, |entry| entry.total_bytes)
     }
 
-    fn up_to_tail(&self) -> u64 {
-        self.entries.back().map_or(self.up_to_base, |newest| newest.up_to)
+    fn total_at_tail(&self) -> u64 {
+        self.entries.back().map_or(self.total_at_base, |newest| newest.total_bytes)
     }
 
     /// Index of the first write after `version`.
@@ -165,12 +168,12 @@ impl Log {
         // Fast path: sequence numbers within the latest epoch have no gaps, so the index can be computed.
         let tail = self.tail();
         if version.epoch == tail.epoch {
-            let at = self
+            let index = self
                 .entries
                 .len()
                 .checked_sub(usize::try_from(tail.sequence.checked_sub(version.sequence)?).ok()?.checked_add(1)?)?;
-            return (self.entries[at].change.version == version).then_some(at + 1);
+            return (self.entries[index].change.version == version).then_some(index + 1);
         }
-        self.entries.binary_search_by(|entry| entry.change.version.cmp(&version)).ok().map(|at| at + 1)
+        self.entries.binary_search_by(|entry| entry.change.version.cmp(&version)).ok().map(|index| index + 1)
     }
 }

@@ -111,7 +111,7 @@ impl ReplicationRequest {
     }
 }
 
-/// The response to an [`ReplicationRequest`].
+/// The response to a [`ReplicationRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicationResponse {
     /// The replica has exactly the requester's history up to this version.

@@ -10,6 +10,9 @@
 //! The inputs are times, writes, membership and received messages. The outputs are messages to send, changes for the
 //! service to apply, and the committed version. There is no I/O, clock or randomness, so the node and the simulation
 //! drive the same code.
+//!
+//! The *tail* is the version of a replica's last write, also called its *position*. In public names, `Copy` means a
+//! full sync, and `stream` is the ID of one.
 
 mod bounds;
 mod confirm;

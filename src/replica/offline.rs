@@ -10,9 +10,9 @@ use crate::types::{NodeName, Time, Version};
 struct OfflineReplica {
     /// `None` stands for any replica from the previous owner's epoch, including that owner.
     node: Option<NodeName>,
-    at: Version,
-    /// The return deadline, set by the next call to `expire`.
-    until: Option<Time>,
+    position: Version,
+    /// Set by the next call to `expire`.
+    return_deadline: Option<Time>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -21,10 +21,10 @@ pub(super) struct OfflineReplicas {
 }
 
 impl OfflineReplicas {
-    /// Records that a node left at version `at`, replacing any earlier record for it.
-    pub(super) fn record_departure(&mut self, node: Option<NodeName>, at: Version) {
+    /// Records that a node left at version `position`, replacing any earlier record for it.
+    pub(super) fn record_departure(&mut self, node: Option<NodeName>, position: Version) {
         self.replicas.retain(|replica| replica.node != node);
-        self.replicas.push(OfflineReplica { node, at, until: None });
+        self.replicas.push(OfflineReplica { node, position, return_deadline: None });
     }
 
     pub(super) fn returned(&mut self, node: &NodeName) {
@@ -37,19 +37,19 @@ impl OfflineReplicas {
 
     /// Removes the nodes that have not returned within `delay`, and returns whether there were any.
     pub(super) fn expire(&mut self, now: Time, delay: Duration) -> bool {
-        let before = self.replicas.len();
-        self.replicas.iter_mut().for_each(|replica| _ = replica.until.get_or_insert(now + delay));
-        self.replicas.retain(|replica| replica.until.is_none_or(|until| now < until));
-        self.replicas.len() != before
+        let count_before = self.replicas.len();
+        self.replicas.iter_mut().for_each(|replica| _ = replica.return_deadline.get_or_insert(now + delay));
+        self.replicas.retain(|replica| replica.return_deadline.is_none_or(|return_deadline| now < return_deadline));
+        self.replicas.len() != count_before
     }
 
     /// The earliest return deadline.
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        self.replicas.iter().filter_map(|replica| replica.until).min()
+        self.replicas.iter().filter_map(|replica| replica.return_deadline).min()
     }
 
     /// The version after which the log must be retained for these nodes.
     pub(super) fn retain_after(&self, log: &Log) -> Option<Version> {
-        self.replicas.iter().map(|replica| replica.at).filter(|at| log.contains(*at)).min()
+        self.replicas.iter().map(|replica| replica.position).filter(|position| log.contains(*position)).min()
     }
 }

@@ -27,9 +27,12 @@ pub(super) enum InFlightRequest {
     FullSync { stream: u64, since: Option<Version> },
 }
 
+/// One follower or learner.
 #[derive(Debug, Clone)]
 pub(super) struct Peer {
+    /// In the recorded in-sync set.
     pub(super) in_sync: bool,
+    /// In the set that is being written to replace the recorded one.
     pub(super) pending: bool,
     /// Reported as caught up. Commits wait for it from then on, because it may be added to the in-sync set at any
     /// moment.
@@ -37,8 +40,9 @@ pub(super) struct Peer {
     pub(super) position: PeerPosition,
     /// For a learner, the owner's tail when its position first became known. Its replica may be inexact until it gets
     /// there.
-    pub(super) goal: Version,
+    pub(super) catch_up_target: Version,
     pub(super) in_flight: Option<InFlightRequest>,
+    /// Earliest time of the next message, which delays a retry.
     pub(super) not_before: Time,
     /// Earliest start of the next full sync.
     pub(super) full_sync_not_before: Time,
@@ -50,7 +54,7 @@ pub(super) struct Peer {
     pub(super) last_acked_number: u64,
     /// Number of the last message sent before a pending set change added this follower. Replies up to that number do
     /// not prove that its replica still exists.
-    pub(super) added_after: Option<u64>,
+    pub(super) added_after_number: Option<u64>,
     /// Reported as silent, with no acknowledgement since.
     pub(super) silent: bool,
 }
@@ -62,14 +66,14 @@ impl Peer {
             pending: false,
             joining: false,
             position: PeerPosition::Unknown,
-            goal: Version::default(),
+            catch_up_target: Version::default(),
             in_flight: None,
             not_before: Time::ZERO,
             full_sync_not_before: Time::ZERO,
             full_syncs: 0,
             unacked_since: None,
             last_acked_number: 0,
-            added_after: None,
+            added_after_number: None,
             silent: false,
         }
     }
@@ -117,8 +121,9 @@ impl Peer {
             PeerPosition::At(version) => {
                 let must_confirm = self.required_for_commit()
                     && confirm_after.is_some_and(|confirm_after| self.last_acked_number <= confirm_after);
-                let must_prove_replica =
-                    self.added_after.is_some_and(|added_after| self.last_acked_number <= added_after);
+                let must_prove_replica = self
+                    .added_after_number
+                    .is_some_and(|added_after_number| self.last_acked_number <= added_after_number);
                 (version != tail || must_confirm || must_prove_replica).then_some(self.not_before)
             }
             PeerPosition::NeedsFullSync => {
@@ -129,6 +134,7 @@ impl Peer {
 
     /// Called when a full sync ends. Backs off the next one, in case the follower needs another before it catches up.
     pub(super) fn back_off_full_sync(&mut self, now: Time, bounds: &Bounds) {
+        // The exponent is capped so that the shift cannot overflow.
         let pause = bounds.copy_pause.saturating_mul(1 << self.full_syncs.min(16));
         self.full_syncs = self.full_syncs.saturating_add(1);
         self.full_sync_not_before = now + pause.min(bounds.copy_pause_max);
@@ -140,7 +146,7 @@ impl Peer {
         self.unacked_since.filter(|_| monitored).map(|since| since + silent_after)
     }
 
-    pub(super) fn standing(&self) -> PeerState {
+    pub(super) fn state(&self) -> PeerState {
         match (self.in_flight, self.position) {
             (Some(InFlightRequest::FullSync { .. }), _) => PeerState::Copying,
             (_, PeerPosition::At(_)) => PeerState::Following,

@@ -12,6 +12,18 @@ pub(crate) const RESTORE_FAILED: &str = "restore failed: ";
 pub(crate) const SNAPSHOT_FAILED: &str = "snapshot failed: ";
 
 /// How this node came to own a partition.
+///
+/// # Examples
+///
+/// ```
+/// use nats_ring::{Event, ring::Origin};
+///
+/// fn log(event: &Event) {
+///     if let Event::Owned { partition, origin: Origin::Takeover, .. } = event {
+///         println!("took over partition {partition} from a failed node");
+///     }
+/// }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Origin {
     /// The partition had no owner.
@@ -24,7 +36,19 @@ pub enum Origin {
     Abandoned,
 }
 
-/// A change in another node's membership.
+/// A change in a node's membership.
+///
+/// # Examples
+///
+/// ```
+/// use nats_ring::{Event, ring::MemberChange};
+///
+/// fn log(event: &Event) {
+///     if let Event::Member { node, change: MemberChange::Joined } = event {
+///         println!("{node} joined the ring");
+///     }
+/// }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberChange {
     /// The node was added to the plan.
@@ -36,6 +60,18 @@ pub enum MemberChange {
 }
 
 /// Why an offline node's replica assignments are no longer reserved.
+///
+/// # Examples
+///
+/// ```
+/// use nats_ring::{Event, ring::ReservationEnd};
+///
+/// fn log(event: &Event) {
+///     if let Event::PlacesEnded { node, end: ReservationEnd::GivenUp } = event {
+///         println!("the replicas of {node} are being reassigned");
+///     }
+/// }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReservationEnd {
     /// The node returned.
@@ -45,6 +81,18 @@ pub enum ReservationEnd {
 }
 
 /// Why a node is no longer in a partition's in-sync set.
+///
+/// # Examples
+///
+/// ```
+/// use nats_ring::{Event, ring::RemovalReason};
+///
+/// fn log(event: &Event) {
+///     if let Event::ReplicaRemoved { partition, node, why: RemovalReason::Silent } = event {
+///         println!("{node} stopped replicating partition {partition}");
+///     }
+/// }
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RemovalReason {
     /// That incarnation is no longer a member of the ring.
@@ -56,6 +104,26 @@ pub enum RemovalReason {
 }
 
 /// An event of interest to an operator.
+///
+/// In variant names, `Move` means a handoff, `Copy` a full sync, and `Places` the replica assignments that are reserved
+/// for an offline node.
+///
+/// # Examples
+///
+/// ```
+/// use nats_ring::Event;
+///
+/// fn describe(event: &Event) -> Option<String> {
+///     match event {
+///         Event::Owned { partition, epoch, .. } => Some(format!("serving {partition} at epoch {epoch}")),
+///         Event::LeaseLost { reason } => Some(format!("lease lost: {reason}")),
+///         _ => None,
+///     }
+/// }
+///
+/// let event = Event::LeaseLost { reason: "evicted".to_owned() };
+/// assert_eq!(describe(&event).as_deref(), Some("lease lost: evicted"));
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// This node acquired the lease for its name.

@@ -1,4 +1,8 @@
 //! The inputs and outputs of the ring state machine: its entire interface to the outside world.
+//!
+//! The *driver* is the code that runs the machine: `node`, or the simulation in tests. The *gate* is the driver's
+//! check, before each request, that this node may still act on its lease. In names, `Copy` means a replica or a full
+//! sync.
 
 use std::time::Duration;
 
@@ -9,10 +13,12 @@ use crate::types::{Consistency, Epoch, NodeId, PartitionId, Time};
 
 /// Correlates an action with the input that reports its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[doc(hidden)]
 pub struct OpId(pub u64);
 
 /// An owner's request that the handoff target claim a partition. The target already has all state up to the tail.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[doc(hidden)]
 pub struct Offer {
     /// The partition.
     pub partition: PartitionId,
@@ -29,6 +35,7 @@ pub struct Offer {
 
 /// The replica membership that a partition's owner must enforce. Sent in full whenever any part changes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[doc(hidden)]
 pub struct CopySet {
     /// The recorded set, the owner first.
     pub in_sync: Vec<NodeId>,
@@ -44,6 +51,7 @@ pub struct CopySet {
 
 /// An input to the state machine.
 #[derive(Debug, Clone, PartialEq)]
+#[doc(hidden)]
 pub enum Input {
     /// Time has passed.
     Wake,
@@ -90,7 +98,7 @@ pub enum Input {
     Transferred {
         /// The partition.
         partition: PartitionId,
-        /// The move's epoch.
+        /// The epoch of the ownership that is being handed off.
         epoch: Epoch,
         /// Bytes acknowledged by the target.
         result: Result<u64, String>,
@@ -156,7 +164,7 @@ pub enum Input {
     OfferRefused {
         /// The partition.
         partition: PartitionId,
-        /// The move's epoch.
+        /// The epoch of the ownership that is being handed off.
         epoch: Epoch,
         /// Why it was rejected.
         reason: String,
@@ -190,6 +198,7 @@ impl Input {
 
 /// How an incarnation ended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[doc(hidden)]
 pub enum IncarnationOutcome {
     /// The node drained: it owns nothing and gave up its lease.
     Left,
@@ -213,6 +222,7 @@ pub enum IncarnationOutcome {
 
 /// An effect for the driver to perform. The actions of one step are executed in order, and none of them blocks on I/O.
 #[derive(Debug, Clone, PartialEq)]
+#[doc(hidden)]
 pub enum Action {
     /// Compare-and-set a record.
     Cas {
@@ -334,7 +344,7 @@ pub enum Action {
     Transfer {
         /// The partition.
         partition: PartitionId,
-        /// The move's epoch.
+        /// The epoch of the ownership that is being handed off.
         epoch: Epoch,
         /// The target node.
         to: NodeId,
@@ -356,8 +366,8 @@ pub enum Action {
         /// Acceptance, or the reason for rejection.
         result: Result<(), String>,
     },
-    /// Release every subscription through which plain clients reach this node, then make sure that all peers know the
-    /// current owners. Yields [`Input::LetGone`].
+    /// Release every subscription through which plain NATS clients, which have no router, reach this node, then make
+    /// sure that all peers know the current owners. Yields [`Input::LetGone`].
     LetGo {
         /// The other members.
         peers: Vec<NodeId>,

@@ -29,9 +29,10 @@ pub(crate) struct OwnLease {
     pub(crate) revision: Revision,
     /// The number of renewals sent.
     pub(crate) beat: u64,
-    acked_sent: Time,
+    /// When the newest acknowledged write was sent.
+    last_acked_sent_at: Time,
     acked_at: Time,
-    next: Time,
+    renew_at: Time,
     in_flight: Option<PendingHeartbeat>,
 }
 
@@ -44,14 +45,24 @@ impl OwnLease {
         now: Time,
         timing: &Timing,
     ) -> Self {
-        let next = sent + timing.beat();
-        Self { incarnation, since: revision, revision, beat: 0, acked_sent: sent, acked_at: now, next, in_flight: None }
+        let renew_at = sent + timing.beat();
+        Self {
+            incarnation,
+            since: revision,
+            revision,
+            beat: 0,
+            last_acked_sent_at: sent,
+            acked_at: now,
+            renew_at,
+            in_flight: None,
+        }
     }
 
     /// The self-fencing deadline: three quarters of a lease after the last acknowledged heartbeat was *sent*.
     pub(crate) fn act_until(&self, timing: &Timing) -> Time {
-        let act = if guard::holds(Guard::SelfFence) { timing.act() } else { timing.act() * 1000 };
-        self.acked_sent + act
+        // Only tests switch the guard off, which makes the deadline practically infinite.
+        let act_for = if guard::holds(Guard::SelfFence) { timing.act() } else { timing.act() * 1000 };
+        self.last_acked_sent_at + act_for
     }
 
     /// When the last acknowledgement arrived.
@@ -61,7 +72,7 @@ impl OwnLease {
 
     /// Whether to renew now.
     pub(crate) fn is_due(&self, now: Time) -> bool {
-        self.in_flight.is_none() && now >= self.next
+        self.in_flight.is_none() && now >= self.renew_at
     }
 
     /// Whether a renewal is in flight.
@@ -71,24 +82,24 @@ impl OwnLease {
 
     /// When the next renewal is due, or `None` while one is in flight.
     pub(crate) fn next_wake(&self) -> Option<Time> {
-        self.in_flight.is_none().then_some(self.next)
+        self.in_flight.is_none().then_some(self.renew_at)
     }
 
     /// Postpones the next renewal to `until`.
     pub(crate) fn postpone(&mut self, until: Time) {
-        self.next = until;
+        self.renew_at = until;
     }
 
     /// Records that a renewal was sent.
     pub(crate) fn sent(&mut self, op: OpId, now: Time, timing: &Timing) {
         self.beat += 1;
         self.in_flight = Some(PendingHeartbeat { op, sent: now });
-        self.next = now + timing.beat();
+        self.renew_at = now + timing.beat();
     }
 
     /// If `op` is the renewal in flight, clears it and returns when it was sent.
     pub(crate) fn take(&mut self, op: OpId) -> Option<Time> {
-        let in_flight = self.in_flight.filter(|f| f.op == op)?;
+        let in_flight = self.in_flight.filter(|heartbeat| heartbeat.op == op)?;
         self.in_flight = None;
         Some(in_flight.sent)
     }
@@ -97,7 +108,7 @@ impl OwnLease {
     pub(crate) fn acked(&mut self, revision: Revision, sent: Time, now: Time) -> Duration {
         let gap = now.since(self.acked_at);
         self.revision = self.revision.max(revision);
-        self.acked_sent = self.acked_sent.max(sent);
+        self.last_acked_sent_at = self.last_acked_sent_at.max(sent);
         self.acked_at = now;
         gap
     }
@@ -106,53 +117,55 @@ impl OwnLease {
 /// Tracks when this node last saw each other node's lease renewed.
 #[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct LeaseObserver {
-    received: BTreeMap<NodeName, (Revision, Time)>,
+    /// Each lease's newest revision and when it arrived. `Revision::NONE` marks a lease that is expected but missing.
+    last_seen: BTreeMap<NodeName, (Revision, Time)>,
+    /// No expiry timer starts before this time.
     observing_since: Time,
 }
 
 impl LeaseObserver {
     /// Records that a lease was seen at `revision`.
     pub(crate) fn saw(&mut self, node: &NodeName, revision: Revision, now: Time) {
-        match self.received.get(node) {
-            Some((known, _)) if *known >= revision => {}
+        match self.last_seen.get(node) {
+            Some((known_revision, _)) if *known_revision >= revision => {}
             _ => {
-                self.received.insert(node.clone(), (revision, now));
+                self.last_seen.insert(node.clone(), (revision, now));
             }
         }
     }
 
     /// Starts waiting for a lease, unless it is already tracked.
     pub(crate) fn expect_lease(&mut self, node: &NodeName, now: Time) {
-        if !self.received.contains_key(node) {
-            self.received.insert(node.clone(), (Revision::NONE, now));
+        if !self.last_seen.contains_key(node) {
+            self.last_seen.insert(node.clone(), (Revision::NONE, now));
         }
     }
 
     /// Treats every tracked lease that is not in `known` as removed, and as missing since it was last seen.
     pub(crate) fn mark_missing_except(&mut self, known: &BTreeMap<NodeName, Revisioned<Lease>>) {
-        let removed = self.received.iter_mut().filter(|(node, _)| !known.contains_key(*node));
+        let removed = self.last_seen.iter_mut().filter(|(node, _)| !known.contains_key(*node));
         removed.for_each(|(_, (revision, _))| *revision = Revision::NONE);
     }
 
-    /// Clamps `moment` to the last restart of the timers.
-    pub(crate) fn clamp_to_restart(&self, moment: Time) -> Time {
-        moment.max(self.observing_since)
+    /// Clamps `time` to the last restart of the timers.
+    pub(crate) fn clamp_to_restart(&self, time: Time) -> Time {
+        time.max(self.observing_since)
     }
 
     /// Stops tracking a lease that was removed and is no longer expected.
     pub(crate) fn forget(&mut self, node: &NodeName) {
-        self.received.remove(node);
+        self.last_seen.remove(node);
     }
 
     /// For each expected lease that has not been seen, the time since which it has been missing.
     pub(crate) fn missing(&self) -> impl Iterator<Item = Time> {
-        let unseen = self.received.values().filter(|(revision, _)| *revision == Revision::NONE);
+        let unseen = self.last_seen.values().filter(|(revision, _)| *revision == Revision::NONE);
         unseen.map(|(_, at)| self.clamp_to_restart(*at))
     }
 
     /// Since when this lease has been missing, or `None` if it was seen or is not expected.
     pub(crate) fn missing_since(&self, node: &NodeName) -> Option<Time> {
-        let (revision, at) = self.received.get(node)?;
+        let (revision, at) = self.last_seen.get(node)?;
         (*revision == Revision::NONE).then(|| self.clamp_to_restart(*at))
     }
 
@@ -164,13 +177,13 @@ impl LeaseObserver {
 
     /// When the lease expires unless a renewal is seen.
     pub(crate) fn expires_at(&self, node: &NodeName, lease: &Revisioned<Lease>) -> Time {
-        let received = self.received.get(node).map_or(self.observing_since, |(_, at)| *at);
+        let seen_at = self.last_seen.get(node).map_or(self.observing_since, |(_, at)| *at);
         let lease = Duration::from_millis(lease.record.lease_ms);
-        received.max(self.observing_since) + if guard::holds(Guard::FullLeaseSilence) { lease } else { lease / 2 }
+        seen_at.max(self.observing_since) + if guard::holds(Guard::FullLeaseSilence) { lease } else { lease / 2 }
     }
 
     /// Time since the last renewal was seen.
     pub(crate) fn silent_for(&self, node: &NodeName, now: Time) -> Duration {
-        self.received.get(node).map_or(Duration::ZERO, |(_, at)| now.since(*at))
+        self.last_seen.get(node).map_or(Duration::ZERO, |(_, at)| now.since(*at))
     }
 }

@@ -28,7 +28,7 @@ pub(super) struct KnownClaim {
     /// The owner was a live member, so it is expected to restore the claim itself from better knowledge. Not persisted,
     /// because the owner's own files may be slightly older or lost.
     #[serde(skip)]
-    pub(super) owner_lived: bool,
+    pub(super) owner_was_live: bool,
 }
 
 /// Sort key by which later claims of a partition compare greater. Within an epoch, the owner's release supersedes what
@@ -50,8 +50,9 @@ impl MetadataBackup {
             if self.claims.get(partition).is_some_and(|known| claim_order(&known.claim) > claim_order(claim)) {
                 continue;
             }
-            let lived = |claim: &Claim| claim.holder().is_some_and(|id| view.plan_member(&id.node) == Some(id));
-            self.claims.insert(*partition, KnownClaim { claim: claim.clone(), owner_lived: lived(claim) });
+            let has_live_owner =
+                |claim: &Claim| claim.holder().is_some_and(|id| view.plan_member(&id.node) == Some(id));
+            self.claims.insert(*partition, KnownClaim { claim: claim.clone(), owner_was_live: has_live_owner(claim) });
         }
         if let Some(plan) = view.plan.as_ref().map(|seen| &seen.record)
             && self.plan.as_ref().is_none_or(|known| plan_order(known) <= plan_order(plan))
@@ -69,10 +70,11 @@ impl MetadataBackup {
         let mut view = View::default();
         records.into_iter().for_each(|Update { key, revision, record }| _ = view.apply(key, revision, record));
         self.claims.iter().any(|(partition, KnownClaim { claim, .. })| {
-            let follows = |stored: &Claim| {
+            let is_up_to_date = |stored: &Claim| {
                 stored.epoch > claim.epoch || (stored.epoch, &stored.owner) == (claim.epoch, &claim.owner)
             };
-            claim.generation == generation && !view.claims.get(partition).is_some_and(|seen| follows(&seen.record))
+            claim.generation == generation
+                && !view.claims.get(partition).is_some_and(|seen| is_up_to_date(&seen.record))
         })
     }
 
@@ -83,7 +85,7 @@ impl MetadataBackup {
             let owner = &known.claim.owner;
             if owner.node == *node && next.continues(&owner.incarnation) {
                 known.claim.state = ClaimState::Released;
-                known.owner_lived = false;
+                known.owner_was_live = false;
             }
         }
         self

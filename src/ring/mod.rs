@@ -1,13 +1,16 @@
 //! The ring protocol as a pure state machine: leases, planning and the phases of each partition.
 //!
-//! [`Machine`] consumes timestamped [`Input`]s and returns [`Action`]s. It does no I/O and uses no clock or randomness,
-//! so that it can be simulated and model-checked. Start at [`Machine`].
+//! `Machine` consumes timestamped `Input`s and returns `Action`s. It does no I/O and uses no clock or randomness,
+//! so that it can be simulated and model-checked. Start at `Machine`.
+//!
+//! An embedder needs only [`Event`], the types in its variants, and [`Timing`].
 
 mod event;
 mod io;
 mod lease;
 mod machine;
 mod metadata_backup;
+#[doc(hidden)]
 pub mod plan;
 mod report;
 mod settings;

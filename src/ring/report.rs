@@ -7,8 +7,10 @@ use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings};
 
 /// A snapshot of this node's status and its view of the ring.
 #[derive(Debug, Clone, Default, PartialEq)]
+#[doc(hidden)]
 pub struct MachineReport {
-    /// Start number; zero before this node has its lease.
+    /// The incarnation's start number, which increases with each incarnation of a name; zero before this node has its
+    /// lease.
     pub start: u64,
     /// Whether it has its lease and is in the plan.
     pub joined: bool,
@@ -44,6 +46,7 @@ pub struct MachineReport {
 
 /// A partition's status, as seen by this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
 pub enum OwnershipStatus {
     /// It has no owner.
     Unowned,
@@ -59,6 +62,7 @@ pub enum OwnershipStatus {
 
 /// An outgoing handoff.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct MoveReport {
     /// The partition.
     pub partition: PartitionId,
@@ -72,6 +76,7 @@ pub struct MoveReport {
 
 /// A member, as this node knows it.
 #[derive(Debug, Clone, PartialEq)]
+#[doc(hidden)]
 pub struct MemberReport {
     /// Its name.
     pub node: NodeName,
@@ -87,6 +92,7 @@ pub struct MemberReport {
 
 /// A partition's replicas, as seen by this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct CopiesReport {
     /// The set its claim records, the owner first.
     pub in_sync: Vec<NodeName>,
@@ -100,6 +106,7 @@ pub struct CopiesReport {
 
 /// The replica assignments reserved for one offline node, as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct ReservationReport {
     /// The offline node.
     pub node: NodeName,
@@ -111,6 +118,7 @@ pub struct ReservationReport {
 
 /// What a partition is waiting for after losing all its replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
 pub enum Wait {
     /// It restarts empty once its old set, if merely isolated, can no longer be serving.
     EmptyStart {
@@ -123,6 +131,7 @@ pub enum Wait {
 
 /// The state of a partition that has lost all its replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct WaitReport {
     /// What it is waiting for.
     pub wait: Wait,

@@ -8,6 +8,7 @@ use crate::types::{Generation, Incarnation, NodeId, NodeName, PartitionCount};
 
 /// This node's identity in the ring.
 #[derive(Debug, Clone)]
+#[doc(hidden)]
 pub struct Identity {
     /// The node's name.
     pub node: NodeName,
@@ -33,6 +34,7 @@ pub struct Identity {
 
 /// The ring's membership as the node's previous incarnation last knew it.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[doc(hidden)]
 pub struct PreviousMembership {
     /// The generation of the newest known plan.
     pub generation: Generation,
@@ -45,7 +47,19 @@ pub struct PreviousMembership {
     pub was: Incarnation,
 }
 
-/// Timeouts, delays and limits.
+/// Timeouts, delays and limits of the ring protocol.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use nats_ring::Timing;
+///
+/// let defaults = Timing::for_lease(Duration::from_secs(3));
+/// let timing = Timing { parallel_moves: 8, hook_limit: Duration::from_secs(60), ..defaults };
+/// assert_eq!(timing.lease, Duration::from_secs(3));
+/// ```
 #[derive(Debug, Clone)]
 pub struct Timing {
     /// The lease duration. The node sends a heartbeat every sixth of it, acts for three quarters of it, and can be
@@ -61,7 +75,7 @@ pub struct Timing {
     pub hook_limit: Duration,
     /// Minimum time for which a leaving node keeps forwarding after it has handed off everything.
     pub linger: Duration,
-    /// Time limit for ending all subscriptions and notifying all peers.
+    /// Time limit, at the end of a drain, for ending all subscriptions and notifying all peers.
     pub let_go_limit: Duration,
     /// Time limit for a whole drain.
     pub drain_timeout: Duration,
@@ -99,30 +113,36 @@ impl Timing {
         }
     }
 
-    /// Time between heartbeats, their time-out, and the longest reconnect delay: a sixth of the lease.
+    /// Time between heartbeats, their timeout, and the longest reconnect delay: a sixth of the lease.
+    #[doc(hidden)]
     pub fn beat(&self) -> Duration {
         self.lease / 6
     }
 
     /// How long after sending an acknowledged heartbeat the node may act: three quarters of the lease.
+    #[doc(hidden)]
     pub fn act(&self) -> Duration {
         self.lease * 3 / 4
     }
 
     /// How long after sending an acknowledged heartbeat a suspended node may serve requests that its followers confirm:
     /// ten leases. All nodes rely on this ratio.
+    #[doc(hidden)]
     pub fn suspend_limit(&self) -> Duration {
         self.lease * 10
     }
 
     /// How long a node waits before starting a partition empty while its old in-sync set may still be serving. Longer
     /// than [`Timing::suspend_limit`] on a clock that runs 5% slow.
+    #[doc(hidden)]
     pub fn set_ends_after(&self) -> Duration {
         self.lease * 11
     }
 
     /// The delay before the next attempt after this many consecutive failures.
+    #[doc(hidden)]
     pub fn backoff_after(&self, failures: u32) -> Duration {
+        // The exponent is capped so that the shift cannot overflow.
         self.backoff.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(self.backoff_max)
     }
 }

@@ -49,7 +49,7 @@ struct ClaimRefCounts {
     as_holder: usize,
     as_replica: usize,
     /// In the in-sync set of a released claim.
-    as_former: usize,
+    as_released_replica: usize,
 }
 
 fn insert_if_newer<K: Ord, T>(map: &mut BTreeMap<K, Revisioned<T>>, key: K, seen: Revisioned<T>) -> bool {
@@ -75,11 +75,11 @@ impl View {
                 }
                 newer
             }
-            (Key::Config, Record::Config(read)) => {
+            (Key::Config, Record::Config(parsed)) => {
                 let newer = self.config_seen.as_ref().is_none_or(|known| known.revision < revision);
                 if newer {
-                    self.config_seen = Some(Revisioned { revision, record: read.as_ref().err().cloned() });
-                    self.config = read.ok().map(|record| Revisioned { revision, record }).or(self.config.take());
+                    self.config_seen = Some(Revisioned { revision, record: parsed.as_ref().err().cloned() });
+                    self.config = parsed.ok().map(|record| Revisioned { revision, record }).or(self.config.take());
                 }
                 newer
             }
@@ -94,9 +94,9 @@ impl View {
                     return false;
                 }
                 self.update_claim_refs(&record, |count| *count += 1);
-                if let Some(before) = self.claims.insert(partition, Revisioned { revision, record }) {
-                    self.update_claim_refs(&before.record, |count| *count -= 1);
-                    for id in before.record.replicas.iter().chain(before.record.holder()) {
+                if let Some(replaced) = self.claims.insert(partition, Revisioned { revision, record }) {
+                    self.update_claim_refs(&replaced.record, |count| *count -= 1);
+                    for id in replaced.record.replicas.iter().chain(replaced.record.holder()) {
                         if self.claim_refs.get(id) == Some(&ClaimRefCounts::default()) {
                             self.claim_refs.remove(id);
                         }
@@ -112,8 +112,8 @@ impl View {
     fn update_claim_refs(&mut self, claim: &Claim, change: impl Fn(&mut usize)) {
         let released = claim.holder().is_none();
         for id in &claim.replicas {
-            let named = self.claim_refs.entry(id.clone()).or_default();
-            change(if released { &mut named.as_former } else { &mut named.as_replica });
+            let counts = self.claim_refs.entry(id.clone()).or_default();
+            change(if released { &mut counts.as_released_replica } else { &mut counts.as_replica });
         }
         if let Some(id) = claim.holder() {
             change(&mut self.claim_refs.entry(id.clone()).or_default().as_holder);
@@ -127,17 +127,17 @@ impl View {
 
     /// How many held claims name each incarnation as the owner.
     pub(crate) fn held_by(&self) -> impl Iterator<Item = (&NodeId, usize)> {
-        self.claim_refs.iter().map(|(id, named)| (id, named.as_holder))
+        self.claim_refs.iter().map(|(id, counts)| (id, counts.as_holder))
     }
 
     /// Whether `id` owns a held claim.
     pub(crate) fn is_holder(&self, id: &NodeId) -> bool {
-        self.claim_refs.get(id).is_some_and(|named| named.as_holder > 0)
+        self.claim_refs.get(id).is_some_and(|counts| counts.as_holder > 0)
     }
 
     /// Whether `id` is in the in-sync set of a held claim.
     pub(crate) fn is_listed(&self, id: &NodeId) -> bool {
-        self.claim_refs.get(id).is_some_and(|named| named.as_replica > 0)
+        self.claim_refs.get(id).is_some_and(|counts| counts.as_replica > 0)
     }
 
     /// Drops watched live leases that are missing from a complete snapshot. They were deleted manually or expired, so
@@ -159,8 +159,8 @@ impl View {
     /// The newest well-formed `config`. If none has been seen, falls back to the plan's, because a key's absence from
     /// the view proves nothing.
     pub(crate) fn config_in_force(&self) -> RingConfig {
-        let read = self.config.as_ref().map(|seen| seen.record.known());
-        read.or_else(|| self.plan.as_ref().map(|plan| plan.record.config.clone())).unwrap_or_default()
+        let parsed = self.config.as_ref().map(|seen| seen.record.known());
+        parsed.or_else(|| self.plan.as_ref().map(|plan| plan.record.config.clone())).unwrap_or_default()
     }
 
     /// Whether the leases seen prove that this incarnation will never act again: it was evicted, it left, or a later

@@ -47,12 +47,12 @@ pub(super) fn members(in_sync: &[usize], pending: Option<&[usize]>, learners: &[
 }
 
 /// The owner of epoch 2, which has everything up to 1.5.
-pub(super) fn leader(of: &Members) -> Leader {
+pub(super) fn leader(members: &Members) -> Leader {
     let mut log = Log::starting_at(v(1, 0), BOUNDS.log_bytes);
     (1..=5).for_each(|sequence| log.push(change(1, sequence)));
     let mut leader = Leader::new(Epoch::new(2), log, BOUNDS);
     leader.forget_absent();
-    leader.set_members(of);
+    leader.set_members(members);
     leader
 }
 

@@ -39,7 +39,7 @@ fn assert_rejected(follower: &mut Follower, request: ReplicationRequest) -> Stri
 }
 
 /// A follower in epoch 1 that has completed a full sync and has every write up to 1.3.
-fn at_three() -> Follower {
+fn synced_follower() -> Follower {
     let mut follower = Follower::new(Epoch::new(1), BOUNDS);
     assert_eq!(handle(&mut follower, begin(1, 1, v(1, 1))), (vec![Apply::Clear], ReplicationResponse::Accepted));
     assert_eq!(handle(&mut follower, end(1, 1, 0, v(1, 3))), (vec![], ReplicationResponse::At(v(1, 1))));
@@ -54,20 +54,20 @@ fn at_three() -> Follower {
 /// A successor may lack these writes, and no other replica may have them.
 #[test]
 fn a_follower_retains_uncommitted_writes_beyond_the_log_bound() {
-    let mut follower = at_three();
-    let many = u64::try_from(BOUNDS.log_bytes / change(1, 4).weight()).unwrap() + 20;
-    let changes: Vec<ReplicatedChange> = (4..4 + many).map(|sequence| change(1, sequence)).collect();
+    let mut follower = synced_follower();
+    let write_count = u64::try_from(BOUNDS.log_bytes / change(1, 4).weight()).unwrap() + 20;
+    let changes: Vec<ReplicatedChange> = (4..4 + write_count).map(|sequence| change(1, sequence)).collect();
     let ReplicationRequest::Append { epoch, number, prev, changes, .. } = append(1, 3, v(1, 3), &changes) else {
         unreachable!()
     };
     handle(&mut follower, ReplicationRequest::Append { epoch, number, prev, changes, committed: v(1, 3) });
     let fetch = |after| ReplicationRequest::Fetch { epoch: Epoch::new(2), after };
     let (_, ReplicationResponse::Fetched(fetched)) = handle(&mut follower, fetch(v(1, 3))) else {
-        panic!("it answers with writes")
+        panic!("expected fetched writes")
     };
     assert_eq!(fetched.first().map(|change| change.version), Some(v(1, 4)));
     // Once the writes are committed, the normal bound applies again.
-    let committed = v(1, 3 + many);
+    let committed = v(1, 3 + write_count);
     handle(
         &mut follower,
         ReplicationRequest::Append { epoch: Epoch::new(2), number: 1, prev: committed, changes: vec![], committed },
@@ -78,13 +78,17 @@ fn a_follower_retains_uncommitted_writes_beyond_the_log_bound() {
 
 #[test]
 fn a_released_replica_rejects_a_full_sync_from_a_replaced_owner() {
-    let mut left = at_three().without_replica(Epoch::new(5));
-    assert_eq!(left.at(), None);
+    let mut emptied = synced_follower().without_replica(Epoch::new(5));
+    assert_eq!(emptied.at(), None);
     let stale = ReplicationResponse::Stale { promised: Epoch::new(5) };
-    assert_eq!(handle(&mut left, begin(3, 9, v(3, 1))), (vec![], stale), "frozen, it has not heard of its successors");
-    assert_eq!(handle(&mut left, begin(5, 1, v(5, 1))), (vec![Apply::Clear], ReplicationResponse::Accepted));
+    assert_eq!(
+        handle(&mut emptied, begin(3, 9, v(3, 1))),
+        (vec![], stale),
+        "the sender does not know that it was replaced"
+    );
+    assert_eq!(handle(&mut emptied, begin(5, 1, v(5, 1))), (vec![Apply::Clear], ReplicationResponse::Accepted));
     // The promised epoch never decreases.
-    assert_eq!(left.without_replica(Epoch::new(4)).promised(), Epoch::new(5));
+    assert_eq!(emptied.without_replica(Epoch::new(4)).promised(), Epoch::new(5));
 }
 
 #[test]
@@ -97,18 +101,18 @@ fn a_log_keeps_the_newest_writes_and_more_only_while_they_are_needed() {
     (4..=5).for_each(|sequence| log.push(change(1, sequence)));
     assert!(log.contains(v(1, 1)));
     log.push(change(2, 1));
-    assert!(!log.contains(v(1, 1)), "beyond the bound nothing is kept for anybody");
+    assert!(!log.contains(v(1, 1)), "a pin retains nothing beyond its bound");
     log.pin(None, 0);
     assert_eq!((log.base(), log.bytes()), (v(1, 4), 2 * weight));
     let huge = ReplicatedChange { version: v(2, 2), made: Time::ZERO, body: vec![0; 5000].into() };
     log.push(huge.clone());
-    assert_eq!(log.after(v(2, 1), 1), Some(vec![huge]), "the newest is kept, and goes alone");
+    assert_eq!(log.after(v(2, 1), 1), Some(vec![huge]), "the newest write is retained, and is sent alone");
     assert_eq!((log.after(v(2, 2), 1), log.after(v(1, 5), 1), log.bytes_after(v(2, 2))), (Some(vec![]), None, Some(0)));
 }
 
 #[test]
 fn duplicates_are_applied_once_and_delayed_messages_are_rejected() {
-    let mut follower = at_three();
+    let mut follower = synced_follower();
     let both = [change(1, 2), change(1, 3)];
     assert_eq!(handle(&mut follower, append(1, 2, v(1, 1), &both)), (vec![], ReplicationResponse::At(v(1, 3))));
     let overlapping = [change(1, 3), change(1, 4)];
@@ -121,7 +125,7 @@ fn duplicates_are_applied_once_and_delayed_messages_are_rejected() {
 
 #[test]
 fn a_mismatched_follower_reports_its_position_and_applies_nothing() {
-    let mut follower = at_three();
+    let mut follower = synced_follower();
     let response = handle(&mut follower, append(1, 3, v(1, 7), &[change(1, 8)]));
     assert_eq!(response, (vec![], ReplicationResponse::Elsewhere { at: Some(v(1, 3)) }));
     // The owner of epoch 2 continued from 1.2, so 1.3 is not in its history.
@@ -144,7 +148,7 @@ fn a_mismatched_follower_reports_its_position_and_applies_nothing() {
 
 #[test]
 fn a_promise_rejects_every_lower_epoch() {
-    let mut follower = at_three();
+    let mut follower = synced_follower();
     let promise = |epoch| ReplicationRequest::Promise { epoch: Epoch::new(epoch) };
     for _ in 0..2 {
         assert_eq!(handle(&mut follower, promise(3)), (vec![], ReplicationResponse::Promised { at: Some(v(1, 3)) }));
@@ -185,7 +189,11 @@ fn chunks_are_applied_in_order_with_bounded_buffering() {
             _ => panic!("{apply:?}"),
         })
         .collect();
-    assert_eq!((ages, response), (vec![5, 15, 15], ReplicationResponse::Accepted), "what waited is older by that");
+    assert_eq!(
+        (ages, response),
+        (vec![5, 15, 15], ReplicationResponse::Accepted),
+        "buffering time adds to a chunk's age"
+    );
     assert_eq!(handle(&mut follower, chunk(1, 1, 1, b"x")), (vec![], ReplicationResponse::Accepted));
     for number in 3..7 {
         handle(&mut follower, chunk(1, 1, number, b"x"));
@@ -197,7 +205,7 @@ fn chunks_are_applied_in_order_with_bounded_buffering() {
     assert_eq!(
         handle(&mut follower, begin(1, 1, v(1, 1))),
         (vec![], ReplicationResponse::Accepted),
-        "begun twice, cleared once"
+        "a duplicate start does not clear the replica"
     );
 }
 

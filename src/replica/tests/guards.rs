@@ -6,7 +6,7 @@ use super::sim::{env_number, run_seed};
 use crate::types::guard::{Guard, without};
 
 /// The guards of this module and of its service contract, each with the lowest seed that fails without it.
-const CAUGHT: &[(Guard, u64)] = &[
+const FAILING_SEEDS: &[(Guard, u64)] = &[
     (Guard::ReplicaPrev, 1),
     (Guard::ReplicaPromise, 65),
     (Guard::ReplicaEpoch, 9),
@@ -22,12 +22,12 @@ const CAUGHT: &[(Guard, u64)] = &[
 
 #[test]
 fn each_replication_guard_has_a_seed_that_fails_without_it() {
-    for (guard, seed) in CAUGHT {
-        let broken = {
+    for (guard, seed) in FAILING_SEEDS {
+        let result = {
             let _off = without(&[*guard]);
             run_seed(*seed)
         };
-        assert!(broken.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
+        assert!(result.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
         assert!(run_seed(*seed).is_ok(), "seed {seed}");
     }
 }
@@ -37,13 +37,13 @@ fn each_replication_guard_has_a_seed_that_fails_without_it() {
 #[test]
 fn search_for_seeds_that_need_each_replication_guard() {
     let Some(seeds) = env_number("REPLICA_GUARDS") else { return };
-    for (guard, _) in CAUGHT {
+    for (guard, _) in FAILING_SEEDS {
         let _off = without(&[*guard]);
         let mut found: BTreeMap<String, (u64, u64)> = BTreeMap::new();
         for seed in 1..=seeds {
-            let Err(why) = run_seed(seed) else { continue };
-            let what = why.split(": ").nth(1).unwrap_or(&why).to_owned();
-            found.entry(what).or_insert((0, seed)).0 += 1;
+            let Err(reason) = run_seed(seed) else { continue };
+            let violation = reason.split(": ").nth(1).unwrap_or(&reason).to_owned();
+            found.entry(violation).or_insert((0, seed)).0 += 1;
         }
         eprintln!("{:24} {found:?}", guard.name());
     }

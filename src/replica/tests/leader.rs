@@ -14,7 +14,7 @@ fn probe_all(leader: &mut Leader, at: Version) {
     }
 }
 
-fn sent(due: &ScheduledSend) -> (Version, Vec<Version>) {
+fn prev_and_versions(due: &ScheduledSend) -> (Version, Vec<Version>) {
     let SendKind::Append(ReplicationRequest::Append { prev, changes, .. }) = &due.send else { panic!("{due:?}") };
     (*prev, changes.iter().map(|change| change.version).collect())
 }
@@ -23,8 +23,8 @@ fn sent(due: &ScheduledSend) -> (Version, Vec<Version>) {
 fn nothing_is_committed_until_all_members_report_their_position() {
     let mut leader = leader(&members(&[1, 2], None, &[]));
     let requests = leader.due(ms(0));
-    assert_eq!(requests.iter().map(sent).collect::<Vec<_>>(), vec![(v(1, 5), vec![]); 2]);
-    assert_eq!(leader.due(ms(1)), [], "one thing at a time");
+    assert_eq!(requests.iter().map(prev_and_versions).collect::<Vec<_>>(), vec![(v(1, 5), vec![]); 2]);
+    assert_eq!(leader.due(ms(1)), [], "at most one request is in flight per follower");
     leader.on_response(ms(1), &requests[0].to, requests[0].number, Ok(ReplicationResponse::At(v(1, 5))));
     assert_eq!(leader.committed(), Version::default());
     leader.on_response(
@@ -36,9 +36,13 @@ fn nothing_is_committed_until_all_members_report_their_position() {
     assert_eq!(leader.committed(), v(1, 3));
     leader.append(change(2, 1)).unwrap();
     let due = leader.due(ms(2));
-    assert_eq!(sent(&due[0]), (v(1, 5), vec![v(2, 1)]), "the first of an epoch follows the tail of the one before");
-    assert_eq!(sent(&due[1]), (v(1, 3), vec![v(1, 4), v(1, 5), v(2, 1)]));
-    assert_eq!(leader.append(change(2, 3)).map_err(|e| e.tail), Err(v(2, 1)));
+    assert_eq!(
+        prev_and_versions(&due[0]),
+        (v(1, 5), vec![v(2, 1)]),
+        "the first of an epoch follows the tail of the one before"
+    );
+    assert_eq!(prev_and_versions(&due[1]), (v(1, 3), vec![v(1, 4), v(1, 5), v(2, 1)]));
+    assert_eq!(leader.append(change(2, 3)).map_err(|error| error.tail), Err(v(2, 1)));
 }
 
 #[test]
@@ -48,15 +52,15 @@ fn until_a_change_is_settled_both_sets_count() {
     assert_eq!(leader.reports(), [LeaderReport::CaughtUp(id(2, 1))]);
     leader.set_members(&members(&[1], Some(&[2]), &[]));
     leader.append(change(2, 1)).unwrap();
-    let sent = due(&mut leader, 1);
-    leader.on_response(ms(1), &sent[1].0, sent[1].1, Ok(ReplicationResponse::At(v(2, 1))));
+    let requests = due(&mut leader, 1);
+    leader.on_response(ms(1), &requests[1].0, requests[1].1, Ok(ReplicationResponse::At(v(2, 1))));
     assert_eq!(leader.committed(), v(1, 5), "1 is in the set until the record says otherwise");
     leader.set_members(&members(&[2], None, &[]));
     assert_eq!(leader.committed(), v(2, 1));
-    leader.on_response(ms(2), &sent[0].0, sent[0].1, Ok(ReplicationResponse::At(v(2, 1))));
+    leader.on_response(ms(2), &requests[0].0, requests[0].1, Ok(ReplicationResponse::At(v(2, 1))));
     leader.set_members(&members(&[], None, &[]));
     leader.append(change(2, 2)).unwrap();
-    assert_eq!(leader.committed(), v(2, 2), "alone, what is written is committed");
+    assert_eq!(leader.committed(), v(2, 2), "without followers, a write commits at once");
 }
 
 #[test]
@@ -72,7 +76,7 @@ fn a_caught_up_learner_is_required_for_commit_until_it_is_removed() {
     assert_eq!(
         leader.reports(),
         [LeaderReport::CaughtUp(id(1, 1))],
-        "its addition was not written down: it may be again"
+        "its addition was not recorded, so it may be retried"
     );
     assert_eq!(leader.committed(), v(1, 5));
     leader.set_members(&members(&[], None, &[]));
@@ -91,7 +95,7 @@ fn a_stale_response_is_ignored() {
     leader.set_members(&members(&[], None, &[]));
     leader.set_members(&members(&[1], None, &[]));
     leader.on_response(ms(22), &second[0].0, second[0].1, Ok(ReplicationResponse::At(v(1, 5))));
-    assert_eq!(leader.progress()[0].standing, PeerState::Asked, "it is another stay in the set");
+    assert_eq!(leader.progress()[0].standing, PeerState::Asked, "a response from before its removal is ignored");
 }
 
 #[test]
@@ -124,7 +128,7 @@ fn a_full_sync_starts_at_the_tail_and_pins_the_log_up_to_its_bound() {
     (2..=20).for_each(|sequence| leader.append(change(2, sequence)).unwrap());
     assert_eq!((leader.full_sync_tail(&to, stream), leader.full_sync_tail(&to, stream + 1)), (Some(v(2, 20)), None));
     leader.finish_full_sync(ms(1), &to, stream, Ok(()));
-    assert_eq!(sent(&leader.due(ms(1))[0]).0, v(2, 1));
+    assert_eq!(prev_and_versions(&leader.due(ms(1))[0]).0, v(2, 1));
     let mut sequence = 20;
     while leader.progress()[0].behind_bytes.is_some() {
         sequence += 1;
@@ -132,11 +136,11 @@ fn a_full_sync_starts_at_the_tail_and_pins_the_log_up_to_its_bound() {
         assert!(leader.log_bytes() <= BOUNDS.pinned_max_bytes);
     }
     leader.on_response(ms(2), &to, stream + 1, Err(ReplicationFailure::Timeout));
-    assert_eq!(leader.due(ms(2)), [], "the next copy is put off");
-    let again = leader.due(ms(2) + BOUNDS.copy_pause.max(BOUNDS.resend_after));
-    assert!(matches!(&again[..], [ScheduledSend { send: SendKind::Copy, .. }]), "{again:?}");
+    assert_eq!(leader.due(ms(2)), [], "the next full sync is backed off");
+    let retries = leader.due(ms(2) + BOUNDS.copy_pause.max(BOUNDS.resend_after));
+    assert!(matches!(&retries[..], [ScheduledSend { send: SendKind::Copy, .. }]), "{retries:?}");
     leader.set_members(&members(&[1], None, &[]));
-    assert_eq!(leader.begin_full_sync(&to, again[0].number), None, "nobody in the set is cleared");
+    assert_eq!(leader.begin_full_sync(&to, retries[0].number), None, "an in-sync replica is never cleared");
 }
 
 /// There are no writes, so the probe is the only reason to send the follower anything.
@@ -151,14 +155,14 @@ fn a_joining_follower_is_probed_again_after_the_set_change_adds_it() {
         assert_eq!(leader.due(ms(1)), []);
         let both = members(&[], Some(&[1]), &[]);
         leader.set_members(&both);
-        assert_eq!(leader.joined().count(), 0, "what it said before is not enough");
+        assert_eq!(leader.joined().count(), 0, "an earlier response does not count");
         let requests = leader.due(ms(2));
-        assert_eq!(sent(&requests[0]), (v(1, 5), vec![]));
+        assert_eq!(prev_and_versions(&requests[0]), (v(1, 5), vec![]));
         leader.set_members(&both);
         leader.on_response(ms(3), &requests[0].to, requests[0].number, Ok(response));
         assert_eq!(leader.joined().count(), usize::from(joins));
         assert_eq!(leader.reports(), if joins { vec![] } else { vec![LeaderReport::Silent(id(1, 1))] });
-        assert_eq!(leader.due(ms(4)), [], "it is asked once");
+        assert_eq!(leader.due(ms(4)), [], "it is probed once");
         leader.set_members(&members(&[1], None, &[]));
         assert_eq!(leader.joined().count(), 0);
     }
@@ -179,7 +183,7 @@ fn a_full_sync_outpaced_by_writes_is_detected() {
     }
     assert_eq!(leader.outpaced(&to, stream), Some(BOUNDS.pinned_max_bytes));
     leader.set_members(&members(&[], None, &[]));
-    assert_eq!(leader.outpaced(&to, stream), None, "it is not wanted any more");
+    assert_eq!(leader.outpaced(&to, stream), None, "the full sync was cancelled");
 }
 
 #[test]
@@ -205,8 +209,8 @@ fn silence_is_reported_once_until_the_member_responds() {
     leader.append(change(2, 2)).unwrap();
     due(&mut leader, at);
     due(&mut leader, at + 120);
-    let heard_first = [LeaderReport::Heard(id(1, 1)), LeaderReport::Silent(id(1, 1)), LeaderReport::Silent(id(2, 1))];
-    assert_eq!(leader.reports(), heard_first);
+    let expected = [LeaderReport::Heard(id(1, 1)), LeaderReport::Silent(id(1, 1)), LeaderReport::Silent(id(2, 1))];
+    assert_eq!(leader.reports(), expected);
 }
 
 #[test]
@@ -217,7 +221,7 @@ fn a_batch_is_bounded_and_a_larger_write_goes_alone() {
     (2..=6).for_each(|sequence| leader.append(change(2, sequence)).unwrap());
     let mut batches = Vec::new();
     while let Some(due) = leader.due(ms(1)).first() {
-        let (_, versions) = sent(due);
+        let (_, versions) = prev_and_versions(due);
         leader.on_response(ms(1), &due.to, due.number, Ok(ReplicationResponse::At(*versions.last().unwrap())));
         batches.push(versions.len());
     }
@@ -241,15 +245,15 @@ fn a_replaced_owner_says_so_once_and_sends_nothing_more() {
 fn a_handoff_preserves_the_log_on_both_sides() {
     let mut before = leader(&members(&[1], None, &[]));
     before.append(change(2, 1)).unwrap();
-    let mut former = Follower::from_leader(Epoch::new(3), before);
-    let mut target = former.clone().into_leader(Epoch::new(3)).unwrap();
+    let mut previous_owner = Follower::from_leader(Epoch::new(3), before);
+    let mut target = previous_owner.clone().into_leader(Epoch::new(3)).unwrap();
     target.append(change(3, 1)).unwrap();
     target.set_members(&members(&[0], None, &[]));
     probe_all(&mut target, v(2, 1));
     let Some(ScheduledSend { send: SendKind::Append(request), .. }) = target.due(ms(1)).pop() else {
-        panic!("it is behind")
+        panic!("expected an append")
     };
-    assert_eq!(former.handle(ms(1), request).1, ReplicationResponse::At(v(3, 1)));
+    assert_eq!(previous_owner.handle(ms(1), request).1, ReplicationResponse::At(v(3, 1)));
     assert_eq!(target.tail(), v(3, 1));
 }
 
@@ -258,9 +262,9 @@ fn a_probe_before_a_full_sync_does_not_make_the_member_silent() {
     let mut leader = leader(&members(&[], None, &[1]));
     let requests = due(&mut leader, 0);
     leader.on_response(ms(1), &requests[0].0, requests[0].1, Ok(ReplicationResponse::Elsewhere { at: None }));
-    let copy = due(&mut leader, 1);
-    leader.begin_full_sync(&copy[0].0, copy[0].1).unwrap();
-    leader.finish_full_sync(ms(2), &copy[0].0, copy[0].1, Ok(()));
+    let full_sync = due(&mut leader, 1);
+    leader.begin_full_sync(&full_sync[0].0, full_sync[0].1).unwrap();
+    leader.finish_full_sync(ms(2), &full_sync[0].0, full_sync[0].1, Ok(()));
     assert_eq!(leader.reports(), [LeaderReport::CaughtUp(id(1, 1))]);
     leader.set_members(&members(&[1], None, &[]));
     let much_later = ms(0) + BOUNDS.silent_after * 10;
@@ -285,7 +289,7 @@ fn overflow_log(leader: &mut Leader) -> Version {
 
 #[test]
 fn writes_missed_by_a_removed_member_are_retained_until_it_returns_or_the_delay_ends() {
-    for (back_at_ms, in_time) in [(150, true), (250, false)] {
+    for (return_ms, in_time) in [(150, true), (250, false)] {
         let mut leader = leader(&members(&[1, 2], None, &[]));
         probe_all(&mut leader, v(1, 5));
         let left_at = overflow_log(&mut leader);
@@ -295,18 +299,18 @@ fn writes_missed_by_a_removed_member_are_retained_until_it_returns_or_the_delay_
         let (until, bytes) = leader.retained_for_absent().unwrap();
         assert!(until == ms(1) + BOUNDS.return_delay && bytes >= BOUNDS.log_bytes, "{until:?} {bytes}");
         assert_eq!(leader.next_wake(), Some(until));
-        leader.due(ms(back_at_ms));
+        leader.due(ms(return_ms));
         assert_eq!(leader.retained_for_absent().is_some(), in_time);
         leader.set_members(&members(&[1], None, &[2]));
-        let requests = leader.due(ms(back_at_ms));
+        let requests = leader.due(ms(return_ms));
         leader.on_response(
-            ms(back_at_ms),
+            ms(return_ms),
             &requests[0].to,
             requests[0].number,
             Ok(ReplicationResponse::Elsewhere { at: Some(left_at) }),
         );
         let learner = leader.progress().into_iter().find(|follower| follower.node == id(2, 1)).unwrap();
-        assert_eq!(learner.standing, if in_time { PeerState::Following } else { PeerState::Apart }, "{back_at_ms}");
+        assert_eq!(learner.standing, if in_time { PeerState::Following } else { PeerState::Apart }, "{return_ms}");
     }
 }
 

@@ -98,7 +98,7 @@ fn apply_update(state: &mut MachineState, update: Update) {
     if is_own_lease {
         own_lease::record_changed(state, known_incarnation);
     }
-    if let Some(partition) = partition.filter(|p| state.identity.partitions.contains(*p)) {
+    if let Some(partition) = partition.filter(|partition| state.identity.partitions.contains(*partition)) {
         state.slots.touch(partition);
         state.emit_route(partition);
     }
@@ -163,8 +163,8 @@ fn touch_affected(state: &mut MachineState) {
     let context = ReconcileContext { plan, participating: state.is_participating(), draining: state.is_draining() };
     let allowed = LeasePermissions { to_act: state.may_act(), to_claim: state.may_claim() };
     match state.last_reconcile_context.replace((context, allowed)) {
-        Some((before, _)) if before != context => state.slots.touch_all(),
-        Some((_, before)) if before != allowed => state.slots.touch_leased(),
+        Some((previous, _)) if previous != context => state.slots.touch_all(),
+        Some((_, previous)) if previous != allowed => state.slots.touch_lease_dependent(),
         Some(_) => {}
         None => state.slots.touch_all(),
     }

@@ -12,6 +12,11 @@
 //! 4. `partition`: each partition's phases on this node, and its in-sync set.
 //! 5. `lifecycle`: acquiring and renewing this node's lease, and ending the incarnation.
 //! 6. `dispatch`, `queries`: what the methods of [`Machine`] do.
+//!
+//! Throughout, the *store* is the ring's bucket, and a write *lands* when the store applies it, which can happen after
+//! it has timed out. A write is *settled* once its outcome is known. An incarnation is *gone* once it can never act
+//! again. `guard::holds` is always true outside tests, which switch off one safety rule at a time to show that it is
+//! needed.
 
 mod coordinator;
 mod dispatch;
@@ -40,6 +45,7 @@ pub(crate) use coordinator::gc::StaleRecords;
 
 /// The ring state machine of one incarnation of a node.
 #[derive(Debug, Clone)]
+#[doc(hidden)]
 pub struct Machine {
     state: MachineState,
 }

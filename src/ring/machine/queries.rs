@@ -30,8 +30,14 @@ impl Machine {
     /// Returns this node's current status and view of the ring.
     pub fn report(&self) -> MachineReport {
         MachineReport {
-            partitions: self.state.identity.partitions.ids().map(|p| partition_report(&self.state, p)).collect(),
-            copies: self.state.identity.partitions.ids().map(|p| self.copies_report(p)).collect(),
+            partitions: self
+                .state
+                .identity
+                .partitions
+                .ids()
+                .map(|partition| partition_report(&self.state, partition))
+                .collect(),
+            copies: self.state.identity.partitions.ids().map(|partition| self.copies_report(partition)).collect(),
             waits: takeover::all_waits(&self.state),
             places_kept: reservations::reports(&self.state),
             moves: move_reports(&self.state),
@@ -125,11 +131,12 @@ impl Machine {
 
     /// The number of partitions with fewer live replicas than are attainable. Cheap enough to call every second.
     pub(crate) fn under_replicated(&self) -> usize {
-        let (wanted, all) = (attainable_replicas(&self.state.view), usize::from(self.state.identity.partitions.get()));
+        let (wanted, partition_count) =
+            (attainable_replicas(&self.state.view), usize::from(self.state.identity.partitions.get()));
         let unplanned: Vec<&NodeId> = self.state.view.named().filter(|id| !self.state.view.is_planned(id)).collect();
         let sets = self.state.view.claims.values().map(|seen| &seen.record.replicas);
         let complete = sets.filter(|set| set.iter().filter(|id| !unplanned.contains(id)).count() >= wanted).count();
-        if wanted == 0 { 0 } else { all.saturating_sub(complete) }
+        if wanted == 0 { 0 } else { partition_count.saturating_sub(complete) }
     }
 
     /// The ring configuration in force.
@@ -176,7 +183,7 @@ impl Machine {
 
     /// The records for the next incarnation to remember.
     pub(crate) fn backup(&self) -> MetadataBackup {
-        self.state.restoring.known.clone().merge_view(&self.state.view)
+        self.state.restoring.backup.clone().merge_view(&self.state.view)
     }
 
     /// A value that changes whenever the remembered records do.
@@ -223,7 +230,7 @@ fn member_state(view: &View, node: &NodeName, member: &Member) -> &'static str {
         .get(node)
         .is_some_and(|seen| seen.record.incarnation == member.incarnation && seen.record.state == LeaseState::Evicted);
     let was_planned = view.plan.as_ref().is_some_and(|plan| {
-        plan.record.members.iter().map(|m| m.since).max().is_some_and(|youngest| member.since <= youngest)
+        plan.record.members.iter().map(|member| member.since).max().is_some_and(|youngest| member.since <= youngest)
     });
     match member.state {
         MemberState::Left => "left",
@@ -239,7 +246,7 @@ fn partition_report(state: &MachineState, partition: PartitionId) -> (Option<Nod
     let claim = state.view.claims.get(&partition).map(|seen| &seen.record);
     let epoch = claim.map_or(Epoch::ZERO, |claim| claim.epoch);
     let holder = claim.and_then(|claim| claim.holder());
-    let standing = match (&state.slot(partition).phase, holder) {
+    let status = match (&state.slot(partition).phase, holder) {
         (PartitionPhase::Moving(_), _) => OwnershipStatus::Moving,
         (PartitionPhase::Recovering { .. } | PartitionPhase::Owned { .. } | PartitionPhase::Starting { .. }, _) => {
             OwnershipStatus::Starting
@@ -259,7 +266,7 @@ fn partition_report(state: &MachineState, partition: PartitionId) -> (Option<Nod
         (_, Some(_)) if claim.is_some_and(|claim| claim.state == ClaimState::Recovering) => OwnershipStatus::Starting,
         (_, Some(_)) => OwnershipStatus::Serving,
     };
-    (holder.map(|id| id.node.clone()), epoch, standing)
+    (holder.map(|id| id.node.clone()), epoch, status)
 }
 
 fn attainable_replicas(view: &View) -> usize {

@@ -10,8 +10,8 @@ use std::collections::{BTreeSet, VecDeque};
 use super::rules::{FORBIDDEN, Placement, Rules};
 
 /// Marks a missing edge or an unreached node.
-const NONE: i64 = i64::MAX;
-const NOWHERE: usize = usize::MAX;
+const INFINITE: i64 = i64::MAX;
+const NO_PARTITION: usize = usize::MAX;
 /// Distances order chains by the balance gain at their first node, then by cost, then by length. The shortest of
 /// equally cheap chains never uses one slot of a partition twice, so its exchanges do not interfere.
 const COST_UNIT: i64 = 1 << 16;
@@ -21,9 +21,9 @@ const GAIN_UNIT: i64 = 1 << 46;
 pub(super) fn improve(rules: &Rules<'_>, placement: Placement) -> Placement {
     let nodes = rules.nodes();
     let edges = nodes * nodes;
-    let mut graph = Graph { rules, placement, cost: vec![NONE; edges], via: vec![NOWHERE; edges] };
+    let mut graph = Graph { rules, placement, cost: vec![INFINITE; edges], via: vec![NO_PARTITION; edges] };
     for edge in 0..edges {
-        graph.choose(edge / nodes, edge % nodes);
+        graph.recompute_edge(edge / nodes, edge % nodes);
     }
     while graph.improve_once() {}
     graph.placement
@@ -54,8 +54,9 @@ impl Graph<'_> {
         }
         let (zone, to_zone) = (rules.zones[from], rules.zones[to]);
         let others = holders.iter().filter(|&&other| other != from).map(|&other| rules.zones[other]);
-        let stays = |zone: usize| rules.taken[partition].contains(&zone) || others.clone().any(|other| other == zone);
-        let keeps_zones = zone == to_zone || stays(zone) || !stays(to_zone);
+        let is_covered =
+            |zone: usize| rules.used_zones[partition].contains(&zone) || others.clone().any(|other| other == zone);
+        let keeps_zones = zone == to_zone || is_covered(zone) || !is_covered(to_zone);
         keeps_zones.then(|| i64::from(costs[to]) - i64::from(costs[from]))
     }
 
@@ -66,33 +67,36 @@ impl Graph<'_> {
         move |cost, partition| (cost, partition < first, partition)
     }
 
-    fn choose(&mut self, from: usize, to: usize) {
+    fn recompute_edge(&mut self, from: usize, to: usize) {
         let order = self.order(to);
-        let offers = self.placement.held[from].iter().filter_map(|&p| Some((self.exchange(p, from, to)?, p)));
-        let best = offers.min_by_key(|&(cost, p)| order(cost, p));
-        let at = from * self.rules.nodes() + to;
-        (self.cost[at], self.via[at]) = best.unwrap_or((NONE, NOWHERE));
+        let exchanges = self.placement.held[from]
+            .iter()
+            .filter_map(|&partition| Some((self.exchange(partition, from, to)?, partition)));
+        let best = exchanges.min_by_key(|&(cost, partition)| order(cost, partition));
+        let edge = from * self.rules.nodes() + to;
+        (self.cost[edge], self.via[edge]) = best.unwrap_or((INFINITE, NO_PARTITION));
     }
 
     /// Updates the edges out of `from` after the partition's holders have changed.
-    fn update(&mut self, from: usize, partition: usize) {
+    fn update_edges(&mut self, from: usize, partition: usize) {
         let holds = self.placement.holders[partition].contains(&from);
         for to in 0..self.rules.nodes() {
-            let at = from * self.rules.nodes() + to;
-            if self.via[at] == partition {
-                self.choose(from, to);
+            let edge = from * self.rules.nodes() + to;
+            if self.via[edge] == partition {
+                self.recompute_edge(from, to);
             } else if let Some(cost) = self.exchange(partition, from, to).filter(|_| holds) {
                 let order = self.order(to);
-                if self.cost[at] == NONE || order(cost, partition) < order(self.cost[at], self.via[at]) {
-                    (self.cost[at], self.via[at]) = (cost, partition);
+                if self.cost[edge] == INFINITE || order(cost, partition) < order(self.cost[edge], self.via[edge]) {
+                    (self.cost[edge], self.via[edge]) = (cost, partition);
                 }
             }
         }
     }
 
-    fn step(&self, from: usize, to: usize) -> Option<i64> {
+    /// The edge's cost scaled by `COST_UNIT`, plus one for the hop. `None` if there is no such edge.
+    fn edge_length(&self, from: usize, to: usize) -> Option<i64> {
         let cost = self.cost[from * self.rules.nodes() + to];
-        (cost != NONE).then(|| cost * COST_UNIT + 1)
+        (cost != INFINITE).then(|| cost * COST_UNIT + 1)
     }
 
     fn count(&self, node: usize) -> usize {
@@ -103,14 +107,14 @@ impl Graph<'_> {
     /// of tight edges (whose cost equals the difference of their ends' distances), so applying one leaves the distances
     /// valid as lower bounds.
     fn improve_once(&mut self) -> bool {
-        let reach = self.search();
+        let paths = self.search();
         let mut targets: Vec<usize> =
-            (0..self.rules.nodes()).filter(|&node| reach.predecessor[node].is_some()).collect();
-        targets.sort_by_key(|&node| (self.rules.shares[node].add(self.count(node)), reach.distance[node]));
+            (0..self.rules.nodes()).filter(|&node| paths.predecessor[node].is_some()).collect();
+        targets.sort_by_key(|&node| (self.rules.shares[node].add(self.count(node)), paths.distance[node]));
         let mut improved = false;
         for target in targets {
-            let path = reach.path_to(target);
-            while self.improves(&reach, &path) && (!improved || self.is_independent(&path)) {
+            let path = paths.path_to(target);
+            while self.improves(&paths, &path) && (!improved || self.is_independent(&path)) {
                 self.apply(&path);
                 improved = true;
             }
@@ -120,25 +124,25 @@ impl Graph<'_> {
 
     fn search(&self) -> ShortestPaths {
         let nodes = self.rules.nodes();
-        let mut reach = ShortestPaths { distance: vec![NONE; nodes], predecessor: vec![None; nodes] };
-        let mut queue = self.sources(&mut reach.distance);
+        let mut paths = ShortestPaths { distance: vec![INFINITE; nodes], predecessor: vec![None; nodes] };
+        let mut queue = self.sources(&mut paths.distance);
         let mut queued = vec![false; nodes];
         queue.iter().for_each(|&node| queued[node] = true);
         while let Some(from) = queue.pop_front() {
             queued[from] = false;
-            let start = reach.distance[from];
-            for (to, waiting) in queued.iter_mut().enumerate() {
-                let Some(step) = self.step(from, to) else { continue };
-                if start + step < reach.distance[to] {
-                    reach.distance[to] = start + step;
-                    reach.predecessor[to] = Some(from);
-                    if !std::mem::replace(waiting, true) {
+            let start = paths.distance[from];
+            for (to, is_queued) in queued.iter_mut().enumerate() {
+                let Some(edge_length) = self.edge_length(from, to) else { continue };
+                if start + edge_length < paths.distance[to] {
+                    paths.distance[to] = start + edge_length;
+                    paths.predecessor[to] = Some(from);
+                    if !std::mem::replace(is_queued, true) {
                         queue.push_back(to);
                     }
                 }
             }
         }
-        reach
+        paths
     }
 
     /// Returns the nodes at which a chain may start, best first, and sets their distances. A node qualifies if giving
@@ -146,10 +150,10 @@ impl Graph<'_> {
     fn sources(&self, distance: &mut [i64]) -> VecDeque<usize> {
         let shares = &self.rules.shares;
         let nodes = || 0..self.rules.nodes();
-        let least = nodes().map(|node| shares[node].add(self.count(node))).min();
+        let cheapest_add = nodes().map(|node| shares[node].add(self.count(node))).min();
         let mut sources: Vec<_> = nodes()
             .filter_map(|node| Some((shares[node].remove(self.count(node))?, node)))
-            .filter(|(saved, _)| Some(*saved) >= least)
+            .filter(|(saved, _)| Some(*saved) >= cheapest_add)
             .collect();
         sources.sort_by(|(a, _), (b, _)| b.cmp(a));
         let mut rank = 0;
@@ -161,17 +165,19 @@ impl Graph<'_> {
     }
 
     /// Whether the chain is still a cheapest one between its ends and improves the placement.
-    fn improves(&self, reach: &ShortestPaths, path: &[usize]) -> bool {
+    fn improves(&self, paths: &ShortestPaths, path: &[usize]) -> bool {
         let (Some(&first), Some(&last)) = (path.first(), path.last()) else { return false };
-        let spans =
-            |ends: &[usize]| self.step(ends[0], ends[1]) == Some(reach.distance[ends[1]] - reach.distance[ends[0]]);
+        let is_tight = |ends: &[usize]| {
+            self.edge_length(ends[0], ends[1]) == Some(paths.distance[ends[1]] - paths.distance[ends[0]])
+        };
         let Some(saved) = self.rules.shares[first].remove(self.count(first)) else { return false };
         let balance = self.rules.shares[last].add(self.count(last)).cmp(&saved);
-        let cheaper = reach.distance[last] < reach.distance[first];
+        let cheaper = paths.distance[last] < paths.distance[first];
         let better = balance == Ordering::Less || (balance == Ordering::Equal && cheaper);
-        better && path.windows(2).all(spans)
+        better && path.windows(2).all(is_tight)
     }
 
+    /// Whether every edge of the chain exchanges a different partition.
     fn is_independent(&self, path: &[usize]) -> bool {
         let mut seen = BTreeSet::new();
         path.windows(2).all(|ends| seen.insert(self.via[ends[0] * self.rules.nodes() + ends[1]]))
@@ -189,7 +195,7 @@ impl Graph<'_> {
             stale.insert((from, partition));
             stale.extend(holders[partition].iter().map(|&holder| (holder, partition)));
         }
-        stale.into_iter().for_each(|(node, partition)| self.update(node, partition));
+        stale.into_iter().for_each(|(node, partition)| self.update_edges(node, partition));
     }
 }
 

@@ -42,14 +42,14 @@ pub(crate) fn plan_around_degraded<'a>(
 
 /// Gives the row as many replicas and zones as the optimal plan has: a replica on a busy node is better than none.
 fn restore_redundancy(row: &mut Vec<NodeName>, best: Vec<NodeName>, zones: &BTreeMap<&NodeName, Option<&str>>) {
-    let spread = |nodes: &[NodeName]| nodes.iter().map(|node| zones.get(node)).collect::<BTreeSet<_>>().len();
-    if row.len() >= best.len() && spread(row) >= spread(&best) {
+    let zone_count = |nodes: &[NodeName]| nodes.iter().map(|node| zones.get(node)).collect::<BTreeSet<_>>().len();
+    if row.len() >= best.len() && zone_count(row) >= zone_count(&best) {
         return;
     }
     let (replicas, mut seen) = (best.len().max(row.len()), BTreeSet::new());
-    let more: Vec<NodeName> = best.into_iter().filter(|node| !row.contains(node)).collect();
+    let additional: Vec<NodeName> = best.into_iter().filter(|node| !row.contains(node)).collect();
     let (first_of_zone, others): (Vec<_>, Vec<_>) =
-        row.drain(..).chain(more).partition(|node| seen.insert(zones.get(node)));
+        row.drain(..).chain(additional).partition(|node| seen.insert(zones.get(node)));
     row.extend(first_of_zone.into_iter().chain(others).take(replicas));
     row[1..].sort_unstable();
 }

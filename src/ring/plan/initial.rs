@@ -11,7 +11,7 @@ pub(super) fn place(rules: &Rules<'_>) -> Placement {
     let mut placement = Placement { holders: vec![Vec::new(); partitions], held: vec![Vec::new(); rules.nodes()] };
     let mut order: Vec<usize> = (0..partitions).collect();
     // Most constrained partitions first, because the others can adapt.
-    order.sort_by_key(|&partition| cheapest_nodes(rules.costs(partition)));
+    order.sort_by_key(|&partition| count_cheapest_nodes(rules.costs(partition)));
     for partition in order {
         for _ in 0..rules.slots[partition] {
             if let Some(node) = next_holder(rules, &placement, partition) {
@@ -23,26 +23,29 @@ pub(super) fn place(rules: &Rules<'_>) -> Placement {
     placement
 }
 
-fn cheapest_nodes(costs: &[u32]) -> usize {
-    let least = costs.iter().min();
-    costs.iter().filter(|&cost| Some(cost) == least).count()
+fn count_cheapest_nodes(costs: &[u32]) -> usize {
+    let lowest = costs.iter().min();
+    costs.iter().filter(|&cost| Some(cost) == lowest).count()
 }
 
 fn next_holder(rules: &Rules<'_>, placement: &Placement, partition: usize) -> Option<usize> {
     let holders = &placement.holders[partition];
     let zone_used = |node: usize| {
-        let taken = holders.iter().map(|&other| rules.zones[other]).chain(rules.taken[partition].iter().copied());
-        taken.into_iter().any(|zone| zone == rules.zones[node])
+        let used_zones =
+            holders.iter().map(|&other| rules.zones[other]).chain(rules.used_zones[partition].iter().copied());
+        used_zones.into_iter().any(|zone| zone == rules.zones[node])
     };
-    let first = |node: usize, cost: u32| (Reverse(rules.is_fixed(partition, node)), zone_used(node), cost);
-    let next = |node: usize| rules.shares[node].add(placement.held[node].len());
+    let rank_of = |node: usize, cost: u32| (Reverse(rules.is_fixed(partition, node)), zone_used(node), cost);
+    let marginal_cost = |node: usize| rules.shares[node].add(placement.held[node].len());
     let mut best = None;
     for (node, &cost) in rules.costs(partition).iter().enumerate() {
         if cost == FORBIDDEN || holders.contains(&node) {
             continue;
         }
-        let rank = first(node, cost);
-        let better = best.is_none_or(|(chosen, least)| rank < least || (rank == least && next(node) < next(chosen)));
+        let rank = rank_of(node, cost);
+        let better = best.is_none_or(|(chosen, best_rank)| {
+            rank < best_rank || (rank == best_rank && marginal_cost(node) < marginal_cost(chosen))
+        });
         if better {
             best = Some((node, rank));
         }

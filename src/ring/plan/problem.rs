@@ -54,25 +54,29 @@ enum AllowedOwners {
 impl<'a> Problem<'a> {
     pub(super) fn new(input: &PlanInput<'a>) -> Result<Self, PlanError> {
         check(input)?;
-        let mut nodes: Vec<&Candidate> = input.candidates.iter().filter(|c| !c.draining).collect();
+        let mut nodes: Vec<&Candidate> = input.candidates.iter().filter(|candidate| !candidate.draining).collect();
         nodes.sort_unstable_by(|a, b| a.node.cmp(&b.node));
-        let numbers: BTreeMap<&NodeName, usize> = nodes.iter().enumerate().map(|(i, c)| (&c.node, i)).collect();
+        let node_indexes: BTreeMap<&NodeName, usize> =
+            nodes.iter().enumerate().map(|(i, candidate)| (&candidate.node, i)).collect();
         let (returned, mut absent): (Vec<&Absent>, Vec<&Absent>) =
-            input.absent.iter().partition(|absent| numbers.contains_key(&absent.node));
+            input.absent.iter().partition(|absent| node_indexes.contains_key(&absent.node));
         absent.sort_unstable_by(|a, b| a.node.cmp(&b.node));
-        let rows = input.partitions.ids().zip(input.current).map(|(p, row)| {
-            let pin = input.pins.get(&p).and_then(|name| numbers.get(name).copied());
+        let rows = input.partitions.ids().zip(input.current).map(|(partition, row)| {
+            let pin = input.pins.get(&partition).and_then(|name| node_indexes.get(name).copied());
             // A returned node is the cheapest choice for its vacant assignment, as if it were in sync.
-            let returned =
-                returned.iter().filter(|returned| returned.places.contains(&p)).map(|returned| numbers[&returned.node]);
-            PartitionRow::new(p, row, pin, &numbers).with_returned(returned, input.replicas)
+            let returned = returned
+                .iter()
+                .filter(|returned| returned.places.contains(&partition))
+                .map(|returned| node_indexes[&returned.node]);
+            PartitionRow::new(partition, row, pin, &node_indexes).with_returned(returned, input.replicas)
         });
         let rows = rows.collect();
         let zones_of_absent = absent.iter().map(|absent| absent.zone.as_deref());
-        let names: BTreeSet<Option<&str>> = nodes.iter().map(|c| c.zone.as_deref()).chain(zones_of_absent).collect();
-        let zone_numbers: BTreeMap<Option<&str>, usize> = names.into_iter().zip(0..).collect();
-        let zones = nodes.iter().map(|c| zone_numbers[&c.zone.as_deref()]).collect();
-        let indexed = |node: &'a Absent| AbsentNode { node, zone: zone_numbers[&node.zone.as_deref()] };
+        let names: BTreeSet<Option<&str>> =
+            nodes.iter().map(|candidate| candidate.zone.as_deref()).chain(zones_of_absent).collect();
+        let zone_indexes: BTreeMap<Option<&str>, usize> = names.into_iter().zip(0..).collect();
+        let zones = nodes.iter().map(|candidate| zone_indexes[&candidate.zone.as_deref()]).collect();
+        let indexed = |node: &'a Absent| AbsentNode { node, zone: zone_indexes[&node.zone.as_deref()] };
         let absent = absent.into_iter().map(indexed).collect();
         let mut problem = Self { nodes, zones, rows, replicas: input.replicas, paused: input.paused, absent };
         let owners: Vec<AllowedOwners> = problem.rows.iter().map(|row| problem.owners_of(row)).collect();
@@ -128,20 +132,21 @@ impl<'a> Problem<'a> {
     }
 
     /// The absent nodes whose assignments are reserved, given the planned owner: at most one per missing replica. Empty
-    /// unless enough replicas are in sync (`are_enough`) and other nodes would otherwise take the assignments.
+    /// unless enough replicas are in sync (`is_safe_to_reserve`) and other nodes would otherwise take the assignments.
     pub(super) fn reserved_assignments(&self, row: &PartitionRow, owner: Option<usize>) -> Vec<usize> {
         let Some(owner) = owner else { return Vec::new() };
         let count = |holds: &dyn Fn(usize) -> bool| (0..self.nodes.len()).filter(|&node| holds(node)).count();
         let filled = count(&|node| node == owner || self.has_replica(row, node));
         let possible = count(&|node| node == owner || self.may_replicate(row, node));
-        let former_holders = (0..self.absent.len()).filter(|&at| self.absent[at].node.places.contains(&row.partition));
-        let reserved: Vec<usize> = former_holders.take(self.replicas.saturating_sub(filled)).collect();
-        let safe = self.are_enough(count(&|node| row.is_in_sync(node) && self.has_replica(row, node)));
+        let previous_holders =
+            (0..self.absent.len()).filter(|&index| self.absent[index].node.places.contains(&row.partition));
+        let reserved: Vec<usize> = previous_holders.take(self.replicas.saturating_sub(filled)).collect();
+        let safe = self.is_safe_to_reserve(count(&|node| row.is_in_sync(node) && self.has_replica(row, node)));
         if safe && possible + reserved.len() > self.replicas { reserved } else { Vec::new() }
     }
 
     /// Whether this many in-sync replicas make it safe to wait for an absent one: a majority, and at least two.
-    pub(super) fn are_enough(&self, in_sync: usize) -> bool {
+    pub(super) fn is_safe_to_reserve(&self, in_sync: usize) -> bool {
         in_sync >= 2 && in_sync > self.replicas / 2
     }
 }
@@ -151,11 +156,11 @@ impl PartitionRow {
         partition: PartitionId,
         current: &CurrentRow,
         pin: Option<usize>,
-        numbers: &BTreeMap<&NodeName, usize>,
+        node_indexes: &BTreeMap<&NodeName, usize>,
     ) -> Self {
-        let number = |name: &NodeName| numbers.get(name).copied();
-        let owner = current.owner.as_ref().and_then(number);
-        let in_sync = owner.into_iter().chain(current.replicas.iter().filter_map(number)).collect();
+        let index_of = |name: &NodeName| node_indexes.get(name).copied();
+        let owner = current.owner.as_ref().and_then(index_of);
+        let in_sync = owner.into_iter().chain(current.replicas.iter().filter_map(index_of)).collect();
         Self { partition, owner, in_sync, returned: Vec::new(), pin, owners: AllowedOwners::EvenCordoned }
     }
 

@@ -44,7 +44,8 @@ pub fn plan_rows<'a>(
     let config = constraints.config;
     let live: BTreeMap<&NodeName, &NodeId> = members.iter().map(|member| (&member.id.node, &member.id)).collect();
     let is_live = |id: &&NodeId| live.get(&id.node) == Some(id);
-    let has_successor = |id: &&NodeId| live.get(&id.node).is_some_and(|now| now.incarnation.continues(&id.incarnation));
+    let has_successor =
+        |id: &&NodeId| live.get(&id.node).is_some_and(|current| current.incarnation.continues(&id.incarnation));
     let candidate = |member: &PlanMember| Candidate {
         node: member.id.node.clone(),
         zone: member.zone.clone(),
@@ -65,8 +66,8 @@ pub fn plan_rows<'a>(
     });
     let current: Vec<CurrentRow> = current.collect();
     let all_replicate = members.iter().all(|member| member.replicates);
-    let keeps = all_replicate && config.consistency != Consistency::Strong;
-    let kept = if keeps { constraints.kept } else { &[] };
+    let may_reserve = all_replicate && config.consistency != Consistency::Strong;
+    let kept = if may_reserve { constraints.kept } else { &[] };
     let absent: Vec<Absent> = kept.iter().map(absent).collect();
     let input = PlanInput {
         partitions,
@@ -78,28 +79,32 @@ pub fn plan_rows<'a>(
         absent: &absent,
     };
     let assignment = plan(&input)?;
-    let kept = kept.iter().map(|places| still_reserved(places, &candidates, &assignment, partitions));
-    let kept = kept.filter(|places| !places.partitions.is_empty()).collect();
+    let kept = kept.iter().map(|reservation| still_reserved(reservation, &candidates, &assignment, partitions));
+    let kept = kept.filter(|reservation| !reservation.partitions.is_empty()).collect();
     Ok(Planned { rows: assignment.rows, kept })
 }
 
-fn absent(places: &PlanReservation) -> Absent {
-    let partitions = places.partitions.iter().copied().collect();
-    Absent { node: places.id.node.clone(), zone: places.zone.clone(), places: partitions }
+fn absent(reservation: &PlanReservation) -> Absent {
+    let partitions = reservation.partitions.iter().copied().collect();
+    Absent { node: reservation.id.node.clone(), zone: reservation.zone.clone(), places: partitions }
 }
 
-/// The subset of `places` that the plan keeps reserved or has reassigned to the returned node.
+/// The subset of `reservation` that the plan keeps reserved or has reassigned to the returned node.
 fn still_reserved(
-    places: &PlanReservation,
+    reservation: &PlanReservation,
     candidates: &[Candidate],
     plan: &Assignment,
     partitions: PartitionCount,
 ) -> PlanReservation {
-    let name = &places.id.node;
+    let name = &reservation.id.node;
     let has_returned = candidates.iter().any(|candidate| candidate.node == *name && !candidate.draining);
-    let named = if has_returned { &plan.rows } else { &plan.kept };
-    let here = |partition: &PartitionId| {
-        partitions.contains(*partition) && named.get(partition.index()).is_some_and(|names| names.contains(name))
+    let names_by_partition = if has_returned { &plan.rows } else { &plan.kept };
+    let is_still_reserved = |partition: &PartitionId| {
+        partitions.contains(*partition)
+            && names_by_partition.get(partition.index()).is_some_and(|names| names.contains(name))
     };
-    PlanReservation { partitions: places.partitions.iter().copied().filter(here).collect(), ..places.clone() }
+    PlanReservation {
+        partitions: reservation.partitions.iter().copied().filter(is_still_reserved).collect(),
+        ..reservation.clone()
+    }
 }

@@ -1,6 +1,9 @@
 //! The cost table for one planning stage: how many slots each partition must fill, and the cost of each node there.
 //!
 //! Choosing owners and choosing replicas are the same problem with different tables.
+//!
+//! A *slot* is one replica of a partition that the stage must assign to a node. Nodes, zones and partitions are
+//! indexes.
 
 use super::problem::{PartitionRow, Problem};
 use super::share::Share;
@@ -17,7 +20,8 @@ pub(super) struct Rules<'a> {
     /// Number of slots to fill per partition.
     pub(super) slots: Vec<usize>,
     /// Per partition, the zones already used by the owner and by reserved assignments.
-    pub(super) taken: Vec<Vec<usize>>,
+    pub(super) used_zones: Vec<Vec<usize>>,
+    /// Indexed by `partition * nodes + node`, as is `fixed`.
     costs: Vec<u32>,
     fixed: Vec<bool>,
 }
@@ -49,7 +53,7 @@ impl<'a> Rules<'a> {
         Self::new(problem, vec![Vec::new(); count], &vec![1; count], cost, |_, _| false)
     }
 
-    /// The slots other than the owner's and the reserved ones. `kept` lists, per partition, the absent nodes with a
+    /// The slots other than the owner's and the reserved ones. `reserved` lists, per partition, the absent nodes with a
     /// reservation.
     pub(super) fn for_replicas(problem: &'a Problem<'_>, owners: &[Option<usize>], reserved: &[Vec<usize>]) -> Self {
         let cost = |row: &PartitionRow, node: usize| {
@@ -65,33 +69,28 @@ impl<'a> Rules<'a> {
             let owner = owner.iter().map(|&owner| problem.zones[owner]);
             owner.chain(reserved.iter().map(|&absent| problem.absent[absent].zone)).collect()
         };
-        let taken = owners.iter().zip(reserved).map(zones_of).collect();
+        let used_zones = owners.iter().zip(reserved).map(zones_of).collect();
         let wanted: Vec<usize> = reserved.iter().map(|reserved| problem.replicas - 1 - reserved.len()).collect();
-        Self::new(problem, taken, &wanted, cost, fixed)
+        Self::new(problem, used_zones, &wanted, cost, fixed)
     }
 
     fn new(
         problem: &'a Problem<'_>,
-        taken: Vec<Vec<usize>>,
+        used_zones: Vec<Vec<usize>>,
         wanted: &[usize],
         cost: impl Fn(&PartitionRow, usize) -> u32,
         fixed: impl Fn(&PartitionRow, usize) -> bool,
     ) -> Self {
         let nodes = problem.nodes.len();
         let (cost, fixed) = (&cost, &fixed);
-        let costs: Vec<u32> = problem.rows.iter().flat_map(|row| (0..nodes).map(move |n| cost(row, n))).collect();
-        let fixed = problem.rows.iter().flat_map(|row| (0..nodes).map(move |n| fixed(row, n))).collect();
-        let available = |p: usize| costs[p * nodes..][..nodes].iter().filter(|&&cost| cost != FORBIDDEN).count();
-        let places: Vec<usize> = (0..problem.rows.len()).map(|p| available(p).min(wanted[p])).collect();
+        let costs: Vec<u32> = problem.rows.iter().flat_map(|row| (0..nodes).map(move |node| cost(row, node))).collect();
+        let fixed = problem.rows.iter().flat_map(|row| (0..nodes).map(move |node| fixed(row, node))).collect();
+        let available =
+            |partition: usize| costs[partition * nodes..][..nodes].iter().filter(|&&cost| cost != FORBIDDEN).count();
+        let slots: Vec<usize> =
+            (0..problem.rows.len()).map(|partition| available(partition).min(wanted[partition])).collect();
         let weights: Vec<u32> = problem.nodes.iter().map(|node| node.weight).collect();
-        Self {
-            zones: &problem.zones,
-            shares: Share::of(places.iter().sum(), &weights),
-            slots: places,
-            taken,
-            costs,
-            fixed,
-        }
+        Self { zones: &problem.zones, shares: Share::of(slots.iter().sum(), &weights), slots, used_zones, costs, fixed }
     }
 
     pub(super) fn nodes(&self) -> usize {

@@ -30,8 +30,8 @@ impl Share {
 
     fn new(numerator: u128, total: u128, weight: u32) -> Self {
         // Cannot exceed the number of slots, which is a usize.
-        let whole = |value: u128| usize::try_from(value).unwrap_or(usize::MAX);
-        Self { floor: whole(numerator / total), ceil: whole(numerator.div_ceil(total)), weight }
+        let to_usize = |value: u128| usize::try_from(value).unwrap_or(usize::MAX);
+        Self { floor: to_usize(numerator / total), ceil: to_usize(numerator.div_ceil(total)), weight }
     }
 
     /// The cost of adding a slot to a node that holds `count`.
@@ -50,7 +50,7 @@ impl Share {
 
     /// The saving from removing a slot from a node that holds `count`. `None` if it holds none.
     pub(super) fn remove(&self, count: usize) -> Option<Marginal> {
-        count.checked_sub(1).map(|less| self.add(less))
+        count.checked_sub(1).map(|one_fewer| self.add(one_fewer))
     }
 }
 
@@ -89,9 +89,9 @@ mod tests {
 
     #[test]
     fn shares_are_the_quota_rounded_down_and_up() {
-        let bounds: Vec<_> = Share::of(64, &[1, 1, 1]).iter().map(|s| (s.floor, s.ceil)).collect();
+        let bounds: Vec<_> = Share::of(64, &[1, 1, 1]).iter().map(|share| (share.floor, share.ceil)).collect();
         assert_eq!(bounds, [(21, 22); 3]);
-        let bounds: Vec<_> = Share::of(64, &[1, 3]).iter().map(|s| (s.floor, s.ceil)).collect();
+        let bounds: Vec<_> = Share::of(64, &[1, 3]).iter().map(|share| (share.floor, share.ceil)).collect();
         assert_eq!(bounds, [(16, 16), (48, 48)]);
     }
 }

@@ -11,7 +11,9 @@ use super::{chain, initial, validate};
 /// [`PlanError`] if the input is inconsistent.
 pub fn plan(input: &PlanInput<'_>) -> Result<Assignment, PlanError> {
     let planned = solve_all(&Problem::new(input)?)?;
-    let is_offline = |absent: &Absent| !input.candidates.iter().any(|c| c.node == absent.node && !c.draining);
+    let is_offline = |absent: &Absent| {
+        !input.candidates.iter().any(|candidate| candidate.node == absent.node && !candidate.draining)
+    };
     if !input.absent.iter().any(is_offline) || planned.kept.iter().any(|reserved| !reserved.is_empty()) {
         return Ok(planned);
     }
@@ -34,7 +36,8 @@ fn solve_all(problem: &Problem<'_>) -> Result<Assignment, PlanError> {
     }
     validate::check(problem, &rows, &reserved)?;
     let named = |row: Vec<usize>| row.into_iter().map(|node| problem.nodes[node].node.clone()).collect();
-    let absent = |reserved: Vec<usize>| reserved.into_iter().map(|at| problem.absent[at].node.node.clone()).collect();
+    let absent =
+        |reserved: Vec<usize>| reserved.into_iter().map(|index| problem.absent[index].node.node.clone()).collect();
     Ok(Assignment { rows: rows.into_iter().map(named).collect(), kept: reserved.into_iter().map(absent).collect() })
 }
 

@@ -54,33 +54,34 @@ fn broken_reservation_rule(
     planned: &[usize],
     reserved: &[usize],
 ) -> Option<&'static str> {
-    let held_replica = |&at: &usize| problem.absent[at].node.places.contains(&row.partition);
+    let held_replica = |&index: &usize| problem.absent[index].node.places.contains(&row.partition);
     if !reserved.iter().all(held_replica) {
         return Some("replica assignments are reserved only for their previous holders");
     }
     let in_sync = planned.iter().filter(|&&node| row.is_in_sync(node)).count();
-    let enough = problem.are_enough(in_sync) && in_sync + reserved.len() <= problem.replicas;
+    let enough = problem.is_safe_to_reserve(in_sync) && in_sync + reserved.len() <= problem.replicas;
     (!reserved.is_empty() && !enough).then_some("replica assignments are reserved only if enough replicas remain")
 }
 
 /// Checks the planned owner against freezes, pins, pause and cordons, in order of precedence.
 fn broken_owner_rule(problem: &Problem<'_>, row: &PartitionRow, owner: usize) -> Option<&'static str> {
-    let can = |node: usize| !problem.excludes(row, node);
-    let now = row.owner.filter(|&node| can(node));
-    if let Some(now) = now.filter(|&node| problem.nodes[node].frozen) {
-        return (owner != now).then_some("frozen nodes keep their partitions");
+    let is_allowed = |node: usize| !problem.excludes(row, node);
+    let current_owner = row.owner.filter(|&node| is_allowed(node));
+    if let Some(current_owner) = current_owner.filter(|&node| problem.nodes[node].frozen) {
+        return (owner != current_owner).then_some("frozen nodes keep their partitions");
     }
     if problem.nodes[owner].frozen {
         return Some("frozen nodes get no new partitions");
     }
-    if let Some(pin) = row.pin.filter(|&node| can(node) && !problem.nodes[node].frozen) {
+    if let Some(pin) = row.pin.filter(|&node| is_allowed(node) && !problem.nodes[node].frozen) {
         return (owner != pin).then_some("a pinned partition goes to its pinned node");
     }
     let stays = |node: usize| problem.paused || problem.nodes[node].cordoned;
-    if let Some(now) = now.filter(|&node| stays(node)) {
-        return (owner != now).then_some("partitions stay put while the ring is paused or their owner is cordoned");
+    if let Some(current_owner) = current_owner.filter(|&node| stays(node)) {
+        return (owner != current_owner)
+            .then_some("partitions stay put while the ring is paused or their owner is cordoned");
     }
-    let others = (0..problem.nodes.len()).filter(|&node| can(node));
+    let others = (0..problem.nodes.len()).filter(|&node| is_allowed(node));
     let mut others = others.filter(|&node| !problem.nodes[node].frozen && !problem.nodes[node].cordoned);
     let is_avoidable = problem.nodes[owner].cordoned && others.next().is_some();
     is_avoidable.then_some("cordoned nodes get no new partitions while other nodes can take them")
@@ -89,8 +90,8 @@ fn broken_owner_rule(problem: &Problem<'_>, row: &PartitionRow, owner: usize) ->
 /// Checks that every owner count is the quota rounded down or up. Skipped if bindings or exclusions may make that
 /// impossible.
 fn check_balance(problem: &Problem<'_>, rows: &[Vec<usize>]) -> Result<(), PlanError> {
-    let bound = problem.paused || problem.rows.iter().any(|row| row.pin.is_some());
-    if bound || problem.nodes.iter().any(|node| node.frozen || node.cordoned || !node.excluded.is_empty()) {
+    let has_bindings = problem.paused || problem.rows.iter().any(|row| row.pin.is_some());
+    if has_bindings || problem.nodes.iter().any(|node| node.frozen || node.cordoned || !node.excluded.is_empty()) {
         return Ok(());
     }
     let weights: Vec<u32> = problem.nodes.iter().map(|node| node.weight).collect();
@@ -135,7 +136,8 @@ mod tests {
         let owned_by = |name| CurrentRow { owner: Some(NodeName::new(name).unwrap()), replicas: vec![] };
         let current = &[CurrentRow::default(), owned_by("c"), owned_by("d")][..rows.len()];
         let partitions = PartitionCount::new(u16::try_from(rows.len()).unwrap()).unwrap();
-        let pins = pins.iter().map(|(p, name)| (PartitionId::new(*p), NodeName::new(name).unwrap())).collect();
+        let pins =
+            pins.iter().map(|(partition, name)| (PartitionId::new(*partition), NodeName::new(name).unwrap())).collect();
         let replicas = if rows.len() == 2 { 2 } else { 1 };
         let candidates = &candidates[..];
         let input = PlanInput { partitions, replicas, candidates, current, paused, pins: &pins, absent: &[] };

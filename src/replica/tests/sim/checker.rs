@@ -29,24 +29,24 @@ impl HistoryChecker {
     pub(super) fn wrote(&mut self, after: Version, change: &ReplicatedChange) -> Result<(), String> {
         let mut service = SimService { entries: self.entries_at(after).cloned().unwrap_or_default() };
         service.change(change);
-        let written = HistoryNode { after, entries: service.entries };
-        match self.history.insert(change.version, written) {
-            Some(_) => Err(format!("a version names one write: {} names two", change.version)),
+        let entry = HistoryNode { after, entries: service.entries };
+        match self.history.insert(change.version, entry) {
+            Some(_) => Err(format!("duplicate version: {} identifies two writes", change.version)),
             None => Ok(()),
         }
     }
 
     /// The entries at `version`, or `None` before the first write.
     fn entries_at(&self, version: Version) -> Option<&Entries> {
-        self.history.get(&version).map(|written| &written.entries)
+        self.history.get(&version).map(|entry| &entry.entries)
     }
 
     /// Whether the history up to `version` includes `through`.
-    pub(super) fn has(&self, version: Version, through: Version) -> bool {
+    pub(super) fn includes(&self, version: Version, through: Version) -> bool {
         let mut at = version;
         while at > through {
-            let Some(written) = self.history.get(&at) else { return false };
-            at = written.after;
+            let Some(entry) = self.history.get(&at) else { return false };
+            at = entry.after;
         }
         at == through
     }
@@ -54,15 +54,15 @@ impl HistoryChecker {
     /// Records a commit, and checks that it does not diverge from earlier ones.
     pub(super) fn committed(&mut self, version: Version) -> Result<(), String> {
         let before = self.committed.unwrap_or_default();
-        if self.committed.is_none() || self.has(version, before) {
+        if self.committed.is_none() || self.includes(version, before) {
             self.committed = Some(version);
             self.commits += 1;
             return Ok(());
         }
-        if self.has(before, version) {
+        if self.includes(before, version) {
             return Ok(());
         }
-        Err(format!("what is committed stays: {before} was, and {version} is now, which does not come after it"))
+        Err(format!("commits diverged: {version} does not extend {before}"))
     }
 
     /// Records that the owner of `epoch` began to serve.
@@ -75,13 +75,13 @@ impl HistoryChecker {
         let later = self.began.range(epoch.next()..).find(|(_, at_ms)| **at_ms < executed_ms);
         if let Some((later, at_ms)) = later {
             return Err(format!(
-                "nothing is answered that an owner executed after a later one began: {epoch} at {executed_ms} ms, {later} at {at_ms} ms"
+                "responded to a request executed after a later owner began: {epoch} at {executed_ms} ms, {later} at {at_ms} ms"
             ));
         }
         let committed = self.committed.unwrap_or_default();
-        match self.has(committed, tail) || !self.history.contains_key(&tail) {
+        match self.includes(committed, tail) || !self.history.contains_key(&tail) {
             true => Ok(()),
-            false => Err(format!("what is answered while suspended is committed: {tail} is not in {committed}")),
+            false => Err(format!("responded with uncommitted state while suspended: {tail} is not in {committed}")),
         }
     }
 
@@ -93,7 +93,9 @@ impl HistoryChecker {
     /// Checks that a replica at `at` has every committed write.
     pub(super) fn has_committed(&self, at: Version) -> Result<(), String> {
         match self.committed {
-            Some(committed) if !self.has(at, committed) => Err(format!("{committed} is committed, and not in {at}")),
+            Some(committed) if !self.includes(at, committed) => {
+                Err(format!("{committed} is committed, and not in {at}"))
+            }
             _ => Ok(()),
         }
     }

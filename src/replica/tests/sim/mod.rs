@@ -36,10 +36,10 @@ fn committed_writes_survive_and_replicas_converge() {
     for seed in 1..=env_number("REPLICA_SEEDS").unwrap_or(SEEDS) {
         match run_seed(seed) {
             Ok(seed_counts) => {
-                seed_counts.into_iter().for_each(|(what, count)| *counts.entry(what).or_default() += count)
+                seed_counts.into_iter().for_each(|(label, count)| *counts.entry(label).or_default() += count)
             }
-            Err(why) => {
-                panic!("{why}\nREPLICA_SEED={seed} cargo test --lib replica::tests::sim::one_seed -- --nocapture")
+            Err(reason) => {
+                panic!("{reason}\nREPLICA_SEED={seed} cargo test --lib replica::tests::sim::one_seed -- --nocapture")
             }
         }
     }

@@ -20,9 +20,9 @@ use crate::types::{Epoch, NodeId, Time, Version};
 const TICK_MS: u64 = 4;
 const PARK_MS: u64 = 60;
 /// Retries allowed in one full sync.
-const TRIES_MAX: u32 = 8;
-/// Maximum delay before a request is executed, and the timeout for its response.
-const UNTIL_EXECUTED_MS: u64 = 25;
+const MAX_RETRIES: u32 = 8;
+/// Maximum delay before a request is executed.
+const MAX_EXECUTION_DELAY_MS: u64 = 25;
 const RESPONSE_TIMEOUT_MS: u64 = 400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,13 +82,13 @@ struct UnackedChunk {
 pub(super) struct SimFullSync {
     stream: u64,
     since: Version,
-    begun: bool,
+    begin_acked: bool,
     /// The next key to send.
     cursor: Option<u8>,
     next: u32,
     sent: BTreeMap<u32, UnackedChunk>,
-    ending: Option<Version>,
-    tries: u32,
+    end_version: Option<Version>,
+    retries: u32,
 }
 
 /// An executed request whose response awaits confirmation.
@@ -110,32 +110,32 @@ impl ReplicaSim {
 
     pub(super) fn write(&mut self, id: &NodeId) -> Result<(), String> {
         let Some(node) = self.index(id) else { return Ok(()) };
-        let more = if self.hits(0.04) { self.rng.random_range(5..=30) } else { 1 };
-        for _ in 0..more {
+        let burst = if self.roll(0.04) { self.rng.random_range(5..=30) } else { 1 };
+        for _ in 0..burst {
             let (key, value) = (self.rng.random_range(0..16), self.rng.random_range(0..1000));
             let op = match self.rng.random_range(0..10) {
                 0..=3 => SimOp::Set { key, value, padding: Vec::new() },
-                4 => SimOp::Set { key, value, padding: vec![0; 400 * usize::from(self.hits(0.1))] },
+                4 => SimOp::Set { key, value, padding: vec![0; 400 * usize::from(self.roll(0.1))] },
                 5..=6 => SimOp::Delete { key },
                 _ => SimOp::Add { key, amount: value },
             };
-            let (writes_enabled, at) = (self.writes_enabled(), &mut self.nodes[node]);
-            let SimRole::Owner(owner) = &mut at.role else { return Ok(()) };
+            let (writes_enabled, sim_node) = (self.writes_enabled(), &mut self.nodes[node]);
+            let SimRole::Owner(owner) = &mut sim_node.role else { return Ok(()) };
             if owner.phase != OwnerPhase::Serving || !writes_enabled {
                 break;
             }
             let (after, version) = (owner.leader.tail(), owner.leader.next_version());
             let change = ReplicatedChange { version, made: Time::ZERO, body: op.encode() };
-            at.service.change(&change);
-            owner.leader.append(change.clone()).map_err(|e| e.to_string())?;
-            let too_many = owner.leader.log_bytes() > BOUNDS.pinned_max_bytes + change.weight();
+            sim_node.service.change(&change);
+            owner.leader.append(change.clone()).map_err(|error| error.to_string())?;
+            let exceeds_bound = owner.leader.log_bytes() > BOUNDS.pinned_max_bytes + change.weight();
             self.checker.wrote(after, &change)?;
-            if too_many {
-                return Err("a log is bounded".to_owned());
+            if exceeds_bound {
+                return Err("the log exceeds its bound".to_owned());
             }
         }
-        let again = self.rng.random_range(1..=24);
-        self.schedule(again, SimEvent::Write { id: id.clone() });
+        let next_in_ms = self.rng.random_range(1..=24);
+        self.schedule(next_in_ms, SimEvent::Write { id: id.clone() });
         self.drive(node)
     }
 
@@ -161,12 +161,12 @@ impl ReplicaSim {
                 SendKind::Copy => self.begin_full_sync(node, &me, &due.to, due.number)?,
                 SendKind::Append(request) => {
                     let ReplicationRequest::Append { changes, .. } = &request else {
-                        return Err("writes are appended".to_owned());
+                        return Err("expected an append request".to_owned());
                     };
                     if changes.len() > 1
                         && changes.iter().map(ReplicatedChange::weight).sum::<usize>() > BOUNDS.batch_max_bytes
                     {
-                        return Err("a batch is bounded".to_owned());
+                        return Err("a batch exceeds its bound".to_owned());
                     }
                     self.request(&me, &due.to, RequestTag::Append(due.number), request);
                 }
@@ -210,8 +210,8 @@ impl ReplicaSim {
             self.checker.committed(committed)?;
             let claimed = self.index(&self.claim.owner).filter(|_| !self.claim.recovering);
             if let Some(SimRole::Owner(current)) = claimed.map(|claimed| &self.nodes[claimed].role) {
-                let has = self.checker.has_committed(current.leader.tail());
-                has.map_err(|why| format!("what is committed is with every later owner: {why}"))?;
+                let result = self.checker.has_committed(current.leader.tail());
+                result.map_err(|reason| format!("a later owner lacks a committed write: {reason}"))?;
             }
             self.check(node)?;
         }
@@ -223,9 +223,9 @@ impl ReplicaSim {
         // Skip the check for an owner that was replaced unawares: its set change will be rejected.
         let is_owner = self.nodes[node].id == self.claim.owner;
         if let Some(at) = self.index(&learner).filter(|at| is_owner && !self.nodes[*at].failed) {
-            let copy = self.nodes[at].at().ok_or("caught up without a copy")?;
-            let has = self.checker.has_committed(copy);
-            has.map_err(|why| format!("caught up, it has all that is committed: {why}"))?;
+            let position = self.nodes[at].at().ok_or("caught up without a replica")?;
+            let result = self.checker.has_committed(position);
+            result.map_err(|reason| format!("a caught-up learner lacks a committed write: {reason}"))?;
         }
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         owner.caught_up.insert(learner);
@@ -264,15 +264,20 @@ impl ReplicaSim {
     /// Advances recovery, in-sync set changes and handoffs.
     fn reconcile(&mut self, node: usize) -> Result<(), String> {
         let id = self.nodes[node].id.clone();
-        let wanted: BTreeSet<NodeId> =
-            self.row.iter().map(|at| &self.nodes[*at]).filter(|at| at.alive).map(|at| at.id.clone()).collect();
+        let wanted: BTreeSet<NodeId> = self
+            .row
+            .iter()
+            .map(|index| &self.nodes[*index])
+            .filter(|node| node.alive)
+            .map(|node| node.id.clone())
+            .collect();
         let now = self.now_ms;
-        let (hands_off, again, writes_enabled) = (self.hits(0.01), self.hits(0.05), self.writes_enabled());
-        let alive: BTreeSet<NodeId> = self.nodes.iter().filter(|at| at.alive).map(|at| at.id.clone()).collect();
+        let (hands_off, forget_silent, writes_enabled) = (self.roll(0.01), self.roll(0.05), self.writes_enabled());
+        let alive: BTreeSet<NodeId> = self.nodes.iter().filter(|node| node.alive).map(|node| node.id.clone()).collect();
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         match owner.phase {
             OwnerPhase::Offered => return Ok(()),
-            OwnerPhase::Parking { until_ms } => return self.parking(node, until_ms),
+            OwnerPhase::Parking { until_ms } => return self.advance_handoff(node, until_ms),
             OwnerPhase::Recovering { until_ms } => return self.advance_recovery(node, until_ms),
             OwnerPhase::Serving if owner.unsettled => return Ok(()),
             OwnerPhase::Serving => {}
@@ -288,7 +293,7 @@ impl ReplicaSim {
             owner.leader.set_members(&owner.members);
             return self.change_set(node, target);
         }
-        if again {
+        if forget_silent {
             owner.silent.clear();
         }
         let learners: BTreeSet<NodeId> =
@@ -305,7 +310,7 @@ impl ReplicaSim {
         Ok(())
     }
 
-    fn parking(&mut self, node: usize, until_ms: u64) -> Result<(), String> {
+    fn advance_handoff(&mut self, node: usize, until_ms: u64) -> Result<(), String> {
         let now = self.now_ms;
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let members = owner.members.in_sync.clone();
@@ -331,12 +336,13 @@ impl ReplicaSim {
             return Ok(());
         }
         self.trace(|| format!("set change: {write:?}"));
-        let late = if self.faults_enabled() && self.hits(0.3) { 300 } else { 5 };
-        let (arrives, settles) = (self.rng.random_range(0..=late), self.rng.random_range(1..=late));
-        if !self.faults_enabled() || self.hits(0.8) {
-            self.schedule(arrives, SimEvent::CasArrives { by: by.clone(), write: write.clone() });
+        let max_delay_ms = if self.faults_enabled() && self.roll(0.3) { 300 } else { 5 };
+        let (arrival_ms, settle_ms) =
+            (self.rng.random_range(0..=max_delay_ms), self.rng.random_range(1..=max_delay_ms));
+        if !self.faults_enabled() || self.roll(0.8) {
+            self.schedule(arrival_ms, SimEvent::CasArrives { by: by.clone(), write: write.clone() });
         }
-        self.schedule(arrives + settles, SimEvent::CasSettles { by, write });
+        self.schedule(arrival_ms + settle_ms, SimEvent::CasSettles { by, write });
         Ok(())
     }
 
@@ -356,7 +362,7 @@ impl ReplicaSim {
             return Ok(());
         }
         if self.claim.revision == write.revision {
-            if !write.recovering && !self.claim.recovering && self.hits(0.3) {
+            if !write.recovering && !self.claim.recovering && self.roll(0.3) {
                 self.claim.revision += 1;
             } else {
                 self.cas_arrives(by, &write)?;
@@ -390,7 +396,7 @@ impl ReplicaSim {
         owner.phase = OwnerPhase::Offered;
         let from = Requester { id, epoch: owner.leader.epoch() };
         let tail = owner.leader.tail();
-        self.count("switch");
+        self.count("handoff");
         let delay = self.rng.random_range(1..=30);
         self.schedule(delay, SimEvent::HandoffArrives { from, target, revision, tail });
     }
@@ -416,7 +422,7 @@ impl ReplicaSim {
             (None, Some(owner)) => (&from.id, owner),
             (None, None) => return Ok(()),
         };
-        self.count(if successor.is_some() { "switched" } else { "switch abandoned" });
+        self.count(if successor.is_some() { "handoff completed" } else { "handoff abandoned" });
         self.claim = SimClaim { owner: claimant.clone(), epoch, revision: revision + 1, ..self.claim.clone() };
         let in_sync: BTreeSet<NodeId> = self.claim.replicas.iter().filter(|id| *id != claimant).cloned().collect();
         let leader = match std::mem::replace(&mut self.nodes[node].role, SimRole::Replacing) {
@@ -424,8 +430,10 @@ impl ReplicaSim {
                 let (log, bounds) = owner.leader.into_log();
                 Leader::new(epoch, log, bounds)
             }
-            SimRole::Follower(follower) => follower.into_leader(epoch).ok_or("a target has a copy")?,
-            SimRole::Recovering(_) | SimRole::Replacing => return Err("a target follows".to_owned()),
+            SimRole::Follower(follower) => follower.into_leader(epoch).ok_or("the handoff target has no replica")?,
+            SimRole::Recovering(_) | SimRole::Replacing => {
+                return Err("the handoff target is not a follower".to_owned());
+            }
         };
         self.nodes[node].full_syncs.clear();
         self.nodes[node].role = SimRole::Owner(SimOwner::new(leader, in_sync));
@@ -455,13 +463,14 @@ impl ReplicaSim {
 /// The sending side of a full sync: chunks are created concurrently with writes, with a window of them in flight.
 impl ReplicaSim {
     fn begin_full_sync(&mut self, node: usize, from: &Requester, to: &NodeId, stream: u64) -> Result<(), String> {
-        self.count("copy begun");
+        self.count("full sync begun");
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let Some(since) = owner.leader.begin_full_sync(to, stream) else {
-            return Err(format!("a copy is wanted as it is asked for: to {to}"));
+            return Err(format!("a scheduled full sync was already cancelled: to {to}"));
         };
-        let (begun, cursor, next, ending, tries) = (false, Some(0), 0, None, 0);
-        let outgoing = SimFullSync { stream, since, begun, cursor, next, sent: BTreeMap::new(), ending, tries };
+        let (begin_acked, cursor, next, end_version, retries) = (false, Some(0), 0, None, 0);
+        let outgoing =
+            SimFullSync { stream, since, begin_acked, cursor, next, sent: BTreeMap::new(), end_version, retries };
         self.nodes[node].full_syncs.insert(to.clone(), outgoing);
         self.request(
             from,
@@ -484,7 +493,7 @@ impl ReplicaSim {
         let Some(outgoing) = self.nodes[node].full_syncs.get_mut(from) else { return };
         match (tag, response) {
             (RequestTag::Begin(stream), Some(ReplicationResponse::Accepted)) if stream == outgoing.stream => {
-                outgoing.begun = true
+                outgoing.begin_acked = true
             }
             (RequestTag::Chunk(stream, number), Some(ReplicationResponse::Accepted)) if stream == outgoing.stream => {
                 outgoing.sent.remove(&number);
@@ -498,16 +507,16 @@ impl ReplicaSim {
             (RequestTag::Begin(stream) | RequestTag::Chunk(stream, _) | RequestTag::End(stream), _)
                 if stream == outgoing.stream =>
             {
-                let open = match tag {
-                    RequestTag::Begin(_) => !outgoing.begun,
+                let outstanding = match tag {
+                    RequestTag::Begin(_) => !outgoing.begin_acked,
                     RequestTag::Chunk(_, number) => outgoing.sent.contains_key(&number),
                     _ => true,
                 };
-                if !open {
+                if !outstanding {
                     return;
                 }
-                outgoing.tries += 1;
-                if outgoing.tries > TRIES_MAX {
+                outgoing.retries += 1;
+                if outgoing.retries > MAX_RETRIES {
                     return self.end_full_sync(node, from, Err(ReplicationFailure::Timeout));
                 }
                 return self.resend(node, me, from, tag);
@@ -523,7 +532,7 @@ impl ReplicaSim {
         let request = match tag {
             RequestTag::Begin(stream) => ReplicationRequest::CopyBegin { epoch, stream, since: outgoing.since },
             RequestTag::End(stream) => {
-                let Some(until) = outgoing.ending else { return };
+                let Some(until) = outgoing.end_version else { return };
                 ReplicationRequest::CopyEnd { epoch, stream, chunks: outgoing.next, until }
             }
             RequestTag::Chunk(stream, number) => {
@@ -544,9 +553,11 @@ impl ReplicaSim {
     fn continue_full_sync(&mut self, node: usize, me: &Requester, to: &NodeId) {
         loop {
             let max_entries = self.rng.random_range(1..=2);
-            let (now, at) = (self.now_ms, &mut self.nodes[node]);
-            let (SimRole::Owner(owner), Some(outgoing)) = (&at.role, at.full_syncs.get_mut(to)) else { return };
-            if !outgoing.begun || outgoing.ending.is_some() {
+            let (now, sim_node) = (self.now_ms, &mut self.nodes[node]);
+            let (SimRole::Owner(owner), Some(outgoing)) = (&sim_node.role, sim_node.full_syncs.get_mut(to)) else {
+                return;
+            };
+            if !outgoing.begin_acked || outgoing.end_version.is_some() {
                 return;
             }
             let Some(tail) = owner.leader.full_sync_tail(to, outgoing.stream) else {
@@ -555,7 +566,7 @@ impl ReplicaSim {
             let stream = outgoing.stream;
             let Some(cursor) = outgoing.cursor else {
                 if outgoing.sent.is_empty() {
-                    outgoing.ending = Some(tail);
+                    outgoing.end_version = Some(tail);
                     let request =
                         ReplicationRequest::CopyEnd { epoch: me.epoch, stream, chunks: outgoing.next, until: tail };
                     self.request(me, to, RequestTag::End(stream), request);
@@ -567,11 +578,11 @@ impl ReplicaSim {
                 return;
             }
             let number = outgoing.next;
-            let (body, next) = at.service.chunk(cursor, max_entries);
+            let (body, next) = sim_node.service.chunk(cursor, max_entries);
             (outgoing.cursor, outgoing.next) = (next, number + 1);
             outgoing.sent.insert(number, UnackedChunk { body: body.clone(), created_ms: now });
             let mut request = ReplicationRequest::chunk(me.epoch, stream, number, Duration::ZERO, body);
-            if self.faults_enabled() && self.hits(0.02) {
+            if self.faults_enabled() && self.roll(0.02) {
                 self.count("chunk corrupted");
                 let ReplicationRequest::CopyChunk { checksum, .. } = &mut request else { return };
                 *checksum ^= 1;
@@ -581,10 +592,12 @@ impl ReplicaSim {
     }
 
     fn end_full_sync(&mut self, node: usize, to: &NodeId, result: Result<(), ReplicationFailure>) {
-        let (now, at) = (self.time(), &mut self.nodes[node]);
-        let (Some(outgoing), SimRole::Owner(owner)) = (at.full_syncs.remove(to), &mut at.role) else { return };
+        let (now, sim_node) = (self.time(), &mut self.nodes[node]);
+        let (Some(outgoing), SimRole::Owner(owner)) = (sim_node.full_syncs.remove(to), &mut sim_node.role) else {
+            return;
+        };
         owner.leader.finish_full_sync(now, to, outgoing.stream, result.clone());
-        self.count(if result.is_ok() { "copy done" } else { "copy failed" });
+        self.count(if result.is_ok() { "full sync done" } else { "full sync failed" });
     }
 }
 
@@ -592,26 +605,27 @@ impl ReplicaSim {
 impl ReplicaSim {
     pub(super) fn request_arrives(&mut self, id: &NodeId) -> Result<(), String> {
         let Some(node) = self.index(id) else { return Ok(()) };
-        let (again, takes) = (self.rng.random_range(3..=60), self.rng.random_range(0..=UNTIL_EXECUTED_MS));
+        let (next_in_ms, execution_ms) =
+            (self.rng.random_range(3..=60), self.rng.random_range(0..=MAX_EXECUTION_DELAY_MS));
         let writes_enabled = self.writes_enabled();
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         if writes_enabled {
-            let early = if holds(Guard::ConfirmAfterExecution) { None } else { owner.leader.ticket() };
+            let early_ticket = if holds(Guard::ConfirmAfterExecution) { None } else { owner.leader.ticket() };
             let by = Requester { id: id.clone(), epoch: owner.leader.epoch() };
-            self.schedule(takes, SimEvent::RequestExecutes { by, early });
-            self.schedule(again, SimEvent::RequestArrives { id: id.clone() });
+            self.schedule(execution_ms, SimEvent::RequestExecutes { by, early_ticket });
+            self.schedule(next_in_ms, SimEvent::RequestArrives { id: id.clone() });
         }
         self.drive(node)
     }
 
-    pub(super) fn request_executes(&mut self, by: &Requester, early: Option<Ticket>) -> Result<(), String> {
+    pub(super) fn request_executes(&mut self, by: &Requester, early_ticket: Option<Ticket>) -> Result<(), String> {
         let (now, Some(node)) = (self.now_ms, self.index(&by.id)) else { return Ok(()) };
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         if owner.leader.epoch() != by.epoch || owner.phase != OwnerPhase::Serving {
             return Ok(());
         }
         let tail = owner.leader.tail();
-        match early.or_else(|| owner.leader.ticket()) {
+        match early_ticket.or_else(|| owner.leader.ticket()) {
             Some(ticket) => owner.unconfirmed.push(UnconfirmedRequest { ticket, executed_ms: now, tail }),
             None => self.count("nobody to confirm"),
         }
@@ -626,10 +640,10 @@ impl ReplicaSim {
         let before = owner.unconfirmed.len();
         owner.unconfirmed.retain(|request| now < request.executed_ms + RESPONSE_TIMEOUT_MS);
         let late = before - owner.unconfirmed.len();
-        let (covered, open) = std::mem::take(&mut owner.unconfirmed)
+        let (covered, outstanding) = std::mem::take(&mut owner.unconfirmed)
             .into_iter()
             .partition::<Vec<_>, _>(|request| confirmed.covers(request.ticket));
-        owner.unconfirmed = open;
+        owner.unconfirmed = outstanding;
         if late > 0 {
             self.count("not confirmed in time");
         }

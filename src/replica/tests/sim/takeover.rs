@@ -11,7 +11,9 @@ use crate::replica::tests::fixtures::{BOUNDS, id};
 use crate::replica::{Follower, Leader, Log, ReplicationRequest, ReplicationResponse};
 use crate::types::{Epoch, NodeId, Version};
 
+/// Time limit for collecting promises in a takeover.
 const COLLECT_MS: u64 = 150;
+/// Time limit for bringing the survivors up to date.
 const PUSH_MS: u64 = 300;
 
 /// State of a member that is taking over and collecting the survivors' writes.
@@ -28,8 +30,8 @@ pub(super) struct Recovery {
 impl ReplicaSim {
     /// Injects a random fault. After the fault period, restarts all failed nodes instead.
     pub(super) fn inject_fault(&mut self) -> Result<(), String> {
-        let every = self.fault_interval_ms;
-        self.schedule(every, SimEvent::InjectFault);
+        let interval_ms = self.fault_interval_ms;
+        self.schedule(interval_ms, SimEvent::InjectFault);
         self.take_over()?;
         if !self.faults_enabled() {
             for node in (0..self.nodes.len()).filter(|node| !self.nodes[*node].alive).collect::<Vec<_>>() {
@@ -48,11 +50,11 @@ impl ReplicaSim {
                 self.crash(&self.claim.owner.clone())?;
             }
             2..=3 => {
-                self.count("owner out, and does not know");
+                self.count("owner evicted unawares");
                 let owner = self.claim.owner.clone();
                 self.evict_owner(&owner);
-                let lasts = self.rng.random_range(50..=500);
-                self.schedule(lasts, SimEvent::Crash { id: owner });
+                let duration_ms = self.rng.random_range(50..=500);
+                self.schedule(duration_ms, SimEvent::Crash { id: owner });
             }
             4..=5 => {
                 let mut all: Vec<usize> = (0..self.nodes.len()).collect();
@@ -62,7 +64,7 @@ impl ReplicaSim {
                     let at = self.rng.random_range(0..all.len());
                     self.row.insert(all.swap_remove(at));
                 }
-                self.count("other row");
+                self.count("plan changed");
             }
             6..=8 => self.discard(node),
             _ => {}
@@ -74,19 +76,21 @@ impl ReplicaSim {
     /// set.
     fn discard(&mut self, node: usize) {
         let (epoch, id) = (self.claim.epoch, &self.nodes[node].id);
-        let lists = self.nodes.iter().filter(|at| at.alive).any(|at| {
-            let SimRole::Owner(owner) = &at.role else { return false };
+        let is_tracked = self.nodes.iter().filter(|sim_node| sim_node.alive).any(|sim_node| {
+            let SimRole::Owner(owner) = &sim_node.role else { return false };
             owner.unsettled || owner.members.in_sync.contains(id) || owner.members.learners.contains(id)
         });
-        if lists {
+        if is_tracked {
             return;
         }
-        let at = &mut self.nodes[node];
-        if self.row.contains(&node) || self.claim.replicas.contains(&at.id) || !matches!(at.role, SimRole::Follower(_))
+        let sim_node = &mut self.nodes[node];
+        if self.row.contains(&node)
+            || self.claim.replicas.contains(&sim_node.id)
+            || !matches!(sim_node.role, SimRole::Follower(_))
         {
             return;
         }
-        (at.role, at.service, at.failed) =
+        (sim_node.role, sim_node.service, sim_node.failed) =
             (SimRole::Follower(Follower::new(epoch, BOUNDS)), SimService::default(), false);
         self.count("discarded");
     }
@@ -102,36 +106,36 @@ impl ReplicaSim {
         self.trace(|| format!("{id} is gone"));
         self.evict_owner(id);
         self.nodes[node].alive = false;
-        let back = self.rng.random_range(20..=400);
-        self.schedule(back, SimEvent::Restart { node });
+        let downtime_ms = self.rng.random_range(20..=400);
+        self.schedule(downtime_ms, SimEvent::Restart { node });
         Ok(())
     }
 
     pub(super) fn restart(&mut self, node: usize) -> Result<(), String> {
         let epoch = self.claim.epoch;
-        let at = &mut self.nodes[node];
-        if !at.alive {
-            at.id = id(node, at.id.incarnation.start + 1);
-            (at.alive, at.failed, at.service) = (true, false, SimService::default());
-            at.role = SimRole::Follower(Follower::new(epoch, BOUNDS));
-            at.full_syncs.clear();
+        let sim_node = &mut self.nodes[node];
+        if !sim_node.alive {
+            sim_node.id = id(node, sim_node.id.incarnation.start + 1);
+            (sim_node.alive, sim_node.failed, sim_node.service) = (true, false, SimService::default());
+            sim_node.role = SimRole::Follower(Follower::new(epoch, BOUNDS));
+            sim_node.full_syncs.clear();
         }
         Ok(())
     }
 
     /// If the owner is gone, a member of the recorded set that has a replica claims the partition.
     fn take_over(&mut self) -> Result<(), String> {
-        if !self.owner_gone || self.hits(0.7) {
+        if !self.owner_gone || self.roll(0.7) {
             return Ok(());
         }
-        let gone = self.claim.owner.clone();
-        let alive = |id: &&NodeId| **id != gone && self.index(id).is_some();
+        let failed_owner = self.claim.owner.clone();
+        let alive = |id: &&NodeId| **id != failed_owner && self.index(id).is_some();
         let survivors: BTreeSet<NodeId> = self.claim.replicas.iter().filter(alive).cloned().collect();
         let candidates = |id: &&NodeId| self.index(id).is_some_and(|node| self.nodes[node].at().is_some());
         let candidates: Vec<NodeId> = survivors.iter().filter(candidates).cloned().collect();
         let epoch = self.claim.epoch.next();
         let revision = self.claim.revision + 1;
-        if candidates.is_empty() && self.index(&gone).is_some() {
+        if candidates.is_empty() && self.index(&failed_owner).is_some() {
             // Accepting data loss does not imply that the old owner has stopped acting.
             return Ok(());
         }
@@ -146,7 +150,7 @@ impl ReplicaSim {
         self.superseded(&me, self.claim.epoch)?;
         self.claim = SimClaim { owner: me.clone(), epoch, recovering: true, replicas: survivors.clone(), revision };
         let SimRole::Follower(mut follower) = std::mem::replace(&mut self.nodes[node].role, SimRole::Replacing) else {
-            return Err("who takes over followed".to_owned());
+            return Err("the successor is not a follower".to_owned());
         };
         follower.promise(epoch);
         let waits_for: BTreeSet<NodeId> = survivors.into_iter().filter(|id| *id != me).collect();
@@ -159,15 +163,16 @@ impl ReplicaSim {
             self.request(&requester, survivor, RequestTag::Promise, ReplicationRequest::Promise { epoch });
         }
         if waits_for.is_empty() {
-            return self.collected(node);
+            return self.advance_collection(node);
         }
         Ok(())
     }
 
     /// No replica survives: the partition restarts empty, as if an operator had accepted the loss.
     fn start_empty(&mut self, epoch: Epoch, revision: u64) -> Result<(), String> {
-        let gone = self.claim.owner.clone();
-        let Some(node) = (0..self.nodes.len()).find(|node| self.nodes[*node].alive && self.nodes[*node].id != gone)
+        let failed_owner = self.claim.owner.clone();
+        let Some(node) =
+            (0..self.nodes.len()).find(|node| self.nodes[*node].alive && self.nodes[*node].id != failed_owner)
         else {
             self.owner_gone = true;
             return Ok(());
@@ -179,8 +184,8 @@ impl ReplicaSim {
         self.claim =
             SimClaim { owner: owner.clone(), epoch, recovering: false, replicas: [owner.clone()].into(), revision };
         let leader = Leader::new(epoch, Log::starting_at(Version { epoch, sequence: 0 }, BOUNDS.log_bytes), BOUNDS);
-        let at = &mut self.nodes[node];
-        (at.service, at.failed, at.role) =
+        let sim_node = &mut self.nodes[node];
+        (sim_node.service, sim_node.failed, sim_node.role) =
             (SimService::default(), false, SimRole::Owner(SimOwner::new(leader, BTreeSet::new())));
         self.checker.began(epoch, self.now_ms);
         self.start_owner(&owner);
@@ -231,11 +236,11 @@ impl ReplicaSim {
             }
             _ => return Ok(()),
         }
-        self.collected(node)
+        self.advance_collection(node)
     }
 
     /// Once the promises are in, fetches from the most advanced survivor, then becomes the leader.
-    fn collected(&mut self, node: usize) -> Result<(), String> {
+    fn advance_collection(&mut self, node: usize) -> Result<(), String> {
         let now = self.now_ms;
         let id = self.nodes[node].id.clone();
         let SimRole::Recovering(recovery) = &mut self.nodes[node].role else { return Ok(()) };
@@ -243,7 +248,7 @@ impl ReplicaSim {
         if !recovery.waits_for.is_empty() {
             return Ok(());
         }
-        let ahead = recovery.promised.iter().max_by_key(|(_, at)| **at).filter(|(_, theirs)| Some(**theirs) > at);
+        let ahead = recovery.promised.iter().max_by_key(|(_, at)| **at).filter(|(_, position)| Some(**position) > at);
         if let (Some((ahead, _)), Some(after), true) = (ahead, at, recovery.fetches < 4) {
             let ahead = ahead.clone();
             self.request(
@@ -260,7 +265,7 @@ impl ReplicaSim {
         let Some(leader) = recovery.follower.into_leader(epoch) else {
             // Another node is already taking over, and this one has promised it a later epoch.
             let replaced = self.claim.owner != id || self.nodes[node].failed;
-            return if replaced { self.crash(&id) } else { Err("who takes over has a copy".to_owned()) };
+            return if replaced { self.crash(&id) } else { Err("the successor has no replica".to_owned()) };
         };
         let mut owner = SimOwner::new(leader, recovery.promised.keys().cloned().collect());
         owner.phase = OwnerPhase::Recovering { until_ms: now + PUSH_MS };
@@ -269,9 +274,9 @@ impl ReplicaSim {
             let Some(at) = self.index(survivor).and_then(|at| self.nodes[at].at()) else { continue };
             // The survivor may have moved on if a later takeover has replaced this one.
             let replaced = self.claim.epoch > epoch;
-            if !replaced && at != *promised_at && !self.checker.has(owner.leader.tail(), at) {
+            if !replaced && at != *promised_at && !self.checker.includes(owner.leader.tail(), at) {
                 return Err(format!(
-                    "who has promised follows nobody else: {survivor} was at {promised_at} and is at {at}"
+                    "a survivor followed another owner after promising: {survivor} was at {promised_at} and is at {at}"
                 ));
             }
         }
@@ -288,8 +293,9 @@ impl ReplicaSim {
         if owner.unsettled || (owner.leader.committed() != tail && now < until_ms) {
             return Ok(());
         }
-        let with_all = |progress: &crate::replica::Progress| progress.acknowledged == Some(tail);
-        let in_sync: BTreeSet<NodeId> = owner.leader.progress().into_iter().filter(with_all).map(|p| p.node).collect();
+        let has_tail = |progress: &crate::replica::Progress| progress.acknowledged == Some(tail);
+        let in_sync: BTreeSet<NodeId> =
+            owner.leader.progress().into_iter().filter(has_tail).map(|progress| progress.node).collect();
         owner.members.in_sync = in_sync.clone();
         owner.leader.set_members(&owner.members);
         self.change_set(node, in_sync)
@@ -301,7 +307,7 @@ impl ReplicaSim {
         let (tail, epoch) = (owner.leader.tail(), owner.leader.epoch());
         self.checker.began(epoch, self.now_ms);
         self.count("recovered");
-        let has = self.checker.has_committed(tail);
-        has.map_err(|why| format!("what is committed is with every later owner: {why}"))
+        let result = self.checker.has_committed(tail);
+        result.map_err(|reason| format!("a later owner lacks a committed write: {reason}"))
     }
 }

@@ -74,10 +74,10 @@ pub(super) enum SimEvent {
     RequestArrives {
         id: NodeId,
     },
-    /// The request is executed. `early` is a ticket taken before execution, if that guard is disabled.
+    /// The request is executed. `early_ticket` is a ticket taken before execution, if that guard is disabled.
     RequestExecutes {
         by: Requester,
-        early: Option<Ticket>,
+        early_ticket: Option<Ticket>,
     },
     CasArrives {
         by: Requester,
@@ -139,7 +139,7 @@ impl SimReplicaNode {
     }
 
     /// The node's position, if its service holds exactly the state at that position.
-    fn exact_at(&self) -> Option<Version> {
+    fn consistent_position(&self) -> Option<Version> {
         match &self.role {
             SimRole::Follower(follower) if !follower.is_consistent() => None,
             _ => self.at(),
@@ -151,7 +151,8 @@ pub(super) struct ReplicaSim {
     pub(super) rng: SmallRng,
     pub(super) now_ms: u64,
     order: u64,
-    agenda: BinaryHeap<Reverse<(u64, u64, usize)>>,
+    /// Scheduled events as (due time in ms, order of scheduling, key in `events`), earliest first.
+    queue: BinaryHeap<Reverse<(u64, u64, usize)>>,
     events: BTreeMap<usize, SimEvent>,
     pub(super) nodes: Vec<SimReplicaNode>,
     pub(super) claim: SimClaim,
@@ -162,7 +163,7 @@ pub(super) struct ReplicaSim {
     pub(super) factor: usize,
     pub(super) checker: HistoryChecker,
     pub(super) counts: BTreeMap<&'static str, u64>,
-    loss: f64,
+    loss_probability: f64,
     pub(super) fault_interval_ms: u64,
     pub(super) history: Option<Vec<String>>,
 }
@@ -189,13 +190,13 @@ impl ReplicaSim {
             replicas: BTreeSet::from([owner.clone()]),
             revision: 1,
         };
-        let loss = [0.0, 0.03, 0.15][rng.random_range(0..3_usize)];
+        let loss_probability = [0.0, 0.03, 0.15][rng.random_range(0..3_usize)];
         let fault_interval_ms = [15, 40, 100][rng.random_range(0..3_usize)];
         let mut world = Self {
             rng,
             now_ms: 0,
             order: 0,
-            agenda: BinaryHeap::new(),
+            queue: BinaryHeap::new(),
             events: BTreeMap::new(),
             nodes: (0..count).map(fresh).collect(),
             claim,
@@ -204,7 +205,7 @@ impl ReplicaSim {
             factor,
             checker: HistoryChecker::default(),
             counts: BTreeMap::new(),
-            loss,
+            loss_probability,
             fault_interval_ms,
             history: history.then(Vec::new),
         };
@@ -219,7 +220,8 @@ impl ReplicaSim {
         Time::ZERO + Duration::from_millis(self.now_ms)
     }
 
-    pub(super) fn hits(&mut self, probability: f64) -> bool {
+    /// Returns `true` with this probability.
+    pub(super) fn roll(&mut self, probability: f64) -> bool {
         self.rng.random_bool(probability)
     }
 
@@ -231,14 +233,14 @@ impl ReplicaSim {
         self.now_ms < WRITES_UNTIL_MS
     }
 
-    pub(super) fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
+    pub(super) fn count(&mut self, label: &'static str) {
+        *self.counts.entry(label).or_default() += 1;
     }
 
-    pub(super) fn trace(&mut self, what: impl FnOnce() -> String) {
+    pub(super) fn trace(&mut self, line: impl FnOnce() -> String) {
         let now = self.now_ms;
         if let Some(history) = &mut self.history {
-            history.push(format!("{now:5} {}", what()));
+            history.push(format!("{now:5} {}", line()));
         }
     }
 
@@ -247,7 +249,7 @@ impl ReplicaSim {
         self.order += 1;
         let key = self.order as usize;
         self.events.insert(key, event);
-        self.agenda.push(Reverse((self.now_ms + in_ms, self.order, key)));
+        self.queue.push(Reverse((self.now_ms + in_ms, self.order, key)));
     }
 
     /// The index of the node with this incarnation, if it is alive.
@@ -257,11 +259,11 @@ impl ReplicaSim {
 
     /// Checks that the node's service matches its position, and that every in-sync member has all committed writes.
     pub(super) fn check(&self, node: usize) -> Result<(), String> {
-        let at = &self.nodes[node];
-        if let Some(version) = at.exact_at() {
+        let sim_node = &self.nodes[node];
+        if let Some(version) = sim_node.consistent_position() {
             self.checker
-                .is_exact(version, &at.service)
-                .map_err(|why| format!("a copy is what was written: {} {why}", at.id))?;
+                .is_exact(version, &sim_node.service)
+                .map_err(|reason| format!("a replica differs from the history: {} {reason}", sim_node.id))?;
         }
         let alive = |id: &&NodeId| self.index(id).is_some();
         for id in self.claim.replicas.iter().filter(alive) {
@@ -270,21 +272,23 @@ impl ReplicaSim {
             if member.failed {
                 continue;
             }
-            let at = member.exact_at().ok_or_else(|| format!("a member holds a copy: {id} does not"))?;
-            self.checker.has_committed(at).map_err(|why| format!("a member has all that is committed: {id}: {why}"))?;
+            let at = member.consistent_position().ok_or_else(|| format!("a member has no consistent replica: {id}"))?;
+            self.checker
+                .has_committed(at)
+                .map_err(|reason| format!("a member lacks a committed write: {id}: {reason}"))?;
         }
         Ok(())
     }
 
     /// Runs to the end, or to the first violated invariant.
     pub(super) fn run(&mut self) -> Result<(), String> {
-        while let Some(Reverse((at, _, key))) = self.agenda.pop() {
+        while let Some(Reverse((at, _, key))) = self.queue.pop() {
             self.now_ms = at;
             if at > END_MS {
                 return self.check_converged();
             }
             let Some(event) = self.events.remove(&key) else { continue };
-            self.dispatch(event).map_err(|why| format!("at {at} ms: {why}"))?;
+            self.dispatch(event).map_err(|reason| format!("at {at} ms: {reason}"))?;
         }
         self.check_converged()
     }
@@ -296,7 +300,7 @@ impl ReplicaSim {
             SimEvent::Tick { id } => self.tick(&id),
             SimEvent::Write { id } => self.write(&id),
             SimEvent::RequestArrives { id } => self.request_arrives(&id),
-            SimEvent::RequestExecutes { by, early } => self.request_executes(&by, early),
+            SimEvent::RequestExecutes { by, early_ticket } => self.request_executes(&by, early_ticket),
             SimEvent::CasArrives { by, write } => self.cas_arrives(&by, &write).map(drop),
             SimEvent::CasSettles { by, write } => self.cas_settles(&by, write),
             SimEvent::HandoffArrives { from, target, revision, tail } => {
@@ -311,20 +315,25 @@ impl ReplicaSim {
 
     fn check_converged(&self) -> Result<(), String> {
         let wanted: BTreeSet<NodeId> = self.row.iter().map(|node| self.nodes[*node].id.clone()).collect();
-        let Some(owner) = self.index(&self.claim.owner) else { return Err("at rest it has an owner".to_owned()) };
-        let SimRole::Owner(owner) = &self.nodes[owner].role else { return Err("the owner owns".to_owned()) };
+        let Some(owner) = self.index(&self.claim.owner) else { return Err("not converged: no live owner".to_owned()) };
+        let SimRole::Owner(owner) = &self.nodes[owner].role else {
+            return Err("not converged: the claim's owner is not acting as one".to_owned());
+        };
         let tail = owner.leader.tail();
         let also_owner: BTreeSet<NodeId> = wanted.iter().chain([&self.claim.owner]).cloned().collect();
         if self.claim.recovering || (self.claim.replicas != wanted && self.claim.replicas != also_owner) {
-            return Err(format!("at rest those wanted are the set: {:?}, wanted {wanted:?}", self.claim));
+            return Err(format!("the set did not converge to the plan: {:?}, wanted {wanted:?}", self.claim));
         }
         if owner.leader.committed() != tail {
-            return Err(format!("at rest all is committed: {} of {tail}", owner.leader.committed()));
+            return Err(format!("writes remain uncommitted: {} of {tail}", owner.leader.committed()));
         }
-        let behind =
-            self.claim.replicas.iter().find(|id| self.index(id).and_then(|at| self.nodes[at].exact_at()) != Some(tail));
+        let behind = self
+            .claim
+            .replicas
+            .iter()
+            .find(|id| self.index(id).and_then(|at| self.nodes[at].consistent_position()) != Some(tail));
         match behind {
-            Some(id) => Err(format!("at rest all copies are equal: {id} is not at {tail}")),
+            Some(id) => Err(format!("replicas did not converge: {id} is not at {tail}")),
             None => (0..self.nodes.len()).try_for_each(|node| self.check(node)),
         }
     }
@@ -334,7 +343,7 @@ impl ReplicaSim {
 impl ReplicaSim {
     /// A delivery delay: usually short, but sometimes longer than the sender's timeout.
     fn delay(&mut self) -> u64 {
-        if self.faults_enabled() && self.hits(0.05) {
+        if self.faults_enabled() && self.roll(0.05) {
             return self.rng.random_range(20..=400);
         }
         self.rng.random_range(1..=6)
@@ -342,12 +351,12 @@ impl ReplicaSim {
 
     pub(super) fn request(&mut self, from: &Requester, to: &NodeId, tag: RequestTag, request: ReplicationRequest) {
         if self.index(to).is_none() {
-            let response = if self.hits(0.5) { Some(None) } else { None };
+            let response = if self.roll(0.5) { Some(None) } else { None };
             let wait = if response.is_some() { 1 } else { TIMEOUT_MS };
             return self.schedule(wait, SimEvent::Response { to: from.clone(), from: to.clone(), tag, response });
         }
-        let unanswered = SimEvent::Response { to: from.clone(), from: to.clone(), tag, response: None };
-        self.schedule(TIMEOUT_MS, unanswered);
+        let timeout = SimEvent::Response { to: from.clone(), from: to.clone(), tag, response: None };
+        self.schedule(TIMEOUT_MS, timeout);
         for _ in 0..self.delivery_count() {
             let delay = self.delay();
             self.schedule(
@@ -359,10 +368,10 @@ impl ReplicaSim {
 
     /// How many times a message is delivered.
     fn delivery_count(&mut self) -> usize {
-        let loss = self.loss;
+        let loss_probability = self.loss_probability;
         match self.faults_enabled() {
-            true if self.hits(loss) => 0,
-            true if self.hits(loss) => 2,
+            true if self.roll(loss_probability) => 0,
+            true if self.roll(loss_probability) => 2,
             _ => 1,
         }
     }
@@ -375,15 +384,15 @@ impl ReplicaSim {
         request: ReplicationRequest,
     ) -> Result<(), String> {
         let (now, Some(node)) = (self.time(), self.index(to)) else { return Ok(()) };
-        let fails = self.faults_enabled() && self.hits(0.004);
+        let fails = self.faults_enabled() && self.roll(0.004);
         let response = match &mut self.nodes[node].role {
             SimRole::Owner(owner) => owner.leader.respond(&request),
-            SimRole::Replacing => return Err("it is asked while it changes".to_owned()),
+            SimRole::Replacing => return Err("request received during a role change".to_owned()),
             SimRole::Follower(follower) | SimRole::Recovering(Recovery { follower, .. }) => {
                 let (apply, response) = follower.handle(now, request.clone());
                 let (chunks, bytes) = follower.waiting();
                 if chunks >= 8 || bytes > BOUNDS.held_max_bytes {
-                    return Err(format!("what waits is bounded: {chunks} chunks, {bytes} bytes"));
+                    return Err(format!("the chunk buffer exceeds its bound: {chunks} chunks, {bytes} bytes"));
                 }
                 let response = if fails && !apply.is_empty() { follower.failed() } else { response };
                 self.apply_to_service(node, &request, &apply, fails);
@@ -401,14 +410,14 @@ impl ReplicaSim {
 
     /// Applies the changes to the service, omitting the last one if `fails`.
     fn apply_to_service(&mut self, node: usize, request: &ReplicationRequest, apply: &[Apply], fails: bool) {
-        let at = &mut self.nodes[node];
+        let sim_node = &mut self.nodes[node];
         let done = if fails { apply.len().saturating_sub(1) } else { apply.len() };
-        apply[..done].iter().for_each(|apply| at.service.apply(apply));
+        apply[..done].iter().for_each(|apply| sim_node.service.apply(apply));
         if fails && !apply.is_empty() {
-            at.failed = true;
+            sim_node.failed = true;
             self.count("service failed");
-        } else if matches!(request, ReplicationRequest::CopyEnd { .. }) && at.at().is_some() {
-            at.failed = false;
+        } else if matches!(request, ReplicationRequest::CopyEnd { .. }) && sim_node.at().is_some() {
+            sim_node.failed = false;
         }
     }
 }

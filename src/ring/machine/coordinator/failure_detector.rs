@@ -30,12 +30,13 @@ pub(crate) fn current_coordinator(state: &MachineState) -> Option<NodeId> {
 
 /// Members older than this node, oldest first, whether in the plan or only announced.
 fn older_members(state: &MachineState) -> Vec<OlderMember<'_>> {
-    let Some(own) = &state.lease else { return Vec::new() };
+    let Some(own_lease) = &state.lease else { return Vec::new() };
     let planned = state.view.plan.iter().flat_map(|plan| &plan.record.members);
     let planned = planned.map(|member| (member.since, &member.id.node, member.id.incarnation));
     let announced = state.view.members.iter().filter(|(_, seen)| seen.record.state != MemberState::Left);
     let announced = announced.map(|(node, seen)| (seen.record.since, node, seen.record.incarnation));
-    let older = planned.chain(announced).filter(|(since, node, _)| *since < own.since && **node != state.identity.node);
+    let older =
+        planned.chain(announced).filter(|(since, node, _)| *since < own_lease.since && **node != state.identity.node);
     let mut sorted = Vec::with_capacity(2 * state.view.members.len());
     sorted.extend(older.map(|(since, node, incarnation)| OlderMember { since, node, incarnation }));
     sorted.sort_unstable();
@@ -51,11 +52,11 @@ fn older_members(state: &MachineState) -> Vec<OlderMember<'_>> {
 pub(super) fn older_members_to_watch(state: &MachineState) -> Option<Vec<NodeName>> {
     let mut remaining = older_members(state);
     remaining.retain(|member| !has_ended(&state.view, member));
-    let silent = remaining.iter().take_while(|member| !may_plan(state, member)).count();
-    (silent < remaining.len()).then(|| {
+    let silent_count = remaining.iter().take_while(|member| !may_plan(state, member)).count();
+    (silent_count < remaining.len()).then(|| {
         // Leave room for this node's own name.
-        let mut names = Vec::with_capacity(2 * silent + 2);
-        names.extend(remaining.iter().take(2 * silent + 1).map(|member| member.node.clone()));
+        let mut names = Vec::with_capacity(2 * silent_count + 2);
+        names.extend(remaining.iter().take(2 * silent_count + 1).map(|member| member.node.clone()));
         names
     })
 }
@@ -75,17 +76,17 @@ pub(super) fn set_watch_scope(state: &mut MachineState, scope: WatchScope) {
         return;
     }
     state.coordination.all_leases_seen = false;
-    let before = state.coordination.scope.replace(scope.clone());
-    state.coordination.scope_before = before.filter(|_| scope == WatchScope::AllLeases);
+    let previous = state.coordination.scope.replace(scope.clone());
+    state.coordination.previous_scope = previous.filter(|_| scope == WatchScope::AllLeases);
     state.actions.push(Action::WatchLeases(scope));
 }
 
 /// Forgets live leases that are in the watch's scope but absent from its snapshot. A watch that is being replaced
 /// may deliver one more snapshot; the next watch restores any lease wrongly forgotten because of it.
-pub(crate) fn forget_removed_leases(state: &mut MachineState, all: bool, snapshot: &[Update]) {
-    let (own, scope) = (&state.identity.node, &state.coordination.scope);
+pub(crate) fn forget_removed_leases(state: &mut MachineState, covers_all_leases: bool, snapshot: &[Update]) {
+    let (own_name, scope) = (&state.identity.node, &state.coordination.scope);
     let in_scope = |node: &NodeName| matches!(scope, Some(WatchScope::Leases(names)) if names.contains(node));
-    state.view.forget_missing_leases(snapshot, |node| node != own && (all || in_scope(node)));
+    state.view.forget_missing_leases(snapshot, |node| node != own_name && (covers_all_leases || in_scope(node)));
     state.observer.mark_missing_except(&state.view.leases);
 }
 
@@ -98,7 +99,7 @@ fn may_plan(state: &MachineState, member: &OlderMember<'_>) -> bool {
     !state.is_silent(member.node, member.incarnation) && !is_missing(state, member)
 }
 
-/// Whether this older member's lease has been expected but not seen for a whole lease duration.
+/// Whether this older member's lease has been expected but not seen for a full lease duration.
 ///
 /// This is no proof of failure, so the member is neither evicted nor replaced. But a deleted lease never appears,
 /// and two coordinators are harmless. After a store rollback, the lease of an earlier incarnation may be there
@@ -130,8 +131,8 @@ pub(super) fn monitors_all_leases(state: &MachineState) -> bool {
 /// An eviction based on a stale lease would conflict and restart the timers for older members without a lease, so
 /// this node might never plan.
 fn is_watched(coordination: &Coordination, node: &NodeName) -> bool {
-    let Coordination { all_leases_seen, scope_before, .. } = coordination;
-    *all_leases_seen || matches!(scope_before, Some(WatchScope::Leases(names)) if names.contains(node))
+    let Coordination { all_leases_seen, previous_scope, .. } = coordination;
+    *all_leases_seen || matches!(previous_scope, Some(WatchScope::Leases(names)) if names.contains(node))
 }
 
 /// Evicts every watched member whose lease has expired, unless that eviction is already in flight.
@@ -150,7 +151,7 @@ pub(super) fn evict_silent(state: &mut MachineState) {
         .collect();
     for (node, expected, lease) in silent {
         let id = NodeId { node: node.clone(), incarnation: lease.incarnation };
-        if state.coordination.evictions.values().any(|(known, _)| *known == id) {
+        if state.coordination.evictions.values().any(|(target, _)| *target == id) {
             continue;
         }
         let op = state.next_op();

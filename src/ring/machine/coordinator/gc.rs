@@ -2,7 +2,7 @@
 //! coordinator to delete.
 //!
 //! An ended lease proves that its holder will never act again, so it is retained while the plan or any claim names that
-//! node. A name without a lease gets a start number above those of all deleted leases.
+//! node. A name without a lease gets a start number (`Incarnation::start`) above those of all deleted leases.
 
 use std::time::Duration;
 

@@ -13,6 +13,9 @@ use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
 use crate::types::{NodeId, NodeName, Time};
 
+/// Further joining nodes extend the join debounce to at most this multiple of its length.
+const MAX_DEBOUNCE_FACTOR: u32 = 4;
+
 /// A live node's name and member record.
 #[derive(Clone, Copy)]
 pub(super) struct LiveMember<'a> {
@@ -20,9 +23,9 @@ pub(super) struct LiveMember<'a> {
     pub(super) member: &'a Member,
 }
 
-/// Whether `known` equals [`PlanMember::announced`] for this member, without allocating.
-pub(super) fn matches_plan_member(known: &PlanMember, LiveMember { node, member }: LiveMember<'_>) -> bool {
-    let PlanMember { id, since, draining, zone, weight, excluded, replicates, return_ms } = known;
+/// Whether `planned` equals [`PlanMember::announced`] for this member, without allocating.
+pub(super) fn matches_plan_member(planned: &PlanMember, LiveMember { node, member }: LiveMember<'_>) -> bool {
+    let PlanMember { id, since, draining, zone, weight, excluded, replicates, return_ms } = planned;
     (&id.node, id.incarnation, *since) == (node, member.incarnation, member.since)
         && *draining == (member.state == MemberState::Draining)
         && (zone, *weight, excluded) == (&member.zone, member.weight, &member.excluded)
@@ -38,9 +41,9 @@ pub(super) fn update_timers(state: &mut MachineState) {
 /// Live members, oldest first. Joining nodes are included only after the debounce, so that nodes that start
 /// together are planned together.
 pub(super) fn live_members(state: &MachineState) -> Vec<LiveMember<'_>> {
-    let waits = is_debouncing_joins(state);
+    let is_debouncing = is_debouncing_joins(state);
     let mut live: Vec<LiveMember<'_>> =
-        announced_members(state).filter(|live| !waits || is_in_plan(&state.view, *live)).collect();
+        announced_members(state).filter(|live| !is_debouncing || is_in_plan(&state.view, *live)).collect();
     live.sort_by_key(|live| live.member.since);
     live
 }
@@ -91,12 +94,14 @@ fn joining_nodes(state: &MachineState) -> BTreeMap<NodeId, Time> {
     joining
 }
 
-/// Whether the join debounce is running. Each further joining node extends it, up to four times its length.
+/// Whether the join debounce is running. Each further joining node extends it, up to a limit.
 fn is_debouncing_joins(state: &MachineState) -> bool {
     let joining = &state.coordination.joining;
     let (first, last) = (joining.values().min().copied(), joining.values().max().copied());
     let debounce = state.timing.join_debounce;
-    first.zip(last).is_some_and(|(first, last)| state.now < (last + debounce).min(first + debounce * 4))
+    first
+        .zip(last)
+        .is_some_and(|(first, last)| state.now < (last + debounce).min(first + debounce * MAX_DEBOUNCE_FACTOR))
 }
 
 /// The deadlines at which the selection may change.
@@ -105,5 +110,5 @@ pub(super) fn wakes(state: &MachineState) -> impl Iterator<Item = Time> + '_ {
     let joining = state.coordination.joining.values();
     let awaited =
         state.coordination.awaited.values().map(|since| awaited_until(&state.timing, &state.observer, *since));
-    joining.flat_map(move |seen| [*seen + debounce, *seen + debounce * 4]).chain(awaited)
+    joining.flat_map(move |seen| [*seen + debounce, *seen + debounce * MAX_DEBOUNCE_FACTOR]).chain(awaited)
 }

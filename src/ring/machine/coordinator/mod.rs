@@ -27,25 +27,25 @@ use crate::types::{NodeName, Time};
 
 /// Forces a membership check, after an input that concerns more than partitions.
 pub(super) fn mark_membership_dirty(coordination: &mut Coordination) {
-    coordination.settled_until = Time::ZERO;
+    coordination.next_check_at = Time::ZERO;
 }
 
 /// Checks the membership, unless nothing that affects it can have changed. The coordinator then evicts and plans.
 pub(super) fn advance(state: &mut MachineState) {
-    if state.now < state.coordination.settled_until {
+    if state.now < state.coordination.next_check_at {
         return;
     }
     check_membership(state);
     if !state.coordination.coordinating {
         let mut wakes = Wakes { now: state.now, next: None };
         add_wakes(state, &mut wakes);
-        state.coordination.settled_until = wakes.next.unwrap_or(state.now + state.timing.lease);
+        state.coordination.next_check_at = wakes.next.unwrap_or(state.now + state.timing.lease);
     }
 }
 
 fn check_membership(state: &mut MachineState) {
-    note_member_changes(state);
-    reservations::note_absences(state);
+    emit_member_changes(state);
+    reservations::track_absences(state);
     let older = failure_detector::older_members_to_watch(state);
     let coordinating = older.is_none();
     let scope = older.map_or(WatchScope::AllLeases, |older| failure_detector::scope_with(state, older));
@@ -63,10 +63,11 @@ fn check_membership(state: &mut MachineState) {
 }
 
 /// Emits events for members that joined, began to drain or left, according to the plan.
-fn note_member_changes(state: &mut MachineState) {
+fn emit_member_changes(state: &mut MachineState) {
     let Some(plan) = &state.view.plan else { return };
     let (members, known) = (&plan.record.members, &state.coordination.known_members);
-    if members.len() == known.len() && members.iter().all(|m| known.get(&m.id.node) == Some(&m.draining)) {
+    if members.len() == known.len() && members.iter().all(|member| known.get(&member.id.node) == Some(&member.draining))
+    {
         return;
     }
     let current: BTreeMap<NodeName, bool> =
@@ -74,9 +75,9 @@ fn note_member_changes(state: &mut MachineState) {
     if current == state.coordination.known_members {
         return;
     }
-    let before = std::mem::replace(&mut state.coordination.known_members, current.clone());
+    let previous = std::mem::replace(&mut state.coordination.known_members, current.clone());
     for (node, draining) in &current {
-        match before.get(node) {
+        match previous.get(node) {
             None => state.emit(Event::Member { node: node.clone(), change: MemberChange::Joined }),
             Some(false) if *draining => {
                 state.emit(Event::Member { node: node.clone(), change: MemberChange::Draining });
@@ -84,7 +85,7 @@ fn note_member_changes(state: &mut MachineState) {
             Some(_) => {}
         }
     }
-    for node in before.keys().filter(|node| !current.contains_key(*node)) {
+    for node in previous.keys().filter(|node| !current.contains_key(*node)) {
         state.emit(Event::Member { node: node.clone(), change: MemberChange::Gone });
     }
 }
@@ -95,15 +96,15 @@ pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
         failure_detector::eviction_done(state, &id, silent, result);
         return true;
     }
-    let Some(written) = state.coordination.plan_op.take_if(|written| written.op == op) else { return false };
+    let Some(write) = state.coordination.plan_op.take_if(|write| write.op == op) else { return false };
     match result {
         Ok(revision) => {
-            if written.sound {
-                state.coordination.sound_at = Some(*revision);
+            if write.unconstrained {
+                state.coordination.unconstrained_plan_revision = Some(*revision);
             }
             // The acknowledgement may arrive before the watch update. Without this, the same plan would be written
             // again.
-            state.view.apply(Key::Plan, *revision, Record::Plan(written.plan));
+            state.view.apply(Key::Plan, *revision, Record::Plan(write.plan));
         }
         Err(_) => state.coordination.plan_retry_at = state.now + state.timing.beat(),
     }

@@ -2,6 +2,9 @@
 //!
 //! The inputs of a plan that was found up to date are cached, so that most steps do not run the planner. Members that
 //! appear frozen or report themselves degraded get no new assignments.
+//!
+//! A member is *frozen* if it has not renewed its lease for half its duration. A plan is *unconstrained* if it was
+//! computed with no member frozen. A plan's *rows* list each partition's replicas, planned owner first.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +23,7 @@ use crate::types::{NodeId, NodeName};
 /// Writes a new plan if the stored one no longer matches its inputs.
 pub(super) fn plan_if_needed(state: &mut MachineState) {
     members::update_timers(state);
-    if !fencing::have_former_sets_ended(state) {
+    if !fencing::have_previous_sets_ended(state) {
         return;
     }
     let live = members::live_members(state);
@@ -32,23 +35,25 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
         .coordination
         .verified_inputs
         .as_ref()
-        .is_some_and(|known| plan_inputs_unchanged(state, known, &live, &reservations))
+        .is_some_and(|cached| plan_inputs_unchanged(state, cached, &live, &reservations))
     {
         return;
     }
     let members: Vec<PlanMember> = live.iter().map(|live| PlanMember::announced(live.node, live.member)).collect();
     let inputs = plan_inputs(state, &members, &reservations);
-    let frozen = inputs.frozen.contains(&true);
+    let any_frozen = inputs.frozen.contains(&true);
     let current = state.view.plan.as_ref().filter(|plan| plan.record.generation == state.identity.generation);
-    let was_sound = current.is_some_and(|plan| state.coordination.sound_at == Some(plan.revision));
+    let was_unconstrained =
+        current.is_some_and(|plan| state.coordination.unconstrained_plan_revision == Some(plan.revision));
     let config = state.view.config_in_force();
     let still_valid = current.filter(|plan| {
-        let same = plan.record.members == members && plan.record.config == config;
-        same && plan.record.kept == reservations
-            && (frozen || was_sound)
+        let same_settings = plan.record.members == members && plan.record.config == config;
+        same_settings
+            && plan.record.kept == reservations
+            && (any_frozen || was_unconstrained)
             && !is_outdated_by_claim(&state.view, &plan.record, plan.revision)
     });
-    let sound = if still_valid.is_some() { was_sound } else { !frozen };
+    let unconstrained = if still_valid.is_some() { was_unconstrained } else { !any_frozen };
     // `None` means that the rows are unchanged. This runs on every claim change, so avoid cloning or comparing
     // them.
     let planned = match still_valid.is_some() {
@@ -70,8 +75,8 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
     });
     match unchanged.map(|plan| plan.revision) {
         Some(revision) => {
-            if sound {
-                state.coordination.sound_at = Some(revision);
+            if unconstrained {
+                state.coordination.unconstrained_plan_revision = Some(revision);
             }
             state.coordination.verified_inputs = Some(inputs);
         }
@@ -82,31 +87,43 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
             let Some(Planned { rows, kept }) = planned else { return };
             let version = state.view.plan.as_ref().map_or(0, |plan| plan.record.version) + 1;
             let generation = state.identity.generation;
-            write_plan(state, PlanRecord { version, author, generation, members, gone, rows, config, kept }, sound);
+            write_plan(
+                state,
+                PlanRecord { version, author, generation, members, gone, rows, config, kept },
+                unconstrained,
+            );
         }
     }
 }
 
-/// Whether [`plan_inputs`] would still equal `before`. Called on every step, so it does not allocate.
+/// Whether [`plan_inputs`] would still equal `cached`. Called on every step, so it does not allocate.
 fn plan_inputs_unchanged(
     state: &MachineState,
-    before: &PlanInputs,
+    cached: &PlanInputs,
     live: &[LiveMember<'_>],
-    kept: &[PlanReservation],
+    reservations: &[PlanReservation],
 ) -> bool {
-    let PlanInputs { members: known, frozen, leases, claims_version, plan, config, kept: known_kept } = before;
+    let PlanInputs {
+        members: cached_members,
+        frozen,
+        leases,
+        claims_version,
+        plan,
+        config,
+        reservations: known_reservations,
+    } = cached;
     let current = state.view.leases.iter().map(|(name, seen)| (name, seen.record.incarnation, seen.record.state));
     *claims_version == state.view.claims_version
         && *plan == state.view.plan.as_ref().map(|plan| plan.revision)
         && *config == state.view.config.as_ref().map(|config| config.revision)
-        && live.len() == known.len()
-        && known.iter().zip(live).all(|(known, live)| matches_plan_member(known, *live))
-        && kept == known_kept
-        && known.iter().map(|member| is_frozen(state, member)).eq(frozen.iter().copied())
+        && live.len() == cached_members.len()
+        && cached_members.iter().zip(live).all(|(member, live)| matches_plan_member(member, *live))
+        && reservations == known_reservations
+        && cached_members.iter().map(|member| is_frozen(state, member)).eq(frozen.iter().copied())
         && current.eq(leases.iter().map(|(name, incarnation, lease_state)| (name, *incarnation, *lease_state)))
 }
 
-fn plan_inputs(state: &MachineState, members: &[PlanMember], kept: &[PlanReservation]) -> PlanInputs {
+fn plan_inputs(state: &MachineState, members: &[PlanMember], reservations: &[PlanReservation]) -> PlanInputs {
     let leases = state.view.leases.iter();
     PlanInputs {
         members: members.to_vec(),
@@ -115,7 +132,7 @@ fn plan_inputs(state: &MachineState, members: &[PlanMember], kept: &[PlanReserva
         claims_version: state.view.claims_version,
         plan: state.view.plan.as_ref().map(|plan| plan.revision),
         config: state.view.config.as_ref().map(|config| config.revision),
-        kept: kept.to_vec(),
+        reservations: reservations.to_vec(),
     }
 }
 
@@ -173,13 +190,14 @@ fn is_outdated_by_claim(view: &View, plan: &PlanRecord, plan_revision: Revision)
     if !plan.config.paused && plan.config.cordoned.is_empty() {
         return false;
     }
-    let keeps = |node: &NodeName| plan.config.paused || plan.config.cordoned.contains(node);
-    let stays = |id: &NodeId| plan.members.iter().any(|member| member.id == *id && !member.draining);
+    let keeps_partitions = |node: &NodeName| plan.config.paused || plan.config.cordoned.contains(node);
+    let is_staying = |id: &NodeId| plan.members.iter().any(|member| member.id == *id && !member.draining);
     view.claims.iter().filter(|(_, seen)| seen.revision > plan_revision).any(|(partition, seen)| {
         let planned = plan.rows.get(partition.index()).and_then(|row| row.first());
         let pinned = planned.is_some() && plan.config.pins.get(partition) == planned;
-        let elsewhere = |id: &&NodeId| planned != Some(&id.node) && keeps(&id.node) && stays(id);
-        !pinned && seen.record.holder().filter(elsewhere).is_some()
+        let held_against_plan =
+            |id: &&NodeId| planned != Some(&id.node) && keeps_partitions(&id.node) && is_staying(id);
+        !pinned && seen.record.holder().filter(held_against_plan).is_some()
     })
 }
 
@@ -192,7 +210,7 @@ fn gone_but_named(view: &View, identity: &Identity) -> Vec<NodeId> {
         .collect()
 }
 
-fn write_plan(state: &mut MachineState, plan: PlanRecord, sound: bool) {
+fn write_plan(state: &mut MachineState, plan: PlanRecord, unconstrained: bool) {
     let expected = state.view.plan.as_ref().map_or(Revision::NONE, |plan| plan.revision);
     let moves = plan
         .rows
@@ -205,7 +223,7 @@ fn write_plan(state: &mut MachineState, plan: PlanRecord, sound: bool) {
         .count();
     state.emit(Event::Planned { version: plan.version, members: plan.members.len(), moves });
     let op = state.next_op();
-    state.coordination.plan_op = Some(PlanWrite { op, plan: plan.clone(), sound });
+    state.coordination.plan_op = Some(PlanWrite { op, plan: plan.clone(), unconstrained });
     state.actions.push(Action::Cas {
         op,
         key: Key::Plan,

@@ -28,21 +28,22 @@ fn has_returned(view: &View, reservation: &PlanReservation) -> Option<bool> {
 }
 
 /// Starts a timer and emits an event when the plan shows that a node went offline or returned.
-pub(super) fn note_absences(state: &mut MachineState) {
+pub(super) fn track_absences(state: &mut MachineState) {
     if current_reservations(state).is_empty() && state.coordination.absences.is_empty() {
         return;
     }
     let now = state.now;
-    let mut known = std::mem::take(&mut state.coordination.absences);
-    let mut next: BTreeMap<NodeId, Absence> = BTreeMap::new();
+    let mut previous_absences = std::mem::take(&mut state.coordination.absences);
+    let mut absences: BTreeMap<NodeId, Absence> = BTreeMap::new();
     let mut events = Vec::new();
     for reservation in current_reservations(state) {
         let Some(returned) = has_returned(&state.view, reservation) else { continue };
-        let before = known.remove(&reservation.id);
-        let absence = before.filter(|absence| absence.returned == returned).unwrap_or(Absence { since: now, returned });
-        next.insert(reservation.id.clone(), absence);
+        let previous = previous_absences.remove(&reservation.id);
+        let absence =
+            previous.filter(|absence| absence.returned == returned).unwrap_or(Absence { since: now, returned });
+        absences.insert(reservation.id.clone(), absence);
         let (node, count) = (reservation.id.node.clone(), reservation.partitions.len());
-        match before.map(|before| before.returned) {
+        match previous.map(|previous| previous.returned) {
             None | Some(true) if !returned => {
                 let within = Duration::from_millis(reservation.return_ms);
                 events.push(Event::PlacesKept { node, places: count, within });
@@ -51,12 +52,12 @@ pub(super) fn note_absences(state: &mut MachineState) {
             _ => {}
         }
     }
-    for (id, _) in known.into_iter().filter(|(_, absence)| !absence.returned) {
+    for (id, _) in previous_absences.into_iter().filter(|(_, absence)| !absence.returned) {
         let returned = state.view.plan_member(&id.node).is_some();
         let end = if returned { ReservationEnd::Returned } else { ReservationEnd::GivenUp };
         events.push(Event::PlacesEnded { node: id.node, end });
     }
-    state.coordination.absences = next;
+    state.coordination.absences = absences;
     events.into_iter().for_each(|event| state.emit(event));
 }
 
@@ -111,10 +112,12 @@ fn has_caught_up(state: &MachineState, reservation: &PlanReservation) -> bool {
     let (Some(plan), Some(id)) = (state.current_plan(), state.view.plan_member(&reservation.id.node)) else {
         return true;
     };
-    let planned = |p: &PartitionId| plan.rows.get(p.index()).is_some_and(|row| row.contains(&id.node));
-    let in_sync = |p: &PartitionId| state.view.claims.get(p).is_some_and(|seen| seen.record.replicas.contains(id));
+    let planned = |partition: &PartitionId| plan.rows.get(partition.index()).is_some_and(|row| row.contains(&id.node));
+    let in_sync = |partition: &PartitionId| {
+        state.view.claims.get(partition).is_some_and(|seen| seen.record.replicas.contains(id))
+    };
     // Partitions catch up in order, so a reverse scan finds a lagging one soonest.
-    reservation.partitions.iter().rev().filter(|p| planned(p)).all(in_sync)
+    reservation.partitions.iter().rev().filter(|partition| planned(partition)).all(in_sync)
 }
 
 pub(super) fn wakes(state: &MachineState) -> impl Iterator<Item = Time> {

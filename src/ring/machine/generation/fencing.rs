@@ -24,13 +24,13 @@ use crate::types::{NodeId, NodeName, Time};
 
 /// The state that the next incarnation needs from this one and its predecessors.
 pub(crate) fn previous_membership(state: &MachineState) -> Option<PreviousMembership> {
-    let before = state.identity.former.clone();
+    let inherited = state.identity.former.clone();
     let (Some(lease), Some(plan)) = (&state.lease, state.view.plan.as_ref().map(|plan| &plan.record)) else {
-        return before;
+        return inherited;
     };
-    let seen = (plan.generation, plan.version);
-    if before.as_ref().is_some_and(|before| (before.generation, before.version) > seen) {
-        return before;
+    let plan_order = (plan.generation, plan.version);
+    if inherited.as_ref().is_some_and(|inherited| (inherited.generation, inherited.version) > plan_order) {
+        return inherited;
     }
     let members = possible_set_members(plan);
     Some(PreviousMembership { generation: plan.generation, version: plan.version, members, was: lease.incarnation })
@@ -38,27 +38,27 @@ pub(crate) fn previous_membership(state: &MachineState) -> Option<PreviousMember
 
 /// What this node's lease records about its previous incarnation. `None` in a first generation or without
 /// replication.
-pub(crate) fn resumption_record(identity: &Identity) -> Option<RejoinInfo> {
-    let knew = |former: &PreviousMembership| PriorKnowledge {
-        generation: former.generation,
-        plan: former.version,
-        was: former.was,
+pub(crate) fn rejoin_info(identity: &Identity) -> Option<RejoinInfo> {
+    let prior_knowledge = |previous: &PreviousMembership| PriorKnowledge {
+        generation: previous.generation,
+        plan: previous.version,
+        was: previous.was,
     };
     let generation = identity.generation;
-    let resumed = RejoinInfo { generation, knew: identity.former.as_ref().map(knew) };
-    (generation.has_former() && identity.replicates).then_some(resumed)
+    let info = RejoinInfo { generation, knew: identity.former.as_ref().map(prior_knowledge) };
+    (generation.has_former() && identity.replicates).then_some(info)
 }
 
 /// When all sets of the previous generation have stopped serving. A node that has not seen this generation within
 /// one lease can no longer renew.
-fn former_sets_end_at(state: &MachineState) -> Time {
+fn previous_sets_end_at(state: &MachineState) -> Time {
     state.started_at + state.timing.lease + state.timing.set_ends_after()
 }
 
 /// The latest time at which the departed owner of this claim can have renewed its lease.
-pub(crate) fn unrenewed_since(state: &MachineState, claim: &Claim) -> Time {
-    let former = state.started_at + state.timing.lease;
-    if claim.generation < state.identity.generation { former.min(state.now) } else { state.now }
+pub(crate) fn latest_possible_renewal(state: &MachineState, claim: &Claim) -> Time {
+    let previous_leases_end = state.started_at + state.timing.lease;
+    if claim.generation < state.identity.generation { previous_leases_end.min(state.now) } else { state.now }
 }
 
 /// Whether `id` belongs only to an earlier generation: no claim of this generation names it, and it has no
@@ -68,25 +68,25 @@ pub(crate) fn unrenewed_since(state: &MachineState, claim: &Claim) -> Time {
 /// because a claim sent before a rollback may land after it, and then no lease would ever show that its owner is
 /// gone.
 pub(crate) fn is_from_earlier_generation(view: &View, identity: &Identity, id: &NodeId) -> bool {
-    let names = |claim: &Claim| claim.holder() == Some(id) || claim.replicas.contains(id);
+    let names_node = |claim: &Claim| claim.holder() == Some(id) || claim.replicas.contains(id);
     let mut claims = view.claims.values().map(|seen| &seen.record);
     // Check the lease first: this is called for every node that claims name, and most are alive.
     !view.holds_lease(&id.node, id.incarnation)
-        && claims.all(|claim| claim.generation < identity.generation || !names(claim))
+        && claims.all(|claim| claim.generation < identity.generation || !names_node(claim))
 }
 
 /// Whether the previous generation's sets have stopped serving, so that this generation's first plan may be
 /// written.
-pub(crate) fn have_former_sets_ended(state: &mut MachineState) -> bool {
-    let concerned = state.identity.generation.has_former() && state.identity.replicates && !state.plan_is_current();
-    if !concerned || state.now >= former_sets_end_at(state) || !guard::holds(Guard::FormerSetsEnd) {
+pub(crate) fn have_previous_sets_ended(state: &mut MachineState) -> bool {
+    let must_wait = state.identity.generation.has_former() && state.identity.replicates && !state.plan_is_current();
+    if !must_wait || state.now >= previous_sets_end_at(state) || !guard::holds(Guard::FormerSetsEnd) {
         return true;
     }
-    let Some(missing) = missing_former_members(&state.view, &state.identity) else {
+    let Some(missing) = missing_previous_members(&state.view, &state.identity) else {
         return have_all_announced(&state.view, &state.identity);
     };
-    if !std::mem::replace(&mut state.former_sets_reported, true) {
-        let after = former_sets_end_at(state).since(state.now);
+    if !std::mem::replace(&mut state.previous_sets_reported, true) {
+        let after = previous_sets_end_at(state).since(state.now);
         state.emit(Event::FormerSets { missing, after });
     }
     false
@@ -94,23 +94,23 @@ pub(crate) fn have_former_sets_ended(state: &mut MachineState) -> bool {
 
 /// The members of the newest remembered plan that have not rejoined, or `None` if all have. Empty if this node does
 /// not know that plan.
-fn missing_former_members(view: &View, identity: &Identity) -> Option<Vec<NodeName>> {
+fn missing_previous_members(view: &View, identity: &Identity) -> Option<Vec<NodeName>> {
     let generation = identity.generation;
     let resumed = view.leases.iter().filter_map(|(node, seen)| {
         let resumed = seen.record.resumed.filter(|resumed| resumed.generation == generation)?;
         Some((node, resumed.knew?))
     });
     let rejoined: BTreeMap<&NodeName, PriorKnowledge> = resumed.collect();
-    let newest = rejoined.values().map(|knew| (knew.generation, knew.plan)).max();
-    let knew = identity.former.as_ref().map(|known| ((known.generation, known.version), known.members.clone()));
+    let newest = rejoined.values().map(|prior| (prior.generation, prior.plan)).max();
+    let remembered = identity.former.as_ref().map(|known| ((known.generation, known.version), known.members.clone()));
     // A joining node relies on the plan that other nodes have restored.
     let stored = view
         .plan
         .as_ref()
         .map(|plan| ((plan.record.generation, plan.record.version), possible_set_members(&plan.record)));
-    let known = knew.into_iter().chain(stored).max_by_key(|(order, _)| *order);
+    let known = remembered.into_iter().chain(stored).max_by_key(|(order, _)| *order);
     let Some((_, members)) = known.filter(|(order, _)| newest <= Some(*order)) else { return Some(Vec::new()) };
-    let has_rejoined = |id: &&NodeId| rejoined.get(&id.node).is_some_and(|knew| knew.was == id.incarnation);
+    let has_rejoined = |id: &&NodeId| rejoined.get(&id.node).is_some_and(|prior| prior.was == id.incarnation);
     let missing: Vec<NodeName> = members.iter().filter(|id| !has_rejoined(id)).map(|id| id.node.clone()).collect();
     (!missing.is_empty()).then_some(missing)
 }
@@ -129,7 +129,7 @@ fn have_all_announced(view: &View, identity: &Identity) -> bool {
 
 /// The deadline of the wait for the previous generation, if it applies.
 pub(crate) fn next_wake(state: &MachineState) -> Option<Time> {
-    (state.identity.generation.has_former() && !state.plan_is_current()).then(|| former_sets_end_at(state))
+    (state.identity.generation.has_former() && !state.plan_is_current()).then(|| previous_sets_end_at(state))
 }
 
 /// The plan's members, and the nodes that it lists as gone but still named by claims.

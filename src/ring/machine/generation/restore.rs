@@ -30,25 +30,25 @@ const MAX_DELAY_LEASES: u32 = 3;
 
 /// Seeds the machine with the records that the previous incarnation remembered.
 pub(crate) fn seed(state: &mut MachineState, remembered: MetadataBackup) {
-    let next = Incarnation { start: 0, id: state.identity.incarnation_id };
+    let next_incarnation = Incarnation { start: 0, id: state.identity.incarnation_id };
     let (generation, partitions) = (state.identity.generation, state.identity.partitions);
-    let known = remembered.for_next_incarnation(&state.identity.node, &next);
-    let claims = known.claims.iter().filter(|(_, known)| known.claim.generation < generation);
+    let backup = remembered.for_next_incarnation(&state.identity.node, &next_incarnation);
+    let claims = backup.claims.iter().filter(|(_, known)| known.claim.generation < generation);
     let claims = claims.map(|(partition, _)| *partition).filter(|partition| partitions.contains(*partition));
-    let plan = known.plan.iter().filter(|plan| plan.generation < generation);
-    let all = claims.map(Key::Own).chain(plan.map(|_| Key::Plan));
+    let plan = backup.plan.iter().filter(|plan| plan.generation < generation);
+    let keys = claims.map(Key::Own).chain(plan.map(|_| Key::Plan));
     let remaining =
-        if state.identity.replicates && guard::holds(Guard::PutBack) { all.collect() } else { BTreeSet::new() };
-    state.restoring = RestoreState { known, remaining, ..RestoreState::default() };
+        if state.identity.replicates && guard::holds(Guard::PutBack) { keys.collect() } else { BTreeSet::new() };
+    state.restoring = RestoreState { backup, remaining, ..RestoreState::default() };
 }
 
 /// Writes the records that are due and are missing or older in the store.
 pub(crate) fn advance(state: &mut MachineState) {
-    let begins = restores_from(state).max(state.restoring.retry_at);
-    if !state.ring_seen || state.restoring.remaining.is_empty() || state.now < begins {
+    let start_at = restore_start_time(state).max(state.restoring.retry_at);
+    if !state.ring_seen || state.restoring.remaining.is_empty() || state.now < start_at {
         return;
     }
-    let for_others = state.now >= owners_restore_until(state);
+    let owner_grace_over = state.now >= owner_grace_deadline(state);
     for key in state.restoring.remaining.clone() {
         let Some(record) = state.restoring.record(&key) else { continue };
         let expected = if is_stored(&state.view, &key) {
@@ -60,7 +60,8 @@ pub(crate) fn advance(state: &mut MachineState) {
             state.restoring.remaining.remove(&key);
             continue;
         };
-        if state.restoring.writes.len() >= MAX_IN_FLIGHT || (state.restoring.waits_for_owner(&key) && !for_others) {
+        if state.restoring.writes.len() >= MAX_IN_FLIGHT || (state.restoring.waits_for_owner(&key) && !owner_grace_over)
+        {
             continue;
         }
         state.restoring.remaining.remove(&key);
@@ -82,7 +83,7 @@ pub(crate) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
             match &key {
                 Key::Own(partition) => state.slots.touch(*partition),
                 // The node with the newer plan also has the newer configuration.
-                Key::Plan if state.restoring.known.config.is_some() => {
+                Key::Plan if state.restoring.backup.config.is_some() => {
                     _ = state.restoring.remaining.insert(Key::Config)
                 }
                 _ => {}
@@ -101,19 +102,19 @@ pub(crate) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
 /// Whether every record that this node is responsible for has been restored, or the time limit has passed.
 pub(crate) fn is_finished(state: &MachineState) -> bool {
     let restoring = &state.restoring;
-    let given_up_at = state.started_at + state.timing.lease * (1 + MAX_DELAY_LEASES);
+    let deadline = state.started_at + state.timing.lease * (1 + MAX_DELAY_LEASES);
     let is_done =
         || restoring.writes.is_empty() && restoring.remaining.iter().all(|key| restoring.waits_for_owner(key));
-    state.now >= given_up_at || is_done()
+    state.now >= deadline || is_done()
 }
 
 /// When restoring may begin. By then every node has seen the new generation, and will not mistake the old records
 /// for current ones.
-fn restores_from(state: &MachineState) -> Time {
+fn restore_start_time(state: &MachineState) -> Time {
     state.started_at + state.timing.lease / 2
 }
 
-fn owners_restore_until(state: &MachineState) -> Time {
+fn owner_grace_deadline(state: &MachineState) -> Time {
     state.started_at + state.timing.lease * OWNER_GRACE_LEASES
 }
 
@@ -158,6 +159,6 @@ pub(crate) fn is_second_hand(identity: &Identity, claim: &Claim) -> bool {
 
 pub(crate) fn add_wakes(state: &MachineState, wakes: &mut Wakes) {
     if !state.restoring.remaining.is_empty() {
-        wakes.extend([restores_from(state), state.restoring.retry_at, owners_restore_until(state)]);
+        wakes.extend([restore_start_time(state), state.restoring.retry_at, owner_grace_deadline(state)]);
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn advance(state: &mut MachineState) {
     if let Stage::HoldingOff { until } = state.stage
         && ((state.now >= until && restore::is_finished(state)) || is_generation_established(state))
     {
-        state.stage = Stage::Seeking { beats: 0, announced: false };
+        state.stage = Stage::Seeking { renewals_seen: 0, wait_reported: false };
     }
     if matches!(state.stage, Stage::Seeking { .. })
         && state.leases_seen

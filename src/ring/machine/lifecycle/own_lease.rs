@@ -22,13 +22,15 @@ pub(crate) fn stored_holder(view: &View, identity: &Identity) -> Option<Incarnat
     view.leases.get(&identity.node).map(|seen| seen.record.incarnation)
 }
 
-/// Handles a change to the lease of this node's name. `before` is the previous holder.
-pub(crate) fn record_changed(state: &mut MachineState, before: Option<Incarnation>) {
+/// Handles a change to the lease of this node's name.  `previous_holder` is the holder before the change.
+pub(crate) fn record_changed(state: &mut MachineState, previous_holder: Option<Incarnation>) {
     let Some(seen) = state.view.leases.get(&state.identity.node) else { return };
     let (holder, lease_state, revision) = (seen.record.incarnation, seen.record.state, seen.revision);
     match &mut state.stage {
         // Seeing a lease for the first time proves nothing; only renewals count.
-        Stage::Seeking { beats, .. } if before == Some(holder) && lease_state == LeaseState::Live => *beats += 1,
+        Stage::Seeking { renewals_seen, .. } if previous_holder == Some(holder) && lease_state == LeaseState::Live => {
+            *renewals_seen += 1
+        }
         Stage::Running | Stage::Lingering { .. } => {
             let Some(lease) = &mut state.lease else { return };
             if holder != lease.incarnation && revision > lease.revision && guard::holds(Guard::OwnIncarnation) {
@@ -74,17 +76,17 @@ pub(super) fn seek(state: &mut MachineState) {
         return acquire(state, seen.revision, start);
     }
     let expires_at = state.observer.expires_at(&state.identity.node, &seen);
-    let Stage::Seeking { beats, announced } = &mut state.stage else { return };
-    if *beats >= LIVE_AFTER_HEARTBEATS && guard::holds(Guard::LiveNameRefused) {
+    let Stage::Seeking { renewals_seen, wait_reported } = &mut state.stage else { return };
+    if *renewals_seen >= LIVE_AFTER_HEARTBEATS && guard::holds(Guard::LiveNameRefused) {
         let holder = NodeId { node: state.identity.node.clone(), incarnation: seen.record.incarnation };
         return shutdown::finish(state, IncarnationOutcome::NameLive { holder });
     }
     // Renewals cannot be seen while disconnected. After a reconnect, a full lease is observed again.
-    let observed = state.now >= expires_at && state.disconnected_at.is_none();
-    if observed || !guard::holds(Guard::NameObserved) {
+    let seen_to_expire = state.now >= expires_at && state.disconnected_at.is_none();
+    if seen_to_expire || !guard::holds(Guard::NameObserved) {
         return acquire(state, seen.revision, start);
     }
-    if !std::mem::replace(announced, true) {
+    if !std::mem::replace(wait_reported, true) {
         state.emit(Event::LeaseWaiting { at_most: expires_at.since(state.now) });
     }
 }
@@ -121,7 +123,7 @@ fn acquire(state: &mut MachineState, expected: Revision, start: u64) {
 pub(crate) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revision, CasError>) -> bool {
     match &state.stage {
         Stage::Acquiring(acquisition) if acquisition.op == Some(op) => acquisition_done(state, result),
-        Stage::GivingUp { op: Some(known), .. } if *known == op => shutdown::give_up_done(state, result),
+        Stage::GivingUp { op: Some(pending_op), .. } if *pending_op == op => shutdown::give_up_done(state, result),
         Stage::GivingUp { op: None, .. } => {
             let Some(lease) = &mut state.lease else { return false };
             let Some(sent) = lease.take(op) else { return false };
@@ -146,7 +148,7 @@ fn acquisition_done(state: &mut MachineState, result: &Result<Revision, CasError
     match result {
         Ok(revision) => {
             let (incarnation, sent) = (acquisition.incarnation, acquisition.last_sent);
-            hold(state, incarnation, *revision, sent);
+            lease_acquired(state, incarnation, *revision, sent);
         }
         // Wait for the watch to deliver the current lease; an immediate retry would conflict again.
         Err(CasError::Conflict) if !acquisition.unsettled => {
@@ -181,11 +183,11 @@ pub(super) fn advance_acquisition(state: &mut MachineState) {
     }
     let later = state.view.leases.get(&state.identity.node).filter(|seen| seen.revision > acquisition.expected);
     if let Some(seen) = later {
-        let mine = seen.record.incarnation == acquisition.incarnation && seen.record.state == LeaseState::Live;
+        let is_own = seen.record.incarnation == acquisition.incarnation && seen.record.state == LeaseState::Live;
         // Any attempt may be the one that landed, so time the lease from the first.
         let (incarnation, revision, sent) = (acquisition.incarnation, seen.revision, acquisition.first_sent);
-        return match mine {
-            true => hold(state, incarnation, revision, sent),
+        return match is_own {
+            true => lease_acquired(state, incarnation, revision, sent),
             false => restart_seek(state),
         };
     }
@@ -197,17 +199,18 @@ pub(super) fn advance_acquisition(state: &mut MachineState) {
         let op = OpId(state.last_op);
         (acquisition.op, acquisition.last_sent) = (Some(op), state.now);
         let (expected, incarnation) = (acquisition.expected, acquisition.incarnation);
-        records::write_lease(state, op, expected, incarnation, 0, LeaseState::Live);
+        let renewals = 0;
+        records::write_lease(state, op, expected, incarnation, renewals, LeaseState::Live);
     }
 }
 
 fn restart_seek(state: &mut MachineState) {
-    state.stage = Stage::Seeking { beats: 0, announced: false };
+    state.stage = Stage::Seeking { renewals_seen: 0, wait_reported: false };
     seek(state);
     advance_acquisition(state);
 }
 
-fn hold(state: &mut MachineState, incarnation: Incarnation, revision: Revision, sent: Time) {
+fn lease_acquired(state: &mut MachineState, incarnation: Incarnation, revision: Revision, sent: Time) {
     let lease = OwnLease::created(incarnation, revision, sent, state.now, &state.timing);
     state.actions.push(Action::OpenGate(lease.act_until(&state.timing)));
     state.lease = Some(lease);
@@ -222,19 +225,19 @@ fn hold(state: &mut MachineState, incarnation: Incarnation, revision: Revision, 
 /// unreachable node must not keep its partitions.
 pub(super) fn heartbeat_if_due(state: &mut MachineState) {
     let isolated = state.disconnected_at.is_some_and(|at| state.now.since(at) >= state.timing.lease / 2);
-    let (now, beat) = (state.now, state.timing.beat());
+    let (now, interval) = (state.now, state.timing.beat());
     let Some(lease) = &mut state.lease else { return };
     if !lease.is_due(now) {
         return;
     }
     if isolated && guard::holds(Guard::BeatsNeedData) {
-        return lease.postpone(now + beat);
+        return lease.postpone(now + interval);
     }
     state.last_op += 1;
     let op = OpId(state.last_op);
     lease.sent(op, now, &state.timing);
-    let (revision, incarnation, beat) = (lease.revision, lease.incarnation, lease.beat);
-    records::write_lease(state, op, revision, incarnation, beat, LeaseState::Live);
+    let (revision, incarnation, renewals) = (lease.revision, lease.incarnation, lease.beat);
+    records::write_lease(state, op, revision, incarnation, renewals, LeaseState::Live);
 }
 
 fn heartbeat_done(state: &mut MachineState, sent: Time, result: &Result<Revision, CasError>) {

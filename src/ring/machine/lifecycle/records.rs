@@ -11,16 +11,16 @@ pub(super) fn write_lease(
     op: OpId,
     expected: Revision,
     incarnation: Incarnation,
-    beat: u64,
+    renewals: u64,
     lease_state: LeaseState,
 ) {
     let lease_ms = u64::try_from(state.timing.lease.as_millis()).unwrap_or(u64::MAX);
-    let resumed = fencing::resumption_record(&state.identity);
+    let resumed = fencing::rejoin_info(&state.identity);
     state.actions.push(Action::Cas {
         op,
         key: Key::Lease(state.identity.node.clone()),
         expected,
-        record: Record::Lease(Lease { incarnation, state: lease_state, beat, lease_ms, resumed }),
+        record: Record::Lease(Lease { incarnation, state: lease_state, beat: renewals, lease_ms, resumed }),
         heartbeat: true,
         subscribe: None,
         timeout: state.timing.beat(),
@@ -29,8 +29,8 @@ pub(super) fn write_lease(
 
 /// Writes this node's member record if it is out of date.
 pub(crate) fn announce(state: &mut MachineState) {
-    let known = state.view.members.get(&state.identity.node);
-    if known.is_some_and(|seen| is_current_record(state, &seen.record)) || state.member_op.is_some() {
+    let stored = state.view.members.get(&state.identity.node);
+    if stored.is_some_and(|seen| is_current_record(state, &seen.record)) || state.member_op.is_some() {
         return;
     }
     if !state.may_act() || state.now < state.member_retry_at {
@@ -38,7 +38,7 @@ pub(crate) fn announce(state: &mut MachineState) {
     }
     let Some(wanted) = current_record(state) else { return };
     // Clean-up may have deleted the record since it was seen. After a conflict at its revision, try creating it.
-    let seen_at = known.map_or(Revision::NONE, |seen| seen.revision);
+    let seen_at = stored.map_or(Revision::NONE, |seen| seen.revision);
     let expected = if state.member_conflict_at == Some(seen_at) { Revision::NONE } else { seen_at };
     write_member(state, expected, wanted);
 }
@@ -68,7 +68,7 @@ fn write_member(state: &mut MachineState, expected: Revision, record: Member) {
 
 /// Handles the result of a write of this node's member record. Returns whether `op` was such a write.
 pub(crate) fn member_cas_done(state: &mut MachineState, op: OpId, result: &Result<Revision, CasError>) -> bool {
-    let Some((_, member)) = state.member_op.take_if(|(known, _)| *known == op) else { return false };
+    let Some((_, member)) = state.member_op.take_if(|(pending_op, _)| *pending_op == op) else { return false };
     match result {
         // The acknowledgement may arrive before the watch update. Without this, the record would be written again.
         Ok(revision) => {
@@ -93,8 +93,8 @@ fn own_member_state(state: &MachineState) -> MemberState {
     if state.is_draining() { MemberState::Draining } else { MemberState::Active }
 }
 
-/// Whether `known` equals [`current_record`]. Called on every step, so it does not allocate.
-fn is_current_record(state: &MachineState, known: &Member) -> bool {
+/// Whether `stored` equals [`current_record`]. Called on every step, so it does not allocate.
+fn is_current_record(state: &MachineState, stored: &Member) -> bool {
     let Member {
         incarnation,
         since,
@@ -106,7 +106,7 @@ fn is_current_record(state: &MachineState, known: &Member) -> bool {
         excluded,
         replicates,
         return_ms,
-    } = known;
+    } = stored;
     let identity = &state.identity;
     state.lease.as_ref().is_some_and(|lease| (lease.incarnation, lease.since) == (*incarnation, *since))
         && (*member_state, *return_ms) == (own_member_state(state), state.return_ms())

@@ -24,7 +24,8 @@ pub(crate) fn request_drain(state: &mut MachineState) {
 /// trying for a while: without its lease as evidence, the new generation would wait twelve leases for it.
 pub(super) fn leaves_without_lease_at(state: &MachineState) -> Option<Time> {
     let requested_at = state.drain_requested_at.filter(|_| state.lease.is_none() && state.stage != Stage::Over)?;
-    let was_member = state.identity.former.as_ref().is_some_and(|former| former.generation < state.identity.generation);
+    let was_member =
+        state.identity.former.as_ref().is_some_and(|previous| previous.generation < state.identity.generation);
     let is_awaited = was_member && state.identity.replicates && !state.plan_is_current();
     Some(if is_awaited {
         requested_at + (state.timing.lease * 2).min(state.timing.drain_timeout)
@@ -89,7 +90,7 @@ pub(crate) fn drain_after_failure(state: &mut MachineState, reason: String) {
 
 fn is_drained(state: &MachineState) -> bool {
     let owns = |me: &NodeId| state.view.is_holder(me);
-    state.slots.none_active() && !replica_set::is_listed_anywhere(state) && !state.id().as_ref().is_some_and(owns)
+    state.slots.all_not_owned() && !replica_set::is_listed_anywhere(state) && !state.id().as_ref().is_some_and(owns)
 }
 
 /// Gives up the lease immediately, so that other nodes need not wait for it to expire, and ends the incarnation.
@@ -116,12 +117,12 @@ pub(super) fn advance_giving_up(state: &mut MachineState) {
     if *tried == lease.revision {
         return;
     }
-    let (revision, incarnation, beat) = (lease.revision, lease.incarnation, lease.beat + 1);
+    let (revision, incarnation, renewals) = (lease.revision, lease.incarnation, lease.beat + 1);
     let new_op = state.next_op();
     if let Stage::GivingUp { op, tried, .. } = &mut state.stage {
         (*op, *tried) = (Some(new_op), revision);
     }
-    records::write_lease(state, new_op, revision, incarnation, beat, LeaseState::Left);
+    records::write_lease(state, new_op, revision, incarnation, renewals, LeaseState::Left);
 }
 
 pub(super) fn give_up_done(state: &mut MachineState, result: &Result<Revision, CasError>) {
@@ -161,7 +162,7 @@ pub(crate) fn store_reset(state: &mut MachineState, reason: String) {
 
 /// In `Losing`, ends the incarnation once the service has been notified of every lost partition.
 pub(crate) fn finish_if_losses_notified(state: &mut MachineState) {
-    if state.slots.none_active() && matches!(state.stage, Stage::Losing { .. }) {
+    if state.slots.all_not_owned() && matches!(state.stage, Stage::Losing { .. }) {
         finish_now(state);
     }
 }

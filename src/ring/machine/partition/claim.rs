@@ -41,8 +41,8 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     if let Some(seen) = state.view.claims.get(&partition)
         && seen.revision > claiming.expected
     {
-        let (mine, revision) = (seen.record == claiming.claim, seen.revision);
-        return if mine { won(state, partition, revision) } else { lost(state, partition) };
+        let (is_own, revision) = (seen.record == claiming.claim, seen.revision);
+        return if is_own { won(state, partition, revision) } else { lost(state, partition) };
     }
     if claiming.op.is_none() && state.now >= claiming.retry_at && state.may_claim() {
         send(state, partition);

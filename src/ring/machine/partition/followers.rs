@@ -18,7 +18,7 @@ pub(crate) fn caught_up(state: &mut MachineState, partition: PartitionId, epoch:
     if let Some(change) = &mut replication.change
         && (change.replicate_op.is_some_and(|listed_by| listed_by <= op) || !guard::holds(Guard::CaughtUpSince))
     {
-        change.awaits.remove(node);
+        change.lagging_members.remove(node);
     }
     let Some(learner) = replication.learners.get_mut(node) else { return };
     let is_current = learner.since.is_some_and(|since| since <= op);
@@ -40,9 +40,9 @@ pub(crate) fn went_silent(state: &mut MachineState, partition: PartitionId, epoc
     let (view, slots) = (&state.view, &mut state.slots);
     let silent = &mut slots[partition.index()].replication.silent;
     // Drop the records of incarnations that have been superseded.
-    silent.retain(|id, _| view.plan_member(&id.node).is_none_or(|known| known == id));
-    let before = silent.get(node).filter(|silence| now.since(silence.at) < reset_after);
-    let failures = before.map_or(0, |silence| silence.failures) + 1;
+    silent.retain(|id, _| view.plan_member(&id.node).is_none_or(|planned| planned == id));
+    let recent_silence = silent.get(node).filter(|silence| now.since(silence.at) < reset_after);
+    let failures = recent_silence.map_or(0, |silence| silence.failures) + 1;
     let until = now + state.timing.backoff_after(failures);
     silent.insert(node.clone(), FollowerSilence { ongoing: true, failures, at: now, until });
     if replica_set::is_member(state, partition, node) {

@@ -65,10 +65,10 @@ fn has_remaining_candidate(state: &MachineState, partition: PartitionId) -> bool
 fn is_held_in_place(state: &MachineState, partition: PartitionId, revision: Revision) -> bool {
     let Some(plan) = &state.view.plan else { return false };
     let config = &plan.record.config;
-    let keeps = config.paused || config.cordoned.contains(&state.identity.node);
+    let keeps_partitions = config.paused || config.cordoned.contains(&state.identity.node);
     let planned = state.view.planned_owner(partition);
     let pinned = planned.is_some() && config.pins.get(&partition) == planned;
-    keeps && !pinned && !state.is_draining() && revision > plan.revision
+    keeps_partitions && !pinned && !state.is_draining() && revision > plan.revision
 }
 
 fn handoff_mut(slots: &mut Slots, partition: PartitionId) -> Option<&mut Handoff> {
@@ -162,7 +162,7 @@ pub(crate) fn transfer_done(
 /// Abandons the handoff whose offer the target rejected.
 pub(crate) fn offer_rejected(state: &mut MachineState, partition: PartitionId, epoch: Epoch, reason: String) {
     if handoff_mut(&mut state.slots, partition)
-        .is_some_and(|m| m.epoch == epoch && matches!(m.step, HandoffStep::Offering))
+        .is_some_and(|handoff| handoff.epoch == epoch && matches!(handoff.step, HandoffStep::Offering))
     {
         abandon(state, partition, reason);
     }
@@ -179,14 +179,14 @@ pub(crate) fn abandon_under_pressure(state: &mut MachineState, partition: Partit
 }
 
 /// Abandons a handoff that an unresponsive member would stall, unless the offer has already been sent.
-pub(super) fn abandon_if_stalled(state: &mut MachineState, partition: PartitionId, by: &NodeId) {
+pub(super) fn abandon_if_stalled(state: &mut MachineState, partition: PartitionId, member: &NodeId) {
     let now = state.now;
     if let Some(handoff) = handoff_mut(&mut state.slots, partition)
         && handoff.in_sync
         && !matches!(handoff.step, HandoffStep::Offering)
     {
         handoff.deadline = handoff.deadline.min(now);
-        abandon(state, partition, format!("replica {} is not responding", by.node));
+        abandon(state, partition, format!("replica {} is not responding", member.node));
     }
 }
 

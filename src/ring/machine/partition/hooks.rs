@@ -22,7 +22,8 @@ pub(crate) fn start_owned(state: &mut MachineState, partitions: &[PartitionId]) 
     let mut batches: BTreeMap<u8, (Origin, Vec<(PartitionId, Epoch)>)> = BTreeMap::new();
     for partition in partitions.iter().copied() {
         if let PartitionPhase::Owned { epoch, origin, .. } = state.slot(partition).phase {
-            batches.entry(origin as u8).or_insert((origin, Vec::new())).1.push((partition, epoch));
+            let (_, grants) = batches.entry(origin as u8).or_insert((origin, Vec::new()));
+            grants.push((partition, epoch));
         }
     }
     for (origin, grants) in batches.into_values() {
@@ -46,19 +47,19 @@ fn call_on_own(state: &mut MachineState, origin: Origin, grants: Vec<(PartitionI
 
 /// Handles the result of a hook call, for each partition that it covered.
 pub(crate) fn hook_done(state: &mut MachineState, op: OpId, result: Result<(), String>) {
-    let concerned = state.slots.hook_done(op);
+    let partitions = state.slots.hook_done(op);
     if let Err(reason) = &result
-        && let Some((hook, _)) = concerned.first().and_then(|p| state.slot(*p).hook())
+        && let Some((hook, _)) = partitions.first().and_then(|partition| state.slot(*partition).hook())
     {
         // Handoff state is restored as part of the `on_own` action.
         let hook = if reason.starts_with(RESTORE_FAILED) { "restore" } else { hook };
-        state.emit(Event::HookFailed { hook, partitions: concerned.clone(), reason: reason.clone() });
+        state.emit(Event::HookFailed { hook, partitions: partitions.clone(), reason: reason.clone() });
     }
-    if result.is_err() && concerned.len() > 1 && retry_one_by_one(state, &concerned) {
+    if result.is_err() && partitions.len() > 1 && retry_one_by_one(state, &partitions) {
         return;
     }
     let mut lost = Vec::new();
-    for partition in concerned {
+    for partition in partitions {
         match state.slot(partition).phase.clone() {
             PartitionPhase::Starting { epoch, revision, origin, .. } => match &result {
                 Ok(()) => serve(state, partition, epoch, revision, origin),
@@ -74,7 +75,7 @@ pub(crate) fn hook_done(state: &mut MachineState, op: OpId, result: Result<(), S
 }
 
 /// Retries a failed batch with one call per partition, so that only the failing ones are released. This is safe
-/// because the hook is idempotent.
+/// because the hook is idempotent. Returns `false`, and retries nothing, unless every partition is still starting.
 fn retry_one_by_one(state: &mut MachineState, partitions: &[PartitionId]) -> bool {
     let mut retries = Vec::new();
     for partition in partitions {
@@ -102,14 +103,14 @@ pub(crate) fn check_time_limit(state: &mut MachineState, partition: PartitionId)
     let Some((name, hook)) = state.slot(partition).hook().map(|(name, hook)| (name, *hook)) else { return false };
     let running = state.now.since(hook.since);
     if running >= state.timing.hook_limit && guard::holds(Guard::HookLimit) {
-        let partitions = state.slots.with_hook(hook.op);
+        let partitions = state.slots.partitions_in_hook(hook.op);
         state.emit(Event::HookHung { hook: name, partitions, limit: state.timing.hook_limit });
         return true;
     }
     if running >= state.timing.hook_slow && !hook.reported {
-        let partitions = state.slots.with_hook(hook.op);
-        for p in &partitions {
-            mark_reported(&mut state.slots, *p);
+        let partitions = state.slots.partitions_in_hook(hook.op);
+        for partition in &partitions {
+            mark_reported(&mut state.slots, *partition);
         }
         state.emit(Event::HookSlow { hook: name, partitions, running });
     }

@@ -73,9 +73,9 @@ fn reconcile_owned(state: &mut MachineState, partition: PartitionId, epoch: Epoc
         replica_set::send_change(state, partition);
     } else {
         let next = replica_set::next_set(state, partition);
-        let broken = next.as_ref().is_some_and(|_| replica_set::has_unfit_member(state, partition));
+        let must_remove_member = next.as_ref().is_some_and(|_| replica_set::has_unfit_member(state, partition));
         // An unresponsive member would stall the handoff.
-        if !broken {
+        if !must_remove_member {
             handoff::begin_if_planned(state, partition, epoch, revision);
         }
         let serving = matches!(state.slot(partition).phase, PartitionPhase::Serving { .. });
@@ -103,7 +103,7 @@ pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
     let awaited = match &slot.phase {
         PartitionPhase::Claiming(claiming) => claiming.op,
         PartitionPhase::Releasing { op, .. } => *op,
-        PartitionPhase::Recovering { held, .. } => held.as_ref().and_then(|held| held.op),
+        PartitionPhase::Recovering { held_claim, .. } => held_claim.as_ref().and_then(|held_claim| held_claim.op),
         PartitionPhase::Serving { .. } => slot.replication.change.as_ref().and_then(|change| change.op),
         _ => None,
     };
@@ -115,7 +115,7 @@ pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
             claiming.op = None;
             match result {
                 Ok(revision) => claim::won(state, partition, *revision),
-                Err(CasError::Conflict) if !claiming.awaits_the_watch() => claim::lost(state, partition),
+                Err(CasError::Conflict) if !claiming.is_conflict_inconclusive() => claim::lost(state, partition),
                 Err(CasError::Unknown(_)) if !guard::holds(Guard::UnsettledClaim) => claim::lost(state, partition),
                 // The watch shows who won.
                 Err(CasError::Conflict) => claiming.retry_at = retry_at,

@@ -20,7 +20,7 @@ pub(super) fn begin(
     origin: Origin,
 ) {
     let survivors = replica_set::own_set(state, partition).to_vec();
-    state.set_phase(partition, PartitionPhase::Recovering { epoch, revision, origin, held: None });
+    state.set_phase(partition, PartitionPhase::Recovering { epoch, revision, origin, held_claim: None });
     state.emit(Event::Recovering { partition });
     state.actions.push(Action::Recover { partition, epoch, survivors });
 }
@@ -35,11 +35,13 @@ pub(crate) fn handle_result(
     if !state.identity.partitions.contains(partition) {
         return;
     }
-    let PartitionPhase::Recovering { epoch: known, revision, held: None, .. } = &state.slot(partition).phase else {
+    let PartitionPhase::Recovering { epoch: current_epoch, revision, held_claim: None, .. } =
+        &state.slot(partition).phase
+    else {
         return;
     };
-    let (known, expected, now) = (*known, *revision, state.now);
-    if known != epoch {
+    let (current_epoch, expected, now) = (*current_epoch, *revision, state.now);
+    if current_epoch != epoch {
         return;
     }
     let in_sync = match result {
@@ -50,8 +52,8 @@ pub(crate) fn handle_result(
     let recorded = &seen.record.replicas;
     let replicas = replica_set::owner_first(state, in_sync.into_iter().filter(|id| recorded.contains(id)));
     let claim = Claim { replicas, state: ClaimState::Held, ..seen.record.clone() };
-    if let PartitionPhase::Recovering { held, .. } = &mut state.slots[partition.index()].phase {
-        *held = Some(Box::new(ClaimChange::new(expected, claim, now)));
+    if let PartitionPhase::Recovering { held_claim, .. } = &mut state.slots[partition.index()].phase {
+        *held_claim = Some(Box::new(ClaimChange::new(expected, claim, now)));
     }
 }
 
@@ -72,25 +74,28 @@ fn abort(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revisio
 
 /// Ends the recovery once a later revision of the claim is seen, or sends the recovered set when due.
 pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
-    let PartitionPhase::Recovering { epoch, revision, origin, held } = &state.slot(partition).phase else { return };
+    let PartitionPhase::Recovering { epoch, revision, origin, held_claim } = &state.slot(partition).phase else {
+        return;
+    };
     let (epoch, revision, origin) = (*epoch, *revision, *origin);
     if let Some(seen) = state.view.claims.get(&partition)
         && seen.revision > revision
     {
-        let (mine, revision) = (held.as_ref().is_some_and(|held| held.claim == seen.record), seen.revision);
-        if !mine {
+        let (is_own, revision) =
+            (held_claim.as_ref().is_some_and(|held_claim| held_claim.claim == seen.record), seen.revision);
+        if !is_own {
             return release::lose_partition(state, partition);
         }
         state.set_phase(partition, PartitionPhase::Owned { epoch, revision, origin });
         return replica_set::publish(state, partition);
     }
-    if held.as_ref().is_none_or(|held| !replica_set::is_due(state, held)) {
+    if held_claim.as_ref().is_none_or(|held_claim| !replica_set::is_due(state, held_claim)) {
         return;
     }
     let (op, timeout) = (state.next_op(), state.timing.lease / 2);
-    if let PartitionPhase::Recovering { held: Some(held), .. } = &mut state.slots[partition.index()].phase {
-        held.op = Some(op);
-        state.actions.push(held.write(partition, timeout));
+    if let PartitionPhase::Recovering { held_claim: Some(held_claim), .. } = &mut state.slots[partition.index()].phase {
+        held_claim.op = Some(op);
+        state.actions.push(held_claim.write(partition, timeout));
         state.slots.write_sent(op, partition);
     }
 }
@@ -98,12 +103,13 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
 /// Handles the result of recording the recovered set.
 pub(super) fn cas_done(state: &mut MachineState, partition: PartitionId, result: &Result<Revision, CasError>) {
     let retry_at = state.now + state.timing.beat();
-    let PartitionPhase::Recovering { held: Some(held), .. } = &mut state.slots[partition.index()].phase else {
+    let PartitionPhase::Recovering { held_claim: Some(held_claim), .. } = &mut state.slots[partition.index()].phase
+    else {
         return;
     };
-    (held.op, held.retry_at) = (None, retry_at);
+    (held_claim.op, held_claim.retry_at) = (None, retry_at);
     if let Ok(revision) = result {
-        let claim = held.claim.clone();
+        let claim = held_claim.claim.clone();
         state.view.apply(Key::Own(partition), *revision, Record::Own(claim));
     }
 }

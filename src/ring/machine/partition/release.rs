@@ -34,6 +34,7 @@ pub(super) fn after_failed_start(state: &mut MachineState, partition: PartitionI
 pub(super) fn exclude_with_backoff(state: &mut MachineState, partition: PartitionId) {
     let slot = &mut state.slots[partition.index()];
     slot.start_failures += 1;
+    // Start two doublings above the initial backoff.
     let until = state.now + state.timing.backoff_after(slot.start_failures + 2);
     state.slots.exclude(partition, until);
 }

@@ -57,8 +57,8 @@ pub(super) fn adopt_change(
 ) -> Revision {
     let Some(seen) = state.view.claims.get(&partition) else { return revision };
     let (claim, newest) = (&seen.record, seen.revision);
-    let own = claim.epoch == epoch && claim.holder().is_some_and(|id| state.is_me(id));
-    if !state.identity.replicates || newest <= revision || !own {
+    let is_own = claim.epoch == epoch && claim.holder().is_some_and(|id| state.is_me(id));
+    if !state.identity.replicates || newest <= revision || !is_own {
         return revision;
     }
     state.slots[partition.index()].replication.change = None;
@@ -67,6 +67,7 @@ pub(super) fn adopt_change(
     newest
 }
 
+/// Whether `id` may stay in the set: it is this node, or a live member of the plan that is not silent.
 fn is_fit(state: &MachineState, partition: PartitionId, id: &NodeId) -> bool {
     state.is_me(id) || (state.view.is_live_target(id) && !state.slot(partition).replication.is_silent(id))
 }
@@ -127,11 +128,11 @@ pub(super) fn begin_change(
     replicas: Vec<NodeId>,
 ) {
     let Some(seen) = state.view.claims.get(&partition) else { return };
-    let both = guard::holds(Guard::PendingBeforeChange) && guard::holds(Guard::JoinedBeforeChange);
-    let added = replicas.iter().filter(|id| both && !seen.record.replicas.contains(id));
-    let awaits = added.cloned().collect();
+    let waits_for_added = guard::holds(Guard::PendingBeforeChange) && guard::holds(Guard::JoinedBeforeChange);
+    let added = replicas.iter().filter(|id| waits_for_added && !seen.record.replicas.contains(id));
+    let lagging_members = added.cloned().collect();
     let claim = Claim { replicas, ..seen.record.clone() };
-    let change = ClaimChange { awaits, ..ClaimChange::new(expected, claim, state.now) };
+    let change = ClaimChange { lagging_members, ..ClaimChange::new(expected, claim, state.now) };
     state.slots[partition.index()].replication.change = Some(change);
     publish(state, partition);
     send_change(state, partition);
@@ -141,12 +142,12 @@ pub(super) fn begin_change(
 /// at once.
 pub(super) fn cancel_obsolete_change(state: &mut MachineState, partition: PartitionId) {
     let Some(change) = &state.slot(partition).replication.change else { return };
-    if change.awaits.is_empty() {
+    if change.lagging_members.is_empty() {
         return;
     }
     let wanted = planned_replicas(state, partition).unwrap_or_default();
     let is_obsolete = |id: &NodeId| !wanted.contains(id) || !is_fit(state, partition, id);
-    if change.awaits.iter().any(is_obsolete) || has_unfit_member(state, partition) {
+    if change.lagging_members.iter().any(is_obsolete) || has_unfit_member(state, partition) {
         state.slots[partition.index()].replication.change = None;
     }
 }
@@ -166,7 +167,7 @@ pub(super) fn send_change(state: &mut MachineState, partition: PartitionId) {
 
 /// Whether the change should be sent or resent now.
 pub(super) fn is_due(state: &MachineState, change: &ClaimChange) -> bool {
-    change.awaits.is_empty() && change.op.is_none() && state.now >= change.retry_at && state.may_act()
+    change.lagging_members.is_empty() && change.op.is_none() && state.now >= change.retry_at && state.may_act()
 }
 
 /// Handles the result of a set change. An error settles nothing: an earlier attempt may have landed, which the
@@ -219,15 +220,15 @@ pub(super) fn publish(state: &mut MachineState, partition: PartitionId) {
 /// Emits events for the members added and removed since the set was last published.
 fn emit_replica_events(state: &mut MachineState, partition: PartitionId, current: Option<&CopySet>) {
     let replication = &state.slot(partition).replication;
-    let (Some(current), Some((_, before))) = (current, &replication.last_sent) else { return };
-    let why = |id: &NodeId| match () {
+    let (Some(current), Some((_, previous))) = (current, &replication.last_sent) else { return };
+    let removal_reason = |id: &NodeId| match () {
         () if !state.view.is_live_target(id) => RemovalReason::Gone,
         () if replication.is_silent(id) => RemovalReason::Silent,
         () => RemovalReason::Unplanned,
     };
-    let removed = before.in_sync.iter().filter(|id| !current.in_sync.contains(id));
-    let removed = removed.map(|id| Event::ReplicaRemoved { partition, node: id.node.clone(), why: why(id) });
-    let added = current.in_sync.iter().filter(|id| !before.in_sync.contains(id));
+    let removed = previous.in_sync.iter().filter(|id| !current.in_sync.contains(id));
+    let removed = removed.map(|id| Event::ReplicaRemoved { partition, node: id.node.clone(), why: removal_reason(id) });
+    let added = current.in_sync.iter().filter(|id| !previous.in_sync.contains(id));
     let added = added.map(|id| Event::ReplicaAdded { partition, node: id.node.clone() });
     let events: Vec<Event> = removed.chain(added).collect();
     events.into_iter().for_each(|event| state.emit(event));

@@ -88,24 +88,24 @@ fn takeover_source(
     }
     let seen = state.view.claims.get(&partition).filter(|_| state.identity.replicates);
     // The last owner left with no successor, so all replicas are gone.
-    let given_up = seen.filter(|seen| is_given_up(state, &seen.record)).map(|seen| seen.revision);
-    if let Some(revision) = given_up.filter(|_| planned && waits_for_operators(state)) {
+    let left_without_set = seen.filter(|seen| was_left_without_set(state, &seen.record)).map(|seen| seen.revision);
+    if let Some(revision) = left_without_set.filter(|_| planned && waits_for_operators(state)) {
         report_loss(state, partition, revision);
         return None;
     }
-    let Some(seen) = seen.filter(|_| given_up.is_none()) else {
+    let Some(seen) = seen.filter(|_| left_without_set.is_none()) else {
         return (planned || already_holder).then_some(TakeoverSource::Nothing);
     };
     let (claim, revision) = (seen.record.clone(), seen.revision);
-    let ended = has_set_ended(state, partition, &claim, revision);
+    let set_ended = has_set_ended(state, partition, &claim, revision);
     let survivors = surviving_members(state, &claim);
-    let member = survivors.contains(me);
+    let is_survivor = survivors.contains(me);
     if already_holder {
         return Some(TakeoverSource::Survivors(survivors));
     }
     if !state.is_replicating() {
-        let source = if member { TakeoverSource::Survivors(survivors) } else { TakeoverSource::Nothing };
-        return (planned && (member || ended || report_wait(state, partition))).then_some(source);
+        let source = if is_survivor { TakeoverSource::Survivors(survivors) } else { TakeoverSource::Nothing };
+        return (planned && (is_survivor || set_ended || report_wait(state, partition))).then_some(source);
     }
     if !guard::holds(Guard::TakeoverByMember) {
         return planned.then_some(TakeoverSource::Survivors(survivors));
@@ -118,7 +118,7 @@ fn takeover_source(
         return None;
     }
     match state.view.plan.as_ref().map(|plan| plan.record.config.on_loss) {
-        Some(OnLoss::Accept) => (ended || report_wait(state, partition)).then_some(TakeoverSource::Lost),
+        Some(OnLoss::Accept) => (set_ended || report_wait(state, partition)).then_some(TakeoverSource::Lost),
         _ => {
             report_loss(state, partition, revision);
             None
@@ -152,8 +152,8 @@ fn owner_intends_to_return(view: &View, partition: PartitionId) -> bool {
     let owner = released.map(|seen| &seen.record.owner);
     let member = owner.and_then(|owner| Some((owner, &view.members.get(&owner.node)?.record)));
     member.is_some_and(|(owner, member)| {
-        let leaves = member.state != MemberState::Active && member.return_ms > 0;
-        leaves && member.incarnation == owner.incarnation
+        let leaves_to_return = member.state != MemberState::Active && member.return_ms > 0;
+        leaves_to_return && member.incarnation == owner.incarnation
     })
 }
 
@@ -178,8 +178,8 @@ fn awaits_return(state: &mut MachineState, partition: PartitionId) -> bool {
     };
     let until = replica_holders(&state.view, &seen.record).iter().filter_map(return_deadline).max();
     let Some(until) = until.filter(|until| state.now < *until) else { return false };
-    if state.slot(partition).replication.empty_at != Some(until) {
-        state.slots[partition.index()].replication.empty_at = Some(until);
+    if state.slot(partition).replication.empty_restart_at != Some(until) {
+        state.slots[partition.index()].replication.empty_restart_at = Some(until);
         state.emit(Event::StartsEmptyLater { partition, after: until.since(state.now) });
     }
     true
@@ -197,8 +197,9 @@ fn has_set_ended(state: &mut MachineState, partition: PartitionId, claim: &Claim
     if !state.view.plan_says_gone(&claim.owner) {
         return false;
     }
-    let known = state.slot(partition).replication.orphaned.filter(|(of, _)| *of == revision);
-    let (_, since) = known.unwrap_or_else(|| (revision, fencing::unrenewed_since(state, claim)));
+    let known =
+        state.slot(partition).replication.orphaned.filter(|(orphaned_revision, _)| *orphaned_revision == revision);
+    let (_, since) = known.unwrap_or_else(|| (revision, fencing::latest_possible_renewal(state, claim)));
     if known.is_none() {
         state.slots[partition.index()].replication.orphaned = Some((revision, since));
     }
@@ -225,17 +226,21 @@ pub(crate) fn wait_report(state: &MachineState, partition: PartitionId) -> Optio
     let seen = state.view.claims.get(&partition)?;
     let claim = &seen.record;
     let gone = |id: &NodeId| state.view.plan_says_gone(id);
-    let given_up = is_given_up(state, claim) && claim.state == ClaimState::Released;
+    let left_without_set = was_left_without_set(state, claim) && claim.state == ClaimState::Released;
     let is_lost = claim.replicas.iter().all(gone) && surviving_members(state, claim).is_empty();
-    if !given_up && (claim.replicas.is_empty() || !is_lost) {
+    if !left_without_set && (claim.replicas.is_empty() || !is_lost) {
         return None;
     }
-    let holders = claim.replicas.iter().chain(given_up.then_some(&claim.owner));
+    let holders = claim.replicas.iter().chain(left_without_set.then_some(&claim.owner));
     let lost = holders.map(|id| id.node.clone()).collect();
     if waits_for_operators(state) {
         return Some(WaitReport { wait: Wait::Acceptance, lost });
     }
-    let (_, since) = state.slot(partition).replication.orphaned.filter(|(of, _)| *of == seen.revision)?;
+    let (_, since) = state
+        .slot(partition)
+        .replication
+        .orphaned
+        .filter(|(orphaned_revision, _)| *orphaned_revision == seen.revision)?;
     let left = (since + state.timing.set_ends_after()).since(state.now);
     let waits = !cannot_serve_isolated(claim) && !left.is_zero();
     waits.then_some(WaitReport { wait: Wait::EmptyStart { left }, lost })
@@ -251,15 +256,15 @@ fn waits_for_operators(state: &MachineState) -> bool {
 fn report_wait(state: &mut MachineState, partition: PartitionId) -> bool {
     let replication = &state.slot(partition).replication;
     let at = replication.orphaned.map(|(_, since)| since + state.timing.set_ends_after());
-    if let Some(at) = at.filter(|at| replication.empty_at != Some(*at)) {
-        state.slots[partition.index()].replication.empty_at = Some(at);
+    if let Some(at) = at.filter(|at| replication.empty_restart_at != Some(*at)) {
+        state.slots[partition.index()].replication.empty_restart_at = Some(at);
         state.emit(Event::StartsEmptyLater { partition, after: at.since(state.now) });
     }
     false
 }
 
-/// The nodes that had a complete replica. The first version records no set when the last owner leaves, although
-/// that owner retains its replica.
+/// The nodes that had a complete replica. An owner that runs an older release records no set when the last owner
+/// leaves, although that owner retains its replica.
 fn replica_holders<'a>(view: &View, claim: &'a Claim) -> &'a [NodeId] {
     let owner = &claim.owner;
     let retains_replica = |member: &Member| match member.incarnation == owner.incarnation {
@@ -274,7 +279,7 @@ fn replica_holders<'a>(view: &View, claim: &'a Claim) -> &'a [NodeId] {
 }
 
 /// Whether the claim records no set, and its last owner has not returned with a replica.
-fn is_given_up(state: &MachineState, claim: &Claim) -> bool {
+fn was_left_without_set(state: &MachineState, claim: &Claim) -> bool {
     claim.replicas.is_empty() && surviving_members(state, claim).is_empty()
 }
 
@@ -294,11 +299,11 @@ fn surviving_members(state: &MachineState, claim: &Claim) -> Vec<NodeId> {
     let live_others = survivors.iter().filter(|id| id.node != claim.owner.node).count();
     // A second-hand claim may list a node that has since been removed from the set. Only if all are present is an
     // in-sync one certain to be among them.
-    let is_doubted = restore::is_second_hand(&state.identity, claim) && live_others < others;
+    let may_all_be_stale = restore::is_second_hand(&state.identity, claim) && live_others < others;
     // A claim restored by its owner may be stale too: only the other members know whether one of them has taken
     // over since.
-    let is_unwitnessed = claim.generation < state.identity.generation && others >= 2 && live_others == 0;
-    if is_doubted || (is_unwitnessed && waits_for_operators(state)) { Vec::new() } else { survivors }
+    let is_unconfirmed = claim.generation < state.identity.generation && others >= 2 && live_others == 0;
+    if may_all_be_stale || (is_unconfirmed && waits_for_operators(state)) { Vec::new() } else { survivors }
 }
 
 /// The survivor that takes over: the first one in the plan's row, or else preferably one that is neither excluded

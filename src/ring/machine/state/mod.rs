@@ -59,7 +59,9 @@ pub(super) struct MachineState {
     /// When this incarnation started.
     pub(super) started_at: Time,
     pub(super) restoring: RestoreState,
-    pub(super) former_sets_reported: bool,
+    /// `Event::FormerSets` has been emitted.
+    pub(super) previous_sets_reported: bool,
+    /// The last `OpId` issued.
     pub(super) last_op: u64,
     /// The highest store revision seen.
     pub(super) store_revision: Revision,
@@ -95,7 +97,7 @@ impl MachineState {
             last_reconcile_context: None,
             started_at: now,
             restoring: RestoreState::default(),
-            former_sets_reported: false,
+            previous_sets_reported: false,
             last_op: 0,
             store_revision: Revision::NONE,
             actions: Vec::new(),
@@ -164,12 +166,12 @@ impl MachineState {
 
     /// How long, in milliseconds, this node asks for its replica assignments to stay reserved once it is gone.
     pub(super) fn return_ms(&self) -> u64 {
-        let returns = match (self.is_draining(), self.leaves_permanently) {
+        let delay = match (self.is_draining(), self.leaves_permanently) {
             (false, _) => self.timing.returns_after_eviction,
             (true, false) => self.timing.returns_after_leaving,
             (true, true) => Duration::ZERO,
         };
-        u64::try_from(returns.as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Whether this node is draining with its replicas retained for its next process.
@@ -234,7 +236,7 @@ pub(super) struct Wakes {
 }
 
 impl Extend<Time> for Wakes {
-    fn extend<T: IntoIterator<Item = Time>>(&mut self, moments: T) {
-        self.next = moments.into_iter().filter(|at| *at > self.now).chain(self.next).min();
+    fn extend<T: IntoIterator<Item = Time>>(&mut self, deadlines: T) {
+        self.next = deadlines.into_iter().filter(|at| *at > self.now).chain(self.next).min();
     }
 }

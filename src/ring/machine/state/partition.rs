@@ -16,8 +16,9 @@ pub(crate) enum PartitionPhase {
     NotOwned,
     /// The claim is being written, and requests are parked.
     Claiming(Claiming),
-    /// Collecting state from the survivors, then recording the set of those that have it.
-    Recovering { epoch: Epoch, revision: Revision, origin: Origin, held: Option<Box<ClaimChange>> },
+    /// Collecting state from the survivors, then recording the set of those that have it. `held_claim` is that write,
+    /// once the set is known.
+    Recovering { epoch: Epoch, revision: Revision, origin: Origin, held_claim: Option<Box<ClaimChange>> },
     /// The claim is held. `on_own` is deferred to the end of this step, to be batched.
     Owned { epoch: Epoch, revision: Revision, origin: Origin },
     /// `on_own` is running.
@@ -41,6 +42,7 @@ pub(crate) struct Claiming {
     pub(crate) expected: Revision,
     pub(crate) claim: Claim,
     pub(crate) origin: Origin,
+    /// An attempt ended without a definite result, so it may have landed or may yet land.
     pub(crate) unsettled: bool,
     pub(crate) retry_at: Time,
     /// The handoff that this claim abandons, if any. If the target wins instead, the handoff completes after all.
@@ -50,7 +52,7 @@ pub(crate) struct Claiming {
 impl Claiming {
     /// Whether a conflict is inconclusive. An earlier attempt may have won; or, when abandoning a handoff, a store
     /// leader change may have caused the conflict, so it does not prove that the target won.
-    pub(crate) fn awaits_the_watch(&self) -> bool {
+    pub(crate) fn is_conflict_inconclusive(&self) -> bool {
         self.unsettled || (self.abandoned.is_some() && guard::holds(Guard::ConflictOfAbandoned))
     }
 }
@@ -59,6 +61,7 @@ impl Claiming {
 pub(crate) struct RunningHook {
     pub(crate) op: OpId,
     pub(crate) since: Time,
+    /// It has been reported as slow.
     pub(crate) reported: bool,
 }
 
@@ -99,6 +102,7 @@ pub(crate) struct PartitionSlot {
     pub(crate) move_failures: u32,
     /// A claim at this revision was rejected. Retry only at a later revision or after this time.
     pub(crate) rejected_at: Option<(Revision, Time)>,
+    /// After a failed start or recovery, this node does not take the partition until this time.
     pub(crate) excluded_until: Option<Time>,
     pub(crate) start_failures: u32,
     pub(crate) replication: ReplicaSetState,
@@ -132,7 +136,9 @@ impl PartitionSlot {
             PartitionPhase::Moving(handoff) => Some(handoff.deadline),
             PartitionPhase::Serving { .. } => Some(self.move_retry_at),
             PartitionPhase::NotOwned => self.excluded_until,
-            PartitionPhase::Recovering { held: Some(held), .. } if held.op.is_none() => Some(held.retry_at),
+            PartitionPhase::Recovering { held_claim: Some(held_claim), .. } if held_claim.op.is_none() => {
+                Some(held_claim.retry_at)
+            }
             _ => None,
         };
         let rejected = self.rejected_at.map(|(_, until)| until);

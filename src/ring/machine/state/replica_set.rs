@@ -13,6 +13,7 @@ pub(crate) struct ReplicaSetState {
     pub(crate) change: Option<ClaimChange>,
     pub(crate) learners: BTreeMap<NodeId, Learner>,
     pub(crate) silent: BTreeMap<NodeId, FollowerSilence>,
+    /// The contents of the last [`Action::Replicate`].
     pub(crate) last_sent: Option<(Epoch, CopySet)>,
     /// On a non-owner, the last reported claim epoch and whether a replica is wanted here.
     pub(crate) last_wanted: Option<(Epoch, bool)>,
@@ -21,7 +22,7 @@ pub(crate) struct ReplicaSetState {
     /// The revision of a claim whose owner is gone, and when this node learned that.
     pub(crate) orphaned: Option<(Revision, Time)>,
     /// If no member of the set remains, the last reported time at which the partition may restart empty.
-    pub(crate) empty_at: Option<Time>,
+    pub(crate) empty_restart_at: Option<Time>,
 }
 
 impl ReplicaSetState {
@@ -30,7 +31,7 @@ impl ReplicaSetState {
         let change = self.change.as_ref().filter(|change| change.op.is_none()).map(|change| change.retry_at);
         change
             .into_iter()
-            .chain(self.empty_at)
+            .chain(self.empty_restart_at)
             .chain(self.silent.values().filter(|silence| silence.ongoing).map(|silence| silence.until))
     }
 
@@ -62,7 +63,7 @@ pub(crate) struct ClaimChange {
     pub(crate) claim: Claim,
     pub(crate) retry_at: Time,
     /// Added members that still lack writes from before they were added. The change is not sent until this is empty.
-    pub(crate) awaits: BTreeSet<NodeId>,
+    pub(crate) lagging_members: BTreeSet<NodeId>,
     /// The [`Action::Replicate`] that first listed the added members.
     pub(crate) replicate_op: Option<OpId>,
 }
@@ -70,7 +71,7 @@ pub(crate) struct ClaimChange {
 impl ClaimChange {
     /// A change that replaces the claim at revision `expected`, due immediately.
     pub(crate) fn new(expected: Revision, claim: Claim, now: Time) -> Self {
-        Self { op: None, expected, claim, retry_at: now, awaits: BTreeSet::new(), replicate_op: None }
+        Self { op: None, expected, claim, retry_at: now, lagging_members: BTreeSet::new(), replicate_op: None }
     }
 
     /// The compare-and-set action for this change.

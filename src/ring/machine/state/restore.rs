@@ -10,7 +10,7 @@ use crate::types::Time;
 /// The remembered records, and those still to be restored.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RestoreState {
-    pub(crate) known: MetadataBackup,
+    pub(crate) backup: MetadataBackup,
     pub(crate) remaining: BTreeSet<Key>,
     pub(crate) writes: BTreeMap<OpId, Key>,
     pub(crate) retry_at: Time,
@@ -22,15 +22,15 @@ pub(crate) struct RestoreState {
 impl RestoreState {
     pub(crate) fn record(&self, key: &Key) -> Option<Record> {
         match key {
-            Key::Own(partition) => self.known.claims.get(partition).map(|known| Record::Own(known.claim.clone())),
-            Key::Plan => self.known.plan.clone().map(Record::Plan),
-            Key::Config => self.known.config.clone().map(|config| Record::Config(Ok(config))),
+            Key::Own(partition) => self.backup.claims.get(partition).map(|known| Record::Own(known.claim.clone())),
+            Key::Plan => self.backup.plan.clone().map(Record::Plan),
+            Key::Config => self.backup.config.clone().map(|config| Record::Config(Ok(config))),
             _ => None,
         }
     }
 
     /// Whether the claim's owner was alive when last seen, and so gets the first chance to restore it.
     pub(crate) fn waits_for_owner(&self, key: &Key) -> bool {
-        matches!(key, Key::Own(partition) if self.known.claims.get(partition).is_some_and(|known| known.owner_lived))
+        matches!(key, Key::Own(partition) if self.backup.claims.get(partition).is_some_and(|known| known.owner_was_live))
     }
 }

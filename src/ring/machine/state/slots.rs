@@ -17,7 +17,7 @@ use crate::ring::io::OpId;
 use crate::ring::settings::Timing;
 use crate::types::{PartitionCount, PartitionId, Time};
 
-/// See the [module](self).
+/// One [`PartitionSlot`] per partition. A *touched* slot is reconciled in the next pass.
 #[derive(Debug, Clone)]
 pub(crate) struct Slots {
     all: Vec<PartitionSlot>,
@@ -38,7 +38,9 @@ pub(crate) struct Slots {
 /// Indexes derived from the slots.
 #[derive(Debug, Clone, Default)]
 struct SlotIndex {
+    /// The number of handoffs in progress.
     moving: usize,
+    /// Partitions in any phase but `NotOwned`.
     active: BTreeSet<PartitionId>,
     /// The partition of each write in flight. An entry stays until its result arrives, even if that no longer matters.
     writes: BTreeMap<OpId, PartitionId>,
@@ -73,7 +75,7 @@ impl Slots {
     }
 
     /// Touches the partitions affected by a change in the lease's permissions.
-    pub(crate) fn touch_leased(&mut self) {
+    pub(crate) fn touch_lease_dependent(&mut self) {
         self.touched.extend(&self.index.active);
         self.touched.append(&mut self.unclaimed);
     }
@@ -92,9 +94,9 @@ impl Slots {
     /// Takes the next partition after `after` to reconcile, in ascending order. Partitions waiting for a handoff slot
     /// are included while one is free.
     pub(crate) fn next_touched(&mut self, after: Option<PartitionId>, max_handoffs: usize) -> Option<PartitionId> {
-        let first = |of: &BTreeSet<PartitionId>| match after {
-            Some(after) => of.range((Excluded(after), Unbounded)).next().copied(),
-            None => of.first().copied(),
+        let first = |set: &BTreeSet<PartitionId>| match after {
+            Some(after) => set.range((Excluded(after), Unbounded)).next().copied(),
+            None => set.first().copied(),
         };
         let has_room = self.index.moving < max_handoffs;
         let waiting = has_room.then(|| first(&self.waiting)).flatten();
@@ -122,18 +124,19 @@ impl Slots {
     }
 
     fn wake_at(&mut self, partition: PartitionId, wake: Option<Time>) {
-        let before = std::mem::replace(&mut self.wakes[partition.index()], wake);
-        if before != wake {
-            before.iter().for_each(|at| _ = self.due.remove(&(*at, partition)));
+        let previous = std::mem::replace(&mut self.wakes[partition.index()], wake);
+        if previous != wake {
+            previous.iter().for_each(|at| _ = self.due.remove(&(*at, partition)));
             self.due.extend(wake.map(|at| (at, partition)));
         }
     }
 
     /// The earliest deadline of any partition.
     pub(crate) fn next_wake(&self, timing: &Timing, now: Time) -> Option<Time> {
-        let of_touched = self.touched.iter().filter_map(|p| self.all[p.index()].next_wake(timing, now));
+        let touched_wakes =
+            self.touched.iter().filter_map(|partition| self.all[partition.index()].next_wake(timing, now));
         let later = (Excluded((now, PartitionId::new(u16::MAX))), Unbounded);
-        of_touched.chain(self.due.range(later).next().map(|(at, _)| *at)).min()
+        touched_wakes.chain(self.due.range(later).next().map(|(at, _)| *at)).min()
     }
 
     /// Sets the phase, maintains the indexes and returns the previous phase. Any change to or from `NotOwned` or
@@ -142,14 +145,14 @@ impl Slots {
         let is_not_owned = |phase: &PartitionPhase| matches!(phase, PartitionPhase::NotOwned);
         let is_moving = |phase: &PartitionPhase| matches!(phase, PartitionPhase::Moving(_));
         let (not_owned, moving) = (is_not_owned(&phase), is_moving(&phase));
-        let before = std::mem::replace(&mut self[partition.index()].phase, phase);
-        match (is_not_owned(&before), not_owned) {
+        let previous = std::mem::replace(&mut self[partition.index()].phase, phase);
+        match (is_not_owned(&previous), not_owned) {
             (true, false) => _ = self.index.active.insert(partition),
             (false, true) => _ = self.index.active.remove(&partition),
             _ => {}
         }
-        self.index.moving = self.index.moving + usize::from(moving) - usize::from(is_moving(&before));
-        before
+        self.index.moving = self.index.moving + usize::from(moving) - usize::from(is_moving(&previous));
+        previous
     }
 
     /// The number of handoffs in progress.
@@ -157,7 +160,7 @@ impl Slots {
         self.index.moving
     }
 
-    pub(crate) fn none_active(&self) -> bool {
+    pub(crate) fn all_not_owned(&self) -> bool {
         self.index.active.is_empty()
     }
 
@@ -175,15 +178,18 @@ impl Slots {
     }
 
     pub(crate) fn hook_done(&mut self, op: OpId) -> Vec<PartitionId> {
-        let concerned = self.with_hook(op);
+        let partitions = self.partitions_in_hook(op);
         self.index.hooks.remove(&op);
-        concerned
+        partitions
     }
 
     /// The partitions for which this hook call is still running.
-    pub(crate) fn with_hook(&self, op: OpId) -> Vec<PartitionId> {
+    pub(crate) fn partitions_in_hook(&self, op: OpId) -> Vec<PartitionId> {
         let called = self.index.hooks.get(&op).into_iter().flatten();
-        called.copied().filter(|p| self.all[p.index()].hook().is_some_and(|(_, hook)| hook.op == op)).collect()
+        called
+            .copied()
+            .filter(|partition| self.all[partition.index()].hook().is_some_and(|(_, hook)| hook.op == op))
+            .collect()
     }
 
     pub(crate) fn exclude(&mut self, partition: PartitionId, until: Time) {
@@ -192,7 +198,7 @@ impl Slots {
     }
 
     pub(crate) fn excluded(&self, now: Time) -> impl Iterator<Item = PartitionId> {
-        self.index.excluded.iter().copied().filter(move |p| self.all[p.index()].is_excluded(now))
+        self.index.excluded.iter().copied().filter(move |partition| self.all[partition.index()].is_excluded(now))
     }
 }
 

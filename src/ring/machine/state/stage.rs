@@ -9,8 +9,9 @@ use crate::types::{Incarnation, Time};
 pub(crate) enum Stage {
     /// Waiting for the previous generation's gates to close before taking a lease.
     HoldingOff { until: Time },
-    /// Waiting to read the lease of this node's name, or for another holder's lease to expire.
-    Seeking { beats: u32, announced: bool },
+    /// Waiting to read the lease of this node's name, or for another holder's lease to expire. `renewals_seen` counts
+    /// that holder's renewals, and `wait_reported` is set once `Event::LeaseWaiting` has been emitted.
+    Seeking { renewals_seen: u32, wait_reported: bool },
     /// Creating the lease.
     Acquiring(Acquisition),
     /// Holding the lease, possibly suspended.
@@ -28,12 +29,14 @@ pub(crate) enum Stage {
 /// An attempt to create this node's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Acquisition {
+    /// The attempt in flight, if any.
     pub(crate) op: Option<OpId>,
     pub(crate) expected: Revision,
     pub(crate) incarnation: Incarnation,
     /// The write may be sent several times, and it is not always known which attempt landed.
     pub(crate) first_sent: Time,
     pub(crate) last_sent: Time,
+    /// An attempt ended without a definite result, so it may have landed or may yet land.
     pub(crate) unsettled: bool,
     /// No attempt landed: the view of this name's lease is stale.
     pub(crate) rejected: bool,

@@ -9,7 +9,7 @@ use crate::ring::io::Input;
 use crate::types::guard::{Guard, without};
 
 /// A harness in which `n1` has joined a ring of the given older members.
-fn younger(older: &[&str]) -> Harness {
+fn joined_after(older: &[&str]) -> Harness {
     let mut records = Vec::new();
     let mut members = Vec::new();
     for (age, older_node) in (1..).zip(older) {
@@ -39,7 +39,7 @@ fn all_leases(harness: &Harness) -> Input {
 
 /// When a lease seen now would expire.
 fn expiry(harness: &Harness) -> u64 {
-    harness.ms + LEASE_MS
+    harness.now_ms + LEASE_MS
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn the_first_node_takes_its_lease_announces_plans_claims_everything_and_serves()
         record: lease("n1", 1, 0, LeaseState::Live).1,
     }];
     assert!(harness.feed(Input::LeaseSnapshot { all: true, leases }).is_empty());
-    assert!(harness.ack("member.n1").is_empty(), "newcomers wait for others");
+    assert!(harness.ack("member.n1").is_empty(), "joins are debounced");
     assert!(harness.heartbeat_until(499).is_empty());
     let planned = harness.heartbeat_until(500);
     assert!(planned[0].starts_with("cas plan@0 v1 by n1#1 gone [] rows n1 n1"), "{planned:?}");
@@ -64,11 +64,11 @@ fn the_first_node_takes_its_lease_announces_plans_claims_everything_and_serves()
     assert_eq!(claims.len(), 128);
     assert_eq!(claims[..2], ["park 0 e1", "cas own.0@0 n1#1 e1 Held +subscribe"]);
     let updates: Vec<_> = std::mem::take(&mut harness.pending);
-    let updates = updates.into_iter().filter(|p| matches!(p.key, Key::Own(_)));
+    let updates = updates.into_iter().filter(|pending| matches!(pending.key, Key::Own(_)));
     let updates = updates.map(|pending| (pending.key, pending.record)).collect::<Vec<_>>();
     let updates = updates.into_iter().map(|record| harness.put(record)).collect();
     let started = harness.feed(Input::RingSnapshot(updates));
-    assert_eq!(started.len(), 1, "one call for all that came together");
+    assert_eq!(started.len(), 1, "claims from one step share a hook call");
     assert!(started[0].starts_with("on_own 0:e1 1:e1") && started[0].ends_with("Initial"));
     let serving = harness.hook(Ok(()));
     assert_eq!((serving.len(), serving[63].as_str()), (64, "serve 63 e1"));
@@ -84,8 +84,8 @@ fn a_second_node_is_given_exactly_half_and_moves_run_a_few_at_a_time() {
         harness.hook(Ok(()));
     }
     harness.see(lease("n2", 1, 0, LeaseState::Live));
-    harness.see(member("n2", 1, harness.last));
-    let planned = harness.heartbeat_until(harness.ms + 500);
+    harness.see(member("n2", 1, harness.last_revision));
+    let planned = harness.heartbeat_until(harness.now_ms + 500);
     let rows = planned.iter().find(|action| action.starts_with("cas plan")).expect("a plan");
     assert_eq!(rows.matches(" n2").count(), 32, "{rows}");
     assert!(harness.events.iter().any(|event| matches!(event, Event::Planned { moves: 32, members: 2, .. })));
@@ -96,14 +96,14 @@ fn a_second_node_is_given_exactly_half_and_moves_run_a_few_at_a_time() {
 
 #[test]
 fn the_next_oldest_evicts_a_silent_coordinator_after_a_full_lease_and_takes_over_by_plan() {
-    let mut harness = younger(&["n2"]);
+    let mut harness = joined_after(&["n2"]);
     let at = expiry(&harness);
     assert_eq!(evictions(&harness.heartbeat_until(at - 1)), Vec::<&str>::new());
     assert_eq!(evictions(&harness.heartbeat_until(at)), ["cas lease.n2@1 #1 beat 1 Evicted"]);
     harness.ack("lease.n2");
     let leases = [lease("n2", 1, 1, LeaseState::Evicted)].into_iter().map(|record| harness.put(record)).collect();
     harness.feed(Input::LeaseSnapshot { all: true, leases });
-    let planned: Vec<_> = harness.pending.iter().filter(|p| p.key == Key::Plan).collect();
+    let planned: Vec<_> = harness.pending.iter().filter(|pending| pending.key == Key::Plan).collect();
     let Record::Plan(written) = &planned[0].record else { panic!("no plan") };
     assert_eq!(written.gone, [id("n2", 1)]);
     let taken = harness.ack("plan");
@@ -115,7 +115,7 @@ fn the_next_oldest_evicts_a_silent_coordinator_after_a_full_lease_and_takes_over
 
 #[test]
 fn a_renewal_restarts_the_expiry_timer() {
-    let mut harness = younger(&["n2"]);
+    let mut harness = joined_after(&["n2"]);
     harness.heartbeat_until(LEASE_MS - HEARTBEAT_MS);
     harness.see(lease("n2", 1, 2, LeaseState::Live));
     let at = expiry(&harness);
@@ -125,13 +125,13 @@ fn a_renewal_restarts_the_expiry_timer() {
 
 #[test]
 fn a_heartbeat_gap_over_a_third_of_a_lease_restarts_the_expiry_timers() {
-    let mut harness = younger(&["n2"]);
-    let start = harness.ms;
+    let mut harness = joined_after(&["n2"]);
+    let start = harness.now_ms;
     harness.heartbeat_until(start + LEASE_MS / 2);
     // No acknowledgement for half a lease, then one.
     harness.wake_at(start + LEASE_MS);
-    harness.ms = start + LEASE_MS + 10;
-    assert!(evictions(&harness.ack("lease.n1")).is_empty(), "it cannot tell whose fault the silence is");
+    harness.now_ms = start + LEASE_MS + 10;
+    assert!(evictions(&harness.ack("lease.n1")).is_empty(), "the silence may be due to its own outage");
     // It waits a full lease plus the length of its own gap.
     let acknowledged = start + LEASE_MS + 10;
     assert!(evictions(&harness.heartbeat_until(acknowledged + LEASE_MS + LEASE_MS / 3)).is_empty());
@@ -140,7 +140,7 @@ fn a_heartbeat_gap_over_a_third_of_a_lease_restarts_the_expiry_timers() {
 
 #[test]
 fn nobody_is_evicted_by_an_observer_without_a_fresh_acknowledgement_of_its_own() {
-    let mut harness = younger(&["n2"]);
+    let mut harness = joined_after(&["n2"]);
     let at = expiry(&harness);
     harness.heartbeat_until(at - HEARTBEAT_MS - 20);
     // Heartbeats are sent but not acknowledged.
@@ -153,7 +153,7 @@ fn nobody_is_evicted_by_an_observer_without_a_fresh_acknowledgement_of_its_own()
 
 #[test]
 fn a_reconnect_or_an_eviction_conflict_restarts_the_expiry_timers() {
-    let mut harness = younger(&["n2"]);
+    let mut harness = joined_after(&["n2"]);
     harness.heartbeat_until(LEASE_MS / 2);
     harness.feed(Input::Connection(false));
     harness.feed(Input::Connection(true));
@@ -168,22 +168,22 @@ fn a_reconnect_or_an_eviction_conflict_restarts_the_expiry_timers() {
 
 #[test]
 fn the_third_node_evicts_both_older_members_only_if_both_are_silent() {
-    let mut harness = younger(&["n3", "n2"]);
+    let mut harness = joined_after(&["n3", "n2"]);
     let at = expiry(&harness);
     assert_eq!(
         evictions(&harness.heartbeat_until(at)),
         ["cas lease.n3@1 #1 beat 1 Evicted"],
         "only its lease was watched"
     );
-    let as_known = all_leases(&harness);
-    assert_eq!(evictions(&harness.feed(as_known)), ["cas lease.n2@2 #1 beat 1 Evicted"]);
+    let snapshot = all_leases(&harness);
+    assert_eq!(evictions(&harness.feed(snapshot)), ["cas lease.n2@2 #1 beat 1 Evicted"]);
 
-    let mut harness = younger(&["n3", "n2"]);
+    let mut harness = joined_after(&["n3", "n2"]);
     harness.heartbeat_until(LEASE_MS / 2);
     harness.see(lease("n2", 1, 2, LeaseState::Live));
     let at = expiry(&harness);
     let quiet = harness.heartbeat_until(at - 1);
-    assert!(evictions(&quiet).is_empty(), "that is for n2 to do: {quiet:?}");
+    assert!(evictions(&quiet).is_empty(), "n2 coordinates, so it evicts: {quiet:?}");
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn an_older_member_without_a_lease_is_awaited_for_one_lease_and_not_evicted() {
     let mut harness = Harness::joined(1, records.into());
     let at = expiry(&harness);
     let waits = harness.heartbeat_until(at - 1);
-    assert_eq!(waits, [""; 0], "n2 may be there: its lease may be on its way");
+    assert_eq!(waits, [""; 0], "n2 may be alive: its lease may be in flight");
     assert_eq!(harness.heartbeat_until(at), ["watch all leases"]);
     let own = harness.put(lease("n1", 1, 9, LeaseState::Live));
     harness.feed(Input::LeaseSnapshot { all: true, leases: vec![own] });
@@ -202,19 +202,24 @@ fn an_older_member_without_a_lease_is_awaited_for_one_lease_and_not_evicted() {
     assert_eq!(planned_for(&harness), ["n2", "n1"], "a member of the plan is planned for during another lease");
     harness.ack("plan");
     harness.heartbeat_until(at + 2 * LEASE_MS);
-    let Some(Record::Plan(written)) = harness.pending.iter().find(|p| p.key == Key::Plan).map(|p| &p.record) else {
+    let Some(Record::Plan(written)) =
+        harness.pending.iter().find(|pending| pending.key == Key::Plan).map(|pending| &pending.record)
+    else {
         panic!("nobody plans: {:?}", harness.pending)
     };
     assert_eq!(written.members.iter().map(|member| member.id.clone()).collect::<Vec<_>>(), [id("n1", 1)]);
     assert_eq!(written.gone, [], "absence proves nothing");
     assert!(
-        !harness.pending.iter().any(|p| matches!(p.key, Key::Own(_)) || p.key == lease("n2", 1, 0, LeaseState::Live).0)
+        !harness
+            .pending
+            .iter()
+            .any(|pending| matches!(pending.key, Key::Own(_)) || pending.key == lease("n2", 1, 0, LeaseState::Live).0)
     );
 }
 
 #[test]
 fn an_older_member_whose_lease_was_deleted_is_awaited_for_one_lease() {
-    let mut harness = younger(&["n2"]);
+    let mut harness = joined_after(&["n2"]);
     let at = expiry(&harness);
     assert_eq!(evictions(&harness.heartbeat_until(at)), ["cas lease.n2@1 #1 beat 1 Evicted"]);
     // The eviction fails because the lease was deleted. The snapshot shows that before the conflict arrives.
@@ -234,18 +239,18 @@ fn an_older_member_announced_after_a_rollback_is_awaited_for_one_lease() {
     let first = || lease("n2", 1, 1, LeaseState::Evicted);
     let mut harness = Harness::joined(1, vec![first(), member("n2", 2, 1)]);
     let at = expiry(&harness);
-    assert_eq!(harness.heartbeat_until(at - 1), [""; 0], "n2 may be there: its lease may be on its way");
+    assert_eq!(harness.heartbeat_until(at - 1), [""; 0], "n2 may be alive: its lease may be in flight");
     assert_eq!(harness.heartbeat_until(at), ["watch all leases"]);
     let (own, (key, record)) = (harness.own_lease(), first());
-    let as_before = Update { key, revision: Revision(1), record };
-    harness.feed(Input::LeaseSnapshot { all: true, leases: vec![as_before, own] });
+    let restored_lease = Update { key, revision: Revision(1), record };
+    harness.feed(Input::LeaseSnapshot { all: true, leases: vec![restored_lease, own] });
     harness.heartbeat_until(at + LEASE_MS / 2);
     assert_eq!(planned_for(&harness), ["n1"]);
 }
 
 #[test]
 fn eviction_of_a_deleted_lease_is_attempted_only_once() {
-    let mut harness = younger(&["n2"]);
+    let mut harness = joined_after(&["n2"]);
     let at = expiry(&harness);
     assert_eq!(evictions(&harness.heartbeat_until(at)).len(), 1);
     // The conflict arrives before the snapshot of all leases, so n1 defers to n2 and watches its lease again.
@@ -261,7 +266,11 @@ fn an_unwatched_lease_is_checked_only_after_the_snapshot_of_all_leases() {
     // The lease of n2 no longer exists. That of n3 was seen once, and has been renewed since.
     let mut harness = Harness::joined(1, vec![member("n2", 1, 1), lease("n3", 1, 1, LeaseState::Live)]);
     let at = expiry(&harness);
-    assert_eq!(harness.heartbeat_until(at), ["watch all leases"], "evicted in vain, n3 would make n1 wait for n2 anew");
+    assert_eq!(
+        harness.heartbeat_until(at),
+        ["watch all leases"],
+        "a failed eviction of n3 would restart the wait for n2"
+    );
     let renewed = harness.put(lease("n3", 1, 7, LeaseState::Live));
     let leases = vec![renewed, harness.own_lease()];
     harness.feed(Input::LeaseSnapshot { all: true, leases });
@@ -275,11 +284,11 @@ fn eight_failed_older_members_are_detected_within_four_leases() {
     let ages: Vec<_> = older_nodes.iter().zip(1..).map(|(older_node, age)| (id(older_node, 1), age)).collect();
     let announced = older_nodes.iter().zip(1..).map(|(older_node, age)| member(older_node, 1, age));
     let mut harness = Harness::joined(1, announced.chain([plan(1, &ages, &[], "n2")]).collect());
-    let begun = harness.ms;
-    while !harness.heartbeat_until(harness.ms + HEARTBEAT_MS).iter().any(|action| action == "watch all leases") {
-        assert!(harness.ms < begun + 9 * LEASE_MS);
+    let start_ms = harness.now_ms;
+    while !harness.heartbeat_until(harness.now_ms + HEARTBEAT_MS).iter().any(|action| action == "watch all leases") {
+        assert!(harness.now_ms < start_ms + 9 * LEASE_MS);
     }
-    let leases = (harness.ms - begun).div_ceil(LEASE_MS);
+    let leases = (harness.now_ms - start_ms).div_ceil(LEASE_MS);
     assert_eq!(leases, 4, "one, three, seven, all of them");
 }
 
@@ -315,10 +324,10 @@ fn a_plan_made_while_a_member_was_frozen_is_recomputed() {
         harness.hook(Ok(()));
     }
     harness.see(lease("n2", 1, 0, LeaseState::Live));
-    let since = harness.last;
+    let since = harness.last_revision;
     harness.see(member("n2", 1, since));
     // By planning time n2 has been silent for over half a lease, so it gets no partition.
-    harness.heartbeat_until(harness.ms + LEASE_MS / 2 - 101);
+    harness.heartbeat_until(harness.now_ms + LEASE_MS / 2 - 101);
     harness.pending.retain(|pending| pending.key != Key::Plan);
     let mut frozen = plan(2, &[(id("n1", 1), 1), (id("n2", 1), since)], &[], "n1 n1");
     if let Record::Plan(plan) = &mut frozen.1 {
@@ -326,18 +335,18 @@ fn a_plan_made_while_a_member_was_frozen_is_recomputed() {
     }
     harness.see(frozen);
     let again = harness.see(lease("n2", 1, 1, LeaseState::Live));
-    let asked = |harness: &Harness, actions: &[String]| {
+    let writes_plan = |harness: &Harness, actions: &[String]| {
         actions.iter().any(|action| action.starts_with("cas plan"))
-            || harness.pending.iter().any(|p| p.key == Key::Plan)
+            || harness.pending.iter().any(|pending| pending.key == Key::Plan)
     };
-    assert!(asked(&harness, &again), "{again:?}");
+    assert!(writes_plan(&harness, &again), "{again:?}");
 }
 
 #[test]
 fn a_lease_missing_from_the_snapshot_is_neither_evicted_nor_planned_for() {
     let mut harness = Harness::joined(2, vec![]);
     harness.see(lease("n2", 1, 0, LeaseState::Live));
-    let since = harness.last;
+    let since = harness.last_revision;
     harness.see(member("n2", 1, since));
     // The lease record was deleted, long after its node had stopped.
     harness.feed(Input::LeaseSnapshot { all: true, leases: vec![] });
@@ -367,12 +376,12 @@ fn a_member_of_the_plan_whose_lease_is_not_seen_yet_is_planned_for_during_a_leas
     harness.ack("plan");
     // The younger n2 also wrote a plan. The plan and its member record have arrived, but its lease comes through
     // another watch.
-    let since = harness.last;
+    let since = harness.last_revision;
     harness.see(member("n2", 1, since));
     harness.see(plan(2, &[(id("n1", 1), 1), (id("n2", 1), since)], &[], "n2"));
     assert_eq!(planned_for(&harness), ["n1", "n2"]);
     harness.ack("plan");
-    let at = harness.ms + LEASE_MS;
+    let at = harness.now_ms + LEASE_MS;
     harness.heartbeat_until(at - 1);
     assert_eq!(planned_for(&harness), [""; 0], "nothing else to plan");
     harness.heartbeat_until(at);
@@ -380,8 +389,8 @@ fn a_member_of_the_plan_whose_lease_is_not_seen_yet_is_planned_for_during_a_leas
 }
 
 /// A harness in which `n2` has been evicted, but a claim still names it.
-fn with_a_dead_owner() -> Harness {
-    let mut harness = younger(&["n2"]);
+fn with_dead_owner() -> Harness {
+    let mut harness = joined_after(&["n2"]);
     let at = expiry(&harness);
     harness.heartbeat_until(at);
     harness.ack("lease.n2");
@@ -393,18 +402,18 @@ fn with_a_dead_owner() -> Harness {
 
 #[test]
 fn the_records_of_a_dead_owner_stay_for_as_long_as_a_claim_names_it() {
-    let mut harness = with_a_dead_owner();
+    let mut harness = with_dead_owner();
     assert_eq!(harness.machine.take_stale(Duration::ZERO), []);
     let without = || {
         let _off = without(&[Guard::KeepWhileNamed]);
-        with_a_dead_owner().machine.take_stale(Duration::ZERO)
+        with_dead_owner().machine.take_stale(Duration::ZERO)
     };
     assert!(matches!(&without()[..], [stale] if stale.node.as_str() == "n2"));
     harness.ack("own.0");
-    harness.heartbeat_until(harness.ms + HEARTBEAT_MS);
+    harness.heartbeat_until(harness.now_ms + HEARTBEAT_MS);
     harness.ack("plan");
     assert_eq!(harness.machine.take_stale(Duration::from_secs(60)), [], "it has only just ended");
     let stale = harness.machine.take_stale(Duration::ZERO);
     assert!(matches!(&stale[..], [stale] if stale.node.as_str() == "n2" && stale.member.is_some()), "{stale:?}");
-    assert_eq!(harness.machine.take_stale(Duration::ZERO), [], "it is told once");
+    assert_eq!(harness.machine.take_stale(Duration::ZERO), [], "it is returned once");
 }

@@ -7,6 +7,9 @@
 //!
 //! `make explore` runs all scenarios up to a practical limit, and `EXPLORE=<name>` runs one. By default only the first
 //! states of two are explored.
+//!
+//! A *move* here is a transition of the model, not a handoff. A *stray* write is one whose writer has stopped waiting
+//! for it.
 
 mod checks;
 mod coverage;
@@ -20,21 +23,21 @@ mod transitions;
 
 use std::time::Instant;
 
-use coverage::{CoverageEvent, SEEN};
+use coverage::{ALL_EVENTS, CoverageEvent};
 use search::{SearchResult, explore};
 use state::{Budget, Scenario, State};
 
 use crate::types::guard::Guard;
 
-const NOTHING: Budget = Budget { joins: 0, crashes: 0, pauses: 0, timeouts: 0 };
-const JOIN: Budget = Budget { joins: 1, ..NOTHING };
-const CRASH: Budget = Budget { crashes: 1, ..NOTHING };
-const PAUSE: Budget = Budget { pauses: 1, ..NOTHING };
-const TIMEOUT: Budget = Budget { timeouts: 1, ..NOTHING };
+const NO_FAULTS: Budget = Budget { joins: 0, crashes: 0, pauses: 0, timeouts: 0 };
+const JOIN: Budget = Budget { joins: 1, ..NO_FAULTS };
+const CRASH: Budget = Budget { crashes: 1, ..NO_FAULTS };
+const PAUSE: Budget = Budget { pauses: 1, ..NO_FAULTS };
+const TIMEOUT: Budget = Budget { timeouts: 1, ..NO_FAULTS };
 const ALL: Budget = Budget { crashes: 1, pauses: 1, timeouts: 1, ..JOIN };
 
 const fn scenario(name: &'static str, budget: Budget) -> Scenario {
-    Scenario { name, budget, owners: 2, weight: 2, lag_ms: 0, returns: true, in_turn: false }
+    Scenario { name, budget, owners: 2, weight: 2, lag_ms: 0, returns: true, fixed_order: false }
 }
 
 /// A scenario in which a second node joins one that owns every partition.
@@ -57,7 +60,7 @@ static SCENARIOS: &[Scenario] = &[
     second("second-pause", Budget { pauses: 1, ..JOIN }),
     second("second-all", ALL),
     scenario("all", ALL),
-    Scenario { in_turn: true, ..scenario("all-in-turn", ALL) },
+    Scenario { fixed_order: true, ..scenario("all-in-turn", ALL) },
 ];
 
 fn named(name: &str) -> &'static Scenario {
@@ -68,9 +71,9 @@ fn report(scenario: &Scenario, found: &SearchResult, seconds: f64) {
     let (states, moves, depth) = (found.states, found.moves, found.depth);
     let end = if found.truncated { "cut" } else { "exhausted" };
     eprintln!("{:<16} {states:>10} states {moves:>11} moves depth {depth:>4} {seconds:>7.1} s {end}", scenario.name);
-    let seen: Vec<String> = SEEN.iter().map(|seen| format!("{seen:?} {}", found.tally.of(*seen))).collect();
+    let seen: Vec<String> = ALL_EVENTS.iter().map(|seen| format!("{seen:?} {}", found.tally.of(*seen))).collect();
     eprintln!("    {}\n    given up: {:?}", seen.join(", "), found.tally.reasons());
-    if let Some((reason, path)) = &found.broken {
+    if let Some((reason, path)) = &found.violation {
         eprintln!("    {reason}");
         path.iter().for_each(|line| eprintln!("    {line}"));
     }
@@ -92,16 +95,16 @@ fn run(scenario: &'static Scenario, limit: u64, off: &[Guard]) -> SearchResult {
 /// Asserts that the scenario is explored exhaustively with no violation, and that every event in `seen` occurred.
 fn assert_exhausted(name: &str, seen: &[CoverageEvent]) {
     let found = run(named(name), u64::MAX, &[]);
-    assert_eq!(found.broken, None, "{name}");
+    assert_eq!(found.violation, None, "{name}");
     assert!(!found.truncated);
-    for seen in seen.iter().chain(&[CoverageEvent::AtRest, CoverageEvent::AllDone]) {
+    for seen in seen.iter().chain(&[CoverageEvent::Converged, CoverageEvent::AllDone]) {
         assert!(found.tally.of(*seen) > 0, "{name}: {seen:?} never happened");
     }
 }
 
 #[test]
 fn a_node_joins_and_takes_its_share_in_every_order_of_events() {
-    assert_exhausted("join", &[CoverageEvent::LeaseAcquired, CoverageEvent::Planned, CoverageEvent::Switched]);
+    assert_exhausted("join", &[CoverageEvent::LeaseAcquired, CoverageEvent::Planned, CoverageEvent::HandedOff]);
 }
 
 #[test]
@@ -129,20 +132,20 @@ fn invariants_hold_under_faults_up_to_the_state_limit() {
         Ok(name) => (vec![named(name).name], FULL_RUN_LIMIT),
     };
     for name in names {
-        assert_eq!(run(named(name), env_number("EXPLORE_LIMIT").unwrap_or(limit), &[]).broken, None, "{name}");
+        assert_eq!(run(named(name), env_number("EXPLORE_LIMIT").unwrap_or(limit), &[]).violation, None, "{name}");
     }
 }
 
 /// Guards whose removal the exploration detects, and the scenario that detects it.
-const FOUND: &[(Guard, &str)] = &[(Guard::SelfFence, "pair-pause"), (Guard::FullLeaseSilence, "pair-crash")];
+const DETECTED: &[(Guard, &str)] = &[(Guard::SelfFence, "pair-pause"), (Guard::FullLeaseSilence, "pair-crash")];
 
-/// `EXPLORE_RULES=<states>` also prints, for every guard, which scenarios detect its removal. `FOUND` is taken from
+/// `EXPLORE_RULES=<states>` also prints, for every guard, which scenarios detect its removal. `DETECTED` is taken from
 /// that output.
 #[test]
 fn without_a_rule_the_exploration_finds_what_breaks() {
-    for (guard, name) in FOUND {
+    for (guard, name) in DETECTED {
         let found = run(named(name), 100_000, &[*guard]);
-        assert!(found.broken.is_some(), "{name} without {} breaks nothing", guard.name());
+        assert!(found.violation.is_some(), "{name} without {} breaks nothing", guard.name());
     }
     if let Some(limit) = env_number("EXPLORE_RULES") {
         Guard::ALL.iter().for_each(|guard| print_where_found(*guard, limit));
@@ -152,8 +155,8 @@ fn without_a_rule_the_exploration_finds_what_breaks() {
 fn print_where_found(guard: Guard, limit: u64) {
     for name in ["join", "pair-crash", "pair-pause", "pair-timeout"] {
         let found = explore(State::settled(named(name)), limit, &[guard]);
-        let broken =
-            found.broken.map_or_else(|| "-".to_owned(), |(reason, path)| format!("{} moves: {reason}", path.len()));
-        eprintln!("{:<24} {name:<14} {:>7} states {broken}", guard.name(), found.states);
+        let violation =
+            found.violation.map_or_else(|| "-".to_owned(), |(reason, path)| format!("{} moves: {reason}", path.len()));
+        eprintln!("{:<24} {name:<14} {:>7} states {violation}", guard.name(), found.states);
     }
 }

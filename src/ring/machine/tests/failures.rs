@@ -1,7 +1,7 @@
 //! Crashes at each step of a handoff, takeover, join or leave. Covers the rows of the failure table in
 //! docs/internals/failures.md that can be tested with a single machine.
 
-use super::handoff::{idle, moving, offered, refused, ring_of_two, transferred};
+use super::handoff::{idle, moving, offered, rejected, ring_of_two, transferred};
 use super::harness::{Harness, LEASE_MS, claim, id, lease, member, no_response, plan};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
 use crate::ring::io::Input;
@@ -25,7 +25,7 @@ fn own_claim(harness: &Harness) -> u64 {
     harness.machine.state.view.claims[&PartitionId::new(0)].revision.0
 }
 
-fn about_own_0(actions: Vec<String>) -> Vec<String> {
+fn without_lease_actions(actions: Vec<String>) -> Vec<String> {
     actions.into_iter().filter(|action| !action.contains("lease") && !action.starts_with("gate")).collect()
 }
 
@@ -41,8 +41,8 @@ fn target_crash_during_on_release_is_handled_after_the_hook() {
     harness.feed(idle(4));
     assert!(harness.see(without_n2(3)).is_empty(), "calls for one partition never overlap");
     let revision = own_claim(&harness);
-    let back = harness.hook(Ok(()));
-    assert_eq!(back[back.len() - 3..], reclaim_actions(revision));
+    let actions = harness.hook(Ok(()));
+    assert_eq!(actions[actions.len() - 3..], reclaim_actions(revision));
     assert_eq!(harness.ack("own.0"), ["on_own 0:e5 Abandoned"]);
 }
 
@@ -57,8 +57,8 @@ fn target_crash_during_transfer_or_offer_leaves_the_owner_at_the_next_epoch() {
         assert_eq!(harness.ack("own.0"), ["on_own 0:e5 Abandoned"]);
         assert_eq!(harness.hook(Ok(())), ["serve 0 e5"]);
         assert!(
-            harness.feed(transferred(4)).is_empty() && harness.feed(refused(4)).is_empty(),
-            "what comes late is not meant"
+            harness.feed(transferred(4)).is_empty() && harness.feed(rejected(4)).is_empty(),
+            "late inputs are ignored"
         );
     }
 }
@@ -67,7 +67,7 @@ fn target_crash_during_transfer_or_offer_leaves_the_owner_at_the_next_epoch() {
 fn a_target_that_dies_after_its_claim_is_taken_over_like_any_owner() {
     let (mut harness, _) = offered();
     assert_eq!(harness.see(claim(0, id("n2", 1), 5, HELD)), RELEASE_ACTIONS);
-    let revision = harness.last;
+    let revision = harness.last_revision;
     let taken = harness.see(without_n2(3));
     assert_eq!(taken, ["park 0 e6".to_owned(), format!("cas own.0@{revision} n1#1 e6 Held +subscribe")]);
     assert_eq!(harness.ack("own.0"), ["on_own 0:e6 Takeover"]);
@@ -78,29 +78,29 @@ fn owner_crash_before_its_offer_causes_a_takeover_and_a_late_offer_is_rejected()
     let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
     assert_eq!(harness.see(without_n2(2)), ["park 0 e4", "cas own.0@3 n1#1 e4 Held +subscribe"]);
     assert_eq!(harness.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"the partition is busy on the target\")"]);
-    assert_eq!(harness.ack("own.0"), ["on_own 0:e4 Takeover"], "and not with a state that may be half of it");
+    assert_eq!(harness.ack("own.0"), ["on_own 0:e4 Takeover"], "a possibly partial transfer is not used");
 }
 
 #[test]
 fn an_owner_that_dies_after_its_offer_leaves_one_claim_and_the_state_with_the_target() {
     let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
     harness.offer(0, 3, 3, id("n2", 1));
-    assert!(harness.see(without_n2(2)).is_empty(), "the claim on its way is the one");
+    assert!(harness.see(without_n2(2)).is_empty(), "the claim in flight stands");
     assert_eq!(harness.ack("own.0"), ["on_own 0:e4 Switch"]);
     assert_eq!(harness.hook(Ok(())), ["serve 0 e4"]);
 }
 
 #[test]
 fn unacknowledged_reclaim_stays_parked_until_either_claim_is_seen() {
-    let unanswered = || {
+    let timed_out = || {
         let (mut harness, _) = offered();
-        harness.feed(refused(4));
+        harness.feed(rejected(4));
         assert!(harness.fail("own.0", no_response()).is_empty());
         harness
     };
-    let mut target_won = unanswered();
+    let mut target_won = timed_out();
     assert_eq!(target_won.see(claim(0, id("n2", 1), 5, HELD)), RELEASE_ACTIONS);
-    let mut owner_won = unanswered();
+    let mut owner_won = timed_out();
     assert_eq!(owner_won.see(claim(0, id("n1", 1), 5, HELD)), ["on_own 0:e5 Abandoned"]);
 }
 
@@ -129,12 +129,12 @@ fn transfer_failure_while_nats_is_down_is_abandoned_after_reconnect_without_serv
     harness.feed(idle(4));
     harness.hook(Ok(()));
     let revision = own_claim(&harness);
-    harness.ms += LEASE_MS;
+    harness.now_ms += LEASE_MS;
     let result = Err("no answer".to_owned());
-    let broken = Input::Transferred { partition: PartitionId::new(0), epoch: Epoch::new(4), result };
-    assert_eq!(about_own_0(harness.feed(broken)), reclaim_actions(revision)[..2]);
-    let back = harness.ack("lease.n1");
-    assert!(back.contains(&reclaim_actions(revision)[2]), "{back:?}");
+    let failed_transfer = Input::Transferred { partition: PartitionId::new(0), epoch: Epoch::new(4), result };
+    assert_eq!(without_lease_actions(harness.feed(failed_transfer)), reclaim_actions(revision)[..2]);
+    let actions = harness.ack("lease.n1");
+    assert!(actions.contains(&reclaim_actions(revision)[2]), "{actions:?}");
     assert_eq!(harness.ack("own.0"), ["on_own 0:e5 Abandoned"]);
 }
 
@@ -152,7 +152,7 @@ fn with_joining_node() -> Harness {
     harness.heartbeat_until(600);
     harness.ack("plan");
     harness.see(lease("n2", 1, 0, LeaseState::Live));
-    let since = harness.last;
+    let since = harness.last_revision;
     harness.see(member("n2", 1, since));
     harness
 }
@@ -161,14 +161,14 @@ fn with_joining_node() -> Harness {
 fn joining_node_crash_before_the_plan_moves_nothing() {
     let mut harness = with_joining_node();
     harness.see(lease("n2", 1, 1, LeaseState::Evicted));
-    let quiet = harness.heartbeat_until(harness.ms + LEASE_MS);
+    let quiet = harness.heartbeat_until(harness.now_ms + LEASE_MS);
     assert!(!quiet.iter().any(|action| action.starts_with("cas plan")), "{quiet:?}");
 }
 
 #[test]
 fn joining_node_crash_after_the_plan_causes_a_new_plan() {
     let mut harness = with_joining_node();
-    let planned = harness.heartbeat_until(harness.ms + 500);
+    let planned = harness.heartbeat_until(harness.now_ms + 500);
     assert!(
         planned.iter().any(|action| action.starts_with("cas plan@") && action.ends_with("rows n1 n2")),
         "{planned:?}"
@@ -184,12 +184,12 @@ fn joining_node_crash_after_the_plan_causes_a_new_plan() {
 #[test]
 fn an_unacknowledged_plan_that_was_applied_is_not_rewritten() {
     let mut harness = with_joining_node();
-    harness.heartbeat_until(harness.ms + 500);
+    harness.heartbeat_until(harness.now_ms + 500);
     let at = harness.pending.iter().position(|pending| pending.key == Key::Plan).unwrap();
     let written = harness.pending[at].clone();
     harness.fail("plan", no_response());
     let seen = harness.see((written.key, written.record));
-    let later = harness.heartbeat_until(harness.ms + LEASE_MS / 2);
+    let later = harness.heartbeat_until(harness.now_ms + LEASE_MS / 2);
     assert!(!seen.iter().chain(&later).any(|action| action.starts_with("cas plan")), "{seen:?} {later:?}");
 }
 

@@ -45,12 +45,12 @@ pub(super) fn transferred(epoch: u64) -> Input {
     Input::Transferred { partition: PartitionId::new(0), epoch: Epoch::new(epoch), result: Ok(9) }
 }
 
-pub(super) fn refused(epoch: u64) -> Input {
+pub(super) fn rejected(epoch: u64) -> Input {
     Input::OfferRefused { partition: PartitionId::new(0), epoch: Epoch::new(epoch), reason: "busy".to_owned() }
 }
 
 /// The status of partition 0 in this node's report.
-fn standing(harness: &Harness) -> OwnershipStatus {
+fn status(harness: &Harness) -> OwnershipStatus {
     harness.machine.report().partitions[0].2
 }
 
@@ -60,7 +60,7 @@ pub(super) fn offered() -> (Harness, u64) {
     assert_eq!(harness.feed(idle(4)), ["on_release 0:e4 Handoff"]);
     assert_eq!(harness.hook(Ok(())), ["transfer 0 e4 to n2#1"]);
     let offer = harness.feed(transferred(4));
-    let revision = harness.last - 1;
+    let revision = harness.last_revision - 1;
     assert_eq!(offer, ["revoke 0".to_owned(), format!("offer 0 e4 @{revision} to n2#1")]);
     (harness, revision)
 }
@@ -89,8 +89,8 @@ fn a_partition_that_comes_ahead_of_its_plan_does_not_go_straight_back() {
     harness.ack("own.0");
     assert_eq!(harness.hook(Ok(())), ["serve 0 e4"]);
     let wait = u64::try_from(timing().backoff.as_millis()).unwrap();
-    assert!(harness.heartbeat_until(wait - 1).is_empty(), "the plan that gives it to this node may be on its way");
-    assert_eq!(harness.heartbeat_until(wait), ["park 0 e4"], "where it is not, the known one holds");
+    assert!(harness.heartbeat_until(wait - 1).is_empty(), "the plan that assigns it here may be in flight");
+    assert_eq!(harness.heartbeat_until(wait), ["park 0 e4"], "without a newer plan, the known one applies");
 }
 
 #[test]
@@ -98,15 +98,15 @@ fn an_offer_is_rejected_with_less_than_half_a_lease_left_or_a_newer_claim_known(
     let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
     harness.see(claim(0, id("n2", 1), 4, HELD));
     assert_eq!(harness.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"the target knows a newer claim\")"]);
-    harness.ms = LEASE_MS / 4 + 1;
-    let late = harness.offer(0, 4, harness.last, id("n2", 1));
+    harness.now_ms = LEASE_MS / 4 + 1;
+    let late = harness.offer(0, 4, harness.last_revision, id("n2", 1));
     assert_eq!(late[0], "answer Err(\"the target has less than half of its lease left\")");
 }
 
 #[test]
 fn a_rejected_offer_is_abandoned_by_claiming_the_next_epoch_at_the_same_revision() {
     let (mut harness, revision) = offered();
-    let abandoned = harness.feed(refused(4));
+    let abandoned = harness.feed(rejected(4));
     let cas = format!("cas own.0@{revision} n1#1 e5 Held +subscribe");
     assert_eq!(abandoned, ["revoke 0".to_owned(), "park 0 e5".to_owned(), cas]);
     assert_eq!(harness.ack("own.0"), ["on_own 0:e5 Abandoned"]);
@@ -116,23 +116,19 @@ fn a_rejected_offer_is_abandoned_by_claiming_the_next_epoch_at_the_same_revision
 #[test]
 fn an_abandoned_handoff_is_not_reported_as_serving_until_the_claim_is_decided() {
     let (mut harness, _) = offered();
-    harness.feed(refused(4));
+    harness.feed(rejected(4));
     harness.fail("own.0", no_response());
-    assert_eq!(
-        standing(&harness),
-        OwnershipStatus::Starting,
-        "its claim still names this node, which holds requests back"
-    );
+    assert_eq!(status(&harness), OwnershipStatus::Starting, "its claim still names this node, which parks requests");
     harness.see(claim(0, id("n1", 1), 5, HELD));
     assert_eq!(harness.hook(Ok(())), ["serve 0 e5"]);
-    assert_eq!(standing(&harness), OwnershipStatus::Serving);
+    assert_eq!(status(&harness), OwnershipStatus::Serving);
 }
 
 #[test]
 fn an_abandoned_move_whose_target_won_is_handed_over_after_all() {
     let (mut harness, _) = offered();
-    harness.feed(refused(4));
-    assert!(harness.fail("own.0", CasError::Conflict).is_empty(), "the watch tells who won");
+    harness.feed(rejected(4));
+    assert!(harness.fail("own.0", CasError::Conflict).is_empty(), "the watch shows who won");
     assert_eq!(harness.see(claim(0, id("n2", 1), 5, HELD)), ["forward 0", "unsubscribe 0", "discard 0"]);
 }
 
@@ -141,7 +137,7 @@ fn backpressure_while_parked_resumes_serving_at_the_same_epoch() {
     let mut harness = moving();
     assert_eq!(harness.feed(Input::Pressure { partition: PartitionId::new(0) }), ["serve 0 e4"]);
     assert!(harness.feed(idle(4)).is_empty());
-    assert_eq!(harness.heartbeat_until(harness.ms + 101), ["park 0 e4"]);
+    assert_eq!(harness.heartbeat_until(harness.now_ms + 101), ["park 0 e4"]);
 }
 
 #[test]
@@ -157,7 +153,7 @@ fn backpressure_during_on_release_abandons_the_handoff_after_the_hook() {
 #[test]
 fn an_undecided_offer_is_abandoned_at_its_deadline_and_the_epoch_given_away_is_not_served_again() {
     let (mut harness, revision) = offered();
-    let mut later = harness.heartbeat_until(harness.ms + 5000);
+    let mut later = harness.heartbeat_until(harness.now_ms + 5000);
     // Ignore the unrelated eviction of the silent coordinator.
     later.retain(|action| !action.contains("leases") && !action.contains("lease.n2"));
     let cas = format!("cas own.0@{revision} n1#1 e5 Held +subscribe");
@@ -183,7 +179,7 @@ fn a_partition_taken_over_while_on_release_runs_waits_for_it() {
 #[test]
 fn the_handoff_hook_is_deferred_while_suspended() {
     let mut harness = moving();
-    harness.ms += LEASE_MS;
+    harness.now_ms += LEASE_MS;
     let suspended = harness.feed(idle(4));
     assert!(!suspended.iter().any(|action| action.starts_with("on_release")), "{suspended:?}");
     let resumed = harness.ack("lease.n1");
@@ -215,10 +211,10 @@ fn an_unacknowledged_claim_stays_parked_until_the_watch_a_retry_or_another_claim
     assert_eq!(repeated.heartbeat_until(250), ["cas own.0@3 n1#1 e4 Held +subscribe"]);
     assert_eq!(repeated.ack("own.0"), ["on_own 0:e4 Switch"]);
 
-    let mut refused = timed_out();
-    refused.heartbeat_until(250);
-    assert!(refused.fail("own.0", CasError::Conflict).is_empty(), "its own earlier write may have landed");
-    let lost = refused.see(claim(0, id("n2", 1), 4, HELD));
+    let mut rejected = timed_out();
+    rejected.heartbeat_until(250);
+    assert!(rejected.fail("own.0", CasError::Conflict).is_empty(), "its own earlier write may have landed");
+    let lost = rejected.see(claim(0, id("n2", 1), 4, HELD));
     assert_eq!(lost, ["forward 0", "unsubscribe 0", "discard 0"]);
 }
 
@@ -232,7 +228,7 @@ fn a_claim_seen_before_the_plan_of_its_owner_changes_nothing() {
     // A different incarnation of the owner is gone.
     assert!(harness.see(plan(3, &members, &[id("n9", 2)], "n1")).is_empty());
     let taken = harness.see(plan(4, &members, &[id("n9", 1)], "n1"));
-    let revision = harness.last - 3;
+    let revision = harness.last_revision - 3;
     assert_eq!(taken, ["park 0 e5".to_owned(), format!("cas own.0@{revision} n1#1 e5 Held +subscribe")]);
 }
 
@@ -257,7 +253,7 @@ fn a_failed_on_own_releases_the_partition_and_excludes_it_temporarily() {
     let failed = harness.hook(Err("no disk"));
     assert_eq!(failed[..2], ["park 0 e4", "revoke 0"]);
     assert!(failed[2].ends_with("n1#1 e4 Released"), "{failed:?}");
-    assert_eq!(standing(&harness), OwnershipStatus::Starting, "nobody serves it while it is given back");
+    assert_eq!(status(&harness), OwnershipStatus::Starting, "nobody serves it while it is released");
     let released = harness.ack("own.0");
     assert_eq!(released[..3], ["forward 0", "unsubscribe 0", "discard 0"]);
     harness.heartbeat_until(399);

@@ -28,7 +28,7 @@ pub(super) const HEARTBEAT_MS: u64 = LEASE_MS / 6;
 
 /// A write whose result has not been delivered yet.
 #[derive(Debug, Clone)]
-pub(super) struct RigWrite {
+pub(super) struct PendingWrite {
     pub(super) op: OpId,
     pub(super) key: Key,
     pub(super) record: Record,
@@ -37,12 +37,12 @@ pub(super) struct RigWrite {
 /// The machine of node `n1` and its outstanding operations.
 pub(super) struct Harness {
     pub(super) machine: Machine,
-    pub(super) ms: u64,
-    pub(super) last: u64,
-    pub(super) pending: Vec<RigWrite>,
+    pub(super) now_ms: u64,
+    pub(super) last_revision: u64,
+    pub(super) pending: Vec<PendingWrite>,
     pub(super) hooks: Vec<OpId>,
     pub(super) events: Vec<Event>,
-    pub(super) let_go_requested: bool,
+    pub(super) unsubscribe_requested: bool,
     /// The operation ID of the last `Replicate` action.
     pub(super) replicated: OpId,
 }
@@ -139,12 +139,12 @@ impl Harness {
     }
 
     /// A node in generation 2, after metadata loss.
-    pub(super) fn after_a_reset(partitions: u16) -> Self {
+    pub(super) fn after_reset(partitions: u16) -> Self {
         Self::build(partitions, timing(), false, Generation::new(2))
     }
 
-    /// Like `after_a_reset`, with replication. `former` is what the node knew of generation 1.
-    pub(super) fn after_a_reset_with_replicas(former: Option<PreviousMembership>) -> Self {
+    /// Like `after_reset`, with replication. `former` is what the node knew of generation 1.
+    pub(super) fn after_reset_with_replicas(former: Option<PreviousMembership>) -> Self {
         let mut harness = Self::build(1, timing(), true, Generation::new(2));
         harness.machine.state.identity.former = former;
         harness
@@ -177,17 +177,17 @@ impl Harness {
         let machine = Machine::new(identity, timing, Time::ZERO);
         Self {
             machine,
-            ms: 0,
-            last: 0,
+            now_ms: 0,
+            last_revision: 0,
             pending: Vec::new(),
             hooks: Vec::new(),
             events: Vec::new(),
-            let_go_requested: false,
+            unsubscribe_requested: false,
             replicated: OpId(0),
         }
     }
 
-    /// A node `n1` that holds its lease (at revision `since`) in a ring with these records.
+    /// A node `n1` that holds its lease  in a ring with these records.
     pub(super) fn joined(partitions: u16, records: Vec<(Key, Record)>) -> Self {
         let mut harness = Self::new(partitions);
         harness.join(records);
@@ -208,17 +208,17 @@ impl Harness {
 
     /// Gives a record the next revision.
     pub(super) fn put(&mut self, (key, record): (Key, Record)) -> Update {
-        self.last += 1;
-        Update { key, revision: Revision(self.last), record }
+        self.last_revision += 1;
+        Update { key, revision: Revision(self.last_revision), record }
     }
 
     pub(super) fn feed(&mut self, input: Input) -> Vec<String> {
-        let actions = self.machine.step(Time::from_nanos(self.ms * 1_000_000), input);
+        let actions = self.machine.step(Time::from_nanos(self.now_ms * 1_000_000), input);
         actions.into_iter().filter_map(|action| self.record_action(action)).collect()
     }
 
     pub(super) fn wake_at(&mut self, ms: u64) -> Vec<String> {
-        self.ms = ms;
+        self.now_ms = ms;
         self.feed(Input::Wake)
     }
 
@@ -233,21 +233,21 @@ impl Harness {
         self.feed(if lease { Input::LeaseChange(update) } else { Input::RingChange(update) })
     }
 
-    fn take_pending(&mut self, key: &str) -> RigWrite {
+    fn take_pending(&mut self, key: &str) -> PendingWrite {
         let at = self.pending.iter().position(|pending| pending.key.text() == key);
-        self.pending.remove(at.unwrap_or_else(|| panic!("no write of {key} is on its way: {:?}", self.pending)))
+        self.pending.remove(at.unwrap_or_else(|| panic!("no write of {key} is in flight: {:?}", self.pending)))
     }
 
     /// Acknowledges the oldest pending write of `key`.
     pub(super) fn ack(&mut self, key: &str) -> Vec<String> {
-        let RigWrite { op, key, record } = self.take_pending(key);
+        let PendingWrite { op, key, record } = self.take_pending(key);
         let revision = self.put((key, record)).revision;
         self.feed(Input::Cas { op, result: Ok(revision) })
     }
 
     /// Like `ack`, but the watch delivers the record before the acknowledgement.
     pub(super) fn ack_after_watch(&mut self, key: &str) -> Vec<String> {
-        let RigWrite { op, key, record } = self.take_pending(key);
+        let PendingWrite { op, key, record } = self.take_pending(key);
         let update = self.put((key, record));
         let revision = update.revision;
         let mut actions = self.see_at(update);
@@ -257,7 +257,7 @@ impl Harness {
 
     /// Like `ack`, but the watch delivers a `later` record before the acknowledgement.
     pub(super) fn ack_after(&mut self, key: &str, later: (Key, Record)) -> Vec<String> {
-        let RigWrite { op, key, record } = self.take_pending(key);
+        let PendingWrite { op, key, record } = self.take_pending(key);
         let revision = self.put((key, record)).revision;
         self.see(later);
         self.feed(Input::Cas { op, result: Ok(revision) })
@@ -301,7 +301,7 @@ impl Harness {
                 others.extend(self.ack("lease.n1"));
             }
         }
-        self.ms = ms;
+        self.now_ms = ms;
         others.extend(self.feed(Input::Wake));
         others.retain(|action| !action.starts_with("gate until") && !action.starts_with("cas lease.n1"));
         others
@@ -312,7 +312,7 @@ impl Harness {
             Action::Cas { op, key, expected, record, subscribe, .. } => {
                 let subscribe = if subscribe.is_some() { " +subscribe" } else { "" };
                 let text = format!("cas {}@{} {}{subscribe}", key.text(), expected.0, brief(&record));
-                self.pending.push(RigWrite { op, key, record });
+                self.pending.push(PendingWrite { op, key, record });
                 text
             }
             Action::Emit(event) => {
@@ -350,7 +350,7 @@ impl Harness {
                 format!("on_release {} {why:?}", grants_text(&grants))
             }
             Action::LetGo { .. } => {
-                self.let_go_requested = true;
+                self.unsubscribe_requested = true;
                 return None;
             }
             Action::Replicate { op, partition, epoch, copies } => {
@@ -373,8 +373,8 @@ fn ids_text(ids: &[NodeId]) -> String {
     text.join(" ")
 }
 
-fn replica_set_text(copies: &CopySet) -> String {
-    let CopySet { in_sync, pending, learners, factor, .. } = copies;
+fn replica_set_text(set: &CopySet) -> String {
+    let CopySet { in_sync, pending, learners, factor, .. } = set;
     let pending = pending.as_ref().map(|pending| format!(" -> {}", ids_text(pending))).unwrap_or_default();
     let learners = if learners.is_empty() { String::new() } else { format!(" + {}", ids_text(learners)) };
     format!("{}{pending}{learners} of {factor}", ids_text(in_sync))

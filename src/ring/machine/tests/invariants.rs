@@ -45,9 +45,12 @@ pub(super) type HookKey = (usize, u32, PartitionId);
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Checker {
     executed_by: BTreeMap<(PartitionId, Epoch), Incarnation>,
+    /// Every offer sent, as (partition, epoch, owner, target).
     offered: BTreeSet<(PartitionId, Epoch, NodeId, NodeId)>,
+    /// The same, without the target.
     offered_epochs: BTreeSet<(PartitionId, Epoch, NodeId)>,
     hooks: BTreeMap<HookKey, Hooks>,
+    /// The partitions of each running hook call, by (process, run, operation).
     running: BTreeMap<(usize, u32, OpId), Vec<PartitionId>>,
 }
 
@@ -61,8 +64,8 @@ impl Checker {
         truth: &impl GroundTruth,
     ) -> Checked {
         let Some((id, epoch)) = executing.next() else { return Ok(()) };
-        if let Some((other, theirs)) = executing.next() {
-            return Err(format!("partition {partition}: {id} e{epoch} and {other} e{theirs} can both execute"));
+        if let Some((other, other_epoch)) = executing.next() {
+            return Err(format!("partition {partition}: {id} e{epoch} and {other} e{other_epoch} can both execute"));
         }
         let claim = truth.claim(partition);
         if !claim.is_some_and(|claim| claim.holder() == Some(&id) && claim.epoch == epoch) {
@@ -120,28 +123,30 @@ impl Checker {
     }
 
     pub(super) fn on_own(&mut self, hook_key: HookKey, epoch: Epoch, op: OpId) -> Checked {
+        let (process, run_id, partition) = hook_key;
         let hooks = self.hooks.entry(hook_key).or_default();
-        let fits = match hooks.calls {
+        let is_allowed = match hooks.calls {
             LastHookCall::None => true,
             LastHookCall::Released { epoch: last } => epoch > last,
             LastHookCall::Owned { epoch: last, ok } => !ok && epoch >= last,
         };
-        if !fits || hooks.running.is_some() {
+        if !is_allowed || hooks.running.is_some() {
             return Err(format!("{hook_key:?}: on_own e{epoch} after {hooks:?}"));
         }
         *hooks = Hooks { calls: LastHookCall::Owned { epoch, ok: false }, running: Some(op) };
-        self.running.entry((hook_key.0, hook_key.1, op)).or_default().push(hook_key.2);
+        self.running.entry((process, run_id, op)).or_default().push(partition);
         Ok(())
     }
 
     pub(super) fn on_release(&mut self, hook_key: HookKey, epoch: Epoch, op: OpId) -> Checked {
+        let (process, run_id, partition) = hook_key;
         let hooks = self.hooks.entry(hook_key).or_default();
         let owned = matches!(hooks.calls, LastHookCall::Owned { epoch: last, .. } if last == epoch);
         if !owned || hooks.running.is_some() {
             return Err(format!("{hook_key:?}: on_release e{epoch} after {hooks:?}"));
         }
         *hooks = Hooks { calls: LastHookCall::Released { epoch }, running: Some(op) };
-        self.running.entry((hook_key.0, hook_key.1, op)).or_default().push(hook_key.2);
+        self.running.entry((process, run_id, op)).or_default().push(partition);
         Ok(())
     }
 
@@ -170,9 +175,9 @@ impl Checker {
 
     /// Checks that a finished machine has no running hook and has called `on_release` for every partition it owned.
     pub(super) fn check_all_released(&self, process: usize, run_id: u32) -> Checked {
-        let of_this = |hook_key: &HookKey| hook_key.0 == process && hook_key.1 == run_id;
+        let is_of_run = |hook_key: &HookKey| hook_key.0 == process && hook_key.1 == run_id;
         let unreleased = self.hooks.iter().find(|(hook_key, hooks)| {
-            of_this(hook_key)
+            is_of_run(hook_key)
                 && (hooks.running.is_some() || matches!(hooks.calls, LastHookCall::Owned { ok: true, .. }))
         });
         unreleased.map_or(Ok(()), |(hook_key, hooks)| Err(format!("{hook_key:?}: over, and left at {hooks:?}")))
@@ -186,15 +191,23 @@ impl Checker {
     /// Drops history from before the claim's current epoch. Any later event that contradicts that history also
     /// contradicts the claim.
     pub(super) fn forget_before(&mut self, partition: PartitionId, epoch: Epoch) {
-        self.executed_by.retain(|(p, e), _| *p != partition || *e >= epoch);
-        self.offered.retain(|(p, e, ..)| *p != partition || *e >= epoch);
-        self.offered_epochs.retain(|(p, e, _)| *p != partition || e.next() >= epoch);
+        self.executed_by
+            .retain(|(entry_partition, entry_epoch), _| *entry_partition != partition || *entry_epoch >= epoch);
+        self.offered
+            .retain(|(entry_partition, entry_epoch, ..)| *entry_partition != partition || *entry_epoch >= epoch);
+        self.offered_epochs
+            .retain(|(entry_partition, entry_epoch, _)| *entry_partition != partition || entry_epoch.next() >= epoch);
     }
 }
 
-/// Checks a lease write: a live lease ends only when its holder releases it, or after `full` without a renewal (by the
-/// fastest clock).
-pub(super) fn check_lease_transition(before: &Lease, after: &Lease, silent: Duration, full: Duration) -> Checked {
+/// Checks a lease write: a live lease ends only when its holder releases it, or after `lease_duration` without a
+/// renewal (by the fastest clock).
+pub(super) fn check_lease_transition(
+    before: &Lease,
+    after: &Lease,
+    silent: Duration,
+    lease_duration: Duration,
+) -> Checked {
     let same = before.incarnation == after.incarnation;
     if same && before.state != LeaseState::Live {
         return Err(format!("lease {before:?} followed by {after:?}"));
@@ -203,7 +216,7 @@ pub(super) fn check_lease_transition(before: &Lease, after: &Lease, silent: Dura
         return Err(format!("start number {} after {}", after.incarnation.start, before.incarnation.start));
     }
     let taken = before.state == LeaseState::Live && (!same || after.state == LeaseState::Evicted);
-    if taken && silent < full {
+    if taken && silent < lease_duration {
         return Err(format!("{before:?} was ended as {after:?} after {silent:?} of silence"));
     }
     Ok(())

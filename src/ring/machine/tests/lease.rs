@@ -28,10 +28,10 @@ fn a_creation_that_may_have_landed_earlier_counts_from_the_first_one_sent() {
     let mut harness = seeking(vec![]);
     harness.feed(Input::RingSnapshot(vec![]));
     for ms in [HEARTBEAT_MS, 2 * HEARTBEAT_MS] {
-        harness.ms = ms;
+        harness.now_ms = ms;
         assert_eq!(harness.fail("lease.n1", no_response()), ["cas lease.n1@0 #1 beat 0 Live"]);
     }
-    harness.ms = 3 * HEARTBEAT_MS;
+    harness.now_ms = 3 * HEARTBEAT_MS;
     assert!(harness.fail("lease.n1", CasError::Conflict).is_empty());
     // Any of the three attempts may have been applied, so the gate closes 3/4 of a lease after the first.
     assert_eq!(harness.see(lease("n1", 1, 0, LeaseState::Live))[0], format!("gate until {}", LEASE_MS * 3 / 4));
@@ -42,7 +42,7 @@ fn a_creation_that_may_have_landed_earlier_counts_from_the_first_one_sent() {
 fn a_node_evicted_before_its_creation_is_acknowledged_is_lost_at_once() {
     let mut harness = seeking(vec![]);
     harness.feed(Input::RingSnapshot(vec![]));
-    harness.ms = 2 * LEASE_MS;
+    harness.now_ms = 2 * LEASE_MS;
     let actions = harness.ack_after("lease.n1", lease("n1", 1, 0, LeaseState::Evicted));
     assert_eq!(actions.last().map(String::as_str), Some("finish Evicted"), "{actions:?}");
 }
@@ -52,7 +52,7 @@ fn a_node_evicted_before_its_creation_is_acknowledged_is_lost_at_once() {
 fn a_lost_creation_is_retried_after_a_spurious_conflict() {
     let mut harness = seeking(vec![]);
     harness.feed(Input::RingSnapshot(vec![]));
-    harness.ms = HEARTBEAT_MS;
+    harness.now_ms = HEARTBEAT_MS;
     assert_eq!(harness.fail("lease.n1", no_response()), ["cas lease.n1@0 #1 beat 0 Live"]);
     assert!(harness.fail("lease.n1", CasError::Conflict).is_empty());
     assert_eq!(harness.wake_at(HEARTBEAT_MS + HEARTBEAT_MS / 4 + 1), ["cas lease.n1@0 #1 beat 0 Live"]);
@@ -62,7 +62,7 @@ fn a_lost_creation_is_retried_after_a_spurious_conflict() {
 #[test]
 fn a_rejected_creation_is_retried_after_a_delay_or_on_a_newer_revision() {
     let mut harness = seeking(vec![lease("n1", 1, 3, LeaseState::Left)]);
-    let seen = harness.last;
+    let seen = harness.last_revision;
     let sent = harness.feed(Input::RingSnapshot(vec![]));
     assert_eq!(sent, [format!("cas lease.n1@{seen} #2 beat 0 Live")]);
     assert_eq!(harness.fail("lease.n1", CasError::Conflict), [""; 0]);
@@ -70,7 +70,7 @@ fn a_rejected_creation_is_retried_after_a_delay_or_on_a_newer_revision() {
     assert_eq!(harness.wake_at(HEARTBEAT_MS / 4), [format!("cas lease.n1@{seen} #2 beat 0 Live")]);
     assert_eq!(harness.fail("lease.n1", CasError::Conflict), [""; 0]);
     let again = harness.see(lease("n1", 2, 1, LeaseState::Left));
-    assert_eq!(again, [format!("cas lease.n1@{} #3 beat 0 Live", harness.last)]);
+    assert_eq!(again, [format!("cas lease.n1@{} #3 beat 0 Live", harness.last_revision)]);
 }
 
 /// A plan of that generation.
@@ -82,11 +82,11 @@ fn planned_in(generation: u64) -> (Key, Record) {
 
 #[test]
 fn after_a_reset_a_joining_node_waits_for_the_previous_generations_gates_to_close() {
-    let mut harness = Harness::after_a_reset(1);
+    let mut harness = Harness::after_reset(1);
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
     // After a rollback, the previous generation's plan is still in the store.
-    let former = harness.put(planned_in(1));
-    assert_eq!(harness.feed(Input::RingSnapshot(vec![former])), [""; 0]);
+    let previous_plan = harness.put(planned_in(1));
+    assert_eq!(harness.feed(Input::RingSnapshot(vec![previous_plan])), [""; 0]);
     assert_eq!(harness.wake_at(LEASE_MS - 1), [""; 0]);
     assert_eq!(harness.machine.next_wake().unwrap().as_nanos() / 1_000_000, LEASE_MS);
     assert_eq!(harness.wake_at(LEASE_MS), ["cas lease.n1@0 #4294967297 beat 0 Live"]);
@@ -94,7 +94,7 @@ fn after_a_reset_a_joining_node_waits_for_the_previous_generations_gates_to_clos
 
 #[test]
 fn a_joining_node_does_not_wait_if_the_generation_has_a_plan() {
-    let mut harness = Harness::after_a_reset(1);
+    let mut harness = Harness::after_reset(1);
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
     let current = harness.put(planned_in(2));
     assert_eq!(harness.feed(Input::RingSnapshot(vec![current])), ["cas lease.n1@0 #4294967297 beat 0 Live"]);
@@ -109,10 +109,10 @@ fn an_unsent_write_is_retried_after_a_delay() {
     assert_eq!(harness.wake_at(HEARTBEAT_MS / 4), ["cas lease.n1@0 #1 beat 0 Live"]);
 
     let mut harness = serving();
-    let beat = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
-    assert_eq!(harness.wake_at(beat).len(), 1);
+    let heartbeat_ms = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
+    assert_eq!(harness.wake_at(heartbeat_ms).len(), 1);
     assert!(harness.fail("lease.n1", not_sent()).is_empty());
-    assert_eq!(harness.wake_at(beat + HEARTBEAT_MS / 4).len(), 1);
+    assert_eq!(harness.wake_at(heartbeat_ms + HEARTBEAT_MS / 4).len(), 1);
 }
 
 #[test]
@@ -123,12 +123,12 @@ fn a_write_that_fails_immediately_without_a_response_is_retried_after_a_delay() 
     assert_eq!(harness.wake_at(HEARTBEAT_MS / 4), ["cas lease.n1@0 #1 beat 0 Live"]);
 
     let mut harness = serving();
-    let beat = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
-    assert_eq!(harness.wake_at(beat).len(), 1);
-    harness.ms = beat + 1;
+    let heartbeat_ms = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
+    assert_eq!(harness.wake_at(heartbeat_ms).len(), 1);
+    harness.now_ms = heartbeat_ms + 1;
     assert!(harness.fail("lease.n1", no_response()).is_empty());
-    assert!(harness.wake_at(beat + HEARTBEAT_MS / 4 - 1).is_empty());
-    assert_eq!(harness.wake_at(beat + HEARTBEAT_MS / 4).len(), 1);
+    assert!(harness.wake_at(heartbeat_ms + HEARTBEAT_MS / 4 - 1).is_empty());
+    assert_eq!(harness.wake_at(heartbeat_ms + HEARTBEAT_MS / 4).len(), 1);
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn the_gate_closes_three_quarters_of_a_lease_after_the_last_acked_heartbeat_and_
     let mut harness = serving();
     let sent = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
     assert!(harness.wake_at(sent)[0].starts_with("cas lease.n1"));
-    harness.ms = sent + HEARTBEAT_MS - 1;
+    harness.now_ms = sent + HEARTBEAT_MS - 1;
     assert_eq!(harness.ack("lease.n1"), [format!("gate until {}", sent + LEASE_MS * 3 / 4)]);
     harness.wake_at(sent + HEARTBEAT_MS);
     harness.events.clear();
@@ -145,12 +145,12 @@ fn the_gate_closes_three_quarters_of_a_lease_after_the_last_acked_heartbeat_and_
     assert_eq!(harness.events, []);
     harness.wake_at(end);
     assert_eq!(harness.events, [Event::Suspended]);
-    harness.ms = end + 500;
+    harness.now_ms = end + 500;
     // Acknowledging a heartbeat sent too long ago does not open the gate; the next acknowledgement does.
     let late = harness.ack("lease.n1");
     assert_eq!(late[0], format!("gate until {}", sent + HEARTBEAT_MS + LEASE_MS * 3 / 4));
     assert!(late[1].starts_with("cas lease.n1") && late.len() == 2, "{late:?}");
-    harness.ms += 1;
+    harness.now_ms += 1;
     // The node was not evicted, so it resumes without a hook call, claim or new epoch.
     assert_eq!(harness.ack("lease.n1"), [format!("gate until {}", end + 500 + LEASE_MS * 3 / 4)]);
     assert!(matches!(harness.events[1..], [Event::Resumed { .. }]), "{:?}", harness.events);
@@ -168,12 +168,12 @@ fn an_evicted_node_notifies_its_service_and_stops() {
 #[test]
 fn a_heartbeat_conflict_is_settled_by_the_watch_of_the_own_lease() {
     let mut harness = serving();
-    let beat = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
-    let first = harness.wake_at(beat);
+    let heartbeat_ms = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
+    let first = harness.wake_at(heartbeat_ms);
     // The heartbeat was applied but its acknowledgement was lost.
-    let landed = harness.last + 1;
-    harness.last += 1;
-    harness.ms = beat + HEARTBEAT_MS;
+    let landed = harness.last_revision + 1;
+    harness.last_revision += 1;
+    harness.now_ms = heartbeat_ms + HEARTBEAT_MS;
     assert_eq!(harness.fail("lease.n1", no_response()).len(), 1, "{first:?}");
     assert!(harness.fail("lease.n1", CasError::Conflict).is_empty());
     let update = crate::coord::Update {
@@ -182,24 +182,27 @@ fn a_heartbeat_conflict_is_settled_by_the_watch_of_the_own_lease() {
         record: lease("n1", 1, 1, LeaseState::Live).1,
     };
     assert!(harness.see_at(update).is_empty());
-    let next = harness.wake_at(beat + HEARTBEAT_MS + HEARTBEAT_MS / 4);
+    let next = harness.wake_at(heartbeat_ms + HEARTBEAT_MS + HEARTBEAT_MS / 4);
     assert!(next[0].starts_with(&format!("cas lease.n1@{landed} ")), "{next:?}");
 }
 
 #[test]
 fn heartbeats_stop_half_a_lease_after_the_data_connection_is_lost() {
     let mut harness = serving();
-    let cut = harness.ms;
+    let disconnected_ms = harness.now_ms;
     harness.feed(Input::Connection(false));
-    let mut last = cut;
-    for ms in cut..cut + 3 * LEASE_MS {
+    let mut last = disconnected_ms;
+    for ms in disconnected_ms..disconnected_ms + 3 * LEASE_MS {
         if !harness.wake_at(ms).is_empty() {
             last = ms;
             harness.ack("lease.n1");
         }
     }
     let half = LEASE_MS / 2;
-    assert!((cut + half - HEARTBEAT_MS..cut + half).contains(&last), "cut at {cut}, last beat at {last}");
+    assert!(
+        (disconnected_ms + half - HEARTBEAT_MS..disconnected_ms + half).contains(&last),
+        "cut at {disconnected_ms}, last beat at {last}"
+    );
     assert_eq!(harness.events.last(), Some(&Event::Suspended));
 }
 
@@ -207,9 +210,9 @@ fn heartbeats_stop_half_a_lease_after_the_data_connection_is_lost() {
 fn a_name_whose_lease_is_renewed_twice_is_rejected_as_in_use() {
     let mut harness = seeking(vec![lease("n1", 4, 7, LeaseState::Live)]);
     assert!(harness.feed(Input::RingSnapshot(vec![])).is_empty());
-    assert!(harness.see(lease("n1", 4, 8, LeaseState::Live)).is_empty(), "one may have been on its way");
-    let refused = harness.see(lease("n1", 4, 9, LeaseState::Live));
-    assert!(refused[1].starts_with("finish NameLive { holder: n1#4"), "{refused:?}");
+    assert!(harness.see(lease("n1", 4, 8, LeaseState::Live)).is_empty(), "one renewal may have been in flight");
+    let rejected = harness.see(lease("n1", 4, 9, LeaseState::Live));
+    assert!(rejected[1].starts_with("finish NameLive { holder: n1#4"), "{rejected:?}");
 }
 
 #[test]

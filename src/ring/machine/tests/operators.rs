@@ -24,8 +24,8 @@ fn alone(text: &str) -> Harness {
 /// Joins `n2` and returns the coordinator's actions.
 fn second_joins(harness: &mut Harness) -> Vec<String> {
     harness.see(lease("n2", 1, 0, LeaseState::Live));
-    harness.see(member("n2", 1, harness.last));
-    let mut actions = harness.heartbeat_until(harness.ms + 500);
+    harness.see(member("n2", 1, harness.last_revision));
+    let mut actions = harness.heartbeat_until(harness.now_ms + 500);
     actions.extend(harness.ack("plan"));
     actions
 }
@@ -87,8 +87,8 @@ fn a_malformed_config_keeps_the_last_good_one_and_is_reported_once() {
     assert!(harness.see_at(bad.clone()).is_empty());
     // The same update again, as after a relist.
     assert!(harness.see_at(bad).is_empty());
-    let refused = harness.events.iter().filter(|event| matches!(event, Event::ConfigRefused { .. })).count();
-    assert_eq!(refused, 1, "{:?}", harness.events);
+    let rejected = harness.events.iter().filter(|event| matches!(event, Event::ConfigRefused { .. })).count();
+    assert_eq!(rejected, 1, "{:?}", harness.events);
     let joined = second_joins(&mut harness);
     assert_eq!(rows(&joined), "n1 n1 n1 n1", "still paused");
     let (rows, _) = replanned(&mut harness, r#""paused":false"#);

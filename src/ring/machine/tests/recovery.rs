@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::harness::{Harness, LEASE_MS, id, lease, no_response};
-use super::replica_set::{HELD, all, claim, planned, ring, wants};
+use super::replica_set::{HELD, all, claim, plan_with_row, planned, ring};
 use crate::coord::{CasError, ClaimState, LeaseState, OnLoss, Record, RingConfig};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
@@ -11,7 +11,7 @@ use crate::ring::report::{Wait, WaitReport};
 use crate::types::guard::{Guard, without};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId};
 
-const P: PartitionId = PartitionId::new(0);
+const PARTITION: PartitionId = PartitionId::new(0);
 const RECOVERING: ClaimState = ClaimState::Recovering;
 
 /// The owner `n4` is gone, leaving the in-sync set `set`. The plan assigns the partition to `row`.
@@ -20,7 +20,7 @@ fn orphaned(set: &[NodeId], row: &str) -> Harness {
 }
 
 fn orphaned_as(set: &[NodeId], gone: &[NodeId], row: &str, config: RingConfig, state: ClaimState) -> Harness {
-    let mut harness = ring(claim(3, set, state), wants(1, "n2"));
+    let mut harness = ring(claim(3, set, state), plan_with_row(1, "n2"));
     harness.events.clear();
     assert!(harness.pending.is_empty());
     harness.see(planned(2, &all(), gone, row, config));
@@ -32,19 +32,19 @@ const EMPTY_START_DELAY: Duration = Duration::from_millis(11 * LEASE_MS);
 
 /// Advances time while all nodes renew their leases.
 fn advance(harness: &mut Harness, ms: u64) {
-    let end = harness.ms + ms;
+    let end = harness.now_ms + ms;
     for beat in 100.. {
-        if harness.ms >= end {
+        if harness.now_ms >= end {
             return;
         }
-        harness.heartbeat_until((harness.ms + LEASE_MS / 4).min(end));
+        harness.heartbeat_until((harness.now_ms + LEASE_MS / 4).min(end));
         harness.see(lease("n2", 1, beat, LeaseState::Live));
         harness.see(lease("n3", 1, beat, LeaseState::Live));
     }
 }
 
 fn recovered(in_sync: &[NodeId]) -> Input {
-    Input::Recovered { partition: P, epoch: Epoch::new(4), result: Ok(in_sync.to_vec()) }
+    Input::Recovered { partition: PARTITION, epoch: Epoch::new(4), result: Ok(in_sync.to_vec()) }
 }
 
 fn claims(harness: &Harness) -> usize {
@@ -56,16 +56,16 @@ fn recovering() -> Harness {
     let mut harness = orphaned(&[id("n4", 1), id("n1", 1), id("n2", 1)], "n1,n2,n3");
     assert_eq!(claims(&harness), 1);
     assert_eq!(harness.ack("own.0"), ["recover 0 e4 from n1#1 n2#1"]);
-    assert_eq!(harness.events, [Event::Recovering { partition: P }]);
+    assert_eq!(harness.events, [Event::Recovering { partition: PARTITION }]);
     harness
 }
 
 #[test]
 fn an_in_sync_replica_takes_over_recovers_records_the_set_and_serves() {
     let mut harness = recovering();
-    let revision = harness.last;
+    let revision = harness.last_revision;
     assert_eq!(harness.feed(recovered(&[id("n2", 1)])), [format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n2#1]")]);
-    assert!(harness.feed(recovered(&[])).is_empty(), "said once");
+    assert!(harness.feed(recovered(&[])).is_empty(), "a repeated result is ignored");
     assert_eq!(harness.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 of 3", "on_own 0:e4 Takeover"]);
     assert_eq!(harness.hook(Ok(())), ["serve 0 e4", "replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
 }
@@ -73,8 +73,9 @@ fn an_in_sync_replica_takes_over_recovers_records_the_set_and_serves() {
 #[test]
 fn an_incomplete_replica_releases_the_partition_to_the_rest_of_the_set() {
     let mut harness = recovering();
-    let revision = harness.last;
-    let nothing = Input::Recovered { partition: P, epoch: Epoch::new(4), result: Err("half a copy".to_owned()) };
+    let revision = harness.last_revision;
+    let nothing =
+        Input::Recovered { partition: PARTITION, epoch: Epoch::new(4), result: Err("half a copy".to_owned()) };
     let actions = harness.feed(nothing);
     assert!(actions.contains(&format!("cas own.0@{revision} n1#1 e4 Released")), "{actions:?}");
     let released = harness.pending.iter().find_map(|pending| match &pending.record {
@@ -82,13 +83,13 @@ fn an_incomplete_replica_releases_the_partition_to_the_rest_of_the_set() {
         _ => None,
     });
     assert_eq!(released, Some(vec![id("n2", 1)]));
-    assert!(harness.events.contains(&Event::RecoveryFailed { partition: P, reason: "half a copy".to_owned() }));
+    assert!(harness.events.contains(&Event::RecoveryFailed { partition: PARTITION, reason: "half a copy".to_owned() }));
 }
 
 #[test]
 fn unresponsive_survivors_and_non_members_are_left_out_of_the_recovered_set() {
     let mut harness = recovering();
-    let revision = harness.last;
+    let revision = harness.last_revision;
     assert_eq!(harness.feed(recovered(&[id("n3", 1)])), [format!("cas own.0@{revision} n1#1 e4 Held")]);
     assert_eq!(harness.ack("own.0"), ["replicate 0 e4 n1#1 of 3", "on_own 0:e4 Takeover"]);
 }
@@ -106,11 +107,11 @@ fn an_unacknowledged_recovered_set_is_retried_until_settled() {
     assert_eq!(landed.see(claim(4, &[id("n1", 1), id("n2", 1)], HELD)), started);
 
     let mut repeated = timed_out();
-    repeated.heartbeat_until(repeated.ms + 250);
+    repeated.heartbeat_until(repeated.now_ms + 250);
     assert_eq!(repeated.ack("own.0"), started);
 
     let mut lost = timed_out();
-    lost.heartbeat_until(lost.ms + 250);
+    lost.heartbeat_until(lost.now_ms + 250);
     assert!(lost.fail("own.0", CasError::Conflict).is_empty());
     let taken = lost.see(claim(5, &[id("n2", 1), id("n1", 1)], RECOVERING));
     assert_eq!(taken, ["revoke 0", "forward 0", "forward 0", "unsubscribe 0", "keep copy 0 e5"]);
@@ -152,17 +153,17 @@ fn where_the_whole_set_is_gone_the_planned_owner_starts_empty_if_the_loss_is_acc
     let (set, gone) = ([id("n4", 1), id("n5", 1)], [id("n4", 1), id("n5", 1)]);
     let mut harness = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), HELD);
     // If merely isolated from the store, the old set may keep serving for ten leases.
-    assert_eq!(harness.events, [Event::StartsEmptyLater { partition: P, after: EMPTY_START_DELAY }]);
+    assert_eq!(harness.events, [Event::StartsEmptyLater { partition: PARTITION, after: EMPTY_START_DELAY }]);
     let lost: Vec<NodeName> = set.iter().map(|id| id.node.clone()).collect();
     let waits = |harness: &Harness| harness.machine.report().waits;
-    let left = |left| vec![(P, WaitReport { wait: Wait::EmptyStart { left }, lost: lost.clone() })];
+    let left = |left| vec![(PARTITION, WaitReport { wait: Wait::EmptyStart { left }, lost: lost.clone() })];
     assert_eq!(waits(&harness), left(EMPTY_START_DELAY));
     advance(&mut harness, 11 * LEASE_MS - 1);
     assert_eq!(claims(&harness), 0);
     assert_eq!(waits(&harness), left(Duration::from_millis(1)));
     advance(&mut harness, LEASE_MS);
     assert_eq!(waits(&harness), []);
-    assert_eq!(harness.events[1..], [Event::Lost { partition: P, accepted: true }]);
+    assert_eq!(harness.events[1..], [Event::Lost { partition: PARTITION, accepted: true }]);
     let begun = harness.ack("own.0");
     assert_eq!(begun, ["discard 0", "replicate 0 e4 n1#1 of 3", "on_own 0:e4 Takeover"]);
     // One of them is not known to be gone.
@@ -179,14 +180,17 @@ fn with_on_loss_wait_a_lost_partition_waits_and_is_reported_once() {
     let mut wait = RingConfig::default();
     wait.on_loss = OnLoss::Wait;
     let mut harness = orphaned_as(&set, &gone, "n1,n2", wait.clone(), HELD);
-    assert_eq!((claims(&harness), harness.events.clone()), (0, vec![Event::Lost { partition: P, accepted: false }]));
+    assert_eq!(
+        (claims(&harness), harness.events.clone()),
+        (0, vec![Event::Lost { partition: PARTITION, accepted: false }])
+    );
     harness.see(planned(3, &all(), &gone, "n1,n3", wait));
     assert_eq!(harness.events.len(), 1);
     advance(&mut harness, 12 * LEASE_MS);
     let lost = set.iter().map(|id| id.node.clone()).collect();
-    assert_eq!(harness.machine.report().waits, [(P, WaitReport { wait: Wait::Acceptance, lost })]);
+    assert_eq!(harness.machine.report().waits, [(PARTITION, WaitReport { wait: Wait::Acceptance, lost })]);
     harness.see(planned(4, &all(), &gone, "n1,n3", RingConfig::default()));
-    assert_eq!(claims(&harness), 1, "accepted now, and whoever was cut off serves no more");
+    assert_eq!(claims(&harness), 1, "accepted now, and an isolated set can no longer be serving");
 }
 
 #[test]
@@ -195,10 +199,13 @@ fn with_on_loss_wait_a_partition_released_by_the_last_node_waits() {
     wait.on_loss = OnLoss::Wait;
     let (key, Record::Own(mut last)) = claim(3, &[id("n4", 1)], ClaimState::Released) else { panic!("a claim") };
     last.replicas.clear();
-    let mut harness = ring((key, Record::Own(last)), wants(1, "n2"));
+    let mut harness = ring((key, Record::Own(last)), plan_with_row(1, "n2"));
     harness.events.clear();
     harness.see(planned(2, &all(), &[], "n1,n2", wait));
-    assert_eq!((claims(&harness), harness.events.clone()), (0, vec![Event::Lost { partition: P, accepted: false }]));
+    assert_eq!(
+        (claims(&harness), harness.events.clone()),
+        (0, vec![Event::Lost { partition: PARTITION, accepted: false }])
+    );
     harness.see(planned(3, &all(), &[], "n1,n3", RingConfig::default()));
     assert_eq!(claims(&harness), 1, "accepted now");
 }
@@ -207,12 +214,12 @@ fn with_on_loss_wait_a_partition_released_by_the_last_node_waits() {
 fn a_lone_owner_is_replaced_at_once_unless_it_was_recovering() {
     let (set, gone) = ([id("n4", 1)], [id("n4", 1)]);
     let harness = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), HELD);
-    assert_eq!((claims(&harness), harness.events), (1, vec![Event::Lost { partition: P, accepted: true }]));
+    assert_eq!((claims(&harness), harness.events), (1, vec![Event::Lost { partition: PARTITION, accepted: true }]));
     // The owner may have claimed the partition without yet fencing the set that it recovers from.
     let mut harness = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), RECOVERING);
     assert_eq!(
         (claims(&harness), harness.events.clone()),
-        (0, vec![Event::StartsEmptyLater { partition: P, after: EMPTY_START_DELAY }])
+        (0, vec![Event::StartsEmptyLater { partition: PARTITION, after: EMPTY_START_DELAY }])
     );
     advance(&mut harness, 11 * LEASE_MS);
     assert_eq!(claims(&harness), 1);

@@ -34,7 +34,7 @@ fn coordinating(consistency: Consistency, evicted_ms: u64) -> Harness {
 /// Lets the other nodes renew their leases, and applies the plan.
 fn settle(harness: &mut Harness) {
     for _ in 0..4 {
-        let until = harness.ms + LEASE_MS / 4;
+        let until = harness.now_ms + LEASE_MS / 4;
         live_until(harness, until, &NODES);
         if harness.pending.iter().any(|pending| pending.key == Key::Plan) {
             harness.ack_after_watch("plan");
@@ -44,8 +44,8 @@ fn settle(harness: &mut Harness) {
 }
 
 fn live_until(harness: &mut Harness, until: u64, nodes: &[&str]) {
-    while harness.ms < until {
-        let next = (harness.ms + LEASE_MS / 6).min(until);
+    while harness.now_ms < until {
+        let next = (harness.now_ms + LEASE_MS / 6).min(until);
         harness.heartbeat_until(next);
         for node in nodes {
             let Some(seen) = harness.machine.state.view.leases.get(&name(node)).map(|seen| seen.record.clone()) else {
@@ -67,11 +67,11 @@ fn plan_of(harness: &Harness) -> PlanRecord {
 fn apply_plan(harness: &mut Harness) {
     let plan = plan_of(harness);
     let id_of = |name: &crate::types::NodeName| {
-        plan.members.iter().map(|m: &PlanMember| &m.id).find(|id| id.node == *name).unwrap().clone()
+        plan.members.iter().map(|member: &PlanMember| &member.id).find(|id| id.node == *name).unwrap().clone()
     };
     for (row, partition) in plan.rows.iter().zip(0..) {
         let replicas: Vec<NodeId> = row.iter().map(id_of).collect();
-        let (generation, epoch, owner) = (Generation::new(1), Epoch::new(harness.last), replicas[0].clone());
+        let (generation, epoch, owner) = (Generation::new(1), Epoch::new(harness.last_revision), replicas[0].clone());
         let claim = Claim { generation, epoch, owner, replicas, state: ClaimState::Held };
         harness.see((Key::Own(PartitionId::new(partition)), Record::Own(claim)));
     }
@@ -130,7 +130,7 @@ fn a_node_that_drains_to_return_is_not_replaced_before_its_delay() {
     let places = assignments(&before, "n3").len();
     let within = std::time::Duration::from_millis(DELAY_MS);
     assert!(harness.events.contains(&Event::PlacesKept { node: name("n3"), places, within }), "{:?}", harness.events);
-    let end = harness.ms + DELAY_MS;
+    let end = harness.now_ms + DELAY_MS;
     live_until(&mut harness, end - 1, &NODES);
     assert!(harness.pending.is_empty(), "{:?}", harness.pending);
     let report = harness.machine.report().places_kept;
@@ -147,26 +147,26 @@ fn a_node_that_drains_to_return_is_not_replaced_before_its_delay() {
 fn a_node_that_returns_in_time_regains_its_assignments() {
     let mut harness = coordinating(Consistency::Eventual, 0);
     let (before, left) = left_to_return(&mut harness);
-    let nearly = harness.ms + DELAY_MS - 50;
+    let nearly = harness.now_ms + DELAY_MS - 50;
     live_until(&mut harness, nearly, &NODES);
     harness.see(lease("n3", 2, 1, LeaseState::Live));
     harness.see(member_record("n3", 2, MemberState::Active, 0));
     // The reservation expires while the node is waiting to be planned.
-    let until = harness.ms + 600;
+    let until = harness.now_ms + 600;
     live_until(&mut harness, until, &NODES);
-    let back = planned(&mut harness);
-    assert_eq!(assignments(&back, "n3"), assignments(&before, "n3"));
-    assert_only_without(&back, &left, "n3");
-    assert_eq!(back.kept, left.kept, "it has not caught up yet");
+    let after_return = planned(&mut harness);
+    assert_eq!(assignments(&after_return, "n3"), assignments(&before, "n3"));
+    assert_only_without(&after_return, &left, "n3");
+    assert_eq!(after_return.kept, left.kept, "it has not caught up yet");
     assert!(harness.events.contains(&Event::PlacesEnded { node: name("n3"), end: ReservationEnd::Returned }));
     assert!(harness.machine.report().places_kept.is_empty());
     // Recompute as a new coordinator would. The node has no in-sync replica, but keeps its assignments.
-    harness.machine.state.coordination.sound_at = None;
+    harness.machine.state.coordination.unconstrained_plan_revision = None;
     live_until(&mut harness, until + LEASE_MS, &NODES);
     assert!(harness.pending.is_empty(), "{:?}", harness.pending);
     apply_plan(&mut harness);
     let settled = planned(&mut harness);
-    assert_eq!((settled.rows, settled.kept.len()), (back.rows, 0));
+    assert_eq!((settled.rows, settled.kept.len()), (after_return.rows, 0));
 }
 
 #[test]
@@ -175,10 +175,10 @@ fn an_evicted_node_is_replaced_at_once_unless_it_set_a_return_delay() {
         let mut harness = coordinating(Consistency::Quorum, evicted_ms);
         let before = plan_of(&harness);
         let others = ["n2", "n4", "n5"];
-        let until = harness.ms + 2 * LEASE_MS;
+        let until = harness.now_ms + 2 * LEASE_MS;
         while !harness.pending.iter().any(|pending| pending.key == Key::Lease(name("n3"))) {
-            assert!(harness.ms < until, "evicted");
-            let next = harness.ms + LEASE_MS / 6;
+            assert!(harness.now_ms < until, "evicted");
+            let next = harness.now_ms + LEASE_MS / 6;
             live_until(&mut harness, next, &others);
         }
         harness.ack("lease.n3");
@@ -219,7 +219,7 @@ fn a_second_departure_is_replaced_if_only_one_replica_would_remain() {
 fn a_new_coordinator_gives_up_no_later_than_the_delay_after_it_saw_the_absence() {
     let mut harness = coordinating(Consistency::Quorum, 0);
     let (_, left) = left_to_return(&mut harness);
-    let began = harness.ms;
+    let began = harness.now_ms;
     // An identical plan from another author.
     let again = PlanRecord { version: left.version + 1, author: id("n2", 1), ..left };
     live_until(&mut harness, began + DELAY_MS / 2, &NODES);

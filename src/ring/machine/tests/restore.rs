@@ -17,11 +17,11 @@ fn own(start: u64, sequence: u64) -> NodeId {
 /// Starts the next incarnation of an `n1` that saw the first list of records in generation 1, against a store that
 /// contains the second.
 fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Harness, Vec<String>) {
-    let mut before = Harness::after_a_reset_with_replicas(None);
+    let mut before = Harness::after_reset_with_replicas(None);
     before.machine.state.identity.generation = Generation::new(1);
     let seen = seen.into_iter().map(|record| before.put(record)).collect();
     before.feed(Input::RingSnapshot(seen));
-    let mut harness = Harness::after_a_reset_with_replicas(None);
+    let mut harness = Harness::after_reset_with_replicas(None);
     harness.machine.state.identity.incarnation_id = own(0, 2).incarnation.id;
     harness.remember(before.machine.backup());
     let stored = stored.into_iter().map(|record| harness.put(record)).collect();
@@ -76,7 +76,7 @@ fn a_live_members_claim_is_restored_after_three_leases_if_still_missing() {
 
 #[test]
 fn a_service_without_replication_has_nothing_to_restore() {
-    let mut harness = Harness::after_a_reset(1);
+    let mut harness = Harness::after_reset(1);
     harness.remember(MetadataBackup::default());
     assert!(restore::is_finished(&harness.machine.state));
     assert_eq!(harness.machine.waits(PartitionId::new(0)), None);

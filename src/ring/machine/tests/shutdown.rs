@@ -41,15 +41,15 @@ fn the_last_node_releases_to_nobody_lingers_and_gives_its_lease_up() {
             [format!("forward {partition}"), format!("unsubscribe {partition}"), format!("discard {partition}")]
         );
     }
-    let emptied = harness.ms;
-    assert!(harness.let_go_requested, "its subscriptions are let go of");
+    let emptied = harness.now_ms;
+    assert!(harness.unsubscribe_requested, "its subscriptions are released");
     assert!(harness.feed(Input::LetGone).is_empty(), "it lingers");
     let linger = u64::try_from(timing().linger.as_millis()).unwrap();
     assert!(harness.heartbeat_until(emptied + linger - 1).is_empty());
     let left = harness.heartbeat_until(emptied + linger);
     assert_eq!(left[0], "gate closed");
     assert!(left.iter().any(|action| action.starts_with("cas member.n1") && action.contains("Left")), "{left:?}");
-    let last = harness.pending.iter().filter(|p| p.key.text() == "lease.n1");
+    let last = harness.pending.iter().filter(|pending| pending.key.text() == "lease.n1");
     assert!(last.clone().count() == 1, "{:?}", harness.pending);
     harness.ack("member.n1");
     assert_eq!(harness.ack("lease.n1"), ["gate closed", "finish Left"]);
@@ -58,8 +58,8 @@ fn the_last_node_releases_to_nobody_lingers_and_gives_its_lease_up() {
 #[test]
 fn the_lease_is_released_only_after_an_in_flight_heartbeat_completes() {
     let mut harness = alone();
-    let beat = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
-    assert!(harness.wake_at(beat)[0].starts_with("cas lease.n1"));
+    let heartbeat_ms = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
+    assert!(harness.wake_at(heartbeat_ms)[0].starts_with("cas lease.n1"));
     let gave_up = harness.give_up("tired");
     assert!(
         gave_up[0] == "gate closed" && !gave_up.iter().any(|action| action.starts_with("cas lease")),
@@ -67,7 +67,10 @@ fn the_lease_is_released_only_after_an_in_flight_heartbeat_completes() {
     );
     let left = harness.ack("lease.n1");
     assert_eq!(left.len(), 1, "the gate stays closed: {left:?}");
-    assert!(left[0].starts_with(&format!("cas lease.n1@{} ", harness.last)) && left[0].ends_with("Left"), "{left:?}");
+    assert!(
+        left[0].starts_with(&format!("cas lease.n1@{} ", harness.last_revision)) && left[0].ends_with("Left"),
+        "{left:?}"
+    );
     assert_eq!(harness.ack("lease.n1").last().unwrap(), "finish GaveUp(\"tired\")");
 }
 
@@ -95,7 +98,7 @@ fn an_unrecoverable_node_drains_and_reports_the_reason() {
     }
     harness.feed(Input::LetGone);
     let linger = u64::try_from(timing().linger.as_millis()).unwrap();
-    harness.heartbeat_until(harness.ms + linger);
+    harness.heartbeat_until(harness.now_ms + linger);
     harness.ack("member.n1");
     assert_eq!(harness.ack("lease.n1").last().unwrap(), "finish GaveUp(\"a task kept failing\")");
 }
@@ -104,15 +107,15 @@ fn an_unrecoverable_node_drains_and_reports_the_reason() {
 fn two_nodes_that_drain_at_once_give_each_other_nothing() {
     let mut harness = alone();
     harness.feed(Input::Drain);
-    let refused = harness.offer(0, 1, 1, id("n2", 1));
-    assert_eq!(refused, ["answer Err(\"draining\")"]);
+    let rejected = harness.offer(0, 1, 1, id("n2", 1));
+    assert_eq!(rejected, ["answer Err(\"draining\")"]);
     let other = member("n2", 1, 90);
     let Record::Member(mut draining) = other.1 else { unreachable!() };
     draining.state = crate::coord::MemberState::Draining;
     harness.see(lease("n2", 1, 0, LeaseState::Live));
     harness.see((other.0, Record::Member(draining)));
     harness.ack("member.n1");
-    assert!(harness.heartbeat_until(harness.ms + HEARTBEAT_MS).iter().all(|action| !action.contains("transfer")));
+    assert!(harness.heartbeat_until(harness.now_ms + HEARTBEAT_MS).iter().all(|action| !action.contains("transfer")));
     let planned: Vec<&Record> = harness.pending.iter().map(|pending| &pending.record).collect();
     assert!(
         planned
@@ -126,10 +129,13 @@ fn a_drain_that_does_not_finish_in_time_gives_the_lease_up() {
     let mut harness = alone();
     harness.feed(Input::Drain);
     let limit = u64::try_from(timing().drain_timeout.as_millis()).unwrap();
-    harness.heartbeat_until(harness.ms + limit);
+    harness.heartbeat_until(harness.now_ms + limit);
     harness.ack("member.n1");
     assert!(
-        harness.pending.iter().any(|p| matches!(&p.record, Record::Lease(l) if l.state == LeaseState::Left)),
+        harness
+            .pending
+            .iter()
+            .any(|pending| matches!(&pending.record, Record::Lease(lease) if lease.state == LeaseState::Left)),
         "{:?}",
         harness.pending
     );
@@ -144,13 +150,17 @@ fn a_hook_that_meets_its_limit_costs_the_node_its_lease_and_is_reported_once() {
     let [first, second] = [harness.pending[0].clone(), harness.pending[1].clone()];
     let updates = [first, second].into_iter().map(|pending| harness.put((pending.key, pending.record))).collect();
     assert_eq!(harness.feed(Input::RingSnapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
-    let began = harness.ms;
+    let began = harness.now_ms;
     harness.heartbeat_until(began + 4999);
     assert_eq!(harness.events.iter().filter(|event| matches!(event, Event::HookSlow { .. })).count(), 1);
     let hung = harness.heartbeat_until(began + 5000);
     assert_eq!(hung[0], "gate closed");
     assert_eq!(harness.events.iter().filter(|event| matches!(event, Event::HookHung { .. })).count(), 1);
-    while !harness.pending.iter().any(|p| matches!(&p.record, Record::Lease(l) if l.state == LeaseState::Left)) {
+    while !harness
+        .pending
+        .iter()
+        .any(|pending| matches!(&pending.record, Record::Lease(lease) if lease.state == LeaseState::Left))
+    {
         harness.ack("lease.n1");
     }
     assert_eq!(harness.ack("lease.n1").last().unwrap(), "finish HookHung");

@@ -43,9 +43,9 @@ const MS: u64 = 1_000_000;
 /// The lease used here.
 const LEASE: u64 = 1000 * MS;
 /// The ring must settle within this time after the last fault.
-const REST_WITHIN: u64 = 40 * LEASE;
+const SETTLE_WITHIN: u64 = 40 * LEASE;
 /// How long the ring must stay settled.
-const REST_FOR: u64 = LEASE;
+const STAY_SETTLED_FOR: u64 = LEASE;
 /// Debug builds run a tenth of the seeds; `make rules` runs them all.
 const SEED_DIVISOR: u64 = if cfg!(debug_assertions) { 10 } else { 1 };
 /// Default number of seeds.
@@ -73,36 +73,36 @@ enum WorldEvent {
     /// A process (re)starts its lease watch.
     LeaseWatch { process: usize, session: u32, watch: u32 },
     /// A parked partition has no running requests left.
-    Drained { process: usize, session: u32, partition: PartitionId, parking: u64 },
+    PartitionIdle { process: usize, session: u32, partition: PartitionId, mode_version: u64 },
     /// A hook returns.
     HookEnds { process: usize, run_id: u32, session: u32, op: OpId, result: Result<(), String> },
     /// An offer reaches its target.
     Offer { from: usize, session: u32, to: NodeId, offer: Offer },
     /// A replication step.
-    Copying(replication::SimReplicationStep),
+    Replication(replication::SimReplicationStep),
     /// A fault is injected or healed.
     Fault(Fault),
 }
 
 #[derive(Debug)]
-struct AgendaEntry {
+struct ScheduledEvent {
     at: u64,
     order: u64,
     due: WorldEvent,
 }
 
-impl PartialEq for AgendaEntry {
+impl PartialEq for ScheduledEvent {
     fn eq(&self, other: &Self) -> bool {
         (self.at, self.order) == (other.at, other.order)
     }
 }
-impl Eq for AgendaEntry {}
-impl PartialOrd for AgendaEntry {
+impl Eq for ScheduledEvent {}
+impl PartialOrd for ScheduledEvent {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
-impl Ord for AgendaEntry {
+impl Ord for ScheduledEvent {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.at, self.order).cmp(&(other.at, other.order))
     }
@@ -113,7 +113,7 @@ struct World {
     rng: StdRng,
     now: u64,
     order: u64,
-    agenda: BinaryHeap<Reverse<AgendaEntry>>,
+    queue: BinaryHeap<Reverse<ScheduledEvent>>,
     kv: WorldStore,
     processes: Vec<WorldProcess>,
     checker: Checker,
@@ -124,7 +124,9 @@ struct World {
     /// Whether the NATS outage dropped connections, or only made JetStream unresponsive.
     connections_dropped: bool,
     down_since: u64,
+    /// Whether faults are still being injected.
     faulty: bool,
+    /// Offers without a reply yet, each with its sender's process and session.
     offers: BTreeMap<OpId, (usize, u32, Offer)>,
     history: Option<Vec<String>>,
     /// Whether partitions are replicated.
@@ -138,12 +140,12 @@ impl World {
         let mut rng = StdRng::seed_from_u64(seed);
         let nodes = rng.random_range(1..=5_usize);
         let partitions = PartitionCount::new(rng.random_range(1..=8)).expect("in range");
-        let fault_rates = FaultRates::draw(&mut rng);
+        let fault_rates = FaultRates::random(&mut rng);
         let mut world = Self {
             rng,
             now: 0,
             order: 0,
-            agenda: BinaryHeap::new(),
+            queue: BinaryHeap::new(),
             kv: WorldStore::default(),
             processes: Vec::new(),
             checker: Checker::default(),
@@ -172,7 +174,7 @@ impl World {
         self.rng.random_range(0..100) < percent
     }
 
-    fn note(&mut self, text: impl FnOnce() -> String) {
+    fn trace(&mut self, text: impl FnOnce() -> String) {
         if let Some(history) = &mut self.history {
             history.push(format!("{:>9.3} {}", self.now as f64 / MS as f64, text()));
         }
@@ -180,7 +182,7 @@ impl World {
 
     fn schedule_at(&mut self, at: u64, due: WorldEvent) {
         self.order += 1;
-        self.agenda.push(Reverse(AgendaEntry { at: at.max(self.now), order: self.order, due }));
+        self.queue.push(Reverse(ScheduledEvent { at: at.max(self.now), order: self.order, due }));
     }
 
     fn schedule_in(&mut self, delay: u64, due: WorldEvent) {
@@ -188,52 +190,52 @@ impl World {
     }
 
     /// Executes the next scheduled event and checks the invariants.
-    fn turn(&mut self) -> Checked {
-        let Some(Reverse(entry)) = self.agenda.pop() else { return Err("nothing is due any more".to_owned()) };
+    fn next_event(&mut self) -> Checked {
+        let Some(Reverse(entry)) = self.queue.pop() else { return Err("nothing is due any more".to_owned()) };
         self.now = entry.at;
         match entry.due {
             WorldEvent::Wake { process, session } => self.wake(process, session)?,
             WorldEvent::Deliver { process, session, input } => self.deliver(process, session, input)?,
             WorldEvent::Change { process, session, update } => self.change(process, session, update)?,
-            WorldEvent::Arrive(writing) => self.arrive(*writing)?,
+            WorldEvent::Arrive(write) => self.arrive(*write)?,
             WorldEvent::RingWatch { process, session } => self.ring_watch(process, session),
             WorldEvent::LeaseWatch { process, session, watch } => self.lease_watch(process, session, watch),
-            WorldEvent::Drained { process, session, partition, parking } => {
-                self.parked_idle(process, session, partition, parking)?;
+            WorldEvent::PartitionIdle { process, session, partition, mode_version } => {
+                self.parked_idle(process, session, partition, mode_version)?;
             }
             WorldEvent::HookEnds { process, run_id, session, op, result } => {
                 self.hook_ends(process, run_id, session, op, result)?;
             }
             WorldEvent::Offer { from, session, to, offer } => self.offer_arrives(from, session, &to, offer)?,
-            WorldEvent::Copying(step) => self.copying(step)?,
+            WorldEvent::Replication(step) => self.replication_step(step)?,
             WorldEvent::Fault(fault) => self.inject(fault)?,
         }
         self.check_invariants()
     }
 
     fn run(&mut self, until: u64) -> Checked {
-        while self.agenda.peek().is_some_and(|Reverse(next)| next.at <= until) {
-            self.turn()?;
+        while self.queue.peek().is_some_and(|Reverse(next)| next.at <= until) {
+            self.next_event()?;
         }
         self.now = until;
         Ok(())
     }
 
-    /// Runs until the ring has stayed settled for `REST_FOR`.
+    /// Runs until the ring has stayed settled for `STAY_SETTLED_FOR`.
     fn run_until_settled(&mut self) -> Checked {
-        let limit = self.now + REST_WITHIN;
+        let limit = self.now + SETTLE_WITHIN;
         let mut since = None;
         while self.now < limit {
             self.run(self.now + 100 * MS)?;
             match self.unsettled_reason() {
-                None if since.is_some_and(|since| self.now - since >= REST_FOR) => return Ok(()),
+                None if since.is_some_and(|since| self.now - since >= STAY_SETTLED_FOR) => return Ok(()),
                 None => since = since.or(Some(self.now)),
                 Some(_) => since = None,
             }
         }
         Err(format!(
-            "not at rest {} leases after the last fault: {}",
-            REST_WITHIN / LEASE,
+            "not settled {} leases after the last fault: {}",
+            SETTLE_WITHIN / LEASE,
             self.unsettled_reason().unwrap_or_default()
         ))
     }
@@ -255,7 +257,7 @@ fn timing() -> Timing {
 }
 
 /// Timing with random return delays. Uses a separate RNG so that the seed's other choices are unaffected.
-fn returning(seed: u64) -> Timing {
+fn timing_with_return_delays(seed: u64) -> Timing {
     let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed_4e77);
     let mut delay = || timing().lease * one_of(&mut rng, &[0, 1, 4, 12]);
     let (returns_after_leaving, returns_after_eviction) = (delay(), delay());
@@ -263,22 +265,22 @@ fn returning(seed: u64) -> Timing {
 }
 
 /// Runs one seed to completion. Returns the result and, if requested, the history.
-fn play(seed: u64, history: bool) -> (Checked, Vec<String>) {
-    play_in(World::new(seed, history, false))
+fn run_seed(seed: u64, history: bool) -> (Checked, Vec<String>) {
+    run_world(World::new(seed, history, false))
 }
 
-/// Like `play`, with replication.
-fn play_with_replicas(seed: u64, history: bool) -> (Checked, Vec<String>) {
-    play_in(World::new(seed, history, true))
+/// Like `run_seed`, with replication.
+fn run_seed_with_replicas(seed: u64, history: bool) -> (Checked, Vec<String>) {
+    run_world(World::new(seed, history, true))
 }
 
-/// Like `play`, with replication and return delays.
-fn play_returning(seed: u64, history: bool) -> (Checked, Vec<String>) {
+/// Like `run_seed`, with replication and return delays.
+fn run_seed_with_return_delays(seed: u64, history: bool) -> (Checked, Vec<String>) {
     let world = World::new(seed, history, true);
-    play_in(World { timing: returning(seed), ..world })
+    run_world(World { timing: timing_with_return_delays(seed), ..world })
 }
 
-fn play_in(mut world: World) -> (Checked, Vec<String>) {
+fn run_world(mut world: World) -> (Checked, Vec<String>) {
     let heals_at = world.fault_rates.fault_duration;
     let result = world.run(heals_at).and_then(|()| world.heal()).and_then(|()| world.run_until_settled());
     (result, world.history.unwrap_or_default())
@@ -289,11 +291,11 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 /// Splits the seeds among threads and returns each thread's first failure.
-fn failures(play: fn(u64, bool) -> (Checked, Vec<String>), first: u64, count: u64) -> Vec<(u64, String)> {
+fn failures(run_seed: fn(u64, bool) -> (Checked, Vec<String>), first: u64, count: u64) -> Vec<(u64, String)> {
     let threads = std::thread::available_parallelism().map_or(2, |n| n.get() as u64);
     let stripe = move |offset: u64| {
         let mut seeds = (first + offset..first + count).step_by(usize::try_from(threads).unwrap());
-        seeds.find_map(|seed| play(seed, false).0.err().map(|reason| (seed, reason)))
+        seeds.find_map(|seed| run_seed(seed, false).0.err().map(|reason| (seed, reason)))
     };
     let workers: Vec<_> = (0..threads).map(|offset| std::thread::spawn(move || stripe(offset))).collect();
     workers.into_iter().filter_map(|worker| worker.join().expect("a seed panicked: see above")).collect()
@@ -302,7 +304,7 @@ fn failures(play: fn(u64, bool) -> (Checked, Vec<String>), first: u64, count: u6
 #[test]
 fn under_any_faults_each_partition_has_one_owner_and_the_ring_settles() {
     let first = number("RING_FIRST_SEED").unwrap_or(1);
-    let found = failures(play, first, number("RING_SEEDS").unwrap_or(SEEDS));
+    let found = failures(run_seed, first, number("RING_SEEDS").unwrap_or(SEEDS));
     let (seed, reason) = found.first().cloned().unwrap_or_default();
     assert!(
         found.is_empty(),
@@ -313,7 +315,7 @@ fn under_any_faults_each_partition_has_one_owner_and_the_ring_settles() {
 #[test]
 fn under_any_faults_every_in_sync_replica_has_the_committed_writes() {
     let first = number("RING_FIRST_SEED").unwrap_or(1);
-    let found = failures(play_with_replicas, first, number("RING_SEEDS").unwrap_or(SEEDS_WITH_REPLICAS));
+    let found = failures(run_seed_with_replicas, first, number("RING_SEEDS").unwrap_or(SEEDS_WITH_REPLICAS));
     let (seed, reason) = found.first().cloned().unwrap_or_default();
     assert!(
         found.is_empty(),
@@ -324,7 +326,7 @@ fn under_any_faults_every_in_sync_replica_has_the_committed_writes() {
 /// Coverage: the simulation must actually exercise the behaviour that it checks.
 #[test]
 fn the_world_with_copies_adds_removes_recovers_moves_and_loses() {
-    let histories: Vec<String> = (1..=40).flat_map(|seed| play_with_replicas(seed, true).1).collect();
+    let histories: Vec<String> = (1..=40).flat_map(|seed| run_seed_with_replicas(seed, true).1).collect();
     let count = |text: &str| histories.iter().filter(|line| line.contains(text)).count();
     let expected = ["ReplicaAdded", "why: Silent", "why: Unplanned", "Recovering {", "Lost {", "SendOffer"];
     let counts = expected.map(|text| (text, count(text)));
@@ -334,7 +336,7 @@ fn the_world_with_copies_adds_removes_recovers_moves_and_loses() {
 #[test]
 fn with_return_delays_every_in_sync_replica_has_the_committed_writes() {
     let first = number("RING_FIRST_SEED").unwrap_or(1);
-    let found = failures(play_returning, first, number("RING_SEEDS").unwrap_or(SEEDS_RETURNING));
+    let found = failures(run_seed_with_return_delays, first, number("RING_SEEDS").unwrap_or(SEEDS_RETURNING));
     let (seed, reason) = found.first().cloned().unwrap_or_default();
     assert!(
         found.is_empty(),
@@ -344,28 +346,28 @@ fn with_return_delays_every_in_sync_replica_has_the_committed_writes() {
 
 #[test]
 fn the_simulation_with_return_delays_reserves_and_releases_assignments() {
-    let histories: Vec<String> = (1..=40).flat_map(|seed| play_returning(seed, true).1).collect();
+    let histories: Vec<String> = (1..=40).flat_map(|seed| run_seed_with_return_delays(seed, true).1).collect();
     let count = |text: &str| histories.iter().filter(|line| line.contains(text)).count();
     let counts = ["PlacesKept {", "end: GivenUp"].map(|text| (text, count(text)));
     assert!(counts.iter().all(|(_, count)| *count > 0), "{counts:?}");
 }
 
-/// Replays `RING_SEED` (default 1) with its history. `RING_COPIES` enables replication; the value `returning` also
-/// enables return delays.
+/// Replays `RING_SEED` (default 1) with its history. `RING_COPIES` enables replication; the value
+/// `timing_with_return_delays` also enables return delays.
 #[test]
 fn one_seed_can_be_replayed() {
     let seed = number("RING_SEED");
-    let play = match std::env::var("RING_COPIES").as_deref() {
-        Ok("returning") => play_returning,
-        Ok(_) => play_with_replicas,
-        Err(_) => play,
+    let run_seed = match std::env::var("RING_COPIES").as_deref() {
+        Ok("returning") => run_seed_with_return_delays,
+        Ok(_) => run_seed_with_replicas,
+        Err(_) => run_seed,
     };
-    let (result, history) = play(seed.unwrap_or(1), true);
+    let (result, history) = run_seed(seed.unwrap_or(1), true);
     assert!(!history.is_empty());
     if seed.is_some() {
         history.iter().for_each(|line| eprintln!("{line}"));
     }
-    let again = play(seed.unwrap_or(1), true).1;
+    let again = run_seed(seed.unwrap_or(1), true).1;
     assert_eq!(history, again, "one seed, one history");
     assert_eq!(result, Ok(()));
 }

@@ -10,7 +10,7 @@ impl State {
         for partition in PARTITIONS.ids() {
             let executing: Vec<_> = self.nodes.iter().filter_map(|node| node.executes(partition, self.now)).collect();
             if !executing.is_empty() {
-                self.checker.change().check_single_owner(partition, executing.into_iter(), &*self.kv)?;
+                self.checker.make_mut().check_single_owner(partition, executing.into_iter(), &*self.kv)?;
             }
         }
         Ok(())
@@ -18,14 +18,14 @@ impl State {
 
     /// The reason why the ring has not converged, if any.
     pub(super) fn unconverged_reason(&self) -> Option<String> {
-        if self.writes.iter().any(|writing| !writing.stray) {
-            return Some("a write is on its way".to_owned());
+        if self.writes.iter().any(|write| !write.stray) {
+            return Some("a write is in flight".to_owned());
         }
         let live = || self.nodes.iter().filter(|node| node.machine.is_some());
         for node in live() {
             let in_flight = !node.ring.is_empty() || !node.leases.is_empty() || !node.inbox.is_empty();
             if node.paused || in_flight || node.is_due(self.now) {
-                return Some(format!("{} is paused, or something is on its way to it", node.name));
+                return Some(format!("{} is paused, or has an input in flight", node.name));
             }
         }
         // With no live node, there is nothing to wait for.
@@ -45,7 +45,7 @@ impl State {
             return Some("no plan".to_owned());
         };
         let planned = plan.rows[partition.index()].first();
-        let right = owner.is_some() && owner.as_ref().map(|(id, _)| &id.node) == planned;
-        (!right).then(|| format!("partition {partition}: planned for {planned:?}, executed by {owner:?}"))
+        let is_as_planned = owner.is_some() && owner.as_ref().map(|(id, _)| &id.node) == planned;
+        (!is_as_planned).then(|| format!("partition {partition}: planned for {planned:?}, executed by {owner:?}"))
     }
 }

@@ -11,9 +11,9 @@ pub(super) enum CoverageEvent {
     LeaseAcquired,
     Planned,
     MoveStarted,
-    Switched,
+    HandedOff,
     MoveAbandoned,
-    KeptByNewEpoch,
+    Reclaimed,
     TakenOver,
     Evicted,
     Suspended,
@@ -23,20 +23,20 @@ pub(super) enum CoverageEvent {
     Paused,
     TimedOut,
     StrayLanded,
-    AtRest,
+    Converged,
     /// Settled, with every budget used up and every node joined.
     AllDone,
     /// Settled after both a handoff and a takeover.
-    SwitchedAndTakenOver,
+    HandedOffAndTakenOver,
 }
 
-pub(super) const SEEN: [CoverageEvent; 18] = [
+pub(super) const ALL_EVENTS: [CoverageEvent; 18] = [
     CoverageEvent::LeaseAcquired,
     CoverageEvent::Planned,
     CoverageEvent::MoveStarted,
-    CoverageEvent::Switched,
+    CoverageEvent::HandedOff,
     CoverageEvent::MoveAbandoned,
-    CoverageEvent::KeptByNewEpoch,
+    CoverageEvent::Reclaimed,
     CoverageEvent::TakenOver,
     CoverageEvent::Evicted,
     CoverageEvent::Suspended,
@@ -46,15 +46,15 @@ pub(super) const SEEN: [CoverageEvent; 18] = [
     CoverageEvent::Paused,
     CoverageEvent::TimedOut,
     CoverageEvent::StrayLanded,
-    CoverageEvent::AtRest,
+    CoverageEvent::Converged,
     CoverageEvent::AllDone,
-    CoverageEvent::SwitchedAndTakenOver,
+    CoverageEvent::HandedOffAndTakenOver,
 ];
 
 /// Event counts, and the reasons for abandoned handoffs.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tally {
-    counts: [u64; SEEN.len()],
+    counts: [u64; ALL_EVENTS.len()],
     reasons: BTreeMap<String, u64>,
 }
 
@@ -88,9 +88,9 @@ impl Tally {
                 self.count(CoverageEvent::MoveAbandoned);
                 *self.reasons.entry(reason.clone()).or_default() += 1;
             }
-            Event::Owned { origin: Origin::Switch, .. } => self.count(CoverageEvent::Switched),
+            Event::Owned { origin: Origin::Switch, .. } => self.count(CoverageEvent::HandedOff),
             Event::Owned { origin: Origin::Takeover, .. } => self.count(CoverageEvent::TakenOver),
-            Event::Owned { origin: Origin::Abandoned, .. } => self.count(CoverageEvent::KeptByNewEpoch),
+            Event::Owned { origin: Origin::Abandoned, .. } => self.count(CoverageEvent::Reclaimed),
             Event::Evicted { .. } => self.count(CoverageEvent::Evicted),
             Event::Suspended => self.count(CoverageEvent::Suspended),
             Event::Resumed { .. } => self.count(CoverageEvent::Resumed),

@@ -2,14 +2,16 @@
 //! store.
 
 use super::coverage::{CoverageEvent, Tally};
-use super::state::{InFlightWrite, InboxItem, Node, Part, SimSlotMode, SimWatchItem, State, TimedDelivery, follows};
+use super::state::{
+    InFlightWrite, InboxItem, Node, SimPartition, SimSlotMode, SimWatchItem, State, TimedDelivery, follows,
+};
 use crate::coord::{CasError, Key, Lease, LeaseState, Record, Update};
 use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
 use crate::ring::machine::tests::invariants::{Checked, GroundTruth, check_lease_transition};
 use crate::types::{Epoch, NodeId, PartitionId, Time};
 
 /// Zeroes a lease's renewal count, which is informational and must not distinguish states.
-pub(super) fn without_count(record: Record) -> Record {
+pub(super) fn without_renewal_count(record: Record) -> Record {
     match record {
         Record::Lease(lease) => Record::Lease(Lease { beat: 0, ..lease }),
         other => other,
@@ -19,7 +21,7 @@ pub(super) fn without_count(record: Record) -> Record {
 impl State {
     /// Resets the machine's counters and dead cache entries, so that they do not distinguish states.
     pub(super) fn forget_counts(&mut self, index: usize) {
-        let node = self.nodes[index].change();
+        let node = self.nodes[index].make_mut();
         let Some(machine) = &mut node.machine else { return };
         if let Some(lease) = &mut machine.state.lease {
             lease.beat = 0;
@@ -47,14 +49,14 @@ impl State {
         tally: &mut Tally,
     ) -> Result<Option<String>, String> {
         let now = self.now;
-        let Some(machine) = &mut self.nodes[index].change().machine else { return Ok(None) };
+        let Some(machine) = &mut self.nodes[index].make_mut().machine else { return Ok(None) };
         let actions = machine.step(now, input);
         self.forget_counts(index);
-        let mut refused = None;
+        let mut rejection = None;
         for action in actions {
             match action {
                 Action::Emit(event) => tally.event(&event),
-                Action::AnswerOffer { result, .. } => refused = result.err(),
+                Action::AnswerOffer { result, .. } => rejection = result.err(),
                 Action::Finish(outcome) => {
                     self.finished(index, &outcome, tally)?;
                     break;
@@ -62,7 +64,7 @@ impl State {
                 other => self.execute_action(index, other, tally)?,
             }
         }
-        Ok(refused)
+        Ok(rejection)
     }
 
     fn execute_action(&mut self, index: usize, action: Action, tally: &mut Tally) -> Checked {
@@ -70,17 +72,17 @@ impl State {
             Action::Cas { op, key, expected, record, timeout, .. } => {
                 let (by, deadline, session) = (self.delivery_deadline(), self.now + timeout, self.nodes[index].session);
                 let renews = self.is_plain_renewal(index, &key, expected, &record);
-                let record = without_count(record);
-                let writing =
+                let record = without_renewal_count(record);
+                let write =
                     InFlightWrite { process: index, session, op, key, expected, record, by, deadline, stray: false };
                 if !renews {
-                    self.writes.push(writing);
+                    self.writes.push(write);
                     return Ok(());
                 }
                 // A plain renewal that accompanies other actions completes at once; see `tick`.
-                let revision = self.kv.change().put(&writing.key, &writing.record, self.now);
+                let revision = self.kv.make_mut().put(&write.key, &write.record, self.now);
                 self.step(index, Input::Cas { op, result: Ok(revision) }, tally)?;
-                let InFlightWrite { key, record, .. } = writing;
+                let InFlightWrite { key, record, .. } = write;
                 return self.publish_lease(&Update { key, revision, record }, true, tally);
             }
             Action::WatchLeases(scope) => self.watch_leases(index, scope),
@@ -90,13 +92,13 @@ impl State {
             Action::Serve { partition, epoch } => self.serve(index, partition, epoch)?,
             Action::Forward { partition } => self.set_mode(index, partition, SimSlotMode::Forward),
             Action::Revoke { partition } | Action::Discard { partition } => {
-                self.node(index).parts[partition.index()].grant = None;
+                self.node(index).partitions[partition.index()].grant = None;
             }
             Action::OnOwn { op, grants, .. } => self.own(index, op, &grants)?,
             Action::OnRelease { op, grants, .. } => {
                 let incarnation = self.nodes[index].session;
                 for (partition, epoch) in &grants {
-                    self.checker.change().on_release((index, incarnation, *partition), *epoch, op)?;
+                    self.checker.make_mut().on_release((index, incarnation, *partition), *epoch, op)?;
                 }
                 self.post(index, self.now, InboxItem::HookEnds { op });
             }
@@ -105,13 +107,13 @@ impl State {
             }
             Action::SendOffer { to, offer } => {
                 let (from, partition, epoch) = (offer.from.clone(), offer.partition, offer.epoch);
-                self.checker.change().offered(partition, epoch, from, to.clone());
+                self.checker.make_mut().offered(partition, epoch, from, to.clone());
                 match self.nodes.iter().position(|node| node.id().as_ref() == Some(&to)) {
                     Some(target) => self.post(target, self.now, InboxItem::Offered(offer)),
                     None => self.post(
                         index,
                         self.now,
-                        InboxItem::Refused { partition, epoch, reason: "no responders".to_owned() },
+                        InboxItem::OfferRejected { partition, epoch, reason: "no responders".to_owned() },
                     ),
                 }
             }
@@ -129,18 +131,18 @@ impl State {
     }
 
     fn node(&mut self, index: usize) -> &mut Node {
-        self.nodes[index].change()
+        self.nodes[index].make_mut()
     }
 
     fn set_mode(&mut self, index: usize, partition: PartitionId, mode: SimSlotMode) {
         let node = self.node(index);
-        node.parts[partition.index()].mode = mode;
+        node.partitions[partition.index()].mode = mode;
         // Drop the idle notification of an earlier parking, which would be recognised as stale.
-        node.inbox.retain(|pending| !matches!(&pending.what, InboxItem::Idle { partition: p, .. } if *p == partition));
+        node.inbox.retain(|pending| !matches!(&pending.item, InboxItem::Idle { partition: p, .. } if *p == partition));
     }
 
     fn park(&mut self, index: usize, partition: PartitionId, epoch: Epoch) {
-        let before = self.nodes[index].parts[partition.index()].mode;
+        let before = self.nodes[index].partitions[partition.index()].mode;
         let running = matches!(before, SimSlotMode::Serve | SimSlotMode::Park { running: true });
         self.set_mode(index, partition, SimSlotMode::Park { running });
         // The machine waits for `Idle` only before a handoff, so it needs none if nothing is running.
@@ -153,7 +155,7 @@ impl State {
         let node = &self.nodes[index];
         let id = node.id().ok_or("served without a lease")?;
         self.checker.served((index, node.session, partition), epoch, &id)?;
-        if node.parts[partition.index()].grant != Some(epoch) {
+        if node.partitions[partition.index()].grant != Some(epoch) {
             return Err(format!("{id}: partition {partition} is to be served at e{epoch} without a grant"));
         }
         self.set_mode(index, partition, SimSlotMode::Serve);
@@ -163,8 +165,8 @@ impl State {
     fn own(&mut self, index: usize, op: OpId, grants: &[(PartitionId, Epoch)]) -> Checked {
         let session = self.nodes[index].session;
         for (partition, epoch) in grants {
-            self.checker.change().on_own((index, session, *partition), *epoch, op)?;
-            let part = &mut self.node(index).parts[partition.index()];
+            self.checker.make_mut().on_own((index, session, *partition), *epoch, op)?;
+            let part = &mut self.node(index).partitions[partition.index()];
             part.grant = Some(*epoch);
             if let SimSlotMode::Park { running } = &mut part.mode {
                 *running = false;
@@ -175,22 +177,22 @@ impl State {
     }
 
     /// A write reaches the store.
-    pub(super) fn arrive(&mut self, writing: &InFlightWrite, tally: &mut Tally) -> Checked {
-        let InFlightWrite { process, session, op, key, expected, record, .. } = writing;
+    pub(super) fn arrive(&mut self, write: &InFlightWrite, tally: &mut Tally) -> Checked {
+        let InFlightWrite { process, session, op, key, expected, record, .. } = write;
         let result = if self.kv.revision(key) == *expected {
-            if writing.stray {
+            if write.stray {
                 tally.count(CoverageEvent::StrayLanded);
             }
             self.check_write(key, record)?;
-            let revision = self.kv.change().put(key, record, self.now);
+            let revision = self.kv.make_mut().put(key, record, self.now);
             self.drop_obsolete_writes();
             self.publish(&Update { key: key.clone(), revision, record: record.clone() }, tally)?;
             Ok(revision)
         } else {
             Err(CasError::Conflict)
         };
-        if !writing.stray && self.nodes[*process].session == *session && self.nodes[*process].machine.is_some() {
-            self.post(*process, self.now, InboxItem::WriteResult { op: *op, result, deadline: writing.deadline });
+        if !write.stray && self.nodes[*process].session == *session && self.nodes[*process].machine.is_some() {
+            self.post(*process, self.now, InboxItem::WriteResult { op: *op, result, deadline: write.deadline });
         }
         Ok(())
     }
@@ -198,14 +200,14 @@ impl State {
     /// Drops stray writes that can no longer succeed, since revisions only increase.
     fn drop_obsolete_writes(&mut self) {
         let kv = &self.kv;
-        self.writes.retain(|writing| !writing.stray || kv.revision(&writing.key) <= writing.expected);
+        self.writes.retain(|write| !write.stray || kv.revision(&write.key) <= write.expected);
     }
 
     fn check_write(&mut self, key: &Key, record: &Record) -> Checked {
         match (key, record) {
             (Key::Own(partition), Record::Own(claim)) => {
                 self.checker.check_claim_transition(&*self.kv, *partition, claim)?;
-                self.checker.change().forget_before(*partition, claim.epoch);
+                self.checker.make_mut().forget_before(*partition, claim.epoch);
             }
             (Key::Lease(node), Record::Lease(lease)) => {
                 if let (Some(before), Some(at)) = (self.kv.lease(node), self.kv.leases_written.get(node)) {
@@ -253,13 +255,13 @@ impl State {
         let live = |update: &Update| matches!(&update.record, Record::Lease(lease) if lease.state == LeaseState::Live);
         let (from, by) = (self.now, self.delivery_deadline());
         let queue = &mut self.node(index).leases;
-        let same = queue.iter_mut().find_map(|pending| match &mut pending.what {
+        let same = queue.iter_mut().find_map(|pending| match &mut pending.item {
             SimWatchItem::Change(known) if known.key == update.key && live(known) && live(update) => Some(known),
             _ => None,
         });
         match same {
             Some(known) => *known = update.clone(),
-            None => queue.push_back(TimedDelivery { from, by, what: SimWatchItem::Change(update.clone()) }),
+            None => queue.push_back(TimedDelivery { from, by, item: SimWatchItem::Change(update.clone()) }),
         }
     }
 
@@ -280,12 +282,12 @@ impl State {
         let session = node.session;
         (node.machine, node.paused, node.scope) = (None, false, None);
         node.gate = Time::from_nanos(super::fingerprint::TIMES);
-        node.parts = [Part::default(); super::state::PARTITIONS.get() as usize];
+        node.partitions = [SimPartition::default(); super::state::PARTITIONS.get() as usize];
         node.ring.clear();
         node.leases.clear();
         node.inbox.clear();
-        self.checker.change().forget_run(index, session);
-        self.writes.iter_mut().filter(|writing| writing.process == index).for_each(|writing| writing.stray = true);
+        self.checker.make_mut().forget_run(index, session);
+        self.writes.iter_mut().filter(|write| write.process == index).for_each(|write| write.stray = true);
         self.drop_obsolete_writes();
     }
 

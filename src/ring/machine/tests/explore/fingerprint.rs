@@ -26,9 +26,9 @@ use crate::types::Time;
 /// Tags a time.
 pub(super) const TIMES: u64 = 0x10 << 56;
 /// Tags a time that is equivalent to now once it has passed.
-const FUTURES: u64 = 0x11 << 56;
+const DEADLINES: u64 = 0x11 << 56;
 /// Tags a time for which it matters only whether it has passed.
-const DUES: u64 = 0x12 << 56;
+const DUE_FLAGS: u64 = 0x12 << 56;
 /// Tags the revision of a non-lease key: the key's number, then a counter.
 pub(super) const REVISIONS: u64 = 0x20 << 56;
 /// Tags a lease's revision: the lease's creation index, then a counter. These sort in order of creation.
@@ -40,8 +40,8 @@ pub(super) const EPOCHS: u64 = 0x40 << 56;
 /// Tags a plan's version.
 pub(super) const VERSIONS: u64 = 0x41 << 56;
 
-const MARK: u64 = 0xff << 56;
-const COUNT: u64 = u32::MAX as u64;
+const TAG_MASK: u64 = 0xff << 56;
+const COUNTER_MASK: u64 = u32::MAX as u64;
 
 /// The number that identifies a key within its tagged revisions.
 pub(super) fn key_number(key: &Key) -> u64 {
@@ -55,15 +55,15 @@ pub(super) fn key_number(key: &Key) -> u64 {
 }
 
 /// The creation index of the lease that a revision belongs to.
-pub(super) fn birth(revision: u64) -> usize {
-    usize::try_from((revision & !MARK) >> 32).expect("fits")
+pub(super) fn creation_index(revision: u64) -> usize {
+    usize::try_from((revision & !TAG_MASK) >> 32).expect("fits")
 }
 
 /// The hash of a value's untagged data, and its tagged words, whose canonical form depends on the whole state.
 #[derive(Debug)]
 pub(super) struct Words {
     fixed: u128,
-    marked: Vec<u64>,
+    tagged: Vec<u64>,
 }
 
 /// The hashed form of one part of a state.
@@ -83,13 +83,13 @@ pub(super) trait Digestible {
 #[derive(Default)]
 struct Recorder {
     bytes: Vec<u8>,
-    marked: Vec<u64>,
+    tagged: Vec<u64>,
 }
 
 fn recorded(feed: impl FnOnce(&mut Recorder)) -> Words {
-    let mut words = Recorder { bytes: Vec::with_capacity(4096), marked: Vec::with_capacity(256) };
+    let mut words = Recorder { bytes: Vec::with_capacity(4096), tagged: Vec::with_capacity(256) };
     feed(&mut words);
-    Words { fixed: xxh3_128(&words.bytes), marked: words.marked }
+    Words { fixed: xxh3_128(&words.bytes), tagged: words.tagged }
 }
 
 impl Hasher for Recorder {
@@ -102,12 +102,12 @@ impl Hasher for Recorder {
     }
 
     fn write_u64(&mut self, word: u64) {
-        let fixed = match word & MARK {
+        let fixed = match word & TAG_MASK {
             // A lease's first revision is also the node's age, so it is hashed as it is.
-            LEASES if word & COUNT == 0 => word,
-            mark @ (TIMES | FUTURES | DUES | REVISIONS | LEASES | OPS | EPOCHS | VERSIONS) => {
-                self.marked.push(word);
-                mark
+            LEASES if word & COUNTER_MASK == 0 => word,
+            tag @ (TIMES | DEADLINES | DUE_FLAGS | REVISIONS | LEASES | OPS | EPOCHS | VERSIONS) => {
+                self.tagged.push(word);
+                tag
             }
             _ => word,
         };
@@ -147,7 +147,7 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         // These matter only in later generations, which the model does not have.
         started_at: _,
         restoring: _,
-        former_sets_reported: _,
+        previous_sets_reported: _,
         store_revision: _,
         last_op: _,
         actions: _,
@@ -160,22 +160,22 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
 
 /// Hashes a pending item. All overdue times are equivalent.
 fn hash_pending<T: Hash>(pending: &TimedDelivery<T>, words: &mut Recorder) {
-    pending.what.hash(words);
-    [pending.from, pending.by].iter().for_each(|at| words.write_u64(remarked(*at, FUTURES)));
+    pending.item.hash(words);
+    [pending.from, pending.by].iter().for_each(|at| words.write_u64(retagged(*at, DEADLINES)));
 }
 
-fn remarked(at: Time, mark: u64) -> u64 {
-    at.as_nanos() & !MARK | mark
+fn retagged(at: Time, tag: u64) -> u64 {
+    at.as_nanos() & !TAG_MASK | tag
 }
 
 impl Digestible for Node {
     fn digest(&self) -> PartDigest {
-        let Self { name: _, session, machine, paused, gate, parts, scope, ring, leases, inbox } = self;
+        let Self { name: _, session, machine, paused, gate, partitions, scope, ring, leases, inbox } = self;
         let body = recorded(|words| {
-            (session, paused, gate, parts, scope).hash(words);
+            (session, paused, gate, partitions, scope).hash(words);
             machine.is_some().hash(words);
             if let Some(machine) = machine {
-                words.write_u64(machine.next_wake().map_or(DUES | !MARK, |at| remarked(at, DUES)));
+                words.write_u64(machine.next_wake().map_or(DUE_FLAGS | !TAG_MASK, |at| retagged(at, DUE_FLAGS)));
                 hash_machine(machine, words);
             }
             for queue in [ring, leases] {
@@ -190,7 +190,7 @@ impl Digestible for Node {
 
 impl Digestible for Kv {
     fn digest(&self) -> PartDigest {
-        let body = recorded(|words| (&self.records, &self.leases_written, self.births.len()).hash(words));
+        let body = recorded(|words| (&self.records, &self.leases_written, self.lease_write_counts.len()).hash(words));
         PartDigest { body, set: Vec::new() }
     }
 }
@@ -201,19 +201,19 @@ impl Digestible for Checker {
     }
 }
 
-fn digest_write(writing: &InFlightWrite) -> Words {
-    let InFlightWrite { process, session, op, key, expected, record, by, deadline, stray } = writing;
+fn digest_write(write: &InFlightWrite) -> Words {
+    let InFlightWrite { process, session, op, key, expected, record, by, deadline, stray } = write;
     recorded(|words| {
         (process, session, op, key, expected, record, stray).hash(words);
         if !stray {
-            words.write_u64(remarked(*by, FUTURES));
+            words.write_u64(retagged(*by, DEADLINES));
             deadline.hash(words);
         }
     })
 }
 
 /// Rewrites tagged words into canonical form while building a fingerprint.
-struct Canon {
+struct Canonicaliser {
     now: Time,
     /// Every revision in the state, sorted. Only a revision's rank matters.
     revisions: Vec<u64>,
@@ -224,27 +224,30 @@ struct Canon {
     bytes: Vec<u8>,
 }
 
-impl Canon {
+impl Canonicaliser {
     fn new(kv: &Kv, now: Time, mut revisions: Vec<u64>) -> Self {
         let version = match kv.records.get(&Key::Plan) {
             Some((_, Record::Plan(plan))) => plan.version,
             _ => 0,
         };
-        let epochs = super::state::PARTITIONS.ids().map(|p| kv.claim(p).map_or(0, |claim| claim.epoch.get())).collect();
+        let epochs = super::state::PARTITIONS
+            .ids()
+            .map(|partition| kv.claim(partition).map_or(0, |claim| claim.epoch.get()))
+            .collect();
         revisions.sort_unstable();
         revisions.dedup();
         Self { now, revisions, version, epochs, ops: Vec::with_capacity(32), bytes: Vec::with_capacity(8192) }
     }
 
     fn canonical(&mut self, word: u64) -> u64 {
-        match word & MARK {
+        match word & TAG_MASK {
             TIMES => TIMES | self.span(word),
-            FUTURES => TIMES | self.span((word & !MARK | TIMES).max(self.now.as_nanos())),
-            DUES => u64::from(word & !MARK | TIMES <= self.now.as_nanos()),
+            DEADLINES => TIMES | self.span((word & !TAG_MASK | TIMES).max(self.now.as_nanos())),
+            DUE_FLAGS => u64::from(word & !TAG_MASK | TIMES <= self.now.as_nanos()),
             REVISIONS | LEASES => {
-                let place = self.revisions.partition_point(|known| *known < word);
-                let first = self.revisions.partition_point(|known| *known < word & !COUNT);
-                word & !COUNT | 1 << 31 | (place - first) as u64
+                let rank = self.revisions.partition_point(|known| *known < word);
+                let first = self.revisions.partition_point(|known| *known < word & !COUNTER_MASK);
+                word & !COUNTER_MASK | 1 << 31 | (rank - first) as u64
             }
             OPS => {
                 let known = self.ops.iter().position(|op| *op == word);
@@ -254,10 +257,10 @@ impl Canon {
                 }) as u64
             }
             EPOCHS => {
-                let last = self.epochs[usize::try_from((word & !MARK) >> 32).expect("fits")];
-                word & !COUNT | last.wrapping_sub(word) & COUNT
+                let last = self.epochs[usize::try_from((word & !TAG_MASK) >> 32).expect("fits")];
+                word & !COUNTER_MASK | last.wrapping_sub(word) & COUNTER_MASK
             }
-            VERSIONS => VERSIONS | self.version.wrapping_sub(word) & COUNT,
+            VERSIONS => VERSIONS | self.version.wrapping_sub(word) & COUNTER_MASK,
             _ => word,
         }
     }
@@ -271,7 +274,7 @@ impl Canon {
 
     fn put(&mut self, words: &Words) {
         self.bytes.extend_from_slice(&words.fixed.to_le_bytes());
-        for word in &words.marked {
+        for word in &words.tagged {
             let word = self.canonical(*word);
             self.bytes.extend_from_slice(&word.to_le_bytes());
         }
@@ -279,15 +282,15 @@ impl Canon {
 
     /// Appends the items in an order that is independent of their arrival.
     fn put_set(&mut self, set: &[Words]) {
-        let mut sorted: Vec<(Vec<u8>, &Words)> = set.iter().map(|words| (self.alone(words), words)).collect();
-        sorted.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+        let mut sorted: Vec<(Vec<u8>, &Words)> = set.iter().map(|words| (self.preview_bytes(words), words)).collect();
+        sorted.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         self.bytes.push(set.len() as u8);
         sorted.iter().for_each(|(_, words)| self.put(words));
     }
 
     /// The bytes that `words` would produce if appended next. Operation IDs first seen here, which no machine awaits
     /// any more, are not registered.
-    fn alone(&mut self, words: &Words) -> Vec<u8> {
+    fn preview_bytes(&mut self, words: &Words) -> Vec<u8> {
         let (start, known) = (self.bytes.len(), self.ops.len());
         self.put(words);
         self.ops.truncate(known);
@@ -299,20 +302,20 @@ impl State {
     /// A 128-bit fingerprint, equal for equivalent states. The chance of any collision among 10^8 states is below
     /// 10^-22.
     pub(super) fn fingerprint(&self) -> u128 {
-        let Self { now, nodes, kv, writes, left, checker, scenario: _ } = self;
+        let Self { now, nodes, kv, writes, budget, checker, scenario: _ } = self;
         let mut parts: Vec<&PartDigest> = nodes.iter().map(SharedPart::cached_digest).collect();
         parts.extend([kv.cached_digest(), checker.cached_digest()]);
         let writes: Vec<Words> = writes.iter().map(digest_write).collect();
         let all_words = parts.iter().flat_map(|part| std::iter::once(&part.body).chain(&part.set)).chain(&writes);
         let revisions =
-            all_words.flat_map(|words| &words.marked).filter(|word| matches!(**word & MARK, REVISIONS | LEASES));
-        let mut canon = Canon::new(kv, *now, revisions.copied().collect());
-        canon.put(&recorded(|words| left.hash(words)));
+            all_words.flat_map(|words| &words.tagged).filter(|word| matches!(**word & TAG_MASK, REVISIONS | LEASES));
+        let mut canonicaliser = Canonicaliser::new(kv, *now, revisions.copied().collect());
+        canonicaliser.put(&recorded(|words| budget.hash(words)));
         for part in parts {
-            canon.put(&part.body);
-            canon.put_set(&part.set);
+            canonicaliser.put(&part.body);
+            canonicaliser.put_set(&part.set);
         }
-        canon.put_set(&writes);
-        xxh3_128(&canon.bytes)
+        canonicaliser.put_set(&writes);
+        xxh3_128(&canonicaliser.bytes)
     }
 }

@@ -39,19 +39,19 @@ struct Reached {
     done: Milestones,
 }
 
-const FIRST: Reached = Reached { from: 0, by: Move::Tick, done: Milestones { switch: false, takeover: false } };
+const FIRST: Reached = Reached { from: 0, by: Move::Tick, done: Milestones { handoff: false, takeover: false } };
 
 /// Whether a handoff and a takeover, which each take many moves, have completed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Milestones {
-    switch: bool,
+    handoff: bool,
     takeover: bool,
 }
 
 impl Milestones {
     fn with(self, happened: impl Fn(CoverageEvent) -> bool) -> Self {
         Self {
-            switch: self.switch || happened(CoverageEvent::Switched),
+            handoff: self.handoff || happened(CoverageEvent::HandedOff),
             takeover: self.takeover || happened(CoverageEvent::TakenOver),
         }
     }
@@ -76,13 +76,13 @@ struct LevelResult {
     converged: Vec<u32>,
     moves: u64,
     tally: Tally,
-    broken: Option<(u32, Move, String)>,
+    violation: Option<(u32, Move, String)>,
 }
 
 /// Rebuilds states by replaying their moves, because a whole level would not fit in memory. Consecutive lookups share
 /// most of their path, which is cached.
 struct PathReplayer<'a> {
-    known: &'a StateGraph,
+    graph: &'a StateGraph,
     states: Vec<(u32, State)>,
 }
 
@@ -91,20 +91,20 @@ impl PathReplayer<'_> {
         let (mut at, mut missing) = (id, Vec::new());
         // A state's ID is always higher than its predecessor's.
         loop {
-            self.states.truncate(self.states.partition_point(|(known, _)| *known <= at));
-            if self.states.last().is_some_and(|(known, _)| *known == at) {
+            self.states.truncate(self.states.partition_point(|(cached_id, _)| *cached_id <= at));
+            if self.states.last().is_some_and(|(cached_id, _)| *cached_id == at) {
                 break;
             }
-            let reached = self.known.reached[at as usize];
+            let reached = self.graph.reached[at as usize];
             missing.push((at, reached.by));
             at = reached.from;
         }
         for (id, step) in missing.into_iter().rev() {
-            let (_, before) = self.states.last().expect("it begins with the first");
-            let after = before.after(step, &mut Tally::default()).expect("it went well before");
+            let (_, before) = self.states.last().expect("the initial state is cached");
+            let after = before.after(step, &mut Tally::default()).expect("the move succeeded before");
             self.states.push((id, after));
         }
-        &self.states.last().expect("it begins with the first").1
+        &self.states.last().expect("the initial state is cached").1
     }
 }
 
@@ -118,14 +118,14 @@ pub(super) struct SearchResult {
     /// The search stopped at the state limit, with states left unexplored.
     pub(super) truncated: bool,
     /// The violated invariant and the trace that leads to it.
-    pub(super) broken: Option<(String, Vec<String>)>,
+    pub(super) violation: Option<(String, Vec<String>)>,
 }
 
 impl StateGraph {
     /// Returns a state's ID and whether the state is new.
     fn intern(&self, fingerprint: u128) -> (u32, bool) {
         let shard = &self.shards[(fingerprint >> 64) as usize % SHARDS];
-        let mut ids = shard.lock().expect("nobody panics with it");
+        let mut ids = shard.lock().expect("the lock is not poisoned");
         let mut new = false;
         let id = *ids.entry(fingerprint).or_insert_with(|| {
             new = true;
@@ -138,12 +138,12 @@ impl StateGraph {
         let done = self.reached[id as usize].done;
         if state.unconverged_reason().is_none() {
             result.converged.push(id);
-            result.tally.count(CoverageEvent::AtRest);
-            if state.left == Budget::default() {
+            result.tally.count(CoverageEvent::Converged);
+            if state.budget == Budget::default() {
                 result.tally.count(CoverageEvent::AllDone);
             }
-            if done == (Milestones { switch: true, takeover: true }) {
-                result.tally.count(CoverageEvent::SwitchedAndTakenOver);
+            if done == (Milestones { handoff: true, takeover: true }) {
+                result.tally.count(CoverageEvent::HandedOffAndTakenOver);
             }
         }
         for step in state.moves() {
@@ -154,7 +154,7 @@ impl StateGraph {
             let next = match after {
                 Ok(next) => next,
                 Err(reason) => {
-                    result.broken.get_or_insert((id, step, reason));
+                    result.violation.get_or_insert((id, step, reason));
                     continue;
                 }
             };
@@ -176,10 +176,10 @@ impl StateGraph {
         let work = || {
             let _off = without(off);
             let mut result = LevelResult::default();
-            let mut replayer = PathReplayer { known: self, states: vec![(0, first.clone())] };
+            let mut replayer = PathReplayer { graph: self, states: vec![(0, first.clone())] };
             loop {
                 let from = position.fetch_add(64, Ordering::Relaxed);
-                if from >= frontier.len() || result.broken.is_some() {
+                if from >= frontier.len() || result.violation.is_some() {
                     return result;
                 }
                 let until = (from + 64).min(frontier.len());
@@ -229,7 +229,7 @@ impl StateGraph {
                 }
             }
         }
-        reaches.iter().position(|reaches| !reaches).map(|id| u32::try_from(id).expect("numbered so"))
+        reaches.iter().position(|reaches| !reaches).map(|id| u32::try_from(id).expect("state IDs fit in a u32"))
     }
 
     /// The moves that lead from the initial state to state `id`.
@@ -264,25 +264,25 @@ fn format_trace(first: &State, path: &[Move]) -> Vec<String> {
 pub(super) fn explore(first: State, limit: u64, off: &[Guard]) -> SearchResult {
     let _off = without(off);
     let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-    let mut known =
+    let mut graph =
         StateGraph { shards, count: AtomicU32::new(0), reached: vec![FIRST], edges: Vec::new(), converged: Vec::new() };
     let mut found = SearchResult::default();
-    let (id, _) = known.intern(first.fingerprint());
+    let (id, _) = graph.intern(first.fingerprint());
     let mut frontier = vec![id];
     while !frontier.is_empty() {
-        let mut results = known.level(&first, &frontier, off);
-        let broken = results.iter_mut().find_map(|result| result.broken.take());
-        frontier = known.merge_level(results, &mut found);
-        found.states = u64::from(known.count.load(Ordering::Relaxed));
-        if let Some((id, step, reason)) = broken {
-            let mut path = known.path_to(id);
+        let mut results = graph.level(&first, &frontier, off);
+        let violation = results.iter_mut().find_map(|result| result.violation.take());
+        frontier = graph.merge_level(results, &mut found);
+        found.states = u64::from(graph.count.load(Ordering::Relaxed));
+        if let Some((id, step, reason)) = violation {
+            let mut path = graph.path_to(id);
             path.push(step);
-            found.broken = Some((reason, format_trace(&first, &path)));
+            found.violation = Some((reason, format_trace(&first, &path)));
             return found;
         }
         if std::env::var_os("EXPLORE_LEVELS").is_some() {
             let (depth, states, new) = (found.depth, found.states, frontier.len());
-            let done = found.tally.of(CoverageEvent::SwitchedAndTakenOver);
+            let done = found.tally.of(CoverageEvent::HandedOffAndTakenOver);
             eprintln!(
                 "depth {depth:>4}: {states:>9} situations, {new:>8} of them new; at rest after switch and takeover: {done}"
             );
@@ -296,9 +296,9 @@ pub(super) fn explore(first: State, limit: u64, off: &[Guard]) -> SearchResult {
             return found;
         }
     }
-    if let Some(id) = known.first_stuck_state() {
-        let reason = "from here the ring does not come to rest although nothing goes wrong any more".to_owned();
-        found.broken = Some((reason, format_trace(&first, &known.path_to(id))));
+    if let Some(id) = graph.first_stuck_state() {
+        let reason = "from here the ring does not converge, even without further faults".to_owned();
+        found.violation = Some((reason, format_trace(&first, &graph.path_to(id))));
     }
     found
 }

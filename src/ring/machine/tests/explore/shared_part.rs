@@ -21,7 +21,7 @@ impl<T> SharedPart<T> {
 
 impl<T: Clone> SharedPart<T> {
     /// Returns a mutable reference, cloning the part first if other states share it.
-    pub(super) fn change(&mut self) -> &mut T {
+    pub(super) fn make_mut(&mut self) -> &mut T {
         self.cached_digest = OnceLock::new();
         Arc::make_mut(&mut self.part)
     }

@@ -54,7 +54,7 @@ pub(super) struct Scenario {
     /// Whether an evicted node restarts as a new incarnation.
     pub(super) returns: bool,
     /// Whether pending messages are delivered in one fixed order: see `transitions`.
-    pub(super) in_turn: bool,
+    pub(super) fixed_order: bool,
 }
 
 /// How the RPC server handles requests for a partition.
@@ -70,7 +70,7 @@ pub(super) enum SimSlotMode {
 
 /// A partition's state on one node.
 #[derive(Debug, Clone, Copy, Default, Hash)]
-pub(super) struct Part {
+pub(super) struct SimPartition {
     pub(super) mode: SimSlotMode,
     pub(super) grant: Option<Epoch>,
 }
@@ -108,7 +108,7 @@ pub(super) enum InboxItem {
         epoch: Epoch,
     },
     Offered(Offer),
-    Refused {
+    OfferRejected {
         partition: PartitionId,
         epoch: Epoch,
         reason: String,
@@ -118,21 +118,25 @@ pub(super) enum InboxItem {
 /// An item with the earliest and latest time of its delivery.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct TimedDelivery<T> {
+    /// The earliest delivery time.
     pub(super) from: Time,
+    /// The latest delivery time.
     pub(super) by: Time,
-    pub(super) what: T,
+    pub(super) item: T,
 }
 
 /// A simulated process.
 #[derive(Debug, Clone)]
 pub(super) struct Node {
     pub(super) name: NodeName,
+    /// Counts the incarnations of this node.
     pub(super) session: u32,
     /// `None` before the process starts and after it ends.
     pub(super) machine: Option<Machine>,
     pub(super) paused: bool,
+    /// The node may execute requests until this time.
     pub(super) gate: Time,
-    pub(super) parts: [Part; PARTITIONS.get() as usize],
+    pub(super) partitions: [SimPartition; PARTITIONS.get() as usize],
     pub(super) scope: Option<WatchScope>,
     /// Delivered in stream order.
     pub(super) ring: VecDeque<TimedDelivery<SimWatchItem>>,
@@ -157,7 +161,7 @@ impl Node {
     /// The node and epoch, if requests for the partition can execute. A paused process counts, because its requests may
     /// be partly executed.
     pub(super) fn executes(&self, partition: PartitionId, now: Time) -> Option<(NodeId, Epoch)> {
-        let part = &self.parts[partition.index()];
+        let part = &self.partitions[partition.index()];
         let runs = matches!(part.mode, SimSlotMode::Serve | SimSlotMode::Park { running: true });
         let epoch = part.grant.filter(|_| runs && now < self.gate)?;
         Some((self.id()?, epoch))
@@ -173,7 +177,9 @@ pub(super) struct InFlightWrite {
     pub(super) key: Key,
     pub(super) expected: Revision,
     pub(super) record: Record,
+    /// The latest time of arrival at the store.
     pub(super) by: Time,
+    /// When the writer times out.
     pub(super) deadline: Time,
     /// The writer has stopped waiting: the write may be applied at any later time, or never.
     pub(super) stray: bool,
@@ -186,7 +192,7 @@ pub(super) struct Kv {
     pub(super) records: BTreeMap<Key, (Revision, Record)>,
     pub(super) leases_written: BTreeMap<NodeName, Time>,
     /// Number of writes to each lease since its creation, in order of creation.
-    pub(super) births: Vec<u64>,
+    pub(super) lease_write_counts: Vec<u64>,
 }
 
 impl GroundTruth for Kv {
@@ -228,12 +234,12 @@ impl Kv {
         };
         let Key::Lease(node) = key else { return Revision(current + 1) };
         if self.lease(node).is_some_and(|before| before.incarnation == lease.incarnation) {
-            let birth = fingerprint::birth(current);
-            self.births[birth] += 1;
+            let creation_index = fingerprint::creation_index(current);
+            self.lease_write_counts[creation_index] += 1;
             return Revision(current + 1);
         }
-        self.births.push(0);
-        Revision(LEASES | (self.births.len() as u64 - 1) << 32)
+        self.lease_write_counts.push(0);
+        Revision(LEASES | (self.lease_write_counts.len() as u64 - 1) << 32)
     }
 
     pub(super) fn put(&mut self, key: &Key, record: &Record, now: Time) -> Revision {
@@ -260,7 +266,8 @@ pub(super) struct State {
     pub(super) nodes: [SharedPart<Node>; NODES],
     pub(super) kv: SharedPart<Kv>,
     pub(super) writes: Vec<InFlightWrite>,
-    pub(super) left: Budget,
+    /// The joins and faults that may still occur.
+    pub(super) budget: Budget,
     pub(super) checker: SharedPart<Checker>,
     pub(super) scenario: &'static Scenario,
 }
@@ -311,7 +318,7 @@ impl State {
             machine: None,
             paused: false,
             gate: Time::ZERO,
-            parts: Default::default(),
+            partitions: Default::default(),
             scope: None,
             ring: VecDeque::new(),
             leases: VecDeque::new(),
@@ -322,7 +329,7 @@ impl State {
             nodes: std::array::from_fn(|index| SharedPart::new(node(index + 1))),
             kv: SharedPart::new(initial_store()),
             writes: Vec::new(),
-            left: Budget::default(),
+            budget: Budget::default(),
             checker: SharedPart::new(Checker::default()),
             scenario,
         };
@@ -330,19 +337,19 @@ impl State {
         for index in 0..scenario.owners {
             state.start(index, &mut tally).expect("a start");
             for _ in 0..300 {
-                let first = state.moves().first().copied().expect("time goes on");
+                let first = state.moves().first().copied().expect("time can always advance");
                 state = state.after(first, &mut tally).expect("no invariant is broken");
             }
         }
-        assert_eq!(state.unconverged_reason(), None, "the start is no settled ring");
-        state.left = scenario.budget;
+        assert_eq!(state.unconverged_reason(), None, "the initial ring has not converged");
+        state.budget = scenario.budget;
         state
     }
 
     /// Starts a new incarnation of a node.
     pub(super) fn start(&mut self, index: usize, tally: &mut Tally) -> Result<(), String> {
         let now = self.now;
-        let node = self.nodes[index].change();
+        let node = self.nodes[index].make_mut();
         node.session += 1;
         let incarnation = (index as u64) << 8 | u64::from(node.session);
         let identity = Identity {
@@ -372,21 +379,21 @@ impl State {
         self.now + Duration::from_millis(self.scenario.lag_ms)
     }
 
-    pub(super) fn watch(&mut self, index: usize, what: SimWatchItem) {
+    pub(super) fn watch(&mut self, index: usize, item: SimWatchItem) {
         let (from, by) = (self.now, self.delivery_deadline());
-        self.nodes[index].change().ring.push_back(TimedDelivery { from, by, what });
+        self.nodes[index].make_mut().ring.push_back(TimedDelivery { from, by, item });
     }
 
     pub(super) fn watch_leases(&mut self, index: usize, scope: WatchScope) {
         let updates = self.kv.snapshot(|key| matches!(key, Key::Lease(node) if follows(&scope, node)));
         let (from, by, all) = (self.now, self.delivery_deadline(), scope == WatchScope::AllLeases);
-        let node = self.nodes[index].change();
+        let node = self.nodes[index].make_mut();
         node.scope = Some(scope);
-        node.leases = VecDeque::from([TimedDelivery { from, by, what: SimWatchItem::Snapshot { all, updates } }]);
+        node.leases = VecDeque::from([TimedDelivery { from, by, item: SimWatchItem::Snapshot { all, updates } }]);
     }
 
-    pub(super) fn post(&mut self, index: usize, from: Time, what: InboxItem) {
+    pub(super) fn post(&mut self, index: usize, from: Time, item: InboxItem) {
         let by = from.max(self.now) + Duration::from_millis(self.scenario.lag_ms);
-        self.nodes[index].change().inbox.push(TimedDelivery { from, by, what });
+        self.nodes[index].make_mut().inbox.push(TimedDelivery { from, by, item });
     }
 }

@@ -23,29 +23,32 @@ impl State {
             Move::Ring(index) | Move::Leases(index) => {
                 let node = node(index);
                 let queue = if step == Move::Ring(index) { &node.ring } else { &node.leases };
-                format!("{} sees {}", node.name, queue.front().map_or_else(String::new, |head| watched(&head.what)))
+                format!("{} sees {}", node.name, queue.front().map_or_else(String::new, |head| watched(&head.item)))
             }
-            Move::Inbox(index, number) | Move::GiveUpOn(index, number) => {
-                let (node, late) = (node(index), matches!(step, Move::GiveUpOn(..)));
-                let what = match &node.inbox[usize::from(number)].what {
+            Move::Inbox(index, number) | Move::TimeOutResponse(index, number) => {
+                let (node, late) = (node(index), matches!(step, Move::TimeOutResponse(..)));
+                let item = match &node.inbox[usize::from(number)].item {
                     InboxItem::WriteResult { op, result, .. } => format!("op {}: {result:?}", op.0 & 0xffff),
                     InboxItem::HookEnds { op } => format!("hook {} ends", op.0 & 0xffff),
                     other => format!("{other:?}"),
                 };
-                format!("{} {}{what}", node.name, if late { "is too late for " } else { "<- " })
+                format!("{} {}{item}", node.name, if late { "is too late for " } else { "<- " })
             }
-            Move::Arrive(number) | Move::Unanswered(number) | Move::Defer(number) => {
-                let writing = &self.writes[usize::from(number)];
-                let how = match step {
-                    Move::Arrive(_) if writing.stray => "lands late",
+            Move::Arrive(number) | Move::LoseResponse(number) | Move::Defer(number) => {
+                let write = &self.writes[usize::from(number)];
+                let outcome = match step {
+                    Move::Arrive(_) if write.stray => "lands late",
                     Move::Arrive(_) => "arrives",
-                    Move::Unanswered(_) => "arrives, its answer is lost",
-                    _ => "stays on its way",
+                    Move::LoseResponse(_) => "arrives, its response is lost",
+                    _ => "stays in flight",
                 };
-                let fits = self.kv.revision(&writing.key) == writing.expected;
-                let (by, op) = (writing.process + 1, writing.op.0 & 0xffff);
-                let (key, record) = (writing.key.text(), brief(&writing.record));
-                format!("store: op {op} of n{by} {how}: {key} {record} ({})", if fits { "fits" } else { "conflict" })
+                let matches_revision = self.kv.revision(&write.key) == write.expected;
+                let (by, op) = (write.process + 1, write.op.0 & 0xffff);
+                let (key, record) = (write.key.text(), brief(&write.record));
+                format!(
+                    "store: op {op} of n{by} {outcome}: {key} {record} ({})",
+                    if matches_revision { "fits" } else { "conflict" }
+                )
             }
             other => format!("{other:?}"),
         }

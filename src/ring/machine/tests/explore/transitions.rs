@@ -23,13 +23,13 @@ pub(super) enum Move {
     /// A node receives an item from its inbox.
     Inbox(u8, u8),
     /// A node that was paused past a write's deadline times out, although the response has arrived.
-    GiveUpOn(u8, u8),
+    TimeOutResponse(u8, u8),
     /// A node handles its due timers.
     Wake(u8),
     /// A write reaches the store.
     Arrive(u8),
     /// A write reaches the store, but its response is lost. Uses a timeout fault.
-    Unanswered(u8),
+    LoseResponse(u8),
     /// A write stays in flight past its timeout, for arbitrarily long. Uses a timeout fault.
     Defer(u8),
     /// Time advances to the next deadline.
@@ -57,15 +57,15 @@ enum HeartbeatFate {
 }
 
 fn byte(index: usize) -> u8 {
-    u8::try_from(index).expect("few")
+    u8::try_from(index).expect("the index fits in a u8")
 }
 
 impl State {
-    /// All possible moves. An `in_turn` scenario explores only one delivery order, so it keeps only the first ordinary
-    /// move.
+    /// All possible moves. An `fixed_order` scenario explores only one delivery order, so it keeps only the first
+    /// ordinary move.
     pub(super) fn moves(&self) -> Vec<Move> {
         let mut moves = self.possible();
-        if self.scenario.in_turn {
+        if self.scenario.fixed_order {
             let mut turn_taken = false;
             moves.retain(|step| {
                 let is_ordinary = !self.is_fault(*step) && !matches!(step, Move::Resume(_));
@@ -78,8 +78,8 @@ impl State {
     /// Whether the move is a fault or an external event.
     pub(super) fn is_fault(&self, step: Move) -> bool {
         match step {
-            Move::Unanswered(_) | Move::Defer(_) | Move::TickDeferring(_) | Move::TickPausing(_) => true,
-            Move::Join | Move::Crash(_) | Move::Pause(_) | Move::GiveUpOn(..) => true,
+            Move::LoseResponse(_) | Move::Defer(_) | Move::TickDeferring(_) | Move::TickPausing(_) => true,
+            Move::Join | Move::Crash(_) | Move::Pause(_) | Move::TimeOutResponse(..) => true,
             Move::Arrive(number) => self.writes[usize::from(number)].stray,
             _ => false,
         }
@@ -94,16 +94,16 @@ impl State {
         let (writes_idle, overdue) = self.arrivals(&mut moves);
         // Defer only the sole overdue item. Any other would be handled before time advances, and cannot observe whether
         // this write is late.
-        if idle && overdue.len() == 1 && self.left.timeouts > 0 {
+        if idle && overdue.len() == 1 && self.budget.timeouts > 0 {
             moves.push(Move::Defer(overdue[0]));
         }
         let idle = idle && writes_idle;
         if idle && self.next_instant().is_some() {
             moves.push(Move::Tick);
-            let beating = |node: &&usize| self.nodes[**node].runs();
-            for index in [0, 1, 2].iter().filter(beating).map(|index| byte(*index)) {
-                moves.extend((self.left.timeouts > 0).then_some(Move::TickDeferring(index)));
-                moves.extend((self.left.pauses > 0).then_some(Move::TickPausing(index)));
+            let is_running = |node: &&usize| self.nodes[**node].runs();
+            for index in [0, 1, 2].iter().filter(is_running).map(|index| byte(*index)) {
+                moves.extend((self.budget.timeouts > 0).then_some(Move::TickDeferring(index)));
+                moves.extend((self.budget.pauses > 0).then_some(Move::TickPausing(index)));
             }
         }
         self.add_faults(idle, &mut moves);
@@ -122,9 +122,9 @@ impl State {
         for (number, pending) in node.inbox.iter().enumerate().filter(|(_, pending)| self.can_arrive(pending)) {
             overdue |= pending.by <= self.now;
             moves.push(Move::Inbox(index, byte(number)));
-            if matches!(pending.what, InboxItem::WriteResult { deadline, .. } if deadline <= self.now && deadline > pending.from)
+            if matches!(pending.item, InboxItem::WriteResult { deadline, .. } if deadline <= self.now && deadline > pending.from)
             {
-                moves.push(Move::GiveUpOn(index, byte(number)));
+                moves.push(Move::TimeOutResponse(index, byte(number)));
             }
         }
         if node.is_due(self.now) {
@@ -137,12 +137,12 @@ impl State {
     /// Adds the arrivals of writes at the store. Returns whether none is overdue, and the overdue ones.
     fn arrivals(&self, moves: &mut Vec<Move>) -> (bool, Vec<u8>) {
         let mut overdue = Vec::new();
-        for (number, writing) in self.writes.iter().enumerate() {
+        for (number, write) in self.writes.iter().enumerate() {
             let number = byte(number);
             moves.push(Move::Arrive(number));
-            if !writing.stray {
-                moves.extend((self.left.timeouts > 0).then_some(Move::Unanswered(number)));
-                overdue.extend((writing.by <= self.now).then_some(number));
+            if !write.stray {
+                moves.extend((self.budget.timeouts > 0).then_some(Move::LoseResponse(number)));
+                overdue.extend((write.by <= self.now).then_some(number));
             }
         }
         (overdue.is_empty(), overdue)
@@ -153,7 +153,7 @@ impl State {
     /// Stopping a process slightly earlier or later makes no difference unless something could reach it in between. So
     /// it stops only where something could, or where time would advance.
     fn add_faults(&self, idle: bool, moves: &mut Vec<Move>) {
-        if self.left.joins > 0 {
+        if self.budget.joins > 0 {
             moves.push(Move::Join);
         }
         for (index, node) in self.nodes.iter().enumerate() {
@@ -161,25 +161,25 @@ impl State {
                 moves.push(Move::Resume(byte(index)));
             }
             let awaited = |other: &SharedPart<Node>| {
-                other.inbox.iter().any(|pending| match &pending.what {
+                other.inbox.iter().any(|pending| match &pending.item {
                     InboxItem::Transferred { to, .. } => node.id().as_ref() == Some(to),
                     _ => false,
                 })
             };
-            let writes = self.writes.iter().any(|writing| writing.process == index && !writing.stray);
+            let writes = self.writes.iter().any(|write| write.process == index && !write.stray);
             let reached = !node.ring.is_empty()
                 || !node.leases.is_empty()
                 || node.inbox.iter().any(|pending| self.can_arrive(pending))
                 || node.is_due(self.now);
             if node.runs() && (idle || reached || writes || self.nodes.iter().any(awaited)) {
-                moves.extend((self.left.crashes > 0).then_some(Move::Crash(byte(index))));
-                moves.extend((self.left.pauses > 0).then_some(Move::Pause(byte(index))));
+                moves.extend((self.budget.crashes > 0).then_some(Move::Crash(byte(index))));
+                moves.extend((self.budget.pauses > 0).then_some(Move::Pause(byte(index))));
             }
         }
     }
 
     fn can_arrive(&self, pending: &TimedDelivery<InboxItem>) -> bool {
-        let is_present = match &pending.what {
+        let is_present = match &pending.item {
             // A paused target cannot acknowledge chunks.
             InboxItem::Transferred { to, .. } => {
                 !self.nodes.iter().any(|node| node.paused && node.id().as_ref() == Some(to))
@@ -191,7 +191,7 @@ impl State {
 
     /// The next deadline in the model.
     fn next_instant(&self) -> Option<Time> {
-        let mut instants: Vec<Time> = self.writes.iter().filter(|w| !w.stray).map(|writing| writing.by).collect();
+        let mut instants: Vec<Time> = self.writes.iter().filter(|write| !write.stray).map(|write| write.by).collect();
         for node in self.nodes.iter().filter(|node| node.runs()) {
             instants.extend(node.machine.as_ref().and_then(|machine| machine.next_wake()));
             instants.extend(node.ring.iter().chain(&node.leases).map(|pending| pending.by));
@@ -211,50 +211,50 @@ impl State {
     fn apply_move(&mut self, step: Move, tally: &mut Tally) -> Result<(), String> {
         match step {
             Move::Ring(index) => {
-                let node = self.nodes[usize::from(index)].change();
+                let node = self.nodes[usize::from(index)].make_mut();
                 let Some(watched) = node.ring.pop_front() else { return Ok(()) };
-                let input = match watched.what {
+                let input = match watched.item {
                     SimWatchItem::Snapshot { updates, .. } => Input::RingSnapshot(updates),
                     SimWatchItem::Change(update) => Input::RingChange(update),
                 };
                 self.step(usize::from(index), input, tally)
             }
             Move::Leases(index) => {
-                let node = self.nodes[usize::from(index)].change();
+                let node = self.nodes[usize::from(index)].make_mut();
                 let Some(watched) = node.leases.pop_front() else { return Ok(()) };
-                let input = match watched.what {
+                let input = match watched.item {
                     SimWatchItem::Snapshot { all, updates } => Input::LeaseSnapshot { all, leases: updates },
                     SimWatchItem::Change(update) => Input::LeaseChange(update),
                 };
                 self.step(usize::from(index), input, tally)
             }
             Move::Inbox(index, number) => self.receive(usize::from(index), usize::from(number), false, tally),
-            Move::GiveUpOn(index, number) => self.receive(usize::from(index), usize::from(number), true, tally),
+            Move::TimeOutResponse(index, number) => self.receive(usize::from(index), usize::from(number), true, tally),
             Move::Wake(index) => self.step(usize::from(index), Input::Wake, tally),
             Move::Arrive(number) => {
-                let writing = self.writes.remove(usize::from(number));
-                self.arrive(&writing, tally)
+                let write = self.writes.remove(usize::from(number));
+                self.arrive(&write, tally)
             }
-            Move::Unanswered(number) => {
-                let writing = self.writes.remove(usize::from(number));
-                let writing = self.time_out(writing, tally);
-                self.arrive(&writing, tally)
+            Move::LoseResponse(number) => {
+                let write = self.writes.remove(usize::from(number));
+                let write = self.time_out(write, tally);
+                self.arrive(&write, tally)
             }
             Move::Defer(number) => {
-                let writing = self.writes.remove(usize::from(number));
-                let writing = self.time_out(writing, tally);
-                self.writes.push(writing);
+                let write = self.writes.remove(usize::from(number));
+                let write = self.time_out(write, tally);
+                self.writes.push(write);
                 Ok(())
             }
             Move::Tick => self.tick(None, tally),
             Move::TickDeferring(index) => self.tick(Some((usize::from(index), HeartbeatFate::Deferred)), tally),
             Move::TickPausing(index) => self.tick(Some((usize::from(index), HeartbeatFate::Pausing)), tally),
             Move::Join => {
-                self.left.joins -= 1;
+                self.budget.joins -= 1;
                 self.start(self.nodes.len() - 1, tally)
             }
             Move::Crash(index) => {
-                self.left.crashes -= 1;
+                self.budget.crashes -= 1;
                 tally.count(CoverageEvent::Crashed);
                 self.end(usize::from(index));
                 Ok(())
@@ -264,45 +264,45 @@ impl State {
                 Ok(())
             }
             Move::Resume(index) => {
-                self.nodes[usize::from(index)].change().paused = false;
+                self.nodes[usize::from(index)].make_mut().paused = false;
                 Ok(())
             }
         }
     }
 
     fn pause(&mut self, index: usize, tally: &mut Tally) {
-        self.left.pauses -= 1;
+        self.budget.pauses -= 1;
         tally.count(CoverageEvent::Paused);
-        self.nodes[index].change().paused = true;
+        self.nodes[index].make_mut().paused = true;
     }
 
     /// Times a write out: the machine gets an unknown outcome at the write's deadline.
-    fn time_out(&mut self, mut writing: InFlightWrite, tally: &mut Tally) -> InFlightWrite {
-        self.left.timeouts -= 1;
+    fn time_out(&mut self, mut write: InFlightWrite, tally: &mut Tally) -> InFlightWrite {
+        self.budget.timeouts -= 1;
         tally.count(CoverageEvent::TimedOut);
-        writing.stray = true;
-        let (op, deadline) = (writing.op, writing.deadline);
-        if self.nodes[writing.process].session == writing.session {
+        write.stray = true;
+        let (op, deadline) = (write.op, write.deadline);
+        if self.nodes[write.process].session == write.session {
             let result = Err(CasError::Unknown(String::new()));
-            self.post(writing.process, deadline, InboxItem::WriteResult { op, result, deadline });
+            self.post(write.process, deadline, InboxItem::WriteResult { op, result, deadline });
         }
-        writing
+        write
     }
 
     fn receive(&mut self, index: usize, number: usize, too_late: bool, tally: &mut Tally) -> Result<(), String> {
-        let node = self.nodes[index].change();
+        let node = self.nodes[index].make_mut();
         let session = node.session;
-        let input = match node.inbox.remove(number).what {
+        let input = match node.inbox.remove(number).item {
             InboxItem::WriteResult { op, .. } if too_late => {
                 Input::Cas { op, result: Err(CasError::Unknown(String::new())) }
             }
             InboxItem::WriteResult { op, result, .. } => Input::Cas { op, result },
             InboxItem::HookEnds { op } => {
-                self.checker.change().hook_ended(index, session, op, true);
+                self.checker.make_mut().hook_ended(index, session, op, true);
                 Input::Hook { op, result: Ok(()) }
             }
             InboxItem::Idle { partition, epoch } => {
-                node.parts[partition.index()].mode = SimSlotMode::Park { running: false };
+                node.partitions[partition.index()].mode = SimSlotMode::Park { running: false };
                 Input::Idle { partition, epoch }
             }
             InboxItem::Transferred { to, partition, epoch } => {
@@ -311,15 +311,15 @@ impl State {
                 Input::Transferred { partition, epoch, result }
             }
             InboxItem::Offered(offer) => {
-                let back = self.nodes.iter().position(|node| node.id().as_ref() == Some(&offer.from));
+                let sender = self.nodes.iter().position(|node| node.id().as_ref() == Some(&offer.from));
                 let (partition, epoch) = (offer.partition, offer.epoch);
-                let refused = self.step_with_reply(index, Input::Offered { op: OFFERED, offer }, tally)?;
-                if let Some((from, reason)) = back.zip(refused) {
-                    self.post(from, self.now, InboxItem::Refused { partition, epoch, reason });
+                let rejection = self.step_with_reply(index, Input::Offered { op: OFFERED, offer }, tally)?;
+                if let Some((from, reason)) = sender.zip(rejection) {
+                    self.post(from, self.now, InboxItem::OfferRejected { partition, epoch, reason });
                 }
                 return Ok(());
             }
-            InboxItem::Refused { partition, epoch, reason } => Input::OfferRefused { partition, epoch, reason },
+            InboxItem::OfferRejected { partition, epoch, reason } => Input::OfferRefused { partition, epoch, reason },
         };
         self.step(index, input, tally)
     }
@@ -330,12 +330,13 @@ impl State {
     /// Such a renewal changes no decision. For the whole heartbeat interval, it and the previous one agree on whether
     /// the node may act, claim or evict, and on whether others find it silent. Its order relative to other events at
     /// this instant is therefore irrelevant.
-    fn tick(&mut self, special: Option<(usize, HeartbeatFate)>, tally: &mut Tally) -> Result<(), String> {
+    fn tick(&mut self, heartbeat_fault: Option<(usize, HeartbeatFate)>, tally: &mut Tally) -> Result<(), String> {
         let Some(next) = self.next_instant() else { return Ok(()) };
         self.now = next;
         let mut seen = Vec::new();
         for index in 0..self.nodes.len() {
-            let fate = special.filter(|(node, _)| *node == index).map_or(HeartbeatFate::Acked, |(_, fate)| fate);
+            let fate =
+                heartbeat_fault.filter(|(node, _)| *node == index).map_or(HeartbeatFate::Acked, |(_, fate)| fate);
             if self.nodes[index].runs() && self.nodes[index].is_due(self.now) {
                 seen.extend(self.renew_inline(index, fate, tally)?);
             }
@@ -359,8 +360,8 @@ impl State {
         }
         if fate != HeartbeatFate::Acked {
             let (by, deadline, session) = (self.delivery_deadline(), self.now + *timeout, node.session);
-            let (op, key, record) = (*op, key.clone(), super::executor::without_count(record.clone()));
-            let writing = InFlightWrite {
+            let (op, key, record) = (*op, key.clone(), super::executor::without_renewal_count(record.clone()));
+            let write = InFlightWrite {
                 process: index,
                 session,
                 op,
@@ -375,17 +376,17 @@ impl State {
             self.forget_counts(index);
             if fate == HeartbeatFate::Pausing {
                 self.pause(index, tally);
-                self.writes.push(writing);
+                self.writes.push(write);
             } else {
-                let writing = self.time_out(writing, tally);
-                self.writes.push(writing);
+                let write = self.time_out(write, tally);
+                self.writes.push(write);
             }
             return Ok(None);
         }
-        let record = super::executor::without_count(record.clone());
+        let record = super::executor::without_renewal_count(record.clone());
         let (op, key) = (*op, key.clone());
         self.nodes[index] = SharedPart::new(node);
-        let revision = self.kv.change().put(&key, &record, self.now);
+        let revision = self.kv.make_mut().put(&key, &record, self.now);
         self.step(index, Input::Cas { op, result: Ok(revision) }, tally)?;
         Ok(Some(Update { key, revision, record }))
     }
@@ -401,7 +402,7 @@ impl State {
     ) -> bool {
         let (Key::Lease(name), Record::Lease(lease)) = (key, record) else { return false };
         let fresh = self.kv.leases_written.get(name).is_some_and(|at| self.now.since(*at) <= HEARTBEAT);
-        let alone = !self.writes.iter().any(|writing| writing.key == *key);
+        let alone = !self.writes.iter().any(|write| write.key == *key);
         let own = *name == self.nodes[index].name && lease.state == LeaseState::Live;
         own && fresh && alone && self.kv.revision(key) == expected
     }

@@ -39,6 +39,7 @@ impl World {
             (Key::Own(partition), Record::Own(claim)) => self.checker.check_claim_transition(kv, *partition, claim),
             (Key::Lease(node), Record::Lease(lease)) => match kv.lease(node) {
                 Some(before) => {
+                    // `LEASE * 100 / 106` is a lease on the fastest clock, in global time, with a margin.
                     let written = kv.written.get(key).copied().unwrap_or(0);
                     let silent = Duration::from_nanos(now - written);
                     check_lease_transition(before, lease, silent, Duration::from_nanos(LEASE * 100 / 106))?;
@@ -58,12 +59,12 @@ fn check_not_evicted_by_outage(kv: &WorldStore, lease: &Lease, written: u64, now
     else {
         return Ok(());
     };
-    let full = LEASE * 100 / 106;
+    let shortest_lease = LEASE * 100 / 106;
     // An observer may still evict until a sixth of a lease after its own last acknowledgement.
-    if from.saturating_sub(written) >= full - LEASE / 4 || now - until >= full {
+    if from.saturating_sub(written) >= shortest_lease - LEASE / 4 || now - until >= shortest_lease {
         return Ok(());
     }
-    Err(format!("{lease:?}: evicted {} ms after the store was away", (now - until) / super::MS))
+    Err(format!("{lease:?}: evicted {} ms after a store outage", (now - until) / super::MS))
 }
 
 impl World {
@@ -96,7 +97,7 @@ impl World {
         if self.current_config().is_none_or(|config| config != RingConfig::default()) {
             return self.unplanned().or_else(|| self.unmet_pin());
         }
-        let (least, most) = (counts.iter().min()?, counts.iter().max()?);
-        (most - least > 1).then(|| format!("owners are out of balance: {counts:?}"))
+        let (lowest, highest) = (counts.iter().min()?, counts.iter().max()?);
+        (highest - lowest > 1).then(|| format!("owners are out of balance: {counts:?}"))
     }
 }

@@ -35,25 +35,25 @@ impl World {
     }
 
     pub(super) fn step(&mut self, process: usize, input: Input) -> Checked {
-        self.note_input(process, &input);
+        self.trace_input(process, &input);
         let local = self.processes[process].local(self.now);
         let Some(machine) = &mut self.processes[process].machine else { return Ok(()) };
         let actions = machine.step(local, input);
         for action in actions {
-            self.note_action(process, &action);
+            self.trace_action(process, &action);
             if let Action::Finish(outcome) = action {
                 return self.finished(process, outcome);
             }
             self.execute(process, action)?;
         }
-        self.plan_wake(process);
+        self.schedule_wake(process);
         Ok(())
     }
 
-    fn plan_wake(&mut self, process: usize) {
+    fn schedule_wake(&mut self, process: usize) {
         let node = &mut self.processes[process];
         let Some(at) = node.machine.as_ref().and_then(|machine| machine.next_wake()) else { return };
-        let at = node.real(at);
+        let at = node.global(at);
         if node.wake_at == at {
             return;
         }
@@ -62,9 +62,9 @@ impl World {
         self.schedule_at(at, WorldEvent::Wake { process, session });
     }
 
-    fn note_input(&mut self, process: usize, input: &Input) {
+    fn trace_input(&mut self, process: usize, input: &Input) {
         if !matches!(input, Input::Wake | Input::Cas { .. } | Input::LeaseChange(_)) {
-            self.note(|| match input {
+            self.trace(|| match input {
                 Input::RingChange(update) => {
                     format!("p{} sees {} {}", process + 1, update.key.text(), super::store::brief(&update.record))
                 }
@@ -75,9 +75,9 @@ impl World {
         }
     }
 
-    fn note_action(&mut self, process: usize, action: &Action) {
+    fn trace_action(&mut self, process: usize, action: &Action) {
         if !matches!(action, Action::Cas { .. } | Action::OpenGate(_) | Action::Route { .. }) {
-            self.note(|| format!("   p{} -> {action:?}", process + 1));
+            self.trace(|| format!("   p{} -> {action:?}", process + 1));
         }
     }
 
@@ -85,9 +85,9 @@ impl World {
         let session = self.processes[process].session;
         match action {
             Action::Cas { op, key, expected, record, heartbeat, timeout, .. } => {
-                let writing = WorldWrite { process, session, op, key, expected, record, respond_by: None };
+                let write = WorldWrite { process, session, op, key, expected, record, respond_by: None };
                 let timeout = u64::try_from(timeout.as_nanos()).expect("fits");
-                self.send_write(writing, heartbeat, timeout);
+                self.send_write(write, heartbeat, timeout);
             }
             Action::WatchLeases(scope) => self.watch_leases(process, Some(scope)),
             Action::OpenGate(until) => self.processes[process].gate = until,
@@ -95,10 +95,10 @@ impl World {
             Action::Park { partition, epoch } => self.park(process, partition, epoch),
             Action::Serve { partition, epoch } => self.serve(process, partition, epoch)?,
             Action::Forward { partition } => self.set_mode(process, partition, WorldSlotMode::Forward),
-            Action::Revoke { partition } => self.processes[process].parts[partition.index()].grant = None,
+            Action::Revoke { partition } => self.processes[process].partitions[partition.index()].grant = None,
             Action::Discard { partition } => {
-                self.processes[process].parts[partition.index()].grant = None;
-                self.processes[process].held[partition.index()].log = None;
+                self.processes[process].partitions[partition.index()].grant = None;
+                self.processes[process].replicas[partition.index()].log = None;
             }
             Action::OnOwn { op, grants, .. } => self.own(process, op, &grants)?,
             Action::OnRelease { op, grants, .. } => self.release(process, op, &grants)?,
@@ -115,7 +115,7 @@ impl World {
                 self.replicate(process, op, partition, epoch, copies);
             }
             Action::Recover { partition, epoch, survivors } => self.recover(process, partition, epoch, &survivors),
-            Action::Copy { partition, epoch, wanted } => self.copy(process, partition, epoch, wanted)?,
+            Action::Copy { partition, epoch, wanted } => self.set_replica_wanted(process, partition, epoch, wanted)?,
             Action::Route { .. } | Action::Unsubscribe { .. } | Action::Emit(_) | Action::Finish(_) => {}
         }
         Ok(())
@@ -134,28 +134,28 @@ impl World {
     }
 
     fn set_mode(&mut self, process: usize, partition: PartitionId, mode: WorldSlotMode) {
-        let part = &mut self.processes[process].parts[partition.index()];
-        part.parking += 1;
+        let part = &mut self.processes[process].partitions[partition.index()];
+        part.mode_version += 1;
         part.mode = mode;
     }
 
     fn park(&mut self, process: usize, partition: PartitionId, epoch: Epoch) {
-        let before = self.processes[process].parts[partition.index()].mode;
+        let before = self.processes[process].partitions[partition.index()].mode;
         let running = matches!(before, WorldSlotMode::Serve | WorldSlotMode::Park { running: true });
         self.set_mode(process, partition, WorldSlotMode::Park { running });
         let node = &mut self.processes[process];
-        let part = &mut node.parts[partition.index()];
+        let part = &mut node.partitions[partition.index()];
         part.parked_at = epoch;
-        let (session, parking) = (node.session, part.parking);
-        let longest = if !running {
+        let (session, mode_version) = (node.session, part.mode_version);
+        let max_delay = if !running {
             MS
         } else if self.faulty && self.roll_percent(3) {
             3 * LEASE
         } else {
             30 * MS
         };
-        let delay = self.rng.random_range(MS / 10..=longest);
-        self.schedule_in(delay, WorldEvent::Drained { process, session, partition, parking });
+        let delay = self.rng.random_range(MS / 10..=max_delay);
+        self.schedule_in(delay, WorldEvent::PartitionIdle { process, session, partition, mode_version });
         if self.faulty && self.roll_percent(5) {
             let delay = self.rng.random_range(MS..=LEASE / 2);
             self.schedule_in(delay, WorldEvent::Deliver { process, session, input: Input::Pressure { partition } });
@@ -167,11 +167,11 @@ impl World {
         process: usize,
         session: u32,
         partition: PartitionId,
-        parking: u64,
+        mode_version: u64,
     ) -> Checked {
         let node = &mut self.processes[process];
-        let part = &mut node.parts[partition.index()];
-        if node.session != session || part.parking != parking {
+        let part = &mut node.partitions[partition.index()];
+        if node.session != session || part.mode_version != mode_version {
             return Ok(());
         }
         part.mode = WorldSlotMode::Park { running: false };
@@ -183,7 +183,7 @@ impl World {
         let node = &self.processes[process];
         let id = node.machine.as_ref().and_then(|machine| machine.id()).ok_or("served without a lease")?;
         self.checker.served((process, node.run_id, partition), epoch, &id)?;
-        if node.parts[partition.index()].grant != Some(epoch) {
+        if node.partitions[partition.index()].grant != Some(epoch) {
             return Err(format!("{id}: partition {partition} is to be served at e{epoch} without a grant"));
         }
         self.set_mode(process, partition, WorldSlotMode::Serve);
@@ -195,7 +195,7 @@ impl World {
         let run_id = self.processes[process].run_id;
         for (partition, epoch) in grants {
             self.checker.on_own((process, run_id, *partition), *epoch, op)?;
-            let part = &mut self.processes[process].parts[partition.index()];
+            let part = &mut self.processes[process].partitions[partition.index()];
             part.grant = Some(*epoch);
             if let WorldSlotMode::Park { running } = &mut part.mode {
                 *running = false;
@@ -216,7 +216,7 @@ impl World {
 
     fn run_hook(&mut self, process: usize, op: OpId) {
         let (run_id, session) = (self.processes[process].run_id, self.processes[process].session);
-        let longest = match self.rng.random_range(0..100) {
+        let max_delay = match self.rng.random_range(0..100) {
             _ if !self.faulty => 20 * MS,
             roll if roll < self.fault_rates.hang => 6 * LEASE,
             roll if roll < self.fault_rates.hang + 6 => 2 * LEASE,
@@ -224,7 +224,7 @@ impl World {
         };
         let failed = self.faulty && self.roll_percent(self.fault_rates.hook_fails);
         let result = if failed { Err("no luck".to_owned()) } else { Ok(()) };
-        let delay = self.rng.random_range(MS / 10..=longest);
+        let delay = self.rng.random_range(MS / 10..=max_delay);
         self.schedule_in(delay, WorldEvent::HookEnds { process, run_id, session, op, result });
     }
 
@@ -247,8 +247,8 @@ impl World {
         let session = self.processes[process].session;
         let failed = self.faulty && self.roll_percent(self.fault_rates.lost);
         let result = if failed { Err("chunk lost".to_owned()) } else { Ok(100) };
-        let longest = if self.faulty && self.roll_percent(5) { 2 * LEASE } else { 40 * MS };
-        let delay = self.rng.random_range(MS..=longest);
+        let max_delay = if self.faulty && self.roll_percent(5) { 2 * LEASE } else { 40 * MS };
+        let delay = self.rng.random_range(MS..=max_delay);
         self.schedule_in(
             delay,
             WorldEvent::Deliver { process, session, input: Input::Transferred { partition, epoch, result } },
@@ -258,14 +258,14 @@ impl World {
     fn send_offer(&mut self, from: usize, to: NodeId, offer: Offer) {
         self.checker.offered(offer.partition, offer.epoch, offer.from.clone(), to.clone());
         let session = self.processes[from].session;
-        let copies = match self.rng.random_range(0..100) {
+        let deliveries = match self.rng.random_range(0..100) {
             roll if self.faulty && roll < self.fault_rates.lost => 0,
             roll if self.faulty && roll > 95 => 2,
             _ => 1,
         };
-        for _ in 0..copies {
-            let longest = if self.faulty && self.roll_percent(5) { 3 * LEASE } else { 10 * MS };
-            let delay = self.rng.random_range(MS / 10..=longest);
+        for _ in 0..deliveries {
+            let max_delay = if self.faulty && self.roll_percent(5) { 3 * LEASE } else { 10 * MS };
+            let delay = self.rng.random_range(MS / 10..=max_delay);
             self.schedule_in(delay, WorldEvent::Offer { from, session, to: to.clone(), offer: offer.clone() });
         }
     }

@@ -43,7 +43,7 @@ pub(super) fn one_of<T: Copy>(rng: &mut StdRng, choices: &[T]) -> T {
 }
 
 impl FaultRates {
-    pub(super) fn draw(rng: &mut StdRng) -> Self {
+    pub(super) fn random(rng: &mut StdRng) -> Self {
         Self {
             unknown_outcome: one_of(rng, &[0, 0, 2, 8, 25]),
             max_latency: one_of(rng, &[2, 2, 20, 120]) * MS,
@@ -63,7 +63,7 @@ pub(super) enum Fault {
     Resume(usize, u32),
     Crash(usize),
     Drain(usize),
-    Cut(usize),
+    Disconnect(usize),
     /// Disconnects a process until everything heals.
     Isolate(usize),
     Reconnect(usize),
@@ -92,8 +92,8 @@ impl World {
             data_up: true,
             reported_up: true,
             gate: Time::ZERO,
-            parts: vec![WorldPartition::default(); usize::from(self.partitions.get())],
-            held: vec![SimReplica::default(); usize::from(self.partitions.get())],
+            partitions: vec![WorldPartition::default(); usize::from(self.partitions.get())],
+            replicas: vec![SimReplica::default(); usize::from(self.partitions.get())],
             scope: None,
             lease_watch: 0,
             ring_live: false,
@@ -121,7 +121,7 @@ impl World {
                 0..=3 => Fault::Pause(process),
                 4..=6 => Fault::Crash(process),
                 7..=8 => Fault::Drain(process),
-                9..=10 => Fault::Cut(process),
+                9..=10 => Fault::Disconnect(process),
                 11..=12 => Fault::NatsDown,
                 _ => Fault::DuplicateName(process),
             };
@@ -149,7 +149,7 @@ impl World {
     }
 
     pub(super) fn inject(&mut self, fault: Fault) -> Checked {
-        self.note(|| format!("!! {fault:?}"));
+        self.trace(|| format!("!! {fault:?}"));
         let duration = self.rng.random_range(LEASE / 10..=5 * LEASE / 2);
         match fault {
             Fault::Start(process) => self.start(process),
@@ -170,17 +170,17 @@ impl World {
                 let session = self.processes[process].session;
                 self.deliver(process, session, Input::Drain)
             }
-            Fault::Cut(process) if self.faulty => {
+            Fault::Disconnect(process) if self.faulty => {
                 self.schedule_in(duration, WorldEvent::Fault(Fault::Reconnect(process)));
-                self.link(process, false)
+                self.set_link_up(process, false)
             }
-            Fault::Isolate(process) => self.link(process, false),
-            Fault::Reconnect(process) => self.link(process, true),
+            Fault::Isolate(process) => self.set_link_up(process, false),
+            Fault::Reconnect(process) => self.set_link_up(process, true),
             Fault::NatsDown if self.faulty => {
                 self.schedule_in(duration, WorldEvent::Fault(Fault::NatsUp));
-                self.nats(false)
+                self.set_nats_up(false)
             }
-            Fault::NatsUp => self.nats(true),
+            Fault::NatsUp => self.set_nats_up(true),
             Fault::DuplicateName(process) if self.faulty => {
                 self.add_process(self.processes[process].name.clone());
                 self.start(self.processes.len() - 1)
@@ -231,8 +231,8 @@ impl World {
         node.machine = None;
         node.session += 1;
         node.gate = Time::ZERO;
-        node.parts.fill(WorldPartition::default());
-        node.held.fill(SimReplica::default());
+        node.partitions.fill(WorldPartition::default());
+        node.replicas.fill(SimReplica::default());
         node.backlog.clear();
         (node.ring_live, node.lease_live) = (false, false);
         node.delivered.clear();
@@ -275,7 +275,7 @@ impl World {
     }
 
     /// Drops or restores a process's data connection, and its watches with it.
-    fn link(&mut self, process: usize, up: bool) -> Checked {
+    fn set_link_up(&mut self, process: usize, up: bool) -> Checked {
         let node = &mut self.processes[process];
         if node.data_up == up {
             return Ok(());
@@ -308,12 +308,12 @@ impl World {
         }
     }
 
-    fn nats(&mut self, back: bool) -> Checked {
-        if self.nats_down != back {
+    fn set_nats_up(&mut self, up: bool) -> Checked {
+        if self.nats_down != up {
             return Ok(());
         }
-        self.nats_down = !back;
-        if !back {
+        self.nats_down = !up;
+        if !up {
             self.connections_dropped = self.roll_percent(50);
             self.down_since = self.now;
         } else if self.now - self.down_since > LEASE / 2 {
@@ -327,12 +327,12 @@ impl World {
 
     /// Stops injecting faults, and ensures that at least one node remains to own the partitions.
     pub(super) fn heal(&mut self) -> Checked {
-        self.note(|| "!! everything heals".to_owned());
+        self.trace(|| "!! everything heals".to_owned());
         self.faulty = false;
-        self.nats(true)?;
+        self.set_nats_up(true)?;
         self.heal_config()?;
         for process in 0..self.processes.len() {
-            self.link(process, true)?;
+            self.set_link_up(process, true)?;
             if self.processes[process].paused {
                 self.resume(process)?;
             }

@@ -2,13 +2,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{Checked, number, play, play_with_replicas};
+use super::{Checked, number, run_seed, run_seed_with_replicas};
 use crate::types::guard::{Guard, without};
 
-type Play = fn(u64, bool) -> (Checked, Vec<String>);
+type SeedRunner = fn(u64, bool) -> (Checked, Vec<String>);
 
 /// The lowest seed that fails with these guards disabled, and the invariant it breaks.
-fn caught(play: Play, guards: &[Guard], seeds: u64) -> Option<(u64, String)> {
+fn lowest_failing_seed(run_seed: SeedRunner, guards: &[Guard], seeds: u64) -> Option<(u64, String)> {
     let (next, found) = (AtomicU64::new(1), AtomicU64::new(u64::MAX));
     let search = || {
         let _off = without(guards);
@@ -18,7 +18,7 @@ fn caught(play: Play, guards: &[Guard], seeds: u64) -> Option<(u64, String)> {
             if seed > seeds || seed > found.load(Ordering::Relaxed) {
                 return failed;
             }
-            if let Err(reason) = play(seed, false).0 {
+            if let Err(reason) = run_seed(seed, false).0 {
                 found.fetch_min(seed, Ordering::Relaxed);
                 failed = Some((seed, reason));
             }
@@ -32,7 +32,7 @@ fn caught(play: Play, guards: &[Guard], seeds: u64) -> Option<(u64, String)> {
 
 /// Guards that this simulation proves necessary, each with a seed that fails without it. Guards outside the machine, or
 /// protecting properties not checked here, are covered by `tests/sim/guards.rs`.
-const CAUGHT: &[(Guard, u64)] = &[
+const FAILING_SEEDS: &[(Guard, u64)] = &[
     (Guard::SelfFence, 24),
     (Guard::ClaimRevision, 1),
     (Guard::LeaseRevision, 6),
@@ -48,8 +48,8 @@ const CAUGHT: &[(Guard, u64)] = &[
     (Guard::MoveDeadline, 15),
 ];
 
-/// Like `CAUGHT`, with replication.
-const CAUGHT_WITH_REPLICAS: &[(Guard, u64)] = &[
+/// Like `FAILING_SEEDS`, with replication.
+const FAILING_SEEDS_WITH_REPLICAS: &[(Guard, u64)] = &[
     (Guard::TakeoverByMember, 25),
     (Guard::MemberByIncarnation, 138),
     (Guard::PendingBeforeChange, 1),
@@ -63,36 +63,36 @@ const CAUGHT_WITH_REPLICAS: &[(Guard, u64)] = &[
 
 #[test]
 fn without_a_guard_of_the_in_sync_set_a_seed_breaks_that_is_sound_with_it() {
-    for (guard, seed) in CAUGHT_WITH_REPLICAS {
-        let broken = {
+    for (guard, seed) in FAILING_SEEDS_WITH_REPLICAS {
+        let result = {
             let _off = without(&[*guard]);
-            play_with_replicas(*seed, false).0
+            run_seed_with_replicas(*seed, false).0
         };
-        assert!(broken.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
-        assert_eq!(play_with_replicas(*seed, false).0, Ok(()), "seed {seed}");
+        assert!(result.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
+        assert_eq!(run_seed_with_replicas(*seed, false).0, Ok(()), "seed {seed}");
     }
 }
 
 #[test]
 fn without_a_guard_of_the_machine_a_seed_breaks_that_is_sound_with_it() {
-    for (guard, seed) in CAUGHT {
-        let broken = {
+    for (guard, seed) in FAILING_SEEDS {
+        let result = {
             let _off = without(&[*guard]);
-            play(*seed, false).0
+            run_seed(*seed, false).0
         };
-        assert!(broken.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
-        assert_eq!(play(*seed, false).0, Ok(()), "seed {seed}");
+        assert!(result.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
+        assert_eq!(run_seed(*seed, false).0, Ok(()), "seed {seed}");
     }
 }
 
-/// `RING_GUARDS=<n> cargo test --lib search_for_seeds -- --nocapture` searches `n` seeds for each guard; with `RING_GUARD=<name>`
-/// for that one.
+/// `RING_GUARDS=<n> cargo test --lib search_for_seeds --
+/// --nocapture` searches `n` seeds for each guard; with `RING_GUARD=<name>`, for that guard only.
 #[test]
 fn search_for_seeds_that_show_a_guard_to_be_needed() {
     let Some(seeds) = number("RING_GUARDS") else { return };
     let only = std::env::var("RING_GUARD").ok();
     for guard in Guard::ALL.iter().filter(|guard| only.as_deref().is_none_or(|only| only == guard.name())) {
-        eprintln!("{:24} {:?}", guard.name(), caught(play, &[*guard], seeds));
+        eprintln!("{:24} {:?}", guard.name(), lowest_failing_seed(run_seed, &[*guard], seeds));
     }
 }
 
@@ -102,7 +102,11 @@ fn search_for_seeds_that_show_a_guard_of_the_in_sync_set_to_be_needed() {
     let Some(seeds) = number("RING_GUARDS") else { return };
     let only = std::env::var("RING_GUARD").ok();
     let selected = |guard: &Guard| only.as_deref().is_none_or(|only| only == guard.name());
-    for (guard, _) in CAUGHT_WITH_REPLICAS.iter().filter(|(guard, _)| selected(guard)) {
-        eprintln!("{:24} {:?} with copies", guard.name(), caught(play_with_replicas, &[*guard], seeds));
+    for (guard, _) in FAILING_SEEDS_WITH_REPLICAS.iter().filter(|(guard, _)| selected(guard)) {
+        eprintln!(
+            "{:24} {:?} with replicas",
+            guard.name(),
+            lowest_failing_seed(run_seed_with_replicas, &[*guard], seeds)
+        );
     }
 }

@@ -61,7 +61,7 @@ impl World {
     }
 
     fn write_config(&mut self, config: Result<RingConfig, String>) -> Checked {
-        self.note(|| format!("operators: {config:?}"));
+        self.trace(|| format!("operators: {config:?}"));
         let (key, record, expected) = (Key::Config, Record::Config(config), Revision::NONE);
         self.write(&WorldWrite { process: 0, session: 0, op: OpId(0), key, expected, record, respond_by: None })
             .map(drop)
@@ -89,7 +89,7 @@ impl World {
     pub(super) fn unmet_pin(&self) -> Option<String> {
         let pins = self.current_config()?.pins;
         let unmet = pins.iter().find(|(partition, node)| {
-            let pinned = self.processes.iter().find(|p| p.machine.is_some() && p.name == **node);
+            let pinned = self.processes.iter().find(|process| process.machine.is_some() && process.name == **node);
             pinned.is_some_and(|process| process.executes(**partition, self.now).is_none())
         });
         unmet.map(|(partition, node)| format!("partition {partition} is pinned to {node} and not there"))

@@ -25,7 +25,7 @@ pub(super) enum WorldSlotMode {
 pub(super) struct WorldPartition {
     pub(super) mode: WorldSlotMode,
     /// Incremented on each mode change, so that events from an earlier mode can be ignored.
-    pub(super) parking: u64,
+    pub(super) mode_version: u64,
     /// The epoch at which the partition was last parked.
     pub(super) parked_at: Epoch,
     /// The epoch of the current grant, unless it was revoked.
@@ -47,15 +47,19 @@ pub(super) struct WorldProcess {
     pub(super) data_up: bool,
     /// The connection state last reported to the machine.
     pub(super) reported_up: bool,
+    /// Requests may execute until this local time.
     pub(super) gate: Time,
-    pub(super) parts: Vec<WorldPartition>,
-    pub(super) held: Vec<SimReplica>,
+    pub(super) partitions: Vec<WorldPartition>,
+    pub(super) replicas: Vec<SimReplica>,
     pub(super) scope: Option<WatchScope>,
+    /// Counts the lease watches started, so that a superseded one can be ignored.
     pub(super) lease_watch: u32,
     pub(super) ring_live: bool,
     pub(super) lease_live: bool,
+    /// When the ring watch's snapshot arrives. No change is delivered earlier. `lease_floor` is the same for leases.
     pub(super) ring_floor: u64,
     pub(super) lease_floor: u64,
+    /// The delivery time of the last change to each key, which keeps its changes in order.
     pub(super) delivered: BTreeMap<Key, u64>,
     /// Maximum watch delay for each class of key.
     pub(super) lags: [u64; 4],
@@ -65,23 +69,23 @@ pub(super) struct WorldProcess {
 
 impl WorldProcess {
     /// Converts global time to this process's clock.
-    pub(super) fn local(&self, real: u64) -> Time {
-        let ticks = u128::from(real) * u128::from(self.rate) / 1_000_000;
+    pub(super) fn local(&self, global: u64) -> Time {
+        let ticks = u128::from(global) * u128::from(self.rate) / 1_000_000;
         Time::from_nanos(self.offset + u64::try_from(ticks).expect("fits"))
     }
 
     /// The earliest global time at which this process's clock reaches `local`.
-    pub(super) fn real(&self, local: Time) -> u64 {
+    pub(super) fn global(&self, local: Time) -> u64 {
         let ticks = u128::from(local.as_nanos().saturating_sub(self.offset));
         u64::try_from((ticks * 1_000_000).div_ceil(u128::from(self.rate))).expect("fits")
     }
 
     /// The node and epoch, if requests for the partition can execute now. A paused process counts, because its requests
     /// may be partly executed.
-    pub(super) fn executes(&self, partition: PartitionId, real: u64) -> Option<(NodeId, Epoch)> {
-        let part = &self.parts[partition.index()];
+    pub(super) fn executes(&self, partition: PartitionId, global: u64) -> Option<(NodeId, Epoch)> {
+        let part = &self.partitions[partition.index()];
         let runs = matches!(part.mode, WorldSlotMode::Serve | WorldSlotMode::Park { running: true });
-        let epoch = part.grant.filter(|_| runs && self.local(real) < self.gate)?;
+        let epoch = part.grant.filter(|_| runs && self.local(global) < self.gate)?;
         Some((self.machine.as_ref()?.id()?, epoch))
     }
 }

@@ -18,14 +18,14 @@ impl World {
         let committed = &self.committed[partition.index()];
         for id in &claim.replicas {
             let Some(process) = self.process_of(id) else { continue };
-            let log = self.processes[process].held[partition.index()].log.as_ref();
+            let log = self.processes[process].replicas[partition.index()].log.as_ref();
             let last = committed.len().checked_sub(1);
-            let has = last.is_none_or(|last| log.is_some_and(|log| log.get(last) == committed.last()));
-            if !has {
+            let has_committed = last.is_none_or(|last| log.is_some_and(|log| log.get(last) == committed.last()));
+            if !has_committed {
                 let length = log.map(Vec::len);
-                let of = committed.len();
+                let total = committed.len();
                 return Err(format!(
-                    "partition {partition}: {id} is recorded in {claim:?} and has {length:?} of {of} writes"
+                    "partition {partition}: {id} is recorded in {claim:?} and has {length:?} of {total} writes"
                 ));
             }
         }
@@ -51,23 +51,29 @@ impl World {
                 before.replicas
             ));
         }
-        self.note(|| format!("partition {partition}: all copies are gone"));
+        self.trace(|| format!("partition {partition}: all replicas are gone"));
         self.committed[partition.index()].clear();
         Ok(())
     }
 
     /// Handles `Action::Copy`: keeps or drops the replica on a non-owner.
-    pub(super) fn copy(&mut self, process: usize, partition: PartitionId, epoch: Epoch, wanted: bool) -> Checked {
+    pub(super) fn set_replica_wanted(
+        &mut self,
+        process: usize,
+        partition: PartitionId,
+        epoch: Epoch,
+        wanted: bool,
+    ) -> Checked {
         let node = &mut self.processes[process];
-        node.parts[partition.index()].grant = None;
-        let held = &mut node.held[partition.index()];
-        held.lead = None;
-        held.unwanted = (!wanted).then_some(epoch);
-        if wanted || held.promised > epoch || held.log.is_none() {
+        node.partitions[partition.index()].grant = None;
+        let replica = &mut node.replicas[partition.index()];
+        replica.leader = None;
+        replica.unwanted = (!wanted).then_some(epoch);
+        if wanted || replica.promised > epoch || replica.log.is_none() {
             return Ok(());
         }
-        if held.promised < epoch {
-            held.log = None;
+        if replica.promised < epoch {
+            replica.log = None;
             return self.check_replicas(partition);
         }
         self.start_drop_requests(process, partition, epoch);
@@ -75,37 +81,41 @@ impl World {
     }
 
     pub(super) fn start_drop_requests(&mut self, process: usize, partition: PartitionId, epoch: Epoch) {
-        if !std::mem::replace(&mut self.held(process, partition).drop_requested, true) {
-            let at = self.at(process, partition, epoch);
-            self.later(MS, 200 * MS, SimReplicationStep::AskDrop { at });
+        if !std::mem::replace(&mut self.replica(process, partition).drop_requested, true) {
+            let context = self.context(process, partition, epoch);
+            self.schedule_step(MS, 200 * MS, SimReplicationStep::RequestDrop { context });
         }
     }
 
-    pub(super) fn request_drop(&mut self, at: StepContext) -> Checked {
-        let held = self.held(at.process, at.partition);
-        let (fed, must_ask) = (held.fed, held.unwanted == Some(at.epoch) && held.log.is_some());
-        if !must_ask {
-            held.drop_requested = false;
+    pub(super) fn request_drop(&mut self, context: StepContext) -> Checked {
+        let replica = self.replica(context.process, context.partition);
+        let (logs_received, must_request) =
+            (replica.logs_received, replica.unwanted == Some(context.epoch) && replica.log.is_some());
+        if !must_request {
+            replica.drop_requested = false;
             return Ok(());
         }
-        let Some(me) = self.own_id(at.process) else { return Ok(()) };
-        let owner = self.kv.claim(at.partition).filter(|claim| claim.epoch == at.epoch);
+        let Some(me) = self.own_id(context.process) else { return Ok(()) };
+        let owner = self.kv.claim(context.partition).filter(|claim| claim.epoch == context.epoch);
         let owner =
             owner.and_then(|claim| self.process_of(&claim.owner)).filter(|owner| !self.processes[*owner].paused);
-        let lead = owner.and_then(|owner| self.processes[owner].held[at.partition.index()].lead.as_ref());
-        if lead.is_some_and(|lead| lead.epoch == at.epoch && !lead.followers.contains_key(&me)) {
-            self.later(MS / 10, 100 * MS, SimReplicationStep::MayDrop { at, fed });
+        let leader = owner.and_then(|owner| self.processes[owner].replicas[context.partition.index()].leader.as_ref());
+        if leader.is_some_and(|leader| leader.epoch == context.epoch && !leader.followers.contains_key(&me)) {
+            self.schedule_step(MS / 10, 100 * MS, SimReplicationStep::MayDrop { context, logs_received });
         }
-        self.later(200 * MS, 400 * MS, SimReplicationStep::AskDrop { at });
+        self.schedule_step(200 * MS, 400 * MS, SimReplicationStep::RequestDrop { context });
         Ok(())
     }
 
-    pub(super) fn may_drop(&mut self, at: StepContext, fed: u64) -> Checked {
-        let held = self.held(at.process, at.partition);
-        if held.unwanted == Some(at.epoch) && held.fed == fed && held.promised == at.epoch {
-            held.log = None;
+    pub(super) fn may_drop(&mut self, context: StepContext, logs_received: u64) -> Checked {
+        let replica = self.replica(context.process, context.partition);
+        if replica.unwanted == Some(context.epoch)
+            && replica.logs_received == logs_received
+            && replica.promised == context.epoch
+        {
+            replica.log = None;
         }
-        self.check_replicas(at.partition)
+        self.check_replicas(context.partition)
     }
 
     /// Describes a partition whose replicas differ from the plan or are fewer than possible.
@@ -118,8 +128,9 @@ impl World {
             let have: BTreeSet<_> = claim.replicas.iter().map(|id| &id.node).collect();
             let want: BTreeSet<_> = plan.rows[partition.index()].iter().collect();
             let possible = plan.config.factor().get().min(plan.members.len());
-            let few = plan.config.cordoned.is_empty() && have.len() != possible;
-            (have != want || few).then(|| format!("partition {partition} has copies at {have:?}, planned are {want:?}"))
+            let too_few = plan.config.cordoned.is_empty() && have.len() != possible;
+            (have != want || too_few)
+                .then(|| format!("partition {partition} has replicas at {have:?}, planned are {want:?}"))
         })
     }
 }

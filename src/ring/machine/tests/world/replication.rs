@@ -31,12 +31,12 @@ pub(super) struct SimReplica {
     pub(super) log: Option<Vec<SimVersion>>,
     pub(super) promised: Epoch,
     /// The epoch of the last log received. Shorter logs from that epoch are stale.
-    fed_at: Epoch,
+    last_log_epoch: Epoch,
     /// Number of logs received from owners.
-    pub(super) fed: u64,
+    pub(super) logs_received: u64,
     pub(super) unwanted: Option<Epoch>,
     pub(super) drop_requested: bool,
-    pub(super) lead: Option<SimLeader>,
+    pub(super) leader: Option<SimLeader>,
 }
 
 /// An owner's replication state.
@@ -80,21 +80,21 @@ pub(super) enum SimReplicationStep {
     /// An owner checks its followers' progress.
     Tick(StepContext),
     /// The owner's log reaches a follower.
-    Feed { at: StepContext, to: NodeId, term: u64, log: Vec<SimVersion> },
+    SendLog { context: StepContext, to: NodeId, term: u64, log: Vec<SimVersion> },
     /// A follower's acknowledgement reaches the owner.
-    Ack { at: StepContext, from: NodeId, term: u64, length: usize },
+    Ack { context: StepContext, from: NodeId, term: u64, length: usize },
     /// A client write. Repeats until the partition's mode changes.
-    Write { at: StepContext, parking: u64 },
+    Write { context: StepContext, mode_version: u64 },
     /// A node with an unwanted replica asks the owner for permission to drop it.
-    AskDrop { at: StepContext },
+    RequestDrop { context: StepContext },
     /// Permission to drop arrives. It is void if the replica has received a log since.
-    MayDrop { at: StepContext, fed: u64 },
+    MayDrop { context: StepContext, logs_received: u64 },
     /// A recovering owner requests a survivor's log.
-    Promise { at: StepContext, to: NodeId },
+    Promise { context: StepContext, to: NodeId },
     /// The survivor's response.
-    Promised { at: StepContext, from: NodeId, log: Option<Vec<SimVersion>> },
+    Promised { context: StepContext, from: NodeId, log: Option<Vec<SimVersion>> },
     /// A recovery phase times out; survivors that have not responded are left out.
-    MergeLogs { at: StepContext, last: bool },
+    MergeLogs { context: StepContext, last: bool },
 }
 
 impl SimLeader {
@@ -123,26 +123,28 @@ impl SimLeader {
     /// Length of the prefix that all members of the in-sync and pending sets have.
     fn committed(&self, me: &NodeId, length: usize) -> usize {
         let both = self.set.in_sync.iter().chain(self.set.pending.iter().flatten()).filter(|id| *id != me);
-        both.map(|id| self.followers.get(id).and_then(|f| f.acked).unwrap_or(0)).min().unwrap_or(length)
+        both.map(|id| self.followers.get(id).and_then(|follower| follower.acked).unwrap_or(0)).min().unwrap_or(length)
     }
 }
 
 impl World {
-    pub(super) fn held(&mut self, process: usize, partition: PartitionId) -> &mut SimReplica {
-        &mut self.processes[process].held[partition.index()]
+    pub(super) fn replica(&mut self, process: usize, partition: PartitionId) -> &mut SimReplica {
+        &mut self.processes[process].replicas[partition.index()]
     }
 
-    pub(super) fn at(&self, process: usize, partition: PartitionId, epoch: Epoch) -> StepContext {
+    pub(super) fn context(&self, process: usize, partition: PartitionId, epoch: Epoch) -> StepContext {
         StepContext { process, session: self.processes[process].session, partition, epoch }
     }
 
-    pub(super) fn later(&mut self, from: u64, to: u64, step: SimReplicationStep) {
-        let delay = self.rng.random_range(from..=to);
-        self.schedule_in(delay, WorldEvent::Copying(step));
+    pub(super) fn schedule_step(&mut self, min_delay: u64, max_delay: u64, step: SimReplicationStep) {
+        let delay = self.rng.random_range(min_delay..=max_delay);
+        self.schedule_in(delay, WorldEvent::Replication(step));
     }
 
     pub(super) fn process_of(&self, id: &NodeId) -> Option<usize> {
-        self.processes.iter().position(|p| p.machine.as_ref().and_then(|m| m.id()).as_ref() == Some(id))
+        self.processes
+            .iter()
+            .position(|process| process.machine.as_ref().and_then(|machine| machine.id()).as_ref() == Some(id))
     }
 
     pub(super) fn own_id(&self, process: usize) -> Option<NodeId> {
@@ -150,112 +152,114 @@ impl World {
     }
 
     /// Executes a step, or postpones it while its process is paused.
-    pub(super) fn copying(&mut self, step: SimReplicationStep) -> Checked {
-        let here = match &step {
-            SimReplicationStep::Feed { to, .. } | SimReplicationStep::Promise { to, .. } => self.process_of(to),
-            SimReplicationStep::Tick(at)
-            | SimReplicationStep::Ack { at, .. }
-            | SimReplicationStep::Write { at, .. }
-            | SimReplicationStep::AskDrop { at }
-            | SimReplicationStep::MayDrop { at, .. }
-            | SimReplicationStep::Promised { at, .. }
-            | SimReplicationStep::MergeLogs { at, .. } => {
-                Some(at.process).filter(|process| self.processes[*process].session == at.session)
+    pub(super) fn replication_step(&mut self, step: SimReplicationStep) -> Checked {
+        let target = match &step {
+            SimReplicationStep::SendLog { to, .. } | SimReplicationStep::Promise { to, .. } => self.process_of(to),
+            SimReplicationStep::Tick(context)
+            | SimReplicationStep::Ack { context, .. }
+            | SimReplicationStep::Write { context, .. }
+            | SimReplicationStep::RequestDrop { context }
+            | SimReplicationStep::MayDrop { context, .. }
+            | SimReplicationStep::Promised { context, .. }
+            | SimReplicationStep::MergeLogs { context, .. } => {
+                Some(context.process).filter(|process| self.processes[*process].session == context.session)
             }
         };
-        let Some(process) = here else { return Ok(()) };
+        let Some(process) = target else { return Ok(()) };
         if self.processes[process].paused {
-            self.later(40 * MS, 60 * MS, step);
+            self.schedule_step(40 * MS, 60 * MS, step);
             return Ok(());
         }
         match step {
-            SimReplicationStep::Tick(at) => self.tick(at),
-            SimReplicationStep::Feed { at, to, term, log } => self.receive_log(process, at, to, term, log),
-            SimReplicationStep::Ack { at, from, term, length } => self.acked(at, &from, term, length),
-            SimReplicationStep::Write { at, parking } => self.written(at, parking),
-            SimReplicationStep::AskDrop { at } => self.request_drop(at),
-            SimReplicationStep::MayDrop { at, fed } => self.may_drop(at, fed),
-            SimReplicationStep::Promise { at, to } => self.promise(process, at, to),
-            SimReplicationStep::Promised { at, from, log } => self.promised(at, from, log),
-            SimReplicationStep::MergeLogs { at, last } => self.merge_logs(at, last),
+            SimReplicationStep::Tick(context) => self.tick(context),
+            SimReplicationStep::SendLog { context, to, term, log } => self.receive_log(process, context, to, term, log),
+            SimReplicationStep::Ack { context, from, term, length } => self.acked(context, &from, term, length),
+            SimReplicationStep::Write { context, mode_version } => self.client_write(context, mode_version),
+            SimReplicationStep::RequestDrop { context } => self.request_drop(context),
+            SimReplicationStep::MayDrop { context, logs_received } => self.may_drop(context, logs_received),
+            SimReplicationStep::Promise { context, to } => self.promise(process, context, to),
+            SimReplicationStep::Promised { context, from, log } => self.promised(context, from, log),
+            SimReplicationStep::MergeLogs { context, last } => self.merge_logs(context, last),
         }
     }
 
     /// Handles `Action::Replicate`.
     pub(super) fn replicate(&mut self, process: usize, op: OpId, partition: PartitionId, epoch: Epoch, set: CopySet) {
         let Some(me) = self.own_id(process) else { return };
-        let held = self.held(process, partition);
-        if held.promised > epoch {
-            held.lead = None;
+        let replica = self.replica(process, partition);
+        if replica.promised > epoch {
+            replica.leader = None;
             return;
         }
-        held.promised = epoch;
-        held.log.get_or_insert_default();
+        replica.promised = epoch;
+        replica.log.get_or_insert_default();
         let all = set.in_sync.iter().chain(set.pending.iter().flatten()).chain(&set.learners);
         let all: BTreeSet<NodeId> = all.filter(|id| **id != me).cloned().collect();
-        let before = held.lead.take().filter(|lead| lead.epoch == epoch);
-        let mut lead = before.unwrap_or_else(|| SimLeader::new(epoch, set.clone()));
-        lead.follow(all, op.0);
-        let length = held.log.as_ref().map_or(0, Vec::len);
+        let before = replica.leader.take().filter(|leader| leader.epoch == epoch);
+        let mut leader = before.unwrap_or_else(|| SimLeader::new(epoch, set.clone()));
+        leader.follow(all, op.0);
+        let length = replica.log.as_ref().map_or(0, Vec::len);
         let added = |id: &NodeId, set: &CopySet| {
             set.pending.as_ref().is_some_and(|pending| pending.contains(id)) && !set.in_sync.contains(id)
         };
-        for (id, follower) in &mut lead.followers {
+        for (id, follower) in &mut leader.followers {
             follower.goal = added(id, &set).then_some(length);
         }
-        let ids: Vec<NodeId> = lead.followers.keys().cloned().collect();
-        (lead.op, lead.set, lead.recovery) = (op, set, None);
-        held.lead = Some(lead);
-        let at = self.at(process, partition, epoch);
-        ids.iter().for_each(|id| self.report_progress(at, id));
+        let ids: Vec<NodeId> = leader.followers.keys().cloned().collect();
+        (leader.op, leader.set, leader.recovery) = (op, set, None);
+        replica.leader = Some(leader);
+        let context = self.context(process, partition, epoch);
+        ids.iter().for_each(|id| self.report_progress(context, id));
         self.start_ticking(process, partition);
     }
 
     pub(super) fn start_ticking(&mut self, process: usize, partition: PartitionId) {
-        let Some(lead) = &mut self.held(process, partition).lead else { return };
-        if !std::mem::replace(&mut lead.ticking, true) {
-            let at = StepContext { epoch: lead.epoch, ..self.at(process, partition, Epoch::ZERO) };
-            self.later(MS, 5 * MS, SimReplicationStep::Tick(at));
+        let Some(leader) = &mut self.replica(process, partition).leader else { return };
+        if !std::mem::replace(&mut leader.ticking, true) {
+            let context = StepContext { epoch: leader.epoch, ..self.context(process, partition, Epoch::ZERO) };
+            self.schedule_step(MS, 5 * MS, SimReplicationStep::Tick(context));
         }
     }
 
     /// Starts client writes to a partition that is now served.
     pub(super) fn begin_writes(&mut self, process: usize, partition: PartitionId, epoch: Epoch) {
         if self.replicates {
-            let parking = self.processes[process].parts[partition.index()].parking;
-            let at = self.at(process, partition, epoch);
-            self.later(MS, 50 * MS, SimReplicationStep::Write { at, parking });
+            let mode_version = self.processes[process].partitions[partition.index()].mode_version;
+            let context = self.context(process, partition, epoch);
+            self.schedule_step(MS, 50 * MS, SimReplicationStep::Write { context, mode_version });
         }
     }
 
-    fn written(&mut self, at: StepContext, parking: u64) -> Checked {
-        let part = &self.processes[at.process].parts[at.partition.index()];
-        if part.parking != parking || part.mode != WorldSlotMode::Serve {
+    fn client_write(&mut self, context: StepContext, mode_version: u64) -> Checked {
+        let part = &self.processes[context.process].partitions[context.partition.index()];
+        if part.mode_version != mode_version || part.mode != WorldSlotMode::Serve {
             return Ok(());
         }
-        let executes = self.processes[at.process].executes(at.partition, self.now).is_some();
-        let held = self.held(at.process, at.partition);
-        if let (Some(log), Some(lead), true) = (&mut held.log, &mut held.lead, executes)
-            && lead.epoch == at.epoch
+        let executes = self.processes[context.process].executes(context.partition, self.now).is_some();
+        let replica = self.replica(context.process, context.partition);
+        if let (Some(log), Some(leader), true) = (&mut replica.log, &mut replica.leader, executes)
+            && leader.epoch == context.epoch
         {
-            lead.written += 1;
-            log.push((at.epoch.get(), lead.written));
-            self.start_ticking(at.process, at.partition);
-            self.commit(at.process, at.partition)?;
+            leader.written += 1;
+            log.push((context.epoch.get(), leader.written));
+            self.start_ticking(context.process, context.partition);
+            self.commit(context.process, context.partition)?;
         }
-        let longest = if self.faulty { 250 * MS } else { 900 * MS };
-        self.later(20 * MS, longest, SimReplicationStep::Write { at, parking });
+        let max_delay = if self.faulty { 250 * MS } else { 900 * MS };
+        self.schedule_step(20 * MS, max_delay, SimReplicationStep::Write { context, mode_version });
         Ok(())
     }
 
-    fn tick(&mut self, at: StepContext) -> Checked {
+    fn tick(&mut self, context: StepContext) -> Checked {
         let now = self.now;
-        let held = self.held(at.process, at.partition);
-        let Some(log) = held.log.clone() else { return Ok(()) };
-        let Some(lead) = held.lead.as_mut().filter(|lead| lead.epoch == at.epoch) else { return Ok(()) };
+        let replica = self.replica(context.process, context.partition);
+        let Some(log) = replica.log.clone() else { return Ok(()) };
+        let Some(leader) = replica.leader.as_mut().filter(|leader| leader.epoch == context.epoch) else {
+            return Ok(());
+        };
         let (mut sends, mut silent, mut behind) = (Vec::new(), Vec::new(), false);
-        let set = lead.set.clone();
-        for (id, follower) in &mut lead.followers {
+        let set = leader.set.clone();
+        for (id, follower) in &mut leader.followers {
             if follower.acked == Some(log.len()) {
                 follower.behind_since = None;
                 continue;
@@ -265,117 +269,130 @@ impl World {
             let member = set.in_sync.contains(id) || set.pending.iter().flatten().any(|other| other == id);
             let silence_limit = if member { SILENT_AFTER } else { LEARNER_SILENT_AFTER };
             if now - since > silence_limit
-                && lead.recovery.is_none()
+                && leader.recovery.is_none()
                 && !std::mem::replace(&mut follower.reported_silent, true)
             {
                 silent.push(id.clone());
             }
             sends.push((id.clone(), follower.term, follower.acked.is_none() && !member));
         }
-        lead.ticking = behind || lead.transfer;
-        let again = lead.ticking;
-        for (to, term, copy) in sends {
+        leader.ticking = behind || leader.transfer;
+        let again = leader.ticking;
+        for (to, term, is_full_sync) in sends {
             let lost = self.faulty && self.roll_percent(self.fault_rates.lost);
             if !lost {
-                let longest = if copy { 400 * MS } else { 15 * MS };
-                self.later(MS / 10, longest, SimReplicationStep::Feed { at, to, term, log: log.clone() });
+                let max_delay = if is_full_sync { 400 * MS } else { 15 * MS };
+                self.schedule_step(
+                    MS / 10,
+                    max_delay,
+                    SimReplicationStep::SendLog { context, to, term, log: log.clone() },
+                );
             }
         }
         for node in silent {
-            let (partition, epoch) = (at.partition, at.epoch);
+            let (partition, epoch) = (context.partition, context.epoch);
             self.schedule_in(
                 MS,
                 WorldEvent::Deliver {
-                    process: at.process,
-                    session: at.session,
+                    process: context.process,
+                    session: context.session,
                     input: Input::Silent { partition, epoch, node },
                 },
             );
         }
         if again {
-            self.later(40 * MS, 70 * MS, SimReplicationStep::Tick(at));
+            self.schedule_step(40 * MS, 70 * MS, SimReplicationStep::Tick(context));
         }
-        self.transfer_done(at);
+        self.transfer_done(context);
         Ok(())
     }
 
     /// Handles the arrival of the owner's log at a follower.
-    fn receive_log(&mut self, process: usize, at: StepContext, to: NodeId, term: u64, log: Vec<SimVersion>) -> Checked {
-        if process == at.process {
+    fn receive_log(
+        &mut self,
+        process: usize,
+        context: StepContext,
+        to: NodeId,
+        term: u64,
+        log: Vec<SimVersion>,
+    ) -> Checked {
+        if process == context.process {
             return Ok(());
         }
-        let held = self.held(process, at.partition);
-        if held.promised > at.epoch {
+        let replica = self.replica(process, context.partition);
+        if replica.promised > context.epoch {
             return Ok(());
         }
-        held.lead = held.lead.take().filter(|lead| lead.epoch >= at.epoch);
-        held.fed += 1;
-        let known = held.log.as_ref().filter(|_| held.fed_at == at.epoch).map(Vec::len);
+        replica.leader = replica.leader.take().filter(|leader| leader.epoch >= context.epoch);
+        replica.logs_received += 1;
+        let known = replica.log.as_ref().filter(|_| replica.last_log_epoch == context.epoch).map(Vec::len);
         if known.is_none_or(|known| known < log.len()) {
-            held.log = Some(log);
+            replica.log = Some(log);
         }
-        (held.promised, held.fed_at) = (at.epoch, at.epoch);
-        let length = held.log.as_ref().map_or(0, Vec::len);
-        let unwanted = held.unwanted == Some(at.epoch);
-        self.check_replicas(at.partition)?;
+        (replica.promised, replica.last_log_epoch) = (context.epoch, context.epoch);
+        let length = replica.log.as_ref().map_or(0, Vec::len);
+        let unwanted = replica.unwanted == Some(context.epoch);
+        self.check_replicas(context.partition)?;
         if unwanted {
-            self.start_drop_requests(process, at.partition, at.epoch);
+            self.start_drop_requests(process, context.partition, context.epoch);
         }
         let lost = self.faulty && self.roll_percent(self.fault_rates.lost);
         if !lost {
-            let longest = if self.faulty && self.roll_percent(5) { LEASE } else { 15 * MS };
-            self.later(MS / 10, longest, SimReplicationStep::Ack { at, from: to, term, length });
+            let max_delay = if self.faulty && self.roll_percent(5) { LEASE } else { 15 * MS };
+            self.schedule_step(MS / 10, max_delay, SimReplicationStep::Ack { context, from: to, term, length });
         }
         Ok(())
     }
 
-    fn acked(&mut self, at: StepContext, from: &NodeId, term: u64, length: usize) -> Checked {
-        let held = self.held(at.process, at.partition);
-        let Some(lead) = held.lead.as_mut().filter(|lead| lead.epoch == at.epoch) else { return Ok(()) };
-        let Some(follower) = lead.followers.get_mut(from).filter(|follower| follower.term == term) else {
+    fn acked(&mut self, context: StepContext, from: &NodeId, term: u64, length: usize) -> Checked {
+        let replica = self.replica(context.process, context.partition);
+        let Some(leader) = replica.leader.as_mut().filter(|leader| leader.epoch == context.epoch) else {
+            return Ok(());
+        };
+        let Some(follower) = leader.followers.get_mut(from).filter(|follower| follower.term == term) else {
             return Ok(());
         };
         if follower.acked.is_none_or(|acked| acked < length) {
             (follower.acked, follower.behind_since, follower.reported_silent) = (Some(length), None, false);
         }
-        self.report_progress(at, from);
-        self.transfer_done(at);
-        self.commit(at.process, at.partition)
+        self.report_progress(context, from);
+        self.transfer_done(context);
+        self.commit(context.process, context.partition)
     }
 
     /// Reports `CaughtUp` for a learner that is nearly up to date, or for a new member that has every write from before
     /// it was added.
-    fn report_progress(&mut self, at: StepContext, from: &NodeId) {
-        let held = self.held(at.process, at.partition);
-        let Some(log) = held.log.as_ref().map(Vec::len) else { return };
-        let Some(lead) = held.lead.as_mut().filter(|lead| lead.recovery.is_none()) else { return };
-        let (op, learns) = (lead.op, lead.set.learners.contains(from));
-        let Some(follower) = lead.followers.get_mut(from) else { return };
+    fn report_progress(&mut self, context: StepContext, from: &NodeId) {
+        let replica = self.replica(context.process, context.partition);
+        let Some(log) = replica.log.as_ref().map(Vec::len) else { return };
+        let Some(leader) = replica.leader.as_mut().filter(|leader| leader.recovery.is_none()) else { return };
+        let (op, learns) = (leader.op, leader.set.learners.contains(from));
+        let Some(follower) = leader.followers.get_mut(from) else { return };
         let Some(length) = follower.acked else { return };
         let joined = follower.goal.take_if(|goal| *goal <= length).is_some();
         let learned = learns && length + BATCH >= log && !std::mem::replace(&mut follower.reported_caught_up, true);
         if !joined && !learned {
             return;
         }
-        let (partition, epoch, node) = (at.partition, at.epoch, from.clone());
-        let longest = if self.faulty && self.roll_percent(20) { LEASE } else { 10 * MS };
-        let delay = self.rng.random_range(MS / 10..=longest);
+        let (partition, epoch, node) = (context.partition, context.epoch, from.clone());
+        let max_delay = if self.faulty && self.roll_percent(20) { LEASE } else { 10 * MS };
+        let delay = self.rng.random_range(MS / 10..=max_delay);
         let input = Input::CaughtUp { partition, epoch, node, op };
-        self.schedule_in(delay, WorldEvent::Deliver { process: at.process, session: at.session, input });
+        self.schedule_in(delay, WorldEvent::Deliver { process: context.process, session: context.session, input });
     }
 
     /// Commits the writes that both sets have, provided that the owner's gate is open and it is not forwarding.
     pub(super) fn commit(&mut self, process: usize, partition: PartitionId) -> Checked {
         let node = &self.processes[process];
-        if node.local(self.now) >= node.gate || node.parts[partition.index()].mode == WorldSlotMode::Forward {
+        if node.local(self.now) >= node.gate || node.partitions[partition.index()].mode == WorldSlotMode::Forward {
             return Ok(());
         }
         let Some(me) = self.own_id(process) else { return Ok(()) };
-        let held = &self.processes[process].held[partition.index()];
-        let (Some(lead), Some(log)) = (&held.lead, &held.log) else { return Ok(()) };
-        let committed = lead.committed(&me, log.len());
+        let replica = &self.processes[process].replicas[partition.index()];
+        let (Some(leader), Some(log)) = (&replica.leader, &replica.log) else { return Ok(()) };
+        let committed = leader.committed(&me, log.len());
         let before = &self.committed[partition.index()];
-        if lead.recovery.is_some() || committed <= before.len() {
+        if leader.recovery.is_some() || committed <= before.len() {
             return Ok(());
         }
         if !log.starts_with(before) {
@@ -390,22 +407,25 @@ impl World {
 
     /// Starts a handoff to an in-sync replica, which completes once every member has every write.
     pub(super) fn transfer_in_sync(&mut self, process: usize, partition: PartitionId) {
-        if let Some(lead) = &mut self.held(process, partition).lead {
-            lead.transfer = true;
+        if let Some(leader) = &mut self.replica(process, partition).leader {
+            leader.transfer = true;
         }
         self.start_ticking(process, partition);
     }
 
-    fn transfer_done(&mut self, at: StepContext) {
-        let held = self.held(at.process, at.partition);
-        let Some(log) = held.log.as_ref().map(Vec::len) else { return };
-        let Some(lead) = held.lead.as_mut().filter(|lead| lead.transfer) else { return };
-        let done = |id: &NodeId| lead.followers.get(id).is_none_or(|follower| follower.acked == Some(log));
-        if lead.set.in_sync.iter().all(done) {
-            lead.transfer = false;
-            let (partition, epoch, result) = (at.partition, at.epoch, Ok(0));
+    fn transfer_done(&mut self, context: StepContext) {
+        let replica = self.replica(context.process, context.partition);
+        let Some(log) = replica.log.as_ref().map(Vec::len) else { return };
+        let Some(leader) = replica.leader.as_mut().filter(|leader| leader.transfer) else { return };
+        let done = |id: &NodeId| leader.followers.get(id).is_none_or(|follower| follower.acked == Some(log));
+        if leader.set.in_sync.iter().all(done) {
+            leader.transfer = false;
+            let (partition, epoch, result) = (context.partition, context.epoch, Ok(0));
             let input = Input::Transferred { partition, epoch, result };
-            self.schedule_in(MS / 10, WorldEvent::Deliver { process: at.process, session: at.session, input });
+            self.schedule_in(
+                MS / 10,
+                WorldEvent::Deliver { process: context.process, session: context.session, input },
+            );
         }
     }
 }

@@ -76,8 +76,8 @@ fn follows(scope: &WatchScope, key: &Key) -> bool {
     }
 }
 
-/// The index of a key's watch delay in `Process::lags`.
-fn class(key: &Key) -> usize {
+/// The index of a key's watch delay in `WorldProcess::lags`.
+fn lag_class(key: &Key) -> usize {
     match key {
         Key::Lease(_) => 0,
         Key::Plan => 1,
@@ -86,7 +86,7 @@ fn class(key: &Key) -> usize {
     }
 }
 
-fn compares(key: &Key) -> bool {
+fn checks_revision(key: &Key) -> bool {
     match key {
         Key::Own(_) => guard::holds(Guard::ClaimRevision),
         Key::Lease(_) => guard::holds(Guard::LeaseRevision),
@@ -100,82 +100,82 @@ fn unknown() -> Result<Revision, CasError> {
 }
 
 impl World {
-    fn lag(&mut self, process: usize, class: usize) -> u64 {
-        let most = if self.faulty { self.processes[process].lags[class] } else { 5 * MS };
-        self.rng.random_range(MS / 10..=most)
+    fn lag(&mut self, process: usize, lag_class: usize) -> u64 {
+        let max_lag = if self.faulty { self.processes[process].lags[lag_class] } else { 5 * MS };
+        self.rng.random_range(MS / 10..=max_lag)
     }
 
-    fn respond(&mut self, writing: &WorldWrite, at: u64, result: Result<Revision, CasError>) {
-        let WorldWrite { process, session, op, .. } = *writing;
+    fn respond(&mut self, write: &WorldWrite, at: u64, result: Result<Revision, CasError>) {
+        let WorldWrite { process, session, op, .. } = *write;
         self.schedule_at(at, WorldEvent::Deliver { process, session, input: Input::Cas { op, result } });
     }
 
     /// Sends a machine's write. `timeout` is in global time.
-    pub(super) fn send_write(&mut self, mut writing: WorldWrite, heartbeat: bool, timeout: u64) {
+    pub(super) fn send_write(&mut self, mut write: WorldWrite, heartbeat: bool, timeout: u64) {
         let deadline = self.now + timeout;
-        let linked = !self.nats_down && (heartbeat || self.processes[writing.process].data_up);
+        let linked = !self.nats_down && (heartbeat || self.processes[write.process].data_up);
         if !linked {
             if self.roll_percent(50) {
                 let fails_at = self.now + self.rng.random_range(MS..=5 * MS);
-                return self.respond(&writing, fails_at, Err(CasError::NotSent("not connected".to_owned())));
+                return self.respond(&write, fails_at, Err(CasError::NotSent("not connected".to_owned())));
             }
-            return self.send_late(writing, deadline, 30);
+            return self.send_late(write, deadline, 30);
         }
         let fate = if self.faulty { self.rng.random_range(0..100) } else { 100 };
         if fate < self.fault_rates.unknown_outcome {
-            return self.send_late(writing, deadline, 60);
+            return self.send_late(write, deadline, 60);
         }
         let response_lost = fate < 2 * self.fault_rates.unknown_outcome;
         if response_lost {
-            self.respond(&writing, deadline, unknown());
+            self.respond(&write, deadline, unknown());
         }
-        writing.respond_by = (!response_lost).then_some(deadline);
+        write.respond_by = (!response_lost).then_some(deadline);
         let delay = self.rng.random_range(MS / 10..=self.fault_rates.max_latency);
-        self.schedule_in(delay, WorldEvent::Arrive(Box::new(writing)));
+        self.schedule_in(delay, WorldEvent::Arrive(Box::new(write)));
     }
 
     /// Times the write out. With probability `percent` it still arrives later.
-    fn send_late(&mut self, mut writing: WorldWrite, deadline: u64, percent: u32) {
-        self.respond(&writing, deadline, unknown());
+    fn send_late(&mut self, mut write: WorldWrite, deadline: u64, percent: u32) {
+        self.respond(&write, deadline, unknown());
         if self.roll_percent(percent) {
             let late = deadline + self.rng.random_range(0..=3 * super::LEASE);
-            writing.respond_by = None;
-            self.schedule_at(late, WorldEvent::Arrive(Box::new(writing)));
+            write.respond_by = None;
+            self.schedule_at(late, WorldEvent::Arrive(Box::new(write)));
         }
     }
 
     /// A write reaches the store.
-    pub(super) fn arrive(&mut self, writing: WorldWrite) -> Checked {
+    pub(super) fn arrive(&mut self, write: WorldWrite) -> Checked {
         if self.nats_down {
-            if let Some(deadline) = writing.respond_by {
-                self.respond(&writing, deadline.max(self.now), unknown());
+            if let Some(deadline) = write.respond_by {
+                self.respond(&write, deadline.max(self.now), unknown());
             }
             if self.roll_percent(50) {
                 let later = self.rng.random_range(MS..=super::LEASE);
-                self.schedule_in(later, WorldEvent::Arrive(Box::new(WorldWrite { respond_by: None, ..writing })));
+                self.schedule_in(later, WorldEvent::Arrive(Box::new(WorldWrite { respond_by: None, ..write })));
             }
             return Ok(());
         }
-        let current = self.kv.records.get(&writing.key).map_or(Revision::NONE, |(revision, _)| *revision);
-        let result = if current == writing.expected || !compares(&writing.key) {
-            Ok(self.write(&writing)?)
+        let current = self.kv.records.get(&write.key).map_or(Revision::NONE, |(revision, _)| *revision);
+        let result = if current == write.expected || !checks_revision(&write.key) {
+            Ok(self.write(&write)?)
         } else {
             Err(CasError::Conflict)
         };
-        self.note(|| {
-            let (by, key) = (writing.process + 1, writing.key.text());
-            format!("store: p{by} {key}@{} {} -> {result:?}", writing.expected.0, brief(&writing.record))
+        self.trace(|| {
+            let (by, key) = (write.process + 1, write.key.text());
+            format!("store: p{by} {key}@{} {} -> {result:?}", write.expected.0, brief(&write.record))
         });
-        if let Some(deadline) = writing.respond_by {
-            let back = self.now + self.rng.random_range(MS / 10..=self.fault_rates.max_latency);
-            let result = if back < deadline { result } else { unknown() };
-            self.respond(&writing, back.min(deadline), result);
+        if let Some(deadline) = write.respond_by {
+            let responds_at = self.now + self.rng.random_range(MS / 10..=self.fault_rates.max_latency);
+            let result = if responds_at < deadline { result } else { unknown() };
+            self.respond(&write, responds_at.min(deadline), result);
         }
         Ok(())
     }
 
-    pub(super) fn write(&mut self, writing: &WorldWrite) -> Result<Revision, String> {
-        let (key, record) = (&writing.key, &writing.record);
+    pub(super) fn write(&mut self, write: &WorldWrite) -> Result<Revision, String> {
+        let (key, record) = (&write.key, &write.record);
         self.check_write(key, record)?;
         if let (Key::Own(partition), Record::Own(claim)) = (key, record) {
             self.record_claim(*partition, claim)?;
@@ -202,7 +202,7 @@ impl World {
             return;
         }
         let session = watcher.session;
-        let lag = self.lag(process, class(&update.key));
+        let lag = self.lag(process, lag_class(&update.key));
         let watcher = &mut self.processes[process];
         let floor = if lease { watcher.lease_floor } else { watcher.ring_floor };
         let last = watcher.delivered.entry(update.key.clone()).or_default();

@@ -10,13 +10,13 @@ use crate::types::guard::{Guard, holds};
 use crate::types::{Epoch, PartitionId};
 
 /// Time from the gate closing to the ten-lease suspension limit.
-const SUSPENDED: u64 = LEASE * 10 - LEASE * 3 / 4;
+const SUSPENSION_NANOS: u64 = LEASE * 10 - LEASE * 3 / 4;
 
 impl WorldProcess {
     /// The epoch at which this process would still execute requests that its followers confirm.
     fn may_be_confirmed(&self, partition: PartitionId, now: u64) -> Option<Epoch> {
-        let part = &self.parts[partition.index()];
-        let limit = if holds(Guard::SuspendLimit) { SUSPENDED } else { SUSPENDED * 1000 };
+        let part = &self.partitions[partition.index()];
+        let limit = if holds(Guard::SuspendLimit) { SUSPENSION_NANOS } else { SUSPENSION_NANOS * 1000 };
         let until = self.gate.as_nanos();
         let within = until > 0 && self.local(now).as_nanos() < until + limit;
         part.grant.filter(|_| within && part.mode == WorldSlotMode::Serve && self.machine.is_some())
@@ -27,26 +27,28 @@ impl World {
     pub(super) fn check_suspended(&self, partition: PartitionId) -> Checked {
         for process in self.processes.iter().filter(|_| self.replicates) {
             let Some(epoch) = process.may_be_confirmed(partition, self.now) else { continue };
-            let Some(lead) = process.held[partition.index()].lead.as_ref().filter(|lead| lead.epoch == epoch) else {
+            let Some(leader) =
+                process.replicas[partition.index()].leader.as_ref().filter(|leader| leader.epoch == epoch)
+            else {
                 continue;
             };
-            let sets = || std::iter::once(&lead.set.in_sync).chain(&lead.set.pending);
+            let sets = || std::iter::once(&leader.set.in_sync).chain(&leader.set.pending);
             let me = process.machine.as_ref().and_then(|machine| machine.id());
-            let confirms = |other: &WorldProcess| other.held[partition.index()].promised <= epoch;
-            let all = sets().flatten().filter(|id| me.as_ref() != Some(id)).all(|id| {
-                let of = |other: &&WorldProcess| {
+            let confirms = |other: &WorldProcess| other.replicas[partition.index()].promised <= epoch;
+            let all_confirm = sets().flatten().filter(|id| me.as_ref() != Some(id)).all(|id| {
+                let has_id = |other: &&WorldProcess| {
                     other.machine.as_ref().and_then(|machine| machine.id()).as_ref() == Some(id)
                 };
-                self.processes.iter().find(of).is_some_and(confirms)
+                self.processes.iter().find(has_id).is_some_and(confirms)
             });
-            if !all || sets().any(|set| set.len() < 2) {
+            if !all_confirm || sets().any(|set| set.len() < 2) {
                 continue;
             }
             let mut later =
                 self.processes.iter().filter_map(|other| Some((&other.name, other.executes(partition, self.now)?.1)));
             if let Some((other, at)) = later.find(|(_, at)| *at > epoch) {
                 return Err(format!(
-                    "whoever goes on with its copies has no successor: partition {partition}, {} at {epoch}, {} at {at}",
+                    "a suspended owner can still serve beside its successor: partition {partition}, {} at {epoch}, {} at {at}",
                     process.name, other
                 ));
             }

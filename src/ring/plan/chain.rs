@@ -132,9 +132,9 @@ impl Graph<'_> {
             queued[from] = false;
             let start = paths.distance[from];
             for (to, is_queued) in queued.iter_mut().enumerate() {
-                let Some(edge_length) = self.edge_length(from, to) else { continue };
-                if start + edge_length < paths.distance[to] {
-                    paths.distance[to] = start + edge_length;
+                let Some(length) = self.edge_length(from, to) else { continue };
+                if start + length < paths.distance[to] {
+                    paths.distance[to] = start + length;
                     paths.predecessor[to] = Some(from);
                     if !std::mem::replace(is_queued, true) {
                         queue.push_back(to);

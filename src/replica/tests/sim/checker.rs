@@ -75,7 +75,7 @@ impl HistoryChecker {
         let later = self.began.range(epoch.next()..).find(|(_, at_ms)| **at_ms < executed_ms);
         if let Some((later, at_ms)) = later {
             return Err(format!(
-                "responded to a request executed after a later owner began: {epoch} at {executed_ms} ms, {later} at {at_ms} ms"
+                "request executed after a later owner began: {epoch} at {executed_ms} ms, {later} at {at_ms} ms"
             ));
         }
         let committed = self.committed.unwrap_or_default();

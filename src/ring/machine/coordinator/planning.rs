@@ -110,7 +110,7 @@ fn plan_inputs_unchanged(
         claims_version,
         plan,
         config,
-        reservations: known_reservations,
+        reservations: cached_reservations,
     } = cached;
     let current = state.view.leases.iter().map(|(name, seen)| (name, seen.record.incarnation, seen.record.state));
     *claims_version == state.view.claims_version
@@ -118,7 +118,7 @@ fn plan_inputs_unchanged(
         && *config == state.view.config.as_ref().map(|config| config.revision)
         && live.len() == cached_members.len()
         && cached_members.iter().zip(live).all(|(member, live)| matches_plan_member(member, *live))
-        && reservations == known_reservations
+        && reservations == cached_reservations
         && cached_members.iter().map(|member| is_frozen(state, member)).eq(frozen.iter().copied())
         && current.eq(leases.iter().map(|(name, incarnation, lease_state)| (name, *incarnation, *lease_state)))
 }

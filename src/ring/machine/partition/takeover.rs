@@ -263,8 +263,8 @@ fn report_wait(state: &mut MachineState, partition: PartitionId) -> bool {
     false
 }
 
-/// The nodes that had a complete replica. An owner that runs an older release records no set when the last owner
-/// leaves, although that owner retains its replica.
+/// The nodes that had a complete replica. A claim that its last owner released on leaving may record no set, as in an
+/// older release, although that owner retains its replica.
 fn replica_holders<'a>(view: &View, claim: &'a Claim) -> &'a [NodeId] {
     let owner = &claim.owner;
     let retains_replica = |member: &Member| match member.incarnation == owner.incarnation {

@@ -22,7 +22,7 @@ pub(crate) struct RestoreState {
 impl RestoreState {
     pub(crate) fn record(&self, key: &Key) -> Option<Record> {
         match key {
-            Key::Own(partition) => self.backup.claims.get(partition).map(|known| Record::Own(known.claim.clone())),
+            Key::Own(partition) => self.backup.claims.get(partition).map(|entry| Record::Own(entry.claim.clone())),
             Key::Plan => self.backup.plan.clone().map(Record::Plan),
             Key::Config => self.backup.config.clone().map(|config| Record::Config(Ok(config))),
             _ => None,
@@ -31,6 +31,6 @@ impl RestoreState {
 
     /// Whether the claim's owner was alive when last seen, and so gets the first chance to restore it.
     pub(crate) fn waits_for_owner(&self, key: &Key) -> bool {
-        matches!(key, Key::Own(partition) if self.backup.claims.get(partition).is_some_and(|known| known.owner_was_live))
+        matches!(key, Key::Own(partition) if self.backup.claims.get(partition).is_some_and(|entry| entry.owner_was_live))
     }
 }

@@ -284,7 +284,7 @@ pub(super) fn explore(first: State, limit: u64, off: &[Guard]) -> SearchResult {
             let (depth, states, new) = (found.depth, found.states, frontier.len());
             let done = found.tally.of(CoverageEvent::HandedOffAndTakenOver);
             eprintln!(
-                "depth {depth:>4}: {states:>9} situations, {new:>8} of them new; at rest after switch and takeover: {done}"
+                "depth {depth:>4}: {states:>9} states, {new:>8} new; converged after handoff and takeover: {done}"
             );
         }
         if frontier.is_empty() {

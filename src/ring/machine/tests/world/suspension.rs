@@ -48,7 +48,7 @@ impl World {
                 self.processes.iter().filter_map(|other| Some((&other.name, other.executes(partition, self.now)?.1)));
             if let Some((other, at)) = later.find(|(_, at)| *at > epoch) {
                 return Err(format!(
-                    "a suspended owner can still serve beside its successor: partition {partition}, {} at {epoch}, {} at {at}",
+                    "a suspended owner has a successor: partition {partition}, {} at {epoch}, {} at {at}",
                     process.name, other
                 ));
             }

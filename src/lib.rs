@@ -40,6 +40,7 @@
 //! # Modules
 //! - [`service`]: the trait that a service implements, and the grant that permits it to act.
 //! - [`node`]: [`NodeBuilder`], the [`Ring`] handle and its [`Status`].
+//! - [`ring`]: a node's [`Event`]s and its [`Timing`]. The ownership protocol, a pure state machine, is also here.
 //! - [`client`]: [`RingClient`], which routes requests without joining the ring.
 //! - [`connect`]: NATS connections. [`Connections`] is the pair that a process shares.
 //! - [`rpc`]: the [`Caller`] trait, the results of calls, and tracing.
@@ -53,7 +54,6 @@
 //!
 //! # Internals
 //! These modules are not part of this documentation. Items that a release exported from them still compile.
-//! - `ring`: leases, planning and partition ownership, as a pure state machine.
 //! - `replica`: replication of one partition, as pure state machines for the leader and its followers.
 //! - `coord`: the coordination store (JetStream KV) behind a trait, its records and its watches.
 //! - `cli` and `config`: the `nats-ring` program and its settings.
@@ -99,7 +99,6 @@ pub mod metrics;
 pub mod node;
 #[doc(hidden)]
 pub mod replica;
-#[doc(hidden)]
 pub mod ring;
 pub mod rpc;
 pub mod service;
@@ -117,7 +116,6 @@ pub use cache_node::CacheNode;
 pub use client::{ClientError, RingClient};
 pub use connect::{ConnectError, ConnectOptions, Connections, Credentials};
 pub use node::{NodeBuilder, NodeError, Ring, StartError, Status, WeakRing};
-#[doc(inline)]
 pub use ring::{Event, Timing};
 pub use rpc::{CallError, Caller, Reply, RoutedCall};
 pub use service::{BoxError, Chunks, Form, Grant, Release, Request, Service, ServiceError, json};

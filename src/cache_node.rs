@@ -62,7 +62,7 @@ impl CacheNode {
         memory_bytes: u64,
         stores: Vec<BackingStore>,
     ) -> Result<Self, StartError> {
-        let (node, name, max_payload) = node.connected().await?;
+        let (node, name, max_payload) = node.open_connections().await?;
         let limits = Limits::within_payload(max_payload);
         let config = CacheConfig { memory_bytes, max_value_bytes: limits.max_value_bytes, node: name };
         let service = Arc::new(CacheService::new(config, Arc::new(BootClock)).backed_by(stores));

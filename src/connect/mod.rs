@@ -28,6 +28,6 @@ pub use async_nats;
 pub use connection::Connection;
 pub(crate) use listener::{Listener, ListenerSubscription, RawMessage};
 pub use options::{ConnectError, ConnectOptions, Credentials, SERVER_VERSION_MIN, Tls};
-pub(crate) use options::{check_version, loses_keys};
+pub(crate) use options::{check_version, key_loss_warning};
 pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
 pub(crate) use request::{Bundler, ExpectedResponder, InboxError, Outbound, SEND_TIMEOUT};

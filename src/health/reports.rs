@@ -66,12 +66,12 @@ pub(crate) struct HealthReport {
     pub(crate) alerts: Vec<Alert>,
     /// Validity period. If no newer report arrives within it, the node is down or isolated.
     #[serde(rename = "good_for_ms")]
-    pub(crate) good_for_ms: u32,
+    pub(crate) valid_for_ms: u32,
 }
 
 impl HealthReport {
     fn validity(&self) -> Duration {
-        Duration::from_millis(self.good_for_ms.into())
+        Duration::from_millis(self.valid_for_ms.into())
     }
 
     /// The report's alerts, aged by `age`. If the report has expired, they count as resolved at the time it was

@@ -63,7 +63,7 @@ pub(crate) struct RingSignals {
     /// Partitions owned by this node that the plan assigns to others.
     pub(crate) moves_due: usize,
     /// Grows while this node syncs other replicas.
-    pub(crate) copied_bytes: u64,
+    pub(crate) full_sync_bytes: u64,
     /// `None` before the node has a lease, and after it has left.
     pub(crate) lease_margin: Option<Duration>,
     pub(crate) lease: Duration,
@@ -76,7 +76,7 @@ struct AlertSample {
     is_margin_low: bool,
     evicted: u64,
     reads: u64,
-    /// `moves_due` and `copied_bytes`. If neither changes between samples, the moves have stalled.
+    /// `moves_due` and `full_sync_bytes`. If neither changes between samples, the moves have stalled.
     move_progress: (usize, u64),
 }
 
@@ -100,7 +100,7 @@ impl AlertRules {
             is_margin_low: ring.lease_margin.is_some_and(|margin| margin < ring.lease / 4),
             evicted: vitals.evicted,
             reads: vitals.hits + vitals.misses,
-            move_progress: (ring.moves_due, ring.copied_bytes),
+            move_progress: (ring.moves_due, ring.full_sync_bytes),
         });
         let RingSignals { active, unreachable, zones, under_replicated, .. } = *ring;
         let detail = |kind| match kind {
@@ -122,8 +122,8 @@ impl AlertRules {
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }
 
-    fn move_stuck(&self, RingSignals { moves_due, copied_bytes, .. }: &RingSignals) -> Option<String> {
-        let stalled = *moves_due > 0 && self.history.get(1)?.move_progress == (*moves_due, *copied_bytes);
+    fn move_stuck(&self, RingSignals { moves_due, full_sync_bytes, .. }: &RingSignals) -> Option<String> {
+        let stalled = *moves_due > 0 && self.history.get(1)?.move_progress == (*moves_due, *full_sync_bytes);
         stalled.then(|| format!("{moves_due} partitions are waiting to move to other nodes, with no progress"))
     }
 

@@ -51,12 +51,12 @@ pub(crate) fn cores() -> f64 {
 }
 
 /// The container limit needed by a node with this memory budget.
-pub(crate) fn limit_for(memory_bytes: u64) -> u64 {
+pub(crate) fn container_limit_for(memory_bytes: u64) -> u64 {
     memory_bytes.saturating_add((memory_bytes / 5).max(MIN_OVERHEAD_BYTES))
 }
 
-/// The largest memory budget that fits this limit, rounded down to whole MiB. The inverse of [`limit_for`].
-pub(crate) fn memory_within(limit_bytes: u64) -> u64 {
+/// The largest memory budget that fits this limit, rounded down to whole MiB. The inverse of [`container_limit_for`].
+pub(crate) fn memory_budget_within(limit_bytes: u64) -> u64 {
     (limit_bytes / 6 * 5).min(limit_bytes.saturating_sub(MIN_OVERHEAD_BYTES)) / MIB * MIB
 }
 
@@ -160,11 +160,14 @@ mod tests {
 
     #[test]
     fn memory_within_is_the_inverse_of_limit_for() {
-        assert_eq!((limit_for(100 * MIB), limit_for(1000 * MIB)), (164 * MIB, 1200 * MIB));
+        assert_eq!((container_limit_for(100 * MIB), container_limit_for(1000 * MIB)), (164 * MIB, 1200 * MIB));
         for limit in [0, 64 * MIB, 100 * MIB, 384 * MIB, 512 * MIB, 1200 * MIB, 7 << 30] {
-            let memory = memory_within(limit);
-            assert!(memory == 0 || limit_for(memory) <= limit, "{limit}: {memory}");
-            assert!(limit < 65 * MIB || limit_for(memory + 2 * MIB) > limit, "{limit}: {memory} is too little");
+            let memory = memory_budget_within(limit);
+            assert!(memory == 0 || container_limit_for(memory) <= limit, "{limit}: {memory}");
+            assert!(
+                limit < 65 * MIB || container_limit_for(memory + 2 * MIB) > limit,
+                "{limit}: {memory} is too little"
+            );
         }
     }
 }

@@ -12,5 +12,5 @@ mod reader;
 pub use entry::JournalEntry;
 pub(crate) use entry::timestamp;
 pub use query::JournalQuery;
-pub(crate) use query::{LIMIT_MAX, is_type};
+pub(crate) use query::{PAGE_ENTRIES_MAX, is_event_type};
 pub use reader::{Journal, JournalPage};

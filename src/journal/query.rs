@@ -11,7 +11,7 @@ use crate::types::{NodeName, PartitionId};
 const SINCE_DEFAULT: Duration = Duration::from_secs(3600);
 const LIMIT_DEFAULT: usize = 1000;
 /// Maximum number of entries per page.
-pub(crate) const LIMIT_MAX: usize = 10_000;
+pub(crate) const PAGE_ENTRIES_MAX: usize = 10_000;
 /// The latest time that the server can represent, counted from 1970: nanoseconds in 63 bits.
 const SINCE_MAX: Duration = Duration::from_nanos(i64::MAX as u64);
 
@@ -82,7 +82,7 @@ impl JournalQuery {
 
     /// Sets the page size, clamped to between 1 and 10,000.
     pub fn limit(self, limit: usize) -> Self {
-        Self { limit: limit.clamp(1, LIMIT_MAX), ..self }
+        Self { limit: limit.clamp(1, PAGE_ENTRIES_MAX), ..self }
     }
 
     /// Continues after the page that returned this cursor.
@@ -107,9 +107,10 @@ impl JournalQuery {
                 "partition" => {
                     (text.parse().ok().map(|id| query.about_partition(PartitionId::new(id))), "a partition number")
                 }
-                "limit" => {
-                    (text.parse().ok().filter(|n| (1..=LIMIT_MAX).contains(n)).map(|n| query.limit(n)), "1 to 10000")
-                }
+                "limit" => (
+                    text.parse().ok().filter(|n| (1..=PAGE_ENTRIES_MAX).contains(n)).map(|n| query.limit(n)),
+                    "1 to 10000",
+                ),
                 "cursor" => (text.parse().ok().map(|cursor| query.after(cursor)), "the cursor from the previous page"),
                 _ => {
                     let known = Self::PARAMETERS.join(", ");
@@ -134,7 +135,7 @@ impl JournalQuery {
         let Some(kind) = &self.kind else { return Ok(">".to_owned()) };
         match kind {
             _ if is_word(kind) => Ok(format!("{kind}.*")),
-            _ if is_type(kind) => Ok(kind.clone()),
+            _ if is_event_type(kind) => Ok(kind.clone()),
             _ => Err(ServiceError::bad_request(format!(
                 "invalid type '{kind:.80}': expected an event type such as node.failed, or a group such as node"
             ))),
@@ -163,7 +164,7 @@ impl JournalQuery {
 }
 
 /// Whether `text` is a valid event type: two words joined by a dot.
-pub(crate) fn is_type(text: &str) -> bool {
+pub(crate) fn is_event_type(text: &str) -> bool {
     text.split_once('.').is_some_and(|(first, second)| is_word(first) && is_word(second))
 }
 

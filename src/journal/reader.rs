@@ -34,7 +34,7 @@ pub struct JournalPage {
     pub cursor: Option<u64>,
     /// Timestamp of the last entry scanned, for callers that follow the journal.
     #[serde(skip)]
-    pub(crate) read_to: Option<SystemTime>,
+    pub(crate) scanned_until: Option<SystemTime>,
 }
 
 /// Reads a ring's journal, even while no node is running. Cheap to clone.
@@ -106,11 +106,11 @@ impl Journal {
 
     async fn scan_page(&self, reader: &mut StreamReader, query: &JournalQuery) -> Result<JournalPage, StoreError> {
         let (mut page, mut page_bytes, mut scanned) = (JournalPage::default(), 0, 0);
-        while let Some(StoredJournalEntry { at, sequence, entry }) = reader.next().await? {
+        while let Some(StoredJournalEntry { published_at: at, sequence, entry }) = reader.next().await? {
             if query.until.is_some_and(|until| at > until) {
                 break;
             }
-            (page.read_to, scanned) = (Some(at), scanned + 1);
+            (page.scanned_until, scanned) = (Some(at), scanned + 1);
             // Skip invalid entries, since any client that may publish to the ring's subjects can write them.
             if let Some(parsed) = serde_json::from_slice(&entry).ok().filter(|parsed| query.matches(parsed)) {
                 page.entries.push(JournalEntry { at: timestamp(at), ..parsed });

@@ -162,7 +162,7 @@ impl Follower {
 
     /// How far a responsive but slow replica may lag. One that has received no writes for `silent_after` is up to date,
     /// or it would have been removed from the in-sync set.
-    pub(crate) fn behind(&self, now: Time, silent_after: Duration) -> Duration {
+    pub(crate) fn max_lag(&self, now: Time, silent_after: Duration) -> Duration {
         match self.last_received {
             Some((at, age)) if now.since(at) < silent_after => age + now.since(at),
             _ => Duration::ZERO,

@@ -380,7 +380,7 @@ impl Leader {
     }
 
     /// Whether every peer is in the settled in-sync set.
-    pub(crate) fn has_only_in_sync(&self) -> bool {
+    pub(crate) fn all_peers_in_sync(&self) -> bool {
         self.peers.values().all(|peer| peer.in_sync)
     }
 

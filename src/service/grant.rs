@@ -73,7 +73,7 @@ impl Gate {
     }
 
     /// When the gate closes, which may be in the past. `None` if it was closed explicitly or never opened.
-    pub(crate) fn until(&self) -> Option<Time> {
+    pub(crate) fn closes_at(&self) -> Option<Time> {
         let open_until = self.open_until_nanos.load(Ordering::SeqCst);
         (open_until > 0).then(|| Time::from_nanos(open_until))
     }

@@ -29,7 +29,7 @@ use crate::cache::engine::writes;
 use crate::cache::model::condition::Condition;
 use crate::cache::model::consistency;
 use crate::cache::model::content_type::ContentType;
-use crate::cache::model::tags::type_of;
+use crate::cache::model::tags::media_type_of;
 use crate::cache::protocol::command::Command;
 use crate::cache::storage::outbox::{DatabaseRejection, DueWrite, WriteStatus};
 use crate::cache::storage::partition::Partition;
@@ -97,7 +97,7 @@ pub(in crate::cache) struct FlushHandler<'a> {
 impl FlushHandler<'_> {
     /// The limit on pending bytes for each database.
     fn pending_max_bytes(&self) -> u64 {
-        self.store.bound_bytes / PENDING_MEMORY_DIVISOR / self.backing.writer_count() as u64
+        self.store.limit_bytes / PENDING_MEMORY_DIVISOR / self.backing.writer_count() as u64
     }
 
     /// Describes the first database that is failing or falling behind.
@@ -260,7 +260,7 @@ impl FlushHandler<'_> {
         let due: Vec<Written> = partition
             .read()
             .outbox
-            .due(prefix, BATCH_MAX_WRITES, BATCH_MAX_BYTES)
+            .next_batch(prefix, BATCH_MAX_WRITES, BATCH_MAX_BYTES)
             .into_iter()
             .map(Written::from)
             .collect();
@@ -343,7 +343,7 @@ impl FlushHandler<'_> {
         was_executed: impl Fn() -> bool,
     ) -> Option<BackingWait> {
         let (_, mode) = source.store.writer.as_ref()?;
-        let is_write = !command.is_read_only() && !command.targets_partition() && !command.condition().names_a_permit();
+        let is_write = !command.is_read_only() && !command.targets_partition() && !command.condition().has_permit();
         if !is_write || matches!(command, Command::Evict { .. } | Command::GetOrLoad { .. }) {
             return None;
         }
@@ -358,7 +358,7 @@ impl FlushHandler<'_> {
             return None;
         }
         Some(Box::pin(async move {
-            let _ = tokio::time::timeout(BACKPRESSURE_RECHECK, store.pending_writes.shrunk.notified()).await;
+            let _ = tokio::time::timeout(BACKPRESSURE_RECHECK, store.pending_writes.bytes_released.notified()).await;
             Ok(())
         }))
     }
@@ -502,7 +502,7 @@ fn next_backoff(previous: Option<Duration>) -> Duration {
 impl From<DueWrite> for Written {
     fn from(DueWrite { version, key, entry }: DueWrite) -> Self {
         let entry = entry.map(|(value, content_type)| {
-            let content_type = ContentType::from_stored(Bytes::copy_from_slice(type_of(&content_type)));
+            let content_type = ContentType::from_stored(Bytes::copy_from_slice(media_type_of(&content_type)));
             (Bytes::from(value), content_type.unwrap_or(ContentType::BINARY))
         });
         Self { key: key.into(), entry, version }

@@ -20,7 +20,7 @@ use crate::cache::engine::store::CacheStore;
 use crate::cache::model::condition::{Condition, PRECONDITION_FAILED};
 use crate::cache::model::content_type::ContentType;
 use crate::cache::model::replies::NewEntry;
-use crate::cache::model::tags::type_of;
+use crate::cache::model::tags::media_type_of;
 use crate::cache::storage::stats::add;
 use crate::rpc::CallError;
 use crate::rpc::trace::{Span, SpanRole};
@@ -134,7 +134,7 @@ impl LoadHandler<'_> {
             let data = partition.read();
             let pending = data.owner().and_then(|_| data.outbox.pending(key))?;
             Some(pending.map(|(value, content_type)| {
-                (Bytes::copy_from_slice(value), Bytes::copy_from_slice(type_of(content_type)))
+                (Bytes::copy_from_slice(value), Bytes::copy_from_slice(media_type_of(content_type)))
             }))
         });
         match pending {

@@ -49,7 +49,10 @@ struct BatchItem<'a> {
 }
 
 /// Applies a batch message's consistency and request ID headers to the client.
-pub(crate) fn for_headers(client: CacheClient, headers: &[(String, String)]) -> Result<CacheClient, ServiceError> {
+pub(crate) fn client_for_headers(
+    client: CacheClient,
+    headers: &[(String, String)],
+) -> Result<CacheClient, ServiceError> {
     let header = |name: &str| {
         headers.iter().find(|(header_name, _)| header_name.eq_ignore_ascii_case(name)).map(|(_, text)| text)
     };
@@ -163,7 +166,7 @@ fn parse_item<'a>(
 ) -> Result<BatchItem<'a>, ServiceError> {
     let fields = fields.as_ref().map_err(Clone::clone)?;
     let spec = table::find(&fields.command()?)?;
-    if !spec.batched {
+    if !spec.is_batchable {
         return Err(bad_request(format!("{}: not allowed in a batch; send it as a separate request", spec.name)));
     }
     let (key, parsed) = (fields.key(spec.name)?, fields.parse_command(spec, &client.limits())?);
@@ -179,7 +182,7 @@ fn parse_item<'a>(
 
 fn render_result(command: &Command<'_>, reply: Result<Reply, CallError>) -> Bytes {
     let rendered = reply.and_then(|reply| {
-        let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, copies: ReplicationState::ONE };
+        let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, replicas: ReplicationState::ONE };
         Ok(json::render_response(command, &decode_response(&reply)?, &origin))
     });
     rendered.unwrap_or_else(|error| render_error(error.code(), &error.to_string()))

@@ -2,7 +2,8 @@
 //!
 //! The operations are in `operations` (on keys) and `selection` (on the whole cache).
 //!
-//! Sending has two levels. `run`, `run_anywhere`, `call` and `call_all` invalidate their keys in the near cache. The
+//! Sending has two levels. `run`, `run_with_read_preference`, `call` and `call_all` invalidate their keys in the near
+//! cache. The
 //! `request_*` and `send*` methods and `call_many` do not, so their callers must hold a `NearRequestGuard` where one is
 //! needed.
 
@@ -157,7 +158,7 @@ impl CacheClient {
     }
 
     /// The content type in its stored form, including the tags.
-    pub(crate) fn stored_type(&self, content_type: &ContentType) -> Bytes {
+    pub(crate) fn content_type_with_tags(&self, content_type: &ContentType) -> Bytes {
         if self.tags.is_empty() {
             return content_type.stored_bytes();
         }
@@ -200,7 +201,7 @@ impl CacheClient {
     }
 
     /// Like `request_anywhere`, and invalidates the key in the near cache, whose entry may be older than the response.
-    pub(crate) async fn run_anywhere(
+    pub(crate) async fn run_with_read_preference(
         &self,
         key: Bytes,
         command: &Command<'_>,

@@ -107,7 +107,12 @@ impl CacheClient {
         let ttl_ms = ttl.map(checked_ttl_ms).transpose()?;
         self.run_store(
             key,
-            &Command::Set { value: &value, content_type: &self.stored_type(&content_type), ttl_ms, condition },
+            &Command::Set {
+                value: &value,
+                content_type: &self.content_type_with_tags(&content_type),
+                ttl_ms,
+                condition,
+            },
         )
         .await
     }
@@ -223,7 +228,7 @@ impl CacheClient {
     ) -> Result<GetReply, CallError> {
         self.check_entry(&new_entry)?;
         let (value, content_type, ttl_ms) =
-            (&new_entry.value[..], &self.stored_type(&new_entry.content_type)[..], new_entry.ttl_ms()?);
+            (&new_entry.value[..], &self.content_type_with_tags(&new_entry.content_type)[..], new_entry.ttl_ms()?);
         self.run_replace(key, &Command::GetAndSet { value, content_type, ttl_ms, condition }).await
     }
 
@@ -244,7 +249,7 @@ impl CacheClient {
     pub async fn append(&self, key: Bytes, new_entry: NewEntry, condition: Condition) -> Result<SetReply, CallError> {
         self.check_entry(&new_entry)?;
         let (value, content_type, ttl_ms) =
-            (&new_entry.value[..], &self.stored_type(&new_entry.content_type)[..], new_entry.ttl_ms()?);
+            (&new_entry.value[..], &self.content_type_with_tags(&new_entry.content_type)[..], new_entry.ttl_ms()?);
         self.run_store(key, &Command::Append { value, content_type, ttl_ms, condition }).await
     }
 
@@ -254,7 +259,7 @@ impl CacheClient {
     /// As [`CacheClient::put`], or if the entry is not JSON.
     pub async fn merge(&self, key: Bytes, patch: Bytes, condition: Condition) -> Result<SetReply, CallError> {
         self.limits.check_value(&patch)?;
-        let content_type = &self.stored_type(&ContentType::JSON)[..];
+        let content_type = &self.content_type_with_tags(&ContentType::JSON)[..];
         self.run_store(key, &Command::Merge { value: &patch, content_type, ttl_ms: None, condition }).await
     }
 
@@ -267,7 +272,8 @@ impl CacheClient {
         self.check_entry(&new_entry)?;
         let NewEntry { value, content_type, ttl } = new_entry;
         let ttl_ms = ttl.map(checked_ttl_ms).transpose()?;
-        let command = Command::GetOrSet { value: &value, content_type: &self.stored_type(&content_type), ttl_ms };
+        let command =
+            Command::GetOrSet { value: &value, content_type: &self.content_type_with_tags(&content_type), ttl_ms };
         let reply = self.call(key, &command, self.write_timeout).await?;
         let (entry, stored) = match decode_response(&reply)? {
             CacheResponse::Got(Some(found)) => (cache_entry(&reply, &found)?, false),
@@ -401,7 +407,8 @@ impl CacheClient {
         let call = |(key, new_entry): (Bytes, NewEntry)| {
             let (ttl_ms, condition) = (new_entry.ttl_ms()?, Condition::NONE);
             self.limits().check_value(&new_entry.value)?;
-            let (value, content_type) = (&new_entry.value[..], &self.stored_type(&new_entry.content_type)[..]);
+            let (value, content_type) =
+                (&new_entry.value[..], &self.content_type_with_tags(&new_entry.content_type)[..]);
             self.batch_call(key, &Command::Set { value, content_type, ttl_ms, condition })
         };
         let calls = entries.into_iter().map(call).collect();

@@ -20,7 +20,7 @@ use crate::cache::model::limits::{BAD_REQUEST, UNAVAILABLE, bad_request, check_k
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags;
 use crate::cache::protocol::command::{CacheResponse, Command, ListCursor};
-use crate::rpc::{CallError, OneCall, Reply, cause};
+use crate::rpc::{CallError, OneCall, Reply, error_cause};
 use crate::service::ServiceError;
 use crate::types::{Consistency, ErrorCode, Executed, NodeName, PartitionId, Version};
 
@@ -288,7 +288,8 @@ fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> 
             Err(CallError::Unknown { partition, reason: format!("{PARTLY_APPLIED}: {reason}") })
         }
         Some(error) => {
-            Err(ServiceError::new(error.code(), format!("{PARTLY_APPLIED}: {}", cause(&error.to_string()))).into())
+            Err(ServiceError::new(error.code(), format!("{PARTLY_APPLIED}: {}", error_cause(&error.to_string())))
+                .into())
         }
     }
 }
@@ -330,7 +331,7 @@ pub(crate) const SELECTION_OPERATIONS: [&str; 4] = ["keys", "count", "invalidate
 
 impl SelectionParams {
     /// Parses a JSON request body. An empty body sets no fields.
-    pub(crate) fn read(operation: &str, body: &[u8]) -> Result<Self, ServiceError> {
+    pub(crate) fn parse(operation: &str, body: &[u8]) -> Result<Self, ServiceError> {
         if body.trim_ascii().is_empty() {
             return Ok(Self::default());
         }

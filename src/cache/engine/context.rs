@@ -78,7 +78,7 @@ impl CommandContext<'_> {
     /// Whether the request must be recorded even if it changes nothing, because an earlier attempt may still be in
     /// flight. With a user-supplied ID, that can never be ruled out.
     pub(super) fn records_no_op(&self) -> bool {
-        self.dedup_key.is_some_and(|dedup_key| dedup_key.once.again || !dedup_key.once.id.is_generated())
+        self.dedup_key.is_some_and(|dedup_key| dedup_key.dedup.again || !dedup_key.dedup.id.is_generated())
     }
 
     /// Completes a write that changed nothing. `entry` is the existing entry's version, if any. If the write must be
@@ -130,7 +130,7 @@ impl CommandContext<'_> {
     /// change.
     pub(super) fn prepare(&self, outcome: DedupOutcome, effect: &Effect<'_>) -> PreparedChange {
         let executed = self.dedup_key.map(|dedup_key| ExecutedWrite {
-            id: dedup_key.once.id,
+            id: dedup_key.dedup.id,
             fingerprint: dedup_key.fingerprint,
             outcome,
         });
@@ -162,7 +162,7 @@ impl CommandContext<'_> {
         PreparedChange { executed, body, backing_write }: PreparedChange,
     ) {
         data.record_write(version);
-        data.recent.record_write(version, self.key);
+        data.recent_writes.record_write(version, self.key);
         if let (Some(prefix_len), Some(backing_write)) = (self.backing_prefix_len, backing_write) {
             let entry = backing_write.as_ref().map(|(value, content_type)| (&value[..], &content_type[..]));
             data.outbox.add(&self.key[..usize::from(prefix_len)], version, self.key, entry);

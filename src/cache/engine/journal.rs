@@ -16,14 +16,14 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(in crate::cache) struct CacheJournal {
     /// Set only if the node has a journal.
-    pub(in crate::cache) notes: OnceLock<Arc<JournalBuffer>>,
+    pub(in crate::cache) buffer: OnceLock<Arc<JournalBuffer>>,
     /// When the next miss and the next hit may be journalled, in nanoseconds on the local clock.
     next_sample_ns: [AtomicU64; 2],
 }
 
 impl CacheJournal {
     pub(super) fn sample_read(&self, partition: PartitionId, key: &[u8], is_hit: bool, now: Time) {
-        let Some(buffer) = self.notes.get() else { return };
+        let Some(buffer) = self.buffer.get() else { return };
         let advance_if_due = |due_ns| (now.as_nanos() >= due_ns).then(|| (now + SAMPLE_EVERY).as_nanos());
         if self.next_sample_ns[usize::from(is_hit)]
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance_if_due)
@@ -36,7 +36,7 @@ impl CacheJournal {
 
     /// Records that one partition has applied an invalidation.
     pub(super) fn invalidated(&self, selector: Selector<'_>) {
-        let Some(buffer) = self.notes.get() else { return };
+        let Some(buffer) = self.buffer.get() else { return };
         let fields = match selector {
             Selector::All => json!({ "all": true }),
             Selector::Prefix(prefix) => json!({ "prefix": String::from_utf8_lossy(prefix) }),

@@ -58,7 +58,7 @@ pub(super) fn get_or_permit(
     let is_due = item.as_ref().is_none_or(is_due);
     let permit_request = PermitRequest {
         key,
-        request_id: dedup_key.map(|dedup_key| dedup_key.once.id),
+        request_id: dedup_key.map(|dedup_key| dedup_key.dedup.id),
         now,
         duration: permit_duration,
         epoch: grant.epoch(),

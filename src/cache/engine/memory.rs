@@ -41,7 +41,7 @@ impl CacheStore {
         if admitted {
             return Ok(());
         }
-        // Another partition took the memory between `prepare_room` and the insertion.
+        // Another partition took the memory between `ensure_capacity` and the insertion.
         Err(ServiceError::new(
             ErrorCode::Overloaded,
             "not executed: cache memory is being redistributed between partitions; retry",
@@ -52,10 +52,10 @@ impl CacheStore {
     /// key, content type and value.
     pub(super) fn ensure_can_ever_fit(&self, content_len: usize, value_len: usize) -> Result<(), ServiceError> {
         let needed = BoundedMap::min_capacity_for(max_weight(content_len));
-        if needed <= self.bound_bytes {
+        if needed <= self.limit_bytes {
             return Ok(());
         }
-        let limit = self.bound_bytes;
+        let limit = self.limit_bytes;
         Err(too_large(format!(
             "field \"value\": a value of {value_len} bytes needs {needed} bytes of memory, over the limit of {limit} \
              bytes for this node's cache (--memory)"
@@ -64,7 +64,7 @@ impl CacheStore {
 
     /// Prepares a partition for an entry of this weight by sweeping it and then growing it. The insertion covers any
     /// shortfall by eviction.
-    pub(in crate::cache) fn prepare_room(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
+    pub(in crate::cache) fn ensure_capacity(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
         let required = BoundedMap::min_capacity_for(weight);
         let fits = |data: &PartitionData| {
             let capacity = data.map.capacity();
@@ -124,13 +124,13 @@ impl CacheStore {
     /// Records the ring's memory use and returns its allowance.
     pub(in crate::cache) fn share_with_ring(&self, retained_bytes: u64) -> u64 {
         self.reservation.retained_bytes.store(retained_bytes, Ordering::Relaxed);
-        self.bound_bytes / RING_SHARE_DIVISOR + self.reservation.unused_bytes.load(Ordering::Relaxed)
+        self.limit_bytes / RING_SHARE_DIVISOR + self.reservation.unused_bytes.load(Ordering::Relaxed)
     }
 
     /// Updates the reservation for deduplication records and ring data, evicting entries if necessary.
     pub(super) fn update_reservation(&self, now: Time) {
         let partitions = self.partitions();
-        let dedup_budget = self.bound_bytes / DEDUP_SHARE_DIVISOR / (partitions.len().max(1) as u64);
+        let dedup_budget = self.limit_bytes / DEDUP_SHARE_DIVISOR / (partitions.len().max(1) as u64);
         let mut dedup_bytes = 0;
         for partition in partitions {
             let dedup = &mut partition.write().dedup;
@@ -138,7 +138,7 @@ impl CacheStore {
             dedup_bytes += dedup.bytes();
         }
         let retained_bytes =
-            self.reservation.retained_bytes.load(Ordering::Relaxed).min(self.bound_bytes / RING_SHARE_DIVISOR);
+            self.reservation.retained_bytes.load(Ordering::Relaxed).min(self.limit_bytes / RING_SHARE_DIVISOR);
         let mut budget = self.budget();
         let free_before = budget.free();
         let shrunk = budget.reserve(dedup_bytes + retained_bytes);

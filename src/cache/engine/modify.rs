@@ -18,7 +18,7 @@ use crate::cache::model::limits::{Limits, bad_request};
 use crate::cache::model::merge::{concat_json, merge_patch};
 use crate::cache::model::number::expected_number;
 use crate::cache::model::rejection::RejectedRequest;
-use crate::cache::model::tags::{SLIDING, type_of, without_tag};
+use crate::cache::model::tags::{SLIDING, media_type_of, without_tag};
 use crate::cache::protocol::command::{CacheResponse, Encode, found_entry};
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::DedupOutcome;
@@ -110,7 +110,7 @@ impl<'a> Modification<'a> {
                 let tagged = item.map_or(patch.content_type, |item| item.content_type);
                 let content_type = item
                     .filter(|item| content_type::is_json(item.content_type))
-                    .map_or_else(|| tagged[type_of(tagged).len()..].to_vec(), |item| item.content_type.to_vec());
+                    .map_or_else(|| tagged[media_type_of(tagged).len()..].to_vec(), |item| item.content_type.to_vec());
                 let value = merge_patch(target, patch.bytes)?.into();
                 ModifiedEntry { value, content_type: content_type.into(), ttl: effective_ttl(patch.ttl) }
             }
@@ -146,10 +146,10 @@ impl<'a> Modification<'a> {
     ) -> CacheResponse<'n> {
         match self {
             Self::Increment { .. } => {
-                CacheResponse::Incremented { value: parse_number(&modified.value).unwrap_or_default(), version }
+                CacheResponse::Incremented { value: parse_stored_number(&modified.value).unwrap_or_default(), version }
             }
             Self::Add { .. } => {
-                let value = parse_number(&modified.value).unwrap_or(Decimal::from(0));
+                let value = parse_stored_number(&modified.value).unwrap_or(Decimal::from(0));
                 CacheResponse::Sum { value, version }
             }
             Self::Append(_) | Self::Merge(_) => CacheResponse::Stored { version, created: previous.is_none() },
@@ -167,9 +167,8 @@ impl<'a> Modification<'a> {
 
     fn outcome(&self, created: bool, modified: &ModifiedEntry<'_>) -> DedupOutcome {
         match self {
-            Self::Increment { .. } | Self::Add { .. } => {
-                parse_number::<i64>(&modified.value).map_or(DedupOutcome::Stored { created }, DedupOutcome::Incremented)
-            }
+            Self::Increment { .. } | Self::Add { .. } => parse_stored_number::<i64>(&modified.value)
+                .map_or(DedupOutcome::Stored { created }, DedupOutcome::Incremented),
             _ => DedupOutcome::Stored { created },
         }
     }
@@ -196,7 +195,7 @@ impl<'a> Modification<'a> {
             }
             (Self::Add { .. }, _) => {
                 let item = data.map.peek_key(context.key, now).filter(|item| item.version == version);
-                let value = item.and_then(|item| parse_number(item.value)).ok_or_else(response_unavailable)?;
+                let value = item.and_then(|item| parse_stored_number(item.value)).ok_or_else(response_unavailable)?;
                 CacheResponse::Sum { value, version }
             }
             _ => return Err(response_unavailable()),
@@ -248,7 +247,7 @@ pub(super) fn modify(
     };
     let content_len = key.len() + modified.content_type.len() + modified.value.len() + NUMBER_HEADROOM_BYTES;
     store.ensure_can_ever_fit(content_len, modified.value.len())?;
-    store.prepare_room(&partition, max_weight(content_len), now);
+    store.ensure_capacity(&partition, max_weight(content_len), now);
     let mut data = partition.write();
     let (modified, response, outcome) = match evaluate(&data)? {
         Evaluation::Write { modified, response, outcome } => (modified, response, outcome),
@@ -299,7 +298,7 @@ fn encode_number(sum: Decimal) -> Cow<'static, [u8]> {
     Cow::Owned(sum.to_string().into_bytes())
 }
 
-fn parse_number<N: std::str::FromStr>(value: &[u8]) -> Option<N> {
+fn parse_stored_number<N: std::str::FromStr>(value: &[u8]) -> Option<N> {
     std::str::from_utf8(value).ok()?.trim_ascii().parse().ok()
 }
 
@@ -320,7 +319,7 @@ fn sum(item: Option<&Item<'_>>, by: Decimal, kind: NumberKind) -> Result<Decimal
 
 /// Parses the entry as a number, regardless of its content type.
 fn entry_number(item: &Item<'_>, kind: NumberKind) -> Result<Decimal, ServiceError> {
-    let parsed = parse_number::<Decimal>(item.value).filter(|number| match number.is_integer() {
+    let parsed = parse_stored_number::<Decimal>(item.value).filter(|number| match number.is_integer() {
         true => number.to_i64().is_some(),
         false => kind == NumberKind::Decimal,
     });

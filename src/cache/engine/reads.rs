@@ -54,7 +54,7 @@ pub(super) fn hot_keys(
     ensure_serving(&data, grant)?;
     let version = data.last_version();
     drop(data);
-    let hot = store.hot.for_partition(grant.partition, store.now());
+    let hot = store.hot_keys.for_partition(grant.partition, store.now());
     let hot = hot.iter().map(|(key, per_second)| HotKeyRate { key: WireKey(key), per_second: *per_second }).collect();
     Ok((encode(&CacheResponse::Hot(hot))?, version))
 }

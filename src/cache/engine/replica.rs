@@ -104,7 +104,7 @@ fn apply_item(store: &CacheStore, partition: &Arc<Partition>, item: &Item<'_>, n
     }
     if item.is_expired(now) {
         partition.write().map.remove(item.key, now);
-    } else if store.put(partition, item).is_err() {
+    } else if store.insert_versioned(partition, item).is_err() {
         // Remove the previous value, so that a stale one is never served.
         partition.write().map.remove(item.key, now);
         add(&store.counters.evicted, 1);

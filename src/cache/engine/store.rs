@@ -12,7 +12,6 @@ use super::context::CommandContext;
 use super::feed::ChangeFeed;
 use super::hot_keys::HotKeys;
 use super::journal::CacheJournal;
-#[cfg(feature = "testing")]
 use crate::cache::model::item::Item;
 use crate::cache::storage::budget::{MemoryBudget, RingReservation};
 use crate::cache::storage::listing_cache::ListingCache;
@@ -35,7 +34,7 @@ const INVALIDATION_BATCH_ENTRIES: usize = 256;
 /// The cache's state on one node.
 pub(in crate::cache) struct CacheStore {
     /// The node's memory limit.
-    pub(in crate::cache) bound_bytes: u64,
+    pub(in crate::cache) limit_bytes: u64,
     clock: Arc<dyn Clock>,
     /// The source of map seeds, listing IDs and permit versions.
     rng: RandomSource,
@@ -50,7 +49,7 @@ pub(in crate::cache) struct CacheStore {
     pub(super) listings: ListingCache,
     pub(in crate::cache) feed: ChangeFeed,
     pub(in crate::cache) journal: CacheJournal,
-    pub(in crate::cache) hot: HotKeys,
+    pub(in crate::cache) hot_keys: HotKeys,
     pub(in crate::cache) repairs: RepairCounters,
     /// Number of requests waiting for a load.
     pub(super) load_waiters: AtomicUsize,
@@ -58,13 +57,13 @@ pub(in crate::cache) struct CacheStore {
 }
 
 impl CacheStore {
-    pub(in crate::cache) fn new(bound_bytes: u64, clock: Arc<dyn Clock>, rng: RandomSource) -> Self {
+    pub(in crate::cache) fn new(limit_bytes: u64, clock: Arc<dyn Clock>, rng: RandomSource) -> Self {
         Self {
-            bound_bytes,
+            limit_bytes,
             clock,
             rng,
             table: PartitionTable::default(),
-            budget: Mutex::new(MemoryBudget::new(bound_bytes)),
+            budget: Mutex::new(MemoryBudget::new(limit_bytes)),
             release_count: AtomicU64::new(0),
             swept_last: Mutex::new(None),
             counters: Counters::default(),
@@ -72,7 +71,7 @@ impl CacheStore {
             listings: ListingCache::default(),
             feed: ChangeFeed::default(),
             journal: CacheJournal::default(),
-            hot: HotKeys::default(),
+            hot_keys: HotKeys::default(),
             repairs: RepairCounters::default(),
             load_waiters: AtomicUsize::new(0),
             pending_writes: Arc::default(),
@@ -104,7 +103,7 @@ impl CacheStore {
     /// Starts a grant with the data restored or retained for it, or else with an empty partition.
     pub(in crate::cache) fn own(&self, grant: &Grant) {
         let now = self.clock.now();
-        let existing = self.partition(grant.partition).filter(|partition| partition.write().begin(grant, now));
+        let existing = self.partition(grant.partition).filter(|partition| partition.write().begin_grant(grant, now));
         let partition =
             existing.unwrap_or_else(|| self.install(grant.partition, PartitionRole::Owned(grant.token.clone())));
         partition.write().attach_log(grant);
@@ -116,11 +115,15 @@ impl CacheStore {
     }
 
     /// Inserts an entry with its existing version.
-    pub(in crate::cache) fn put(&self, partition: &Arc<Partition>, item: &Item<'_>) -> Result<(), ServiceError> {
+    pub(in crate::cache) fn insert_versioned(
+        &self,
+        partition: &Arc<Partition>,
+        item: &Item<'_>,
+    ) -> Result<(), ServiceError> {
         let content_len = item.key.len() + item.content_type.len() + item.value.len();
         self.ensure_can_ever_fit(content_len, item.value.len())?;
         let now = self.clock.now();
-        self.prepare_room(partition, item.weight(), now);
+        self.ensure_capacity(partition, item.weight(), now);
         self.insert(&mut partition.write(), item, now)
     }
 
@@ -174,7 +177,7 @@ impl CacheStore {
             let mut data = partition.write();
             data.dedup.expire(now);
             data.permits.expire(now);
-            data.recent.expire(now);
+            data.recent_writes.expire(now);
             drop(data);
             self.release_unused(&partition, now);
             *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner) = Some(partition.id);
@@ -189,7 +192,7 @@ impl CacheStore {
     }
 
     pub(in crate::cache) fn memory(&self) -> Memory {
-        Memory { bound_bytes: self.bound_bytes, evicted: read(&self.counters.evicted) }
+        Memory { bound_bytes: self.limit_bytes, evicted: read(&self.counters.evicted) }
     }
 
     pub(in crate::cache) fn stats(&self) -> CacheStats {

@@ -74,7 +74,7 @@ pub(super) fn set_ttl(
     let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
     if ttl.is_some() {
-        store.prepare_room(&partition, EXPIRY_CHANGE_MAX_BYTES, now);
+        store.ensure_capacity(&partition, EXPIRY_CHANGE_MAX_BYTES, now);
     }
     let mut data = partition.write();
     context.ensure_serving(&data, now)?;
@@ -150,7 +150,7 @@ pub(super) fn get_and_touch(
 ) -> Result<(Bytes, Version), RejectedRequest> {
     let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
-    store.prepare_room(&partition, EXPIRY_CHANGE_MAX_BYTES, now);
+    store.ensure_capacity(&partition, EXPIRY_CHANGE_MAX_BYTES, now);
     let mut data = partition.write();
     context.ensure_serving(&data, now)?;
     let found = data.map.get(key, now);

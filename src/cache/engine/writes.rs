@@ -71,7 +71,7 @@ pub(super) fn set(
         }
         check_condition_or_permit(&data, loaded, condition, live_version(&data, key, now))?;
     }
-    store.prepare_room(&partition, max_weight(content_len), now);
+    store.ensure_capacity(&partition, max_weight(content_len), now);
     let mut data = partition.write();
     context.ensure_serving(&data, now)?;
     if let Some((version, outcome)) = context.recorded_outcome(&data)? {
@@ -155,7 +155,7 @@ pub(super) fn get_or_set<T>(
     match first_lookup {
         Some((found, version)) if !context.records_no_op() => return Ok(count_hit(store, found, version)),
         Some(_) => {}
-        None => store.prepare_room(&partition, max_weight(content_len), now),
+        None => store.ensure_capacity(&partition, max_weight(content_len), now),
     }
     let mut data = partition.write();
     if let Some((found, version)) = existing_result(&data, context, now, &respond)? {

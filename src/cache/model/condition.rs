@@ -94,7 +94,7 @@ impl Condition {
             (Matching::OneOf(versions), Some(current)) => versions.contains(&current),
         };
         if self.if_match.as_ref().is_some_and(|matching| !matches(matching)) {
-            let reason = if self.names_a_permit() {
+            let reason = if self.has_permit() {
                 "the load permit is no longer valid"
             } else {
                 "the expected version does not match"
@@ -108,7 +108,7 @@ impl Condition {
     }
 
     /// Whether `if_match` lists a load permit. Permits never collide with entry versions.
-    pub(crate) fn names_a_permit(&self) -> bool {
+    pub(crate) fn has_permit(&self) -> bool {
         matches!(&self.if_match, Some(Matching::OneOf(versions)) if versions.iter().any(is_permit))
     }
 

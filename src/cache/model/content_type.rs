@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::encoding::check_json;
 use super::limits::{bad_request, too_large};
-use super::tags::{self, is_tagged, type_of};
+use super::tags::{self, is_tagged, media_type_of};
 use crate::service::ServiceError;
 
 /// Longest accepted content type, in bytes.
@@ -106,14 +106,14 @@ impl fmt::Display for ContentType {
 
 /// The text of a stored content type, without tags.
 pub(in crate::cache) fn as_str(stored: &[u8]) -> &str {
-    let stored = type_of(stored);
+    let stored = media_type_of(stored);
     // Only ASCII is ever stored.
     if stored.is_empty() { JSON } else { std::str::from_utf8(stored).unwrap_or(BINARY) }
 }
 
 /// Whether values of a stored content type are JSON text.
 pub(in crate::cache) fn is_json(stored: &[u8]) -> bool {
-    type_of(stored).is_empty() || {
+    media_type_of(stored).is_empty() || {
         let essence = essence(as_str(stored));
         essence.eq_ignore_ascii_case(JSON) || has_suffix(essence, "+json")
     }
@@ -165,7 +165,7 @@ pub(in crate::cache) fn check_stored(stored: &[u8]) -> Result<(), ServiceError> 
     if is_tagged(stored) {
         tags::check_stored(stored)?;
     }
-    let stored = type_of(stored);
+    let stored = media_type_of(stored);
     if stored.is_empty() {
         return Ok(());
     }

@@ -7,7 +7,7 @@ const DECIMAL_PLACES_MAX: usize = 18;
 const DIGITS_MAX: usize = 28;
 
 /// Parses an addend: a 64-bit integer or a decimal fraction.
-pub(crate) fn number(text: &str) -> Option<Decimal> {
+pub(crate) fn parse_number(text: &str) -> Option<Decimal> {
     text.parse().ok().filter(|number: &Decimal| !number.is_integer() || number.to_i64().is_some())
 }
 
@@ -44,7 +44,7 @@ mod tests {
             ("1e3", "no exponent"),
             ("five", "such as 5"),
         ] {
-            assert_eq!(number(rejected), None, "{rejected}");
+            assert_eq!(parse_number(rejected), None, "{rejected}");
             assert!(expected_number(rejected).contains(rule), "{rejected}: {}", expected_number(rejected));
         }
     }
@@ -52,6 +52,6 @@ mod tests {
     #[test]
     fn the_stated_limits_are_accepted() {
         let (integer_part, fraction) = ("9".repeat(DIGITS_MAX - DECIMAL_PLACES_MAX), "9".repeat(DECIMAL_PLACES_MAX));
-        assert!(number(&format!("{integer_part}.{fraction}")).is_some());
+        assert!(parse_number(&format!("{integer_part}.{fraction}")).is_some());
     }
 }

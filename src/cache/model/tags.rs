@@ -18,7 +18,7 @@ pub const MAX_TAG_BYTES: usize = 128;
 pub(in crate::cache) const SLIDING: &[u8] = b"ring:sliding";
 
 /// The media type of a stored content type, without its tags.
-pub(crate) fn type_of(stored: &[u8]) -> &[u8] {
+pub(crate) fn media_type_of(stored: &[u8]) -> &[u8] {
     stored.split(|byte| *byte == SEPARATOR).next().unwrap_or_default()
 }
 
@@ -53,7 +53,7 @@ pub(in crate::cache) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, S
 pub(in crate::cache) fn without_tag(stored: &[u8], tag: &[u8]) -> Option<Vec<u8>> {
     tags_of(stored).any(|existing| existing == tag).then(|| {
         let parts: Vec<&[u8]> =
-            [type_of(stored)].into_iter().chain(tags_of(stored).filter(|existing| *existing != tag)).collect();
+            [media_type_of(stored)].into_iter().chain(tags_of(stored).filter(|existing| *existing != tag)).collect();
         parts.join(&SEPARATOR)
     })
 }
@@ -118,10 +118,10 @@ mod tests {
     #[test]
     fn tags_follow_the_content_type_and_are_read_separately() {
         let stored = [&b"text/html"[..], &suffix(["user:1", "é"]).unwrap()].concat();
-        assert_eq!(type_of(&stored), b"text/html");
+        assert_eq!(media_type_of(&stored), b"text/html");
         assert_eq!(tags_of(&stored).collect::<Vec<_>>(), [&b"user:1"[..], "é".as_bytes()]);
         assert!(is_tagged(&stored) && !is_tagged(b"text/html") && check_stored(&stored).is_ok());
-        assert_eq!((suffix([]).unwrap(), tags_of(b"").count(), type_of(b"")), (vec![], 0, &b""[..]));
+        assert_eq!((suffix([]).unwrap(), tags_of(b"").count(), media_type_of(b"")), (vec![], 0, &b""[..]));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::cache::model::encoding::{as_bytes, check_json};
 use crate::cache::model::item::Item;
 use crate::cache::model::limits::{Limits, MAX_PERMIT, bad_request, check_ttl};
 use crate::cache::model::selector::Selector;
-use crate::cache::model::tags::{is_tagged, type_of};
+use crate::cache::model::tags::{is_tagged, media_type_of};
 use crate::service::ServiceError;
 use crate::types::{Consistency, Decimal, Time, Version};
 
@@ -259,7 +259,7 @@ impl<'a> CacheResponse<'a> {
     pub(in crate::cache) fn without_tags(&self) -> std::borrow::Cow<'_, CacheResponse<'a>> {
         match self {
             Self::Inspected(Some(metadata)) if is_tagged(metadata.content_type) => {
-                let metadata = EntryMetadata { content_type: type_of(metadata.content_type), ..metadata.clone() };
+                let metadata = EntryMetadata { content_type: media_type_of(metadata.content_type), ..metadata.clone() };
                 std::borrow::Cow::Owned(Self::Inspected(Some(metadata)))
             }
             _ => std::borrow::Cow::Borrowed(self),
@@ -342,7 +342,7 @@ impl<'a> Command<'a> {
     pub(in crate::cache) fn needs_backing_write(&self) -> bool {
         let cache_only =
             matches!(self, Self::Evict { .. } | Self::GetOrLoad { .. } | Self::GiveUp { .. } | Self::Missing { .. });
-        !cache_only && !self.is_read_only() && !self.targets_partition() && !self.condition().names_a_permit()
+        !cache_only && !self.is_read_only() && !self.targets_partition() && !self.condition().has_permit()
     }
 
     /// Whether the command addresses a partition instead of a key.
@@ -358,7 +358,7 @@ impl<'a> Command<'a> {
     }
 
     /// Whether a member running release 0.1 or older would lose the command's effect.
-    pub(in crate::cache) fn needs_all_members(&self) -> bool {
+    pub(in crate::cache) fn needs_upgraded_members(&self) -> bool {
         matches!(self, Self::Invalidate(_)) || self.value().is_some_and(|(_, stored)| is_tagged(stored))
     }
 
@@ -451,9 +451,7 @@ impl<'a> Command<'a> {
     /// Whether the command's result depends on the current entry.
     pub(in crate::cache) fn needs_entry(&self) -> bool {
         match self {
-            Self::Set { condition, .. } | Self::Delete { condition } => {
-                !condition.is_none() && !condition.names_a_permit()
-            }
+            Self::Set { condition, .. } | Self::Delete { condition } => !condition.is_none() && !condition.has_permit(),
             Self::Inspect
             | Self::Evict { .. }
             | Self::GetOrLoad { .. }
@@ -471,7 +469,7 @@ pub(in crate::cache) type Encode<'e> = dyn Fn(&CacheResponse<'_>) -> Result<Byte
 /// Converts an entry for a response.
 pub(in crate::cache) fn found_entry<'a>(item: &Item<'a>, now: Time) -> FoundEntry<'a> {
     let EntryMetadata { content_type, version, age_ms, remaining_ttl_ms, .. } = entry_metadata(item, now);
-    FoundEntry { value: item.value, content_type: type_of(content_type), version, age_ms, remaining_ttl_ms }
+    FoundEntry { value: item.value, content_type: media_type_of(content_type), version, age_ms, remaining_ttl_ms }
 }
 
 pub(in crate::cache) fn entry_metadata<'a>(item: &Item<'a>, now: Time) -> EntryMetadata<'a> {

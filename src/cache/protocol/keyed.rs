@@ -12,7 +12,7 @@ use super::table::{Spec, Takes, TakesTtl, find};
 use crate::cache::model::consistency;
 use crate::cache::model::encoding::{check_json, json_string, strip_bom};
 use crate::cache::model::limits::{Limits, bad_request, ttl_from_seconds};
-use crate::cache::model::number::{expected_number, number};
+use crate::cache::model::number::{expected_number, parse_number};
 use crate::cache::model::tags::split_tags;
 use crate::service::ServiceError;
 use crate::types::Decimal;
@@ -98,7 +98,7 @@ fn value_json<'a>(payload: &'a [u8], content_type: Option<&str>) -> Result<Cow<'
 
 /// Parses the payload of an `incr`.
 fn parse_amount(text: &[u8]) -> Result<Decimal, ServiceError> {
-    std::str::from_utf8(text).ok().and_then(number).ok_or_else(|| {
+    std::str::from_utf8(text).ok().and_then(parse_number).ok_or_else(|| {
         let expected = expected_number(&String::from_utf8_lossy(text));
         bad_request(format!(
             "incr: the payload must be {expected}, empty (adds 1), or a JSON object without the field \"key\""

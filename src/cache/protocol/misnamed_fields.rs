@@ -74,7 +74,7 @@ impl IntendedOption {
     pub(crate) fn affects(self, spec: &Spec) -> bool {
         match self {
             Self::Ttl => spec.ttl != TakesTtl::No,
-            Self::Condition => !spec.reads,
+            Self::Condition => !spec.is_read_only,
             Self::Tags => spec.takes == Takes::Value,
             Self::Consistency => true,
         }

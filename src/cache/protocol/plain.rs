@@ -153,7 +153,7 @@ fn encode_response(command: &Command<'_>, response: &CacheResponse<'_>, node: &N
     json::render_response(
         command,
         response,
-        &ResponseOrigin { node, partition: PartitionId::new(0), copies: ReplicationState::ONE },
+        &ResponseOrigin { node, partition: PartitionId::new(0), replicas: ReplicationState::ONE },
     )
 }
 
@@ -213,6 +213,6 @@ pub fn inspected(
     json::render_response(
         &Command::Inspect,
         &CacheResponse::Inspected(metadata),
-        &ResponseOrigin { node, partition, copies: *replicas },
+        &ResponseOrigin { node, partition, replicas: *replicas },
     )
 }

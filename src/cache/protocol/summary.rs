@@ -58,13 +58,13 @@ impl KeyGroup {
         (hash >> 32 >> (32 - bits.min(BITS_MAX))) as u32
     }
 
-    pub(in crate::cache) fn has(self, hash: u64) -> bool {
+    pub(in crate::cache) fn contains(self, hash: u64) -> bool {
         Self::of(self.bits, hash) == self.number
     }
 }
 
 /// The number of group bits for a partition with this many entries.
-pub(in crate::cache) fn bits_for(entries: usize) -> u8 {
+pub(in crate::cache) fn group_bits_for(entries: usize) -> u8 {
     let groups = (entries / GROUP_ENTRIES).next_power_of_two();
     (groups.trailing_zeros() as u8).min(BITS_MAX)
 }
@@ -77,10 +77,10 @@ mod tests {
     fn every_key_is_in_one_group_of_any_number() {
         for bits in 0..=BITS_MAX {
             for key in [0, 1, u64::MAX, 1 << 63, 0x1234_5678_9abc_def0] {
-                let groups = (0..1_u32 << bits).filter(|number| KeyGroup { bits, number: *number }.has(key));
+                let groups = (0..1_u32 << bits).filter(|number| KeyGroup { bits, number: *number }.contains(key));
                 assert_eq!(groups.count(), 1, "{bits} {key:x}");
             }
         }
-        assert_eq!([0, 1023, 1024, 5000, 1 << 30].map(bits_for), [0, 0, 0, 2, BITS_MAX]);
+        assert_eq!([0, 1023, 1024, 5000, 1 << 30].map(group_bits_for), [0, 0, 0, 2, BITS_MAX]);
     }
 }

@@ -75,10 +75,10 @@ pub(crate) struct Spec {
     /// Whether the command takes a condition.
     pub(crate) condition: bool,
     /// Whether the command is read-only.
-    pub(crate) reads: bool,
+    pub(crate) is_read_only: bool,
     /// Whether the command is allowed in a batch. One that returns the entry it removes is not, because its response
     /// might not fit.
-    pub(crate) batched: bool,
+    pub(crate) is_batchable: bool,
     /// Further help text; may be empty.
     pub(crate) details: &'static str,
     /// Command-line examples: the arguments, then `#` and a comment.
@@ -95,13 +95,13 @@ const READ_DEFAULTS: Spec = Spec {
     new_ttl: false,
     refresh: false,
     condition: false,
-    reads: true,
-    batched: true,
+    is_read_only: true,
+    is_batchable: true,
     details: "",
     examples: &[],
     build: |_| Command::Get,
 };
-const WRITE_DEFAULTS: Spec = Spec { condition: true, reads: false, ..READ_DEFAULTS };
+const WRITE_DEFAULTS: Spec = Spec { condition: true, is_read_only: false, ..READ_DEFAULTS };
 const STORE_DEFAULTS: Spec = Spec { takes: Takes::Value, ttl: TakesTtl::Yes, ..WRITE_DEFAULTS };
 
 /// Every key command.
@@ -179,7 +179,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     Spec {
         name: "inspect",
         about: "Show a key's owner, version, age, TTL and size",
-        batched: false,
+        is_batchable: false,
         examples: &["user:1", "user:1 --json | jq .ttl"],
         build: |_| Command::Inspect,
         ..READ_DEFAULTS
@@ -242,7 +242,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     Spec {
         name: "get-and-set",
         about: "Store a value and return the previous one",
-        batched: false,
+        is_batchable: false,
         examples: &["leader node-2", "token \"$NEW\" --ttl 1h --json | jq .value"],
         build: |input| Command::GetAndSet {
             value: input.value(),
@@ -257,7 +257,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         about: "Get a key's value and delete the key",
         details: "Among concurrent callers, only one receives the value. If the response is lost, the key may still \
                   have been deleted.",
-        batched: false,
+        is_batchable: false,
         examples: &["code:7"],
         build: |input| Command::Take { condition: input.condition },
         ..WRITE_DEFAULTS
@@ -293,7 +293,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         refresh: true,
         ttl: TakesTtl::Yes,
         condition: false,
-        batched: false,
+        is_batchable: false,
         details: "If the key is missing, one caller receives a permit and the others wait. That caller loads the \
                   value and stores it with the permit as the expected version. The TTL sets how long the permit lasts \
                   (default 10s).",
@@ -311,7 +311,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         name: "give-up",
         about: "Release a load permit so the next caller gets one",
         ttl: TakesTtl::Yes,
-        batched: false,
+        is_batchable: false,
         details: "With a TTL, caches \"not found\" for that long: no permit is issued for the key until the TTL \
                   expires or the key is written or deleted.",
         examples: &[
@@ -343,9 +343,9 @@ pub(crate) fn names() -> Vec<&'static str> {
 }
 
 /// Whether the named key or partition command is read-only.
-pub(in crate::cache) fn only_reads(name: &str) -> bool {
+pub(in crate::cache) fn is_read_only(name: &str) -> bool {
     let partition_reads = ["list", "count", "changes", "hot", "digests", "summaries", "entries"];
-    find(name).map_or(partition_reads.contains(&name), |spec| spec.reads)
+    find(name).map_or(partition_reads.contains(&name), |spec| spec.is_read_only)
 }
 
 impl Spec {
@@ -369,7 +369,7 @@ impl Spec {
                 "{name}: specify either \"ttl\" (always applied) or \"new_ttl\" (new entries only), not both"
             )));
         }
-        if !self.condition && !self.reads && !input.condition.is_none() {
+        if !self.condition && !self.is_read_only && !input.condition.is_none() {
             return Err(bad_request(format!(
                 "{name}: conditions are not supported; remove \"if_version\" and \"if_absent\""
             )));
@@ -391,7 +391,7 @@ mod tests {
             let input =
                 CommandInput { value: Some(b"1"), ttl, condition: condition.clone(), ..CommandInput::default() };
             let command = spec.command(input).unwrap();
-            assert_eq!((command.name(), command.is_read_only()), (spec.name, spec.reads));
+            assert_eq!((command.name(), command.is_read_only()), (spec.name, spec.is_read_only));
             assert_eq!(command.condition(), &condition, "{}", spec.name);
             assert_eq!(command.value().is_some(), spec.takes == Takes::Value, "{}", spec.name);
             assert_eq!(command.ttls_ms()[0].is_some(), spec.ttl != TakesTtl::No, "{}", spec.name);

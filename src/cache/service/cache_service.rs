@@ -129,7 +129,7 @@ impl CacheService {
 
     /// Approximate requests per second for the hottest key that this node owns.
     pub fn hottest_key_rate(&self) -> u64 {
-        self.store.hot.hottest_rate(self.now())
+        self.store.hot_keys.hottest_rate(self.now())
     }
 
     /// Load statistics for each backing store, by key prefix.

@@ -48,7 +48,7 @@ pub(super) async fn serve_comparison(
         }
         Comparison::Entries { key_hashes } => {
             let digests = partition.with_hashes(&key_hashes, clock.now());
-            let chunk = snapshot::SnapshotWriter::of(partition, digests, max_bytes, clock).next();
+            let chunk = snapshot::SnapshotWriter::for_entries(partition, digests, max_bytes, clock).next();
             let chunk = chunk.transpose().map_err(ServiceError::internal)?.unwrap_or_default();
             native::encode(&CacheResponse::Entries { chunk: &chunk }, chunk.len())
         }

@@ -21,7 +21,7 @@ use crate::cache::client::decode::{decode_response, unexpected};
 use crate::cache::engine::store::CacheStore;
 use crate::cache::model::hashing::key_hash;
 use crate::cache::protocol::command::{CacheResponse, Command};
-use crate::cache::protocol::summary::{EntrySummary, KeyGroup, bits_for};
+use crate::cache::protocol::summary::{EntrySummary, KeyGroup, group_bits_for};
 use crate::cache::storage::partition::{Partition, live_version};
 use crate::cache::storage::snapshot;
 use crate::cache::storage::stats::add;
@@ -110,7 +110,7 @@ impl RepairHandler<'_> {
             return Ok(0);
         };
         let entry_count = partition.read().map.len();
-        let bits = bits_for(entry_count);
+        let bits = group_bits_for(entry_count);
         let reply = client.call_partition(id, &Command::Digests { bits }).await?;
         let CacheResponse::Digests(remote) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
         let local = self.scan(&partition, move |partition, now| partition.digests(bits, now)).await?;
@@ -203,7 +203,7 @@ impl RepairHandler<'_> {
             let key = key_hash(item.key);
             let compared_version =
                 differences.get(&key).and_then(|difference| difference.local).map(|local| local.version);
-            self.store.prepare_room(partition, item.weight(), now);
+            self.store.ensure_capacity(partition, item.weight(), now);
             let mut data = partition.write();
             if data.is_replica() && data.last_version() == position {
                 to_fetch.retain(|hash| *hash != key);
@@ -221,7 +221,7 @@ impl RepairHandler<'_> {
     fn remove_extra(&self, partition: &Arc<Partition>, local: EntrySummary) -> bool {
         let now = self.store.now();
         let mut data = partition.write();
-        data.is_replica() && data.map.remove_hashed(local.key, local.version, now)
+        data.is_replica() && data.map.remove_by_hash(local.key, local.version, now)
     }
 }
 

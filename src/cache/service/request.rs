@@ -120,10 +120,10 @@ impl CacheService {
         }
         if !command.targets_partition() {
             check_key(&request.key)?;
-            self.store.hot.record_request(grant.partition, &request.key, || self.now());
+            self.store.hot_keys.record_request(grant.partition, &request.key, || self.now());
         }
         let backing_prefix_len = self.backing.writer_prefix_len(&request.key).filter(|_| command.needs_backing_write());
-        if (command.needs_all_members() || backing_prefix_len.is_some())
+        if (command.needs_upgraded_members() || backing_prefix_len.is_some())
             && let Some(node) = grant.log().and_then(|log| log.outdated())
         {
             let message = format!(
@@ -143,7 +143,7 @@ impl CacheService {
                 let origin = ResponseOrigin {
                     node: &self.node,
                     partition: grant.partition,
-                    copies: consistency::replica_status(grant),
+                    replicas: consistency::replica_status(grant),
                 };
                 let text = json::render_response(&command, response, &origin);
                 self.limits.check_response(&text).map(|()| text)
@@ -153,7 +153,7 @@ impl CacheService {
         if let Err(RejectedRequest { error, .. }) = &executed
             && error.code == PRECONDITION_FAILED
             && command.value().is_some()
-            && command.condition().names_a_permit()
+            && command.condition().has_permit()
         {
             load::release_rejected_permit(&self.store, &context, command.condition());
         }
@@ -235,7 +235,7 @@ impl CacheService {
     }
 
     /// Whether a plain client's read has the read preference `nearest`.
-    pub(crate) fn is_for_nearest(request: &Request) -> bool {
+    pub(crate) fn wants_nearest_read(request: &Request) -> bool {
         let payload = &request.payload;
         // Few requests have the field, so a byte search avoids parsing most of them twice.
         payload.windows(READ_FROM.len()).any(|part| part == READ_FROM)
@@ -245,9 +245,9 @@ impl CacheService {
 
     /// Serves a plain client's `get` through the node's near cache, if the request opts in. Opting in is required
     /// because a plain client's requests go to different nodes, so it could read a value older than its own write.
-    pub(crate) fn read_through(&self, request: &Request) -> Option<ReadThrough> {
+    pub(crate) fn read_via_near_cache(&self, request: &Request) -> Option<ReadThrough> {
         let near = self.near.get()?.upgrade().filter(|_| request.operation == "get" && request.form == Form::Plain)?;
-        if !Self::is_for_nearest(request) {
+        if !Self::wants_nearest_read(request) {
             return None;
         }
         // Malformed requests are left for the owner to reject.

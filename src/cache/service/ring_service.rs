@@ -79,7 +79,7 @@ impl Service for CacheService {
     }
 
     fn only_reads(&self, operation: &str) -> bool {
-        table::only_reads(operation)
+        table::is_read_only(operation)
     }
 
     fn plain_key(&self, operation: &str, payload: &[u8]) -> Result<Bytes, ServiceError> {
@@ -160,7 +160,7 @@ impl Service for CacheService {
         if consistency.unwrap_or(default_level) > Consistency::Eventual {
             return Err(ServiceError::new(UNAVAILABLE, "only the owner can serve reads at this consistency level"));
         }
-        let origin = ResponseOrigin { node: &self.node, partition, copies: ReplicationState::ONE };
+        let origin = ResponseOrigin { node: &self.node, partition, replicas: ReplicationState::ONE };
         if self.backing.backs(&request.key) && self.store.local_version(partition, &request.key).is_none() {
             return Err(ServiceError::new(
                 UNAVAILABLE,
@@ -195,14 +195,14 @@ impl Service for CacheService {
 
     fn vitals(&self) -> Vitals {
         let CacheStats { entries, bytes, hits, misses, evicted, .. } = self.stats();
-        let hottest = self.store.hot.hottest_key(self.now());
+        let hottest = self.store.hot_keys.hottest_key(self.now());
         let hottest = hottest.map(|(key, per_second)| (String::from_utf8_lossy(&key).into_owned(), per_second));
         Vitals { entries, bytes, hits, misses, evicted, hottest, database_trouble: self.flusher().database_problem() }
     }
 
     fn note_in(&self, buffer: Arc<JournalBuffer>) {
         // The first call wins, because a service belongs to one node.
-        let _ = self.store.journal.notes.set(buffer);
+        let _ = self.store.journal.buffer.set(buffer);
     }
 
     fn share_memory(&self, retained_bytes: u64) -> Option<u64> {
@@ -239,14 +239,14 @@ fn restore(
     received_at: Time,
     chunk_age: Duration,
 ) -> Result<(), SnapshotError> {
-    let mut verified = snapshot::check(chunks)?;
+    let mut verified = snapshot::verify(chunks)?;
     let partition = store.begin_restore(grant);
     if let Some(records) = verified.dedup_records(received_at, chunk_age) {
         records.merge_into(&mut partition.write().dedup);
     }
     verified.for_each(received_at, chunk_age, |item| {
         // An entry that does not fit in memory counts as evicted.
-        if !item.is_expired(received_at) && store.put(&partition, &item).is_err() {
+        if !item.is_expired(received_at) && store.insert_versioned(&partition, &item).is_err() {
             add(&store.counters.evicted, 1);
         }
         Ok(())

@@ -307,7 +307,7 @@ impl BoundedMap {
     }
 
     /// Removes the entry with this key hash and version, for callers that lack the key itself. Scans all entries.
-    pub(in crate::cache) fn remove_hashed(&mut self, hash: u64, version: Version, now: Time) -> bool {
+    pub(in crate::cache) fn remove_by_hash(&mut self, hash: u64, version: Version, now: Time) -> bool {
         let is_target = |item: &Item<'_>| item.version == version && key_hash(item.key) == hash;
         let found =
             self.digests().into_iter().find(|digest| self.peek(*digest, now).is_some_and(|item| is_target(&item)));

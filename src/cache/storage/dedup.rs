@@ -34,7 +34,7 @@ const TRANSIT_TIME_MAX: Duration = WRITE_TIMEOUT;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cache) struct DedupKey {
     /// The request ID, when it was first sent, and whether this attempt is a retry.
-    pub(in crate::cache) once: DedupInfo,
+    pub(in crate::cache) dedup: DedupInfo,
     /// XXH3-64 of the request's content.
     pub(in crate::cache) fingerprint: u64,
 }
@@ -49,7 +49,7 @@ impl DedupKey {
             hash.update(part);
         }
         hash.update(&[u8::from(request.form == Form::Plain)]);
-        Self { once, fingerprint: hash.digest() }
+        Self { dedup: once, fingerprint: hash.digest() }
     }
 }
 
@@ -132,7 +132,7 @@ impl DedupTable {
         &self,
         dedup_key: &DedupKey,
     ) -> Result<Option<(Version, DedupOutcome)>, ServiceError> {
-        let DedupKey { once: DedupInfo { id, first_sent, again: is_retry }, fingerprint } = *dedup_key;
+        let DedupKey { dedup: DedupInfo { id, first_sent, again: is_retry }, fingerprint } = *dedup_key;
         if let Some(record) = self.by_id.get(&id).and_then(|version| self.find(*version)) {
             if record.executed.fingerprint == fingerprint {
                 return Ok(Some((record.version, record.executed.outcome)));

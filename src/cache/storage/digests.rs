@@ -50,7 +50,7 @@ impl Partition {
     pub(in crate::cache) fn summaries(&self, group: KeyGroup, now: Time) -> (Vec<EntrySummary>, bool) {
         let mut summaries = Vec::new();
         self.for_each_live(now, |_, item| {
-            if group.has(key_hash(item.key)) {
+            if group.contains(key_hash(item.key)) {
                 summaries.push(EntrySummary::of(item));
             }
         });

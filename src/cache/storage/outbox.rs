@@ -29,7 +29,7 @@ pub(in crate::cache) struct PendingWrites {
     /// Pending bytes per prefix, so that a slow database does not block writes to another.
     by_prefix: Mutex<BTreeMap<Box<[u8]>, Arc<AtomicU64>>>,
     /// Notified whenever the pending bytes decrease.
-    pub(in crate::cache) shrunk: Notify,
+    pub(in crate::cache) bytes_released: Notify,
     /// Partitions with writes to flush.
     scheduled: Mutex<BTreeSet<PartitionId>>,
     flush_wanted: Notify,
@@ -69,7 +69,7 @@ impl PendingWrites {
     fn release(&self, prefix_bytes: &AtomicU64, bytes: u64) {
         prefix_bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.shrunk.notify_waiters();
+        self.bytes_released.notify_waiters();
     }
 }
 
@@ -253,7 +253,7 @@ impl Outbox {
     }
 
     /// The oldest pending writes, in order. Once they are flushed, the watermark can advance to the last of them.
-    pub(in crate::cache) fn due(&self, prefix: &[u8], max_writes: usize, max_bytes: u64) -> Vec<DueWrite> {
+    pub(in crate::cache) fn next_batch(&self, prefix: &[u8], max_writes: usize, max_bytes: u64) -> Vec<DueWrite> {
         let Some(queue) = self.queues.get(prefix) else { return Vec::new() };
         let mut bytes = 0;
         let fits = |(_, pending): &(&Version, &QueuedWrite)| {
@@ -409,8 +409,8 @@ mod tests {
             outbox.add(b"p:", version(sequence), key.as_bytes(), value(key));
         }
         let status = |outbox: &Outbox, key: &str, sequence| outbox.status(b"p:", key.as_bytes(), version(sequence));
-        assert_eq!(keys(&outbox.due(b"p:", 9, 9999)), [(2, "p:b"), (3, "p:a"), (4, "p:c")]);
-        assert_eq!(keys(&outbox.due(b"p:", 9, 1)), [(2, "p:b")], "at least one write is due");
+        assert_eq!(keys(&outbox.next_batch(b"p:", 9, 9999)), [(2, "p:b"), (3, "p:a"), (4, "p:c")]);
+        assert_eq!(keys(&outbox.next_batch(b"p:", 9, 1)), [(2, "p:b")], "at least one write is due");
         outbox.mark_flushed(b"p:", version(2));
         assert_eq!(
             (status(&outbox, "p:b", 2), status(&outbox, "p:a", 1)),

@@ -60,7 +60,7 @@ pub(in crate::cache) struct PartitionData {
     pub(in crate::cache) dedup: DedupTable,
     pub(in crate::cache) permits: Permits,
     /// Recently written keys, for near caches.
-    pub(in crate::cache) recent: RecentWrites,
+    pub(in crate::cache) recent_writes: RecentWrites,
     /// Writes that the backing database does not have yet.
     pub(in crate::cache) outbox: Outbox,
     /// The replication log, while this node is the owner.
@@ -92,14 +92,14 @@ impl PartitionData {
     }
 
     /// Starts a grant. Returns `false` if the data is not valid for it.
-    pub(in crate::cache) fn begin(&mut self, grant: &Grant, now: Time) -> bool {
+    pub(in crate::cache) fn begin_grant(&mut self, grant: &Grant, now: Time) -> bool {
         if !self.role.carries_over_to(&grant.token) {
             return false;
         }
         let is_same_grant = self.role == PartitionRole::Owned(grant.token.clone());
         if !is_same_grant {
             self.permits.revoke_all();
-            self.recent.stop_tracking();
+            self.recent_writes.stop_tracking();
             self.role = PartitionRole::Owned(grant.token.clone());
             self.outbox.begin();
         }
@@ -126,7 +126,7 @@ impl PartitionData {
     pub(in crate::cache) fn follow(&mut self) {
         self.role = PartitionRole::Replica;
         self.permits.revoke_all();
-        self.recent.stop_tracking();
+        self.recent_writes.stop_tracking();
     }
 
     /// The version of the next write by the owner of this epoch.
@@ -152,7 +152,7 @@ impl PartitionData {
         now: Time,
     ) -> (Option<Vec<u64>>, Version) {
         let last_version = self.last_version();
-        (self.recent.since(position, last_version, now), last_version)
+        (self.recent_writes.since(position, last_version, now), last_version)
     }
 }
 
@@ -183,7 +183,7 @@ impl Partition {
         let (map, last_version) = (BoundedMap::new(seed), Version::default());
         let (permits, recent) = Default::default();
         let outbox = Outbox::new(id, Arc::clone(pending_writes));
-        let data = PartitionData { map, role, last_version, dedup, permits, recent, outbox, log: None };
+        let data = PartitionData { map, role, last_version, dedup, permits, recent_writes: recent, outbox, log: None };
         Self { id, data: RwLock::new(data), denied_at: Mutex::new(None) }
     }
 

@@ -177,7 +177,7 @@ impl SnapshotWriter {
     }
 
     /// Starts a snapshot of the given entries only.
-    pub(in crate::cache) fn of(
+    pub(in crate::cache) fn for_entries(
         partition: Arc<Partition>,
         unwritten: Vec<KeyDigest>,
         max_bytes: usize,
@@ -332,7 +332,7 @@ pub(in crate::cache) struct VerifiedSnapshot<'a> {
 }
 
 /// Verifies all chunks first, so that no part of an incomplete snapshot is installed.
-pub(in crate::cache) fn check(chunks: &[Bytes]) -> Result<VerifiedSnapshot<'_>, SnapshotError> {
+pub(in crate::cache) fn verify(chunks: &[Bytes]) -> Result<VerifiedSnapshot<'_>, SnapshotError> {
     let Some((last_chunk, preceding)) = chunks.split_last() else { return Err(SnapshotError::Missing { expected: 0 }) };
     let (trailer, records) = check_trailer(last_chunk, preceding)?;
     let verified = VerifiedSnapshot { chunks: preceding, age_ns: trailer.age_ns, records };

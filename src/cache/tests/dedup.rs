@@ -70,7 +70,7 @@ fn at(seconds: u64) -> Time {
 }
 
 fn retry_key(number: u64, first_sent: Time) -> DedupKey {
-    DedupKey { once: DedupInfo { id: id(number), first_sent, again: true }, fingerprint: 7 }
+    DedupKey { dedup: DedupInfo { id: id(number), first_sent, again: true }, fingerprint: 7 }
 }
 
 #[tokio::test]
@@ -392,7 +392,7 @@ fn an_attempt_delayed_for_seconds_is_not_mistaken_for_a_new_request() {
     let retry = retry_key(50, micros(1_750_000));
     assert_eq!(table.look_up(&retry).unwrap_err().code, "unknown");
     // A first attempt is also unknown if it was delayed until its retry's record may have been dropped.
-    let late = |first_sent| DedupKey { once: DedupInfo { again: false, first_sent, ..retry.once }, ..retry };
+    let late = |first_sent| DedupKey { dedup: DedupInfo { again: false, first_sent, ..retry.dedup }, ..retry };
     assert_eq!(table.look_up(&late(micros(300_000))).unwrap_err().code, "unknown");
     assert_eq!(table.look_up(&late(micros(400_000))).unwrap(), None);
 }

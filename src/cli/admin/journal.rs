@@ -112,8 +112,8 @@ async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Out
         for entry in &page.entries {
             if output.json { output.document(entry) } else { output.line(&one_line(&line(entry))) }?;
         }
-        if let Some(read_to) = page.read_to {
-            *query = query.clone().since(read_to + Duration::from_nanos(1));
+        if let Some(scanned_until) = page.scanned_until {
+            *query = query.clone().since(scanned_until + Duration::from_nanos(1));
         }
         written += page.entries.len();
         let Some(cursor) = page.cursor else { return Ok(written) };

@@ -25,7 +25,7 @@ use crate::cache::table::find;
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::Suspended;
-use crate::rpc::{Bus, BusError, Message, REQUEST_ID_HEADER, RequestError, cause, subject};
+use crate::rpc::{Bus, BusError, Message, REQUEST_ID_HEADER, RequestError, error_cause, subject};
 use crate::types::{ErrorCode, Executed, NodeName, RandomSource, RequestId, RingName};
 
 /// Default for `--timeout`.
@@ -115,8 +115,8 @@ impl ClientArgs {
             };
             let _ = tokio::time::timeout(timeout, poll_until_loaded).await;
         }
-        let is_read_only =
-            matches!(operation, "keys" | "count" | "hot" | "stats") || find(operation).is_ok_and(|spec| spec.reads);
+        let is_read_only = matches!(operation, "keys" | "count" | "hot" | "stats")
+            || find(operation).is_ok_and(|spec| spec.is_read_only);
         parse_response(operation, response.map_err(|error| self.no_response_failure(&error, is_read_only))?)
     }
 
@@ -275,7 +275,7 @@ fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) 
     if operation == "invalidate" && exit_code == Code::TryAgain && !covers_all_partitions {
         // Earlier releases report the verdict of one partition as that of the whole invalidation.
         let hint = "the invalidation may have been applied to some partitions and should be repeated";
-        return CliError::new(exit_code, format!("{} ({code}): {hint}", cause(message)));
+        return CliError::new(exit_code, format!("{} ({code}): {hint}", error_cause(message)));
     }
     let hints = [verdict.filter(|_| !has_verdict(message)), Some(advice).filter(|_| !has_advice)];
     let hint = hints.into_iter().flatten().collect::<Vec<_>>().join(", ");

@@ -161,14 +161,14 @@ fn decimal(text: &str) -> Result<Decimal, String> {
 
 fn number(text: &str) -> Result<Decimal, String> {
     decimal(text)?;
-    json::number(text).ok_or_else(|| format!("an integer amount must be from {} to {}", i64::MIN, i64::MAX))
+    json::parse_number(text).ok_or_else(|| format!("an integer amount must be from {} to {}", i64::MIN, i64::MAX))
 }
 
 /// The amount that `incr` must add to subtract `text`. Negating the text is exact and cannot overflow.
 fn negated_number(text: &str) -> Result<Decimal, String> {
     decimal(text)?;
     let negated = text.strip_prefix('-').map_or_else(|| format!("-{text}"), str::to_owned);
-    json::number(&negated)
+    json::parse_number(&negated)
         .ok_or_else(|| format!("an integer amount must be from {} to {}", -i64::MAX, i64::MIN.unsigned_abs()))
 }
 

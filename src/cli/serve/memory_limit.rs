@@ -1,7 +1,7 @@
 //! Fits `--memory` to the container's memory limit: lowers the default, and warns if the setting is too high. A
 //! container that exceeds its limit is killed without warning.
 
-use crate::host::container::{limit_for, memory_limit, memory_within};
+use crate::host::container::{container_limit_for, memory_budget_within, memory_limit};
 
 const MIB: u64 = 1024 * 1024;
 /// Default for `--memory`. `MIN_MIB` is the minimum.
@@ -15,7 +15,7 @@ pub(super) fn container_default(near_cache_bytes: u64) -> Option<String> {
 }
 
 fn default_for_limit(limit_bytes: u64, near_cache_bytes: u64) -> Option<String> {
-    let fits_mib = (memory_within(limit_bytes).saturating_sub(near_cache_bytes) / MIB).max(MIN_MIB);
+    let fits_mib = (memory_budget_within(limit_bytes).saturating_sub(near_cache_bytes) / MIB).max(MIN_MIB);
     (fits_mib < DEFAULT_MIB).then(|| format!("{fits_mib}MiB"))
 }
 
@@ -31,12 +31,12 @@ pub(super) fn log_limit(memory_bytes: u64) {
 }
 
 fn limit_warning(memory_bytes: u64, limit_bytes: u64) -> Option<String> {
-    let needed_bytes = limit_for(memory_bytes);
+    let needed_bytes = container_limit_for(memory_bytes);
     if needed_bytes <= limit_bytes {
         return None;
     }
     let (memory_mib, limit_mib, needed_mib) = (memory_bytes / MIB, limit_bytes / MIB, needed_bytes.div_ceil(MIB));
-    let fits_mib = memory_within(limit_bytes) / MIB;
+    let fits_mib = memory_budget_within(limit_bytes) / MIB;
     let alternative = if fits_mib < MIN_MIB { String::new() } else { format!("use --memory {fits_mib}MiB, or ") };
     Some(format!(
         "--memory of {memory_mib} MiB does not fit the container's limit of {limit_mib} MiB and risks an out-of-memory \

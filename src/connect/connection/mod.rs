@@ -126,7 +126,7 @@ impl Connection {
     }
 
     /// How long the caller allowed for the server to become available at startup.
-    pub(crate) fn wait(&self) -> Duration {
+    pub(crate) fn startup_timeout(&self) -> Duration {
         self.inner.startup_timeout
     }
 

@@ -17,7 +17,7 @@ use crate::host::text_file;
 pub use error::{ConnectError, SERVER_VERSION_MIN};
 pub use tls::Tls;
 pub(super) use tls::tls_failure;
-pub(crate) use version::{check_version, loses_keys};
+pub(crate) use version::{check_version, key_loss_warning};
 
 /// Credentials for authenticating to NATS.
 ///

@@ -23,7 +23,7 @@ pub(crate) fn check_version(found: &str) -> Result<(), ConnectError> {
 }
 
 /// Returns a warning with a remedy if this version loses keys on restart.
-pub(crate) fn loses_keys(version: &str) -> Option<String> {
+pub(crate) fn key_loss_warning(version: &str) -> Option<String> {
     let (first, last) = KEY_LOSING_VERSIONS;
     parse_version(version).filter(|found| (first..=last).contains(found)).map(|_| {
         format!(
@@ -53,12 +53,12 @@ mod tests {
     fn the_three_releases_that_lose_keys_are_known_and_no_others() {
         for bad in ["2.12.7", "2.12.8", "2.12.9"] {
             assert!(
-                loses_keys(bad).is_some_and(|warning| warning.contains(bad) && warning.contains("2.12.10")),
+                key_loss_warning(bad).is_some_and(|warning| warning.contains(bad) && warning.contains("2.12.10")),
                 "{bad}"
             );
         }
         for good in ["2.12.6", "2.12.10", "2.11.11", "2.14.0", "unknown"] {
-            assert_eq!(loses_keys(good), None, "{good}");
+            assert_eq!(key_loss_warning(good), None, "{good}");
         }
     }
 }

@@ -83,7 +83,7 @@ async fn with_retries<T, F>(connection: &Connection, bucket: &str, attempt: impl
 where
     F: Future<Output = Result<T, BucketError>>,
 {
-    let deadline = Instant::now() + connection.wait().min(CLUSTER_WAIT_MAX);
+    let deadline = Instant::now() + connection.startup_timeout().min(CLUSTER_WAIT_MAX);
     loop {
         match attempt().await {
             Ok(found) => return Ok(found),

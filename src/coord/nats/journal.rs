@@ -44,7 +44,7 @@ pub(crate) struct JournalStream {
 /// An entry that was read.
 #[derive(Debug, Clone)]
 pub(crate) struct StoredJournalEntry {
-    pub(crate) at: SystemTime,
+    pub(crate) published_at: SystemTime,
     pub(crate) sequence: u64,
     /// JSON.
     pub(crate) entry: Bytes,
@@ -194,7 +194,7 @@ impl StreamReader {
             let info = message.info()?;
             self.pending = info.pending;
             let (at, sequence) = (info.published.into(), info.stream_sequence);
-            self.fetched.push_back(StoredJournalEntry { at, sequence, entry: message.payload.clone() });
+            self.fetched.push_back(StoredJournalEntry { published_at: at, sequence, entry: message.payload.clone() });
         }
         Ok(())
     }

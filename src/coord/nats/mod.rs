@@ -39,7 +39,7 @@ use futures::StreamExt;
 use time::OffsetDateTime;
 use tokio::time::Instant;
 
-use crate::connect::{Connection, ExpectedResponder, InboxError, loses_keys};
+use crate::connect::{Connection, ExpectedResponder, InboxError, key_loss_warning};
 use crate::coord::records::Key;
 use crate::coord::store::{
     AnsweringStream, CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchItem, WatchScope,
@@ -52,7 +52,7 @@ pub use watch::WatchTuning;
 
 /// Finds a stream that captures any of `subjects`, which must share their first token. Usable before the store is
 /// opened.
-pub(crate) async fn answering_stream(
+pub(crate) async fn find_capturing_stream(
     connection: &Connection,
     subjects: &[String],
 ) -> Result<Option<AnsweringStream>, StoreError> {
@@ -337,7 +337,7 @@ impl Store for NatsStore {
     }
 
     fn unfit_for_new_ring(&self) -> Option<String> {
-        loses_keys(&self.connection.server_version())
+        key_loss_warning(&self.connection.server_version())
     }
 
     async fn answering_stream(&self, subjects: &[String]) -> Result<Option<AnsweringStream>, StoreError> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_nats::jetstream::ErrorCode;
 use async_nats::jetstream::stream::Info;
 
-use crate::connect::loses_keys;
+use crate::connect::key_loss_warning;
 use crate::types::{BootClock, Clock, Throttle};
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
@@ -38,7 +38,9 @@ impl Default for BucketWarnings {
 
 impl BucketWarnings {
     pub(super) fn check(&self, server_version: &str, stream: &Info) {
-        if let Some(warning) = loses_keys(server_version).filter(|_| self.key_loss.pass(BootClock.now()).is_some()) {
+        if let Some(warning) =
+            key_loss_warning(server_version).filter(|_| self.key_loss.pass(BootClock.now()).is_some())
+        {
             tracing::warn!("{warning}");
         }
         let bytes = LimitUsage { used: stream.state.bytes, limit: stream.config.max_bytes };

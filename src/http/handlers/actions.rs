@@ -17,11 +17,11 @@ use serde_json::json;
 
 use super::state::AppState;
 use crate::cache::command::{CacheResponse, Command, FoundEntry};
-use crate::cache::json::number;
+use crate::cache::json::parse_number;
 use crate::cache::merge::ensure_object;
 use crate::cache::number::expected_number;
 use crate::cache::table::{COMMANDS, CommandInput, Spec, Takes, TakesTtl};
-use crate::cache::tags::type_of;
+use crate::cache::tags::media_type_of;
 use crate::cache::{Condition, ContentType, decode_response};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{
@@ -83,7 +83,7 @@ pub(super) async fn run_action(
         )));
     }
     let cache = state.writer(headers, consistency(headers)?)?;
-    let stored_type = if takes_value { cache.stored_type(&request_type) } else { Bytes::new() };
+    let stored_type = if takes_value { cache.content_type_with_tags(&request_type) } else { Bytes::new() };
     let command = spec.command(CommandInput {
         value: takes_value.then_some(&value[..]),
         content_type: &stored_type,
@@ -127,7 +127,7 @@ fn increment(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
             return Err(ApiError::bad_request("incr: pass the amount as parameter \"by\" or as the body, not both"));
         }
     };
-    number(text).map(Some).ok_or_else(|| {
+    parse_number(text).map(Some).ok_or_else(|| {
         let excerpt: String = text.chars().take(40).collect();
         ApiError::bad_request(format!("{source}: expected {}, got '{}'", expected_number(text), excerpt.escape_debug()))
     })
@@ -152,7 +152,7 @@ fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiErro
         }
         (CacheResponse::Permitted { permit, lasts_ms, .. }, _) => Ok(permit_response(permit, lasts_ms)),
         (CacheResponse::Stored { version, .. }, Command::GetOrSet { value, content_type, ttl_ms }) => {
-            let request_type = ContentType::from_stored(Bytes::copy_from_slice(type_of(content_type)))?;
+            let request_type = ContentType::from_stored(Bytes::copy_from_slice(media_type_of(content_type)))?;
             let mut response = typed_response(Body::from(Bytes::copy_from_slice(value)), request_type);
             set_entry_headers(response.headers_mut(), version, Duration::ZERO, ttl_ms.map(Duration::from_millis));
             *response.status_mut() = StatusCode::CREATED;

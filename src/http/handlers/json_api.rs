@@ -184,6 +184,6 @@ fn json_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiEr
 fn status_and_body(command: &Command<'_>, reply: &Reply) -> Result<(StatusCode, Bytes), ApiError> {
     let response = decode_response(reply)?;
     let status = if response == CacheResponse::Got(None) { StatusCode::NOT_FOUND } else { StatusCode::OK };
-    let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, copies: ReplicationState::ONE };
+    let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, replicas: ReplicationState::ONE };
     Ok((status, json::render_response(command, &response, &origin)))
 }

@@ -153,20 +153,20 @@ fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value
                 .for_each(|parameter| parameter["required"] = json!(true));
         }
     }
-    if !spec.reads && !is_read_method {
+    if !spec.is_read_only && !is_read_method {
         let id_schema = json!({ "type": "string", "pattern": "^[!#-~]{1,64}$" });
         parameters.push(header("Idempotency-Key", id_schema));
     }
     let mut codes = [&COMMON_ERRORS[..], &INPUT_ERRORS].concat();
     // Possible only with a backing database.
     codes.push(ErrorCode::LoadFailed);
-    if !spec.reads {
+    if !spec.is_read_only {
         codes.push(ErrorCode::WriteRefused);
     }
     if spec.condition || is_read_method {
         codes.push(ErrorCode::PreconditionFailed);
     }
-    if !spec.reads {
+    if !spec.is_read_only {
         codes.extend([ErrorCode::RequestIdReused, ErrorCode::AnswerGone]);
     }
     if spec.takes == Takes::Nothing {
@@ -331,7 +331,7 @@ fn journal() -> Value {
         text("node", "Only events that involve this node"),
         text("key", "Only events for this key or its partition"),
         number("partition", 0, u16::MAX.into()),
-        number("limit", 1, crate::journal::LIMIT_MAX as u64),
+        number("limit", 1, crate::journal::PAGE_ENTRIES_MAX as u64),
         number("cursor", 0, u64::MAX),
     ]);
     json_operation(

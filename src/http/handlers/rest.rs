@@ -53,7 +53,7 @@ pub(in crate::http) async fn head(
 ) -> Result<Response, ApiError> {
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     let (reply, staleness) =
-        state.reader(&headers, consistency(&headers)?)?.run_anywhere(key, &Command::Inspect).await?;
+        state.reader(&headers, consistency(&headers)?)?.run_with_read_preference(key, &Command::Inspect).await?;
     let Some(entry) = decode_inspect_reply(reply)?.found else { return Ok(not_found(staleness)) };
     let mut response = if is_modified(condition, entry.version)? {
         let mut response = typed_response(Body::empty(), entry.content_type);
@@ -96,8 +96,7 @@ pub(in crate::http) async fn put(State(state): State<Arc<AppState>>, request: Re
     reject_misnamed(find("set")?, &uri, &headers)?;
     let ((value, content_type), ttl) = (value(&headers, &body.bytes)?, ttl(&uri, &headers, "ttl")?);
     // Extend the TTL only for a permit holder, since only `get-or-load` distinguishes stale entries from fresh ones.
-    let stale_window =
-        if condition.names_a_permit() { stale_for(&headers)?.unwrap_or_default() } else { Duration::ZERO };
+    let stale_window = if condition.has_permit() { stale_for(&headers)?.unwrap_or_default() } else { Duration::ZERO };
     let ttl = ttl.map(|ttl| ttl + stale_window);
     let reply = state
         .writer(&headers, consistency(&headers)?)?

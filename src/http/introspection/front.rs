@@ -170,23 +170,23 @@ impl Queries for CacheQueries {
         }
         let client = CacheClient::new(Arc::new(ring), limits);
         if query == BATCH {
-            let client = batch::for_headers(client, &message.headers);
+            let client = batch::client_for_headers(client, &message.headers);
             return Some(async move { batch::run(&client?, &payload, limits.max_value_bytes).await }.boxed());
         }
         let operation = SELECTION_OPERATIONS.into_iter().find(|operation| *operation == query)?;
         let select = async move {
-            let response = SelectionParams::read(operation, &payload)?.execute(&client, operation).await;
+            let response = SelectionParams::parse(operation, &payload)?.execute(&client, operation).await;
             Ok(response?.to_string().into())
         };
         Some(select.boxed())
     }
 
     fn is_for_nearest(&self, request: &Request) -> bool {
-        CacheService::is_for_nearest(request)
+        CacheService::wants_nearest_read(request)
     }
 
     fn read_through(&self, request: &Request) -> Option<ReadThrough> {
-        self.cache.read_through(request)
+        self.cache.read_via_near_cache(request)
     }
 }
 

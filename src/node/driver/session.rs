@@ -232,7 +232,7 @@ impl SessionLoop {
             if batch.is_empty() {
                 batch.push(Input::Wake);
             }
-            self.machine.lock().store_reached(self.session.position.get());
+            self.machine.lock().record_store_revision(self.session.position.get());
             for input in batch.drain(..) {
                 let actions = self.machine.lock().step(self.session.parts.clock.now(), input);
                 if let Some(outcome) = self.execute(actions) {

@@ -293,7 +293,7 @@ impl NodeBuilder {
         self.check()?;
         let nats = self.connections().await?;
         #[allow(clippy::disallowed_methods)] // This deadline does not affect ownership.
-        let deadline = Instant::now() + nats.data().wait();
+        let deadline = Instant::now() + nats.data().startup_timeout();
         let operations: Vec<&str> = service.operations().into_iter().chain(self.queries.iter().copied()).collect();
         stream_check::ensure_absent(nats.data(), &self.ring, &operations).await?;
         let store = NatsStore::open(nats.data(), &self.ring, self.kv_replicas).await?;
@@ -341,7 +341,7 @@ impl NodeBuilder {
     }
 
     /// Opens the connections. Returns the builder, the node's name, and the server's maximum message size in bytes.
-    pub(crate) async fn connected(mut self) -> Result<(Self, NodeName, usize), StartError> {
+    pub(crate) async fn open_connections(mut self) -> Result<(Self, NodeName, usize), StartError> {
         self.check()?;
         let nats = self.connections().await?;
         let max_payload = nats.max_payload();

@@ -146,7 +146,7 @@ impl Monitor {
         let report_interval = REPORT_INTERVAL_PER_NODE * u32::try_from(signals.active).unwrap_or(1);
         let valid_for_ms = u32::try_from(((report_interval + CHECK_INTERVAL) * (MAX_LOST_REPORTS + 1)).as_millis())
             .unwrap_or(u32::MAX);
-        let mut report = HealthReport { load, alerts: self.alerts.list(now, ring.name()), good_for_ms: valid_for_ms };
+        let mut report = HealthReport { load, alerts: self.alerts.list(now, ring.name()), valid_for_ms: valid_for_ms };
         let board = ring.inner.router.health();
         board.put(now, report.clone());
         if let Some(machine) = ring.shared_machine() {
@@ -188,7 +188,7 @@ fn ring_signals(ring: &Ring) -> RingSignals {
     let (view, lease_margin) = (ring.inner.view.borrow().clone(), ring.inner.gates.borrow().margin());
     let machine = view.machine.as_ref().map(|machine| machine.lock());
     let (report, under_replicated, moves_due) = machine
-        .map(|machine| (machine.brief_report(), machine.under_replicated(), machine.moves_due()))
+        .map(|machine| (machine.brief_report(), machine.under_replicated(), machine.pending_handoffs()))
         .unwrap_or_default();
     let active = report.members.iter().filter(|member| matches!(member.state, "active" | "draining"));
     RingSignals {
@@ -197,7 +197,7 @@ fn ring_signals(ring: &Ring) -> RingSignals {
         zones: active.filter_map(|report| report.member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
         under_replicated,
         moves_due,
-        copied_bytes: view.replicas.as_ref().map_or(0, |replicas| replicas.full_sync_bytes()),
+        full_sync_bytes: view.replicas.as_ref().map_or(0, |replicas| replicas.full_sync_bytes()),
         lease_margin: (!matches!(phase(&report, lease_margin), Phase::Joining | Phase::Left)).then_some(lease_margin),
         lease: ring.inner.parts.timing.lease,
         persistence_error: ring.inner.persistence_alert.get(),
@@ -206,7 +206,7 @@ fn ring_signals(ring: &Ring) -> RingSignals {
 
 /// Adds the node's statistics to the journal, if it writes one.
 fn record_stats(ring: &Ring, vitals: &Vitals, load: &NodeLoad) {
-    let Some(journal_buffer) = ring.inner.router.notes() else { return };
+    let Some(journal_buffer) = ring.inner.router.journal_buffer() else { return };
     let status = ring.status();
     let Vitals { entries, bytes, hits, misses, evicted, .. } = vitals;
     let stats = json!({

@@ -362,7 +362,7 @@ impl Ring {
     /// The ring's default read preference at *eventual* consistency.
     #[doc(hidden)]
     pub fn reads_from(&self) -> ReadFrom {
-        self.inner.router.table().reads_from()
+        self.inner.router.table().read_preference()
     }
 
     /// Reads a page of the ring's journal, which includes the entries of all nodes.

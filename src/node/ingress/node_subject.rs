@@ -212,7 +212,7 @@ impl Ingress {
     async fn relay_reply(&self, message: Message) {
         match parse_relay_token(subject::last_token(&message.subject)) {
             Some((partition, client)) => {
-                let loss = || self.table.lost(partition, self.clock.now(), Time::ZERO);
+                let loss = || self.table.loss_reason(partition, self.clock.now(), Time::ZERO);
                 self.respond(relayed_response(client, message, loss)).await;
             }
             None => tracing::debug!(subject = message.subject, "ignoring a message on an unknown subject"),

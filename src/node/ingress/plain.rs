@@ -85,7 +85,7 @@ impl Ingress {
 
     /// Dispatches a plain read to the near cache, a replica or the owner, with failover if the owner is down.
     async fn dispatch_read(&self, job: Job) {
-        let preference = self.table.reads_from();
+        let preference = self.table.read_preference();
         let route =
             self.table.route(job.partition).filter(|route| route.owner != self.me && preference != ReadFrom::Owner);
         if let (Some(route), ResponseTarget::Plain(client)) = (route, &job.answer) {

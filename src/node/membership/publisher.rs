@@ -41,7 +41,7 @@ impl StatePublisher {
         let (waiting, outdated_member, (default_ttl, is_sliding), consistency) = {
             let machine = machine.lock();
             replicas.inspect(|replicas| replicas.prune_restored(&machine));
-            table.set_reads_from(machine.read_from());
+            table.set_read_preference(machine.read_from());
             (
                 machine.all_waits(),
                 machine.member_older_than(FIRST_RELEASE_WITH_TAGS),
@@ -65,5 +65,5 @@ fn loss(WaitReport { wait, lost }: &WaitReport, now: Time) -> Loss {
         Wait::EmptyStart { left: remaining } => Some(now + *remaining),
         Wait::Acceptance => None,
     };
-    Loss { nodes, until }
+    Loss { nodes, starts_empty_at: until }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::connect::{ConnectError, Connection};
 use crate::coord::Store;
-use crate::coord::nats::answering_stream;
+use crate::coord::nats::find_capturing_stream;
 use crate::rpc::subject;
 use crate::types::RingName;
 
@@ -21,7 +21,7 @@ pub(in crate::node) async fn ensure_absent(
     ring: &RingName,
     operations: &[&str],
 ) -> Result<(), ConnectError> {
-    match answering_stream(nats, &subject::all(ring, operations)).await {
+    match find_capturing_stream(nats, &subject::all(ring, operations)).await {
         Ok(None) => Ok(()),
         Ok(Some(stream)) => Err(ConnectError::Client(stream.to_string())),
         Err(error) => {

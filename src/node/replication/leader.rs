@@ -318,7 +318,7 @@ impl LeaderHandle {
                 .state()
                 .leader
                 .as_ref()
-                .is_some_and(|leader| leader.has_only_in_sync() && leader.lacking_bytes() < FULL_BATCH_BYTES)
+                .is_some_and(|leader| leader.all_peers_in_sync() && leader.lacking_bytes() < FULL_BATCH_BYTES)
     }
 
     pub(super) fn log_usage(&self) -> LogUsage {

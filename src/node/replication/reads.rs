@@ -40,7 +40,7 @@ impl ReplicaReads {
 
     /// Staleness bound for a replica that lags by `lag`.
     fn staleness(&self, lag: Duration) -> Option<Duration> {
-        let until = self.gate.until()?;
+        let until = self.gate.closes_at()?;
         let since_heartbeat = (self.replicas.clock.now() + self.gate_open_for).since(until);
         // A dead owner's lease takes one lease duration to expire, and replacing the owner takes a third of one more.
         Some(since_heartbeat + self.lease * 4 / 3 + lag)
@@ -51,7 +51,7 @@ impl ReplicaReads {
         let silent_after = self.replicas.bounds.silent_after;
         match self.replicas.slot(partition).as_deref() {
             Some(ReplicaSlot::Follows(follower)) if follower.is_consistent() => {
-                Some(silent_after + follower.behind(self.replicas.clock.now(), silent_after))
+                Some(silent_after + follower.max_lag(self.replicas.clock.now(), silent_after))
             }
             // This node owns the partition but has no lease.
             Some(ReplicaSlot::Leads(_)) => Some(Duration::ZERO),
@@ -61,7 +61,7 @@ impl ReplicaReads {
 }
 
 impl LocalReplicaReader for ReplicaReads {
-    fn me(&self) -> &NodeId {
+    fn node_id(&self) -> &NodeId {
         &self.replicas.me
     }
 
@@ -78,6 +78,10 @@ impl LocalReplicaReader for ReplicaReads {
         let payload = catch_panic_sync(|| self.replicas.service.read_copy(partition, request, default_consistency))
             .map_err(|reason| unavailable(&reason))??;
         // If the replica was cleared meanwhile, the read may have seen a partial full sync.
-        if self.max_lag(partition).is_some() { Ok(ReplicaResponse { payload, age }) } else { Err(no_replica()) }
+        if self.max_lag(partition).is_some() {
+            Ok(ReplicaResponse { payload, staleness: age })
+        } else {
+            Err(no_replica())
+        }
     }
 }

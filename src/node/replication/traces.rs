@@ -22,7 +22,7 @@ pub(super) struct WriteTraces(Mutex<VecDeque<(Version, String)>>);
 impl WriteTraces {
     /// Associates the write with the current task's trace, if that is sampled.
     pub(super) fn record(&self, version: Version) {
-        if let Some(trace_context) = trace::sampled() {
+        if let Some(trace_context) = trace::sampled_context() {
             let mut traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             traces.truncate(MAX_TRACED_WRITES - 1);
             traces.push_front((version, trace_context.replace(['\t', '\r'], " ").replace('\n', "\t")));

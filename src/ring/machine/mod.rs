@@ -75,7 +75,7 @@ impl Machine {
     }
 
     /// Records the store's revision. Call this before passing in the records read at that revision.
-    pub(crate) fn store_reached(&mut self, revision: Revision) {
+    pub(crate) fn record_store_revision(&mut self, revision: Revision) {
         self.state.store_revision = self.state.store_revision.max(revision);
     }
 

@@ -115,7 +115,7 @@ impl Machine {
     }
 
     /// The number of partitions owned here that the plan assigns to other nodes.
-    pub(crate) fn moves_due(&self) -> usize {
+    pub(crate) fn pending_handoffs(&self) -> usize {
         let owned = self
             .state
             .view

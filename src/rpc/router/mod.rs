@@ -43,7 +43,7 @@ use attempt::{
 use call_state::{CallState, UnreachableCount};
 use replica_read::ReplicaSources;
 pub(crate) use replica_read::{InSyncLookup, LocalReplicaReader};
-pub(crate) use retry::cause;
+pub(crate) use retry::error_cause;
 use retry::{AttemptPath, RetryState};
 pub use routed_call::RoutedCall;
 
@@ -125,12 +125,12 @@ impl Router {
     }
 
     /// Sets the journal buffer in which calls that reach no owner are recorded.
-    pub(crate) fn set_notes(&self, journal: Arc<JournalBuffer>) {
+    pub(crate) fn set_journal_buffer(&self, journal: Arc<JournalBuffer>) {
         let _ = self.journal.set(journal);
     }
 
     /// The buffer of the ring's journal, if this process records events.
-    pub(crate) fn notes(&self) -> Option<&JournalBuffer> {
+    pub(crate) fn journal_buffer(&self) -> Option<&JournalBuffer> {
         self.journal.get().map(Arc::as_ref)
     }
 
@@ -255,7 +255,7 @@ impl Router {
                 }
             }
             let now = self.parts.clock.now();
-            if let Some(loss_reason) = self.parts.table.lost(partition, now, deadline) {
+            if let Some(loss_reason) = self.parts.table.loss_reason(partition, now, deadline) {
                 let waited = timeout.saturating_sub(deadline.since(now));
                 return Err(self.give_up(call, waited, loss_reason));
             }
@@ -278,7 +278,7 @@ impl Router {
     /// Builds the error for a call that cannot complete by its deadline, and records it in the journal.
     fn give_up(&self, call: &mut CallState<'_>, waited: Duration, reason: String) -> CallError {
         let error = call.retry.timeout_error(call.partition, waited, reason);
-        if let Some(journal) = self.notes() {
+        if let Some(journal) = self.journal_buffer() {
             journal.record_rejection(call.operation, call.partition, error.code(), &error);
         }
         error

@@ -31,7 +31,7 @@ const LOAD_STEP_TOLERANCE: u8 = 1;
 /// Read access to this process's replicas.
 pub(crate) trait LocalReplicaReader: Send + Sync {
     /// This node, which holds the replicas.
-    fn me(&self) -> &NodeId;
+    fn node_id(&self) -> &NodeId;
 
     /// Executes a read against the local replica of the partition.
     fn read(&self, partition: PartitionId, request: &Request) -> Result<ReplicaResponse, ServiceError>;
@@ -215,7 +215,7 @@ impl Router {
     /// Reads from the local replica only if this node is in `eligible`: a replica that has left the in-sync set may be
     /// arbitrarily stale.
     fn query_local_replica(&self, eligible: &[NodeId], query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
-        let local = read_cloned(&self.replicas.local).filter(|local| eligible.contains(local.me()))?;
+        let local = read_cloned(&self.replicas.local).filter(|local| eligible.contains(local.node_id()))?;
         let request = Request {
             operation: query.operation.to_owned(),
             key: query.key.clone(),
@@ -224,8 +224,8 @@ impl Router {
             remaining: query.deadline.since(self.now()),
             once: None,
         };
-        let ReplicaResponse { payload, age } = local.read(query.partition, &request).ok()?;
-        let node = local.me().node.clone();
+        let ReplicaResponse { payload, staleness: age } = local.read(query.partition, &request).ok()?;
+        let node = local.node_id().node.clone();
         Some((Reply { partition: query.partition, node, epoch: Epoch::ZERO, payload }, age))
     }
 
@@ -248,7 +248,7 @@ impl Router {
         let response = self.parts.bus.request(&subject, Vec::new(), message, remaining).await.ok()?;
         self.replicas.latencies.record(replica, sent_at, self.now());
         let AttemptOutcome::Done(Ok(reply)) = read_reply(query.partition, &response) else { return None };
-        let ReplicaResponse { payload, age } = ReplicaResponse::decode(&reply.payload)?;
+        let ReplicaResponse { payload, staleness: age } = ReplicaResponse::decode(&reply.payload)?;
         Some((Reply { payload, ..reply }, age))
     }
 }

@@ -133,11 +133,11 @@ impl RetryState {
     pub(super) fn rejection_error(&self, partition: PartitionId, error: ServiceError) -> CallError {
         match &self.unresolved_reason {
             Some(earlier_reason) if self.is_inconclusive(&error) && error.code != ErrorCode::AnswerGone.as_str() => {
-                let earlier_reason = cause(earlier_reason);
+                let earlier_reason = error_cause(earlier_reason);
                 let reason = format!(
                     "{earlier_reason}, and a retry was rejected with {}: {}",
                     error.code,
-                    cause(&error.message)
+                    error_cause(&error.message)
                 );
                 CallError::Unknown { partition, reason }
             }
@@ -147,8 +147,8 @@ impl RetryState {
 
     /// The final error when the call runs out of time.
     pub(super) fn timeout_error(&self, partition: PartitionId, waited: Duration, last_reason: String) -> CallError {
-        let last_reason = cause(&last_reason).to_owned();
-        match self.unresolved_reason.as_deref().map(cause) {
+        let last_reason = error_cause(&last_reason).to_owned();
+        match self.unresolved_reason.as_deref().map(error_cause) {
             // A read has no effect, so it can be reported as not executed.
             Some(earlier_reason) if self.is_read => {
                 CallError::Unavailable { partition, waited, reason: earlier_reason.to_owned() }
@@ -168,7 +168,7 @@ impl RetryState {
 /// The cause in an error message, without its verdict ("not executed", "outcome unknown") and advice ("safe to retry").
 /// Those hold for one attempt and may be wrong for the whole call: a retry can be rejected after the first attempt was
 /// executed.
-pub(crate) fn cause(message: &str) -> &str {
+pub(crate) fn error_cause(message: &str) -> &str {
     const PREFIXES: [&str; 2] = ["not executed: ", "outcome unknown: "];
     // Older versions say "nothing was executed".
     const SUFFIXES: [&str; 4] =

@@ -26,13 +26,13 @@ pub(crate) struct Loss {
     /// The nodes that held the replicas, formatted for messages.
     pub(crate) nodes: String,
     /// When the partition starts empty; `None` if an operator must accept the loss first.
-    pub(crate) until: Option<Time>,
+    pub(crate) starts_empty_at: Option<Time>,
 }
 
 impl Loss {
     /// The error message for callers.
     fn reason(&self, now: Time) -> String {
-        let Self { nodes, until } = self;
+        let Self { nodes, starts_empty_at: until } = self;
         match until {
             Some(until) => {
                 format!(
@@ -124,11 +124,11 @@ impl RouteTable {
     }
 
     /// The default read preference at `eventual` consistency.
-    pub(crate) fn reads_from(&self) -> ReadFrom {
+    pub(crate) fn read_preference(&self) -> ReadFrom {
         ReadFrom::ALL.get(self.shared.read_preference.load(Ordering::Relaxed)).copied().unwrap_or_default()
     }
 
-    pub(crate) fn set_reads_from(&self, from: ReadFrom) {
+    pub(crate) fn set_read_preference(&self, from: ReadFrom) {
         let index = ReadFrom::ALL.iter().position(|known| *known == from);
         self.shared.read_preference.store(index.unwrap_or(usize::MAX), Ordering::Relaxed);
     }
@@ -167,13 +167,13 @@ impl RouteTable {
     }
 
     /// Returns the reason if the partition is lost and will still be unavailable at `deadline`.
-    pub(crate) fn lost(&self, partition: PartitionId, now: Time, deadline: Time) -> Option<String> {
+    pub(crate) fn loss_reason(&self, partition: PartitionId, now: Time, deadline: Time) -> Option<String> {
         if !self.shared.any_lost.load(Ordering::Relaxed) {
             return None;
         }
         let lost = self.shared.lost.read().unwrap_or_else(PoisonError::into_inner);
         let loss = lost.get(&partition)?;
-        loss.until.is_none_or(|until| until > deadline).then(|| loss.reason(now))
+        loss.starts_empty_at.is_none_or(|until| until > deadline).then(|| loss.reason(now))
     }
 
     /// The epoch of every partition that has an owner.
@@ -216,9 +216,9 @@ mod tests {
         let table = RouteTable::new(RingName::new("r").unwrap(), PartitionCount::DEFAULT);
         let (lost, accepted, healthy) = (PartitionId::new(1), PartitionId::new(2), PartitionId::new(3));
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
-        let loss = |until| Loss { nodes: "a and b".to_owned(), until };
+        let loss = |until| Loss { nodes: "a and b".to_owned(), starts_empty_at: until };
         table.set_lost(BTreeMap::from([(lost, loss(Some(at(12)))), (accepted, loss(None))]));
-        let reason = |partition, deadline| table.lost(partition, at(2), at(deadline));
+        let reason = |partition, deadline| table.loss_reason(partition, at(2), at(deadline));
         assert!(reason(lost, 7).unwrap().ends_with("on a and b) and the partition starts empty in 11 s"));
         assert_eq!((reason(lost, 13), reason(healthy, 7)), (None, None));
         assert!(reason(accepted, 900).unwrap().contains("accept"));

@@ -149,7 +149,7 @@ impl Server {
             PartitionMode::Serving(_) | PartitionMode::Parked(_) => self.park(&mut slot, job),
             PartitionMode::Remote => match self.destination(partition, job.epoch) {
                 Some(route) => DispatchDecision::Forward(job, route),
-                None => match self.parts.table.lost(partition, self.parts.clock.now(), job.deadline) {
+                None => match self.parts.table.loss_reason(partition, self.parts.clock.now(), job.deadline) {
                     Some(reason) => DispatchDecision::Reject(job, Refusal::NotExecuted(reason)),
                     None => self.park(&mut slot, job),
                 },
@@ -232,7 +232,7 @@ impl Server {
     /// Whether the response to a plain client must be relayed through this node, because the owner could not reach the
     /// client or may not exist.
     fn needs_reply_relay(&self, reply: &str, partition: PartitionId) -> bool {
-        let is_lost = || self.parts.table.lost(partition, Time::ZERO, Time::ZERO).is_some();
+        let is_lost = || self.parts.table.loss_reason(partition, Time::ZERO, Time::ZERO).is_some();
         reply_relay::is_needed(&*self.parts.bus, reply) || is_lost()
     }
 

@@ -80,7 +80,7 @@ pub(crate) fn trace_context() -> Option<String> {
 }
 
 /// Returns the current context if spans are being recorded and the trace is sampled.
-pub(crate) fn sampled() -> Option<String> {
+pub(crate) fn sampled_context() -> Option<String> {
     // The last field of a `traceparent` holds its flags, of which bit 0 means "sampled".
     let is_sampled = |context: &String| {
         traceparent_of(context)
@@ -99,7 +99,7 @@ fn traceparent_of(context: &str) -> &str {
 impl Span {
     /// Starts a span within the current task's trace.
     pub(crate) fn in_current_trace(role: SpanRole, name: &'static str) -> Self {
-        Self::child_of(sampled().as_deref(), role, || name.to_owned())
+        Self::child_of(sampled_context().as_deref(), role, || name.to_owned())
     }
 
     /// Keeps the span open until `work` completes, and records its error, if any.

@@ -27,20 +27,20 @@ pub(crate) fn with_stale(response: Bytes, age: Duration) -> Bytes {
 pub(crate) struct ReplicaResponse {
     pub(crate) payload: Bytes,
     /// Staleness bound: the replica has every write older than this.
-    pub(crate) age: Duration,
+    pub(crate) staleness: Duration,
 }
 
 impl ReplicaResponse {
     /// Encodes the response: the age in milliseconds (four bytes, little endian), then the service's payload.
     pub(crate) fn encode(&self) -> Bytes {
         let mut message = BytesMut::with_capacity(4 + self.payload.len());
-        message.put_u32_le(u32::try_from(self.age.as_millis()).unwrap_or(u32::MAX));
+        message.put_u32_le(u32::try_from(self.staleness.as_millis()).unwrap_or(u32::MAX));
         message.put_slice(&self.payload);
         message.freeze()
     }
 
     pub(in crate::rpc) fn decode(message: &Bytes) -> Option<Self> {
         let age_ms = u32::from_le_bytes(message.get(..4)?.try_into().ok()?);
-        Some(Self { payload: message.slice(4..), age: Duration::from_millis(age_ms.into()) })
+        Some(Self { payload: message.slice(4..), staleness: Duration::from_millis(age_ms.into()) })
     }
 }

@@ -32,7 +32,7 @@ use crate::service::{ReplicationState, ServiceError};
 use crate::types::{Consistency, Decimal, NodeName, PartitionId, Version};
 
 pub(crate) use crate::cache::model::encoding::{strip_bom, wrong_encoding_hint};
-pub(crate) use crate::cache::model::number::number;
+pub(crate) use crate::cache::model::number::parse_number;
 
 /// Maximum number of misnamed fields recorded. One is enough to reject the request.
 const MISNAMED_MAX: usize = 8;
@@ -125,7 +125,7 @@ impl<'a> RequestFields<'a> {
             ttl: ttl("ttl", self.ttl.filter(|_| spec.ttl != TakesTtl::No))?,
             new_ttl: ttl("new_ttl", self.new_ttl.filter(|_| spec.new_ttl))?,
             refresh: ttl("refresh", self.refresh.filter(|_| spec.refresh))?,
-            condition: if spec.reads { Condition::NONE } else { self.condition()? },
+            condition: if spec.is_read_only { Condition::NONE } else { self.condition()? },
         })?;
         let is_json_checked = true; // The value was parsed as part of the body.
         command.check(limits, is_json_checked)?;
@@ -138,7 +138,7 @@ impl<'a> RequestFields<'a> {
     fn reject_misnamed(&self, spec: &Spec) -> Result<(), ServiceError> {
         let new_ttl = self.new_ttl.filter(|_| !spec.new_ttl).map(|_| ("new_ttl", IntendedOption::Ttl));
         let tags = self.tags.filter(|raw| raw.get() != "null").map(|_| ("tags", IntendedOption::Tags));
-        let tags = tags.filter(|_| !spec.reads && spec.takes != Takes::Value);
+        let tags = tags.filter(|_| !spec.is_read_only && spec.takes != Takes::Value);
         if tags.is_some() {
             return Err(bad_request(format!(
                 "{}: field \"tags\" is only allowed on commands that store a value",
@@ -287,7 +287,7 @@ fn parse_amount(raw: &RawValue) -> Result<Option<Decimal>, ServiceError> {
     if raw.get() == "null" {
         return Ok(None);
     }
-    number(raw.get()).map(Some).ok_or_else(|| {
+    parse_number(raw.get()).map(Some).ok_or_else(|| {
         let (expected, got) = (expected_number(raw.get()), describe(raw));
         bad_request(format!("field \"by\": expected {expected}, got {got}"))
     })
@@ -341,7 +341,7 @@ fn describe(raw: &RawValue) -> String {
 pub(crate) struct ResponseOrigin<'a> {
     pub(crate) node: &'a NodeName,
     pub(crate) partition: PartitionId,
-    pub(crate) copies: ReplicationState,
+    pub(crate) replicas: ReplicationState,
 }
 
 /// Renders a response as specified in docs/reference/commands.md.
@@ -450,7 +450,7 @@ fn render_changed(field: &str, version: Option<Version>, node: &NodeName) -> Str
 /// configured count, `"in_sync"` the actual count, and `"consistency"` the level in effect.
 fn render_inspected(
     entry: Option<&EntryMetadata<'_>>,
-    ResponseOrigin { node, partition, copies }: &ResponseOrigin<'_>,
+    ResponseOrigin { node, partition, replicas: copies }: &ResponseOrigin<'_>,
 ) -> String {
     let ReplicationState { in_sync, factor, consistency } = copies;
     let replica_fields = format!(r#""replicas":{factor},"in_sync":{in_sync},"consistency":"{consistency}""#);

@@ -143,7 +143,7 @@ fn a_byte_order_mark_is_accepted_and_other_encodings_are_named() {
 fn responses_have_the_documented_json_fields() {
     let node = NodeName::new("node-2").unwrap();
     let version = Version { epoch: Epoch::new(3), sequence: 9 };
-    let origin = ResponseOrigin { node: &node, partition: PartitionId::new(0), copies: ReplicationState::ONE };
+    let origin = ResponseOrigin { node: &node, partition: PartitionId::new(0), replicas: ReplicationState::ONE };
     let encode = |command: &Command<'_>, response: &CacheResponse<'_>| {
         String::from_utf8(render_response(command, response, &origin).to_vec()).unwrap()
     };

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use crate::coord::RingConfig;
-use crate::journal::is_type;
+use crate::journal::is_event_type;
 use crate::ring::{Event, MemberChange, Origin, RemovalReason};
 use crate::service::Release;
 use crate::types::{NodeName, PartitionId};
@@ -33,7 +33,7 @@ pub(super) struct JournalDraft {
 impl JournalDraft {
     /// Validates the type and size, because services supply their own types and fields.
     pub(super) fn can_be_written(&self) -> bool {
-        is_type(self.kind) && self.fields.to_string().len() <= FIELDS_MAX_BYTES
+        is_event_type(self.kind) && self.fields.to_string().len() <= FIELDS_MAX_BYTES
     }
 
     /// Adds the settings that `Event::Config` does not carry.

@@ -46,7 +46,7 @@ pub(super) fn write_journal(
     buffer: Arc<JournalBuffer>,
 ) -> CancellationToken {
     let parts = &ring.inner.parts;
-    ring.inner.router.set_notes(Arc::clone(&buffer));
+    ring.inner.router.set_journal_buffer(Arc::clone(&buffer));
     parts.service.note_in(Arc::clone(&buffer));
     let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
     let (events, status, clock) = (ring.events(), ring.status(), Arc::clone(&parts.clock));

@@ -56,7 +56,7 @@ async fn main() -> Result<(), BoxError> {
     let listener = nats_ring::http::bind(address).await?;
     let address = listener.local_addr()?;
 
-    // Start a cache node. Each process needs a unique name, so use its port.
+    // Start a cache node. Each node needs a unique name, so the name includes the HTTP port.
     let nats = Connections::open(&nats).await?;
     let node = NodeName::new(format!("web-{}", address.port()))?;
     let limits = Limits::within_payload(nats.max_payload());

@@ -42,7 +42,8 @@ impl Service for Counters {
         Ok(())
     }
 
-    /// After `Handoff`, `snapshot` is called next. After `Lost`, another node may be the owner, so do not write.
+    /// After `Release::Handoff`, `snapshot` is called next. After `Release::Lost`, another node may already be the
+    /// owner, so a service must not write to an external store here.
     async fn on_release(&self, _: &[Grant], _: Release) -> Result<(), BoxError> {
         Ok(())
     }
@@ -115,6 +116,7 @@ async fn main() -> Result<(), BoxError> {
     let nats = ConnectOptions::new([nats.unwrap_or_else(|| "nats://localhost:4222".to_owned())]);
     let nats = Connections::open(&nats).await?;
     let (node_1, node_2) = tokio::try_join!(start(&nats, "node-1"), start(&nats, "node-2"))?;
+    // Nodes of another run of this example may already hold counts.
     let before = sum(&node_2).await?;
     let mut acknowledged = increment(&node_1, 3).await?;
     println!("{acknowledged} increments from node-1");

@@ -153,7 +153,8 @@ async fn start_on_own_thread(nats: ConnectOptions, accounts: Accounts) -> Result
             // Fails only if the caller has gone.
             let _ = started.send(node);
             if let Some(ring) = running {
-                // The caller of `shutdown` gets the result.
+                // Keep the runtime alive until the node stops. The result is ignored here, because `shutdown` returns
+                // it too.
                 let _ = ring.wait().await;
             }
         });

@@ -1,4 +1,5 @@
-//! A service that writes to an external store, which uses fencing tokens to reject a former owner.
+//! A service that writes to an external store, the *sink*, which uses fencing tokens to reject a former owner. The sink
+//! is a separate TCP server and is not part of this example.
 //!
 //! `cargo run --example fenced_writer -- --node writer-1 --sink 127.0.0.1:9000 [--nats URL] [--ring NAME] [--lease 3s]`
 //!

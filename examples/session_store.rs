@@ -60,7 +60,7 @@ async fn main() -> Result<(), BoxError> {
         tokio::net::TcpListener::bind(arguments.next().unwrap_or_else(|| "127.0.0.1:8081".to_owned())).await?;
     let address = listener.local_addr()?;
 
-    // Each process needs a unique name, so use its port.
+    // Each node needs a unique name, so the name includes the HTTP port.
     let name = NodeName::new(format!("web-{}", address.port()))?;
     let node = CacheNode::start(NodeBuilder::new(nats, RingName::new("sessions")?, name), 64 << 20).await?;
     let sessions: Sessions = node.map("session").with_ttl(Duration::from_secs(30 * 60));

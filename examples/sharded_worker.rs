@@ -57,6 +57,7 @@ struct Worker {
     node: NodeName,
     ledger: Arc<Ledger>,
     queues: Mutex<HashMap<PartitionId, Arc<Queue>>>,
+    /// The task that runs each owned partition's jobs, with the token that stops it.
     running: Mutex<HashMap<PartitionId, (CancellationToken, JoinHandle<()>)>>,
 }
 

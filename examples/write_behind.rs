@@ -17,6 +17,7 @@ use tokio::sync::Mutex;
 
 #[derive(Default)]
 struct Tables {
+    /// The number of page views, by cache key.
     views: BTreeMap<String, i64>,
     /// For each partition, the owner that may write and the last version written.
     fences: BTreeMap<PartitionId, (WriteFence, Version)>,

@@ -1,4 +1,5 @@
-//! Embeds the cache in your own program with one call, which starts a node, its store and a client for the whole ring.
+//! Embeds the cache in your own program with one call, which starts a node, its cache service and a client for the
+//! whole ring.
 
 use std::fmt;
 use std::sync::Arc;
@@ -69,6 +70,7 @@ impl CacheNode {
         let sweeper = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).run_sweeper()));
         let ring = node.start(Arc::clone(&service) as _).await?;
         let weak_ring = ring.downgrade();
+        // If no other node remains, the service flushes its pending database writes before it releases a partition.
         service.set_others_remain(move || weak_ring.upgrade().is_none_or(|ring| ring.others_remain()));
         let publishing = Arc::clone(&service).run_change_feed(ring.bus(), ring.status().ring);
         let publisher = AbortOnDropHandle::new(tokio::spawn(publishing));

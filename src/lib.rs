@@ -53,7 +53,8 @@
 //! - `testing` (with the feature of that name): in-memory rings on a simulated clock.
 //!
 //! # Internals
-//! These modules are not part of this documentation. Items that a release exported from them still compile.
+//! These modules are not part of this documentation. Code that uses items which an earlier release exported from them
+//! still compiles.
 //! - `replica`: replication of one partition, as pure state machines for the leader and its followers.
 //! - `coord`: the coordination store (JetStream KV) behind a trait, its records and its watches.
 //! - `cli` and `config`: the `nats-ring` program and its settings.

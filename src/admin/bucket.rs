@@ -1,4 +1,5 @@
-//! Reads the bucket through watches, because a lagging JetStream replica may serve a get.
+//! Reads the ring's JetStream key-value bucket. It uses watches rather than gets, because a get may be served by a
+//! lagging JetStream replica.
 //!
 //! Start at `RingBucket::read_and_watch`. It opens two watches, one on the ring's records and one on all leases, and
 //! applies their initial snapshots to a `BucketView`.
@@ -80,6 +81,7 @@ impl RingBucket {
                     return Ok(changes);
                 }
                 Some(WatchItem::Change(entry)) => _ = view.apply(&entry),
+                // A gap is followed by a new snapshot, so nothing is lost by ignoring it.
                 Some(WatchItem::Gap(_)) => {}
                 Some(WatchItem::Reset(reason)) => return Err(store_error(reason)),
                 None => return Err(watch_closed()),
@@ -87,8 +89,8 @@ impl RingBucket {
         }
     }
 
-    /// Watches until every live lease has been renewed or `limit` passes. Nodes that did not renew are suspects if
-    /// `limit` is at least half their lease.
+    /// Watches until every live lease has been renewed or `limit` passes. A node that did not renew is a *suspect*, one
+    /// that may have failed, provided that `limit` is at least half the duration of its lease.
     pub(super) async fn observe_leases(&self, limit: Duration) -> Result<(BucketView, LeaseObservation), AdminError> {
         let (mut view, mut changes) = self.read_and_watch().await?;
         let mut renewed = BTreeSet::new();
@@ -154,6 +156,7 @@ fn merge_by_revision(first: WatchStream, second: WatchStream) -> BucketChanges {
     .boxed()
 }
 
+/// The revision by which an item is ordered. Items other than changes have none, and come first.
 fn revision_of(item: &WatchItem) -> Revision {
     if let WatchItem::Change(entry) = item { entry.revision } else { Revision::NONE }
 }

@@ -18,8 +18,9 @@ pub(super) struct BucketView {
     pub(super) members: BTreeMap<NodeName, Member>,
     pub(super) leases: BTreeMap<NodeName, Lease>,
     pub(super) claims: BTreeMap<PartitionId, Claim>,
-    /// The decoded `config` record. `config_revision` is the expected revision for the next write.
+    /// The decoded `config` record, or its decoding error. `None` if there is no such record.
     pub(super) config: Option<Result<RingConfig, String>>,
+    /// The revision of the `config` record, which the next compare-and-set must expect.
     pub(super) config_revision: Revision,
     /// Keys that failed to decode, with the error.
     pub(super) unreadable: BTreeMap<String, String>,
@@ -28,8 +29,8 @@ pub(super) struct BucketView {
 }
 
 impl BucketView {
-    /// Applies an entry. Returns `false` if the entry is not newer than the known one, or if this version does not know
-    /// the key.
+    /// Applies an entry. Returns `false` if the entry is not newer than the one already applied, or if this release
+    /// does not recognise the key.
     pub(super) fn apply(&mut self, entry: &Entry) -> bool {
         let known_revision = self.revisions.get(&entry.key).copied().unwrap_or(Revision::NONE);
         let Some(key) = Key::parse(&entry.key).filter(|_| entry.revision > known_revision) else { return false };
@@ -65,8 +66,9 @@ impl BucketView {
         }
     }
 
-    /// Only operators delete keys, and absence proves nothing, so the last known record is retained. The exception is
-    /// `config`, which the next change recreates.
+    /// Handles a deleted key. Only operators delete keys, and a missing record does not show that its node or claim has
+    /// ended, so the last known record is retained. The exception is `config`: it is forgotten, so that the next
+    /// configuration change creates it again.
     fn apply_deletion(&mut self, key: &Key) {
         if *key == Key::Config {
             (self.config, self.config_revision) = (None, Revision::NONE);
@@ -74,7 +76,8 @@ impl BucketView {
         }
     }
 
-    /// The configuration that the coordinator uses: the latest `config` record if it is readable, otherwise the plan's.
+    /// The configuration that the coordinator uses: the latest `config` record, without the fields that this release
+    /// does not know, or the plan's configuration if that record is missing or unreadable.
     pub(super) fn effective_config(&self) -> RingConfig {
         match (&self.config, &self.plan) {
             (Some(Ok(config)), _) => config.known(),
@@ -120,6 +123,7 @@ impl BucketView {
             if lease.incarnation == id.incarnation {
                 lease.state != LeaseState::Live
             } else {
+                // Another incarnation holds the lease. Unless that one started earlier, it has replaced `id`.
                 lease.incarnation.start >= id.incarnation.start
             }
         })

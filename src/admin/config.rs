@@ -30,7 +30,8 @@ pub(super) enum ConfigUpdate<'a> {
 }
 
 impl ConfigUpdate<'_> {
-    /// Rejects unknown nodes and partitions, except that entries already in `config` can always be removed.
+    /// Rejects unknown nodes and partitions. An existing cordon or pin can always be removed, even if its node or
+    /// partition is unknown.
     fn check(&self, view: &BucketView, config: &RingConfig) -> Result<(), AdminError> {
         let node = match self {
             Self::Cordon(node) | Self::Pin(_, node) => Some(*node),
@@ -61,6 +62,7 @@ impl ConfigUpdate<'_> {
             Self::Resume => config.paused = false,
             Self::Pin(partition, node) => _ = config.pins.insert(partition, node.clone()),
             Self::Unpin(partition) => _ = config.pins.remove(&partition),
+            // If the default already has this value, leave the field unset, so that no change is reported.
             Self::Replicas(replicas) if config.factor() == replicas => {}
             Self::Replicas(replicas) => config.replicas = Some(replicas),
             Self::Consistency(consistency) => config.consistency = consistency,
@@ -114,7 +116,8 @@ pub(super) async fn update_config(bucket: &RingBucket, update: ConfigUpdate<'_>)
     })
 }
 
-/// Sets `maybe_applied` once a write has had no response.
+/// Reads, modifies and writes the `config` record, retrying on conflict. Sets `maybe_applied` once a write has had no
+/// response.
 async fn write_config(
     bucket: &RingBucket,
     update: ConfigUpdate<'_>,
@@ -126,7 +129,7 @@ async fn write_config(
         update.check(&view, &current)?;
         let mut updated = current.clone();
         update.apply(&mut updated);
-        // If the value already matches after a write with no response, that write was applied.
+        // If the value already matches after a write with no response, assume that this write made the change.
         let mut changed = *maybe_applied;
         if updated != current {
             let value = Record::Config(Ok(updated.clone())).encode();
@@ -173,7 +176,8 @@ fn capacity_warnings(view: &BucketView, config: &RingConfig) -> Vec<String> {
     notes
 }
 
-/// The configuration to modify, including fields that only other versions know.
+/// The configuration to modify. It includes the fields that only other releases know, so that writing it back preserves
+/// them.
 fn editable_config(view: &BucketView) -> Result<RingConfig, AdminError> {
     match &view.config {
         Some(Ok(config)) => Ok(config.clone()),

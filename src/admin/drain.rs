@@ -16,10 +16,10 @@ use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, RequestError};
 use crate::types::{NodeId, NodeName, RingName};
 
-/// Timeout of each attempt. Drain requests are idempotent, so they can be retried.
+/// How long each attempt waits for the node to acknowledge. Drain requests are idempotent, so they can be retried.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const ACK_ATTEMPTS: u32 = 3;
-/// Upper bound on the watch time. A node ends its drain after a minute at the latest.
+/// Upper bound on `DrainOptions::limit`. It is far longer than any drain: by default, a node gives up after a minute.
 const WATCH_LIMIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Asks `node` to drain, and returns its progress once it has acknowledged.
@@ -113,6 +113,7 @@ impl DrainTracker {
         Some(step)
     }
 
+    /// Waits until the number of partitions that the node owns changes, or the drain ends.
     async fn step(&mut self) -> Result<DrainStep, AdminError> {
         loop {
             let still_owned = self.view.owned_count(&self.id);
@@ -122,6 +123,7 @@ impl DrainTracker {
             }
             if let Some(outcome) = self.outcome(still_owned) {
                 // Changes to different keys are unordered: the lease may appear to end before the last claim moves.
+                // Read the bucket afresh, once, before reporting a failure.
                 if still_owned > 0 && !std::mem::replace(&mut self.has_reread, true) {
                     self.view = self.bucket.read().await?;
                     continue;
@@ -136,7 +138,7 @@ impl DrainTracker {
     }
 
     /// Returns the outcome if the drain has ended. The bucket keeps only the latest lease record, so a restart hides
-    /// how the previous incarnation ended.
+    /// how the drained incarnation ended. The drain then counts as complete if that incarnation owns nothing.
     fn outcome(&self, still_owned: usize) -> Option<Result<DrainStep, AdminError>> {
         let node = self.id.node.clone();
         let lease = self.view.leases.get(&node)?;

@@ -134,7 +134,7 @@ pub enum AdminError {
         /// How long it was watched.
         limit: Duration,
     },
-    /// The ring did not finish rebalancing in time.
+    /// The ring did not finish rebalancing within the limit given to `Admin::wait_for_convergence`.
     #[error("the ring has not finished rebalancing after {limit:?}: {reason}")]
     Restless {
         /// How long it was watched.
@@ -145,7 +145,7 @@ pub enum AdminError {
     /// The planner rejected its input.
     #[error("cannot compute a plan: {0}")]
     Plan(String),
-    /// There is no connection.
+    /// The connection to NATS could not be established.
     #[error(transparent)]
     Connect(#[from] ConnectError),
 }

@@ -27,9 +27,11 @@ pub(super) async fn watch(bucket: &RingBucket) -> Result<RingEvents, AdminError>
     Ok(events.boxed())
 }
 
+/// The state behind a `RingEvents` stream.
 struct RingEventSource {
     view: BucketView,
     changes: BucketChanges,
+    /// Events that have not been delivered yet. One change can cause several.
     pending: VecDeque<RingEvent>,
     finished: bool,
 }
@@ -109,6 +111,7 @@ fn apply_entry(view: &mut BucketView, entry: &Entry) -> Vec<RingEvent> {
     }
 }
 
+/// The events for a new plan: one for each member that `old_plan` lacks, then one for the plan itself.
 fn plan_events(view: &BucketView, old_plan: Option<&PlanRecord>) -> Vec<RingEvent> {
     let Some(plan) = &view.plan else { return Vec::new() };
     let was_member =
@@ -126,6 +129,7 @@ fn plan_events(view: &BucketView, old_plan: Option<&PlanRecord>) -> Vec<RingEven
     events
 }
 
+/// The event for a changed claim. `None` if ownership is unchanged, for example if only the in-sync set changed.
 fn claim_event(view: &BucketView, partition: PartitionId, old_claim: Option<&Claim>) -> Option<RingEvent> {
     let claim = view.claims.get(&partition)?;
     let epoch = claim.epoch;

@@ -170,7 +170,8 @@ impl Admin {
         update_config(&self.bucket, ConfigUpdate::Consistency(consistency)).await
     }
 
-    /// Sets the policy for partitions that have lost all replicas, including those already waiting.
+    /// Sets the policy for partitions that have lost all replicas. It also applies to partitions that are already
+    /// waiting for a lost replica to return.
     ///
     /// # Errors
     /// Fails if the bucket cannot be written.

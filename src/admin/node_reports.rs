@@ -58,7 +58,8 @@ impl NodeReports {
                 continue;
             };
             combined.suspended.extend(response.suspended.map(|suspended| SuspendedNode { node, suspended }));
-            // Every node reports on the whole ring, some with a delay, so take the maximum and not the sum.
+            // Every node counts the waiting partitions of the whole ring, some with a delay, so take the maximum and
+            // not the sum.
             combined.waiting_partitions = combined.waiting_partitions.max(response.waiting_partitions);
             waiting.extend(response.waiting.into_iter().map(|entry| (entry.partition, entry)));
             syncs.push(response.copies_under_way);
@@ -71,7 +72,7 @@ impl NodeReports {
     }
 }
 
-/// Queries the live nodes of `overview` concurrently, each for at most `timeout`.
+/// Queries the live nodes of `overview` concurrently, each for the shorter of `timeout` and `STATUS_TIMEOUT`.
 pub(super) async fn collect(bus: &dyn Bus, ring: &RingName, timeout: Duration, overview: &Overview) -> NodeReports {
     let live: Vec<NodeOverview> = overview.nodes.iter().filter(|node| node.state.is_live()).cloned().collect();
     let queries = live.into_iter().map(|node| query_node(bus, ring, timeout, node));

@@ -52,7 +52,8 @@ pub(super) fn overview(ring: &RingName, view: &BucketView, observation: &LeaseOb
     }
 }
 
-/// Lists reserved replica assignments, except those of nodes that have already returned.
+/// Lists the replica assignments that the plan reserves for absent nodes. A node that has returned, as a new
+/// incarnation, is left out.
 fn reservations(view: &BucketView) -> Vec<ReservationOverview> {
     let plan = view.plan.as_ref();
     let has_returned = |id: &NodeId| {
@@ -78,7 +79,8 @@ pub(super) fn pending_moves(view: &BucketView) -> Vec<PartitionMove> {
     view.partitions().ids().filter_map(pending_move).collect()
 }
 
-/// The effective replication factor. It is 1 while any live member lacks replication support.
+/// The effective replication factor: the configured one, capped at the number of live members that are not draining. It
+/// is 1 while any live member lacks replication support.
 pub(super) fn effective_replicas(view: &BucketView, config: &RingConfig) -> usize {
     let members = view.live_members();
     let not_draining = members.iter().filter(|member| !member.draining).count();

@@ -18,7 +18,8 @@ fn preview(view: &BucketView, members: &[PlanMember]) -> Result<Preview, AdminEr
     let config = view.effective_config();
     let claim = |partition| view.claims.get(&partition);
     let reservations = view.plan.as_ref().map_or(&[][..], |plan| &plan.kept);
-    // A preview assumes that no member is suspended.
+    // The planner assigns nothing new to a *frozen* member, one whose lease renewal is overdue. A preview assumes that
+    // there is none.
     let is_frozen = |_: &PlanMember| false;
     let rows = plan_rows(
         view.partitions(),

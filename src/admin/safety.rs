@@ -79,7 +79,8 @@ pub(super) fn replica_sync_reason(snapshot: &Overview) -> Option<Reason> {
     (!snapshot.copying.is_empty()).then(|| Reason { code: "copying", message: message() })
 }
 
-/// Lists the reasons why the ring has not converged, ignoring replicas. Node `except` is allowed to be draining.
+/// Lists the reasons why the ring has not converged, other than in-sync sets that differ from the plan (see
+/// `replica_sync_reason`). Node `except` is allowed to be draining.
 pub(super) fn convergence_blockers(snapshot: &Overview, except: Option<&NodeName>) -> Vec<Reason> {
     let mut reasons = Vec::new();
     let mut add_reason = |code, message: String| reasons.push(Reason { code, message });

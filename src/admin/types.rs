@@ -117,11 +117,13 @@ pub struct NodeOverview {
     pub version: Option<String>,
     /// HTTP listen address, if any.
     pub http: Option<String>,
-    /// Number of times a node with this name has started.
+    /// The node's *start count*: the number of times that a node with this name has started. It tells incarnations
+    /// apart.
     pub start: u64,
-    /// The incarnation token, as used in the node's subject.
+    /// The text that identifies this incarnation in the node's NATS subject.
     pub incarnation: String,
-    /// Partitions that the node failed to start and is temporarily not assigned.
+    /// Partitions that the node recently failed to start, and that the plan therefore does not assign to it for a
+    /// while.
     pub excluded: Vec<PartitionId>,
 }
 
@@ -183,8 +185,8 @@ pub struct ReservationOverview {
     pub node: NodeName,
     /// Number of partitions that are one replica short in the meantime.
     pub places: usize,
-    /// Duration of the reservation from the node's departure, in milliseconds. A node's `/ring` reports the remaining
-    /// time.
+    /// Duration of the reservation from the node's departure, in milliseconds. The remaining time is reported by a
+    /// node's `/ring` HTTP endpoint.
     pub for_ms: u64,
 }
 
@@ -222,19 +224,20 @@ pub struct Overview {
     pub nodes: Vec<NodeOverview>,
     /// Partitions by number.
     pub partitions: Vec<PartitionOverview>,
-    /// Partitions whose claim differs from the plan.
+    /// Partitions whose planned owner is not their current owner.
     pub moves: Vec<PartitionMove>,
     /// Partitions without an owner.
     pub unowned: Vec<PartitionId>,
     /// Partitions whose owner has left or was evicted.
     pub orphaned: Vec<PartitionId>,
-    /// Effective replication factor: the configured one, capped at the number of live, non-draining nodes.
+    /// Effective replication factor: the configured one, capped at the number of live, non-draining nodes. It is 1
+    /// while any live node lacks replication support.
     pub copies_wanted: usize,
     /// Partitions with fewer live in-sync replicas than `copies_wanted`.
     pub under_replicated: Vec<PartitionId>,
-    /// Partitions whose in-sync set differs from the plan.
+    /// Partitions whose in-sync set differs from the plan, because a replica has yet to be synced or dropped.
     pub copying: Vec<PartitionId>,
-    /// Nodes with reserved replica assignments.
+    /// Offline or draining nodes whose replica assignments are reserved in case they return.
     pub places_kept: Vec<ReservationOverview>,
     /// Whether leases were observed for long enough to identify suspects.
     pub observed: bool,
@@ -328,7 +331,7 @@ pub struct DrainOptions {
 }
 
 impl Default for DrainOptions {
-    /// Not forced, and watched for 90 s, because a node ends its drain after a minute at the latest.
+    /// Not forced, and watched for 90 s, because by default a node gives up its drain after a minute.
     fn default() -> Self {
         Self { force: false, limit: Duration::from_secs(90), for_good: false }
     }

@@ -33,6 +33,7 @@ const COMMAND_GROUPS: [(&str, &str); 4] = [
 const WIDTH: usize = 100;
 const INDENT: &str = "  ";
 const HEADING: Style = Style::new().bold().underline();
+/// Style of a command or flag in the left column.
 const TERM: Style = Style::new().bold();
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,7 +45,7 @@ enum Detail {
 /// A term (a command or flag) and its description.
 type Row = (String, String);
 
-/// `program` with this module's help in place of clap's, for every command.
+/// Returns `program` with this module's help in place of clap's, for every command.
 pub(super) fn install(program: Command) -> Command {
     // Building adds `--help`, `--version`, the `help` command and the full names in usage lines.
     let mut built = program.clone();
@@ -52,8 +53,10 @@ pub(super) fn install(program: Command) -> Command {
     install_from(program, &built, true)
 }
 
+/// Installs the help on `command` and its subcommands. It is rendered from `built`, a copy after `Command::build`.
 fn install_from(command: Command, built: &Command, is_root: bool) -> Command {
-    // Clap has one template for both forms of help, but a separate opening text for each.
+    // Clap has one template for `-h` and `--help`, but a separate `before_help` text for each. So the whole help goes
+    // in that text, and the template shows nothing else.
     command
         .help_template("{before-help}")
         .before_help(render(built, is_root, Detail::Short))
@@ -170,7 +173,8 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Fits a command's closing text into the width. Lines that already fit stay as they are.
+/// Fits the text that follows the flags (`after_help`) into `WIDTH`, and styles its headings. Lines that already fit
+/// stay as they are.
 fn reflow(text: &str) -> String {
     let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
     let lines: Vec<&str> = text.lines().collect();

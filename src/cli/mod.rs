@@ -11,8 +11,8 @@
 //! 5. `admin`: the commands that show or change the ring itself.
 //! 6. `dev`: runs a local ring, for `dev` and `demo`.
 //!
-//! The files beside this one assemble the command line: `args` and `commands` list the commands, `normalise` rewrites
-//! the arguments before parsing, and `help` and `completion` are generated from the result.
+//! The files beside this one assemble the command line: `args` and `commands` list the commands, and `normalise`
+//! rewrites the arguments before parsing. `help` and `completion` generate their output from clap's command tree.
 
 mod admin;
 mod args;
@@ -72,7 +72,8 @@ fn parse(arguments: &[OsString]) -> Result<Cli, Error> {
     let program = normalise::without_empty_variables(Cli::command());
     let arguments = normalise::command_first(normalise::with_two_dashes(arguments), &program);
     let mut matches = program.try_get_matches_from(&arguments).map_err(|error| match error.kind() {
-        // Help is rendered only on request. The second parse selects the command and the form.
+        // The custom help is rendered only on request. Parsing again with it installed makes clap select the right
+        // subcommand's help, in the short or long form.
         ErrorKind::DisplayHelp => help::install(Cli::command()).try_get_matches_from(&arguments).err().unwrap_or(error),
         _ => error,
     })?;
@@ -95,7 +96,7 @@ fn usage(parse_error: &Error, arguments: &[OsString]) -> Result<(), CliError> {
     let words: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with("For more")).collect();
     let message = words.join(" ");
     let message = normalise::as_typed(message.strip_prefix("error: ").unwrap_or(&message), arguments);
-    let message = normalise::negative_value(&message, arguments).unwrap_or(message);
+    let message = normalise::negative_value_message(&message, arguments).unwrap_or(message);
     let command = normalise::command_path(arguments, &Cli::command());
     Err(CliError::new(Code::Usage, format!("{message}: see {command} --help")))
 }

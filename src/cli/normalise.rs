@@ -10,7 +10,7 @@ const VARIABLE_PREFIX: &str = "NATS_RING_";
 const USER_VARIABLE: &str = "NATS_RING_NATS_USER";
 const PASSWORD_VARIABLE: &str = "NATS_RING_NATS_PASSWORD";
 /// Minimum similarity to a known variable, from 0 to 1, for a name to count as a typo. Other names may belong to
-/// another program: Kubernetes sets some for a service with this name.
+/// another program: Kubernetes sets variables such as `NATS_RING_SERVICE_HOST` for a service named `nats-ring`.
 const TYPO_SIMILARITY_MIN: f64 = 0.75;
 /// The only short flags: `-h` and `-V`.
 const SHORT_FLAGS: &[u8] = b"hV";
@@ -41,7 +41,7 @@ pub(super) fn as_typed(message: &str, arguments: &[OsString]) -> String {
 }
 
 /// A better message if clap took a word such as `-5s` for the short flag `-5`.
-pub(super) fn negative_value(message: &str, arguments: &[OsString]) -> Option<String> {
+pub(super) fn negative_value_message(message: &str, arguments: &[OsString]) -> Option<String> {
     let (flag, _) = message.strip_prefix("unexpected argument '")?.split_once('\'')?;
     flag.strip_prefix('-')?.parse::<u8>().ok()?;
     let mut words = arguments.iter().filter_map(|word| word.to_str());
@@ -108,7 +108,7 @@ pub(super) fn without_empty_variables(program: Command) -> Command {
 
 fn is_unset(name: &str) -> bool {
     let is_empty = |name| std::env::var_os(name).is_some_and(|value| value.is_empty());
-    // A user may have an empty password.
+    // An empty password counts as set if a user name is set too, because a NATS user may have an empty password.
     is_empty(name) && (name != PASSWORD_VARIABLE || std::env::var_os(USER_VARIABLE).is_none_or(|user| user.is_empty()))
 }
 

@@ -144,7 +144,8 @@ impl RingClient {
         RoutedCall::new(self, key.as_ref(), operation, payload.into())
     }
 
-    /// Number of times this client has retried a request that got no response.
+    /// Number of times this client has resent a request that may already have been executed, for example after getting
+    /// no response.
     pub fn resends(&self) -> u64 {
         self.inner.routing.router().resends()
     }

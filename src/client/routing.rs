@@ -1,8 +1,8 @@
 //! Keeps a client's [`Router`] up to date from the ring's claims.
 //!
-//! Following continues after a watch ends, after metadata loss, and after the ring is recreated with a different
-//! partition count or key hash. Within one generation, a claim never replaces a newer revision. Start at
-//! `Routing::keep_following`.
+//! A background task *follows* the ring: it watches the claims in the ring's bucket. It continues after a watch ends,
+//! after metadata loss, and after the ring is recreated with a different partition count or key hash. Within one
+//! generation, a claim never replaces a newer revision. Start at `Routing::keep_following`.
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
@@ -60,8 +60,9 @@ struct ClaimTracker {
 }
 
 impl ClaimTracker {
-    /// Returns the route changes for a snapshot. In the first snapshot, a missing claim means that the partition has no
-    /// owner. A later one may come from a lagging server, so missing claims are ignored.
+    /// Returns the route changes for a snapshot: the full set of records that a watch delivers whenever it opens or
+    /// reopens. In the first snapshot, a missing claim means that the partition has no owner. A later snapshot may come
+    /// from a lagging server, so missing claims are ignored.
     fn apply_snapshot(&mut self, partitions: PartitionCount, updates: Vec<Update>) -> Vec<(PartitionId, RouteOwner)> {
         let mut changes: Vec<(PartitionId, RouteOwner)> = Vec::new();
         if !std::mem::replace(&mut self.snapshot_seen, true) {
@@ -124,6 +125,7 @@ impl Routing {
                 }
                 Err(_) => tracing::error!(%ring, "the task that follows the ring panicked; restarting it"),
             }
+            // A watch that lasted a while was healthy, so the backoff starts again.
             if self.parts.clock.now().since(started) > MAX_BACKOFF {
                 backoff = INITIAL_BACKOFF;
             }

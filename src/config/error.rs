@@ -42,11 +42,11 @@ pub enum ConfigError {
     },
 }
 
-/// The message of [`ConfigError::Invalid`]. It has both names of a renamed setting.
+/// The message of [`ConfigError::Invalid`]. For a renamed setting, it gives both the new and the old name.
 fn invalid_message(field: &str, given: &str, expected: &str) -> String {
     let renamed = RENAMED.iter().find(|(_, old)| *old == field);
     let name = renamed.map_or_else(|| field.to_owned(), |(new, old)| format!("{new} (or {old})"));
-    // The value itself is valid if only another setting is missing.
+    // "requires …" means that the value is valid but depends on another setting that is missing.
     if expected.starts_with("requires ") {
         format!("{name} {expected}")
     } else {

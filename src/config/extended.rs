@@ -10,6 +10,7 @@ use super::node::Config;
 use super::parse;
 use super::store::{self, StoreConfig, StoreSettings};
 
+/// Defines `ExtendedSettings` from rows of: field name, key in a settings file, description.
 macro_rules! extended_settings {
     ($($field:ident $name:literal $doc:literal),* $(,)?) => {
         /// The extended settings as unvalidated strings.
@@ -31,7 +32,8 @@ macro_rules! extended_settings {
                 }
             }
 
-            /// Merges two layers, taking values from `lower` only where `self` has none.
+            /// Merges two sources of settings, such as flags and a file, taking values from `lower` only where `self`
+            /// has none.
             pub(crate) fn or(self, mut lower: Self) -> Self {
                 lower.clear_overridden_logins(&self);
                 let stores = if self.stores.is_empty() { lower.stores } else { self.stores };
@@ -79,7 +81,7 @@ pub(crate) struct ExtendedConfig {
     pub(crate) stores: Vec<StoreConfig>,
     /// Retention of the event journal. `None` disables the journal.
     pub(crate) journal: Option<Duration>,
-    /// Utilisation above which the node is degraded. `None` disables the check.
+    /// CPU or memory use above which the node receives no new partitions. `None` disables the check.
     pub(crate) degraded_above_percent: Option<u8>,
     /// The URL that spans are posted to.
     pub(crate) otlp: Option<String>,
@@ -111,7 +113,7 @@ impl ExtendedSettings {
         parse::optional("near-cache", self.near_cache.clone(), parse::near_cache).ok().flatten().unwrap_or(0)
     }
 
-    /// An HTTP authentication method in `upper` replaces the other method in this layer.
+    /// Clears this source's HTTP token if `upper`, which takes precedence, sets a user or password, and vice versa.
     fn clear_overridden_logins(&mut self, upper: &Self) {
         if upper.http_token.is_some() {
             (self.http_user, self.http_password) = (None, None);
@@ -127,6 +129,8 @@ impl ExtendedSettings {
     /// Returns [`ConfigError::Invalid`] for the first invalid setting.
     pub(crate) fn check(self, config: &Config) -> Result<ExtendedConfig, ConfigError> {
         let given = self.snapshot_interval.clone().unwrap_or_default();
+        // `ConfigError::Invalid` identifies settings by their old names: `keep-every` is `--snapshot-interval`, and
+        // `watched` is `--supervise`. Likewise, `config.keep` is `--data-dir`.
         let snapshot_interval = parse::optional("keep-every", self.snapshot_interval, parse::snapshot_interval)?;
         if snapshot_interval.is_some() && config.keep.is_none() {
             let limit = "requires --data-dir".to_owned();

@@ -94,7 +94,8 @@ fn merge_old_name(values: &mut Map<String, Value>, new: &str, old: &str) -> Resu
     Ok(())
 }
 
-/// Serde's list of known keys has only the fields of [`Settings`]. Adds the other keys and drops the old name `keep`.
+/// Completes the list of expected keys in serde's "unknown field" error, which has only the keys of [`Settings`] and
+/// ends with `log-format`. Adds the other keys, and drops `keep`, the old name of `data-dir`.
 fn with_all_names(text: &str) -> String {
     let remaining_keys = format!(", `log-format`, `{}`, `store`", ExtendedSettings::NAMES.join("`, `"));
     text.replace(", `keep`,", ",").replace(", `log-format`", &remaining_keys)

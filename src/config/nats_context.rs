@@ -1,8 +1,8 @@
-//! Reads a `nats` CLI context as the lowest layer of [`Settings`].
+//! Reads a `nats` CLI context as the source of [`Settings`] with the lowest precedence.
 //!
 //! The file is `$XDG_CONFIG_HOME/nats/context/<name>.json`, or the same path under `~/.config`. A context with
 //! unsupported fields is rejected, because applying part of it could connect to the wrong server or as the wrong user.
-//! The CLI's selected context is ignored: a node's connection must be specified explicitly.
+//! The context chosen with `nats context select` is ignored: a node's connection must be specified explicitly.
 
 use std::path::PathBuf;
 
@@ -42,7 +42,7 @@ const SECRET_REF_PREFIXES: [&str; 3] = ["op://", "nsc://", "env://"];
 /// Reads the named context as a settings layer.
 pub(super) fn read(name: &str) -> Result<Settings, ConfigError> {
     let context_error = |reason: String| ConfigError::Context { name: name.to_owned(), reason };
-    let file = file(name).map_err(context_error)?;
+    let file = context_path(name).map_err(context_error)?;
     let text = text_file::read(&file).map_err(|error| {
         context_error(format!("{}: {error}; 'nats context ls' lists the available contexts", file.display()))
     })?;
@@ -61,7 +61,7 @@ fn describe_error(error: &serde_json::Error) -> String {
     format!("{problem} (line {}, column {})", error.line(), error.column())
 }
 
-fn file(name: &str) -> Result<PathBuf, String> {
+fn context_path(name: &str) -> Result<PathBuf, String> {
     if name.is_empty() || name.contains("..") || name.contains(['/', '\\']) {
         return Err("expected a context name as listed by 'nats context ls'".to_owned());
     }

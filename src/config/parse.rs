@@ -169,6 +169,7 @@ fn duration(text: &str, expected: impl Display, is_valid: impl FnOnce(&Duration)
 }
 
 pub(super) fn memory(text: &str) -> Parsed<u64> {
+    // `ByteSize` parses a size that overflows as `u64::MAX`, so that value is rejected.
     let size = text.parse::<ByteSize>().ok().filter(|size| *size >= MEMORY_MIN && size.as_u64() < u64::MAX);
     size.map(|size| size.as_u64()).ok_or_else(|| "expected at least 16MiB, such as 1GiB or 512MB".to_owned())
 }
@@ -191,6 +192,7 @@ pub(super) fn copy_parallel(text: &str) -> Parsed<usize> {
 }
 
 pub(super) fn copy_rate(text: &str) -> Parsed<u64> {
+    // `u64::MAX` means that the size overflowed.
     let rate = text.parse::<ByteSize>().ok().filter(|rate| *rate >= COPY_RATE_MIN && rate.as_u64() < u64::MAX);
     rate.map(|rate| rate.as_u64()).ok_or_else(|| "expected bytes per second, at least 100KB, such as 100MB".to_owned())
 }
@@ -239,6 +241,7 @@ pub(super) fn journal(text: &str) -> Parsed<Duration> {
 }
 
 pub(super) fn near_cache(text: &str) -> Parsed<u64> {
+    // `u64::MAX` means that the size overflowed.
     let is_valid = |size: &ByteSize| *size == ByteSize::b(0) || *size >= NEAR_CACHE_MIN && size.as_u64() < u64::MAX;
     let size = text.parse::<ByteSize>().ok().filter(is_valid);
     size.map(|size| size.as_u64()).ok_or_else(|| "expected at least 1MiB, such as 64MiB, or 0 to disable".to_owned())

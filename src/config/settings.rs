@@ -10,7 +10,7 @@ pub struct Settings {
     pub node: Option<String>,
     /// Servers, comma-separated.
     pub nats: Option<String>,
-    /// Name of a context of the `nats` command line.
+    /// Name of a context saved by the `nats` command-line tool, from which to take connection settings.
     pub context: Option<String>,
     /// User name for NATS.
     pub nats_user: Option<String>,
@@ -38,7 +38,7 @@ pub struct Settings {
     pub partitions: Option<String>,
     /// Hash function that maps keys to partitions.
     pub key_hash: Option<String>,
-    /// Name of the ring.
+    /// Name of the ring, which is also the prefix of its NATS subjects.
     pub platform: Option<String>,
     /// Failure zone.
     pub zone: Option<String>,
@@ -122,8 +122,8 @@ impl Settings {
         )
     }
 
-    /// An authentication method in `upper` replaces any other method in this layer. The user and password may come from
-    /// different layers.
+    /// Clears this layer's NATS credentials if `upper`, the layer that takes precedence, sets another authentication
+    /// method. The user and password may still come from different layers.
     fn clear_overridden_logins(&mut self, upper: &Self) {
         let has_token_or_file = upper.nats_token.is_some() || upper.nats_creds.is_some() || upper.nats_nkey.is_some();
         if has_token_or_file {

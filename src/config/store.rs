@@ -52,7 +52,9 @@ pub(crate) enum StoreMode {
 /// How a key is looked up in the database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Lookup {
+    /// Finds the row of `table` by its `key` column. The value is the `value` column, or else the whole row as JSON.
     Table { table: String, key: String, value: Option<String> },
+    /// Runs this query with the key as `$1`. The first row is the value.
     Query(String),
 }
 
@@ -67,10 +69,13 @@ pub(crate) struct StoreConfig {
     pub(crate) content_type: Option<String>,
     /// TTL of loaded entries.
     pub(crate) ttl: Duration,
+    /// How long after `ttl` the old value is served during a reload.
     pub(crate) stale_while_revalidate: Duration,
+    /// How long after `ttl` the old value is served if reloading fails.
     pub(crate) stale_if_error: Duration,
     /// How long "not found" is cached.
     pub(crate) missing_for: Duration,
+    /// Time limit for one query.
     pub(crate) timeout: Duration,
     /// Maximum number of connections, and of concurrent loads.
     pub(crate) connections: usize,
@@ -178,7 +183,8 @@ impl StoreSettings {
     }
 }
 
-/// Expands each `${NAME}` from the environment. The value is percent-encoded unless it is the whole URL.
+/// Expands each `${NAME}` from the environment. The value is percent-encoded unless it is the whole URL or part of an
+/// `sqlite:` URL.
 fn expand_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<String, ConfigError> {
     let invalid = |given: &str, limit: &str| ConfigError::Invalid {
         field: "store.url",

@@ -12,7 +12,7 @@
 //! 2. `link`: the client's events, and whether the connection is up.
 //! 3. `request`: request-reply, with bundling of small messages.
 //! 4. `connection`: one checked connection, and failover from an isolated server.
-//! 5. `listener`: the separate connection that receives plain clients' requests.
+//! 5. `listener`: the separate connection that receives requests from NATS clients that do not use this library.
 //! 6. `pair`: all connections of a process.
 #![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never decide ownership.
 

@@ -1,8 +1,8 @@
 //! The connection pair of a process: one for data and one only for heartbeats, so that bulk data cannot delay them.
 //!
 //! Any number of nodes and clients, of any number of rings, can share a pair. Both connections leave a server that is
-//! isolated from its cluster (see `connection::failover`). Nodes also use a third connection, for plain clients'
-//! requests (see `listener`).
+//! isolated from its cluster (see `connection::failover`). Nodes also use a third connection, for requests from plain
+//! NATS clients, which do not use this library (see `listener`).
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use super::options::{ConnectError, ConnectOptions};
 /// Maximum number of unread messages buffered per subscription of the data connection.
 pub const SUBSCRIPTION_CAPACITY: usize = 65_536;
 
-/// Number of unanswered heartbeats after which another server is tried. Heartbeats are a sixth of a lease apart, and
-/// `reconnect_delay_max` stands in for that interval.
+/// Number of unanswered heartbeats after which another server is tried. Heartbeats are a sixth of a lease apart. The
+/// lease is not known here, so `reconnect_delay_max`, which should be at most that long, is used as their interval.
 const MISSED_HEARTBEATS_MAX: u32 = 2;
 
 /// Two connections to the same servers. Cheap to clone; closed when the last clone is dropped.
@@ -104,7 +104,8 @@ impl Connections {
 
 /// How a node or client obtains its connections.
 ///
-/// Functions take `impl Into<Nats>`, so pass [`ConnectOptions`] or [`Connections`] directly, as in the example there.
+/// Functions take `impl Into<Nats>`, so pass [`ConnectOptions`] or [`Connections`] directly. `Connections` has an
+/// example.
 #[derive(Debug, Clone)]
 pub enum Nats {
     /// Opens dedicated connections.

@@ -100,7 +100,8 @@ impl RecordWatcher {
         None
     }
 
-    /// Takes up to `max` claim changes that are already queued, so that a lagging consumer can batch them.
+    /// Takes up to `max` changes of claims (`own.*`) that are already queued, so that a caller that has fallen behind
+    /// can batch them.
     pub(crate) fn take_queued_claims(&mut self, max: usize) -> Vec<Update> {
         let Some(items) = &mut self.items else { return Vec::new() };
         let is_claim = |item: &WatchItem| matches!(item, WatchItem::Change(entry) if entry.key.starts_with("own."));
@@ -163,7 +164,8 @@ fn unsupported_format(item: &WatchItem) -> Option<RecordError> {
     matches!(error, RecordError::Format { .. }).then_some(error)
 }
 
-/// Decodes an entry. Skips unknown keys, undecodable records and deletions, since absence proves nothing.
+/// Decodes an entry. Skips unknown keys and undecodable records. Also skips deletions, because a missing record does
+/// not prove that a lease or an ownership has ended.
 pub(crate) fn read_entry(entry: Entry) -> Option<Update> {
     let key = Key::parse(&entry.key)?;
     match Record::decode(&key, &entry.value?) {

@@ -85,7 +85,8 @@ pub enum LeaseState {
     Live,
     /// Released by its holder.
     Left,
-    /// Revoked by an observer, after a full lease without a renewal.
+    /// Revoked by another node after a full lease without a renewal, or by `end_lease` after the holder's process
+    /// exited.
     Evicted,
 }
 
@@ -99,9 +100,11 @@ pub struct Lease {
     pub state: LeaseState,
     /// The number of heartbeats, that is, renewals.
     pub beat: u64,
-    /// How long observers wait after a renewal before they may evict.
+    /// The lease's duration in milliseconds: how long other nodes wait after a renewal before they may evict the
+    /// holder.
     pub lease_ms: u64,
-    /// Recovery information, set if the incarnation began in a generation after the first.
+    /// Recovery information, set if the node replicates and the incarnation began after metadata loss, that is, in a
+    /// generation after the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed: Option<RejoinInfo>,
 }
@@ -118,7 +121,7 @@ impl Lease {
 pub struct RejoinInfo {
     /// The generation in which this incarnation began. An older lease has a different one, or none.
     pub generation: Generation,
-    /// The node's knowledge of the previous ring. `None` if its process has restarted since.
+    /// What the node knew of the ring before the metadata loss. `None` if its process has restarted since.
     pub knew: Option<PriorKnowledge>,
 }
 
@@ -167,7 +170,8 @@ pub struct Member {
     /// Whether it holds replicas of partitions that it does not own. Versions without replication omit this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replicates: bool,
-    /// How long its replica assignments are reserved if it goes offline. With zero they are reassigned immediately.
+    /// How long its replica assignments are reserved for its return if it goes offline, in milliseconds. With zero they
+    /// are reassigned immediately.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub return_ms: u64,
 }
@@ -190,7 +194,7 @@ pub struct PlanMember {
     /// Whether it holds replicas of partitions that it does not own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replicates: bool,
-    /// How long its replica assignments are reserved, from its member record.
+    /// How long its replica assignments are reserved for its return, in milliseconds, from its member record.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub return_ms: u64,
 }
@@ -225,8 +229,8 @@ pub struct PlanReservation {
     pub id: NodeId,
     /// The zone it was in.
     pub zone: Option<String>,
-    /// Duration of the reservation, from when the observer first saw the node offline. It restarts when the node
-    /// returns.
+    /// Duration of the reservation in milliseconds, which each node counts from when it first saw this node offline. It
+    /// restarts when this node returns.
     pub return_ms: u64,
     /// The reserved partitions.
     pub partitions: Vec<PartitionId>,

@@ -6,7 +6,8 @@ use super::records::{Key, Lease, LeaseState, Record};
 use super::store::{CasError, Store, StoreError};
 use crate::types::NodeId;
 
-/// In-flight heartbeats of the exited process may still land, and each causes a conflict.
+/// Number of tries to write the revocation. In-flight heartbeats of the exited process may still land, and each causes
+/// a conflict.
 const ATTEMPTS_MAX: u32 = 8;
 
 /// Revokes the lease of exactly this incarnation. Returns `false` if the node has already left, was evicted, or has a
@@ -21,8 +22,8 @@ pub async fn end_lease(store: &dyn Store, node: &NodeId, timeout: Duration) -> R
     revoke_lease(store, node, timeout, &mut false).await
 }
 
-/// [`end_lease`], which also sets `maybe_applied` once a write has had no response: after an error the outcome is then
-/// unknown.
+/// Like [`end_lease`], but sets `maybe_applied` if a write gets no response. If it is set and an error is returned, the
+/// lease may or may not have been revoked.
 pub(crate) async fn revoke_lease(
     store: &dyn Store,
     node: &NodeId,

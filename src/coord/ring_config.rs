@@ -33,7 +33,7 @@ pub struct RingConfig {
     /// TTL in milliseconds for entries stored without one. If unset, they never expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_ttl_ms: Option<u64>,
-    /// Whether the default TTL restarts on each read.
+    /// Whether the default TTL is sliding, that is, restarts on each read.
     #[serde(default, skip_serializing_if = "is_default")]
     pub sliding: bool,
     /// Default read preference at *eventual* consistency.

@@ -24,8 +24,8 @@ impl Revision {
     pub const NONE: Self = Self(0);
 }
 
-/// The highest revision that a node has seen since it agreed on `meta`, across all its watches, writes and
-/// incarnations. A store whose last revision is lower has been rolled back. Clones share the value.
+/// The highest revision that a node has seen since it read or wrote the current `meta` record, across all its watches,
+/// writes and incarnations. A store whose last revision is lower has been rolled back. Clones share the value.
 #[derive(Debug, Clone, Default)]
 pub struct Position(Arc<AtomicU64>);
 
@@ -42,7 +42,7 @@ impl Position {
 }
 
 /// Identifies an incarnation of the store. It changes whenever `meta` is rewritten, as happens after the store is
-/// recreated or rolled back.
+/// recreated or rolled back. For a store from `NatsStore::find`, it follows the bucket's creation time instead.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct StoreIdentity(pub String);
 
@@ -131,7 +131,8 @@ impl WatchScope {
 /// What a watch yields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchItem {
-    /// All existing keys in the scope. Yielded at the start of the watch and after each relist.
+    /// All existing keys in the scope. Yielded at the start of the watch, and again whenever the watch rereads the
+    /// whole state.
     Snapshot(Vec<Entry>),
     /// One change after the snapshot. Revisions never decrease per key, but a change may be repeated, and changes to
     /// different keys may arrive out of order.

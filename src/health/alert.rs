@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use crate::types::{NodeName, Time};
 
 /// How long a resolved alert is listed.
-pub(super) const LISTED_FOR: Duration = Duration::from_secs(3600);
+pub(super) const ALERT_RETENTION: Duration = Duration::from_secs(3600);
 /// A condition must be absent this long before its alert is resolved.
 const RESOLVE_DELAY: Duration = Duration::from_secs(5);
-/// Details quote errors from databases and services, which may be long.
+/// Length at which an alert's detail text is cut. It may quote a long error from a database or service.
 const DETAIL_MAX_CHARS: usize = 300;
 
 /// The condition that an alert reports.
@@ -33,13 +33,14 @@ const DETAIL_MAX_CHARS: usize = 300;
 pub enum AlertKind {
     /// Under half of the nodes are active.
     ClusterUnhealthy,
-    /// The active nodes span several zones, but there are fewer than three of them.
+    /// Fewer than three nodes are active and they are in different zones, so neither zone has a quorum if the network
+    /// between them fails.
     SplitBrainRisk,
     /// Partitions have too few replicas.
     UnderReplicated,
-    /// Partitions should move off a node, but none does.
+    /// Partitions are waiting to move off a node, with no progress.
     MoveStuck,
-    /// A node's heartbeats are acknowledged late.
+    /// A node's heartbeats are acknowledged so late that its lease repeatedly comes close to expiring.
     LeaseMarginLow,
     /// A node is near its memory limit, or evicts a large share of its entries.
     MemoryShort,
@@ -192,7 +193,7 @@ impl AlertTracker {
                 changes.push(AlertChange::Resolved(*kind, alert.last_seen_at.since(alert.raised_at)));
             }
         }
-        self.raised.retain(|_, alert| now.since(alert.last_seen_at) < LISTED_FOR);
+        self.raised.retain(|_, alert| now.since(alert.last_seen_at) < ALERT_RETENTION);
         changes
     }
 

@@ -1,5 +1,5 @@
-//! Decides when a node is degraded and when it has recovered, with hysteresis so that partitions do not move back and
-//! forth.
+//! Decides when a node is *degraded* (overloaded, or failing repeatedly) and when it has recovered. The ring avoids
+//! giving partitions to a degraded node, so the decision has hysteresis to keep them from moving back and forth.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::types::Time;
 #[doc(hidden)]
 pub const DEGRADED_ABOVE: f64 = 0.9;
 /// The recovery threshold as a fraction of the degradation threshold: 85% if that is 90%. A full cache in a container
-/// of the recommended size stays below it.
+/// of the recommended size (`host::container::container_limit_for`) stays below it.
 const RECOVERY_FRACTION: f64 = 85.0 / 90.0;
 /// Number of one-second readings averaged, because a throttled container produces outliers.
 const READINGS_AVERAGED: usize = 10;

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::alert::{Alert, LISTED_FOR};
+use super::alert::{ALERT_RETENTION, Alert};
 use super::meter::Usage;
 use crate::types::{NodeName, Time};
 
 /// Bound on stored reports, above the number of node names that a ring sees in an hour.
 const NODES_MAX: usize = 4096;
-/// Loads are quantised to this many steps. Finer differences would make all readers stampede from node to node.
+/// Loads are quantised to this many steps for choosing a replica to read from. With finer differences, all readers
+/// would stampede to whichever node is least loaded at the moment.
 pub(crate) const LOAD_STEPS: u8 = 4;
 
 /// The load of a node. Fractions are from 0 to 1. See [`Health`] for an example.
@@ -86,7 +87,7 @@ impl HealthReport {
                 .map(|ago| ago.saturating_add(age.as_secs())),
             ..alert.clone()
         });
-        aged.filter(|alert| alert.resolved_seconds_ago.is_none_or(|ago| ago < LISTED_FOR.as_secs()))
+        aged.filter(|alert| alert.resolved_seconds_ago.is_none_or(|ago| ago < ALERT_RETENTION.as_secs()))
     }
 }
 
@@ -122,7 +123,7 @@ impl HealthBoard {
     pub(crate) fn put(&self, now: Time, report: HealthReport) {
         let mut reports = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if !reports.contains_key(&report.load.node) {
-            reports.retain(|_, entry| entry.age(now) < LISTED_FOR);
+            reports.retain(|_, entry| entry.age(now) < ALERT_RETENTION);
             if reports.len() >= NODES_MAX {
                 return;
             }

@@ -14,7 +14,8 @@ const MARGIN_WINDOW_SECONDS: usize = 15;
 const LOW_MARGIN_SAMPLES_MIN: usize = 3;
 /// The fraction of its memory limit above which the process is short of memory.
 const MEMORY_SHORT_ABOVE: f64 = 0.9;
-/// A full cache evicts constantly. It counts as too small if it evicts over 1/N of its entries in a minute.
+/// A full cache evicts constantly. It counts as too small if it evicts over 1/`EVICTED_DIVISOR` of its entries in a
+/// minute.
 const EVICTED_DIVISOR: u64 = 10;
 /// A key is hot from this request rate, if that is also at least 1/`HOT_DIVISOR` of the node's reads.
 const HOT_MIN_PER_SECOND: u64 = 1000;
@@ -62,10 +63,11 @@ pub(crate) struct RingSignals {
     pub(crate) under_replicated: usize,
     /// Partitions owned by this node that the plan assigns to others.
     pub(crate) moves_due: usize,
-    /// Grows while this node syncs other replicas.
+    /// Total bytes that this node has sent in full syncs (transfers of a whole partition) to other replicas.
     pub(crate) full_sync_bytes: u64,
-    /// `None` before the node has a lease, and after it has left.
+    /// Time left on the lease. `None` before the node has a lease, and after it has left.
     pub(crate) lease_margin: Option<Duration>,
+    /// The full duration of a lease.
     pub(crate) lease: Duration,
     /// The reason that replicas cannot be written to the data directory.
     pub(crate) persistence_error: Option<String>,

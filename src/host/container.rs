@@ -1,4 +1,4 @@
-//! Container memory and CPU limits, and the node memory budget that fits them.
+//! Container memory and CPU limits, and the node memory budget (`--memory`) that fits them.
 //!
 //! Reads the Linux cgroups (v2 and v1) of the process. The effective limit is the lowest of its own cgroup and all
 //! ancestors. It is `None` if there is no limit, or on other systems.
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_within_is_the_inverse_of_limit_for() {
+    fn memory_budget_within_is_the_inverse_of_container_limit_for() {
         assert_eq!((container_limit_for(100 * MIB), container_limit_for(1000 * MIB)), (164 * MIB, 1200 * MIB));
         for limit in [0, 64 * MIB, 100 * MIB, 384 * MIB, 512 * MIB, 1200 * MIB, 7 << 30] {
             let memory = memory_budget_within(limit);

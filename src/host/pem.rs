@@ -29,7 +29,8 @@ pub(crate) fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String>
         .map_err(|_| format!("'{}' contains no private key in PEM format", file.display()))
 }
 
-/// Whether the file starts with a byte order mark, so that only [`certificates`] and [`private_key`] can parse it.
+/// Whether the file starts with a byte order mark. Such a file must be read with [`certificates`] or [`private_key`],
+/// which strip the mark, and not passed to a library by its path.
 pub(crate) fn has_bom(file: &Path) -> bool {
     std::fs::read(file).is_ok_and(|bytes| bytes.starts_with(UTF8_BOM))
 }

@@ -7,7 +7,7 @@
 //!
 //! The private sub-layers, lowest first. Each uses only earlier ones. Start at `driver`.
 //!
-//! - `events` logs and broadcasts the node's events. Users filter logs by its path.
+//! - `events` logs and broadcasts the node's events. Users name its module path in log filters.
 //! - `base` holds the settings, the status types and the task supervisor.
 //! - `handoff` calls the service's hooks and transfers state to a new owner.
 //! - `persistence` preserves replicas between incarnations and on disk.

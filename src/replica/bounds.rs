@@ -11,11 +11,12 @@ pub struct Bounds {
     pub batch_max_bytes: usize,
     /// Bytes of recent writes that every replica retains, so that a slightly lagging one needs no full sync.
     pub log_bytes: usize,
-    /// Maximum bytes of writes that an owner retains while a follower still needs them.
+    /// Maximum bytes of writes that a log retains while it is *pinned*: kept beyond `log_bytes` because another replica
+    /// may still need them.
     pub pinned_max_bytes: usize,
-    /// Maximum bytes of buffered out-of-order chunks.
+    /// Maximum bytes of full-sync chunks that a follower buffers because they arrived out of order.
     pub held_max_bytes: usize,
-    /// A member is reported as silent once a message to it has been unacknowledged for this long.
+    /// An in-sync follower is reported as silent once a message to it has been unacknowledged for this long.
     pub silent_after: Duration,
     /// Delay before retrying a message that was rejected or got no response.
     pub resend_after: Duration,

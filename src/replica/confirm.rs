@@ -1,9 +1,11 @@
 //! Epoch confirmation, which lets a suspended owner serve requests without a valid lease.
 //!
-//! The owner takes a [`Ticket`] after executing a request. The ticket is confirmed once every member of the current and
-//! pending sets has since responded at this epoch and has all writes up to the ticket. Any successor is such a member,
-//! and rejects this epoch before it serves, so no successor was serving when the request was executed. One round of
-//! messages confirms all earlier tickets.
+//! The owner takes a [`Ticket`] after executing a request. The ticket is confirmed once every *member* has since
+//! responded at this epoch and has all writes up to the ticket. The members are the followers in the current in-sync
+//! set, and in the pending one that is being written to replace it.
+//!
+//! Any successor is a member, and starts rejecting this epoch before it serves. A confirmed ticket therefore proves
+//! that no successor was serving when the request was executed. One round of messages confirms all earlier tickets.
 
 use super::leader::Leader;
 use super::peer::Peer;
@@ -43,7 +45,7 @@ impl Confirmed {
 /// The owner's confirmation state.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ConfirmationState {
-    /// Message number of the newest ticket.
+    /// Message number of the newest ticket. Each member must respond to a later message.
     pub(super) requested: Option<u64>,
     /// Whether a set change is pending.
     pub(super) is_changing: bool,

@@ -1,7 +1,10 @@
 //! The follower's side of replication, as a pure state machine. Start at `Follower::handle`.
 //!
 //! A follower's *promise* is the highest epoch that it has seen. It rejects epochs below that, and superseded messages
-//! from its owner. A replica that is not yet consistent is discarded when the owner changes.
+//! from its owner.
+//!
+//! A replica is *complete* once a full sync has delivered all its chunks, and *consistent* once it also has the writes
+//! made during that sync. A replica that is not yet consistent is discarded when the owner changes.
 
 use std::time::Duration;
 
@@ -109,7 +112,7 @@ impl Follower {
     }
 
     /// Carries the replica into the node's next incarnation, which cannot receive messages sent to this one. Returns
-    /// `None` unless the replica is consistent, because no other owner could resume from it.
+    /// `None` if the replica is not consistent, because an owner could not resume from it.
     pub fn into_next(self) -> Option<Self> {
         match self.state {
             ReplicaState::Complete(replica) if replica.is_consistent() => {
@@ -160,8 +163,9 @@ impl Follower {
         self.last_message_number
     }
 
-    /// How far a responsive but slow replica may lag. One that has received no writes for `silent_after` is up to date,
-    /// or it would have been removed from the in-sync set.
+    /// How far a responsive but slow replica may lag: the age of the newest write that it received. Zero if no write
+    /// has arrived for `silent_after`: the owner then either had none to send, or removes the replica from the in-sync
+    /// set.
     pub(crate) fn max_lag(&self, now: Time, silent_after: Duration) -> Duration {
         match self.last_received {
             Some((at, age)) if now.since(at) < silent_after => age + now.since(at),
@@ -286,8 +290,9 @@ impl Follower {
         let already_applied = match versions().position(|version| version == tail) {
             Some(already_applied) => already_applied,
             None if !holds(Guard::ReplicaPrev) => changes.iter().filter(|change| change.version <= tail).count(),
-            // One owner's writes form a single sequence, so at this epoch the replica has them all already. Otherwise
-            // its history has diverged.
+            // The replica's tail is not among the request's versions. If the tail is a later write by this same owner,
+            // the replica already has all these writes, because one owner's writes form a single sequence. Otherwise it
+            // is behind or has diverged.
             None if tail.epoch == epoch && prev < tail => return respond_only(ReplicationResponse::At(tail)),
             None => return respond_only(ReplicationResponse::Elsewhere { at: Some(tail) }),
         };
@@ -355,6 +360,7 @@ impl Follower {
         replica.log.after(after, self.bounds.batch_max_bytes).unwrap_or_default()
     }
 
+    /// Number and total size of the buffered out-of-order chunks.
     #[cfg(test)]
     pub(super) fn waiting(&self) -> (usize, usize) {
         match &self.state {
@@ -364,7 +370,8 @@ impl Follower {
     }
 }
 
-/// Retains uncommitted writes beyond the log's normal limit, because no other survivor may have them.
+/// Retains uncommitted writes beyond the log's normal limit, because after a takeover the other survivors may lack
+/// them. The default version means that the owner reported none, so nothing is pinned.
 fn pin_uncommitted(log: &mut Log, committed: Version, bounds: &Bounds) {
     log.pin((committed > Version::default()).then_some(committed), bounds.pinned_max_bytes);
 }

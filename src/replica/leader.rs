@@ -56,7 +56,8 @@ pub enum ReplicationFailure {
     Timeout,
     /// No subscriber is listening.
     NoResponders,
-    /// A full-sync message got this response, or the snapshot failed.
+    /// The request was answered with this unexpected response. A local failure, such as a failed snapshot or an
+    /// undecodable response, is given as `Refused`.
     Told(ReplicationResponse),
 }
 
@@ -108,7 +109,8 @@ impl Leader {
     pub fn new(epoch: Epoch, log: Log, bounds: Bounds) -> Self {
         let mut offline = OfflineReplicas::default();
         if !bounds.return_delay.is_zero() {
-            // This is the previous owner's position, unless it had unreplicated writes.
+            // Retain the writes from here on, so that the previous owner can return without a full sync. This is its
+            // position, unless it had unreplicated writes.
             offline.record_departure(None, log.tail());
         }
         Self {
@@ -168,7 +170,7 @@ impl Leader {
                 (peer.pending && !peer.in_sync).then(|| peer.added_after_number.unwrap_or(self.last_number));
             if peer.is_member() {
                 peer.joining = false;
-                // A member must never be cleared, so cancel its full sync.
+                // A full sync clears the replica, which must never happen to a member. Cancel it.
                 if matches!(peer.in_flight, Some(InFlightRequest::FullSync { .. })) {
                     (peer.in_flight, peer.position) = (None, PeerPosition::Unknown);
                 }
@@ -222,6 +224,7 @@ impl Leader {
         }
         let number = self.last_number + 1;
         let (prev, changes) = match peer.position {
+            // Probe the follower's position with an empty append.
             PeerPosition::Unknown => (tail, Vec::new()),
             PeerPosition::NeedsFullSync => {
                 peer.in_flight = Some(InFlightRequest::FullSync { stream: number, since: None });
@@ -266,6 +269,8 @@ impl Leader {
                 peer.into_iter().for_each(|peer| peer.last_acked_number = number);
             }
             Ok(ReplicationResponse::Elsewhere { at: Some(at) }) => {
+                // The follower rejected an append from the very position that it reports. Pause, or the same exchange
+                // would repeat at once.
                 if peer.position == PeerPosition::At(at) {
                     peer.not_before = now + self.bounds.resend_after;
                 }
@@ -402,7 +407,8 @@ impl Leader {
             .map(|(node, _)| node)
     }
 
-    /// The earliest return deadline of an offline node, and the bytes of writes retained only for offline nodes.
+    /// The earliest deadline for an offline node to return, and the bytes of writes retained only so that offline nodes
+    /// can resume without a full sync.
     pub fn retained_for_absent(&self) -> Option<(Time, usize)> {
         let until = self.offline.next_deadline()?;
         Some((until, self.log.bytes().saturating_sub(self.lacking_bytes().max(self.bounds.log_bytes))))
@@ -482,6 +488,7 @@ impl Leader {
             required.map(Peer::acknowledged).try_fold(self.log.tail(), |lowest, at| at.map(|at| lowest.min(at)));
         self.committed = self.committed.max(acked_by_all.unwrap_or_default());
         for (node, peer) in &mut self.peers {
+            // Only an idle learner that has not yet been reported can become caught up.
             let Some(at) = peer.acknowledged().filter(|_| peer.may_be_cleared() && peer.in_flight.is_none()) else {
                 continue;
             };

@@ -27,8 +27,9 @@ pub enum ReplicationRequest {
         prev: Version,
         /// The writes, in order and without gaps.
         changes: Vec<ReplicatedChange>,
-        /// The version that every member has. The follower retains later writes, because a successor may lack them. For
-        /// compatibility it is sent after the original fields, and is the default if the owner omits it.
+        /// The version that every in-sync replica has. The follower retains later writes, because the next owner may
+        /// lack them. For compatibility, `node::replication::wire` sends it after the serialised fields; it is the
+        /// default version if the owner omits it.
         #[serde(skip)]
         committed: Version,
     },
@@ -121,7 +122,7 @@ pub enum ReplicationResponse {
         /// The actual position, or `None` if the replica is incomplete.
         at: Option<Version>,
     },
-    /// The full-sync message was accepted.
+    /// The `CopyBegin`, `CopyChunk` or `Leave` was accepted.
     Accepted,
     /// The replica knows of a later epoch.
     Stale {

@@ -11,7 +11,7 @@ struct OfflineReplica {
     /// `None` stands for any replica from the previous owner's epoch, including that owner.
     node: Option<NodeName>,
     position: Version,
-    /// Set by the next call to `expire`.
+    /// When to stop retaining writes for the node. `None` until the next call to `expire`, which knows the time.
     return_deadline: Option<Time>,
 }
 
@@ -27,6 +27,7 @@ impl OfflineReplicas {
         self.replicas.push(OfflineReplica { node, position, return_deadline: None });
     }
 
+    /// Forgets a node that has returned and caught up.
     pub(super) fn returned(&mut self, node: &NodeName) {
         self.replicas.retain(|replica| replica.node.as_ref() != Some(node));
     }

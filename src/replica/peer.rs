@@ -38,8 +38,8 @@ pub(super) struct Peer {
     /// moment.
     pub(super) joining: bool,
     pub(super) position: PeerPosition,
-    /// For a learner, the owner's tail when its position first became known. Its replica may be inexact until it gets
-    /// there.
+    /// For a learner, the owner's tail when the learner's position first became known. Until the learner reaches this
+    /// version, its replica may contain parts of later writes from a full sync.
     pub(super) catch_up_target: Version,
     pub(super) in_flight: Option<InFlightRequest>,
     /// Earliest time of the next message, which delays a retry.
@@ -87,7 +87,7 @@ impl Peer {
         self.in_sync || (self.pending && holds(Guard::BothSets)) || (self.joining && holds(Guard::CaughtUpCounts))
     }
 
-    /// Whether the replica may be cleared: it is in no in-sync set, and is not about to be added to one.
+    /// Whether a full sync may clear the replica: it is in no in-sync set, and is not about to be added to one.
     pub(super) fn may_be_cleared(&self) -> bool {
         !self.is_member() && !self.joining
     }
@@ -110,8 +110,8 @@ impl Peer {
         after.filter(|version| log.contains(*version))
     }
 
-    /// The earliest time to send, or `None` if nothing is due. Only a reply to a message numbered above `confirm_after`
-    /// satisfies the current confirmation round.
+    /// The earliest time to send, or `None` if nothing is due. `confirm_after` is the message number of the newest
+    /// ticket (see `confirm`): a follower that commits wait for must reply to a later message, even an empty one.
     pub(super) fn sends_at(&self, tail: Version, confirm_after: Option<u64>) -> Option<Time> {
         if self.in_flight.is_some() {
             return None;

@@ -402,7 +402,7 @@ pub enum Event {
         task: &'static str,
         /// Why it ended.
         reason: String,
-        /// The number of restarts within the window.
+        /// The number of restarts of this task within the last minute.
         restarts: u32,
     },
     /// This node raised an alert, about itself or the ring.

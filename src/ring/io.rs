@@ -16,7 +16,7 @@ use crate::types::{Consistency, Epoch, NodeId, PartitionId, Time};
 #[doc(hidden)]
 pub struct OpId(pub u64);
 
-/// An owner's request that the handoff target claim a partition. The target already has all state up to the tail.
+/// An owner's request that the handoff target claim a partition. The target already has all of the owner's state.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[doc(hidden)]
 pub struct Offer {
@@ -89,7 +89,7 @@ pub enum Input {
         /// The epoch at which it was parked.
         epoch: Epoch,
     },
-    /// Parked requests have reached three quarters of their limit.
+    /// The queue of requests parked for a handoff has reached three quarters of its limit.
     Pressure {
         /// The partition.
         partition: PartitionId,
@@ -113,17 +113,18 @@ pub enum Input {
         /// node has no usable replica.
         result: Result<Vec<NodeId>, String>,
     },
-    /// This node began to receive a full sync.
+    /// This node began to receive a full sync, and so holds a replica that may not be wanted here.
     CopyBegun {
         /// The partition.
         partition: PartitionId,
     },
     /// A follower has caught up.
     ///
-    /// For a learner, this is reported once, when it has nearly all writes. For a node that is in the pending set but
-    /// not the recorded one, it is reported once per [`Action::Replicate`] that lists it that way, when it has every
-    /// write made before that action. That is immediate if every write has waited for the node since it was first
-    /// reported.
+    /// For a learner, this is reported once, when it has nearly all writes.
+    ///
+    /// For a node that is being added (it is in the pending set but not the recorded one), it is reported again after
+    /// each [`Action::Replicate`] that lists it that way, once the node has every write made before that action. It
+    /// already has them if every write has waited for it since the first report.
     CaughtUp {
         /// The partition.
         partition: PartitionId,
@@ -177,7 +178,7 @@ pub enum Input {
     Drain,
     /// Drain and leave permanently.
     DrainForGood,
-    /// All subscriptions have been released.
+    /// [`Action::LetGo`] has finished: this draining node has released all its subscriptions.
     LetGone,
     /// Drain and leave because of an unrecoverable local failure.
     GiveUp(String),
@@ -329,9 +330,9 @@ pub enum Action {
     },
     /// On a non-owner, say whether the plan or the claim of this epoch wants a replica here.
     ///
-    /// An unwanted replica is dropped if it was fed only in earlier epochs, and retained if a later epoch feeds it. If
-    /// it was fed in this epoch, the owner is asked first, because it may be adding this node to the set right now. The
-    /// reply counts only if nothing else arrived from the owner in the meantime.
+    /// An unwanted replica is dropped if only owners of earlier epochs have replicated to it, and retained if one of a
+    /// later epoch has. If this epoch's owner has, that owner is asked first, because it may be adding this node to the
+    /// in-sync set right now. Its reply counts only if nothing else arrived from it in the meantime.
     Copy {
         /// The partition.
         partition: PartitionId,

@@ -169,8 +169,8 @@ impl LeaseObserver {
         (*revision == Revision::NONE).then(|| self.clamp_to_restart(*at))
     }
 
-    /// Restarts all expiry timers at `at`, after a local heartbeat gap, a reconnect or a conflict. Never shortens a
-    /// timer.
+    /// Restarts all expiry timers at `at`, when this node may have missed renewals: after a gap in its own heartbeats,
+    /// a reconnect or a failed eviction. Never shortens a timer.
     pub(crate) fn restart(&mut self, at: Time) {
         self.observing_since = self.observing_since.max(at);
     }

@@ -25,8 +25,8 @@ pub(crate) struct MetadataBackup {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct KnownClaim {
     pub(super) claim: Claim,
-    /// The owner was a live member, so it is expected to restore the claim itself from better knowledge. Not persisted,
-    /// because the owner's own files may be slightly older or lost.
+    /// The owner was a live member, so it is expected to restore the claim itself, and its version may be newer than
+    /// this one. Not persisted, because the owner's own files may be slightly older or lost.
     #[serde(skip)]
     pub(super) owner_was_live: bool,
 }
@@ -65,7 +65,8 @@ impl MetadataBackup {
         self
     }
 
-    /// Whether a store with these records has lost a claim of this generation.
+    /// Whether this backup has a claim of `generation` that is missing from the store's `records`, or is outdated
+    /// there. If so, the store has lost data.
     pub(crate) fn is_ahead_of(&self, records: Vec<Update>, generation: Generation) -> bool {
         let mut view = View::default();
         records.into_iter().for_each(|Update { key, revision, record }| _ = view.apply(key, revision, record));
@@ -78,8 +79,8 @@ impl MetadataBackup {
         })
     }
 
-    /// Prepares the records for the next incarnation of `node` to restore: its own claims become released and keep
-    /// their in-sync sets.
+    /// Prepares the records for `next`, the next incarnation of `node`, to restore. The claims of earlier incarnations
+    /// whose replicas `next` inherits become released, and keep their in-sync sets.
     pub(super) fn for_next_incarnation(mut self, node: &NodeName, next: &Incarnation) -> Self {
         for known in self.claims.values_mut() {
             let owner = &known.claim.owner;

@@ -12,15 +12,15 @@ pub struct MachineReport {
     /// The incarnation's start number, which increases with each incarnation of a name; zero before this node has its
     /// lease.
     pub start: u64,
-    /// Whether it has its lease and is in the plan.
+    /// Whether this node has its lease and is in the plan.
     pub joined: bool,
-    /// Whether it has a lease but currently may not act.
+    /// Whether this node has a lease but currently may not act.
     pub suspended: bool,
-    /// Whether it is draining.
+    /// Whether this node is draining.
     pub draining: bool,
     /// Whether the incarnation has ended or is ending.
     pub over: bool,
-    /// How long it may act without a further heartbeat.
+    /// How long this node may act without a further heartbeat.
     pub lease_margin: Duration,
     /// The plan's version.
     pub plan_version: u64,
@@ -94,11 +94,11 @@ pub struct MemberReport {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[doc(hidden)]
 pub struct CopiesReport {
-    /// The set its claim records, the owner first.
+    /// The in-sync set that the partition's claim records, the owner first.
     pub in_sync: Vec<NodeName>,
     /// How many of those are members of the plan in the same incarnation.
     pub live: usize,
-    /// The set being written to replace it. Known only on the owner.
+    /// The new in-sync set that is being written to the claim. Known only on the owner.
     pub pending: Option<Vec<NodeName>>,
     /// Each learner, and whether it has caught up. Known only on the owner.
     pub learners: Vec<(NodeName, bool)>,
@@ -112,7 +112,8 @@ pub struct ReservationReport {
     pub node: NodeName,
     /// The number of reserved assignments.
     pub places: usize,
-    /// Time left, by the reporting node's clock. The full delay if the node has not left yet.
+    /// Time until the reservation ends, by the reporting node's clock. If the node that it is held for has not left
+    /// yet, the reservation's whole duration.
     pub remaining: Duration,
 }
 
@@ -120,7 +121,7 @@ pub struct ReservationReport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum Wait {
-    /// It restarts empty once its old set, if merely isolated, can no longer be serving.
+    /// The partition restarts empty once its old in-sync set, which may merely be isolated, can no longer be serving.
     EmptyStart {
         /// The estimated remaining wait.
         left: Duration,

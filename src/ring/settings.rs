@@ -40,8 +40,8 @@ pub struct PreviousMembership {
     pub generation: Generation,
     /// The version of that plan.
     pub version: u64,
-    /// That plan's members, plus the nodes it lists as gone that claims still named. Those may still be serving,
-    /// isolated with their in-sync sets.
+    /// That plan's members, plus the incarnations that it lists as gone but that claims still named. The latter may be
+    /// isolated together with their in-sync sets, and so still be serving.
     pub members: Vec<NodeId>,
     /// This node's incarnation at the time.
     pub was: Incarnation,
@@ -98,7 +98,8 @@ impl Timing {
         Self {
             lease,
             join_debounce: Duration::from_millis(500),
-            // Shorter than plain clients' timeout, so requests parked at the start still get a response.
+            // Shorter than the timeout of plain NATS clients, which do not retry, so that a request parked at the start
+            // of a handoff still gets a response.
             move_timeout: Duration::from_secs(3),
             hook_slow: Duration::from_secs(2),
             hook_limit: Duration::from_secs(30),

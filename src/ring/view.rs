@@ -159,6 +159,7 @@ impl View {
     /// The newest well-formed `config`. If none has been seen, falls back to the plan's, because a key's absence from
     /// the view proves nothing.
     pub(crate) fn config_in_force(&self) -> RingConfig {
+        // `known` drops the fields that this version does not recognise.
         let parsed = self.config.as_ref().map(|seen| seen.record.known());
         parsed.or_else(|| self.plan.as_ref().map(|plan| plan.record.config.clone())).unwrap_or_default()
     }
@@ -171,11 +172,13 @@ impl View {
 
     /// Like `is_gone`, for a separate name and incarnation.
     pub(crate) fn has_ended(&self, node: &NodeName, incarnation: Incarnation) -> bool {
+        // An unseen lease proves nothing: the result is `false`, unless a test disables the guard.
         let Some(seen) = self.leases.get(node) else { return !guard::holds(Guard::AbsentLease) };
         let lease = &seen.record;
         if lease.incarnation == incarnation {
             lease.state != LeaseState::Live
         } else {
+            // A lease of an earlier incarnation only means that this view is stale.
             lease.incarnation.start >= incarnation.start
         }
     }
@@ -200,7 +203,7 @@ impl View {
         self.plan_member(&id.node) == Some(id)
     }
 
-    /// Whether this incarnation is a member of the plan and is not listed as gone.
+    /// Whether this incarnation is a member of the plan and is not listed there as gone (dead).
     pub(crate) fn is_live_target(&self, id: &NodeId) -> bool {
         self.is_planned(id) && !self.plan_says_gone(id)
     }
@@ -223,8 +226,9 @@ impl View {
         self.plan_member(&id.node).filter(|member| member.incarnation.continues(&id.incarnation))
     }
 
-    /// Whether the plan lists this incarnation as gone.
+    /// Whether the plan lists this incarnation as gone: dead, but still named in claims.
     pub(crate) fn plan_says_gone(&self, id: &NodeId) -> bool {
+        // Matches by name alone only if a test disables the guard.
         let same = |gone: &NodeId| gone == id || (!guard::holds(Guard::GoneByIncarnation) && gone.node == id.node);
         self.plan.as_ref().is_some_and(|plan| plan.record.gone.iter().any(same))
     }

@@ -70,8 +70,8 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
     /// [`NotCommitted`] if the grant ends first.
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>>;
 
-    /// Whether the replicas lag so far that the backlog uses memory needed elsewhere. If so, writes wait for
-    /// replication at every consistency level. Defaults to false.
+    /// Whether the owner is so far ahead of its replicas that the unreplicated changes use memory needed elsewhere. If
+    /// so, the service should slow its writes by waiting for `committed`, even at `eventual`. Defaults to false.
     fn is_far_ahead(&self) -> bool {
         false
     }
@@ -86,8 +86,8 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Returns a node that runs an earlier version, and would lose data that its version does not support. Defaults to
-    /// `None`.
+    /// Returns a member of the ring whose release predates tags and invalidation, if there is one. Such a node would
+    /// lose data that it does not support, so the cache rejects those writes until it is upgraded. Defaults to `None`.
     fn outdated(&self) -> Option<NodeName> {
         None
     }

@@ -66,7 +66,8 @@ impl Gate {
         if open_until == 0 {
             return Duration::ZERO;
         }
-        // With the guard disabled, the limit is longer than any test runs.
+        // The guard always holds in production. A test can disable it to prove the limit necessary; the limit is then
+        // longer than any test runs.
         let limit =
             if guard::holds(Guard::SuspendLimit) { self.suspension_limit } else { self.suspension_limit * 1000 };
         (Time::from_nanos(open_until) + limit).since(self.clock.now())
@@ -78,7 +79,7 @@ impl Gate {
         (open_until > 0).then(|| Time::from_nanos(open_until))
     }
 
-    /// How long it stays open without a further heartbeat; zero when closed.
+    /// How long the gate stays open without a further heartbeat; zero when closed.
     pub fn margin(&self) -> Duration {
         Time::from_nanos(self.open_until_nanos.load(Ordering::SeqCst)).since(self.clock.now())
     }

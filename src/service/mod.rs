@@ -159,7 +159,8 @@ pub struct Memory {
 /// [`Service::prepare`] and [`Service::perform`].
 pub type Preparation = BoxFuture<'static, Result<(), ServiceError>>;
 
-/// An in-flight read. Resolves to the response and, if that may be stale, a bound on its staleness.
+/// An in-flight read through the near cache. Resolves to the response and, if that may be stale, a bound on its
+/// staleness.
 #[doc(hidden)]
 pub type ReadThrough = BoxFuture<'static, Result<(Bytes, Option<Duration>), ServiceError>>;
 
@@ -377,8 +378,8 @@ pub trait Service: Send + Sync + 'static {
         let _ = partition;
     }
 
-    /// Called when ownership ends and the state stays as a replica: either of the new owner, or for this node's next
-    /// `on_own`, which treats the state as authoritative.
+    /// Called when this node stops owning the partition but keeps its state as a replica. The replica then either
+    /// follows the new owner, or becomes authoritative again at this node's next `on_own`.
     fn follow(&self, partition: PartitionId) {
         let _ = partition;
     }
@@ -420,8 +421,9 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Exports a local replica for persistence across a restart, in chunks of about `chunk_bytes` that
-    /// [`Service::copy_chunk`] accepts. The iterator is consumed on a separate thread, once the replica receives no
-    /// more writes. The default, `None`, means that persistence is unsupported.
+    /// [`Service::copy_chunk`] accepts. The iterator is consumed on a separate thread: at shutdown, once the replica
+    /// receives no more writes, and for a periodic checkpoint, while writes continue. The default, `None`, means that
+    /// persistence is unsupported.
     fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
         let _ = (partition, chunk_bytes);
         None

@@ -1,7 +1,7 @@
 //! Evicts entries whose rows were changed outside the cache, as reported by PostgreSQL's `NOTIFY`.
 //!
-//! Every node listens, and evicts the keys that it owns. Notifications sent while it was disconnected are lost, so
-//! after reconnecting it invalidates all of the store's keys that it owns.
+//! Every node listens, and evicts the keys that it owns. Notifications sent while a node is disconnected are lost, so
+//! after reconnecting the node invalidates every key that it owns and that has the backing store's prefix.
 
 use std::time::Duration;
 
@@ -39,7 +39,8 @@ async fn eviction_loop(
     let mut backoff = BACKOFF_MIN;
     loop {
         let subscription = engine.listen(channel).await;
-        // Also true after a failed first attempt: rows may have been loaded and changed since then.
+        // Notifications may have been missed before any attempt but the first. That holds even if no attempt has
+        // succeeded yet, because rows may have been loaded and changed in the meantime.
         let may_have_missed = !std::mem::take(&mut is_first_attempt);
         match subscription {
             Ok(mut subscription) => {

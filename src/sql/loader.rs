@@ -39,7 +39,8 @@ impl RowLoader {
     /// Checks that the database is reachable and has the table and columns. No row needs to exist.
     ///
     /// # Errors
-    /// [`CheckError`] with the database's message.
+    /// [`CheckError`] with the database's message: `Wrong` for a configuration error, or `Away` if the database is
+    /// unavailable or the failure may be transient.
     pub async fn check(&self) -> Result<(), CheckError> {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]

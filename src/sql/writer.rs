@@ -28,13 +28,15 @@ pub struct RowWriter {
     database: Database,
     statements: Arc<RowStatements>,
     rows: Rows,
-    /// The store's name in the bookkeeping tables.
+    /// The name that identifies this backing store in `nats_ring_turns` and `nats_ring_refused`: the table name and the
+    /// key prefix.
     store: Arc<str>,
 }
 
 impl Database {
     /// Creates a writer of these rows, which must be a table with a value column and a unique key column. The writer
-    /// creates two bookkeeping tables, `nats_ring_turns` and `nats_ring_refused`.
+    /// creates two bookkeeping tables: `nats_ring_turns`, which fences former owners, and `nats_ring_refused`, which
+    /// records rejected writes.
     ///
     /// # Errors
     /// [`DatabaseError`] if the rows are not writable or a name is invalid.
@@ -54,14 +56,15 @@ impl RowWriter {
     /// Checks that the database is reachable and can store these rows. Always succeeds for SQLite.
     ///
     /// # Errors
-    /// [`CheckError`] with the database's message.
+    /// [`CheckError`] with the database's message: `Wrong` for a configuration error, or `Away` if the database is
+    /// unavailable or the failure may be transient.
     pub async fn check(&self) -> Result<(), CheckError> {
         match &self.database.engine {
             // The SQLite statements do not need a unique key.
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(_) => Ok(()),
             #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.check_statement(&self.statements.explain_put).await,
+            Engine::Postgres(postgres) => postgres.check_statement(&self.statements.check_upsert).await,
         }
     }
 

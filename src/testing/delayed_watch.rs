@@ -11,20 +11,22 @@ use super::environment::SimEnvironment;
 use super::store_connection::StoreConnection;
 use crate::coord::{WatchItem, WatchStream};
 
-/// Maximum number of changes in flight. Beyond this, a later change of a key replaces an earlier one, as in the real
-/// bucket with its history of one.
+/// Maximum number of changes in flight. Further changes wait in the store, where a later change of a key replaces an
+/// earlier one, as in the real bucket, which keeps one value per key.
 const IN_FLIGHT_MAX: usize = 4096;
 
 struct DelayedWatch {
     env: Arc<SimEnvironment>,
     connection: Arc<StoreConnection>,
     changes: WatchStream,
-    /// Items in flight to the reader, each with the true time at which it is due.
+    /// Items in flight to the reader, each with the time at which it is due, as simulated time since the ring was
+    /// built.
     in_flight: VecDeque<(Duration, WatchItem)>,
     /// When the newest item is due. Later items are never due earlier, which preserves their order.
     last_due: Duration,
     /// The connection's disconnect count when it was last checked.
     disconnects: u64,
+    /// Whether `changes` has ended. The items in flight are still delivered.
     ended: bool,
 }
 

@@ -91,7 +91,8 @@ pub enum FaultKind {
     MessageDuplicated,
     /// A message was lost at random.
     MessageLost,
-    /// A message was silently dropped on its way out of or into a bus.
+    /// A message was silently dropped because its sender's link was blocked, or its receiver's link was blocked or
+    /// closed.
     MessageSwallowed,
     /// A subscription took effect late.
     SubscribedLate,

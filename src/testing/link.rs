@@ -31,10 +31,12 @@ pub enum Link {
 }
 
 impl Link {
+    /// Whether traffic from the node reaches NATS.
     pub(super) fn carries_out(self) -> bool {
         matches!(self, Self::Up | Self::Deaf)
     }
 
+    /// Whether traffic from NATS reaches the node.
     pub(super) fn carries_in(self) -> bool {
         matches!(self, Self::Up | Self::Mute)
     }

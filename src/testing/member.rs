@@ -33,7 +33,9 @@ pub(super) const HEARTBEAT: usize = 1;
 pub(super) struct TestMember {
     pub(super) ring: Ring,
     controls: NodeControls,
+    /// Whether all of the node's tasks are stopped, as by SIGSTOP.
     pub(super) frozen: bool,
+    /// Whether the node's main loop is stopped while its other tasks continue.
     wedged: bool,
 }
 
@@ -45,6 +47,7 @@ pub(super) struct NodeControls {
     stores: [MemStore; 2],
     pub(super) connections: [Arc<StoreConnection>; 2],
     pub(super) bus: MemBus,
+    /// Tells the node whether its data connection is open.
     connected: watch::Sender<bool>,
     /// The fault set for both connections. `individual_links` holds the faults set for each one individually.
     shared_link: Link,
@@ -203,7 +206,7 @@ impl NodeControls {
         self.env.observe(&Observed::Connection { of: &self.node_process, link, heartbeat });
     }
 
-    /// A store connection for the supervisor, which sees this process exit and writes on its behalf.
+    /// A store connection for a simulated supervisor, which sees this process exit and then ends its lease.
     pub(super) fn supervisor_store(&self) -> SimulatedStore {
         let is_heartbeat = true;
         let connection = Arc::new(StoreConnection::new(
@@ -221,6 +224,8 @@ impl NodeControls {
         self.apply_links([Link::Down; 2]);
     }
 
+    /// Recomputes the effective state of each connection from its own fault, the fault set for both, and `outage`, the
+    /// NATS outage that affects all nodes (`Link::Up` if there is none).
     pub(super) fn set_outage(&mut self, outage: Link) {
         self.apply_links(self.individual_links.map(|individual| individual.and(self.shared_link).and(outage)));
     }

@@ -3,8 +3,8 @@
 //!
 //! The fakes report these events to an [`Observer`] in the order they occur. The nodes are unaware of it.
 //!
-//! The crate's own simulation checks the protocol with these events. They carry the true time and the node's own clock
-//! reading, and do not rely on what a node believes about its state.
+//! The crate's own simulation checks the protocol with these events. They carry the *true time* (simulated time without
+//! clock drift) and the node's own clock reading, and do not rely on what a node believes about its state.
 
 use std::fmt;
 use std::sync::Arc;
@@ -115,7 +115,7 @@ pub enum Observed<'a> {
         /// The number of requests now parked for the partition.
         held: usize,
     },
-    /// A message reached the bus's switch, and its subject has no subscriber.
+    /// A message reached the simulated NATS server, and its subject has no subscriber.
     Unheard {
         /// The publisher; `None` for a client.
         by: Option<&'a NodeProcess>,

@@ -60,6 +60,7 @@ const KILL_YIELDS_MAX: usize = 1000;
 pub struct TestRing {
     settings: TestRingBuilder,
     pub(super) env: Arc<SimEnvironment>,
+    /// The simulated NATS server, which routes messages between the buses of all nodes and clients.
     pub(super) switch: MemSwitch,
     members: TestMembers,
     /// The number of processes started so far under each name.
@@ -135,6 +136,7 @@ impl TestRing {
         let ended = self.members().get(&name).map(TestMember::has_ended);
         assert!(ended != Some(false), "node {name} is already running");
         if ended.is_some() {
+            // The previous process stopped by itself but is still in `members`. Remove it; this counts no fault.
             self.crash(name.as_str()).await;
         }
         let number = self.next_process_number(&name);
@@ -289,6 +291,7 @@ impl TestRing {
             panic!("node {name} has not left within {limit:?} of simulated time; is it frozen?")
         };
         drop(ring);
+        // The node has stopped, so this only ends its remaining tasks and removes it from `members`.
         self.crash(name).await;
         result
     }

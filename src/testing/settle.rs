@@ -76,6 +76,7 @@ impl SettleCheck<'_> {
     }
 }
 
+/// Checks that the node is active and ready, and is handing off no partition.
 fn check_idle(node: &Status) -> Result<(), String> {
     if node.phase != Phase::Active {
         let reason = node.not_ready.clone().unwrap_or_default();
@@ -93,7 +94,8 @@ fn check_idle(node: &Status) -> Result<(), String> {
     }
 }
 
-/// Runs first because it is cheap, and because nothing else changes until a dead node is evicted.
+/// Checks that the plan lists exactly these nodes. Runs first because it is cheap, and because nothing else changes
+/// until a dead node is evicted.
 fn check_names(plan: &PlanRecord, nodes: &[Ring]) -> Result<(), String> {
     let planned: BTreeSet<&NodeName> = plan.members.iter().map(|member| &member.id.node).collect();
     let running: BTreeSet<&NodeName> = nodes.iter().map(Ring::name).collect();
@@ -104,6 +106,7 @@ fn check_names(plan: &PlanRecord, nodes: &[Ring]) -> Result<(), String> {
     Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&running)))
 }
 
+/// Checks that the plan lists the current incarnation of each node, and not one from before a restart.
 fn check_incarnations(plan: &PlanRecord, nodes: &[Status]) -> Result<(), String> {
     let planned: BTreeMap<_, _> =
         plan.members.iter().map(|member| (&member.id.node, member.id.incarnation.start)).collect();

@@ -125,11 +125,12 @@ impl SimulatedStore {
         response_delay: Duration,
     ) -> Option<CasOutcome> {
         let disconnects = self.connection.disconnects();
-        // Data sent during a silent outage arrives once it ends, unless the connection was closed.
+        // A write sent while outgoing traffic is blocked arrives once the block ends, unless the connection was closed.
         if !self.connection.wait_for_link(disconnects, Link::carries_out).await {
             return None;
         }
         sleep_unless_zero(conditions.outbound_delay).await;
+        // The write shares its connection with the bus, so the bus's earlier subscriptions have reached the server too.
         if let Some(bus) = &self.bus {
             bus.simulate_round_trip();
         }

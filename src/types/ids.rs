@@ -35,8 +35,8 @@ fn check_name(kind: &'static str, text: &str) -> Result<(), InvalidName> {
     Err(InvalidName { what: kind, given: text.chars().take(NAME_MAX_BYTES + 1).collect() })
 }
 
-/// A name that is cheap to clone and compare. Both are frequent, and most names differ or end within their first eight
-/// bytes.
+/// A name that is cheap to clone and compare. Most names differ or end within their first eight bytes, so comparing
+/// `prefix` is usually enough.
 #[derive(Clone)]
 struct PrefixedName {
     /// The first eight bytes as a big-endian number, which sorts like the text. Shorter names are padded with zeros,
@@ -376,9 +376,9 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
-    /// Whether this incarnation inherits the replicas of `previous`, another incarnation of the same name. The first
-    /// half of `id` identifies the memory that holds the replicas, so incarnations that share it share them. Earlier
-    /// versions randomise the whole ID on every start.
+    /// Whether this incarnation inherits the replicas of `previous`, another incarnation of the same name. An
+    /// incarnation that inherits replicas also keeps the first half of `id`, the *memory ID*. A memory ID of zero
+    /// matches no other incarnation. Earlier releases randomise the whole ID on every start.
     #[doc(hidden)]
     pub fn continues(&self, previous: &Self) -> bool {
         let (memory_id, previous_memory_id) = (self.id.as_u64_pair().0, previous.id.as_u64_pair().0);

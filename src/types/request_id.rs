@@ -38,15 +38,19 @@ impl RequestId {
     }
 
     /// Like `generate`, but replaces 32 of the 112 random bits with the time in milliseconds. One sender's IDs then
-    /// sort by age, so the owner's index changes only at its two extremes, which stay in the CPU cache.
+    /// sort by age, so the owner's sorted index of executed requests changes only at its two ends, which stay in the
+    /// CPU cache.
     pub(crate) fn generate_at(rng: &RandomSource, now: Time) -> Self {
         const RANDOM_BITS: u32 = 80;
         let millisecond = u128::from(now.as_nanos() / 1_000_000) & u128::from(u32::MAX);
         Self((millisecond << RANDOM_BITS) | (Self::generate(rng).0 % (1 << RANDOM_BITS)))
     }
 
-    /// Whether the ID was generated. Only its creator sends such an ID, and it marks every retry. One in 65536
-    /// user-supplied IDs also looks generated.
+    /// Whether the ID was generated rather than supplied by a user. Only the sender that generated an ID uses it, and
+    /// that sender sets `DedupInfo::again` on every retry that may be a duplicate. A user-supplied ID can be repeated
+    /// without that flag.
+    ///
+    /// One in 65536 user-supplied IDs also counts as generated, because its hash starts with 16 zero bits.
     pub const fn is_generated(self) -> bool {
         self.0 >> 112 == 0
     }
@@ -101,7 +105,8 @@ pub struct DedupInfo {
     pub id: RequestId,
     /// The time of the first attempt, on the local clock. It is sent over the network as an age.
     pub first_sent: Time,
-    /// Whether this is a retry, and an earlier attempt may have been executed. A user's own retry does not set this.
+    /// Whether this is a retry, and an earlier attempt may have been executed. Not set when a user repeats a request
+    /// with the same ID, because the ring receives that as a new request.
     pub again: bool,
 }
 

@@ -107,8 +107,9 @@ pub trait Clock: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BootClock;
 
-/// Puts the clock's zero a century before boot, so that earlier times are representable. Otherwise a write made while
-/// the machine was off would appear newer than it is, and expire late.
+/// Puts the clock's zero a century before boot, so that times before boot are representable. Otherwise the time of a
+/// write made before this machine booted would saturate at zero, and the entry would appear newer than it is and expire
+/// late.
 const BEFORE_BOOT_NANOS: u64 = 100 * 365 * 24 * 3600 * 1_000_000_000;
 
 impl Clock for BootClock {

@@ -81,8 +81,10 @@ pub struct BackingStore {
     ttl: Duration,
     pub(super) stale_while_revalidate: Duration,
     stale_if_error: Duration,
+    /// How long a key that the loader did not find is remembered as missing.
     pub(super) missing_for: Duration,
     pub(super) timeout: Duration,
+    /// Maximum concurrent calls to the loader, and separately to the writer.
     pub(super) concurrency: usize,
     pub(super) writer: Option<(Arc<dyn Writer>, WriteMode)>,
 }
@@ -145,7 +147,8 @@ impl BackingStore {
         Self { stale_if_error, ..self }
     }
 
-    /// Sets how long a missing key is remembered. Writing or deleting the key in the cache clears the record.
+    /// Sets how long a key that the loader did not find is remembered as missing, so that it is not loaded again.
+    /// Writing or deleting the key in the cache ends this early.
     #[must_use]
     pub fn missing_for(self, missing_for: Duration) -> Self {
         Self { missing_for, ..self }

@@ -1,8 +1,8 @@
 //! Write-through and write-behind: flushes each partition's pending writes to the backing databases in version order.
 //!
-//! Only the owner writes, and only writes that its replicas already have, so the next owner can continue. The database
-//! stores each partition's epoch and progress in the same transaction as the data. This fences former owners and
-//! prevents duplicate writes. Start at `write_loop`.
+//! Only the owner flushes, and only writes that its replicas already have, so the next owner can continue where it
+//! stopped. The database stores each partition's epoch and *progress* (the version of the last write applied) in the
+//! same transaction as the data. This fences former owners and prevents duplicate writes. Start at `write_loop`.
 //!
 //! Pending writes wait in the partition's *outbox*, whose `settled` notification fires when one of them is committed or
 //! rejected. A write that the database rejects is evicted from the cache, so that the two agree again.
@@ -50,7 +50,8 @@ const LOAD_FAILURE_WINDOW: Duration = Duration::from_secs(300);
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// Pending writes may use this fraction (1/n) of a node's memory. Beyond that, new writes wait.
+/// Pending writes may use this fraction (1/n) of a node's memory, shared equally among the databases. Beyond that, new
+/// writes wait.
 const PENDING_MEMORY_DIVISOR: u64 = 8;
 /// How long a partition without another replica waits for the database before it is released.
 const RELEASE_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,6 +91,7 @@ struct FlushResult {
 
 /// Flushes pending writes to the backing databases, and makes requests wait for them.
 pub(in crate::cache) struct FlushHandler<'a> {
+    /// The cache's own partitions and entries.
     pub(in crate::cache) store: &'a Arc<CacheStore>,
     pub(in crate::cache) backing: &'a BackingState,
 }
@@ -103,11 +105,11 @@ impl FlushHandler<'_> {
     /// Describes the first database that is failing or falling behind.
     pub(in crate::cache) fn database_problem(&self) -> Option<String> {
         self.backing.sources.iter().find_map(|source| {
-            let pending_bytes = self.store.pending_writes.bytes_of(&source.store.prefix);
+            let pending_bytes = self.store.pending_writes.bytes_of(&source.settings.prefix);
             let backlog = || {
                 format!(
                     "{pending_bytes} bytes of writes to '{}…' are pending",
-                    String::from_utf8_lossy(&source.store.prefix)
+                    String::from_utf8_lossy(&source.settings.prefix)
                 )
             };
             if pending_bytes > 0 && source.last_write_failed.load(Ordering::Relaxed) {
@@ -179,7 +181,7 @@ impl FlushHandler<'_> {
         }
     }
 
-    /// The prefixes with pending writes, if this node owns the partition.
+    /// The prefixes with pending writes. Empty unless this node owns the partition.
     fn pending_prefixes(&self, partition: PartitionId) -> Vec<Box<[u8]>> {
         let Some(partition) = self.store.partition(partition) else { return Vec::new() };
         let data = partition.read();
@@ -195,7 +197,8 @@ impl FlushHandler<'_> {
         begun_epoch: Option<Epoch>,
     ) -> FlushResult {
         let Some((source, writer, mode)) = self.backing.writer_of(&destination.prefix) else {
-            // This lasts until the node is restarted with the same stores as the others.
+            // Another node queued these writes for a store that this node lacks. They stay pending until this node is
+            // restarted with the same stores as the others.
             tokio::time::sleep(MAX_BACKOFF).await;
             let outcome = FlushOutcome::Failed("this node has no database configured for these keys".to_owned());
             return FlushResult { destination, outcome, begun_epoch: None };
@@ -211,7 +214,7 @@ impl FlushHandler<'_> {
         }
         let slot = source.write_slots.acquire().await;
         // The timeout covers a whole batch. At the maximum back-off, `WriteError::NotYet` counts as a rejection.
-        let (timeout, is_last_attempt) = (source.store.timeout * WRITE_TIMEOUT_FACTOR, backoff == Some(MAX_BACKOFF));
+        let (timeout, is_last_attempt) = (source.settings.timeout * WRITE_TIMEOUT_FACTOR, backoff == Some(MAX_BACKOFF));
         let writing = self.write_batch(client, &destination, &*writer, begun_epoch, is_last_attempt);
         // The writer is user code and may hang or panic. In both cases the next attempt reads the progress from the
         // database.
@@ -226,7 +229,8 @@ impl FlushHandler<'_> {
         source.last_write_failed.store(has_failed, Ordering::Relaxed);
         add(&self.backing.write_failures, has_failed.into());
         match &outcome {
-            // Postdate the failure, so that the store counts as failing until the next attempt.
+            // A store counts as failing for only a short time after a failure. Date the failure at the next attempt, so
+            // that the store counts as failing until then.
             FlushOutcome::Failed(reason) => source.record_failure(self.store.now() + next_backoff(backoff), reason),
             FlushOutcome::Done | FlushOutcome::More | FlushOutcome::Blocked(_) => source.record_success(),
         }
@@ -234,7 +238,7 @@ impl FlushHandler<'_> {
     }
 
     /// Writes the oldest pending writes in one transaction. Returns the outcome and the new
-    /// [`FlushResult::begun_epoch`].
+    /// [`FlushResult::begun_epoch`]. If `is_last_attempt`, `WriteError::NotYet` counts as a rejection.
     async fn write_batch(
         &self,
         client: &CacheClient,
@@ -253,7 +257,8 @@ impl FlushHandler<'_> {
                 Err(error) => return (FlushOutcome::Failed(error.to_string()), None),
             }
         }
-        // A rejected write is never sent again: its eviction may be executed at any moment.
+        // Finish evicting any rejected write first. It must not be sent again, because an earlier request to evict it
+        // may still be executed at any moment.
         if let Some(outcome) = evict_rejected(client, &partition, prefix).await {
             return (outcome, Some(fence.epoch));
         }
@@ -286,7 +291,8 @@ impl FlushHandler<'_> {
                     let Some(write) = batch.get(number) else {
                         return (FlushOutcome::Failed(reason), Some(fence.epoch));
                     };
-                    // The writes before it go first: the replicas drop everything up to the rejected version.
+                    // Retry with only the writes before the rejected one. They must be committed first, because logging
+                    // the rejection drops every pending write up to its version, here and on the replicas.
                     (batch, rejected) = (&batch[..number], Some((write, reason)));
                 }
                 Err(error) => return (FlushOutcome::Failed(error.to_string()), None),
@@ -298,7 +304,8 @@ impl FlushHandler<'_> {
                 Some(fence.epoch),
             );
         }
-        // Best effort: if this is lost, the next owner reads the progress from the database.
+        // Tell the replicas how far the database has got, so that they drop these writes from their outboxes. Best
+        // effort: if this is lost, the next owner reads the progress from the database.
         let client = client.clone().with_timeouts(NOTIFY_REPLICAS_TIMEOUT, NOTIFY_REPLICAS_TIMEOUT);
         let _ = client.call_partition(*id, &Command::Arrived { prefix, upto }).await;
         (FlushOutcome::More, Some(fence.epoch))
@@ -342,19 +349,21 @@ impl FlushHandler<'_> {
         command: &Command<'_>,
         was_executed: impl Fn() -> bool,
     ) -> Option<BackingWait> {
-        let (_, mode) = source.store.writer.as_ref()?;
+        let (_, mode) = source.settings.writer.as_ref()?;
+        // Only commands that write to the database are held back. A value stored under a load permit came from the
+        // database, and `Evict` and `GetOrLoad` affect only the cache.
         let is_write = !command.is_read_only() && !command.targets_partition() && !command.condition().has_permit();
         if !is_write || matches!(command, Command::Evict { .. } | Command::GetOrLoad { .. }) {
             return None;
         }
-        // A retry of an executed write still gets its original response.
+        // A retry of an executed write is let through, so that it gets its original response.
         if *mode == WriteMode::Through && source.is_failing(self.store.now()) && !was_executed() {
             let reason = source.last_error();
             let message = format!("not executed: the backing database is not accepting writes: {reason}");
             return Some(Box::pin(std::future::ready(Err(ServiceError::new(ErrorCode::Unavailable, message)))));
         }
         let store = Arc::clone(self.store);
-        if store.pending_writes.bytes_of(&source.store.prefix) <= self.pending_max_bytes() {
+        if store.pending_writes.bytes_of(&source.settings.prefix) <= self.pending_max_bytes() {
             return None;
         }
         Some(Box::pin(async move {
@@ -365,7 +374,7 @@ impl FlushHandler<'_> {
 
     /// Flushes a partition's pending writes, within a deadline, if no other replica will survive its release.
     pub(in crate::cache) async fn write_before_release(&self, grant: &Grant) {
-        // If all nodes stop together, the replicas are lost too.
+        // Other replicas do not help if all nodes are stopping together.
         let is_last_replica = consistency::replica_status(grant).in_sync <= 1
             || self.backing.others_remain.get().is_some_and(|others_remain| !others_remain());
         let Some(partition) = self.store.partition(grant.partition).filter(|_| is_last_replica) else { return };
@@ -376,8 +385,10 @@ impl FlushHandler<'_> {
             loop {
                 let settled = Arc::clone(&partition.read().outbox.settled);
                 let mut settled = std::pin::pin!(settled.notified());
+                // Register before checking, so that no notification is missed.
                 settled.as_mut().enable();
-                // Requests are no longer executed, so the writer cannot evict a rejected write itself.
+                // The partition no longer executes requests, so the one that `evict_rejected` sends has no effect.
+                // Evict the rejected writes directly.
                 let rejections: Vec<_> = partition.read().outbox.rejections().collect();
                 for DatabaseRejection { key, version, .. } in rejections {
                     let context = CommandContext {
@@ -392,11 +403,12 @@ impl FlushHandler<'_> {
                 if partition.read().outbox.is_empty() {
                     return;
                 }
+                // Skip the write-behind delay.
                 self.backing.flush_now.cancel();
                 settled.await;
             }
         };
-        // Partitions are released one after another, so they share one deadline.
+        // All partitions being released share one deadline, so that their waits do not add up.
         let time_left =
             self.backing.shared_release_deadline(self.store.now() + RELEASE_FLUSH_TIMEOUT).since(self.store.now());
         if tokio::time::timeout(time_left, flushed).await.is_err() {
@@ -463,7 +475,8 @@ async fn evict_rejected(client: &CacheClient, partition: &Partition, prefix: &[u
     let DatabaseRejection { key, version, .. } = rejection()?;
     let client = client.clone().with_consistency(Consistency::Eventual);
     let evict = Command::Evict { condition: Condition::if_version(version) };
-    // While the partition is being released the request is parked, and `write_before_release` evicts the write.
+    // Also stop waiting once the write has been evicted by other means: while the partition is being released, the
+    // request is parked (queued), and `write_before_release` evicts the write instead.
     let evicted = async {
         loop {
             let settled = Arc::clone(&partition.read().outbox.settled);
@@ -489,6 +502,7 @@ async fn evict_rejected(client: &CacheClient, partition: &Partition, prefix: &[u
 
 /// Writes a batch in its own trace, because a transaction serves many requests that may have completed long ago.
 async fn write_traced(writer: &dyn Writer, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
+    // An empty parent starts a new trace.
     let span = Span::child_of(Some(""), SpanRole::Client, || "database transaction".to_owned());
     span.set_number("nats_ring.partition", fence.partition.get().into());
     span.set_number("nats_ring.writes", writes.len() as i64);
@@ -502,6 +516,7 @@ fn next_backoff(previous: Option<Duration>) -> Duration {
 impl From<DueWrite> for Written {
     fn from(DueWrite { version, key, entry }: DueWrite) -> Self {
         let entry = entry.map(|(value, content_type)| {
+            // The stored content type also carries the entry's tags, which the database does not receive.
             let content_type = ContentType::from_stored(Bytes::copy_from_slice(media_type_of(&content_type)));
             (Bytes::from(value), content_type.unwrap_or(ContentType::BINARY))
         });

@@ -1,8 +1,9 @@
 //! Read-through: loads a missing entry before its request executes, with one load for all concurrent requests.
 //!
-//! The owner loads like any other client, under a load permit, so a stale result cannot undo a concurrent write, delete
-//! or invalidation. A request that waits for its initial load is not yet in flight, so it does not block a handoff.
-//! Start at `LoadHandler::key_need` and `LoadHandler::load`.
+//! The owner loads like any other client, under a *load permit*: the exclusive right to load a key, which a write,
+//! delete or invalidation of that key revokes. A stale result therefore cannot undo one of those. A request that waits
+//! for its initial load is not yet in flight, so it does not block a handoff. Start at `LoadHandler::key_need` and
+//! `LoadHandler::load`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,14 +37,16 @@ pub(in crate::cache) enum KeyNeed {
     Nothing,
     /// The entry is not cached, and must be loaded.
     Entry,
-    /// A write-through is pending, and the database may still reject the cached value.
+    /// A write-through is pending, and the database may still reject the cached value. The future resolves when any of
+    /// the partition's pending writes is committed or rejected.
     WriteOutcome(BoxFuture<'static, ()>),
-    /// The entry has been stale for this long.
+    /// The entry has been stale for this long, and should be reloaded.
     Refresh(Duration),
 }
 
 /// Loads entries from the backing stores into the cache.
 pub(in crate::cache) struct LoadHandler<'a> {
+    /// The cache's own partitions and entries.
     pub(in crate::cache) store: &'a CacheStore,
     pub(in crate::cache) backing: &'a BackingState,
 }
@@ -74,12 +77,12 @@ impl LoadHandler<'_> {
     /// entry can be served.
     async fn load(&self, client: &CacheClient, source: &BackingSource, key: &Bytes) -> Result<(), ServiceError> {
         for _ in 0..MAX_LOAD_ATTEMPTS {
-            // The new owner will load the key.
+            // The partition has moved. The new owner will load the key.
             if !client.owns(key) {
                 return Ok(());
             }
             let decision =
-                get_or_acquire_permit(client, key, source.store.timeout * 2, Some(source.store.grace())).await;
+                get_or_acquire_permit(client, key, source.settings.timeout * 2, Some(source.settings.grace())).await;
             let (permit, stale_entry) = match decision.map_err(service_error)? {
                 LoadDecision::Found(_) | LoadDecision::Missing => return Ok(()),
                 LoadDecision::Load { permit, expiring } => (LoadPermitGuard::new(client, permit, key), expiring),
@@ -91,7 +94,7 @@ impl LoadHandler<'_> {
             };
             let stored = match found {
                 Ok(Some(entry)) => {
-                    let entry = source.store.with_entry_ttl(entry, self.store.rng());
+                    let entry = source.settings.with_entry_ttl(entry, self.store.rng());
                     client.put(key.clone(), entry, permit.condition()).await.map(|_| ())
                 }
                 Ok(None) => match &stale_entry {
@@ -99,7 +102,7 @@ impl LoadHandler<'_> {
                     Some(stale_entry) => {
                         client.evict_if(key.clone(), Condition::if_version(stale_entry.version)).await.map(|_| ())
                     }
-                    None => permit.report_missing(source.store.missing_for).await,
+                    None => permit.report_missing(source.settings.missing_for).await,
                 },
                 Err(error) => {
                     source.record_failure(self.store.now(), &error.message);
@@ -162,7 +165,8 @@ impl LoadHandler<'_> {
                 add(&self.backing.stale_responses, 1);
                 None
             }
-            KeyNeed::Refresh(stale_for) if stale_for < source.store.stale_while_revalidate => {
+            KeyNeed::Refresh(stale_for) if stale_for < source.settings.stale_while_revalidate => {
+                // Serve the stale entry at once. The load continues in the background without its future.
                 drop(self.backing.start_load(source, key));
                 None
             }
@@ -177,20 +181,23 @@ impl LoadHandler<'_> {
         let Some(partition) = self.store.partition(id) else { return KeyNeed::Nothing };
         let data = partition.read();
         let pending = data.outbox.pending(key);
-        if pending.is_some() && source.store.is_written_through() {
+        if pending.is_some() && source.settings.is_written_through() {
             let mut settled = Box::pin(Arc::clone(&data.outbox.settled).notified_owned());
             // Register while the lock is held, so that no notification is missed.
             settled.as_mut().enable();
             return KeyNeed::WriteOutcome(settled);
         }
+        // `pending` is `Some(None)` for a pending delete, and `Some(Some(_))` for a pending value.
         match (data.map.peek_key(key, now), pending) {
             // A pending write or delete is newer than the database's value.
             (None, Some(None)) | (Some(_), Some(_)) => KeyNeed::Nothing,
             (None, _) if data.permits.is_missing(key, now) => KeyNeed::Nothing,
             (None, _) => KeyNeed::Entry,
             (Some(item), None) => {
-                // An entry's TTL includes the grace period, so the entry is stale once less than that remains.
-                let stale_for = item.remaining(now).and_then(|remaining| source.store.grace().checked_sub(remaining));
+                // An entry's TTL includes the grace period, in which it may be served stale, so the entry is stale once
+                // less than that period remains.
+                let stale_for =
+                    item.remaining(now).and_then(|remaining| source.settings.grace().checked_sub(remaining));
                 stale_for.filter(|stale_for| !stale_for.is_zero()).map_or(KeyNeed::Nothing, KeyNeed::Refresh)
             }
         }

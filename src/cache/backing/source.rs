@@ -47,20 +47,21 @@ struct QueuedLoad {
 
 /// A backing store with its load queue and health.
 pub(in crate::cache) struct BackingSource {
-    pub(super) store: BackingStore,
+    pub(super) settings: BackingStore,
     queue: Mutex<VecDeque<QueuedLoad>>,
+    /// Limits the number of concurrent loader calls.
     load_slots: Semaphore,
     /// Writes have separate slots, so that a slow write does not delay loads.
     pub(super) write_slots: Semaphore,
     /// Maximum keys per call. Halved after a timeout, and grows by one with each call that returns in time.
     max_batch_keys: AtomicUsize,
-    /// End of the back-off period, in clock nanoseconds.
+    /// End of the back-off period that follows a failed load or write, in clock nanoseconds.
     failing_until_ns: AtomicU64,
     /// Whether the last write attempt failed.
     pub(super) last_write_failed: AtomicBool,
     /// Whether the last load failed.
     pub(super) last_load_failed: AtomicBool,
-    /// Throttles the warnings about delayed writes, whose rate depends on clients.
+    /// Throttles the warnings about delayed writes, which would otherwise be logged as often as clients cause them.
     pub(super) delay_warnings: Throttle,
     /// Throttles the warnings about rejected writes.
     pub(super) rejection_warnings: Throttle,
@@ -83,7 +84,7 @@ impl BackingSource {
         let (load_slots, write_slots) = (Semaphore::new(store.concurrency), Semaphore::new(store.concurrency));
         let max_batch_keys = AtomicUsize::new(MAX_LOADED_AT_ONCE);
         Self {
-            store,
+            settings: store,
             queue: Mutex::default(),
             load_slots,
             write_slots,
@@ -100,7 +101,7 @@ impl BackingSource {
     }
 
     pub(in crate::cache) fn has_writer(&self) -> bool {
-        self.store.writer.is_some()
+        self.settings.writer.is_some()
     }
 
     /// Loads one key. The task that acquires a slot loads a batch from the queue, which may include other tasks' keys.
@@ -111,7 +112,8 @@ impl BackingSource {
         let batch: Vec<QueuedLoad> = {
             let mut queue = self.queue();
             // Leave a share of the queue to the other slots.
-            let count = queue.len().div_ceil(self.store.concurrency).min(self.max_batch_keys.load(Ordering::Relaxed));
+            let count =
+                queue.len().div_ceil(self.settings.concurrency).min(self.max_batch_keys.load(Ordering::Relaxed));
             let mut taken = Vec::with_capacity(count);
             while taken.len() < count
                 && let Some(queued) = queue.pop_front()
@@ -185,8 +187,8 @@ impl BackingSource {
 
     /// Calls the loader, which is user code and may hang or panic.
     async fn call_loader(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
-        let (timeout, count) = (self.store.timeout, keys.len());
-        let loading = AssertUnwindSafe(async { self.store.loader.load(keys).await }).catch_unwind();
+        let (timeout, count) = (self.settings.timeout, keys.len());
+        let loading = AssertUnwindSafe(async { self.settings.loader.load(keys).await }).catch_unwind();
         match tokio::time::timeout(timeout, loading).await {
             Ok(Ok(found)) => {
                 let grown = (self.max_batch_keys.load(Ordering::Relaxed) + 1).min(MAX_LOADED_AT_ONCE);
@@ -202,7 +204,7 @@ impl BackingSource {
     }
 
     fn load_error(&self, reason: impl std::fmt::Display) -> ServiceError {
-        let prefix = String::from_utf8_lossy(&self.store.prefix);
+        let prefix = String::from_utf8_lossy(&self.settings.prefix);
         let for_prefix = if prefix.is_empty() { String::new() } else { format!(" for prefix '{prefix}'") };
         ServiceError::new(
             ErrorCode::LoadFailed,

@@ -20,7 +20,8 @@ use crate::types::{ErrorCode, Time};
 /// Maximum number of keys loading at once on a node. Requests that need further loads are rejected.
 const MAX_LOADS_IN_FLIGHT: usize = 8192;
 
-/// A release that comes this long after the shared deadline starts a new deadline.
+/// Partitions that are released at about the same time share one deadline for flushing their pending writes. A new
+/// deadline is set only if it is more than this much later than the previous one.
 const RELEASE_DEADLINE_RESET: Duration = Duration::from_secs(60);
 
 /// Resolves once a key is loaded or known to be missing.
@@ -40,8 +41,10 @@ pub(in crate::cache) struct BackingState {
     in_flight: Mutex<HashMap<Bytes, LoadFuture>>,
     load_sender: mpsc::Sender<LoadRequest>,
     pub(super) load_receiver: tokio::sync::Mutex<mpsc::Receiver<LoadRequest>>,
-    /// Cancelled on shutdown, to flush pending writes without the write-behind delay.
+    /// Cancelled when a partition with pending writes and no surviving replica is released, for example on shutdown.
+    /// From then on, all pending writes are flushed without the write-behind delay.
     pub(super) flush_now: CancellationToken,
+    /// Writes that a database rejected.
     pub(in crate::cache) rejected_writes: AtomicU64,
     /// Failed write attempts. The writes are retried.
     pub(in crate::cache) write_failures: AtomicU64,
@@ -58,7 +61,7 @@ pub(in crate::cache) struct BackingState {
 impl BackingState {
     pub(in crate::cache) fn new(stores: Vec<BackingStore>) -> Self {
         let mut sources: Vec<_> = stores.into_iter().map(|store| Arc::new(BackingSource::new(store))).collect();
-        sources.sort_by_key(|source| std::cmp::Reverse(source.store.prefix.len()));
+        sources.sort_by_key(|source| std::cmp::Reverse(source.settings.prefix.len()));
         let (load_sender, load_receiver) = mpsc::channel(MAX_LOADS_IN_FLIGHT);
         let (in_flight, load_receiver, flush_now) =
             (Mutex::default(), tokio::sync::Mutex::new(load_receiver), CancellationToken::new());
@@ -79,7 +82,7 @@ impl BackingState {
 
     /// The store with the longest prefix that matches the key.
     pub(in crate::cache) fn source_of(&self, key: &[u8]) -> Option<&Arc<BackingSource>> {
-        self.sources.iter().find(|source| key.starts_with(&source.store.prefix))
+        self.sources.iter().find(|source| key.starts_with(&source.settings.prefix))
     }
 
     /// Whether the key has a backing store.
@@ -89,26 +92,26 @@ impl BackingState {
 
     /// The writer configured for exactly this prefix.
     pub(super) fn writer_of(&self, prefix: &[u8]) -> Option<(&Arc<BackingSource>, Arc<dyn Writer>, WriteMode)> {
-        let source = self.sources.iter().find(|source| source.store.prefix == prefix)?;
-        let (writer, mode) = source.store.writer.as_ref()?;
+        let source = self.sources.iter().find(|source| source.settings.prefix == prefix)?;
+        let (writer, mode) = source.settings.writer.as_ref()?;
         Some((source, Arc::clone(writer), *mode))
     }
 
     /// The length of the key's store prefix, if that store has a writer.
     pub(in crate::cache) fn writer_prefix_len(&self, key: &[u8]) -> Option<u16> {
-        let store = &self.source_of(key)?.store;
+        let store = &self.source_of(key)?.settings;
         store.writer.as_ref().and_then(|_| u16::try_from(store.prefix.len()).ok())
     }
 
     /// The length of the key's store prefix, if that store is write-through.
     pub(super) fn write_through_prefix_len(&self, key: &[u8]) -> Option<usize> {
-        let store = &self.source_of(key)?.store;
+        let store = &self.source_of(key)?.settings;
         store.is_written_through().then_some(store.prefix.len())
     }
 
     /// Number of stores with a writer, but at least 1.
     pub(super) fn writer_count(&self) -> usize {
-        self.sources.iter().filter(|source| source.store.writer.is_some()).count().max(1)
+        self.sources.iter().filter(|source| source.settings.writer.is_some()).count().max(1)
     }
 
     /// Returns the deadline shared by all releasing partitions. It is set to `proposed` unless a recent release already
@@ -146,7 +149,7 @@ impl BackingState {
 
     /// Load statistics for each store, by key prefix.
     pub(in crate::cache) fn load_stats(&self) -> Vec<(String, LoadStats)> {
-        let prefix = |source: &BackingSource| String::from_utf8_lossy(&source.store.prefix).into_owned();
+        let prefix = |source: &BackingSource| String::from_utf8_lossy(&source.settings.prefix).into_owned();
         self.sources.iter().map(|source| (prefix(source), source.stats())).collect()
     }
 }

@@ -45,7 +45,7 @@ impl Written {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
-    /// This owner is fenced: a later owner has begun writing.
+    /// This node's ownership is over: a later owner has begun writing, so the database no longer accepts this fence.
     #[error("another node has taken over this partition")]
     Over,
     /// The database holds another ring's data.
@@ -59,7 +59,8 @@ pub enum WriteError {
         /// The database's error message.
         reason: String,
     },
-    /// One write depends on data that the database lacks but may still receive. Nothing in the batch was written.
+    /// One write depends on data that the database lacks but may still receive, such as the target of a foreign key.
+    /// Nothing in the batch was written. The batch is retried for a limited time, after which this counts as `Refused`.
     #[error("write {number} must be retried later: {reason}")]
     NotYet {
         /// Zero-based index of the write in the batch.

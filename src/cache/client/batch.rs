@@ -30,8 +30,8 @@ use crate::types::{ErrorCode, RequestId};
 /// Maximum number of commands in a JSON batch.
 #[doc(hidden)]
 pub const MAX_BATCH: usize = 10_000;
-/// Process-wide limit on batched commands in flight: one full batch, and room for smaller ones beside it. An executing
-/// command uses over a kilobyte, thirty times its JSON.
+/// Process-wide limit on batched commands in flight: one full batch, and room for smaller ones beside it. It bounds
+/// memory, because an executing command uses over a kilobyte, about thirty times the size of its JSON.
 static COMMAND_SLOTS: Semaphore = Semaphore::const_new(MAX_BATCH + 2000);
 /// Batches up to this size bypass the limit, so they never wait behind large ones.
 const SMALL_BATCH: usize = 100;
@@ -57,7 +57,8 @@ pub(crate) fn client_for_headers(
         headers.iter().find(|(header_name, _)| header_name.eq_ignore_ascii_case(name)).map(|(_, text)| text)
     };
     let other_headers = headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case(CONSISTENCY_HEADER));
-    // Reject options that would be ignored here, because they belong in a command. `set` stands for any command.
+    // Reject headers for options, such as a TTL, that belong in a command and would be ignored here. The check needs a
+    // command, and `set` stands for any.
     reject_options_outside_body(table::find("set")?, b"", other_headers.map(|(name, _)| ("header", name.as_str())))?;
     let client = match header(CONSISTENCY_HEADER) {
         Some(text) => {
@@ -147,6 +148,8 @@ fn split_commands(body: &[u8]) -> Result<Vec<&RawValue>, ServiceError> {
         let reason = wrong_encoding_hint(body).map_or_else(|| error.to_string(), str::to_owned);
         bad_request(format!("batch: expected {{\"commands\":[{{\"command\":\"get\",\"key\":…}},…]}}: {reason}"))
     })?;
+    // Reject options, such as a TTL, that are set on the batch instead of in a command and would be ignored. The check
+    // needs a command, and `set` stands for any.
     let top_level_fields: BTreeMap<String, IgnoredAny> = serde_json::from_slice(body).unwrap_or_default();
     reject_options_outside_body(
         table::find("set")?,

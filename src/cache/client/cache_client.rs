@@ -3,9 +3,8 @@
 //! The operations are in `operations` (on keys) and `selection` (on the whole cache).
 //!
 //! Sending has two levels. `run`, `run_with_read_preference`, `call` and `call_all` invalidate their keys in the near
-//! cache. The
-//! `request_*` and `send*` methods and `call_many` do not, so their callers must hold a `NearRequestGuard` where one is
-//! needed.
+//! cache. The `request_*` and `send*` methods, `call_many` and `call_partition` do not. A caller of these that reads or
+//! writes an entry must hold a `NearRequestGuard`, which caches the response or invalidates the key.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -206,13 +205,13 @@ impl CacheClient {
         key: Bytes,
         command: &Command<'_>,
     ) -> Result<(Reply, Option<Duration>), CallError> {
-        let _write_guard = self.begin_write(&key);
+        let _near_guard = self.invalidate_near_on_drop(&key);
         self.request_anywhere(key, command).await
     }
 
     /// Sends a command to the owner, then invalidates the key in the near cache.
     pub(super) async fn call(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
-        let _write_guard = self.begin_write(&key);
+        let _near_guard = self.invalidate_near_on_drop(&key);
         self.request_owner(key, command, timeout).await
     }
 
@@ -232,8 +231,8 @@ impl CacheClient {
         self.caller.read_from(key, command.name(), payload, (read_from, self.read_timeout)).await
     }
 
-    /// Sends a command to the key's owner. If that runs an older release without the command, sends an equivalent one,
-    /// if there is any.
+    /// Sends a command to the key's owner. If the owner runs an older release that lacks the command, sends an
+    /// equivalent command instead, if there is one.
     pub(super) async fn request_owner(
         &self,
         key: Bytes,
@@ -280,8 +279,8 @@ impl CacheClient {
         self.caller.call_many(calls, self.write_timeout).await
     }
 
-    /// Retries while another caller is loading. The owner allows only short waits, which would otherwise block a
-    /// handoff.
+    /// Retries a command while another caller is loading its key. The client does the waiting, because a request that
+    /// waited long at the owner would block a handoff. Returns `loading_error` after `timeout`.
     pub(super) async fn retry_while_loading(
         &self,
         key: Bytes,
@@ -311,7 +310,7 @@ impl CacheClient {
     /// Like `send_all`, then invalidates the keys in the near cache.
     pub(super) async fn call_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
         let keys = calls.iter().flatten().map(|call| &call.key);
-        let _write_guards: Vec<_> = keys.filter_map(|key| self.begin_write(key)).collect();
+        let _near_guards: Vec<_> = keys.filter_map(|key| self.invalidate_near_on_drop(key)).collect();
         self.send_all(calls).await
     }
 
@@ -382,13 +381,14 @@ impl CacheClient {
         }
     }
 
-    /// Starts a write, or any other request that bypasses the near cache. Dropping the guard invalidates the key,
-    /// whatever the outcome. An empty key invalidates everything.
-    pub(super) fn begin_write(&self, key: &Bytes) -> Option<NearRequestGuard<'_>> {
+    /// Returns the guard for a write, or any other request that bypasses the near cache. Dropping the guard invalidates
+    /// the key, whatever the outcome. An empty key invalidates everything.
+    pub(super) fn invalidate_near_on_drop(&self, key: &Bytes) -> Option<NearRequestGuard<'_>> {
         self.near.as_deref().map(|near| NearRequestGuard::bypass(near, key))
     }
 
-    /// Returns the listener that must see each watched change before the change is delivered locally.
+    /// Returns a listener that invalidates changed keys in the near cache. A watch must pass it each change before
+    /// delivering that change, so that a read prompted by the change does not return the old value.
     pub(crate) fn near_listener(&self) -> Option<NearListener> {
         self.near.as_ref().map(|near| NearListener(Arc::downgrade(near)))
     }

@@ -1,7 +1,8 @@
 //! Single-flight loading: of all callers in the ring that miss the same key, only one loads it.
 //!
-//! The owner grants that caller a load permit and makes the others wait. The caller stores its result conditionally on
-//! the permit. Start at [`CacheClient::get_or_load`].
+//! The owner grants that caller a *load permit* and makes the others wait. A permit has the form of a `Version`, and
+//! the caller stores its result with that version as the condition. The write fails if the permit is no longer valid,
+//! for example because the key was written meanwhile. Start at [`CacheClient::get_or_load`].
 
 use std::time::Duration;
 
@@ -92,6 +93,7 @@ impl<'a> LoadPermitGuard<'a> {
         let command = Command::Missing { condition: self.condition(), ttl_ms: ttl.as_millis().max(1) as u64 };
         let reply = self.client.run(self.key.clone(), &command).await?;
         match decode_response(&reply)? {
+            // Here `existed` means that the permit was still valid.
             CacheResponse::Deleted { existed: true, .. } => Ok(()),
             _ => Err(ServiceError::new(PRECONDITION_FAILED, "the load permit is no longer valid").into()),
         }

@@ -1,7 +1,8 @@
 //! The caller's side of the cache.
 //!
-//! A client reaches the partitions only by sending commands, even on their own node, so it uses neither `storage` nor
-//! `engine`. Every write passes a guard that invalidates the near cache. Start at `cache_client`.
+//! A client reaches the partitions only by sending commands, even to partitions on its own node, so it uses neither
+//! `storage` nor `engine`. Every write holds a guard that invalidates its key in the near cache. Start at
+//! `cache_client`.
 //!
 //! - `CacheClient`: `cache_client` (settings and sending), `operations`, `selection` (whole-cache operations),
 //!   `decode`, `load` (single-flight loading), `near` (the near cache).

@@ -2,7 +2,7 @@
 //!
 //! Each operation queries the partitions separately, with one message per owner, so it is not atomic across partitions.
 //!
-//! `SelectionParams`, at the end, offers the same operations to the JSON front ends.
+//! `SelectionParams`, at the end, offers the same operations to requests over HTTP and as JSON over NATS.
 
 use std::collections::BTreeMap;
 
@@ -193,11 +193,12 @@ impl CacheClient {
     pub async fn invalidate(&self, selection: &Selection) -> Result<(), CallError> {
         selection.check()?;
         if matches!(selection, Selection::Prefix(prefix) if prefix.is_empty()) {
-            // Usually caused by an unset variable.
+            // An empty prefix would match every entry, and is usually caused by an unset variable.
             return Err(bad_request("invalidate: the prefix is empty; use \"all\" to invalidate every entry").into());
         }
         let partitions = self.require_partition_count()?;
-        let _write_guard = self.begin_write(&Bytes::new());
+        // The empty key invalidates the whole near cache.
+        let _near_guard = self.invalidate_near_on_drop(&Bytes::new());
         let invalidate = |partition| (partition, Command::Invalidate(selection.selector()));
         invalidation_result(
             self.query_each((0..partitions).map(invalidate)).await?.into_values().map(|reply| reply.map(drop)),
@@ -270,7 +271,8 @@ impl CacheClient {
     }
 }
 
-/// Combines the results of all partitions. One partition's "not executed" does not hold for the whole invalidation.
+/// Combines the results of all partitions. An error may say "not executed" only if every partition rejected the
+/// invalidation; otherwise it is reworded to say that some may have applied it.
 fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> Result<(), CallError> {
     const PARTLY_APPLIED: &str = "the invalidation may have been applied to some partitions and should be repeated";
     let is_rejection = |error: &CallError| {
@@ -294,7 +296,8 @@ fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> 
     }
 }
 
-/// Releases up to 0.1 expect a key and return a misleading error. Replaces it with advice to upgrade.
+/// Releases up to 0.1 do not support commands addressed to a partition: they expect a key, and return a misleading
+/// `bad_request`. Replaces that error with advice to upgrade.
 fn explain_old_release(error: CallError, partition: u16) -> CallError {
     match error {
         CallError::Service(ServiceError { code, .. }) if code == BAD_REQUEST => {

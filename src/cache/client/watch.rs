@@ -1,7 +1,7 @@
 //! Watches a ring's writes, deletions and invalidations as they happen, from any process.
 //!
 //! A watcher *announces* itself every few seconds, and the nodes publish their changes while announcements keep coming
-//! (see `service::publisher`). The events of a key are delivered in version order, and gaps are reported as
+//! (see `cache::service::publisher`). The events of a key are delivered in version order, and gaps are reported as
 //! `EntryEvent::Missed`. Start at `EntryWatch::next`.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -131,7 +131,8 @@ struct NodeMessage {
 struct FeedPosition {
     incarnation: String,
     sequence: u64,
-    /// The watcher's announcement round at the time. Every node responds to each announcement.
+    /// The watcher's `round` when the message arrived. Every node responds to each announcement, so a node whose round
+    /// falls behind has gone silent.
     round: u64,
 }
 
@@ -163,11 +164,13 @@ pub struct EntryWatch {
     round: u64,
     /// The bus's connection count at the last announcement. A change means that it reconnected.
     connects: u64,
+    /// A `Watching` or `Missed` event that is held back until the nodes have received the latest announcement.
     delayed: Option<DelayedEvent>,
     /// Whether `Watching` has been queued for delivery.
     is_established: bool,
+    /// The last message seen from each node, by node name.
     nodes: HashMap<String, FeedPosition>,
-    /// The newest version of each partition.
+    /// The newest version seen from each partition.
     newest_versions: HashMap<u16, Version>,
     ready_events: VecDeque<EntryEvent>,
 }
@@ -244,6 +247,7 @@ impl EntryWatch {
         !self.nodes.is_empty()
     }
 
+    /// Announces the watcher. Schedules `Missed` if the bus has reconnected or a node has gone silent.
     async fn announce(&mut self) {
         let subject = self.announce_subject.clone();
         if let Err(error) = self.bus.publish(Message { subject, ..Message::default() }).await {
@@ -268,7 +272,8 @@ impl EntryWatch {
         let position = FeedPosition { incarnation: incarnation.clone(), sequence, round: self.round };
         let is_contiguous = match self.nodes.insert(node, position) {
             Some(previous) => previous.incarnation == incarnation && sequence == previous.sequence + 1,
-            // The node joined later, and did not know of the watcher from its start.
+            // The first message from this node. If the watch is already established, the node joined later, and may
+            // have made changes before it learnt of the watcher.
             None => !self.is_established,
         };
         if missed || !is_contiguous {

@@ -16,7 +16,8 @@ use crate::replica::ReplicatedChange;
 use crate::service::{Grant, ServiceError};
 use crate::types::{Time, Version};
 
-/// Internal error code for a request whose entry must be loaded again.
+/// Internal error code for a request whose entry was loaded from its backing store but evicted before the request
+/// executed. The service loads the entry again and retries.
 pub(in crate::cache) const NOT_LOADED: &str = "not_loaded";
 
 /// The grant, key and options of a request being executed.
@@ -28,8 +29,8 @@ pub(in crate::cache) struct CommandContext<'a> {
     pub(in crate::cache) dedup_key: Option<&'a DedupKey>,
     /// Length of the key prefix whose backing database must receive the write; `None` if there is none.
     pub(in crate::cache) backing_prefix_len: Option<u16>,
-    /// The operation depends on an entry that may be in a backing database, so a key that is not cached must be known
-    /// to be absent.
+    /// Whether the command depends on the key's current entry, and the key has a backing store. If so, a key that is
+    /// not cached cannot be treated as absent unless it is known to be.
     pub(in crate::cache) is_backed: bool,
 }
 
@@ -75,9 +76,11 @@ impl CommandContext<'_> {
         self.dedup_key.map_or(Ok(None), |dedup_key| data.dedup.look_up(dedup_key))
     }
 
-    /// Whether the request must be recorded even if it changes nothing, because an earlier attempt may still be in
-    /// flight. With a user-supplied ID, that can never be ruled out.
+    /// Whether the request must be recorded for deduplication even if it changes nothing. Another attempt with the same
+    /// ID may still be in flight, and must not take effect later. That is possible for a retry, and always with a
+    /// user-supplied ID.
     pub(super) fn records_no_op(&self) -> bool {
+        // `again` is set on a retry whose earlier attempt may have been executed.
         self.dedup_key.is_some_and(|dedup_key| dedup_key.dedup.again || !dedup_key.dedup.id.is_generated())
     }
 
@@ -92,16 +95,19 @@ impl CommandContext<'_> {
         Some(version)
     }
 
-    /// The rejection that this delete completes, if it is the eviction of a write that the database has rejected. The
-    /// entry is then removed whatever its version: it may have been touched, or reloaded from the pending write.
+    /// If this delete evicts a write that the database has rejected, returns that rejection. The caller then removes
+    /// the entry whatever its version, which may have changed if the entry was touched, or reloaded from the pending
+    /// write.
     pub(super) fn rejection(&self, data: &PartitionData, condition: &Condition) -> Option<DatabaseRejection> {
         let matches = |rejection: &DatabaseRejection| {
             *rejection.key == *self.key && *condition == Condition::if_version(rejection.version)
         };
+        // An eviction has no `backing_prefix_len`, unlike a delete that must reach the database.
         data.outbox.rejections().find(matches).filter(|_| self.backing_prefix_len.is_none())
     }
 
-    /// Drops a rejected write from the outbox, here and, through the log, on the replicas and on disk.
+    /// Drops a rejected write from the outbox, the queue of writes that the database does not have yet. The replication
+    /// log carries the same change to the replicas and to disk.
     pub(super) fn log_rejection(&self, data: &mut PartitionData, now: Time, rejection: &DatabaseRejection) {
         let (prefix, upto) = (&*rejection.prefix, rejection.version);
         data.outbox.mark_rejected(prefix, upto, &rejection.reason);

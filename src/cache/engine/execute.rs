@@ -1,7 +1,8 @@
 //! Dispatches commands from every front end to the local partitions.
 //!
 //! The response is encoded before the data that it describes can change. It is returned with the version of the write
-//! that it depends on.
+//! that it depends on: the write that the command made or read. The caller waits for that write to be replicated, if
+//! the consistency level requires it.
 
 use std::time::Duration;
 
@@ -103,7 +104,8 @@ pub(in crate::cache) fn execute(
             listing::invalidate(store, context, selector, encode).inspect(|_| store.journal.invalidated(selector))
         }
         Command::GetOrLoad { lasts_ms, refresh_ms } => {
-            // With refresh-ahead, sliding the TTL would keep the entry from ever becoming due for a reload.
+            // With refresh-ahead (a reload shortly before expiry), renewing a sliding TTL on each read would keep the
+            // entry from ever becoming due for a reload.
             if refresh_ms.is_none() {
                 ttl::slide(store, context);
             }

@@ -34,18 +34,21 @@ pub(in crate::cache) struct BufferedChanges {
 
 impl ChangeFeed {
     /// Records a write or delete. Call it under the partition's lock, so that changes are in version order.
+    ///
+    /// `type_and_tags` is the entry's stored content type, which carries its tags as a suffix (see `model::tags`). Only
+    /// the tags are reported.
     pub(super) fn record_change(
         &self,
         event: &str,
         context: &CommandContext<'_>,
         version: Version,
-        content_type: &[u8],
+        type_and_tags: &[u8],
     ) {
         if !self.is_watched() {
             return;
         }
         let quote = |bytes: &[u8]| json_string(&String::from_utf8_lossy(bytes));
-        let tags: Vec<String> = tags_of(content_type).map(quote).collect();
+        let tags: Vec<String> = tags_of(type_and_tags).map(quote).collect();
         let (key, partition, tags) = (quote(context.key), context.grant.partition, tags.join(","));
         self.add(format!(
             r#"{{"event":"{event}","key":{key},"partition":{partition},"version":"{version}","tags":[{tags}]}}"#

@@ -15,6 +15,7 @@ const SAMPLE_INTERVAL: u64 = 16;
 const WINDOW: Duration = Duration::from_secs(5);
 /// Number of tracked keys. With the sketch dimensions below, this takes about 100 KiB.
 const KEYS_MAX: usize = 64;
+// Parameters of the sketch, a HeavyKeeper table that counts the most frequent keys approximately.
 const SKETCH_WIDTH: usize = 256;
 const SKETCH_DEPTH: usize = 4;
 const SKETCH_DECAY: f64 = 0.9;
@@ -25,6 +26,7 @@ type Sketch = CuckooTopK<(PartitionId, Bytes)>;
 
 #[derive(Default)]
 pub(in crate::cache) struct HotKeys {
+    /// Per-thread request counters, whose values decide which requests are sampled.
     requests: Striped<AtomicU64>,
     windows: Mutex<Windows>,
 }

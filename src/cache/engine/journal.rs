@@ -1,4 +1,4 @@
-//! Journal events for invalidations and for a sample of reads.
+//! Adds invalidations and a sample of reads to the journal, the ring's optional record of events (`crate::journal`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};

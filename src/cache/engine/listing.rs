@@ -2,6 +2,9 @@
 //!
 //! Keys are listed in the order of a hash that is the same on every node, so a listing can resume at a new owner. A key
 //! that exists throughout a listing is returned at least once.
+//!
+//! The first page scans the partition and caches the sorted result as a *listing*. A cursor holds that listing's ID and
+//! the last hash returned. If the listing is no longer cached, the partition is scanned again.
 
 use std::sync::Arc;
 
@@ -105,8 +108,8 @@ pub(super) fn count(
     Ok((encode(&CacheResponse::Counted(count))?, version))
 }
 
-/// Invalidates the matching entries here and on the replicas. The cost is independent of their number, because the
-/// sweeper removes them later.
+/// Invalidates the matching entries here and on the replicas. The cost is independent of the number of entries: only
+/// the selector is recorded, lookups ignore what it covers, and the sweeper removes those entries later.
 pub(super) fn invalidate(
     store: &CacheStore,
     context: &CommandContext<'_>,
@@ -127,7 +130,8 @@ pub(super) fn invalidate(
             let version = data.next_version(grant.epoch());
             data.map.invalidate(selector, version);
             context.finish(&mut data, version, now, DedupOutcome::Lifetime, &Effect::Invalidate(selector));
-            // A load in flight may have read its value before the invalidation.
+            // Revoke the affected load permits, because a load in flight may have read its value before the
+            // invalidation.
             data.permits.invalidate(selector);
             store.feed.record_invalidation(selector, context, version);
             version

@@ -1,4 +1,8 @@
-//! The owner's side of single-flight loading: issues and releases load permits, and makes other callers wait.
+//! The owner's side of single-flight loading: of the callers that miss a key, one loads it and the others wait.
+//!
+//! That caller receives a *permit*, the exclusive right to load the key for a limited time (see `storage::permits`).
+//! With *refresh-ahead*, a permit is also issued for an entry that is about to expire, while the other callers still
+//! read the entry.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -51,6 +55,7 @@ pub(super) fn get_or_permit(
     let last_version = data.last_version();
     let item = data.map.get(key, now);
     let version = item.map_or(last_version, |item| item.version);
+    // An earlier load found no value, and that result is still cached.
     if item.is_none() && data.permits.is_missing(key, now) {
         add(store.counters.misses.local(), 1);
         return Ok((encode(&CacheResponse::Got(None))?, version));
@@ -123,7 +128,7 @@ pub(in crate::cache) async fn wait_for_load(store: &CacheStore, context: &Comman
     let Some(partition) = store.partition(grant.partition) else { return };
     let in_flight = || partition.read().permits.in_flight(key, now);
     let Some((ended, expires_at)) = in_flight() else { return };
-    // Waiters are limited, because each occupies a slot that another request could use.
+    // Waiters are limited, because each counts against the node's limit on concurrent requests.
     let waiter = LoadWaiterGuard::new(&store.load_waiters);
     if waiter.position > MAX_WAITERS {
         return;

@@ -1,11 +1,13 @@
 //! Keeps the store within its memory limit, by moving capacity between partitions and evicting entries.
 //!
-//! The limit also covers deduplication records, and the data that the ring retains beside the cache, such as
+//! The limit also covers deduplication records, and *ring data*: what the layers below the cache retain, such as
 //! replication logs.
 //!
-//! Entries are evicted to fit the deduplication records, and ring data up to an eighth of the limit. Beyond that, the
-//! ring may use only memory that no entry needs, and must release it when entries do. `storage::budget` does the
-//! accounting.
+//! Entries are evicted to make room for the deduplication records, and for ring data up to an eighth of the limit. Ring
+//! data beyond that may use only memory that no entry needs, and must shrink when entries need it. `storage::budget`
+//! does the accounting.
+//!
+//! An entry's *weight* is the number of bytes that it counts against the limit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,7 +25,7 @@ use crate::types::{ErrorCode, PartitionId, Time};
 /// Maximum expired entries to sweep before evicting live ones.
 const SWEPT_BEFORE_EVICTION: usize = 32;
 
-/// The ring is guaranteed the limit divided by this.
+/// Ring data is guaranteed this fraction (1/n) of the limit.
 const RING_SHARE_DIVISOR: u64 = 8;
 /// Deduplication records aim to stay within the limit divided by this.
 const DEDUP_SHARE_DIVISOR: u64 = 12;
@@ -79,6 +81,8 @@ impl CacheStore {
         let (fits, wanted, entry_exceeds_capacity) =
             (fits(&data), data.map.weight() + weight, required > data.map.capacity());
         drop(data);
+        // Asking again is pointless if the last request was denied and no memory has been released since. An entry that
+        // exceeds the whole capacity is the exception, because `required` is taken even from smaller partitions.
         let already_denied =
             !entry_exceeds_capacity && *partition.denied_at() == Some(self.release_count.load(Ordering::SeqCst));
         if !fits && !already_denied {
@@ -121,7 +125,7 @@ impl CacheStore {
         }
     }
 
-    /// Records the ring's memory use and returns its allowance.
+    /// Records the size of the ring data, and returns the size that it may have.
     pub(in crate::cache) fn share_with_ring(&self, retained_bytes: u64) -> u64 {
         self.reservation.retained_bytes.store(retained_bytes, Ordering::Relaxed);
         self.limit_bytes / RING_SHARE_DIVISOR + self.reservation.unused_bytes.load(Ordering::Relaxed)

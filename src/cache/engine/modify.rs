@@ -1,7 +1,8 @@
 //! Read-modify-write commands under a partition's lock: increment, append, merge, replace and take.
 //!
-//! A first evaluation runs before any eviction, so a rejected request never evicts other entries. The second, under the
-//! write lock, is authoritative. Replicas receive the result as an ordinary write.
+//! A modification is evaluated twice. The first evaluation runs before entries are evicted to make room, so a rejected
+//! request never evicts any. The second, under the write lock, is authoritative. Replicas receive the result as an
+//! ordinary write.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -37,7 +38,7 @@ const QUOTED_MAX_BYTES: usize = 40;
 pub(super) enum Modification<'a> {
     /// Adds to an integer. A missing entry counts as 0.
     Increment { by: i64, ttl: Option<Duration> },
-    /// Adds to a decimal number. A missing entry counts as 0.
+    /// Adds to a decimal number. A missing entry counts as 0. `new_ttl` applies only if the entry is created.
     Add { by: Decimal, ttl: Option<Duration>, new_ttl: Option<Duration> },
     /// Appends to text, an array, or bytes of the same content type.
     Append(NewValue<'a>),
@@ -106,7 +107,9 @@ impl<'a> Modification<'a> {
             }
             Self::Merge(patch) => {
                 let target = item.map(entry_json).transpose()?;
-                // JSON that was stored with another content type becomes JSON. An existing entry keeps its tags.
+                // The result is labelled as JSON. A stored content type is the media type (empty for JSON) followed by
+                // the tags, so any other media type is cut off. An existing entry keeps its tags, and a new one takes
+                // the patch's.
                 let tagged = item.map_or(patch.content_type, |item| item.content_type);
                 let content_type = item
                     .filter(|item| content_type::is_json(item.content_type))
@@ -123,6 +126,7 @@ impl<'a> Modification<'a> {
                 }
             }
         };
+        // An explicit TTL stops the entry from sliding, that is, from having its TTL renewed by reads.
         if let Some(non_sliding_type) = self.ttl().and_then(|_| without_tag(&modified.content_type, SLIDING)) {
             modified.content_type = non_sliding_type.into();
         }
@@ -157,7 +161,7 @@ impl<'a> Modification<'a> {
         }
     }
 
-    /// The stored content type of the operand.
+    /// The stored content type of the operand, which includes its tags.
     fn content_type(&self) -> &'a [u8] {
         match self {
             Self::Append(operand) | Self::Merge(operand) | Self::Replace(operand) => operand.content_type,
@@ -165,6 +169,7 @@ impl<'a> Modification<'a> {
         }
     }
 
+    /// The outcome to keep in the deduplication record. Only an integer sum fits there.
     fn outcome(&self, created: bool, modified: &ModifiedEntry<'_>) -> DedupOutcome {
         match self {
             Self::Increment { .. } | Self::Add { .. } => parse_stored_number::<i64>(&modified.value)
@@ -193,6 +198,7 @@ impl<'a> Modification<'a> {
             (Self::Replace(_), DedupOutcome::Stored { created: true }) => {
                 CacheResponse::Replaced { old: None, version }
             }
+            // A fractional sum is not in the record, so read it from the entry if that has not been written since.
             (Self::Add { .. }, _) => {
                 let item = data.map.peek_key(context.key, now).filter(|item| item.version == version);
                 let value = item.and_then(|item| parse_stored_number(item.value)).ok_or_else(response_unavailable)?;
@@ -278,6 +284,7 @@ pub(super) fn take_entry(
     }
     let Some(item) = data.map.peek_key(key, now) else {
         add(store.counters.misses.local(), 1);
+        // Like a delete, this cancels a load in flight even if there is no entry.
         data.permits.revoke(key);
         let version = context.finish_no_op(&mut data, now, None).unwrap_or(data.last_version());
         return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
@@ -338,7 +345,8 @@ fn entry_number(item: &Item<'_>, kind: NumberKind) -> Result<Decimal, ServiceErr
     })
 }
 
-/// Appends between plain text (as `curl` stores it) and a JSON string (as the CLI does). The entry keeps its format.
+/// Appends a JSON string (as the CLI stores text) to plain text (as `curl` does), or the reverse. The entry keeps its
+/// format. Returns `None` for any other pair.
 fn append_mixed_text(item: &Item<'_>, operand: &NewValue<'_>) -> Option<Vec<u8>> {
     let as_json_string = |content_type, value| {
         serde_json::from_slice::<String>(value).ok().filter(|_| content_type::is_json_text(content_type, value))

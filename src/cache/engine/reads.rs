@@ -59,15 +59,15 @@ pub(super) fn hot_keys(
     Ok((encode(&CacheResponse::Hot(hot))?, version))
 }
 
-/// Returns the hashes of the keys written to a partition since `position`, or `None` if they are unknown, and the
+/// Returns the hashes of the keys written to a partition after version `since`, or `None` if they are unknown, and the
 /// version of its last write.
 pub(super) fn changes_since(
     store: &CacheStore,
     grant: &Grant,
-    position: Option<Version>,
+    since: Option<Version>,
 ) -> Result<(Option<Vec<u64>>, Version), ServiceError> {
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
     ensure_serving(&data, grant)?;
-    Ok(data.changes_since(position, store.now()))
+    Ok(data.changes_since(since, store.now()))
 }

@@ -24,7 +24,7 @@ use crate::service::ServiceError;
 use crate::types::guard::Guard;
 use crate::types::{PartitionId, Time, Version, guard};
 
-/// A snapshot chunk that is not acknowledged within this time is abandoned.
+/// How long after one snapshot chunk another may still arrive. A full sync that stalls fails sooner than this.
 const CHUNK_IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Applies the owner's changes to a replica, in order.
@@ -44,6 +44,7 @@ pub(in crate::cache) fn apply_changes(
         let records = &mut partition.write().dedup;
         match dedup {
             Ok(executed) => {
+                // The owner supports request IDs, although this write may have had none.
                 records.mark_ids_from(*made_at);
                 if let Some(executed) = executed {
                     records.record(DedupRecord { version: *version, at: *made_at, executed });
@@ -65,7 +66,8 @@ fn apply_change(
     age: Duration,
     now: Time,
 ) {
-    // Advance the position first, so that an unchanged position proves that no write was applied, even partly.
+    // Record the version before applying the change. Replica repair relies on this: if the partition's last version is
+    // unchanged, no write was applied, even partly.
     partition.write().record_write(version);
     let expiry = |ttl_ns: Option<u64>| deadline(ttl_ns.map(|ns| Duration::from_nanos(ns).saturating_sub(age)), now);
     match effect {
@@ -80,6 +82,7 @@ fn apply_change(
                 data.map.remove(key, now);
             }
         }
+        // The guard always holds, except in simulations that disable it to show that this rule is needed.
         Effect::Invalidate(selector) if guard::holds(Guard::InvalidateCopies) => {
             partition.write().map.invalidate(selector, version);
         }
@@ -126,12 +129,13 @@ pub(in crate::cache) fn apply_chunk(
     if let Some(received) = snapshot::dedup_records(chunk, now, age)? {
         let records = &mut partition.write().dedup;
         received.merge_into(records);
-        // A chunk this old comes from a file, whose age depends on a wall clock that may have been changed. Records
-        // that look expired may be recent.
+        // A chunk this old comes from a file, whose age is measured by a wall clock that may have been changed.
+        // Deduplication records that look expired may be recent, so treat the outcome of earlier requests as unknown.
         if age > DEDUP_RETENTION {
             records.mark_unrecorded_until(now);
         }
     }
+    // Later chunks may hold entries that an invalidation covers, so keep invalidations active until those have arrived.
     partition.write().map.defer_sweep_until(now + CHUNK_IN_FLIGHT_TIMEOUT);
     snapshot::each_entry(chunk, now, age, |item| {
         apply_item(store, &partition, &item, now);
@@ -169,11 +173,13 @@ fn replica_partition(store: &CacheStore, id: PartitionId) -> Arc<Partition> {
     store.partition(id).unwrap_or_else(|| store.install(id, PartitionRole::Replica))
 }
 
-/// Records a replicated write, or its rejection, in the outbox, so that a later owner can flush it to the database.
+/// Records a replicated write in the outbox (the writes that the backing database lacks), so that this node can flush
+/// it if it becomes the owner. `prefix_len` is the length of the key prefix that selects the database.
 fn record_pending(outbox: &mut Outbox, effect: &Effect<'_>, prefix_len: usize, version: Version) {
     let (key, entry) = match *effect {
         Effect::Set { key, value, content_type, .. } => (key, Some((value, content_type))),
         Effect::Delete { key } => (key, None),
+        // With a prefix length, this effect means that the database rejected the write at `upto`.
         Effect::Flushed { prefix, upto } => {
             return outbox.mark_rejected(prefix, upto, "the reason was reported to the partition's previous owner");
         }

@@ -1,5 +1,7 @@
 //! The partitions held by this node, their entries, and the memory budget that they share.
 //!
+//! A *grant* is this node's right to own a partition for one epoch.
+//!
 //! Lock order: budget, table, partition. Never lock two partitions at once, or hold a lock across an await.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -40,7 +42,8 @@ pub(in crate::cache) struct CacheStore {
     rng: RandomSource,
     table: PartitionTable,
     budget: Mutex<MemoryBudget>,
-    /// Counts the times that memory became available to other partitions.
+    /// Counts the times that memory became available to other partitions. A partition that was denied memory waits for
+    /// this to change before it asks again.
     pub(super) release_count: AtomicU64,
     /// The partition swept last.
     swept_last: Mutex<Option<PartitionId>>,
@@ -109,7 +112,7 @@ impl CacheStore {
         partition.write().attach_log(grant);
     }
 
-    /// Installs an empty partition, to be filled with [`CacheStore::put`] before its grant starts.
+    /// Installs an empty partition, to be filled with `insert_versioned` before its grant starts.
     pub(in crate::cache) fn begin_restore(&self, grant: &Grant) -> Arc<Partition> {
         self.install(grant.partition, PartitionRole::Restored(grant.token.clone()))
     }
@@ -255,7 +258,8 @@ impl CacheStore {
         for _ in 0..INVALIDATION_ENTRIES_PER_TICK / INVALIDATION_BATCH_ENTRIES {
             let map = &mut partition.write().map;
             let len_before = map.len();
-            // A pass that frees nothing is not urgent, so leave the CPU to requests.
+            // Stop if nothing was scanned. Also stop, to leave the CPU to requests, if the batch removed nothing and
+            // few invalidations are active.
             if map.sweep_invalidated(now, INVALIDATION_BATCH_ENTRIES) == 0
                 || map.len() == len_before && !map.has_many_invalidations()
             {
@@ -298,7 +302,7 @@ impl CacheStore {
         admitted
     }
 
-    /// The memory weight of the partition's entries.
+    /// The bytes that the partition's entries count against the memory limit.
     pub(in crate::cache) fn held_bytes(&self, id: PartitionId) -> Option<u64> {
         self.partition(id).map(|partition| partition.read().map.weight())
     }

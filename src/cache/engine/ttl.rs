@@ -1,7 +1,8 @@
 //! TTL changes: touch, persist and sliding expiry. The owner executes each as a write under the partition's lock.
 //!
 //! An entry *slides* if reads renew its TTL. That applies to entries that took the ring's default TTL while sliding was
-//! enabled, and the `SLIDING` tag marks them.
+//! enabled, and the `SLIDING` tag marks them. Tags are stored as a suffix of the entry's content type (see
+//! `model::tags`).
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -32,7 +33,8 @@ impl CommandContext<'_> {
         self.grant.log()?.sliding_ttl()
     }
 
-    /// Adds the sliding tag if the value has no TTL and the ring's default TTL slides; otherwise removes the tag.
+    /// The content type to store: with the sliding tag if the value has no TTL and the ring's default TTL slides,
+    /// otherwise without it.
     pub(super) fn stored_type<'t>(
         &self,
         content_type: &'t [u8],
@@ -45,7 +47,8 @@ impl CommandContext<'_> {
     }
 }
 
-/// Renews a sliding entry before a read. Skipped without a valid lease, when a node must make no writes of its own.
+/// Renews a sliding entry before a read. Skipped without a valid lease, because the node must then make no writes on
+/// its own initiative.
 pub(super) fn slide(store: &CacheStore, context: &CommandContext<'_>) {
     let Some(ttl) = context.sliding_ttl().filter(|_| context.grant.is_current()) else { return };
     let (Some(partition), now) = (store.partition(context.grant.partition), store.now()) else { return };
@@ -59,6 +62,7 @@ pub(super) fn slide(store: &CacheStore, context: &CommandContext<'_>) {
     }
     let mut data = partition.write();
     if is_due(&data) && context.ensure_serving(&data, now).is_ok() {
+        // The renewal is not the write that the caller requested, so it gets no deduplication record.
         write_expiry(store, &mut data, &CommandContext { dedup_key: None, ..*context }, Some(ttl), None, now);
     }
 }
@@ -124,7 +128,7 @@ fn write_expiry(
     // Replicate the whole entry, so that it is restored on a replica where it has already expired.
     let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: nanos(written.age(now)) };
     let change = context.prepare(DedupOutcome::Lifetime, &effect);
-    let tags = if store.feed.is_watched() { content_type.to_vec() } else { Vec::new() };
+    let type_and_tags = if store.feed.is_watched() { content_type.to_vec() } else { Vec::new() };
     let version = data.next_version(context.grant.epoch());
     let (key, deadline) = (context.key, deadline(ttl, now));
     let removals = match new_content_type {
@@ -136,12 +140,12 @@ fn write_expiry(
         None => data.map.change_expiry(key, version, deadline, now),
     };
     context.commit(data, version, now, change);
-    store.feed.record_change("touch", context, version, &tags);
+    store.feed.record_change("touch", context, version, &type_and_tags);
     store.counters.record_removals(removals);
     Some(version)
 }
 
-/// Reads an entry and restarts its TTL. Idempotent, so it needs no request ID.
+/// Reads an entry and restarts its TTL. Idempotent, so a retry needs no deduplication.
 pub(super) fn get_and_touch(
     store: &CacheStore,
     context: &CommandContext<'_>,

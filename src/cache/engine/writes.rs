@@ -1,7 +1,7 @@
 //! The basic writes at the owner (set, delete and get-or-set), and the precondition checks that all writes share.
 //!
-//! A first check runs before any eviction, so a rejected write or a get-or-set hit never evicts other entries. The
-//! second check, under the write lock, is authoritative.
+//! A write is checked twice. The first check runs before entries are evicted to make room, so a rejected write or a
+//! get-or-set hit never evicts any. The second, under the write lock, is authoritative.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ use crate::types::{Time, Version};
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NewValue<'a> {
     pub(super) bytes: &'a [u8],
-    /// Empty for JSON.
+    /// The stored form: the media type (empty for JSON), followed by any tags.
     pub(super) content_type: &'a [u8],
     pub(super) ttl: Option<Duration>,
 }
@@ -119,6 +119,7 @@ pub(in crate::cache) fn delete(
     if let Some((version, outcome)) = context.recorded_outcome(&data)? {
         return Ok((outcome == DedupOutcome::Deleted { existed: true }, version));
     }
+    // If this delete removes a write that the backing database rejected, it applies whatever the entry's version.
     let rejection = context.rejection(&data, condition);
     if let Some(version) = live_version(&data, key, now).filter(|_| rejection.is_none()) {
         check_condition(&data, condition, Some(version))?;
@@ -153,6 +154,7 @@ pub(super) fn get_or_set<T>(
     let partition = store.partition_for(grant)?;
     let first_lookup = existing_result(&partition.read(), context, now, &respond)?;
     match first_lookup {
+        // A hit that needs a deduplication record continues under the write lock.
         Some((found, version)) if !context.records_no_op() => return Ok(count_hit(store, found, version)),
         Some(_) => {}
         None => store.ensure_capacity(&partition, max_weight(content_len), now),
@@ -202,7 +204,7 @@ fn existing_result<T>(
 }
 
 /// Records that the backing database has this prefix's writes up to `upto`, so that the replicas can drop them from
-/// their outboxes.
+/// their outboxes (their queues of writes that the database lacks).
 pub(super) fn record_flushed(
     store: &CacheStore,
     context: &CommandContext<'_>,

@@ -14,7 +14,7 @@ pub const PRECONDITION_FAILED: &str = ErrorCode::PreconditionFailed.as_str();
 /// Maximum number of versions that a precondition may list.
 pub const MAX_VERSIONS: usize = 64;
 
-/// Marks a permit's number as a version that no entry can have, so that a permit can be used in any condition.
+/// Set in the sequence number of every permit and of no entry's version, so that a condition can list either.
 pub(in crate::cache) const PERMIT_BIT: u64 = 1 << 63;
 
 /// The entries that a [`Condition`]'s `if_match` or `if_none_match` refers to.

@@ -70,8 +70,9 @@ pub(in crate::cache) async fn await_replication(
     }
 }
 
-/// Returns a rejection once the write that it was based on is replicated as `level` requires. A rejection reveals that
-/// write, like a read, and until then the write could still be lost.
+/// Returns a rejection once the write that it was based on is replicated as `level` requires. A rejection, such as a
+/// failed precondition, reveals that write to the caller just as a read does, so it must not be sent while the write
+/// could still be lost.
 pub(in crate::cache) async fn confirm_rejection(
     grant: &Grant,
     level: Consistency,

@@ -33,7 +33,7 @@ const FORM: &str = "application/x-www-form-urlencoded";
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ContentType {
-    /// Visible ASCII and spaces; empty for JSON.
+    /// The stored form; empty for JSON.
     stored: Bytes,
 }
 
@@ -119,8 +119,8 @@ pub(in crate::cache) fn is_json(stored: &[u8]) -> bool {
     }
 }
 
-/// Whether the value is JSON, even if labelled as a form. `curl -d` labels everything a form, and no real form starts
-/// like a JSON object, array or string.
+/// Whether the value is JSON, even if its content type says that it is a URL-encoded form. `curl -d` sends that type by
+/// default, and no real form starts like a JSON object, array or string.
 pub(crate) fn is_json_text(stored: &[u8], value: &[u8]) -> bool {
     let starts_like_json = matches!(value.trim_ascii_start().first(), Some(b'{' | b'[' | b'"'));
     is_json(stored)

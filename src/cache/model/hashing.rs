@@ -11,8 +11,8 @@ pub(in crate::cache) fn key_hash(key: &[u8]) -> u64 {
     xxh3_64(key)
 }
 
-/// A table key: 96 bits of the key's hash, seeded per map. Lookups also compare the full key in the record. On a
-/// collision, the later write replaces the other entry.
+/// The key of a `BoundedMap`'s hash table: 96 bits of the key's hash, seeded per map. Lookups also compare the full
+/// key, which is stored with the entry. On a collision, the later write replaces the other entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(in crate::cache) struct KeyDigest([u32; 3]);
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::types::{Epoch, Time, Version};
 
 /// Per-entry overhead beyond the record: its hash table slots, including slack after growth, and its share of the
-/// evicted-key history. `tests/cache_memory.rs` checks that this is enough.
+/// history of recently evicted keys that the eviction policy keeps. `tests/cache_memory.rs` checks that this is enough.
 const SLOT_BYTES: u64 = 96;
 /// Extra overhead of an entry with a TTL: its slot in the deadline index.
 const DEADLINE_BYTES: u64 = 64;
@@ -77,7 +77,7 @@ fn take_numbers(bytes: &mut &[u8], widths: Widths) -> [u64; 5] {
 pub(in crate::cache) struct Item<'a> {
     pub(in crate::cache) key: &'a [u8],
     pub(in crate::cache) value: &'a [u8],
-    /// The stored form of the content type (empty for JSON), followed by any tags.
+    /// The stored form of the content type: the media type (empty for JSON), followed by any tags.
     pub(in crate::cache) content_type: &'a [u8],
     pub(in crate::cache) version: Version,
     /// Expiry time; [`NEVER`] if it has no TTL.

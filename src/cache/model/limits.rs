@@ -12,7 +12,7 @@ pub const MAX_VALUE_BYTES: usize = 768 * 1024;
 /// Longest accepted time to live, in seconds: ten years.
 pub const MAX_TTL_SECONDS: u64 = 10 * 365 * 24 * 3600;
 
-/// Default duration of a load permit.
+/// Default duration of a load permit, which is one caller's exclusive right to load a missing key.
 pub(crate) const DEFAULT_PERMIT_TTL: Duration = Duration::from_secs(10);
 
 /// Maximum duration of a load permit.

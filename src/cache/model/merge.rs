@@ -11,7 +11,8 @@ use serde_json::value::RawValue;
 use super::limits::bad_request;
 use crate::service::ServiceError;
 
-/// Maximum nesting of a patch. Each level is parsed once more than its parent.
+/// Maximum nesting of a patch. It bounds the recursion and the work, because the text of a nested object is parsed
+/// again at each level above it.
 const DEPTH_MAX: usize = 64;
 
 /// Rejects a patch that is not an object. By the RFC it would replace the whole entry, which is usually a mistake.

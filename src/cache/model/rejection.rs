@@ -7,7 +7,8 @@ use crate::types::Version;
 #[derive(Debug)]
 pub(in crate::cache) struct RejectedRequest {
     pub(in crate::cache) error: ServiceError,
-    /// The write that the request was checked against, if any. The rejection counts as a read of that write.
+    /// The write that the request was checked against, if any. The rejection reveals that write as a read would, so it
+    /// is sent only once the write is replicated as the consistency level requires.
     pub(in crate::cache) based_on: Option<Version>,
 }
 

@@ -21,6 +21,7 @@ impl Selector<'_> {
         match self {
             Self::All => true,
             Self::Prefix(prefix) => item.key.starts_with(prefix),
+            // An entry's tags are stored as a suffix of its content type.
             Self::Tag(tag) => tags_of(item.content_type).any(|entry_tag| entry_tag == *tag),
         }
     }

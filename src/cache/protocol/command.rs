@@ -160,7 +160,7 @@ pub(crate) enum Command<'a> {
     },
 }
 
-/// A pagination cursor: the last key hash returned, and the ID of the owner's listing.
+/// A pagination cursor: the last key hash returned, and the ID under which the owner has cached the sorted keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ListCursor {
     pub(crate) hash: u64,
@@ -195,7 +195,7 @@ pub(crate) enum CacheResponse<'a> {
     },
     // The oldest releases support only the variants above.
     Exists(bool),
-    /// The entry that this write replaced.
+    /// Response to get-and-set and take: the previous entry, if there was one.
     Replaced {
         #[serde(borrow)]
         old: Option<FoundEntry<'a>>,
@@ -255,7 +255,8 @@ pub(crate) struct HotKeyRate<'a> {
 }
 
 impl<'a> CacheResponse<'a> {
-    /// Strips the tags from the content type, for previous releases and typed callers.
+    /// Strips the tags from the content type in an `inspect` response. Applied to native responses, because earlier
+    /// releases and the Rust client expect a bare media type.
     pub(in crate::cache) fn without_tags(&self) -> std::borrow::Cow<'_, CacheResponse<'a>> {
         match self {
             Self::Inspected(Some(metadata)) if is_tagged(metadata.content_type) => {
@@ -448,7 +449,8 @@ impl<'a> Command<'a> {
         if !is_json_checked && is_json(content_type) { check_json(value) } else { Ok(()) }
     }
 
-    /// Whether the command's result depends on the current entry.
+    /// Whether the command needs the current entry, which must then first be loaded from the backing database, if the
+    /// key has one. `Inspect` does not, because it reports only what is cached.
     pub(in crate::cache) fn needs_entry(&self) -> bool {
         match self {
             Self::Set { condition, .. } | Self::Delete { condition } => !condition.is_none() && !condition.has_permit(),

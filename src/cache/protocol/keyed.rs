@@ -1,7 +1,7 @@
 //! Translates requests with the key in the subject, `<ring>.key.<operation>.<key>`, into the JSON of [`super::json`].
 //!
-//! The payload of `set` and `get-or-set` is the value itself, and that of `incr` is the number, so that
-//! `nats req cache-platform.key.set.user:1 Alice` works. Options come from headers.
+//! For a command that stores a value, such as `set`, the payload is the value itself, and for `incr` it is the number,
+//! so that `nats req cache-platform.key.set.user:1 Alice` works. Options come from headers.
 
 use std::borrow::Cow;
 

@@ -1,7 +1,8 @@
 //! Detects unknown fields, parameters and headers that look like misnamed options.
 //!
-//! Such a name is rejected if the option would affect the command. Ignoring it could leave an entry without its TTL,
-//! overwrite it, let it escape invalidation, or lose it in a crash.
+//! Such a name is rejected if the option would affect the command. Ignoring the option could leave an entry without its
+//! TTL, overwrite an entry that a condition should protect, let an entry escape invalidation by tag, or lose a write in
+//! a crash.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! The first release's per-operation parsers and response encoders, retained for programs that use them. The cache
-//! itself uses `json`, which covers every operation.
+//! The first release's per-operation parsers and response encoders, retained for programs that use them. They wrap
+//! `json`, which covers every operation.
 //!
 //! The parsers check request bodies against the limits. The encoders return response bodies.
 
@@ -26,7 +26,7 @@ pub struct SetRequest {
     pub key: Bytes,
     /// The value's JSON text, as given.
     pub value: Bytes,
-    /// Time to live; `None` for no expiry.
+    /// Time to live; `None` if the body sets none.
     pub ttl: Option<Duration>,
     /// Precondition on the existing entry.
     pub condition: Condition,
@@ -149,6 +149,8 @@ pub fn parse_request_name(operation: &str, body: &[u8]) -> Result<Option<Bytes>,
     RequestFields::read_without_key(operation, body)?.request_id()
 }
 
+/// Renders a response as JSON. `command` only chooses between wordings of the same response, such as `touched` and
+/// `persisted`, so callers that need the default wording pass `Command::Get`.
 fn encode_response(command: &Command<'_>, response: &CacheResponse<'_>, node: &NodeName) -> Bytes {
     json::render_response(
         command,

@@ -15,7 +15,7 @@ use crate::types::Decimal;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CommandInput<'a> {
     pub(crate) value: Option<&'a [u8]>,
-    /// Empty for JSON.
+    /// The stored form: the media type (empty for JSON), followed by any tags.
     pub(crate) content_type: &'a [u8],
     /// The amount of an `incr`.
     pub(crate) by: Option<Decimal>,
@@ -70,14 +70,14 @@ pub(crate) struct Spec {
     pub(crate) ttl: TakesTtl,
     /// Whether the command also takes a TTL for new entries only.
     pub(crate) new_ttl: bool,
-    /// Whether the command takes a refresh-ahead time.
+    /// Whether the command takes a refresh-ahead time (`CommandInput::refresh`).
     pub(crate) refresh: bool,
     /// Whether the command takes a condition.
     pub(crate) condition: bool,
     /// Whether the command is read-only.
     pub(crate) is_read_only: bool,
-    /// Whether the command is allowed in a batch. One that returns the entry it removes is not, because its response
-    /// might not fit.
+    /// Whether the command is allowed in a batch. For example, a command that returns the entry it removes is not
+    /// allowed, because that entry might not fit in the batch's response.
     pub(crate) is_batchable: bool,
     /// Further help text; may be empty.
     pub(crate) details: &'static str,

@@ -29,10 +29,10 @@ use crate::types::{Clock, NodeName, PartitionId, Process, RandomSource, RingName
 /// The names of the basic key operations. [`CacheService::commands`] has the full list.
 pub const OPERATIONS: [&str; 8] = ["get", "set", "delete", "touch", "persist", "inspect", "incr", "get-or-set"];
 
-/// Configuration of a [`CacheService`], which has an example.
+/// Configuration of a [`CacheService`]. See that type for an example.
 #[derive(Debug, Clone)]
 pub struct CacheConfig {
-    /// Limit on the total size of the entries that this node holds.
+    /// The cache's memory limit on this node. It covers entries, deduplication records and replication backlog.
     pub memory_bytes: u64,
     /// Longest accepted value: see [`Limits::within_payload`].
     pub max_value_bytes: usize,
@@ -153,24 +153,27 @@ impl CacheService {
         read(&self.backing.rejected_writes)
     }
 
-    /// Failed write attempts and stale responses since the process started.
+    /// The number of failed attempts to write to a database, and of requests served a stale value because a database
+    /// was failing, since the process started.
     pub(crate) fn database_failures(&self) -> (u64, u64) {
         (read(&self.backing.write_failures), read(&self.backing.stale_responses))
     }
 
-    /// Number of pending writes abandoned when partitions without another replica were released.
+    /// Number of writes that never reached their database, because this node released their partition and no other
+    /// replica had them.
     pub(crate) fn abandoned_writes(&self) -> u64 {
         read(&self.backing.abandoned_writes)
     }
 
-    /// Registers a callback that reports whether any other node remains when this one stops.
+    /// Registers a callback that reports whether any other node remains when this one stops. If none does, this node
+    /// flushes its pending database writes before it releases its partitions.
     pub(crate) fn set_others_remain(&self, others_remain: impl Fn() -> bool + Send + Sync + 'static) {
         // A service belongs to one node, so the first callback wins.
         let _ = self.backing.others_remain.set(Box::new(others_remain));
     }
 
-    /// Registers the client's near cache as the node's, so that plain clients can read through it and its statistics
-    /// are reported. The first registration wins.
+    /// Registers the client's near cache as the node's, so that JSON requests over NATS can read through it and its
+    /// statistics are reported. The first registration wins.
     pub(crate) fn register_near_cache(&self, client: &CacheClient) {
         if let Some(near) = &client.near {
             let _ = self.near.set(Arc::downgrade(near));

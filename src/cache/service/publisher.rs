@@ -36,10 +36,11 @@ struct ChangePublisher<'a> {
     node: &'a NodeName,
     bus: Arc<dyn Bus>,
     subject: String,
-    /// Distinguishes this incarnation from others of the same node.
+    /// A random ID that tells watchers when the message numbers have restarted. Sent as `life`.
     incarnation: u64,
     /// The number of the last message.
     sequence: u64,
+    /// When the latest announcement by a watcher expires.
     watched_until: Time,
 }
 
@@ -70,8 +71,9 @@ impl ChangePublisher<'_> {
         loop {
             let is_watched = store.now() < self.watched_until;
             if feed.is_watched.swap(is_watched, Ordering::Relaxed) && !is_watched {
+                // The last announcement has just expired, so changes are no longer collected.
                 drop(feed.take());
-                // Skip a number, so that a watcher that was merely slow sees a gap.
+                // Skip a number, so that a watcher whose announcement was merely late sees a gap.
                 self.sequence += 1;
             }
             let published = tokio::select! {

@@ -33,8 +33,9 @@ use crate::types::{Consistency, ErrorCode, PartitionId, Process, Time, Version, 
 const ROUND_DURATION: Duration = Duration::from_secs(40);
 /// Pause while the node has no replicas.
 const IDLE_DELAY: Duration = Duration::from_secs(5);
-/// A difference that lasts this long is real. A replica that lags so much is usually out of sync, and repairing an
-/// entry that it is about to receive is harmless.
+/// Time between the two sightings of a difference. One that lasts this long is assumed not to be replication lag. A
+/// replica that lags so much has usually left the in-sync set, and repairing an entry that it is about to receive is
+/// harmless.
 const RECHECK_DELAY: Duration = Duration::from_secs(5);
 /// Extra fetches allowed when concurrent writes make a fetch unusable.
 const FETCH_RETRIES: usize = 10;
@@ -165,21 +166,21 @@ impl RepairHandler<'_> {
         partition: &Arc<Partition>,
         differences: Differences,
     ) -> Result<usize, CallError> {
-        let (missing, extra): (Vec<_>, Vec<_>) =
+        let (on_owner, extra): (Vec<_>, Vec<_>) =
             differences.iter().partition(|(_, difference)| difference.remote.is_some());
         let mut repaired = 0;
-        let mut to_fetch: Vec<u64> = missing.into_iter().map(|(key, _)| *key).collect();
+        let mut to_fetch: Vec<u64> = on_owner.into_iter().map(|(key, _)| *key).collect();
         for _ in 0..to_fetch.len().div_ceil(MAX_ENTRIES_PER_FETCH) + FETCH_RETRIES {
             if to_fetch.is_empty() {
                 break;
             }
-            let position = partition.read().last_version();
+            let version_before_fetch = partition.read().last_version();
             let keys = to_fetch[..to_fetch.len().min(MAX_ENTRIES_PER_FETCH)].to_vec();
             let reply = client.call_partition(partition.id, &Command::Entries { keys }).await?;
             let CacheResponse::Entries { chunk } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
             let chunk = reply.payload.slice_ref(chunk);
             add(&self.store.repairs.fetched_bytes, chunk.len() as u64);
-            repaired += self.install_entries(partition, position, &chunk, &differences, &mut to_fetch)?;
+            repaired += self.install_entries(partition, version_before_fetch, &chunk, &differences, &mut to_fetch)?;
         }
         for (_, Difference { local, .. }) in extra {
             repaired += usize::from(local.is_some_and(|local| self.remove_extra(partition, local)));
@@ -188,12 +189,13 @@ impl RepairHandler<'_> {
         Ok(repaired)
     }
 
-    /// Installs the owner's entries, unless the replica has applied a write since `position`: that write may have
-    /// replaced or deleted one of them.
+    /// Installs the owner's entries, unless the replica has applied a write since `version_before_fetch`: that write
+    /// may have replaced or deleted one of them. Removes the keys that it has dealt with from `to_fetch`, and returns
+    /// the number installed.
     fn install_entries(
         &self,
         partition: &Arc<Partition>,
-        position: Version,
+        version_before_fetch: Version,
         chunk: &Bytes,
         differences: &Differences,
         to_fetch: &mut Vec<u64>,
@@ -205,7 +207,7 @@ impl RepairHandler<'_> {
                 differences.get(&key).and_then(|difference| difference.local).map(|local| local.version);
             self.store.ensure_capacity(partition, item.weight(), now);
             let mut data = partition.write();
-            if data.is_replica() && data.last_version() == position {
+            if data.is_replica() && data.last_version() == version_before_fetch {
                 to_fetch.retain(|hash| *hash != key);
                 let is_unchanged = live_version(&data, item.key, now) == compared_version;
                 installed += usize::from(is_unchanged && self.store.insert(&mut data, &item, now).is_ok());
@@ -217,7 +219,7 @@ impl RepairHandler<'_> {
             .map_err(|error| CallError::Service(ServiceError::new(ErrorCode::Internal, error.to_string())))
     }
 
-    /// Removes an entry that the owner lacks although it has evicted nothing.
+    /// Removes a local entry that the owner lacks, although the owner has evicted nothing.
     fn remove_extra(&self, partition: &Arc<Partition>, local: EntrySummary) -> bool {
         let now = self.store.now();
         let mut data = partition.write();
@@ -239,6 +241,7 @@ fn unexplained_differences(
         differences.entry(summary.key).or_default().remote = Some(summary);
     }
     differences.retain(|_, difference| match (&difference.local, &difference.remote) {
+        // The owner's summaries were read first, so a newer local version is only a later write.
         (Some(local), Some(remote)) => local != remote && local.version <= remote.version,
         (None, _) => is_local_complete,
         (Some(_), None) => is_remote_complete,

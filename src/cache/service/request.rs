@@ -35,7 +35,8 @@ const RELOAD_TIMEOUT: Duration = Duration::from_millis(200);
 /// Name of the read preference field in a plain request.
 const READ_FROM: &[u8] = b"read_from";
 
-/// A decoded request. `body` is the input to its deduplication fingerprint.
+/// A decoded request. `body` is hashed into the fingerprint by which deduplication detects a request ID that is reused
+/// for a different request.
 pub(super) struct DecodedRequest<'r> {
     pub(super) command: Command<'r>,
     pub(super) consistency: Option<Consistency>,
@@ -44,7 +45,8 @@ pub(super) struct DecodedRequest<'r> {
 }
 
 impl CacheService {
-    /// Returns the future that a request must await before it executes, for [`crate::service::Service::prepare`].
+    /// Returns the future that a request for a key with a backing database must await before it executes, such as the
+    /// load of its entry, or `None` if it can execute at once. Implements [`crate::service::Service::prepare`].
     pub(super) fn prepare_backing(
         &self,
         grant: &Grant,
@@ -78,8 +80,8 @@ impl CacheService {
         self.loader().satisfy(need, source, &request.key, now)
     }
 
-    /// Executes a request, reloading its entry if that was evicted after the load. Reloading is limited to
-    /// `RELOAD_TIMEOUT`, because a request in flight delays a handoff.
+    /// Executes a request. If the entry that `prepare_backing` loaded from the database has since been evicted, loads
+    /// it again. Reloading is limited to `RELOAD_TIMEOUT`, because a request in flight delays a handoff.
     pub(super) async fn execute_loaded(
         &self,
         grant: &Grant,
@@ -150,6 +152,7 @@ impl CacheService {
             }
         };
         let mut executed = execute::execute(&self.store, &context, &command, &self.limits, &encode);
+        // A loaded value was rejected. If its load permit is still held, release it so that the next caller can reload.
         if let Err(RejectedRequest { error, .. }) = &executed
             && error.code == PRECONDITION_FAILED
             && command.value().is_some()
@@ -157,6 +160,7 @@ impl CacheService {
         {
             load::release_rejected_permit(&self.store, &context, command.condition());
         }
+        // Another caller is loading the key: wait briefly for that load, and try once more.
         if load::is_loading(&executed) {
             Box::pin(load::wait_for_load(&self.store, &context)).await;
             executed = execute::execute(&self.store, &context, &command, &self.limits, &encode);
@@ -212,6 +216,8 @@ impl CacheService {
                     let id = id.map_err(|error| bad_request(format!("field \"request_id\": {error}")))?;
                     Ok::<_, ServiceError>(DedupInfo { id, first_sent: self.now(), again: false })
                 };
+                // Deduplication details that came with the message take precedence over a `request_id` field in the
+                // body.
                 let dedup =
                     dedup.map_or_else(|| parsed.request_id.map(dedup_for_id).transpose(), |dedup| Ok(Some(dedup)))?;
                 Ok(DecodedRequest { command: parsed.command, consistency: parsed.consistency, dedup, body: payload })

@@ -8,7 +8,7 @@ use crate::cache::engine::store::CacheStore;
 
 /// Interval between sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
-/// Entries removed between yields to other tasks, and the maximum number of such slices per tick.
+/// Maximum entries removed in one slice of work, after which the sweeper yields to other tasks.
 const ENTRIES_PER_SLICE: usize = 1024;
 const MAX_SLICES_PER_TICK: usize = 64;
 

@@ -1,9 +1,10 @@
 //! A partition's entries: a weight-bounded map with an expiry index. Start at `BoundedMap`.
 //!
 //! Eviction uses CLOCK-Pro, similar to S3-FIFO (crate `quick_cache`): entries accessed once are evicted before those
-//! accessed again. The map reads no clock and draws no random numbers; callers pass in the time.
+//! accessed again. The policy also remembers recently evicted keys, in the *evicted-key history* (`quick_cache`'s
+//! "ghost" entries). The map reads no clock and draws no random numbers; callers pass in the time.
 //!
-//! The *tables* (`quick_cache`'s) hold only key digests and record locations; the bytes are in the segment log.
+//! The *tables* (`quick_cache`'s) hold only key digests and record locations; the bytes are in a `SegmentLog`.
 //! Every entry that leaves the tables must also be released from the log and the expiry index.
 
 use std::fmt;
@@ -25,7 +26,7 @@ use crate::types::{Time, Version};
 const HOT_SHARE: f64 = 0.9;
 /// Assumed entry weight for an empty map, used to size the history of evicted keys.
 const ASSUMED_WEIGHT: u64 = 1024;
-/// Tables that use more than this per expected entry are rebuilt, because they never shrink by themselves.
+/// Tables that use more than this many bytes per expected entry are rebuilt, because they never shrink by themselves.
 const TABLE_BYTES_PER_ENTRY: usize = 88;
 /// Below this, tables are not worth rebuilding.
 const TABLE_BYTES_IGNORED: usize = 32 * 1024;
@@ -40,8 +41,9 @@ impl Weighter<KeyDigest, RecordLocation> for ByWeight {
     }
 }
 
-/// Collects evicted entries, so that the counters, log and expiry index can be updated. It is shared because a capacity
-/// change reports evictions in no other way. The mutex is never contended, because the map has one writer at a time.
+/// Collects evicted entries, so that the counters, log and expiry index can be updated. The map and its tables share
+/// the list, because `quick_cache` reports the evictions of a capacity change in no other way. The mutex is never
+/// contended, because the map has one writer at a time.
 #[derive(Clone, Default)]
 struct EvictionCollector(Arc<Mutex<Vec<(KeyDigest, RecordLocation)>>>);
 
@@ -117,7 +119,7 @@ struct InsertAttempt {
     replaced: bool,
 }
 
-/// An incremental pass over all entries.
+/// An incremental pass over all entries that removes the invalidated ones.
 struct InvalidationPass {
     unscanned: Vec<KeyDigest>,
     /// The newest invalidation when the pass began.
@@ -283,7 +285,8 @@ impl BoundedMap {
                 continue;
             }
             let liveness = self.release_entry(old_location, now);
-            // The entry it replaces was not evicted.
+            // `quick_cache` also reports the key's previous entry. If that was live, it counts as replaced, not
+            // evicted.
             if old_digest != digest || liveness != Liveness::Live {
                 removals.count(liveness);
             } else {
@@ -353,6 +356,8 @@ impl BoundedMap {
         let mut swept = 0;
         while swept < max_entries {
             let Some((deadline, digest)) = self.deadlines.pop_due(now) else { break };
+            // The index keeps the deadlines of entries that have since been removed or changed, so check that this one
+            // is current.
             if let Some(location) = self.entries.peek(&digest).copied()
                 && self.log.read(location).deadline == deadline
             {

@@ -1,9 +1,9 @@
 //! Divides a node's memory limit among its partitions.
 //!
 //! Each partition has a capacity. Capacities, reserved memory and free memory always sum to the limit. A growing
-//! partition takes free memory first, then takes from the largest partition as long as that stays larger. A busy
-//! partition can therefore use what idle ones do not need, and busy partitions converge on equal shares (max-min
-//! fairness).
+//! partition takes free memory first, then takes from the largest partition as long as that one remains the larger of
+//! the two. A busy partition can therefore use what idle ones do not need, and busy partitions converge on equal shares
+//! (max-min fairness).
 //!
 //! The sweeper releases unused capacity. Memory for anything other than entries is reserved, at the expense of entries.
 //! This module only does the accounting; the store performs the evictions.
@@ -110,7 +110,8 @@ impl MemoryBudget {
         shrunk
     }
 
-    /// Frees capacity that exceeds `weight` by more than two steps. Returns whether the capacity was reduced.
+    /// If the capacity exceeds `weight`, the size of the partition's entries, by more than two steps, frees all but one
+    /// step of the excess. Returns whether the capacity was reduced.
     pub(in crate::cache) fn release_unused(&mut self, partition: PartitionId, weight: u64) -> bool {
         let step = self.step();
         let Some(capacity) = self.capacities.get_mut(&partition) else { return false };

@@ -3,15 +3,18 @@
 //! A change is one format byte followed by these postcard values:
 //!
 //! 1. The effect.
-//! 2. The optional dedup record. A change that ends before it comes from a release without request IDs.
-//! 3. For a `Set`, the value's age; otherwise the dedup record of a no-op. Omitted if zero or absent and nothing
-//!    follows.
-//! 4. If the write is pending for a backing database, the length of that store's prefix (see `outbox`).
+//! 2. The optional deduplication (dedup) record. A change that ends after the effect comes from a release without
+//!    request IDs.
+//! 3. For a `Set`, the value's age; otherwise the dedup record of a no-op, a write that changed nothing. Omitted if it
+//!    is zero or absent and no fourth value follows.
+//! 4. If the write is pending for a backing database, the length of the key prefix that selects that database (see
+//!    `outbox`).
 //!
 //! Readers ignore trailing values that they do not know, so new values must be appended.
 //!
-//! A replica applies a change unconditionally, and its effect depends on no clock except the change's own age. A change
-//! that applied only to live entries would be lost on a lagging replica that considers the entry expired.
+//! A replica applies a change unconditionally, and its effect depends on no clock except the change's own age. That is
+//! why a TTL change is sent as a whole `Set`: a change that applied only to live entries would be lost on a lagging
+//! replica that considers the entry expired.
 //!
 //! Ages and TTLs are relative to the time the change was made (`ReplicatedChange::made`). The replica adjusts them
 //! by the time elapsed since.
@@ -38,7 +41,8 @@ pub(in crate::cache) enum Effect<'a> {
         #[serde(serialize_with = "as_bytes")]
         content_type: &'a [u8],
         ttl_ns: Option<u64>,
-        /// The value's age in nanoseconds. Non-zero when a write changes only the TTL.
+        /// The value's age in nanoseconds. Non-zero when a write changes only the TTL. Encoded separately, as the
+        /// change's third value.
         #[serde(skip)]
         age_ns: u64,
     },
@@ -57,8 +61,8 @@ pub(in crate::cache) enum Effect<'a> {
     Invalidate(#[serde(borrow)] Selector<'a>),
     /// The backing database has all writes to this prefix up to `upto`. Sent only if all members support it.
     ///
-    /// If the prefix length follows, the write at `upto` was rejected instead. Release 0.2 ignores the length, and
-    /// drops the pending write all the same.
+    /// If the change also has a prefix length (its fourth value), it means instead that the database rejected the write
+    /// at `upto`. Release 0.2 ignores the length, and drops the pending write all the same.
     Flushed {
         #[serde(serialize_with = "as_bytes")]
         prefix: &'a [u8],

@@ -14,6 +14,7 @@ const STALE_TOLERATED: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
+    /// Each deadline with the `KeyDigest` (hash of the key) that identifies its entry, earliest first.
     heap: BinaryHeap<Reverse<(Time, KeyDigest)>>,
     /// Number of deadlines in the heap that are not stale.
     live: usize,
@@ -30,7 +31,7 @@ impl Deadlines {
         self.live += 1;
     }
 
-    /// Counts one deadline as stale.
+    /// Notes that an entry's deadline was removed or replaced. The old deadline stays in the heap.
     pub(super) fn mark_one_stale(&mut self) {
         self.live -= 1;
     }

@@ -26,8 +26,8 @@ const SHRINK_THRESHOLD: usize = 64;
 const DEDUP_RECORD_BYTES: usize = size_of::<DedupRecord>() + 64;
 /// Maximum time a record is retained.
 pub(in crate::cache) const DEDUP_RETENTION: Duration = Duration::from_secs(60);
-/// A request's reported age excludes its time in transit. That time is bounded by the caller's timeout, provided that
-/// no caller raises it.
+/// Upper bound on a request's time in transit, provided that no caller raises its timeout. `DedupInfo::first_sent` is
+/// computed from an age that excludes the transit, so it can be late by this much.
 const TRANSIT_TIME_MAX: Duration = WRITE_TIMEOUT;
 
 /// Identifies a write that must be executed at most once.
@@ -42,18 +42,19 @@ pub(in crate::cache) struct DedupKey {
 impl DedupKey {
     /// `body` is the request's content other than operation and key. It must exclude the consistency level, which may
     /// differ in a retry.
-    pub(in crate::cache) fn of(request: &Request, once: DedupInfo, body: &[u8]) -> Self {
+    pub(in crate::cache) fn of(request: &Request, dedup_info: DedupInfo, body: &[u8]) -> Self {
         let mut hash = Xxh3::new();
         for part in [request.operation.as_bytes(), &request.key, body] {
             hash.update(&(part.len() as u64).to_le_bytes());
             hash.update(part);
         }
         hash.update(&[u8::from(request.form == Form::Plain)]);
-        Self { dedup: once, fingerprint: hash.digest() }
+        Self { dedup: dedup_info, fingerprint: hash.digest() }
     }
 }
 
-/// The outcome of a write, without the values in the request.
+/// The outcome of a write, from which the response to a retry is rebuilt. It omits what the retry itself contains, such
+/// as the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::cache) enum DedupOutcome {
     Stored {
@@ -65,8 +66,10 @@ pub(in crate::cache) enum DedupOutcome {
     /// The write changed a TTL, or was an invalidation.
     Lifetime,
     Incremented(i64),
-    /// The write changed nothing. `entry` is the version of the existing entry, if any. Earlier releases do not know
-    /// this variant, so it is sent in a position that they ignore.
+    /// The write changed nothing. `entry` is the version of the existing entry, if any.
+    ///
+    /// Earlier releases cannot decode this variant, so `change` and `snapshot` encode such records in a separate
+    /// trailing field, which those releases ignore.
     Nothing {
         entry: Option<Version>,
     },
@@ -100,7 +103,7 @@ pub(in crate::cache) struct DedupTable {
     dropped_until: Option<Time>,
     /// Writes executed up to this time were never recorded here.
     unrecorded_until: Option<Time>,
-    /// The partition's latest known owner may run a release without request IDs.
+    /// Whether the partition's latest known owner may run an earlier release, which does not support request IDs.
     owner_lacks_ids: bool,
 }
 
@@ -196,22 +199,26 @@ impl DedupTable {
         self.unrecorded_until = self.unrecorded_until.max(Some(time));
     }
 
-    /// Notes that the owner does not support request IDs. Writes that it executed up to `time`, or has forwarded
-    /// since, are unknown.
+    /// Notes that the owner runs a release without request IDs, as seen from a change that it made at `time`. The
+    /// writes that it executed up to then have no records.
     pub(in crate::cache) fn mark_no_ids_until(&mut self, time: Time) {
         self.owner_lacks_ids = true;
         self.mark_unrecorded_until(time);
     }
 
-    /// Notes that the owner supports request IDs from `time` on. If the previous owner did not, the writes that it
-    /// executed or forwarded are unknown.
+    /// Notes that the owner supports request IDs from `time` on.
+    ///
+    /// If the previous owner did not, all writes up to `time` are marked as unknown, not only those up to its last
+    /// change. In a handoff such an owner forwards its parked requests without their IDs, so they too are executed
+    /// without a record.
     pub(in crate::cache) fn mark_ids_from(&mut self, time: Time) {
         if std::mem::take(&mut self.owner_lacks_ids) {
             self.mark_unrecorded_until(time);
         }
     }
 
-    /// Merges a batch of the owner's records. After the last batch the table is complete.
+    /// Merges a batch of the owner's records from a snapshot. The batches together cover the owner's history since
+    /// `dropped_until`, so no period counts as unrecorded any more.
     pub(super) fn merge(&mut self, records: Vec<DedupRecord>, dropped_until: Option<Time>) {
         self.dropped_until = self.dropped_until.max(dropped_until);
         (self.unrecorded_until, self.owner_lacks_ids) = (None, false);

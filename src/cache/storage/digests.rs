@@ -1,7 +1,8 @@
 //! Digests for anti-entropy. A replica compares one digest per group of keys with its owner, and then the individual
 //! entries of any group that differs.
 //!
-//! Digests cover the keys, versions and values of live entries, and do not depend on storage order.
+//! Digests cover the keys, versions and values of live entries, and do not depend on storage order. They are unrelated
+//! to a `KeyDigest`, which identifies one entry in the partition's map.
 
 use super::partition::Partition;
 use crate::cache::model::hashing::{KeyDigest, key_hash};
@@ -33,7 +34,7 @@ impl Partition {
         }
     }
 
-    /// One digest for each group of keys.
+    /// One digest for each group of keys. The top `bits` bits of a key's hash select its group.
     pub(in crate::cache) fn digests(&self, bits: u8, now: Time) -> Vec<u64> {
         let mut digests = vec![0_u64; 1 << bits.min(BITS_MAX)];
         self.for_each_live(now, |_, item| {

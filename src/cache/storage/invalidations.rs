@@ -18,6 +18,7 @@ const MAX_INVALIDATIONS: usize = 4096;
 /// A partition's active invalidations. Each covers the matching entries written before its version.
 #[derive(Debug, Default)]
 pub(super) struct Invalidations {
+    /// Version of the latest invalidation, even if it has been retired.
     newest: Version,
     prefixes: HashMap<Box<[u8]>, Version, RandomState>,
     /// The distinct prefix lengths. A key needs one lookup per length, and there are few even with many prefixes.
@@ -69,6 +70,7 @@ impl Invalidations {
     }
 
     fn covers_tag(&self, item: &Item<'_>) -> bool {
+        // An entry's tags are stored after its content type, in the same field.
         !self.tags.is_empty()
             && tags_of(item.content_type).any(|tag| self.tags.get(tag).is_some_and(|version| item.version < *version))
     }
@@ -123,6 +125,7 @@ mod tests {
                 invalidations.add(*selector, version(number as u64 + 1));
             }
             for (key, sequence, tag) in &entries {
+                // A stored content type with one tag. 0x1f is the separator that precedes each tag.
                 let stored = [0x1f, *tag];
                 let item = item(key, &stored, *sequence);
                 let later = selectors.iter().enumerate().filter(|(number, _)| *sequence < *number as u64 + 1);

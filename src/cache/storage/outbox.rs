@@ -157,7 +157,7 @@ struct PrefixQueue {
     /// Every write up to this version is in the database or was rejected by it.
     flushed: Version,
     /// The database has rejected this write, the oldest pending one, for this reason. It stays pending until the owner
-    /// has logged the rejection.
+    /// has appended the rejection to the replication log.
     rejected: Option<(Version, String)>,
     /// Newest first.
     recent_rejections: VecDeque<RecentRejection>,
@@ -182,7 +182,7 @@ impl Outbox {
 
     /// Makes this node responsible for flushing the pending writes.
     pub(super) fn begin(&mut self) {
-        // Another owner may have flushed the rejected write in the meantime.
+        // Forget a rejection from an earlier period of ownership: another owner may have flushed that write since.
         self.queues.values_mut().for_each(|queue| queue.rejected = None);
         if !self.is_empty() {
             self.node_totals.schedule_flush(self.partition);
@@ -286,14 +286,16 @@ impl Outbox {
         self.settled.notify_waiters();
     }
 
-    /// Notes that the database has rejected a write and has all writes before it.
+    /// Notes that the database has rejected a write and has all writes before it. The write stays pending until
+    /// `mark_rejected` removes it.
     pub(in crate::cache) fn note_rejection(&mut self, prefix: &[u8], version: Version, reason: &str) {
         let Some(queue) = self.queues.get_mut(prefix) else { return };
         queue.rejected = Some((version, reason.to_owned()));
         self.settled.notify_waiters();
     }
 
-    /// The rejections that the owner has yet to log, except of writes that a later write has replaced.
+    /// The rejections that the owner has yet to append to the replication log. Omits a rejected write that a later
+    /// write of its key has superseded.
     pub(in crate::cache) fn rejections(&self) -> impl Iterator<Item = DatabaseRejection> {
         self.queues.iter().filter_map(|(prefix, queue)| {
             let (version, reason) = queue.rejected.as_ref()?;

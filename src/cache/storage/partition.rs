@@ -20,7 +20,7 @@ use crate::types::{Epoch, FencingToken, PartitionId, Time, Version};
 /// This node's role for a partition's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::cache) enum PartitionRole {
-    /// Received for a grant that has not begun.
+    /// Received from the previous owner in a handoff, for a grant that has not begun.
     Restored(FencingToken),
     /// Owned at this epoch, or handed off since and not yet discarded.
     Owned(FencingToken),
@@ -31,13 +31,13 @@ pub(in crate::cache) enum PartitionRole {
 impl PartitionRole {
     /// Whether the data is still valid at the start of a grant.
     ///
-    /// Restored data is valid only for the grant it was sent for. Owned data is valid for the same grant (`on_own` may
-    /// be repeated) and for the next epoch (a cancelled handoff). Had another node owned the partition in between, the
-    /// epoch would be higher and the data stale.
+    /// Restored data is valid only for the grant it was sent for. Owned data is valid for the same grant (the
+    /// `Service::on_own` hook may be called again) and for the next epoch (a cancelled handoff). Had another node owned
+    /// the partition in between, the epoch would be higher and the data stale.
     fn carries_over_to(&self, token: &FencingToken) -> bool {
         match self {
             Self::Restored(restored) => restored == token,
-            // The issuer of the grant has checked that the replica is current.
+            // The node checks that its replica is current before it issues the grant.
             Self::Replica => true,
             Self::Owned(owned) => {
                 let same_history = owned.ring == token.ring
@@ -112,8 +112,8 @@ impl PartitionData {
         self.log = grant.weak_log();
     }
 
-    /// Returns a future that resolves once all replicas have every write up to `upto`, or fails if the grant has ended.
-    /// `None` if the partition is not replicated.
+    /// Returns a future that resolves once all in-sync replicas have every write up to `upto`, or fails if the grant
+    /// has ended. `None` if the partition is not replicated.
     pub(in crate::cache) fn replicated(
         &self,
         upto: Version,
@@ -144,8 +144,8 @@ impl PartitionData {
         self.last_version
     }
 
-    /// Returns the hashes of the keys written since `position`, or `None` if they are unknown, and the version of the
-    /// last write.
+    /// Answers a near cache's poll. `position` is the version that its previous poll returned, if any. Returns the
+    /// hashes of the keys written since then (`None` if they are unknown) and the version of the last write.
     pub(in crate::cache) fn changes_since(
         &mut self,
         position: Option<Version>,
@@ -161,8 +161,8 @@ impl PartitionData {
 pub(in crate::cache) struct Partition {
     pub(in crate::cache) id: PartitionId,
     data: RwLock<PartitionData>,
-    /// The store's count of memory releases when this partition was last denied memory. While the count is unchanged,
-    /// requesting more is pointless.
+    /// The value of `CacheStore::release_count` when this partition was last denied more memory. That count rises
+    /// whenever memory becomes available, so while it is unchanged, asking again is pointless.
     denied_at: Mutex<Option<u64>>,
 }
 

@@ -24,18 +24,19 @@ const PERMITS_MAX: usize = 4096;
 const MISSING_MAX: usize = 1024;
 /// Maximum invalidated tags retained. Beyond this, all permits are revoked.
 const TAGS_MAX: usize = 4096;
-/// An expired permit can still store its value for this long, unless another permit was issued: until then nothing
-/// newer has been loaded.
+/// An expired permit can still store its value for this long, unless another permit has been issued for the key.
+/// Without another permit, no newer value can have been loaded.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 struct Permit {
-    /// The pseudo-version that the holder passes as its condition. It has [`PERMIT_BIT`] set.
+    /// Identifies the permit. The holder stores its value with a write that is conditional on this version.
+    /// [`PERMIT_BIT`] is set, so no entry can have the same version.
     version: Version,
     /// The holder's request ID, so that a retry gets the same permit.
     holder: Option<RequestId>,
     expires_at: Time,
-    /// Number of tags invalidated before the permit was issued.
+    /// `Permits::tag_sequence` when the permit was issued. Only tags invalidated from this number on affect the load.
     first_tag_sequence: u64,
     /// Notified when the permit is revoked, which storing the value also does.
     ended: Arc<Notify>,
@@ -53,6 +54,7 @@ pub(in crate::cache) struct Permits {
     outstanding: BTreeMap<Box<[u8]>, Permit>,
     /// Tags invalidated while permits were outstanding, with sequence numbers.
     invalidated_tags: VecDeque<(u64, Box<[u8]>)>,
+    /// The sequence number of the next invalidated tag.
     tag_sequence: u64,
     /// Negative cache: keys known not to exist, with their expiry.
     missing: BTreeMap<Box<[u8]>, Time>,

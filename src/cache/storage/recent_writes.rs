@@ -27,7 +27,7 @@ struct TrackedWrites {
 }
 
 impl RecentWrites {
-    /// Records a write. An empty key affects all keys.
+    /// Records a write. An empty key stands for a write that may affect any key, such as an invalidation.
     pub(in crate::cache) fn record_write(&mut self, version: Version, key: &[u8]) {
         let Some(recent) = &mut self.0 else { return };
         if key.is_empty() {
@@ -50,13 +50,13 @@ impl RecentWrites {
         }
     }
 
-    /// Stops tracking on a change of owner, whose writes would not be seen here.
+    /// Stops tracking when the owner changes, because another owner's writes are not recorded here.
     pub(super) fn stop_tracking(&mut self) {
         self.0 = None;
     }
 
-    /// Returns the hashes of the keys written since `position`, or `None` if they are unknown or `position` is not in
-    /// this history. Starts or extends tracking.
+    /// Returns the hashes of the keys written after `position`, the partition's last version at the caller's previous
+    /// poll. Returns `None` if they are unknown or `position` is not in this history. Starts or extends tracking.
     pub(super) fn since(&mut self, position: Option<Version>, last_version: Version, now: Time) -> Option<Vec<u64>> {
         let track_until = now + TRACK_AFTER_POLL;
         let Some(recent) = self.0.as_mut().filter(|recent| now <= recent.track_until) else {
@@ -67,7 +67,8 @@ impl RecentWrites {
         let position = position?;
         let start = match recent.writes.binary_search_by_key(&position, |(version, _)| *version) {
             Ok(index) => index + 1,
-            // Any other unknown position may be a write that was lost with the previous owner.
+            // `after` is the only valid position that is not in `writes`. Any other is too old, or may be a write that
+            // was lost with the previous owner.
             Err(_) if position == recent.after => 0,
             Err(_) => return None,
         };

@@ -66,7 +66,7 @@ pub(super) struct SegmentLog {
 }
 
 impl SegmentLog {
-    /// Sizes future segments for this capacity.
+    /// Sizes future segments for a log that holds up to `capacity` bytes.
     pub(super) fn size_for(&mut self, capacity: u64) {
         let size = (capacity / SEGMENTS).clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES);
         self.segment_bytes = size.next_power_of_two() as usize;
@@ -101,6 +101,7 @@ impl SegmentLog {
         if rewrite_expiry(record, version, deadline) {
             return location;
         }
+        // The header's length changes, so the record cannot be rewritten in place.
         let record = record.to_vec();
         self.release(location);
         self.append(&Item { version, deadline, ..Item::read(&record) })

@@ -1,15 +1,15 @@
-//! Partition snapshots: chunks that each fit in one message, followed by a trailer. `SnapshotWriter` produces them, and
-//! `check` and `each_entry` read them.
+//! Partition snapshots: chunks that each fit in one message, followed by a trailer. `SnapshotWriter` produces them.
+//! `verify` reads a whole snapshot, and `each_entry` one chunk at a time.
 //!
 //! # Format 1
 //! - Entry chunk: `[1][0]`, then in postcard the chunk number (from 0), its age mark (nanoseconds since the snapshot
 //!   began), and entries to the end of the chunk.
-//! - Pending chunk, if there are writes that the backing database lacks: `[1][2]`, then each write in postcard. Only
-//!   replicas receive these.
-//! - Trailer, the last chunk: `[1][1]`, then in postcard the number of preceding chunks, the number of entries and its
-//!   age mark; then the deduplication records; then, if there are any, the records of no-op writes (earlier releases
-//!   ignore both lists); then the little-endian XXH3-64 of all preceding bytes, including this chunk's. A replica
-//!   receives as many trailers as the records need.
+//! - Pending chunk, if there are writes that the backing database lacks: `[1][2]`, then each write in postcard. Only a
+//!   receiver that applies chunks one by one can read these; `verify` does not accept them.
+//! - Trailer, the last chunk: `[1][1]`, then in postcard the number of entry chunks, the number of entries and its age
+//!   mark; then the deduplication records; then, if there are any, the records of no-op writes (earlier releases ignore
+//!   both lists); then the little-endian XXH3-64 of all preceding bytes, including this chunk's but not those of
+//!   pending chunks. A replica receives as many trailers as the records need.
 //!
 //! An entry carries its age and remaining TTL as of its chunk's creation. The difference between the trailer's and the
 //! chunk's age marks is how long the chunk waited. The receiver adds it to the age and subtracts it from the TTL, so
@@ -144,7 +144,8 @@ pub(in crate::cache) struct SnapshotWriter {
     chunks: u32,
     entries: u64,
     done: bool,
-    /// A replica applies chunks one by one, so it can take several trailers and no deduplication record is omitted.
+    /// Whether this is a replica's full sync. A replica applies chunks one by one, so it is sent all deduplication
+    /// records, in as many trailers as they need. Any other snapshot has one trailer, with the newest records that fit.
     for_replica: bool,
     /// Pending database writes still to be sent; `None` until that phase starts.
     pending: Option<VecDeque<Vec<u8>>>,
@@ -176,7 +177,7 @@ impl SnapshotWriter {
         }
     }
 
-    /// Starts a snapshot of the given entries only.
+    /// Starts a snapshot of the given entries only, without pending database writes.
     pub(in crate::cache) fn for_entries(
         partition: Arc<Partition>,
         unwritten: Vec<KeyDigest>,
@@ -258,7 +259,8 @@ impl SnapshotWriter {
         let (mut remaining_records, dropped_until) = self.dedup.take().unwrap_or_else(|| {
             let data = self.partition.read();
             let (newest, dropped_until) = data.dedup.newest(if self.for_replica { usize::MAX } else { max_records });
-            // The receiver does not learn of past rejections, and would acknowledge a retry without executing it.
+            // Omit writes that the database rejected. The receiver does not learn of past rejections, so with their
+            // records it would report success to a retry instead of executing it.
             let rejected = data.outbox.rejected_versions();
             (newest.filter(|record| !rejected.contains(&record.version)).copied().collect(), dropped_until)
         });
@@ -388,7 +390,7 @@ fn read_trailer(chunk: &Bytes, position: usize) -> Result<TrailerChunk<'_>, Snap
     let (mut records, rest): (WireDedupRecords, _) =
         postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
     if !rest.is_empty() {
-        // Any remaining bytes are fields of a later release.
+        // The records of no-op writes follow. Any bytes after them are fields of a later release, and are ignored.
         records.no_ops = postcard::from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
     }
     Ok(TrailerChunk { trailer, records: Some(records), checksum })

@@ -81,7 +81,7 @@ impl Counters {
     }
 }
 
-/// Repair counters since the process started.
+/// Anti-entropy counters since the process started. `RepairStats` describes the fields.
 #[derive(Debug, Default)]
 pub(in crate::cache) struct RepairCounters {
     pub(in crate::cache) compared: AtomicU64,

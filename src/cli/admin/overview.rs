@@ -139,6 +139,7 @@ impl<'a> StatusReport<'a> {
         let serves = |node: &NodeName| {
             !reports.suspended.iter().any(|entry| entry.node == *node && !entry.suspended.serves_with_copies)
         };
+        // A suspect's partitions are counted in `suspect` instead.
         let not_serving = overview.nodes.iter().filter(|node| !serves(&node.node) && node.state != NodeState::Suspect);
         let not_served = not_serving.map(|node| node.owned).sum();
         Self {
@@ -171,8 +172,8 @@ impl OverviewArgs {
     }
 }
 
-/// Observation time when no owner responds. Long enough to detect missed renewals of leases of up to twice this
-/// duration.
+/// How long to watch lease renewals when no owner responds. A node is suspect after half a lease without a renewal, so
+/// this suffices for leases of up to twice this duration.
 const UNRESPONSIVE_OBSERVE_TIME: Duration = Duration::from_secs(5);
 
 pub(in crate::cli) async fn status(args: StatusArgs) -> CommandResult {
@@ -280,7 +281,7 @@ fn describe_replicas(summary: &StatusReport<'_>) -> String {
     if summary.target_replicas < replicas.get() {
         text.push_str(&format!(" ({replicas} configured, too few nodes)"));
     }
-    // Without a live node, replicas are only planned.
+    // If no node is live, nothing is syncing: `copying` then counts replicas that are only planned.
     let syncing = if summary.nodes.iter().any(|node| node.state.is_live()) { summary.copying } else { 0 };
     for (count, label) in [(summary.under_replicated, "under-replicated"), (syncing, "syncing")] {
         if count > 0 {

@@ -143,6 +143,7 @@ async fn retry(selection: StoreSelectionArgs) -> CommandResult {
         for RefusedRow { key, value, .. } in writer.refused().await.map_err(database_error)? {
             let (operation, body) = match &value {
                 Some(value) => {
+                    // The rejected value was saved as text. Send it as JSON if it parses, and otherwise as a string.
                     let value = serde_json::from_str::<Box<RawValue>>(value)
                         .or_else(|_| serde_json::value::to_raw_value(value));
                     let value = value.map_err(|error| CliError::internal("cannot encode a value", error))?;

@@ -86,7 +86,7 @@ mod tests {
         let skewed = Workload::new(100, 10, 0, 1.0);
         let (keys, writes) = sample(&skewed, 10_000);
         let first = keys[&skewed.key(0)];
-        // The first 100 terms of the harmonic series sum to 5.19.
+        // With exponent 1, the first of 100 keys gets 1 / (1 + 1/2 + ... + 1/100) = 1 / 5.19 of the requests.
         assert!((1_700..2_150).contains(&first) && first > 20 * keys[&skewed.key(90)], "{first}");
         assert_eq!(writes, 0);
     }

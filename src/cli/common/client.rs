@@ -208,8 +208,8 @@ fn is_loading(response: &Result<Message, RequestError>) -> bool {
     body.is_some_and(|ErrorBody { error }| error.code == ErrorCode::Loading.as_str())
 }
 
-/// How much an attempt's result reveals about the request, from least to most. That a later attempt was not executed
-/// says nothing about earlier ones.
+/// How much an attempt's result reveals about the request, from least to most. An undelivered attempt ranks lowest,
+/// because it says nothing about whether another attempt was executed.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum AttemptRank {
     /// The attempt reached no node.
@@ -269,10 +269,11 @@ fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) 
     };
     let has_verdict =
         |text: &str| ["executed", "outcome unknown", "been applied"].iter().any(|word| text.contains(word));
+    // In a message, any clause after the first "; " that is not a verdict counts as advice.
     let has_advice = ["retry", "should be repeated"].iter().any(|word| message.contains(word))
         || message.split("; ").skip(1).any(|clause| !has_verdict(clause));
-    let covers_all_partitions = message.starts_with("not executed: ") || message.contains("been applied");
-    if operation == "invalidate" && exit_code == Code::TryAgain && !covers_all_partitions {
+    let verdict_covers_all_partitions = message.starts_with("not executed: ") || message.contains("been applied");
+    if operation == "invalidate" && exit_code == Code::TryAgain && !verdict_covers_all_partitions {
         // Earlier releases report the verdict of one partition as that of the whole invalidation.
         let hint = "the invalidation may have been applied to some partitions and should be repeated";
         return CliError::new(exit_code, format!("{} ({code}): {hint}", error_cause(message)));

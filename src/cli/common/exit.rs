@@ -40,7 +40,7 @@ pub enum Code {
     NoRing = 12,
     /// Temporarily rejected, or a condition failed. The operation was not executed and can be retried.
     TryAgain = 13,
-    /// Timed out. The operation may have been executed.
+    /// The outcome is unknown, for example after a timeout. The operation may have been executed.
     Unknown = 14,
     /// Interrupted by a signal.
     Interrupted = 130,

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::exit::{CliError, Code};
 use crate::types::{NodeId, RingName};
 
-/// The total wait (12 s) exceeds the 10 s for which a node drains after its parent exits.
+/// Attempts to lock the file. The total wait (12 s) exceeds the 10 s for which a node drains after its `--supervise`
+/// parent process exits.
 const LOCK_ATTEMPTS: u32 = 120;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -32,8 +33,8 @@ fn file_error(path: &Path, reason: impl std::fmt::Display) -> CliError {
 }
 
 impl IncarnationFile {
-    /// Creates and locks the file for this process. Waits for the lock, because a previous node may still be exiting if
-    /// only it or only its parent was killed.
+    /// Creates and locks the file for this process. Waits for the lock, because the previous node may still be exiting:
+    /// with `--supervise` it is two processes, and killing one does not stop the other at once.
     ///
     /// # Errors
     /// Fails if the file cannot be opened for writing, or another running node keeps it locked.

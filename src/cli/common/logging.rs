@@ -1,5 +1,5 @@
 //! Logging to stderr, filtered by `RUST_LOG` (default `info`). The NATS client's logs are reduced unless `RUST_LOG`
-//! names it.
+//! names `async_nats`.
 
 use std::io::{self, IsTerminal};
 
@@ -15,7 +15,7 @@ const DEFAULT_LEVEL: &str = "info";
 const CONNECT_ATTEMPTS_FILTER: &str = "async_nats::connector=off";
 /// The NATS client's other messages duplicate this crate's. `RUST_LOG` can override this too.
 const NATS_CLIENT_FILTER: &str = "async_nats=warn";
-/// Levels stricter than `NATS_CLIENT_FILTER`, which then apply to the NATS client too.
+/// Levels that log less than `NATS_CLIENT_FILTER`. If `RUST_LOG` is one of them, it applies to the NATS client too.
 const QUIETER_LEVELS: [&str; 2] = ["off", "error"];
 
 /// Translates level names common in other programs, such as `warning`. `EnvFilter` would treat them as targets and log
@@ -65,7 +65,7 @@ pub(in crate::cli) fn start(format: LogFormat) -> Result<(), CliError> {
     )?;
     let colour = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).with_ansi(colour);
-    // Otherwise a failed write would be reported on the same broken stream, ending the program.
+    // By default, a failed write to stderr is reported on stderr, which fails again and ends the program.
     let subscriber = subscriber.log_internal_errors(false);
     let result = match format {
         LogFormat::Text => subscriber.try_init(),

@@ -10,8 +10,8 @@ use super::login;
 use crate::config::{NatsConfig, Settings};
 use crate::connect::ConnectOptions;
 
-// The values are strings, so that they are validated with the settings file's and give the same messages. Not a doc
-// comment, because clap would show it as each command's description.
+// The values are strings, so that the code that validates the settings file validates them too, with the same messages.
+// Not a doc comment, because clap would show it as each command's description.
 #[derive(Args, Clone, Default)]
 pub(in crate::cli) struct NatsArgs {
     /// NATS server URLs, comma-separated [default: nats://localhost:4222]

@@ -111,6 +111,7 @@ impl FromArgMatches for EntryCommand {
             value: text("value"),
             must_be_json: is_set("value-json"),
             by: arguments.try_get_one::<Decimal>("by").ok().flatten().copied().or(default_by),
+            // `expiry` is the positional TTL of the `expire` shorthand.
             ttl: duration("ttl").or(duration("expiry")),
             new_ttl: duration("new-ttl"),
             refresh: duration("refresh"),

@@ -159,6 +159,8 @@ fn decimal(text: &str) -> Result<Decimal, String> {
     })
 }
 
+/// Parses the amount of `incr`. Checks the syntax first, so that a malformed number and an integer out of range get
+/// different errors.
 fn number(text: &str) -> Result<Decimal, String> {
     decimal(text)?;
     json::parse_number(text).ok_or_else(|| format!("an integer amount must be from {} to {}", i64::MIN, i64::MAX))

@@ -8,12 +8,12 @@ use serde_json::value::{RawValue, to_raw_value};
 use crate::cache::MAX_TTL_SECONDS;
 use crate::cli::common::exit::{CliError, Code};
 
-/// Exceeds any server's `max_payload`, and only bounds memory use.
+/// Bounds the memory used to read stdin. It is not the limit on a value's size, which NATS's `max_payload` sets.
 const STDIN_MAX_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Parses a TTL: a duration or a number of seconds.
 pub(in crate::cli) fn parse_ttl(text: &str) -> Result<Duration, String> {
-    // `humantime` reads `M` as months, which users rarely mean. Its years have 365.25 days, so `10y` is clamped below.
+    // `humantime` reads `M` as months, which users rarely mean.
     if text.trim_end().ends_with('M') {
         return Err("the unit M is ambiguous: use 5m for minutes or 5months for months".to_owned());
     }
@@ -23,7 +23,8 @@ pub(in crate::cli) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl =
         ttl.ok_or_else(|| "expected a duration above 0, such as 90s, 5m or 1h30m, or a number of seconds".to_owned())?;
     let max_ttl = Duration::from_secs(MAX_TTL_SECONDS);
-    // Three days of tolerance admit `10y`, which is 3652.5 days.
+    // `humantime`'s years have 365.25 days, so `10y` is 2.5 days over the maximum. Accept up to three extra days, and
+    // clamp the result.
     if ttl >= max_ttl + Duration::from_secs(3 * 24 * 3600) {
         return Err("expected at most 10 years (3650d)".to_owned());
     }
@@ -33,6 +34,7 @@ pub(in crate::cli) fn parse_ttl(text: &str) -> Result<Duration, String> {
 /// Returns the value as JSON: unchanged if it is valid JSON, otherwise as a JSON string. `-` reads stdin.
 pub(super) fn parse_value(argument: &str, stdin: impl Read, must_be_json: bool) -> Result<Box<RawValue>, CliError> {
     let text = if argument == "-" { read_stdin(stdin)? } else { argument.to_owned() };
+    // Drop a leading byte order mark, which would make the JSON invalid.
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     let error = match serde_json::from_str(text) {
         Ok(value) => return Ok(value),

@@ -97,7 +97,7 @@ pub(in crate::cli) struct TopArgs {
     client: ClientArgs,
 }
 
-/// One row of the `hot` response.
+/// One key in the response to `hot`, the request that `top` sends.
 #[derive(Deserialize)]
 struct HotRow {
     key: String,

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 use crate::types::{Consistency, Factor, OnLoss};
 
-/// `dev` is for watching a ring, not for benchmarking a large one.
+/// Upper limit of `--nodes`. `dev` is for watching a ring, not for benchmarking a large one.
 const NODES_MAX: i64 = 32;
 
 const DEV_AFTER_HELP: &str = "\

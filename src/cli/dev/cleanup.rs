@@ -3,8 +3,8 @@
 //! `dev` writes one line per change to the helper's stdin: `node PID`, `server PID`, `ended PID`, `folder PATH` and
 //! finally `done`. If the pipe closes without `done`, the helper stops the processes and removes the directory.
 //!
-//! A parent-death signal would need code between fork and exec, and a frozen node cannot notice by itself that its
-//! parent has exited.
+//! The alternatives do not suffice: a parent-death signal would need code between fork and exec, and a node that is
+//! frozen (SIGSTOP) cannot notice by itself that its parent has exited.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,7 +20,7 @@ use crate::cli::common::exit::CliError;
 use crate::types::{BootClock, Clock};
 
 /// Time allowed for processes to exit after SIGTERM; `KILL_TIMEOUT` is the same for SIGKILL. Both waits must be
-/// bounded: if nothing reaps orphans, as in some containers, they appear alive indefinitely.
+/// bounded: if nothing reaps orphans, as in some containers, an exited process appears alive indefinitely.
 const TERM_TIMEOUT: Duration = Duration::from_secs(4);
 const KILL_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -34,6 +34,7 @@ impl CleanupProcess {
     /// Starts the helper in its own process group, so that Ctrl-C does not reach it.
     pub(super) fn start(program: &Path) -> Result<Self, CliError> {
         let mut command = Command::new(program);
+        // The hidden subcommand `dev keeper` calls `run`, below.
         command.args(["dev", "keeper"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.process_group(0).spawn();
         let process = process.map_err(|error| CliError::internal("cannot start the cleanup process", error))?;

@@ -28,7 +28,8 @@ const REQUESTS_MAX: usize = 64;
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Client timeout. Longer than `COMMAND_TIMEOUT`, so that `dev` can report its own, more specific timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(65);
-/// How long to wait for NATS. Short, because `dev` is either already running or not coming.
+/// How long to wait for NATS, and for another `dev` to answer at startup. Short, because neither is expected to start
+/// in the meantime.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A received command and its reply subject.
@@ -87,13 +88,13 @@ fn command_subject(ring: &str, command_name: &str) -> String {
 
 /// Reads credentials for an existing NATS deployment from the same environment variables as the nodes.
 #[derive(Parser)]
-struct FromEnvironment {
+struct EnvironmentNatsArgs {
     #[command(flatten)]
     nats: NatsArgs,
 }
 
 fn credentials() -> Result<Settings, CliError> {
-    let parsed = FromEnvironment::try_parse_from(["nats-ring"]);
+    let parsed = EnvironmentNatsArgs::try_parse_from(["nats-ring"]);
     let nats = parsed.map_err(|error| CliError::internal("invalid NATS settings in the environment", error))?.nats;
     // Ignore the servers and context, so that a development ring cannot end up on a deployment configured for something
     // else.

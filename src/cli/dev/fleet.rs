@@ -24,7 +24,7 @@ use crate::types::{BootClock, Clock, NodeName};
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of events queued for the main loop.
 const EVENTS_MAX: usize = 256;
-/// Limits the load on the machine.
+/// Maximum number of nodes, including those that have exited. Limits the load on the machine.
 const MEMBERS_MAX: usize = 64;
 /// Time allowed at shutdown for all nodes to drain. `KILL_TIMEOUT` is the further wait for killed nodes to exit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -48,7 +48,7 @@ pub(super) enum FleetError {
 }
 
 impl FleetError {
-    /// The standard error code for this error.
+    /// The `code` of the error response that `dev` sends for this error.
     pub(super) fn code(&self) -> &'static str {
         match self {
             Self::NoSuchNode { .. } => "not_found",
@@ -263,6 +263,7 @@ impl Fleet {
         nodes_per_zone.into_iter().min_by_key(|(_, nodes)| *nodes).map(|(zone, _)| zone).unwrap_or_default()
     }
 
+    /// The first free port from `http_from` that no node has been assigned, or 0 to let the node pick one.
     fn next_port(&self) -> u16 {
         if self.http_from == 0 {
             return 0;

@@ -23,7 +23,7 @@ const COMMAND_COLUMNS: usize = 38;
 /// Returns the suggested commands, or none if no node's address is known yet.
 pub(super) fn lines(context: &HintContext<'_>) -> Vec<String> {
     let Some((first_node, _)) = context.nodes.first() else { return Vec::new() };
-    // The examples use different nodes, as far as there are enough.
+    // Each example uses a different node. With too few nodes, the last one is reused.
     let port = |index: usize| {
         let (_, address) = context.nodes[index.min(context.nodes.len() - 1)];
         address.port()

@@ -5,8 +5,9 @@ use std::io::{Read, Seek, SeekFrom};
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// Enough for the startup messages or the last line.
+/// Maximum size of one read; enough for the startup messages.
 const READ_MAX_BYTES: u64 = 256 * 1024;
+/// How much of the end of a log is searched for its last line.
 const TAIL_BYTES: u64 = 4096;
 
 /// Current size of the file in bytes, or 0 if it is missing.

@@ -118,8 +118,11 @@ pub(super) fn is_free(port: u16) -> bool {
     TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
 }
 
-/// A frozen node keeps its subscriptions until the server disconnects it. These ping settings make that 6 s, as in the
-/// files in `nats/`. The store is temporary, so it needs no disk sync.
+/// Returns the text of the server's configuration file.
+///
+/// A frozen node keeps its subscriptions until the server disconnects it. The ping settings make the server do so after
+/// 6 s, as in the configuration files in the repository's `nats/` folder. The store is temporary, so it needs no disk
+/// sync.
 fn configuration(port: u16, store: &Path) -> String {
     // nats-server picks a free port for -1; 0 would mean its default.
     let port = if port == 0 { "-1".to_owned() } else { port.to_string() };

@@ -77,6 +77,7 @@ pub(super) struct DevNode {
     started: Time,
     last_poll: Time,
     consecutive_poll_failures: u32,
+    /// Whether `dev` has sent the current process SIGTERM or SIGKILL.
     stop_requested: bool,
 }
 

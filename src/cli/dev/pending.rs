@@ -8,9 +8,11 @@ use super::protocol;
 use crate::types::Time;
 
 pub(super) struct PendingCommand {
+    /// NATS subject for the response.
     pub(super) reply: Option<String>,
     pub(super) node: String,
-    /// The incarnation that the command applies to; for `CompleteWhen::Ready`, the earliest that satisfies it.
+    /// Which of the node's processes the command applies to, as counted by `DevNode::incarnation`. For
+    /// `CompleteWhen::Ready`, a later process also completes the command.
     pub(super) incarnation: u64,
     pub(super) until: CompleteWhen,
     pub(super) started: Time,

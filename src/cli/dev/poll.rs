@@ -28,6 +28,7 @@ pub(super) struct PolledStatus {
 pub(super) struct PolledPartition {
     pub(super) owner: Option<String>,
     pub(super) epoch: u64,
+    /// `unowned`, `starting`, `serving`, `moving` or `orphaned`.
     pub(super) state: String,
     /// Replicas that are catching up. Reported only by the owner.
     #[serde(default)]
@@ -43,6 +44,7 @@ pub(super) struct PolledMove {
     pub(super) to: String,
 }
 
+/// The fields of `/stats` that `dev` uses.
 #[derive(Deserialize)]
 struct PolledStats {
     node: PolledNodeStats,
@@ -61,6 +63,7 @@ struct PolledRingStats {
     moves: Vec<PolledMove>,
 }
 
+/// The fields of `/ring` that `dev` uses.
 #[derive(Deserialize)]
 struct PolledRing {
     partitions: Vec<PolledPartition>,

@@ -26,10 +26,11 @@ const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(30);
 /// Maximum number of queued signals.
 const SIGNALS_MAX: usize = 16;
 
-/// An event from one incarnation of a node.
+/// An event from one process of a node.
 #[derive(Debug)]
 pub(super) struct NodeEvent {
     pub(super) node: String,
+    /// Which of the node's processes this is, counting from 1. Local to `dev`: not the ring's incarnation.
     pub(super) incarnation: u64,
     pub(super) kind: NodeEventKind,
 }
@@ -47,7 +48,7 @@ pub(super) struct LaunchConfig {
     pub(super) program: PathBuf,
     pub(super) nats: String,
     pub(super) ring: String,
-    /// Environment variables to remove.
+    /// Environment variables that the node must not inherit.
     pub(super) env_to_remove: Vec<OsString>,
     pub(super) flags: Vec<String>,
 }
@@ -101,7 +102,7 @@ impl DevNodeProcess {
 
     /// Sends a signal, unless the process has exited.
     pub(super) fn signal(&self, signal: Signal) {
-        // A full queue already holds the same signals.
+        // Best effort: the signal is dropped if the process has exited or the queue is full.
         let _ = self.signals.try_send(signal);
     }
 }
@@ -114,7 +115,8 @@ fn command(launch: &LaunchConfig, node: &str, zone: &str, port: u16, log: &Path)
     for variable in &launch.env_to_remove {
         command.env_remove(variable);
     }
-    // Disable the supervisor, so that signals reach the node process itself.
+    // Disable the supervising parent process, so that signals reach the node process itself. `NATS_RING_WATCHED` is the
+    // old name of the same setting, and a different value there would be an error.
     command.env("NATS_RING_SUPERVISE", "false").env_remove("NATS_RING_WATCHED");
     if port == 0 {
         // A log filter could hide the line with the address.

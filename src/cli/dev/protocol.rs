@@ -89,7 +89,7 @@ pub(super) fn success(node: &str, text: &str, seconds: f64) -> Value {
     json!({ "ok": true, "node": node, "message": text, "seconds": (seconds * 1000.0).round() / 1000.0 })
 }
 
-/// Builds an error response in the standard format.
+/// Builds an error response, in the same JSON format as a node's.
 pub(super) fn error_response(code: &str, message: &str) -> Value {
     json!({ "error": { "code": code, "message": message } })
 }

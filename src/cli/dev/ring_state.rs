@@ -40,9 +40,12 @@ pub(super) struct TimedEvent {
 #[derive(Debug, Default)]
 pub(super) struct MergedRingState {
     pub(super) cells: Vec<PartitionCell>,
+    /// Handoffs in progress, as text to display.
     pub(super) moves: Vec<String>,
+    /// Replicas that are catching up with their owners.
     pub(super) syncs: CatchUpProgress,
-    /// Partitions that have lost all replicas and are waiting for one to return.
+    /// Partitions that have lost all replicas and are waiting for one to return. Only the `waiting` and
+    /// `waiting_partitions` fields are filled in.
     pub(super) waiting: NodeReports,
     pub(super) events: VecDeque<TimedEvent>,
     /// Start of the current period in which some partition is not served. Startup does not count.
@@ -95,6 +98,7 @@ impl MergedRingState {
         self.track_outage(now).into_iter().collect()
     }
 
+    /// Returns a line when all partitions are first served, and when a later outage starts or ends.
     fn track_outage(&mut self, now: Time) -> Option<String> {
         let (total, missing) = (self.cells.len(), self.cells.len() - self.served());
         match (self.outage_since, missing) {
@@ -115,8 +119,8 @@ impl MergedRingState {
     }
 }
 
-/// For each partition, takes the view with the highest epoch. Ties go to the owner's own view, which has the actual
-/// state.
+/// For each partition, takes the view with the highest epoch. Ties go to the owner's own view, because only the owner
+/// knows whether the partition is starting or moving.
 fn merge(statuses: &PolledStatuses<'_>) -> Vec<PartitionCell> {
     let count = available_statuses(statuses).map(|(_, polled)| polled.partitions.len()).max().unwrap_or(0);
     let newest_view = |index: usize| {
@@ -139,8 +143,8 @@ fn available_statuses<'a>(statuses: &PolledStatuses<'a>) -> impl Iterator<Item =
 }
 
 fn cell(polled_partition: &PolledPartition, statuses: &PolledStatuses<'_>) -> PartitionCell {
-    // An exited owner serves nothing, even if other nodes still list it. A suspended owner reports whether it is
-    // serving.
+    // An exited owner serves nothing, even if other nodes still list it. A suspended owner, which cannot renew its
+    // lease, reports whether it is still serving. An owner that has not been polled yet is assumed to serve.
     let owner = polled_partition.owner.as_deref().and_then(|owner| statuses.get(owner));
     let serves = |polled: &PolledStatus| polled.phase != "suspended" || serves_while_suspended(polled.suspended);
     let owner_can_serve = owner.is_some_and(|latest| latest.is_none_or(serves));
@@ -174,7 +178,7 @@ fn syncs_in_progress(statuses: &PolledStatuses<'_>) -> CatchUpProgress {
     CatchUpProgress::merge(available_statuses(statuses).map(|(node, polled)| syncs_of_node(node, polled)), LISTED_MAX)
 }
 
-/// Waiting partitions, from the node that reports the most.
+/// Partitions that have lost all replicas and are waiting for one to return, from the node that reports the most.
 fn waiting(statuses: &PolledStatuses<'_>) -> NodeReports {
     let waiting_partitions = |polled: &PolledStatus| {
         let numbered = polled.partitions.iter().zip(0_u16..);

@@ -56,6 +56,7 @@ struct Dev {
     startup_complete: bool,
     /// Index of the node that key presses apply to.
     selected: usize,
+    /// Whether the live view shows only the suggested commands.
     hints_only: bool,
 }
 
@@ -67,7 +68,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), CliError> {
     check_ports(&args)?;
     let (workspace, cleanup) = DevWorkspace::open(args.logs.clone())?;
     let mut dev = tokio::select! {
-        dev = prepare(&args, &workspace, cleanup) => dev?,
+        dev = prepare_dev(&args, &workspace, cleanup) => dev?,
         _ = signals.next() => return Ok(()),
     };
     if !plain {
@@ -99,7 +100,8 @@ fn check_ports(args: &RunArgs) -> Result<(), CliError> {
     Err(CliError::new(Code::Http, message))
 }
 
-async fn prepare(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: CleanupProcess) -> Result<Dev, CliError> {
+/// Starts or connects to NATS, and subscribes to control commands. Starts no nodes.
+async fn prepare_dev(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: CleanupProcess) -> Result<Dev, CliError> {
     let flags = args.flags();
     if let Some(flag) = flags.iter().find(|flag| flag.starts_with("--http-")) {
         let message =
@@ -240,6 +242,7 @@ impl Dev {
         print("\nPress Ctrl-C to stop the ring.\n");
     }
 
+    /// Example commands to try in another terminal.
     fn hints(&self) -> Vec<String> {
         let address = |member: &DevNode| member.process.as_ref().and(member.address);
         let nodes: Vec<(&str, SocketAddr)> =
@@ -337,7 +340,7 @@ impl Dev {
             }
         };
         let member = &self.fleet.members[index];
-        // A restart completes with the next incarnation, not the one that is still stopping.
+        // A restart completes with the node's next process, not the one that is still stopping.
         let incarnation = member.incarnation + u64::from(member.restart_pending);
         let pending = PendingCommand { reply, node: member.name.clone(), incarnation, until, started: BootClock.now() };
         self.log(line);

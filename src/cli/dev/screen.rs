@@ -20,6 +20,7 @@ pub(super) enum KeyAction {
     /// Applies to the selected node.
     OnNode(NodeOperation),
     FreezeOrThaw,
+    /// Switches between the normal view and the suggested commands alone.
     ToggleHints,
     Quit,
     /// A resize or an unbound key.

@@ -45,7 +45,7 @@ pub(super) fn json(status: &DevStatus<'_>) -> Value {
     })
 }
 
-/// Human-readable lines about replica syncs and waiting partitions.
+/// Human-readable lines about replica syncs, and about partitions that are waiting for a lost replica to return.
 fn lines(ring_state: &MergedRingState) -> Vec<String> {
     let summary = status_text::sync_summary(&ring_state.syncs).map(|text| format!("replica syncs: {text}"));
     let syncs = status_text::sync_lines(&ring_state.syncs, SYNCS_SHOWN).into_iter().map(|line| format!("  {line}"));

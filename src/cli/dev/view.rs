@@ -25,12 +25,14 @@ const COLOURS: [Color; 10] = [
     Color::LightMagenta,
     Color::LightBlue,
 ];
+/// Width of the bar for the node that owns the most partitions.
 const BAR_COLUMNS: usize = 16;
 /// Partitions per row of the map, each `CELL_COLUMNS` wide. Rings that would exceed `CELL_ROWS_MAX` rows use longer
 /// rows of narrow cells.
 const CELLS_PER_ROW: usize = 16;
 const CELL_COLUMNS: u16 = 3;
 const CELL_ROWS_MAX: usize = 8;
+/// Width of the partition number at the start of each row of the map.
 const LABEL_COLUMNS: u16 = 5;
 /// Minimum height of the event list when the hints are shown too.
 const EVENT_LINES_MIN: u16 = 8;
@@ -46,6 +48,7 @@ pub(super) struct ViewState<'a> {
     pub(super) selected: usize,
     /// Whether to show only the hints.
     pub(super) hints_only: bool,
+    /// Example commands to try in another terminal.
     pub(super) hints: &'a [String],
 }
 

@@ -15,7 +15,7 @@ const HTTP_ENV_PREFIX: &str = "NATS_RING_HTTP";
 /// Prefixes of the variables that select a NATS deployment and its credentials. Nodes on a private server must not
 /// inherit them.
 const NATS_ENV_PREFIXES: [&str; 3] = ["NATS_RING_NATS", "NATS_RING_CONTEXT", "NATS_RING_CONFIG"];
-/// Variables that `dev` ignores. Nodes that inherited them could log in as a different user from `dev`.
+/// Prefixes of the variables that `dev` ignores. Nodes that inherited them could log in as a different user from `dev`.
 const IGNORED_ENV_PREFIXES: [&str; 2] = ["NATS_RING_CONTEXT", "NATS_RING_CONFIG"];
 
 /// Working directory of a run. Dropping it removes the directory and its contents.
@@ -62,8 +62,8 @@ impl DevWorkspace {
         }
     }
 
-    /// Returns the environment variables that nodes must not inherit: the HTTP settings, plus all NATS settings on a
-    /// private server, or otherwise only those that `dev` ignores.
+    /// Returns the environment variables that nodes must not inherit. These always include the HTTP settings and the
+    /// variables that `dev` ignores. On a private server they include all NATS settings too.
     pub(super) fn env_to_remove(on_private_server: bool) -> Vec<OsString> {
         let names = std::env::vars_os().map(|(name, _)| name);
         let prefixes: &[&str] = if on_private_server { &NATS_ENV_PREFIXES } else { &IGNORED_ENV_PREFIXES };

@@ -11,8 +11,8 @@ use tikv_jemalloc_ctl::{Access, AsName, Result, arenas};
 
 use crate::host::container::resident_bytes;
 
-/// The jemalloc options for freed pages. By default, the process retains them for ten seconds, and then until the
-/// system needs them.
+/// The jemalloc options for freed pages. The process retains a *dirty* page, by default for ten seconds. The system may
+/// reclaim a *muzzy* page when it needs the memory.
 #[cfg(feature = "jemalloc")]
 const DECAY_OPTIONS: [&str; 2] = ["dirty_decay_ms", "muzzy_decay_ms"];
 /// How long freed pages are retained while there is headroom. Releasing them at once accounted for 40% of the
@@ -22,10 +22,12 @@ const RETAIN_MS: isize = 1000;
 const HEADROOM_BYTES: u64 = 192 * 1024 * 1024;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Growth between two checks that indicates that the cache is filling. Growing hash tables need fresh pages, which are
-/// not resident until they are written. Reused pages are resident already.
+/// Growth of the entries between two checks above which the cache counts as filling, and freed pages are not retained.
+/// Growing hash tables should get fresh pages, which are not resident until they are written, rather than reused pages,
+/// which are resident already.
 const FILLING_BYTES: u64 = 256 * 1024;
-/// jemalloc releases pages only during allocator calls, so an idle node needs a periodic purge.
+/// Number of checks between purges of the freed pages. jemalloc releases pages only during allocator calls, so an idle
+/// node would otherwise keep them.
 const PURGE_EVERY_CHECKS: u64 = 50;
 
 /// Makes jemalloc release freed pages to the system at once instead of after ten seconds, which the memory limit relies
@@ -34,7 +36,8 @@ const PURGE_EVERY_CHECKS: u64 = 50;
 pub fn configure_allocator() {
     // Fails only if jemalloc lacks the option. It then retains freed pages longer, which is not fatal.
     let _ = set_decays(0);
-    // If huge pages are always on, each page in use pins 2 MiB. With many threads, that exceeded the limit by a third.
+    // If huge pages are always on, each page in use pins 2 MiB. With many threads, that made the process exceed its
+    // memory limit by a third.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
@@ -62,6 +65,7 @@ fn set_decays(_dirty_ms: isize) -> Result<(), std::convert::Infallible> {
     Ok(())
 }
 
+/// Sets the decay of dirty pages to `dirty_ms`, and that of muzzy pages to zero.
 #[cfg(feature = "jemalloc")]
 fn set_decays(dirty_ms: isize) -> Result<()> {
     let set = |name: String| name.name().write(if name.contains("dirty") { dirty_ms } else { 0 });

@@ -170,6 +170,7 @@ impl ServeArgs {
             copy_rate: self.copy_rate,
             return_delay: self.return_delay,
             evicted_delay: self.evicted_delay,
+            // `Settings` uses the old name of `--data-dir`.
             keep: self.renamed.data_dir?,
             kv_replicas: self.kv_replicas,
             wait: self.wait,

@@ -97,11 +97,12 @@ pub(super) async fn serve(config: Config, extended: ExtendedConfig) -> Result<()
     let result = run_until_left(started, front_end, address, signals, &mut reporter, parent_exited).await;
     let result = result.and_then(|()| match cache.abandoned_writes() {
         0 => Ok(()),
-        // The pending writes are persisted with the replicas, for the next process.
+        // With `--data-dir` (`keep`), the pending database writes are saved with the replicas, for the next process.
         _ if config.keep.is_some() => Ok(()),
         writes => Err(CliError::new(Code::DrainIncomplete, lost_writes_message(writes))),
     });
-    // An interrupted node still holds its lease, which the parent must end.
+    // Report that the node has left, unless its drain was interrupted: it then still holds its lease, which the
+    // supervising parent must end.
     if !result.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
         reporter.report(None).await;
     }
@@ -178,11 +179,14 @@ async fn run_until_left(
         AbortOnDropHandle::new(tokio::spawn(Arc::clone(&node.cache).run_backing_stores(client.clone())));
     let _notification_listeners = stores::listen(&node.stores, &client)?;
     let ring = node.ring.downgrade();
+    // If no other node remains to take over, the cache flushes its pending database writes before releasing a
+    // partition.
     node.cache.set_others_remain(move || ring.upgrade().is_none_or(|ring| ring.others_remain()));
     let status = node.ring.status();
     let agreement = stores::check_agreement(node.ring.bus(), status.ring, status.node, node.stores.clone());
     let _agreement = AbortOnDropHandle::new(tokio::spawn(agreement));
     let ring = node.ring.clone();
+    // Repair compares this node's in-sync replicas of other nodes' partitions with their owners.
     let repair = Arc::clone(&node.cache).run_repair(client, move || ring.copies_held());
     let _repair = AbortOnDropHandle::new(tokio::spawn(repair));
     let (leaving, drain_delay) = (&front_end.leaving, front_end.drain_delay);
@@ -244,7 +248,8 @@ async fn wait_until_left(
         }
     };
     leaving.cancel();
-    // The delay applies only after a signal, not after the parent's exit.
+    // `drain_delay` applies only after a signal, which is the case with no drain timeout, and not after the parent's
+    // exit.
     if drain_timeout == Duration::MAX {
         tokio::select! {
             () = tokio::time::sleep(drain_delay) => {}

@@ -19,7 +19,8 @@ fn default_for_limit(limit_bytes: u64, near_cache_bytes: u64) -> Option<String> 
     (fits_mib < DEFAULT_MIB).then(|| format!("{fits_mib}MiB"))
 }
 
-/// Logs the memory setting and the container's limit, if there is one. Warns if the setting does not fit.
+/// Logs `memory_bytes`, which is `--memory` plus the near cache, and the container's limit, if there is one. Warns if
+/// it does not fit.
 pub(super) fn log_limit(memory_bytes: u64) {
     let Some(limit_bytes) = memory_limit() else { return };
     match limit_warning(memory_bytes, limit_bytes) {

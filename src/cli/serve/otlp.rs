@@ -62,7 +62,8 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Later attributes win, so the OpenTelemetry variables override the node's own values.
+/// Describes this node to the collector. Later attributes win, so the `OTEL_*` variables override the node's own
+/// values.
 fn resource(config: &Config) -> Resource {
     let node_attributes = [
         KeyValue::new("service.name", config.platform.to_string()),
@@ -76,7 +77,7 @@ fn resource(config: &Config) -> Resource {
         .build()
 }
 
-/// The exporter's thread has no async runtime, so this client runs its requests on the node's.
+/// HTTP client for the exporter. The exporter's thread has no async runtime, so requests run on the node's runtime.
 #[derive(Debug)]
 struct CollectorClient {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,

@@ -1,7 +1,7 @@
 //! Settings that also work under an old name: `--data-dir`, `--snapshot-interval` and `--supervise`.
 //!
 //! A clap alias cannot have its own environment variable, so each old name is a hidden flag. A flag overrides a
-//! variable whichever name each uses. `config` handles the two names in settings files.
+//! variable, whichever name each uses. The `config` module handles the two names in settings files.
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
@@ -102,7 +102,8 @@ impl RenamedSetting {
     }
 }
 
-/// The values of the renamed settings. A conflict is an error only for commands that use the setting.
+/// The values of the renamed settings. Each is an error if its old and new names were given different values. The error
+/// is stored rather than returned by the parser, so that only commands that use the setting fail.
 pub(super) struct RenamedArgs {
     pub(super) data_dir: Result<Option<String>, CliError>,
     pub(super) snapshot_interval: Result<Option<String>, CliError>,

@@ -24,7 +24,7 @@ use crate::types::BootClock;
 /// How long to wait for a port that is in use.
 const PORT_WAIT: Duration = Duration::from_secs(3);
 const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Minimum budget for staging incoming partition transfers.
+/// Minimum size of the buffer for partitions that this node is receiving in handoffs.
 const STAGING_BYTES_MIN: u64 = 32 * 1024 * 1024;
 /// Divisor for the share of `--memory` (1/16) that is reserved for requests and heap fragmentation.
 const OVERHEAD_DIVISOR: u64 = 16;
@@ -64,6 +64,7 @@ pub(super) async fn start(
     let timing = Timing::for_lease(config.lease);
     let options = ConnectOptions {
         name: format!("{} {}", config.platform, config.node),
+        // Retry a lost connection at least once per heartbeat interval.
         reconnect_delay_max: timing.beat(),
         ..login::connect_options(&config.nats, config.wait)?
     };
@@ -109,8 +110,8 @@ pub(super) async fn start(
     Ok(StartedNode { ring, cache, metrics, stores: extended.stores })
 }
 
-/// State is staged before a handoff only when there are no replicas, so the memory that replicas would use is available
-/// for staging.
+/// Size of the buffer for partitions that this node is receiving in handoffs. A handoff uses this buffer only when the
+/// partition has no other replicas, so the memory that replicas would use is available for it.
 fn staging_bytes(memory_bytes: u64) -> usize {
     usize::try_from((memory_bytes / 8).max(STAGING_BYTES_MIN)).unwrap_or(usize::MAX)
 }

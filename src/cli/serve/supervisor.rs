@@ -1,8 +1,9 @@
 //! The supervising parent process (`--supervise`). It runs the node as a child and holds no data. If the node dies, the
 //! parent ends its lease, so that other nodes take over without waiting for expiry.
 //!
-//! The node's stdin is a socket to the parent. The node reports its current incarnation on it, and learns of the
-//! parent's exit when it closes. `run` is the parent's side; `Parent` is the node's.
+//! The node's stdin is a socket to the parent. The node reports its current incarnation on the socket, one line of JSON
+//! per change, and learns of the parent's exit when the socket closes. `run` is the parent's side; `Parent` is the
+//! node's.
 
 use std::ffi::OsString;
 use std::io;
@@ -157,8 +158,8 @@ impl Parent {
 /// Reports the node's incarnation to the parent and to the `--life-file`, where these exist.
 pub(super) struct IncarnationReporter {
     parent: Option<OwnedWriteHalf>,
-    /// Leaked, so that it stays locked until the process exits. A free lock must prove that no part of the node is
-    /// running.
+    /// The `--life-file`. Leaked, so that it stays locked until the process exits: other processes take a free lock as
+    /// proof that no part of the node is running.
     file: Option<(&'static mut IncarnationFile, RingName)>,
 }
 

@@ -1,7 +1,8 @@
 //! Moves the connections off a NATS server that is responsive but isolated from its cluster.
 //!
 //! An isolated server keeps its clients and reports no error, so nodes on it would lose their leases and be
-//! unreachable.
+//! unreachable. A process has a *heartbeat connection*, which renews leases, and a *data connection*, which carries
+//! requests between nodes. They move separately:
 //!
 //! - Requests on the heartbeat connection go to JetStream. If they stay unanswered, that connection tries other
 //!   servers. No server can respond during a leader election, so the attempts back off.
@@ -17,9 +18,11 @@ use super::{Connection, ConnectionInner};
 use crate::types::run_catching_panic;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of servers tried at each backoff step. An election may last this long, and a node that finds the new leader a
-/// lease after the others is evicted, so the first attempts must not slow down.
+/// Number of servers tried before the wait between attempts grows by one step. A JetStream leader election can outlast
+/// several attempts, and a node that reaches the new leader a full lease after the other nodes is evicted, so the first
+/// attempts must not slow down.
 const TRIES_PER_BACKOFF_STEP: u32 = 10;
+/// Upper bound on the wait for a JetStream response before the next server is tried.
 const SILENCE_LIMIT_MAX: Duration = Duration::from_secs(10);
 /// Gives JetStream time to respond even if the reconnect delay is configured as zero.
 const SILENCE_LIMIT_MIN: Duration = Duration::from_millis(150);
@@ -30,7 +33,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const MISSED_PROBES_MAX: usize = 2;
 /// Reconnects per server change. The client picks a server at random, and may pick the same one again.
 const RECONNECTS_MAX: usize = 4;
-/// Timeout for one server change.
+/// Timeout for each step of a server change: reading the client's server pool, and each reconnect.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Monitors both connections until one is dropped. `silence_limit` is how long JetStream may leave all requests
@@ -61,7 +64,7 @@ struct FailoverMonitor {
     tries: u32,
     /// When the data connection was last considered healthy.
     healthy_at: Instant,
-    /// Number of probes that it has missed since.
+    /// Number of probes that the data connection has missed since `healthy_at`.
     missed_probes: usize,
 }
 

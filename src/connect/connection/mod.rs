@@ -1,4 +1,4 @@
-//! One NATS connection, with its inbox and its link monitor.
+//! One NATS connection, with its inbox, which receives replies, and its link monitor, which tracks whether it is up.
 //!
 //! A `Connection` exists only after the server's version has been checked. Start at `Connection::open`. `startup` waits
 //! for the server, and `failover` later moves a pair of connections off a server that is isolated from its cluster.

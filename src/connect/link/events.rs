@@ -21,6 +21,7 @@ const NO_OTHER_SERVER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Event state of one connection.
 pub(in crate::connect) struct ConnectionEvents {
+    /// Name of the connection, for logs.
     connection: String,
     slow_consumers: AtomicU64,
     /// Set during a deliberate server change.
@@ -102,7 +103,7 @@ impl ConnectionEvents {
         self.failing_over.store(failing_over, Ordering::Relaxed);
     }
 
-    /// Warns that the server should be left but no other is known.
+    /// Warns that the connection should move off `server`, but knows of no other server.
     pub(in crate::connect) fn warn_no_other_server(&self, server: &str, reason: &str) {
         if self.no_other_server_log.pass(BootClock.now()).is_some() {
             tracing::warn!(
@@ -141,7 +142,7 @@ impl ConnectionEvents {
         self.last_error().filter(|error| error.to_lowercase().contains("permissions violation"))
     }
 
-    /// Clears the last error once it has been handled.
+    /// Clears the last error. Called when the connection works again.
     pub(in crate::connect) fn clear_last_error(&self) {
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }

@@ -58,8 +58,8 @@ async fn run(client: Client, events: Arc<ConnectionEvents>, tx: watch::Sender<bo
             _ = poll.tick() => {}
         }
         let (connected, current_connects) = (is_connected(&client), statistics.connects.load(Ordering::Relaxed));
-        // Notify even if the connection dropped and recovered between two checks, because watchers must verify the
-        // store after a reconnect.
+        // Notify even if the connection dropped and recovered between two checks, because watches on the ring's bucket
+        // must reread it after every reconnect.
         let changed = connected != *tx.borrow() || current_connects != connects;
         if !events.is_failing_over() {
             log.update(connected, changed);

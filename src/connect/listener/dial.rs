@@ -1,4 +1,5 @@
-//! Connects a listener to the same server as the data connection, including TLS and authentication.
+//! Connects a listener to the same server as the data connection (the one that carries requests between nodes),
+//! including TLS and authentication.
 
 use std::sync::Arc;
 use std::time::Duration;

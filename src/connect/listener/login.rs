@@ -12,12 +12,11 @@ use crate::host::text_file;
 
 /// The listener's credentials. As for the other connections, a `.creds` file is read only once.
 pub(super) enum Login {
+    /// Credentials that are used as given, with no file to read.
     Direct(Credentials),
+    /// The contents of a `.creds` file.
     #[cfg(feature = "nkeys")]
-    Jwt {
-        jwt: String,
-        seed: String,
-    },
+    Jwt { jwt: String, seed: String },
 }
 
 /// Protocol level 1: the client accepts asynchronous `INFO` updates about the cluster.

@@ -1,12 +1,13 @@
-//! A separate, minimal NATS connection that receives requests from plain NATS clients.
+//! The *listener*: a separate, minimal NATS connection that receives requests from plain NATS clients, that is,
+//! programs that do not use this library.
 //!
 //! The NATS client library drops its connection on a message that it cannot parse, such as a subject or header that is
 //! not UTF-8, or a header line without a colon. That would lose other clients' requests. The listener instead treats
 //! subjects and headers as raw bytes (`protocol`).
 //!
-//! The listener connects to the same server as the data connection, and only while that connection is up, because
-//! another server may not yet know of the requester's inbox subscription. In a cluster, responses are sent on this
-//! connection too. Start at `run`.
+//! The listener connects to the same server as the data connection (the one that carries requests between nodes), and
+//! only while that connection is up, because another server may not yet know of the requester's inbox subscription. In
+//! a cluster, responses are sent on the listener's connection too. Start at `run`.
 
 mod dial;
 mod login;
@@ -54,6 +55,7 @@ struct ListenerShared {
     subscriptions: Mutex<ListenerSubscriptions>,
     /// Signalled when there are bytes to send.
     wake_writer: Notify,
+    /// Number of messages dropped because a subscription's buffer was full.
     dropped: AtomicU64,
     /// Whether the last dial failed while the data connection was up.
     is_rejected: AtomicBool,
@@ -64,6 +66,7 @@ struct ListenerShared {
 /// The messages of one subscription. Dropping it unsubscribes.
 pub(crate) struct ListenerSubscription {
     listener: Listener,
+    /// The subscription's ID in the NATS protocol.
     sid: u64,
     messages: mpsc::Receiver<RawMessage>,
 }
@@ -169,7 +172,7 @@ impl ListenerShared {
         }
     }
 
-    /// `login` caches the credentials across attempts.
+    /// Connects to a server. `login` caches the credentials across attempts.
     async fn dial(&self, login: &mut Option<Login>) -> Result<Dialled, String> {
         let (configured, credentials) = self.options.resolve().map_err(|error| error.to_string())?;
         let login = match login {

@@ -100,14 +100,14 @@ impl ListenerSubscriptions {
         }
     }
 
-    /// Unsubscribes after `extra_messages` more. The server and `received` count from the same start, so both sides
-    /// agree on the last one.
+    /// Unsubscribes after `extra_messages` more. `UNSUB` takes a total, which the server counts from the `SUB` just as
+    /// `received` does, so both sides agree on the last message.
     pub(super) fn end_after(&mut self, sid: u64, extra_messages: u64) {
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return };
         let final_count = subscription.received + extra_messages;
         let (final_count, line) = match final_count <= UNSUB_COUNT_MAX {
             true => (final_count, format!("UNSUB {sid} {final_count}\r\n")),
-            // In-flight messages still arrive before the PONG.
+            // The server cannot count that far, so unsubscribe now. In-flight messages still arrive before the PONG.
             false => (subscription.received, format!("UNSUB {sid}\r\n")),
         };
         subscription.auto_unsubscribe = Some(AutoUnsubscribe { final_count, is_confirmed: false });

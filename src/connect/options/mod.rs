@@ -156,7 +156,8 @@ impl ConnectOptions {
     }
 
     /// Returns the addresses without credentials, and the credentials to use: the explicit ones, or else those in the
-    /// URLs. `async_nats` ignores the user and password in a URL, but logs both.
+    /// URLs. The two are separated because `async_nats` does not log in with the user and password in a URL, but writes
+    /// both to its log.
     pub(super) fn resolve(&self) -> Result<(Vec<ServerAddr>, Credentials), ConnectError> {
         let addresses = self.addresses()?;
         let mut from_urls: Vec<Credentials> = addresses.iter().filter_map(url_credentials).collect();

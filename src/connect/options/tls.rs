@@ -66,6 +66,7 @@ impl Tls {
             check_pem_file(key, PRIVATE_KEY, "private key")?;
             options = options.add_client_certificate(certificate.clone(), key.clone());
         }
+        // The client cannot parse a PEM file that starts with a byte order mark.
         if self.files().any(|file| pem::has_bom(file)) {
             options = options.tls_client_config(self.load_client_config().map_err(ConnectError::Client)?);
         }
@@ -77,8 +78,9 @@ impl Tls {
         self.ca_file.iter().chain(client_files)
     }
 
-    /// Builds the TLS configuration directly, for the listener and for files with a byte order mark, which the client
-    /// cannot parse. The client then keeps this configuration instead of rereading the files on every connect.
+    /// Builds the TLS configuration without the NATS client: for `connect::listener`, which opens its own socket, and
+    /// for files with a byte order mark, which the client cannot parse. A client that is given this configuration keeps
+    /// it instead of rereading the files on every connect.
     pub(crate) fn load_client_config(&self) -> Result<ClientConfig, String> {
         let mut roots = RootCertStore::empty();
         match &self.ca_file {

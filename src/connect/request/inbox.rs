@@ -20,18 +20,22 @@ use super::stream_ack::acknowledging_stream;
 use crate::connect::link::{ConnectionEvents, is_connected};
 use crate::types::{lazy_timeout, run_catching_panic};
 
-/// Number of pending requests from which bundling starts. With fewer, there is rarely another request to bundle with.
+/// Number of pending requests from which requests to one node are *bundled*: sent together in one NATS message. With
+/// fewer, there is rarely another request to bundle with.
 const BUNDLING_THRESHOLD: usize = 4;
 /// Requests come in bursts, so bundling continues for this many requests after the threshold was last reached.
 const BUSY_FOR_REQUESTS: u64 = 128;
-/// Delay after which a bundled response is overdue. Short enough for an unbundled retry within the request's deadline.
+/// Delay after which a bundled response is overdue, and bundling to that subject stops until the node accepts it again.
+/// Short enough for an unbundled retry within the request's deadline.
 const OVERDUE_AFTER: Duration = Duration::from_millis(500);
 
 /// Sends one connection's requests and matches their replies.
 pub(crate) struct Inbox {
     client: Client,
     prefix: String,
+    /// Number of requests sent.
     requests: AtomicU64,
+    /// Number of JetStream responses counted by `record_response`.
     responses: AtomicU64,
     /// Bundling stays on until `requests` reaches this value.
     busy_until: AtomicU64,
@@ -57,6 +61,8 @@ fn deliver(message: Message, pending: &PendingRequests, bundler: &Bundler, event
             pending.fail(first..first.saturating_add(FRAMES_MAX), &InboxError::NoResponders);
         }
         ReplyTo::Bundle(_) => {
+            // Nodes never reply to a bundle as a whole, so look for the acknowledgement of a stream that captures the
+            // subject.
             acknowledging_stream(&message.payload).iter().for_each(|name| events.log_stream_capture(name))
         }
         ReplyTo::Single(token) | ReplyTo::Offer(token) | ReplyTo::Bundled(token) => {
@@ -169,6 +175,7 @@ impl Inbox {
     }
 
     /// Records a response from JetStream itself, as opposed to one that a single server produced locally.
+    /// `connection::failover` changes server when requests are sent but this count stands still.
     pub(crate) fn record_response(&self) {
         self.responses.fetch_add(1, Ordering::Relaxed);
     }

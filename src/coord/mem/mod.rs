@@ -250,14 +250,14 @@ impl MemStore {
 }
 
 impl MemStoreState {
-    fn live_revision(&self, key: &str) -> Revision {
+    fn last_revision_of(&self, key: &str) -> Revision {
         self.entries.get(key).map_or(Revision::NONE, |entry| entry.revision)
     }
 
     fn cas(&mut self, key: &str, expected: Revision, value: &Bytes) -> Result<Revision, CasError> {
         let deleted = self.entries.get(key).is_some_and(|entry| entry.value.is_none());
         let creates_over_marker = expected == Revision::NONE && deleted;
-        if self.live_revision(key) != expected && !creates_over_marker && checks_revision(key) {
+        if self.last_revision_of(key) != expected && !creates_over_marker && checks_revision(key) {
             return Err(CasError::Conflict);
         }
         Ok(self.write(key, Some(value.clone())))
@@ -306,11 +306,12 @@ impl MemStoreState {
             return scripted;
         }
         let Self { faults, rng, .. } = self;
-        faults.cas.iter().find(|(_, probability)| hits(rng, *probability)).map(|(fault, _)| *fault)
+        faults.cas.iter().find(|(_, probability)| random_chance(rng, *probability)).map(|(fault, _)| *fault)
     }
 }
 
-/// Whether a revision mismatch rejects a write of this key. False only if a test has disabled the guard.
+/// Whether a revision mismatch rejects a write of this key. False only if a test has switched off that safety rule (see
+/// `types::guard`).
 fn checks_revision(key: &str) -> bool {
     guard::holds(match key.split('.').next() {
         Some("own") => Guard::ClaimRevision,
@@ -321,7 +322,7 @@ fn checks_revision(key: &str) -> bool {
 }
 
 /// Returns true with this probability. A probability of 0 does not advance the generator.
-fn hits(rng: &mut SmallRng, probability: f64) -> bool {
+fn random_chance(rng: &mut SmallRng, probability: f64) -> bool {
     probability > 0.0 && rng.random_bool(probability.min(1.0))
 }
 
@@ -380,7 +381,7 @@ impl Store for MemStore {
             return Err(StoreError("not connected".to_owned()));
         }
         let state = self.state();
-        Ok(StoreIdentity(format!("life {}, meta {}", state.incarnation, state.live_revision(&Key::Meta.text()).0)))
+        Ok(StoreIdentity(format!("life {}, meta {}", state.incarnation, state.last_revision_of(&Key::Meta.text()).0)))
     }
 }
 

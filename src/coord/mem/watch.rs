@@ -1,22 +1,22 @@
 //! A watch on the in-memory store, implemented as a cursor into its history and not as a queue.
 //!
-//! As with the real bucket's history of one, a lagging reader sees only the last write of each key.
+//! The real bucket keeps only the last write of each key, so here too a lagging reader sees only those.
 
 use std::pin::pin;
 use std::sync::Arc;
 
-use super::{MemStore, MemStoreState, hits};
+use super::{MemStore, MemStoreState, random_chance};
 use crate::coord::store::{Entry, Position, Revision, WatchItem, WatchScope, WatchStream};
 
 impl MemStoreState {
     fn should_inject_gap(&mut self) -> bool {
-        let gap = hits(&mut self.rng, self.faults.watch_gap);
+        let gap = random_chance(&mut self.rng, self.faults.watch_gap);
         self.fault_counts.watch_gap += u64::from(gap);
         gap
     }
 
     fn should_repeat(&mut self) -> bool {
-        let repeat = hits(&mut self.rng, self.faults.watch_repeat);
+        let repeat = random_chance(&mut self.rng, self.faults.watch_repeat);
         self.fault_counts.watch_repeat += u64::from(repeat);
         repeat
     }
@@ -46,7 +46,9 @@ pub(super) fn start(store: MemStore, scope: WatchScope, position: Position) -> W
 struct MemWatch {
     store: MemStore,
     scope: WatchScope,
+    /// The store's incarnation when the watch began. It changes if the store is recreated.
     incarnation: u64,
+    /// Number of the store's rollbacks that this watch has already checked.
     rollbacks_seen: usize,
     /// The connection's disconnect count at the last poll.
     disconnects: u64,
@@ -95,7 +97,7 @@ impl MemWatch {
         }
         let Some(cursor) = self.cursor else { return Some(self.snapshot(&state)) };
         let Some(change) = self.change_after(cursor, &state) else {
-            // Nothing up to here is in scope, so avoid scanning it again.
+            // No write after the cursor is in scope, so skip them all and avoid scanning them again.
             self.cursor = Some(state.last_revision);
             return None;
         };

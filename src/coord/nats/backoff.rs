@@ -1,13 +1,14 @@
 //! Backoff for watches on an overloaded server.
 //!
-//! Every new feed makes the server resend the whole state, so reopening immediately would keep it overloaded. Repeated
-//! losses therefore lengthen both the heartbeat timeout and the delay before reopening.
+//! A watch reads from a *feed*, a set of JetStream consumers, and replaces it when it is lost. Every new feed makes the
+//! server resend the whole state, so reopening immediately would keep it overloaded. Repeated losses therefore lengthen
+//! both the heartbeat timeout and the delay before reopening.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Heartbeats that may be missed before a consumer counts as lost.
+/// Idle heartbeats from the server that may be missed before a consumer counts as lost.
 const MISSED_HEARTBEATS_MAX: u32 = 3;
 /// Maximum number of times that the heartbeat timeout doubles.
 const DOUBLINGS_MAX: u32 = 3;

@@ -78,7 +78,8 @@ async fn open_existing(jetstream: &Context, bucket: &str) -> Result<kv::Store, B
     })
 }
 
-/// Retries `attempt` until it succeeds, fails permanently, or the connection's wait time is over.
+/// Retries `attempt` until it succeeds or fails permanently, for at most the connection's startup timeout or
+/// `CLUSTER_WAIT_MAX`, whichever is shorter.
 async fn with_retries<T, F>(connection: &Connection, bucket: &str, attempt: impl Fn() -> F) -> Result<T, StoreError>
 where
     F: Future<Output = Result<T, BucketError>>,
@@ -110,7 +111,8 @@ async fn find_or_create(
         stream_config.max_bytes = MAX_BYTES_IF_REQUIRED;
         created = jetstream.create_stream(stream_config.clone()).await;
     }
-    // Detect a standalone server by this error, because its `INFO` may be sent too early to be reliable.
+    // Detect a standalone server by this error and not by its `INFO`, which may be sent too early to show whether it is
+    // clustered.
     if requested_replicas.is_none() && rejected_with(&created, ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED) {
         stream_config.num_replicas = 1;
         created = jetstream.create_stream(stream_config).await;

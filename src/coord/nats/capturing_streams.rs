@@ -1,6 +1,6 @@
 //! Finds streams that capture the ring's subjects, and so reply to requests in place of the nodes.
 //!
-//! A stream with `no_ack`, which an archive of all subjects must set, does not reply and is ignored.
+//! A stream with `no_ack` does not reply, and is ignored. A stream that archives all subjects must have that setting.
 
 use async_nats::jetstream::context::Context;
 use async_nats::jetstream::response::Response;
@@ -21,6 +21,7 @@ struct StreamNames {
     streams: Option<Vec<String>>,
 }
 
+/// Finds a stream that captures any of `subjects` and replies. Their shared first token is the ring's name.
 pub(super) async fn find_capturing(
     connection: &Connection,
     jetstream: &Context,
@@ -29,8 +30,8 @@ pub(super) async fn find_capturing(
     let Some((ring, _)) = subjects.first().and_then(|subject| subject.split_once('.')) else { return Ok(None) };
     let request = NamesRequest { subject: format!("{ring}.>") };
     let response: Response<StreamNames> = tokio::select! {
-        // Check the permission first and do not resend a denied request, because the server and the log report each
-        // violation.
+        // Look for an earlier denial first, so that a denied request is not sent again: both the server and this
+        // process log every violation.
         biased;
         () = connection.wait_for_denial(NAMES_API) => {
             return Err(StoreError(format!("this NATS user is not permitted to list streams ($JS.API.{NAMES_API})")));

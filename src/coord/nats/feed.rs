@@ -1,8 +1,8 @@
 //! A *feed* is one subscription to the keys of a scope. It yields the current state (the *listing*), then every change,
 //! and an error once anything is missed.
 //!
-//! Each filter has its own consumer. A lagging consumer with several filters scans all subjects of a block for each
-//! message, and a hundred of those keep a server from ever catching up.
+//! Each filter has its own consumer. For a lagging consumer with several filters, the server scans all subjects of a
+//! storage block for each message, and a hundred such consumers keep it from ever catching up.
 //!
 //! The client's ordered consumer takes ten seconds to notice that it was deleted, so these consumers use their own
 //! heartbeat interval. Recovery is left to the `watch` module. Start at `FeedSource::open`.
@@ -48,7 +48,8 @@ pub(super) struct FeedSource {
     pub(super) filters: Vec<String>,
     pub(super) idle_heartbeat: Duration,
     pub(super) warnings: BucketWarnings,
-    /// Whether the ring has many members, as last seen by the watch that covers them.
+    /// Whether the ring has many members. The watch of `WatchScope::Ring` sets it, and all watches then reread their
+    /// state less often.
     pub(super) is_large_ring: Arc<AtomicBool>,
 }
 
@@ -164,8 +165,8 @@ impl FeedSource {
         Ok(OpenedFeed { feed, idle_heartbeat: self.idle_heartbeat, created, head, listing })
     }
 
-    /// Asks the stream for its key count. A new consumer's own count omits keys being rewritten at that moment, about
-    /// once in a thousand times.
+    /// Asks the stream how many keys match `filter`. A new consumer's `num_pending` is not enough: about once in a
+    /// thousand times it omits keys that are being rewritten at that moment.
     async fn count_keys(&self, filter: &str) -> Result<u64, OpenError> {
         #[derive(serde::Deserialize)]
         struct Subjects {

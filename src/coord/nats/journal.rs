@@ -22,7 +22,7 @@ use crate::types::RingName;
 
 /// Size limit of the stream: a few hundred thousand entries.
 const BYTES_MAX: i64 = 64 * 1024 * 1024;
-/// Limit per entry type, so that frequent samples and rejections do not push out rare events.
+/// Limit per entry type, so that frequent types, such as periodic samples, do not push out rare events.
 const ENTRIES_PER_TYPE_MAX: i64 = 20_000;
 /// Entries read at once.
 const FETCH_BATCH_ENTRIES: usize = 500;

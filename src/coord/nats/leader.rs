@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream::{ClusterInfo, PeerInfo};
 
-/// A leader hears from each follower once a second, and a new election takes at least four seconds of silence.
+/// A follower that has been silent for longer is out of contact. A leader hears from each follower once a second, and
+/// an election needs at least four seconds of silence, so a leader in contact with a majority cannot have been
+/// replaced.
 const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Returns a reason if the info may be only one server's view.

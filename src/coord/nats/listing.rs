@@ -1,4 +1,5 @@
-//! Collects the initial state of a feed, and decides when it is complete despite concurrent writes.
+//! Collects the *listing*, the initial state that a feed (one JetStream consumer per key filter) delivers, and decides
+//! when it is complete despite concurrent writes.
 //!
 //! Consumers start with the last write of each key. A key rewritten before its turn arrives later, behind writes of new
 //! keys, and the server's pending count skips it. Completion is therefore detected by counting distinct keys.
@@ -19,6 +20,7 @@ const LATE_KEYS_WAIT: Duration = Duration::from_millis(250);
 pub(super) struct FeedListing {
     deliveries: HashMap<String, Delivery>,
     consumers: Vec<FilterProgress>,
+    /// The stream's last revision before the consumers were created.
     head: Revision,
 }
 
@@ -36,6 +38,7 @@ struct FilterProgress {
     filter: String,
     /// Number of initial keys not yet received.
     missing_keys: u64,
+    /// Revision of the last write received.
     last_revision: Revision,
     /// The stream's last revision, if the consumer is on the stream leader. Other servers may lag.
     leader_revision: Option<Revision>,
@@ -93,7 +96,8 @@ impl FeedListing {
         self.deliveries.values()
     }
 
-    /// The revision up to which the absence of `key` proves that it was removed.
+    /// The revision up to which the listing is known to be complete for the filter that matches `key`. If `key` was
+    /// written at or before it and is not listed, it was removed. `Revision::NONE` if nothing is proved.
     pub(super) fn complete_up_to(&self, key: &str) -> Revision {
         let progress = self.consumers.iter().find(|progress| progress.complete && matches(&progress.filter, key));
         progress.map_or(Revision::NONE, |progress| progress.leader_revision.unwrap_or(progress.last_revision))

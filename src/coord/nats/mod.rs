@@ -75,8 +75,8 @@ pub struct NatsStore {
     bucket: kv::Store,
     /// The requested number of stream replicas, for recreating the bucket.
     replicas: Option<usize>,
-    /// Set for nodes, which drop their data if the store's identity changes and so need an exact one. Clients only
-    /// reload the ring.
+    /// Set by `open`, which nodes use. A node drops its data if the store's identity changes, so its identity comes
+    /// from `meta_write_stamp`. A client only reloads the ring, so the stream's less reliable creation time is enough.
     for_node: bool,
     tuning: WatchTuning,
     warnings: warnings::BucketWarnings,
@@ -196,7 +196,8 @@ impl NatsStore {
             Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => return Ok(None),
             Err(error) => tracing::debug!(%error, "cannot read 'meta' from the bucket's leader"),
         }
-        // The user may lack permission to query the leader. A replica may lag, but not by the age of a ring.
+        // The user may lack permission to query the leader, so read from any replica. A replica may lag, but `meta` is
+        // written only when the ring is created or recovers from metadata loss.
         let entry =
             self.bucket.entry(key.as_str()).await.map_err(|error| StoreError(format!("key '{key}': {error}")))?;
         Ok(entry.map(|entry| (entry.revision, entry.created)))

@@ -4,7 +4,8 @@
 //! working feed keeps running until its replacement is ready, so a relist delays no changes. Each new listing is
 //! compared with the state seen so far, and a rollback or a recreated bucket ends the watch. Start at `run`.
 //!
-//! A *relist* is the periodic replacement of a working feed, which reads the whole state again.
+//! A *feed* is one set of JetStream consumers. It delivers the current state (its *listing*) and then every change. A
+//! *relist* is the periodic replacement of a working feed, which reads the whole state again.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -30,12 +31,13 @@ const ROLLBACK_CONFIRMATIONS: u32 = 4;
 /// Number of heartbeats for which a feed's server may lag. A feed may be on any replica of the bucket, and one that was
 /// isolated can take ten seconds or more to catch up while still sending heartbeats.
 const HEARTBEATS_BEHIND_MAX: u32 = 3;
-/// The key that distinguishes incarnations of a bucket.
+/// The key whose revision and timestamp show whether the bucket is still the same one or was recreated.
 const META: &str = "meta";
-/// Keys per relist interval. A scope with more keys is relisted proportionally less often.
+/// The time between relists is one `relist_every` for each this many keys in the scope, rounded up.
 const KEYS_PER_RELIST_INTERVAL: usize = 256;
-/// From this many members, relists and the ring watch's heartbeats slow down by `LARGE_RING_SLOWDOWN`, since they are
-/// most of an idle ring's server load. Lease feeds, and feeds opened after a loss, keep the normal heartbeat.
+/// From this many members, relists and the heartbeats of the `WatchScope::Ring` watch slow down by
+/// `LARGE_RING_SLOWDOWN`, since they are most of an idle ring's server load. Feeds of other scopes, and feeds that
+/// replace a lost one, keep the normal heartbeat.
 const LARGE_RING_MEMBERS: usize = 64;
 const LARGE_RING_SLOWDOWN: u32 = 3;
 /// Delay before rechecking a suspected rollback.
@@ -47,8 +49,8 @@ pub struct WatchTuning {
     /// Interval of the server's idle heartbeats. A consumer is replaced after three are missed, or more if one was
     /// replaced recently.
     pub idle_heartbeat: Duration,
-    /// Interval between full relists, plus up to 25% jitter. Multiplied by the number of keys divided by 256, rounded
-    /// up.
+    /// Interval at which the whole state is read again, plus up to 25% jitter. Multiplied by the number of keys divided
+    /// by 256, rounded up, and by three in a ring of 64 or more members.
     pub relist_every: Duration,
 }
 
@@ -68,7 +70,7 @@ struct KvWatch {
     created: String,
     /// The last write seen for each key, with its server timestamp.
     seen: HashMap<String, Delivery>,
-    /// The highest revision seen on any watch.
+    /// The highest revision seen on this watch or on any other that shares the position.
     position: Position,
     /// The value of `position` when the pending open began.
     position_at_open: Revision,
@@ -171,7 +173,8 @@ impl KvWatch {
         }
     }
 
-    /// The factor by which relists slow down. The ring watch also updates `is_large_ring` for the other watches.
+    /// The factor by which relists slow down. The `WatchScope::Ring` watch, which sees the members, also updates
+    /// `is_large_ring` for the other watches.
     fn slowdown(&self) -> u32 {
         if self.source.scope == WatchScope::Ring {
             let members = self.seen.keys().filter(|key| key.starts_with("member.")).count();
@@ -229,7 +232,8 @@ impl KvWatch {
     async fn finish_open(&mut self, opened: Result<OpenedFeed, OpenError>) -> Result<OpenOutcome, WatchEnded> {
         let reset = match opened {
             Ok(opened) if self.creation_time_changed(&opened) && !self.seen.contains_key(META) => {
-                // The caller checks the bucket's identity before it opens the next watch.
+                // Without `meta`, this watch cannot tell whether the bucket is new, so it ends with a gap. The caller
+                // checks the bucket's identity before it opens the next watch.
                 self.send(WatchItem::Gap("the stream's creation time changed".to_owned())).await?;
                 return Err(WatchEnded);
             }
@@ -286,13 +290,14 @@ impl KvWatch {
         })
     }
 
-    /// Does not prove a new bucket: several server versions lose the creation time if the stream is edited between two
-    /// restarts.
+    /// Whether the stream's creation time differs from the current feed's. That alone does not prove a new bucket:
+    /// several server versions lose the creation time if the stream is edited between two restarts.
     fn creation_time_changed(&self, opened: &OpenedFeed) -> bool {
         opened.created != self.created
     }
 
-    /// `meta` is never deleted, and its revision and timestamp identify a write uniquely.
+    /// Whether the new feed lists the write of `meta` that was seen last. `meta` is never deleted, and its revision and
+    /// timestamp identify a write uniquely.
     fn has_same_meta(&self, opened: &OpenedFeed) -> bool {
         let listed = opened.listing.get(META).map(|listed| (listed.entry.revision, listed.published_nanos));
         let seen = self.seen.get(META);

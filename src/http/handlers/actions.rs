@@ -67,11 +67,12 @@ pub(super) async fn run_action(
     }
     let (value, request_type) =
         if takes_value { value(headers, &body.bytes)? } else { (Bytes::new(), ContentType::JSON) };
+    // The *stale window* is how long an entry is still served after `max-age`. Only `get-or-load` takes one.
     let stale_window = if spec.refresh { stale_for(headers)? } else { None };
     let ttl = match spec.ttl {
         TakesTtl::No => None,
-        // Clients send the same `Cache-Control` header when they store the loaded value, so its `max-age` applies to
-        // the entry, not the permit.
+        // With a stale window, the client sends the same `Cache-Control` header here and when it stores the loaded
+        // value. Its `max-age` is then meant for the entry, so only `?ttl=` sets the lifetime of the permit.
         _ if stale_window.is_some() => seconds_parameter(uri, "ttl")?,
         _ => ttl(uri, headers, "ttl")?,
     };

@@ -42,7 +42,7 @@ pub(in crate::http) async fn set(
     reject_misplaced("set", &uri, &headers, &body.bytes)?;
     let cache = state
         .writer(&headers, request.consistency.or(consistency_parameter(&uri)?).or(headers::consistency(&headers)?))?;
-    // As over NATS, the header takes precedence over the field.
+    // As over NATS, the `Idempotency-Key` header takes precedence over the request ID in the body.
     let cache = match request.request_id.filter(|_| !headers.contains_key(IDEMPOTENCY_KEY)) {
         Some(request_id) => cache.with_request_id(request_id),
         None => cache,
@@ -184,6 +184,7 @@ fn json_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiEr
 fn status_and_body(command: &Command<'_>, reply: &Reply) -> Result<(StatusCode, Bytes), ApiError> {
     let response = decode_response(reply)?;
     let status = if response == CacheResponse::Got(None) { StatusCode::NOT_FOUND } else { StatusCode::OK };
+    // `replicas` is a placeholder: only the response to `inspect` reports it.
     let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, replicas: ReplicationState::ONE };
     Ok((status, json::render_response(command, &response, &origin)))
 }

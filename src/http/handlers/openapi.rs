@@ -146,7 +146,7 @@ fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value
         let etag_schema = json!({ "type": "string", "minLength": 1, "pattern": ETAG_PATTERN });
         parameters.extend(["If-Match", "If-None-Match"].map(|name| header(name, etag_schema.clone())));
         if spec.name == "give-up" {
-            // `If-Match` carries the permit.
+            // `If-Match` carries the permit to give up: the right to load the entry, which `get-or-load` granted.
             parameters
                 .iter_mut()
                 .filter(|parameter| parameter["name"] == "If-Match")

@@ -95,7 +95,8 @@ pub(in crate::http) async fn put(State(state): State<Arc<AppState>>, request: Re
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     reject_misnamed(find("set")?, &uri, &headers)?;
     let ((value, content_type), ttl) = (value(&headers, &body.bytes)?, ttl(&uri, &headers, "ttl")?);
-    // Extend the TTL only for a permit holder, since only `get-or-load` distinguishes stale entries from fresh ones.
+    // A client with a permit from `get-or-load` may keep the entry past its TTL, to be served while it is reloaded.
+    // Other clients may not, since only `get-or-load` distinguishes stale entries from fresh ones.
     let stale_window = if condition.has_permit() { stale_for(&headers)?.unwrap_or_default() } else { Duration::ZERO };
     let ttl = ttl.map(|ttl| ttl + stale_window);
     let reply = state
@@ -126,6 +127,7 @@ pub(in crate::http) async fn post(
 ) -> Result<Response, ApiError> {
     let path = uri.path();
     let Some((resource, action)) = path.rsplit_once('/') else { return Ok(post_not_allowed(path)) };
+    // The length check excludes `/v1/keys/touch`, which names the key `touch` and no command.
     let Some(spec) = actions().find(|spec| spec.name == action && resource.len() >= KEYS_PREFIX.len()) else {
         return Ok(post_not_allowed(path));
     };

@@ -25,8 +25,9 @@ struct OwnerBody<'a> {
     suspended: Option<Suspended>,
     /// The responding node, as in every other response.
     node: NodeName,
-    /// Legacy aliases of `node` and `in_sync`.
+    /// Legacy alias of `node`.
     this_node: NodeName,
+    /// Legacy alias of `in_sync`.
     replicas: Vec<NodeName>,
 }
 
@@ -54,8 +55,9 @@ struct RingStats<'a> {
     nodes_by_state: Value,
     zones: Vec<&'a str>,
     moves: Vec<Value>,
-    /// Legacy aliases of `nodes` and `nodes_by_state`.
+    /// Legacy alias of `nodes`.
     members: &'a [MemberStatus],
+    /// Legacy alias of `nodes_by_state`.
     members_by_state: Value,
 }
 

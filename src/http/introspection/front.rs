@@ -208,7 +208,7 @@ async fn journal(ring: &Ring, payload: &[u8]) -> Result<bytes::Bytes, ServiceErr
 
 /// The basic queries that any node answers locally. [`queries`] returns the full list.
 pub const QUERIES: [&str; 3] = ["owner", "stats", "ring"];
-/// Several commands at once.
+/// The query that runs several commands at once.
 const BATCH: &str = "batch";
 const ALERTS: &str = "alerts";
 const JOURNAL: &str = "journal";
@@ -251,7 +251,7 @@ pub fn count_events(ring: &Ring, metrics: Arc<Metrics>) -> impl Future<Output = 
 fn count_event(metrics: &Metrics, ring: &WeakRing, event: &Event) {
     match event {
         Event::Owned { .. } => metrics.record_epoch_change(),
-        // State is transferred while requests are parked, so the whole move counts as the pause.
+        // Requests are parked for the whole move, including the state transfer, so the pause is also its duration.
         Event::MoveFinished { pause, .. } => metrics.record_move(*pause, *pause),
         Event::MoveAbandoned { pause, .. } => metrics.record_move_abandoned(*pause),
         Event::HookFailed { hook, .. } | Event::HookHung { hook, .. } => metrics.record_hook_failure(match *hook {

@@ -195,7 +195,8 @@ pub(in crate::http) fn stale_for(headers: &HeaderMap) -> Result<Option<Duration>
     Ok(while_revalidating.max(if_error))
 }
 
-/// Parses the durations of two `Cache-Control` directives. Each must be at least `min_seconds`.
+/// Parses the durations of two `Cache-Control` directives of a write. Each must be at least `min_seconds`. Also rejects
+/// `no-store`.
 fn directive_durations(
     headers: &HeaderMap,
     names: [&str; 2],

@@ -27,7 +27,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 type AppReceiver = watch::Receiver<Option<App>>;
 
-/// The router, with a fast path for `GET` and `PUT` of an entry, because routing takes longer than reading an entry.
+/// An axum router, with a fast path that bypasses it for `GET` and `PUT` of an entry, because axum's routing takes
+/// longer than reading the entry.
 #[derive(Clone)]
 pub(crate) struct App {
     routes: Router,
@@ -71,7 +72,8 @@ impl App {
         }
     }
 
-    /// Unauthorised requests go through the router, and so do traced ones, since a span is named after its route.
+    /// Returns the handlers' state if the request may take the fast path. Unauthorised requests go through the router,
+    /// and so do traced ones, since a span is named after its route.
     fn fast_path_for(&self, request: &Request) -> Option<&Arc<AppState>> {
         let FastPath { state, access } = self.fast_path.as_ref()?;
         let is_for_entry = matches!(*request.method(), Method::GET | Method::PUT)

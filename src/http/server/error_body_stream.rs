@@ -29,8 +29,8 @@ const REJECTIONS: [(&str, &str); 2] = [
     ),
 ];
 /// Just under 16 KiB, so that a read never fills a buffer of that size. hyper doubles its buffer whenever a read fills
-/// it, up to 400 KiB, and retains it while the connection is idle. hyper's own buffer limit would also limit the
-/// request head.
+/// it, up to 400 KiB, and retains it while the connection is idle. Lowering hyper's own buffer limit is no alternative,
+/// because that also limits the size of a request head.
 const READ_MAX_BYTES: usize = 16 * 1024 - 1;
 /// Where the status code starts in a response.
 const STATUS_OFFSET: usize = "HTTP/1.1 ".len();

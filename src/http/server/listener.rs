@@ -157,7 +157,7 @@ pub(crate) async fn serve_with(
     shutdown: impl Future<Output = ()>,
 ) -> ServeEnd {
     let spawn_connection = |stream, permit, watcher| {
-        // One child token per connection, because checking a token takes its lock.
+        // Checking a token takes its lock, so each connection gets a child token to avoid contention.
         let (app, closing, tls) = (app_slot.current(), closing.child_token(), tls.clone());
         tokio::spawn(async move {
             handle_connection(stream, app, closing, tls, limits, watcher).await;

@@ -50,7 +50,7 @@ impl TlsFiles {
             if modified != current.modified {
                 match load(&self.certificate, &self.key) {
                     Ok(acceptor) => (current.acceptor, current.modified) = (acceptor, modified),
-                    // Only one of the two files may have been replaced so far.
+                    // Perhaps only one of the two files has been replaced so far. The next check tries again.
                     Err(error) => {
                         tracing::warn!(error, "cannot reload the TLS certificate; still using the previous one")
                     }

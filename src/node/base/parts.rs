@@ -65,7 +65,8 @@ pub struct NodeParts {
     pub staging_bytes: usize,
     /// Limits on outgoing full syncs.
     pub copying: FullSyncLimits,
-    /// Settings for nodes that return after a short absence.
+    /// The rejoin settings: the data directory (`keep`), and how long data is retained for a node that is briefly
+    /// absent.
     pub returning: RejoinSettings,
     /// Names of the queries that this node handles itself: see [`Queries`](crate::node::Queries).
     pub queries: Vec<&'static str>,

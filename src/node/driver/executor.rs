@@ -2,6 +2,10 @@
 //!
 //! No action blocks. Slow work is spawned as a task, and its outcome returns to the machine as an input. Start at
 //! `Executor::execute`.
+//!
+//! A *grant* permits the service to act as a partition's owner at one epoch. An *offer* ends a handoff: the owner
+//! invites the target to claim the partition. `guard::holds` is always true, except in tests that disable a safety rule
+//! to prove it necessary.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -35,7 +39,8 @@ const SERVER_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A state transfer to the target of a move.
 pub(super) struct OutgoingTransfer {
     stop: CancellationToken,
-    /// Set when all chunks have been acknowledged. The offer names their stream and number.
+    /// Set when the target has acknowledged all chunks. The offer then quotes the transfer's ID (`stream`) and its
+    /// number of chunks.
     summary: Arc<Mutex<Option<TransferSummary>>>,
 }
 
@@ -105,6 +110,7 @@ impl Executor {
             Action::AnswerOffer { op, result } => self.respond_to_offer(op, result),
             Action::LetGo { peers } => self.disconnect(peers),
             Action::Discard { partition } => self.discard(partition, Epoch::ZERO),
+            // The session loop handles these itself.
             Action::WatchLeases(_) | Action::Emit(_) | Action::Finish(_) => {}
         }
     }
@@ -158,6 +164,8 @@ impl Executor {
             }
             let result = store.cas(&write.key.text(), write.expected, write.record.encode(), write.timeout).await;
             _ = result.as_ref().map(|revision| position.saw(*revision));
+            // An earlier renewal may have succeeded unacknowledged. Read the lease's revision now, because the watch
+            // can take longer than a lease to deliver it.
             if is_own_lease && result == Err(CasError::Conflict) {
                 own_lease::look_up(
                     &**store,
@@ -170,6 +178,7 @@ impl Executor {
                 )
                 .await;
             }
+            // Only in tests that disable the guard.
             if let Some(partition) = subscribe_to.filter(|_| !guard::holds(Guard::SubscribeFirst)) {
                 let _ = subscriptions.open_partition(&parts.ring, partition).await;
             }
@@ -249,6 +258,7 @@ impl Executor {
         Ok(grant.clone())
     }
 
+    /// Creates the grant, and makes this node the leader of the partition's replication.
     fn lead(&mut self, partition: PartitionId, epoch: Epoch, origin: Origin) -> Result<Arc<LeaderHandle>, String> {
         let transferred = self.received_state.get(&partition).is_some_and(|(state_epoch, _)| *state_epoch == epoch);
         let initial_state = match origin {
@@ -297,6 +307,7 @@ impl Executor {
         if self.grants.get(&partition).is_some_and(|(grant, _)| grant.epoch() < epoch) {
             self.end_grant(partition);
         }
+        // A draining node keeps even unassigned replicas if it will save them for its next process.
         if is_assigned || self.replicas.retains_replicas() {
             return self.replicas.follow(partition, epoch);
         }
@@ -483,7 +494,7 @@ impl Executor {
         self.gate.close();
         self.subscriptions.stop().await;
         self.ingress.server.close(SERVER_CLOSE_TIMEOUT).await;
-        // Make sure that the last responses reach the server before the connection closes.
+        // Make sure that the last responses reach the NATS server before the connection closes.
         let _ = self.parts.bus.flush().await;
     }
 }

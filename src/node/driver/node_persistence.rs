@@ -1,6 +1,8 @@
 //! Maintains the data directory (`--data-dir`): loads it before the first incarnation, updates it during each, and
 //! saves after the last.
 //!
+//! The *ring file* holds what this node knows of the ring's metadata and of its own membership, for its next process.
+//!
 //! With the write-ahead log enabled, the ring file and the lease renewal count are updated while the node runs, because
 //! a killed process cannot save them. Start at `NodePersistence::load`.
 
@@ -64,7 +66,8 @@ impl NodePersistence {
             DataDirOptions { wal_enabled: self.checkpoint_interval.is_some(), previous, alert: self.alert.clone() };
         let (retained, wal) = data_dir::load(parts, shape, options).await;
         self.wal = wal.map(Arc::new);
-        // Any logs that remain belong to a running process.
+        // With the log disabled, loading has removed any old logs. If some remain, they and the ring file belong to
+        // another process that is still running.
         if self.checkpoint_interval.is_none() && !self.has_logs() {
             // Like the snapshots, the ring file becomes stale once the node runs.
             let _ = parts.process.run_blocking(move || std::fs::remove_file(path)).await;
@@ -91,6 +94,8 @@ impl NodePersistence {
         outcome
     }
 
+    /// Records the lease renewal count on disk until the incarnation ends, so that the next process can check its logs
+    /// against the last lease.
     async fn record_renewals(&self, wal: &Arc<Wal>, poller: &MachinePoller) {
         while let Some((incarnation_id, heartbeat)) = poller.next(Machine::renewals).await {
             let wal = Arc::clone(wal);
@@ -114,6 +119,7 @@ impl NodePersistence {
         }
     }
 
+    /// Whether the data directory holds write-ahead logs under this node's name.
     fn has_logs(&self) -> bool {
         self.parts.returning.keep.as_ref().is_some_and(|folder| Wal::exists(&self.parts, folder))
     }

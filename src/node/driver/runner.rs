@@ -1,7 +1,7 @@
 //! A node's main task: runs successive incarnations, and rejoins after eviction or metadata loss.
 //!
-//! Each incarnation is a `Session` with a new state machine. Only `CarriedState`, the retained replicas and the hook
-//! queues pass from one to the next. Start at `NodeRunner::run`.
+//! Each incarnation is a `Session` with a new state machine. It inherits `CarriedState`, the retained replicas and the
+//! queues of pending service hook calls from the previous one. Start at `NodeRunner::run`.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -74,12 +74,13 @@ pub(in crate::node) struct NodeRunner {
     pub(in crate::node) router: Arc<Router>,
     pub(in crate::node) events: EventSender,
     pub(in crate::node) view: watch::Sender<IncarnationView>,
+    /// Publishes each incarnation's gate, which is open while the lease allows the node to act.
     pub(in crate::node) gates: watch::Sender<Arc<Gate>>,
     pub(in crate::node) commands: watch::Receiver<NodeCommand>,
     pub(in crate::node) queries: Arc<dyn LocalQueries>,
     pub(in crate::node) leave: LeaveSignal,
     /// The ring identity served to other nodes.
-    pub(in crate::node) identity: RingIdentity,
+    pub(in crate::node) ring_identity: RingIdentity,
     /// Replicas retained between incarnations.
     pub(in crate::node) retained: RetainedCell,
     pub(in crate::node) persistence: NodePersistence,
@@ -129,7 +130,8 @@ impl NodeRunner {
                 IncarnationOutcome::GaveUp(reason) => return Err(NodeError::GaveUp(reason)),
                 IncarnationOutcome::Evicted if self.is_leaving() => break Ok(()),
                 IncarnationOutcome::Evicted => {}
-                // Even a leaving node joins the next generation to announce that, or the ring would wait for it.
+                // Even a leaving node joins the next generation, to announce that it is leaving. Otherwise the ring
+                // would wait for it.
                 IncarnationOutcome::StoreReset(reason) => {
                     tracing::warn!(reason, "ring metadata was lost or rolled back; resuming under a new generation");
                     // Other nodes act on the lost metadata until they see the new generation, so do not wait for the
@@ -148,7 +150,7 @@ impl NodeRunner {
                         RetainedReplicas::drop_all(&self.retained, &*self.parts.service).await;
                         carried = CarriedState::default();
                     }
-                    self.identity.set(next.shape.clone());
+                    self.ring_identity.set(next.shape.clone());
                     agreed = next;
                 }
             }
@@ -173,8 +175,8 @@ impl NodeRunner {
         *self.commands.borrow() == NodeCommand::Drain || self.leave.requested.is_cancelled()
     }
 
-    /// Agrees on the next generation, retrying for as long as the store is unavailable. Returns `None` if the node is
-    /// asked to leave meanwhile, which is safe because it owns nothing.
+    /// Agrees with the other nodes on the next generation after metadata loss, retrying for as long as the store is
+    /// unavailable. Returns `None` if the node is asked to leave meanwhile, which is safe because it owns nothing.
     async fn agree_after_reset(
         &self,
         shape: &RingShape,
@@ -243,8 +245,8 @@ impl NodeRunner {
         Session {
             parts: Arc::clone(parts),
             shape: shape.clone(),
-            identity: identity.clone(),
-            // Shared across incarnations, to detect a rollback while no watch is open.
+            store_identity: identity.clone(),
+            // The highest store revision seen. Shared across incarnations, to detect a rollback while no watch is open.
             position: position.clone(),
             node_identity: Identity {
                 node: parts.node.clone(),

@@ -1,8 +1,8 @@
 //! The event loop of one incarnation: feeds inputs to the ring state machine and executes its actions.
 //!
-//! Watches, compare-and-set tasks, hooks and peers send inputs through one bounded channel. Commands, server notices
-//! and timers also wake the loop. The loop must never wait for anything else, because a stalled loop does not renew the
-//! lease. Start at `SessionLoop::run`.
+//! Watches, compare-and-set tasks, hooks and peers send inputs through one bounded channel. Commands, timers and
+//! notices from the node's request `Server` also wake the loop. The loop must never wait for anything else, because a
+//! stalled loop does not renew the lease. Start at `SessionLoop::run`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, PoisonError};
@@ -45,10 +45,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Session {
     pub(super) parts: Arc<NodeParts>,
     pub(super) shape: RingShape,
-    /// The instance of the store that this incarnation belongs to.
-    pub(super) identity: StoreIdentity,
+    /// Identifies the store as this incarnation found it. A different value means that it was recreated or rolled back.
+    pub(super) store_identity: StoreIdentity,
     /// The highest store revision seen.
     pub(super) position: Position,
+    /// This node's name, incarnation ID and settings, for the state machine.
     pub(super) node_identity: Identity,
     /// What earlier incarnations knew about the ring.
     pub(super) backup: MetadataBackup,
@@ -122,7 +123,7 @@ impl Session {
             store: Arc::clone(&self.parts.store),
             scope,
             slot,
-            identity: self.identity.clone(),
+            identity: self.store_identity.clone(),
             position: self.position.clone(),
             rng: self.parts.chance.clone(),
             inputs: inputs.clone(),
@@ -149,11 +150,12 @@ impl Session {
         });
     }
 
-    /// Retains the replicas for the next incarnation or process, depending on the outcome.
-    async fn retain_replicas(&self, replicas: &ReplicaManager, outcome: &IncarnationOutcome) {
+    /// Ends replication. Depending on the outcome, retains the replicas for the next incarnation or process.
+    async fn close_replicas(&self, replicas: &ReplicaManager, outcome: &IncarnationOutcome) {
         let rejoin = &self.parts.returning;
         let should_retain = match outcome {
             IncarnationOutcome::Evicted => !rejoin.delay.is_zero(),
+            // `keep` is the data directory, where the replicas will be saved.
             IncarnationOutcome::Left | IncarnationOutcome::DrainIncomplete => {
                 rejoin.keep.is_some() && !self.leave.is_permanent()
             }
@@ -184,6 +186,7 @@ struct SessionLoop {
     machine: SharedMachine,
     /// `None` until the lease is acquired.
     executor: Option<Executor>,
+    /// The handle with which the current watch on leases is replaced.
     lease_watch: WatchSlot,
     receiver: mpsc::Receiver<Input>,
     inputs: mpsc::Sender<Input>,
@@ -192,7 +195,9 @@ struct SessionLoop {
     notices: Arc<Notices>,
     commands: watch::Receiver<NodeCommand>,
     drain_requested: bool,
+    /// When `run_maintenance` is next due.
     gc: GcSchedule,
+    /// Passes lost partitions to the routing table, and ring-wide settings to the replica manager.
     publisher: StatePublisher,
 }
 
@@ -264,7 +269,8 @@ impl SessionLoop {
         }
     }
 
-    /// Stops dropping replicas if they will be saved for the next process.
+    /// Stops dropping unassigned replicas if the node has a data directory (`returning.keep`), where it will save them
+    /// for its next process.
     fn stop_dropping_replicas(&self) {
         if let Some(executor) = self.executor.as_ref().filter(|_| self.session.parts.returning.keep.is_some()) {
             executor.replicas.retain_replicas();
@@ -299,8 +305,8 @@ impl SessionLoop {
         None
     }
 
-    /// Executes an action before the lease is held. Only the lease itself is written. Routes must be applied now,
-    /// because the machine emits each only once.
+    /// Executes an action before the lease is held, when the only write is that of the lease itself. Routes must be
+    /// applied now, because the machine emits each only once.
     fn execute_without_lease(&self, action: Action) {
         match action {
             Action::Route { partition, owner } => self.session.router.table().update([(partition, owner)]),
@@ -327,6 +333,8 @@ impl SessionLoop {
     fn start_serving(&mut self, me: NodeId) -> Executor {
         let session = &self.session;
         let parts = &session.parts;
+        // Both limits count from the last acknowledged heartbeat, but the gate counts a suspension from the end of
+        // `act`, the time for which that heartbeat lets the node act.
         let max_suspension = session.timing.suspend_limit().saturating_sub(session.timing.act());
         let gate = Gate::with_suspension(Arc::clone(&parts.clock), max_suspension);
         session.gates.send_replace(Arc::clone(&gate));
@@ -442,7 +450,7 @@ impl SessionLoop {
         replicas
     }
 
-    /// Describes this node's plain endpoints as a micro service, listed by `nats micro ls`.
+    /// Describes the endpoints for plain NATS clients as a micro service, listed by `nats micro ls`.
     fn micro_service(&self, me: &NodeId) -> Arc<MicroService> {
         let parts = &self.session.parts;
         let operations = parts.service.operations();
@@ -511,7 +519,7 @@ impl SessionLoop {
         self.session.view.send_modify(|_| {});
         self.supervisor.close(CLOSE_TIMEOUT).await;
         if let Some(replicas) = replicas {
-            self.session.retain_replicas(&replicas, outcome).await;
+            self.session.close_replicas(&replicas, outcome).await;
         }
     }
 }

@@ -31,7 +31,7 @@ pub const DEFAULT_LEASE: Duration = Duration::from_secs(3);
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// Delay between attempts to read the bucket at startup. An attempt may itself take seconds.
 const START_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Successive delays before the node repeats its ring announcement.
+/// Successive delays before the node again announces its ring's identity. See `reannounce`.
 const REANNOUNCE_DELAYS: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
 const DEFAULT_STAGING_BYTES: usize = 256 * 1024 * 1024;
 
@@ -264,7 +264,7 @@ impl NodeBuilder {
     }
 
     /// The CPU or memory utilisation, up to 1, above which the node is degraded and receives no new partitions; 0.9 by
-    /// default. `None` disables degradation, including that caused by errors.
+    /// default. Repeated errors also degrade a node. With `None`, it is never degraded for either reason.
     #[must_use]
     pub fn degraded_above(mut self, utilisation: Option<f64>) -> Self {
         self.degraded_above = utilisation;
@@ -295,6 +295,7 @@ impl NodeBuilder {
         #[allow(clippy::disallowed_methods)] // This deadline does not affect ownership.
         let deadline = Instant::now() + nats.data().startup_timeout();
         let operations: Vec<&str> = service.operations().into_iter().chain(self.queries.iter().copied()).collect();
+        // A JetStream stream that captured the ring's subjects would reply to requests before the nodes do.
         stream_check::ensure_absent(nats.data(), &self.ring, &operations).await?;
         let store = NatsStore::open(nats.data(), &self.ring, self.kv_replicas).await?;
         let heartbeat_store = NatsStore::open(nats.heartbeat(), &self.ring, self.kv_replicas).await?;
@@ -393,8 +394,8 @@ impl NodeBuilder {
     }
 }
 
-/// Repeats the announcement, because two rings of the same name that start together may each announce before the other
-/// subscribes.
+/// Repeats the announcement of the ring's identity, by which nodes detect and warn about another ring of the same name.
+/// Two such rings that start together may each announce before the other subscribes.
 async fn reannounce(ring: WeakRing) {
     for delay in REANNOUNCE_DELAYS {
         tokio::time::sleep(delay).await;

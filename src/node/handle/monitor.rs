@@ -63,7 +63,8 @@ impl Ring {
         self.treat_as_degraded(nodes);
     }
 
-    /// Starts health monitoring, which runs until the node ends.
+    /// Starts health monitoring, which runs until the node ends. `meter` measures resource usage. The node is degraded
+    /// above the utilisation `degraded_above`, or never if that is `None`.
     pub(super) fn monitor(&self, mut meter: impl FnMut(Time) -> Usage + Send + 'static, degraded_above: Option<f64>) {
         let (weak, parts) = (self.downgrade(), &self.inner.parts);
         let mut monitor = Monitor::new(self, degraded_above);
@@ -133,6 +134,7 @@ impl Monitor {
         let (signals, vitals, error) = (ring_signals(ring), ring.inner.parts.service.vitals(), self.last_error());
         let load = NodeLoad::new(ring.name().clone(), usage, self.degradation.evaluate(now, usage, error.as_deref()));
         for change in self.alerts.update(now, &self.rules.conditions(&signals, &vitals, &load)) {
+            // Tell the other nodes about the change at once.
             self.next_report_at = now;
             ring.inner.events.emit(match change {
                 AlertChange::Raised(alert, detail) => Event::AlertRaised { alert, detail },
@@ -147,10 +149,10 @@ impl Monitor {
         let valid_for_ms = u32::try_from(((report_interval + CHECK_INTERVAL) * (MAX_LOST_REPORTS + 1)).as_millis())
             .unwrap_or(u32::MAX);
         let mut report = HealthReport { load, alerts: self.alerts.list(now, ring.name()), valid_for_ms: valid_for_ms };
-        let board = ring.inner.router.health();
-        board.put(now, report.clone());
+        let health_table = ring.inner.router.health();
+        health_table.put(now, report.clone());
         if let Some(machine) = ring.shared_machine() {
-            machine.lock().set_degraded(board.degraded(now));
+            machine.lock().set_degraded(health_table.degraded(now));
         }
         if now < self.next_report_at {
             return None;

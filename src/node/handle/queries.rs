@@ -44,17 +44,18 @@ pub trait Queries: Send + Sync + 'static {
     /// [`ServiceError`] if the query is malformed or cannot be answered now.
     fn answer(&self, ring: &Ring, query: &str, payload: &[u8]) -> Result<Bytes, ServiceError>;
 
-    /// Returns a future for a slow query, or `None` if [`Queries::answer`] handles it. The future may hold a handle to
-    /// the node.
+    /// Returns a future that produces the response to a slow query, or `None` if [`Queries::answer`] handles the query.
+    /// The future may hold a handle to the node.
     ///
-    /// Called only for messages on `<ring>.<query>` itself, so permission to use keyed subjects does not grant access
-    /// to these queries.
+    /// Called only for messages on `<ring>.<query>` itself, so permission to publish on subjects that contain a key
+    /// does not grant access to these queries.
     #[doc(hidden)]
     fn answer_later(&self, _ring: &Ring, _query: &str, _message: &Message) -> Option<LaterAnswer> {
         None
     }
 
-    /// Whether a plain read asks for the nearest replica, even if that is stale. Defaults to `false`.
+    /// Whether a plain NATS client's read asks to be served by the nearest replica, even if that is stale. Defaults to
+    /// `false`.
     #[doc(hidden)]
     fn is_for_nearest(&self, _request: &Request) -> bool {
         false

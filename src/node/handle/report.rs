@@ -16,13 +16,13 @@ use crate::ring::{CopiesReport, MachineReport, OwnershipStatus, ReservationRepor
 use crate::types::{Epoch, NodeName, PartitionId};
 
 impl Ring {
-    /// Whether the node's lease was ended by another node or by its supervisor. Only the coordinator knows this for all
-    /// nodes.
+    /// Whether the lease of `node` was ended by another node or by its supervising process. Only the coordinator knows
+    /// this for all nodes.
     pub(crate) fn was_evicted(&self, node: &NodeName) -> bool {
         self.shared_machine().is_some_and(|machine| machine.lock().was_evicted(node))
     }
 
-    /// The reason why the partition is waiting, if all its replicas are lost.
+    /// If the partition has lost all its replicas, what must happen before it restarts empty. Otherwise `None`.
     #[doc(hidden)]
     pub fn waits(&self, partition: PartitionId) -> Option<LossWait> {
         if !self.inner.shape.partitions.contains(partition) {
@@ -39,7 +39,8 @@ impl Ring {
         (phase(&report, margin) == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()))
     }
 
-    /// How much longer replica confirmations may substitute for the lease. Zero while disconnected.
+    /// How much longer this node may serve without a valid lease, by having its followers confirm each request. Zero
+    /// while disconnected.
     fn suspension_margin(&self) -> Duration {
         let connected = self.inner.parts.bus.is_connected();
         if connected { self.inner.gates.borrow().suspension_margin() } else { Duration::ZERO }
@@ -76,7 +77,8 @@ impl Ring {
     }
 }
 
-/// A suspended node can serve only if some partition has a follower, however much time remains.
+/// Describes a suspended node. However much of the suspension margin remains, the node can serve only if it has joined,
+/// is not draining, and some partition has a follower.
 fn suspended(report: &MachineReport, remaining: Duration) -> Suspended {
     let has_followers = report.copies.iter().any(|replicas| replicas.in_sync.len() > 1);
     let remaining = if has_followers && report.joined && !report.draining { remaining } else { Duration::ZERO };
@@ -100,8 +102,8 @@ pub(super) fn phase(report: &MachineReport, margin: Duration) -> Phase {
     }
 }
 
-/// Why the node is not ready, if it is not. A suspended node that serves through its replicas is ready: it rejects
-/// requests for partitions without followers as not executed.
+/// Why the node is not ready, if it is not. A suspended node that still serves with its followers' confirmation counts
+/// as ready. It rejects requests for partitions without followers as not executed.
 fn not_ready(report: &MachineReport, phase: Phase, suspended: Option<Suspended>, connected: bool) -> Option<String> {
     let reason = match phase {
         Phase::Suspended if suspended.is_some_and(|suspended| suspended.serves_with_copies) => return None,

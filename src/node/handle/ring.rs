@@ -84,7 +84,8 @@ pub(super) struct RingInner {
     pub(super) router: Arc<Router>,
     pub(super) events: EventSender,
     pub(super) view: watch::Receiver<IncarnationView>,
-    /// The current incarnation's gate, which is open while the lease allows the node to act.
+    /// The current incarnation's gate, which is open while the lease allows the node to act. Each incarnation sends a
+    /// new gate.
     pub(super) gates: watch::Receiver<Arc<Gate>>,
     commands: watch::Sender<NodeCommand>,
     ended: watch::Receiver<NodeExit>,
@@ -141,7 +142,7 @@ impl Ring {
         let identity = RingIdentity::new(shape.clone());
         let identity_task = parts.process.spawn(identity.clone().serve(Arc::clone(&parts.bus), parts.ring.clone()));
         let runner = NodeRunner {
-            identity,
+            ring_identity: identity,
             parts: Arc::clone(&parts),
             router: Arc::clone(&router),
             events: events.clone(),
@@ -208,7 +209,7 @@ impl Ring {
                 exit = self.wait() => {
                     return exit.and_then(|()| Err(NodeError::GaveUp("the node has left the ring".to_owned())));
                 }
-                // The session loop publishes several times a second, until the node ends.
+                // The node's main task updates the view several times a second, until the node ends.
                 _ = view.changed() => {}
             }
         }
@@ -264,7 +265,8 @@ impl Ring {
         self.inner.events.subscribe()
     }
 
-    /// Announces the ring's identity to every reachable node that uses its name.
+    /// Announces the ring's identity to every reachable node that uses the same ring name, so that two different rings
+    /// with one name are detected.
     pub(super) async fn announce(&self) {
         let RingInner { parts, shape, .. } = &*self.inner;
         RingIdentity::new(shape.clone()).announce(&*parts.bus, &parts.ring).await;
@@ -320,7 +322,8 @@ impl Ring {
             .collect()
     }
 
-    /// Calls the key's owner, local or remote, in the service's native form. See [`RoutedCall`] for timeouts.
+    /// Calls the key's owner, local or remote, with a payload in the service's own encoding. See [`RoutedCall`] for
+    /// timeouts.
     ///
     /// ```no_run
     /// # async fn example(ring: nats_ring::node::Ring) -> Result<(), nats_ring::rpc::CallError> {
@@ -417,7 +420,8 @@ impl Ring {
         parts.bus.request(&subject, Vec::new(), Bytes::new(), timeout).await.is_ok()
     }
 
-    /// The records that this node would now remove from the ring's bucket with the given retention.
+    /// Returns the records of ended leases that have not been written for `retention`, and removes them from the state
+    /// machine's view. The ring's bucket is not changed.
     #[cfg(feature = "testing")]
     pub(crate) fn take_stale(&self, retention: Duration) -> Vec<crate::ring::StaleRecords> {
         let machine = self.shared_machine();

@@ -1,4 +1,5 @@
-//! Calls the service's hooks.
+//! Calls the service's hooks: the `Service` methods, such as `on_own` and `on_release`, that react to changes of
+//! ownership.
 //!
 //! Calls for one partition run one at a time in the order enqueued, regardless of task scheduling. Outcomes return to
 //! the state machine, which enforces the timeouts.
@@ -72,8 +73,8 @@ impl Hooks {
         }
     }
 
-    /// Discards a partition's data. The task outlives the incarnation, because the next one would not repeat it. Later
-    /// calls for the partition queue behind it.
+    /// Discards a partition's data. The task outlives the incarnation, because the next incarnation would not repeat
+    /// the discard. Later calls for the partition queue behind it.
     pub(in crate::node) fn discard(&self, process: &Process, partition: PartitionId) {
         let service = Arc::clone(&self.service);
         let call = self.enqueue(&[partition], async move { service.discard(partition).await });

@@ -1,5 +1,5 @@
-//! Receives a state transfer: buffers chunks until an offer names their stream and count, or until they are replaced or
-//! time out.
+//! Receives a state transfer: buffers chunks until the owner's offer of the partition names their stream and count, or
+//! until they are replaced or time out.
 //!
 //! A *stream* is one attempt to transfer one partition, identified by a random number. At most one is buffered per
 //! partition. Start at `Staging::insert`.
@@ -85,10 +85,10 @@ impl Staging {
 
     /// Removes and returns the offer's chunks in order. Fails if any are missing.
     ///
-    /// Both the offer's age and the last chunk's arrival time bound when that chunk was created. The earlier bound is
-    /// the more accurate.
+    /// The last chunk was created no later than its arrival, and no later than `head.age_ms` ago. Both times are late
+    /// by a network delay, so the earlier one is used as `created_at`.
     pub(in crate::node) fn take_complete(&self, head: &OfferHead) -> Result<TransferredState, String> {
-        let created_by_offer = self.clock.now() - Duration::from_millis(u64::from(head.age_ms));
+        let created_at_per_offer = self.clock.now() - Duration::from_millis(u64::from(head.age_ms));
         let mut streams = self.streams();
         let found = streams.get(&head.partition).filter(|stream| stream.id == head.stream);
         let count = found.map_or(0, |stream| stream.chunks.len());
@@ -97,7 +97,7 @@ impl Staging {
         }
         let chunks = streams.remove(&head.partition).map(|stream| stream.chunks).unwrap_or_default();
         let created_at =
-            chunks.values().next_back().map_or(created_by_offer, |last| last.arrived_at.min(created_by_offer));
+            chunks.values().next_back().map_or(created_at_per_offer, |last| last.arrived_at.min(created_at_per_offer));
         Ok(TransferredState { chunks: chunks.into_values().map(|chunk| chunk.payload).collect(), created_at })
     }
 }

@@ -1,6 +1,7 @@
-//! Sends a partition's state from the old owner to the new one, followed by the offer.
+//! Sends a partition's state from the old owner to the new one, followed by the *offer*: the invitation to claim the
+//! partition.
 //!
-//! `send` streams numbered chunks within a window. The receiving side is in `staging`.
+//! `send` streams numbered chunks, with a limit on how many are unacknowledged. The receiving side is in `staging`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -22,7 +23,7 @@ const MAX_CHUNKS_IN_FLIGHT: usize = 8;
 /// Timeout for each attempt to send a chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
 const CHUNK_ATTEMPTS: u32 = 3;
-/// Time allowed for a peer to learn the new owners.
+/// How long a leaving node waits for a peer to learn the new owners of its partitions.
 const LEAVE_NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Upper bound on the size of a chunk's header.
 const HEADER_MAX_BYTES: usize = 1024;
@@ -43,7 +44,7 @@ pub(in crate::node) struct TransferSummary {
     pub(in crate::node) created_at: Time,
 }
 
-/// Streams the partition's state to the node at `subject`.
+/// Streams the partition's state to the node at `subject`. `stream` identifies this attempt.
 pub(in crate::node) async fn send(
     bus: &dyn Bus,
     service: &dyn Service,
@@ -111,14 +112,15 @@ pub(in crate::node) async fn offer<T: Serialize>(
     let subject = intent.at(subject);
     match bus.request(&subject, Vec::new(), message, timeout).await {
         Ok(response) => open_verdict(&response.payload),
-        // The offer may have arrived. The target's claim or the move's deadline decides.
+        // The offer may have arrived. The handoff completes if the target claims the partition, and otherwise reaches
+        // its deadline.
         Err(RequestError::Timeout(..)) => Ok(()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// Sends a leave notification, and waits until the peer knows the owners at `epochs`. A peer that does not respond is
-/// either gone or will get "no responders".
+/// Tells a peer that this node is leaving, and waits until the peer knows the new owners at `epochs`. Failure is
+/// ignored: a peer that does not respond is either gone, or will get "no responders" when it next sends to this node.
 pub(in crate::node) async fn notify_leave(bus: &dyn Bus, subject: String, epochs: &[(PartitionId, Epoch)]) {
     // The message always fits: 4096 partitions with small epochs take 16 KiB.
     let Ok(message) = seal(&FarewellHead { epochs: epochs.to_vec() }, &[]) else { return };

@@ -1,7 +1,8 @@
 //! Receives NATS messages on the ring's plain subjects, the partition subjects and this node's own subject.
 //!
 //! Each subject has one reader, which dispatches each message immediately. Slow work runs in other tasks, so that it
-//! never blocks a reader. Start at `plain` for plain clients, and at `node_subject` for other nodes and native clients.
+//! never blocks a reader. Start at `plain` for *plain* clients, which use NATS directly, and at `node_subject` for
+//! other nodes and *native* clients, which use this library.
 
 mod node_subject;
 mod plain;

@@ -1,4 +1,5 @@
-//! Handles the messages that other nodes and native clients send to this node's own subject.
+//! Handles the messages that other nodes and native clients (those that use this library) send to this node's own
+//! subject.
 //!
 //! A single task handles them in arrival order. Only a backlog of reads is spread over other threads. Start at
 //! `Ingress::read_own` and `Ingress::handle_node_message`.
@@ -32,16 +33,19 @@ use crate::rpc::{
 use crate::service::{Form, Request};
 use crate::types::{Epoch, NodeId, Time};
 
-/// Minimum number of worker threads for spreading. With fewer, the connection and this task already keep them all busy.
+/// Minimum number of worker threads at which a backlog of reads is spread over other tasks. With fewer, the NATS
+/// connection and the reader task already keep all threads busy.
 const MIN_THREADS_TO_SPREAD: usize = 3;
-/// Number of reads that justifies spawning a task.
+/// Number of reads that justifies spawning a task. The reads that one such task executes are a *group*.
 const READS_PER_GROUP: usize = 16;
-/// Limit on spawned groups per thread. Beyond it this task executes the reads itself, so the excess stays in the
-/// bounded subscription.
+/// Limit on running groups per thread. Beyond it the reader task executes the reads itself, so further messages wait in
+/// the subscription's bounded buffer.
 const GROUPS_PER_THREAD: usize = 4;
-/// Maximum number of messages taken per pass, which bounds how long a read waits for its group.
+/// Maximum number of messages that one call of `spread_backlog` takes, which bounds how long a read waits for its group
+/// to fill.
 const MESSAGES_PER_PASS: usize = 256;
-/// How long to wait for the routes in a leave notification. The leaving node stops waiting after the same time.
+/// How long to wait for the routing table to reach the epochs in a leave notification. The leaving node stops waiting
+/// after the same time.
 const LEAVE_NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether a routed request has been sent before.
@@ -54,7 +58,7 @@ enum Attempt {
 
 // Reading and dispatch.
 impl Ingress {
-    /// Handles messages until the subscription ends.
+    /// Reads this node's own subject, and handles its messages until the subscription ends.
     #[inline(never)] // With the box, this preserves the symbol that benches/table/cores.py looks for in profiles.
     pub(in crate::node) fn read_own(self: Arc<Self>, messages: Subscription) -> BoxFuture<'static, ()> {
         let threads = Handle::current().metrics().num_workers();
@@ -208,7 +212,8 @@ impl Ingress {
         self.send(Message { subject, payload: sealed.unwrap_or_default(), ..Message::default() }).await;
     }
 
-    /// Relays an owner's response to a client whose request arrived at this node.
+    /// Relays an owner's response to the plain client whose request this node forwarded. The subject's last token
+    /// encodes the client's reply subject.
     async fn relay_reply(&self, message: Message) {
         match parse_relay_token(subject::last_token(&message.subject)) {
             Some((partition, client)) => {
@@ -253,7 +258,8 @@ impl Ingress {
         self.send(Message { subject: reply, payload: seal_verdict(&verdict), ..Message::default() }).await;
     }
 
-    /// Checks that the offered state is complete. The state machine decides whether to accept the partition.
+    /// Handles a handoff offer that follows a state transfer, and checks that every chunk has arrived. The state
+    /// machine decides whether to accept the partition.
     async fn handle_offer(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let checked = open::<OfferHead>(&message.payload).map_err(|error| error.to_string());

@@ -1,7 +1,8 @@
 //! Handles requests from plain NATS clients, on the ring's plain subjects and the partition subjects.
 //!
 //! A *plain* client uses NATS directly, without this crate's envelope or routing table. Each request is validated, then
-//! handled locally if it is a query and dispatched otherwise. Start at `Ingress::handle_plain`.
+//! handled locally if it is a *query*, which any node can answer itself, and dispatched to the key's owner otherwise.
+//! Start at `Ingress::handle_plain`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use crate::rpc::{Message, REQUEST_ID_HEADER, TRACE_HEADER, UNREADABLE_HEADER, pa
 use crate::service::{Form, Request, ServiceError};
 use crate::types::{DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId};
 
-/// Marks no-op messages, which a leaving member sends to reach the message count at which its subscription ends.
+/// Marks a no-op message. A node that is unsubscribing publishes these to reach the message count at which its
+/// subscription ends; see `subscriptions`.
 pub(super) const NOP_HEADER: &str = "Nats-Ring-Nop";
 /// Header in which a plain client gives its timeout, in milliseconds.
 const TIMEOUT_HEADER: &str = "Nats-Ring-Timeout-Ms";
@@ -157,10 +159,13 @@ impl Ingress {
         }
     }
 
-    /// Handles a query. A key in the subject is passed to the handler as a key in the payload.
+    /// Handles a query. If the subject contains a key, the handler receives `{"key": <key>}` instead of the message's
+    /// payload.
     async fn handle_query(&self, query: &str, key: Option<&str>, message: Message) {
         let Some(reply) = message.reply.clone() else { return };
 
+        // Slow queries are served only on `<ring>.<query>`, so that permission to publish on subjects with a key does
+        // not grant access to them.
         if subject::is_plain(&message.subject)
             && let Some(response) = self.queries.answer_later(query, &message)
         {

@@ -3,7 +3,7 @@
 //! The owner replies directly to the client, so the forwarding node would not notice a dead owner and the client would
 //! time out. While it forwards reads, the node therefore probes the owner periodically. If a probe fails, replicas
 //! serve the reads forwarded since the previous probe, and new reads for a short time. Start at
-//! `Ingress::dispatch_read`.
+//! `Ingress::dispatch_read` in `plain`, which calls `ReadFailover::route_read`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -53,6 +53,7 @@ struct OwnerProbeState {
     forwarded: Vec<ForwardedRead>,
     /// Whether a probe task is running.
     is_probed: bool,
+    /// The owner is presumed down until this time.
     down_until: Time,
 }
 
@@ -165,7 +166,7 @@ impl ReadFailover {
             return Some(std::mem::take(&mut owner.forwarded));
         }
         owner.is_probed = false;
-        // Remove idle entries, or those of departed nodes would stay forever.
+        // Forget owners that are neither probed nor presumed down, or departed nodes would stay in the map forever.
         owners.retain(|_, owner| owner.is_probed || now < owner.down_until);
         None
     }

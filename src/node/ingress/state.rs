@@ -1,4 +1,4 @@
-//! The state that the readers of all subjects share, and its ways to send a response.
+//! `Ingress`, the state that the readers of all subjects share, and its methods for sending responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,8 @@ pub(in crate::node) const MAX_ASYNC_QUERIES: usize = 64;
 /// Minimum interval between log lines about malformed messages.
 pub(in crate::node) const MALFORMED_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Responses that need the node's handle, which is defined above this sub-layer.
+/// Produces the responses that need the node's handle. This is a trait because `Ring` is defined in a higher sub-layer,
+/// `handle`.
 ///
 /// Apart from `status`, each method calls the method of the same name in [`crate::node::Queries`].
 pub(in crate::node) trait LocalQueries: Send + Sync {
@@ -74,7 +75,7 @@ pub(in crate::node) struct Ingress {
     pub(in crate::node) leave: LeaveSignal,
     /// Runs work that must not block a reader.
     pub(in crate::node) tasks: Supervisor,
-    /// Advertises the plain subjects and their request statistics.
+    /// Advertises the plain subjects and their request statistics as a NATS micro service.
     pub(in crate::node) micro: Arc<MicroService>,
     /// Throttles log lines about malformed messages.
     pub(in crate::node) malformed_throttle: Throttle,

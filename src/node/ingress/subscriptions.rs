@@ -2,7 +2,7 @@
 //!
 //! Unsubscribing at once would lose the requests that the server has already sent to this node. Instead, a subscription
 //! ends after a set number of further messages, more than can be in flight. On a quiet subject, the node publishes
-//! no-op messages (`NOP`) to make up that number. Start at `read_plain`.
+//! no-op messages (marked with `NOP_HEADER`) to make up that number. Start at `read_plain`.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -29,7 +29,8 @@ const UNSUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 const NOPS_PER_ROUND: u64 = 128;
 const NOP_PAUSE: Duration = Duration::from_millis(1);
 const NOP_PAUSE_MAX: Duration = Duration::from_millis(32);
-/// Maximum rounds for a partition's subject, whose queue group may have many members.
+/// Maximum rounds of no-ops for a partition's subject. Its queue group may have many members, each of which receives a
+/// share of them.
 const NOP_ROUNDS_MAX: usize = 64;
 /// How long a former owner keeps reading a partition's subject before it sends no-ops.
 const PARTITION_GRACE: Duration = Duration::from_secs(2);
@@ -113,7 +114,7 @@ impl Subscriptions {
     }
 
     fn spawn(self: &Arc<Self>, reader: impl Future<Output = ()> + Send + 'static) {
-        // Boxed for the same reason as in the supervisor.
+        // Boxed, or each enclosing future would reserve space for the reader, and all of it would be moved on spawn.
         let (stop, reader) = (self.stop.clone(), Box::pin(reader));
         self.process.spawn_on(&self.tracker, async move {
             stop.run_until_cancelled(reader).await;
@@ -127,7 +128,7 @@ impl Subscriptions {
     }
 
     /// Subscribes to a partition's subject, if not yet subscribed. The server registers the subscription before it
-    /// acknowledges any later request.
+    /// acknowledges any later request, such as the write that claims the partition.
     pub(in crate::node) async fn open_partition(
         self: &Arc<Self>,
         ring: &RingName,
@@ -168,7 +169,8 @@ impl Subscriptions {
         self.spawn(async move {
             tokio::time::sleep(PARTITION_GRACE).await;
             let mut pause = NOP_PAUSE;
-            // If this node has resubscribed, the newer subscription takes a share of the no-ops.
+            // If this node has resubscribed meanwhile, the new subscription stays open and takes a share of the no-ops.
+            // Stop once no other subscription remains.
             for _ in 0..NOP_ROUNDS_MAX {
                 let resubscribed = usize::from(locked(&subscriptions.partitions).contains_key(&partition));
                 if locked(&subscriptions.open).get(&subject).is_none_or(|count| *count <= resubscribed) {
@@ -181,7 +183,8 @@ impl Subscriptions {
 
     async fn send_nop_round(&self, subjects: &[String], pause: &mut Duration) {
         for subject in subjects {
-            // The exact subject does not matter, because no-ops are recognised by their header.
+            // Any subject that matches the subscription's wildcards will do, because no-ops are recognised by their
+            // header.
             send_nops(&*self.ingress.bus, &subject::matching_subject(subject), NOPS_PER_ROUND).await;
         }
         // Sleep even if nothing could be sent, so that other tasks can run.
@@ -243,7 +246,7 @@ async fn read_plain(ingress: Arc<Ingress>, mut messages: Subscription, signal: U
     }
 }
 
-/// Publishes no-op messages, which a leaving member sends until its subscription ends.
+/// Publishes `count` no-op messages, which count towards the end of a subscription.
 async fn send_nops(bus: &dyn Bus, subject: &str, count: u64) {
     for _ in 0..count {
         let headers = vec![(NOP_HEADER.to_owned(), "1".to_owned())];
@@ -282,8 +285,8 @@ struct ArrivalRate {
 impl ArrivalRate {
     /// Length of the counting window.
     const WINDOW: Duration = Duration::from_millis(500);
-    /// Minimum estimate, added to half a window's messages. A message is assumed to be in flight for less than half a
-    /// window.
+    /// Minimum result of `max_in_flight`, which adds half a window's messages to it. A message is assumed to be in
+    /// flight for less than half a window.
     const MIN_IN_FLIGHT: u64 = 128;
 
     fn new(now: Time) -> Self {

@@ -11,7 +11,7 @@ use crate::coord::{Key, Store, StoreError};
 use crate::ring::StaleRecords;
 use crate::types::Time;
 
-/// How long records stay after their node has ended. Longer than any earlier message can be in flight.
+/// How long records stay after their node has ended. Longer than any message from that node can be in flight.
 const RETENTION: Duration = Duration::from_secs(3600);
 const GC_INTERVAL: Duration = Duration::from_secs(300);
 

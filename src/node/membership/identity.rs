@@ -1,7 +1,8 @@
 //! Lets a starting node learn the ring's identity from running nodes when the store has no record of it.
 //!
-//! A request on `<ring>.node.identity` returns the responder's `meta`. A node responds as soon as it has first agreed
-//! on `meta`, even without a lease, which is when such requests are most likely.
+//! The *identity* is the content of the `meta` record: the ring's random ID (`nonce`), generation, partition count and
+//! key hash. A request on `<ring>.node.identity` returns the responder's `meta`. A node responds as soon as it has read
+//! or created that record, even without a lease, which is when such requests are most likely.
 //!
 //! A starting node also announces its identity. A node that detects another ring with the same name, for example over a
 //! leaf connection, logs a warning and announces its own.
@@ -54,10 +55,11 @@ impl RingIdentity {
         Record::Meta(Meta { nonce, generation, partitions, key_hash }).encode()
     }
 
-    /// Announces the identity to every reachable node that uses this ring's name.
+    /// Announces the identity to every reachable node that uses the same ring name.
     pub(in crate::node) async fn announce(&self, bus: &dyn Bus, ring: &RingName) {
         let (subject, headers, payload) = (subject::identity(ring), domain_header(bus), self.encode_meta());
-        // An unreachable ring does no harm yet, and its nodes announce themselves when they start.
+        // A failure is ignored: another ring that cannot be reached does no harm yet, and its nodes announce themselves
+        // when they start.
         let _ = bus.publish(Message { subject, headers, payload, ..Message::default() }).await;
     }
 
@@ -77,14 +79,15 @@ impl RingIdentity {
                         if warning_throttle.pass(BootClock.now()).is_some() {
                             tracing::warn!(%ring, "{DUPLICATE_RING_WARNING}");
                         }
-                        // An empty payload is a request, whose sender is not subscribed yet.
+                        // Announce only in response to an announcement. An empty payload is an identity request, whose
+                        // sender is not subscribed yet.
                         if !request.payload.is_empty() && announce_throttle.pass(BootClock.now()).is_some() {
                             self.announce(&*bus, &ring).await;
                         }
                     }
                     let Some(subject) = request.reply else { continue };
-                    // A node in another domain has its own bucket. Send an empty reply, because it would keep waiting
-                    // for a node that sends none.
+                    // A node in another domain has its own bucket, so it must not adopt this identity. Send an empty
+                    // reply, because it would keep waiting for a subscriber that stays silent.
                     let payload = if other_domain { Bytes::new() } else { self.encode_meta() };
                     // The requester retries if the reply is lost.
                     let _ = bus.publish(Message { subject, payload, ..Message::default() }).await;
@@ -124,6 +127,8 @@ pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) ->
             Err(error) => tracing::debug!(%error, "no node of this ring responded"),
         }
         if attempt == MIN_ATTEMPTS {
+            // Keep waiting only if the silent subscribers are nodes. An unusable reply, or silence that a wildcard
+            // subscriber could explain, ends the search.
             if response.is_ok() || !has_no_wildcard_subscribers(bus, &subject).await {
                 return None;
             }

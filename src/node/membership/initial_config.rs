@@ -1,6 +1,7 @@
 //! Initialises the ring-wide settings that operators can change at run time.
 //!
-//! Only the node that creates the ring writes them to `config`. Other nodes log a warning if their own settings differ.
+//! Only the node that creates the ring writes them to the bucket's `config` record. Other nodes log a warning if their
+//! own settings differ.
 
 use std::sync::Arc;
 use std::time::Duration;

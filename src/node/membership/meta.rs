@@ -1,4 +1,5 @@
-//! Creates or validates the ring's `meta` record, and starts a new generation after metadata loss.
+//! Creates or validates the ring's `meta` record, and starts a new generation after metadata loss. The record holds the
+//! ring's random ID (`nonce`), generation, partition count and key hash.
 //!
 //! To *agree* on `meta` is to read it, or write it by compare-and-set and read it back, until the store holds one that
 //! this node accepts. All nodes therefore end up with the same one. Start at `agree`.
@@ -80,7 +81,7 @@ pub(in crate::node) struct KnownRing {
     pub(in crate::node) shape: RingShape,
     /// The last ring configuration seen, if any.
     pub(in crate::node) config: Option<RingConfig>,
-    /// Number of members.
+    /// Number of members that the ring had. Zero if this record came from a previous process's files.
     pub(in crate::node) members: usize,
     /// When this node's lease was last acknowledged. `None` if this record came from a previous process's files.
     pub(in crate::node) last_renewal: Option<Time>,
@@ -93,17 +94,18 @@ pub(in crate::node) async fn agree_at_startup(
 ) -> Result<AgreedMeta, MetaError> {
     let Some(ring_file) = ring_file else { return agree(parts, None).await };
     let config = ring_file.backup.config.clone();
-    let known = KnownRing { shape: check(parts, &ring_file.meta)?, config, members: 0, last_renewal: None };
+    let known = KnownRing { shape: check_settings(parts, &ring_file.meta)?, config, members: 0, last_renewal: None };
     let agreed = agree(parts, Some(&known)).await?;
     if agreed.shape != known.shape {
         return Ok(agreed);
     }
-    // The store may have been rolled back while no node was running. Watches detect that from revisions, but not if
-    // joining nodes have since written as many.
+    // The store may have been rolled back while no node was running. A watch detects that from a latest revision below
+    // the saved one, but not if joining nodes have since written enough to reach it. So compare the claims too.
     if ring_file.backup.is_ahead_of(read_records(&*parts.store, WatchScope::Ring).await?, known.shape.generation) {
         tracing::warn!(
             "the ring's metadata in NATS is older than this node's data directory; resuming under the next generation"
         );
+        // With `last_renewal` set, `should_restore` replaces the stored `meta` of this same ring.
         return agree(parts, Some(&KnownRing { last_renewal: Some(parts.clock.now()), ..known })).await;
     }
     agreed.position.saw(ring_file.highest_revision);
@@ -120,7 +122,7 @@ pub(in crate::node) async fn agree(parts: &NodeParts, known: Option<&KnownRing>)
             Some((_, meta)) => match known {
                 Some(known) if should_restore(parts, known, meta).await? => next_generation(&known.shape),
                 _ => {
-                    let shape = check(parts, meta)?;
+                    let shape = check_settings(parts, meta)?;
                     let identity = store.identity().await.map_err(|error| MetaError::Store(error.to_string()))?;
                     let position = Position::default();
                     stored.iter().for_each(|(revision, _)| position.saw(*revision));
@@ -144,13 +146,13 @@ pub(in crate::node) async fn agree(parts: &NodeParts, known: Option<&KnownRing>)
                 }
             }
         };
-        let is_foreign = stored.as_ref().is_some_and(|(_, meta)| meta.nonce != proposed.nonce);
-        let foreign_records = if is_foreign { replaced_ring::records(store).await? } else { Vec::new() };
+        let replaces_other_ring = stored.as_ref().is_some_and(|(_, meta)| meta.nonce != proposed.nonce);
+        let replaced_records = if replaces_other_ring { replaced_ring::records(store).await? } else { Vec::new() };
         let expected = stored.map_or(Revision::NONE, |(revision, _)| revision);
         let result = store.cas(&Key::Meta.text(), expected, Record::Meta(proposed).encode(), TIMEOUT).await;
         match result {
             // Always read `meta` back, because another node may have written first.
-            Ok(_) => replaced_ring::void(store, foreign_records).await,
+            Ok(_) => replaced_ring::void(store, replaced_records).await,
             Err(CasError::Conflict) => {}
             Err(CasError::Refused(reason)) => return Err(MetaError::Refused(reason)),
             Err(error) => {
@@ -163,8 +165,9 @@ pub(in crate::node) async fn agree(parts: &NodeParts, known: Option<&KnownRing>)
 
 /// Whether the known ring should replace the `meta` in the store.
 ///
-/// That is so if the store was rolled back, or holds a new ring started by a node that found it empty and reached no
-/// peer. After a long absence, the known ring replaces another only if it had more members.
+/// That is so if the store was rolled back, or holds a new ring started by a node that found the store empty and
+/// reached no peer. After a long absence (`Timing::set_ends_after`, 11 leases), the known ring replaces another only if
+/// it had more members than the other has live leases.
 async fn should_restore(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
     if meta.generation > known.shape.generation || !guard::holds(Guard::NextGeneration) {
         return Ok(false);
@@ -186,7 +189,7 @@ async fn should_restore_from_files(parts: &NodeParts, known: &RingShape, meta: &
     if meta.nonce == known.nonce {
         return Ok(meta.generation < known.generation);
     }
-    check(parts, meta)?;
+    check_settings(parts, meta)?;
     let leases = read_leases(&*parts.store, WatchScope::AllLeases).await?;
     // `held_since(0)` is the lease's age. A founder is a node in its first incarnation.
     let is_young = |lease: &Lease| lease.held_since(0) < parts.timing.set_ends_after();
@@ -228,7 +231,7 @@ async fn initial_meta(parts: &NodeParts, from_files: Option<RingShape>) -> Resul
 }
 
 /// Checks that the ring has this node's partition count and key hash.
-fn check(parts: &NodeParts, meta: &Meta) -> Result<RingShape, MetaError> {
+fn check_settings(parts: &NodeParts, meta: &Meta) -> Result<RingShape, MetaError> {
     if meta.partitions != parts.partitions {
         return Err(MetaError::Disagrees {
             what: "partitions",

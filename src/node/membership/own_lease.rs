@@ -25,8 +25,9 @@ const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const ROLLBACK_CHECKS: u32 = 3;
 const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Reads the lease and sends it to the session loop. `renewal` is the record that failed to replace revision
-/// `expected`. A stale result is harmless: the later revision wins, and the next renewal is a compare-and-set.
+/// Reads the lease and sends it to the state machine through `inputs`. `renewal` is the record that failed to replace
+/// revision `expected`, and `position` tracks the highest store revision seen. A stale result is harmless: the later
+/// revision wins, and the next renewal is a compare-and-set.
 pub(in crate::node) async fn look_up(
     store: &dyn Store,
     key: &Key,
@@ -62,8 +63,8 @@ pub(in crate::node) async fn look_up(
 
 /// Whether the record stays below the expected revision, which indicates a rollback.
 ///
-/// Reads repeatedly because a newly elected server may briefly return stale data. A watch opened after a rollback
-/// misses it if enough has been written since.
+/// Reads repeatedly because a newly elected server may briefly return stale data. Watches are not enough: one that is
+/// opened after a rollback misses it if later writes have brought the store back to its former revision.
 async fn is_rolled_back(store: &dyn Store, key: &str, expected: Revision, timeout: Duration) -> bool {
     for _ in 0..ROLLBACK_CHECKS {
         tokio::time::sleep(ROLLBACK_CHECK_INTERVAL).await;

@@ -1,4 +1,4 @@
-//! Periodically publishes state from the ring state machine.
+//! Periodically copies state from the ring state machine to other parts of this node.
 //!
 //! The routing table learns which partitions have lost every replica, so that requests for them fail fast with a
 //! reason. The replica manager receives the ring-wide settings.

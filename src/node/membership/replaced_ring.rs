@@ -1,8 +1,8 @@
 //! Invalidates ("voids") the plan and claims of a short-lived ring that the original ring replaces.
 //!
 //! After metadata loss, a starting node may find the store empty and create a new ring before the original ring's nodes
-//! restore theirs. Records do not name their ring, so if left unchanged, the new ring's would appear newer than the
-//! restored ones.
+//! restore theirs. Records do not name their ring, so if left unchanged, the new ring's records would appear newer than
+//! those that the original nodes remember.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ pub(super) async fn records(store: &dyn Store) -> Result<Vec<Update>, ReadMetaEr
     read_records(store, WatchScope::Ring).await
 }
 
-/// Rewrites each record to be older than any that a node remembers, unless it has changed since it was read.
+/// Rewrites each claim and plan so that it ranks below any that a node remembers. Skips records that have changed since
+/// they were read.
 pub(super) async fn void(store: &dyn Store, records: Vec<Update>) {
     let (generation, state) = (Generation::new(1), ClaimState::Released);
     let void_one = |Update { key, revision, record }| async move {

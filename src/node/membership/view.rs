@@ -1,5 +1,5 @@
-//! Shares the state machine between the session loop and the node's handle, so that reports are built on demand rather
-//! than on every iteration.
+//! Shares the state machine between the loop that drives it and the node's handle, so that reports are built on demand
+//! rather than on every iteration of that loop.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

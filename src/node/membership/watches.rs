@@ -26,6 +26,7 @@ pub(in crate::node) struct WatchSlot {
     /// Ends this watch.
     pub(in crate::node) stop: CancellationToken,
     stop_previous: CancellationToken,
+    /// Used as a flag: cancelled once this watch has delivered its snapshot.
     snapshot_delivered: CancellationToken,
 }
 
@@ -97,8 +98,9 @@ impl WatchTask {
     }
 }
 
-/// Batches many changes into one input. The machine scans all members after each input, so in a large ring single
-/// changes would make a node lag, and starve others on its host, while partitions are being claimed.
+/// Combines many changes into one input, a `RingSnapshot` of only those records. The machine scans all members after
+/// each input. While a large ring's partitions are being claimed, one input per change would make the node lag, and
+/// starve other nodes on its host.
 fn batch(first: Input, queued: Vec<Update>) -> Vec<Input> {
     match first {
         Input::RingChange(first) if queued.len() >= BATCH_MIN => {

@@ -28,8 +28,8 @@ pub(in crate::node) async fn sync_periodically(wal: Arc<Wal>, parts: Arc<NodePar
     }
 }
 
-/// Writes checkpoints until the incarnation ends. `position` returns a replica's epoch and position, or `None` if the
-/// replica is incomplete.
+/// Writes checkpoints until the incarnation ends. Every `interval`, a *full round* checkpoints all replicas. `position`
+/// returns a replica's epoch and the version of its last write, or `None` if the replica is incomplete.
 pub(in crate::node) async fn write_checkpoints(
     wal: Arc<Wal>,
     position: impl Fn(PartitionId) -> Option<(Epoch, Version)> + Clone + Send + 'static,
@@ -107,14 +107,16 @@ impl CheckpointRound<'_> {
         self.wal.rotate(&mut log);
         let (first_log, recoverable) = (log.end.log, log.recoverable.clone());
         drop(log);
-        // After a disk failure, none of the replicas held here is recorded on disk.
+        // Mark the replicas that are not recoverable from disk, as all are after a disk failure. If the node is killed
+        // before they are checkpointed, the next process then knows that its files are incomplete.
         let complete = self.shape.partitions.ids().filter(|partition| (self.position)(*partition).is_some());
         complete
             .filter(|partition| !recoverable.contains(partition))
             .for_each(|partition| self.wal.log_full_sync_started(partition));
         let written: BTreeMap<_, u64> =
             self.shape.partitions.ids().filter_map(|id| Some((id, self.checkpoint(id)?))).collect();
-        // The disk is full or the incarnation has ended. Keep the logs, which the old checkpoints need.
+        // A recoverable replica got no new checkpoint, because the disk is full or the incarnation has ended. Keep the
+        // logs, which its old checkpoint needs.
         if self.wal.log().recoverable.intersection(&recoverable).any(|partition| !written.contains_key(partition)) {
             return;
         }
@@ -149,7 +151,8 @@ impl CheckpointRound<'_> {
         let replay_from = log.file.is_some().then_some(log.end)?;
         log.checkpointing = Some(partition);
         drop(log);
-        // Read after taking the log position, so that every later write follows that position in the log.
+        // Read the replica's version after taking `replay_from`, so that every write after that version is logged after
+        // `replay_from`.
         let (promised, at) = (self.position)(partition)?;
         let dir = SnapshotDir {
             incarnation: uuid::Uuid::nil(),
@@ -159,6 +162,7 @@ impl CheckpointRound<'_> {
         };
         let written = dir.write_checkpoint(partition, SnapshotMeta { promised, at, replay_from: Some(replay_from) });
         let mut log = self.wal.log();
+        // `checkpointing` was cleared if the replica was dropped or replaced while the file was being written.
         let still_valid = log.checkpointing.take() == Some(partition);
         match written {
             Ok(bytes) if still_valid && bytes > 0 => {

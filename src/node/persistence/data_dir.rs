@@ -49,6 +49,7 @@ fn open_data_dir(
             recovered
         }
         Some(recovered) => {
+            // The log supersedes any snapshots that a drain saved.
             shape.partitions.ids().for_each(|partition| _ = std::fs::remove_file(dir.snapshot_path(partition)));
             wal.resume_from(recovered.followers.keys().copied().collect(), recovered.log_end);
             recovered

@@ -68,7 +68,7 @@ pub(super) fn log_numbers(folder: &Path, name: &str) -> Vec<u64> {
     numbered_files(folder, name, "log").into_iter().map(|(number, _)| number).collect()
 }
 
-/// Removes every log and checkpoint of this node.
+/// Removes every log (`.log`) and checkpoint (`.base`) of this node.
 pub(super) fn remove_all(folder: &Path, name: &str) {
     for (_, path) in numbered_files(folder, name, "log").into_iter().chain(numbered_files(folder, name, "base")) {
         if let Err(error) = std::fs::remove_file(&path) {

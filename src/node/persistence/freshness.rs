@@ -12,10 +12,10 @@ use crate::coord::{Lease, LeaseState};
 use crate::replica::Follower;
 use crate::types::PartitionId;
 
-/// How long a node may have outlived files that still count as complete. Allows for the last second before a power
-/// failure, and a slow disk.
+/// How long a node may have kept running after it last updated its files, for them still to count as complete. Allows
+/// for the last second before a power failure, and a slow disk.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(2);
-/// A node that outlived its files by more than this has [`Freshness::Outdated`] files.
+/// A node that kept running for longer than this after it last updated its files has [`Freshness::Outdated`] files.
 const OUTDATED_AFTER: Duration = Duration::from_secs(15);
 /// Heartbeats that may go unrecorded: one in flight, and one that releases the lease.
 const UNRECORDED_HEARTBEATS: u64 = 2;
@@ -23,7 +23,7 @@ const UNRECORDED_HEARTBEATS: u64 = 2;
 /// How far the files can be trusted, ordered from best to worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Freshness {
-    /// The node resumes its membership of in-sync sets.
+    /// The files hold the node's final state, so the node resumes its membership of in-sync sets.
     #[default]
     Complete,
     /// Other nodes may expect more than the files hold, so their replicas take precedence.
@@ -42,12 +42,13 @@ pub(in crate::node) struct PreviousIncarnation {
 }
 
 impl PreviousIncarnation {
-    /// Rates the files written by the given incarnation, whose last recorded heartbeat, if any, is also given.
+    /// Rates the files that `incarnation` wrote. `heartbeat` is the last lease renewal count recorded in them, if any.
     pub(super) fn freshness(&self, incarnation: Uuid, heartbeat: Option<u64>) -> Freshness {
         let Some(lease) = &self.lease else { return Freshness::Complete };
         if lease.incarnation.id != incarnation {
-            // An older lease means that the store was rolled back. A newer incarnation that never renewed its lease may
-            // have ended before writing anything.
+            // The lease belongs to another incarnation. If that is an earlier one, the store was rolled back and the
+            // files stand. A later one makes them outdated, unless it never renewed its lease and so may have ended
+            // before writing anything.
             let ran_since = self.start.is_some_and(|start| start < lease.incarnation.start) && lease.beat > 0;
             return if ran_since { Freshness::Outdated } else { Freshness::Complete };
         }
@@ -60,8 +61,8 @@ impl PreviousIncarnation {
         }
     }
 
-    /// The presumed writer of files that name none. The first release wrote such files, and only after releasing its
-    /// lease.
+    /// The incarnation presumed to have written files that do not record their writer. The first release wrote such
+    /// files, and only after the node had released its lease.
     pub(super) fn drained_incarnation(&self) -> Option<Uuid> {
         self.lease.as_ref().filter(|lease| lease.state == LeaseState::Left).map(|lease| lease.incarnation.id)
     }

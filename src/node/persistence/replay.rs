@@ -33,7 +33,7 @@ struct Replay<'a> {
     rejected: Vec<PartitionId>,
     /// A replica could not be recovered, so other nodes may expect more than this node has.
     is_incomplete: bool,
-    /// Writes to unknown partitions are missing.
+    /// Part of the log is missing, and it is not known which partitions the lost writes concerned.
     has_gap: bool,
     /// Number of the oldest log present.
     first_log: u64,
@@ -106,6 +106,8 @@ pub(in crate::node) fn last_ring(parts: &NodeParts) -> Option<RingShape> {
 
 impl Replay<'_> {
     fn finish(self, stamp: Stamp) -> RecoveredState {
+        // The stamp, kept in the lock file, says how far the logs had been synced. It applies only if the incarnation
+        // that wrote the last log also wrote the stamp.
         let Self { replicas, rejected, syncing, log_end, .. } = self;
         let incarnation = self.header.map(|header| header.incarnation);
         let stamp = Some(stamp).filter(|stamp| Some(stamp.incarnation) == incarnation);
@@ -193,6 +195,7 @@ impl Replay<'_> {
         match record {
             WalRecord::Header(header) => {
                 let is_contiguous = header.previous_end.is_none() || header.previous_end == self.log_end;
+                // A header without `previous_end` says that no earlier log is needed, which clears the flag.
                 self.missing_earlier_logs = if log_position.log == self.first_log {
                     !is_contiguous
                 } else {
@@ -270,10 +273,13 @@ impl Replay<'_> {
             return Time::from_nanos(time_ns);
         };
         // Only the wall clock spans a reboot.
-        let offset_ms = (header.since_boot_ms * NANOS_PER_MILLI).abs_diff(time_ns) / NANOS_PER_MILLI;
+        let distance_from_header_ms = (header.since_boot_ms * NANOS_PER_MILLI).abs_diff(time_ns) / NANOS_PER_MILLI;
         let is_before_header = header.since_boot_ms * NANOS_PER_MILLI > time_ns;
-        let wall_ms =
-            if is_before_header { header.wall_ms.saturating_sub(offset_ms) } else { header.wall_ms + offset_ms };
+        let wall_ms = if is_before_header {
+            header.wall_ms.saturating_sub(distance_from_header_ms)
+        } else {
+            header.wall_ms + distance_from_header_ms
+        };
         BootClock.now() - Duration::from_millis(wall_clock_ms().saturating_sub(wall_ms))
     }
 }

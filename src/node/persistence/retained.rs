@@ -3,8 +3,8 @@
 //! A node that rejoins, for example after being evicted while paused or partitioned, still has its data. Its next
 //! incarnation reports this, and each owner sends only the missed writes.
 //!
-//! A replica's position is meaningful across all generations of one ring, because each generation starts above all
-//! earlier epochs. Replicas from another ring are dropped.
+//! A replica's position (the version of its last write) is meaningful across all generations of one ring, because each
+//! generation's epochs start above all earlier ones. Replicas from another ring are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -6,9 +6,12 @@
 //!
 //! # Format 1
 //!
-//! `NRCP`, `1`; a length (4 bytes) and the postcard-encoded [`SnapshotHeader`] followed by [`SnapshotOrigin`], which
-//! earlier releases ignore and do not write, and in a checkpoint by its [`WalPosition`]; the length and bytes of each
+//! In order: the bytes `NRCP` and `1`; the header's length (4 bytes) and the header; the length and bytes of each
 //! chunk; a zero length; the XXH3-64 of everything before. Numbers are little-endian.
+//!
+//! The header is a postcard-encoded [`SnapshotHeader`], then a [`SnapshotOrigin`], which earlier releases ignore and do
+//! not write. A *checkpoint*, which is a snapshot that the write-ahead log continues, adds the [`WalPosition`] from
+//! which to replay.
 //!
 //! A file's age is measured with this machine's clocks only: the boot clock within one boot, and otherwise the wall
 //! clock.
@@ -42,6 +45,7 @@ const SAVE_TIME_LIMIT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct SnapshotHeader {
+    /// The ring's random ID.
     ring: Uuid,
     generation: Generation,
     partition: PartitionId,
@@ -56,7 +60,8 @@ struct SnapshotHeader {
 /// The writer of a snapshot, and the time of writing on the boot clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct SnapshotOrigin {
-    /// The last incarnation of the process. The next process resumes its replicas.
+    /// The last incarnation of the process that wrote the file, or nil in a checkpoint. The next process resumes that
+    /// incarnation's replicas.
     incarnation: Uuid,
     /// Boot ID, or empty if the platform has none.
     boot: String,
@@ -65,7 +70,9 @@ struct SnapshotOrigin {
 
 /// The replication state stored with a snapshot.
 pub(super) struct SnapshotMeta {
+    /// Epoch of the owner that the replica followed.
     pub(super) promised: Epoch,
+    /// The version of the replica's last write.
     pub(super) at: Version,
     /// For a checkpoint, the log position from which to replay.
     pub(super) replay_from: Option<WalPosition>,

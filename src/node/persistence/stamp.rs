@@ -1,5 +1,6 @@
-//! Log positions, and the stamp. The stamp records the progress of the logs and the lease outside the logs, because a
-//! log that was truncated or restored from a backup looks intact by itself.
+//! Positions in the write-ahead logs, and the *stamp*: a record of how far the logs were synced and how often the lease
+//! was renewed. It is kept outside the logs, because a log that was truncated or restored from a backup looks intact by
+//! itself.
 //!
 //! The stamp is stored in `<ring>.<node>.lock`: the little-endian XXH3-64 of the next [`BODY_BYTES`], then a
 //! postcard-encoded [`Stamp`] padded with zeros.

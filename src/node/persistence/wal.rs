@@ -58,6 +58,7 @@ pub(super) enum WalRecord<C> {
 /// Identifies the ring, incarnation and boot that a log belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WalHeader {
+    /// The ring's random ID.
     pub(super) ring: Uuid,
     pub(super) generation: Generation,
     pub(super) partitions: PartitionCount,
@@ -91,7 +92,7 @@ pub(in crate::node) struct Wal {
     pub(super) warning_throttle: Throttle,
     /// Locked for as long as this process writes to the directory.
     lock: File,
-    /// Contents of the lock file.
+    /// Contents of the lock file: how far the logs were synced, and the lease renewal count.
     stamp: Mutex<Stamp>,
     pub(super) alert: PersistenceAlert,
 }
@@ -229,7 +230,8 @@ impl Wal {
         let dropped: Vec<PartitionId> = log.recoverable.difference(held_partitions).copied().collect();
         let unsaved: Vec<PartitionId> = held_partitions.difference(&log.recoverable).copied().collect();
         drop(log);
-        // If killed before these are checkpointed, the node would recover less than other nodes expect.
+        // Mark the replicas that are not on disk yet as if a full sync had started. If the node is killed before they
+        // are checkpointed, the next process then knows that it has less than other nodes expect.
         unsaved.into_iter().for_each(|partition| self.log_full_sync_started(partition));
         dropped.into_iter().for_each(|partition| self.log_dropped(partition));
     }
@@ -280,7 +282,8 @@ impl Wal {
         }
     }
 
-    /// Stops logging and removes the files, because no log is safer than one that lacks the latest writes.
+    /// Stops logging and removes the files, because having no log is safer than having one that lacks the latest
+    /// writes.
     fn disable(&self, log: &mut WalState, error: &std::io::Error) {
         tracing::error!(
             %error, folder = %self.folder.display(),
@@ -315,6 +318,7 @@ impl Wal {
             Ok(file) => {
                 log.file = Some(file);
                 log.end.bytes = MAGIC.len() as u64;
+                // Logging works again, so undo the mark that `disable` left.
                 self.update_stamp(|stamp| _ = stamp.synced.take_if(|synced| *synced == WalPosition::NEVER));
                 self.append_record(log, &WalRecord::Header(header));
             }

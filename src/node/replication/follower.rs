@@ -46,8 +46,8 @@ impl ReplicaManager {
         (evicted > 0).then_some(MemoryShortage { evicted, bound_bytes: memory.bound_bytes })
     }
 
-    /// Passes the request to the partition's leader or follower. A request from a newer owner ends this node's
-    /// ownership.
+    /// Passes the request to this node's leader or follower state for the partition. A request from a newer owner ends
+    /// this node's ownership.
     pub(super) fn respond(&self, partition: PartitionId, request: ReplicationRequest) -> ReplicationResponse {
         let Some(mut slot) = self.slot(partition) else {
             return ReplicationResponse::Refused(format!("there is no partition {partition}"));
@@ -70,6 +70,7 @@ impl ReplicaManager {
             *slot = ReplicaSlot::follows(self.step_down(leader));
         }
         if matches!(request, ReplicationRequest::Append { .. } | ReplicationRequest::CopyBegin { .. }) {
+            // An owner is updating the replica, so it is no longer a last resort restored from disk.
             self.restored().remove(&partition);
         }
         let ReplicaSlot::Follows(follower) = &mut *slot else { return ReplicationResponse::Elsewhere { at: None } };

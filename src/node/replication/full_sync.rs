@@ -79,7 +79,7 @@ impl FullSyncSender<'_> {
     }
 
     /// Sends a message until it gets a response; the receiver ignores duplicates. `build_request` is called for each
-    /// attempt so that its age is current.
+    /// attempt, so that the age that a chunk carries is current.
     async fn send(&self, build_request: impl Fn() -> ReplicationRequest) -> Result<WireResponse, ReplicationFailure> {
         let started_at = self.now();
         loop {

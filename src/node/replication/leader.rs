@@ -2,6 +2,10 @@
 //!
 //! The service appends writes and waits for commits through `LeaderChangeLog`. The replication task calls
 //! `LeaderHandle::step` and `LeaderHandle::on_outcome`.
+//!
+//! The *members* are the in-sync set, and the *replica set* is the members and the learners. A write is *committed*
+//! once every member has it. While a change of the in-sync set is *pending*, commits wait for both the current
+//! (*settled*) set and the new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -62,7 +66,8 @@ pub(super) struct LogUsage {
     pub(super) log_bytes: usize,
     /// Size of the writes that some replica still lacks.
     pub(super) lacking_bytes: usize,
-    /// For writes retained only for offline nodes: the earliest return deadline, and their size.
+    /// For writes retained only for offline nodes: the earliest deadline for one of those nodes to return, and the size
+    /// of the writes.
     pub(super) offline_retention: Option<(Time, usize)>,
 }
 
@@ -76,10 +81,11 @@ struct LeaderState {
     /// ID of the state machine operation that supplied the current replica set. `None` before the first, and during a
     /// takeover.
     set_op: Option<OpId>,
-    /// Reports that were pending when the set changed.
+    /// Reports that the leader had not yet delivered when the set changed, each with the ID of the set that it refers
+    /// to.
     pending_reports: Vec<(LeaderReport, Option<OpId>)>,
-    /// Nodes that the pending set adds. The ring waits for them to be reported as caught up again, now that both sets
-    /// apply.
+    /// Nodes that the pending set adds. The ring state machine waits for each to be reported as caught up once more,
+    /// now that commits wait for that node too.
     awaiting_catch_up: BTreeSet<NodeId>,
     /// Number of writes since the last step.
     writes: u64,
@@ -105,6 +111,7 @@ pub(in crate::node) struct LeaderHandle {
     is_far_ahead: AtomicBool,
     /// Receives each write before it is acknowledged.
     wal: OnceLock<Arc<Wal>>,
+    /// Ring-wide settings, readable without locking the state machine.
     facts: OnceLock<Arc<RingFacts>>,
     pub(super) traces: WriteTraces,
     pub(super) waiters: ReplicaWaiters,
@@ -200,8 +207,8 @@ impl LeaderHandle {
         state.awaiting_catch_up =
             members.pending.iter().flatten().filter(|node| !members.in_sync.contains(node)).cloned().collect();
         if let Some(leader) = &mut state.leader {
-            // `CaughtUp` refers to a learner of the previous set and says nothing about the new one. Silence
-            // applies to any set.
+            // `CaughtUp` refers to a learner of the previous set and says nothing about the new one. Other reports,
+            // such as `Silent`, apply to any set.
             for report in leader.reports() {
                 let set_op = if matches!(report, LeaderReport::CaughtUp(_)) { previous_op } else { op };
                 state.pending_reports.push((report, set_op));
@@ -258,7 +265,8 @@ impl LeaderHandle {
         self.state().leader.as_ref()?.full_sync_tail(to, stream)
     }
 
-    /// See [`Leader::outpaced`].
+    /// If writes during this full sync exceeded the log's retention limit, returns that limit in bytes. See
+    /// [`Leader::outpaced`].
     pub(super) fn outpaced(&self, to: &NodeId, stream: u64) -> Option<usize> {
         self.state().leader.as_ref()?.outpaced(to, stream)
     }
@@ -310,8 +318,8 @@ impl LeaderHandle {
         self.full_syncs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the next message may linger: no request is waiting, all replicas are in sync, and the batch is still
-    /// small.
+    /// Whether the next message may be delayed to collect more writes: no request is waiting, all replicas are in sync,
+    /// and the batch is still small.
     pub(super) fn may_linger(&self) -> bool {
         !self.waiters.has_waiters()
             && self
@@ -389,7 +397,8 @@ impl LeaderHandle {
     }
 
     /// Asks all members to confirm that they still follow this owner, which a suspended node needs for each response.
-    /// The ticket is taken immediately, so only later confirmations count.
+    /// The ticket, which marks the moment of asking, is taken before the future is polled. Only later confirmations
+    /// count.
     fn confirm(self: Arc<Self>) -> BoxFuture<'static, Result<(), NotCommitted>> {
         let ticket = self.state().leader.as_mut().and_then(Leader::ticket);
         self.wakeup.notify_one();

@@ -30,8 +30,8 @@ pub(super) async fn drive(leader: Arc<LeaderHandle>, context: Arc<ReplicationCon
                 (LeaderReport::CaughtUp(node), Some(op)) => Input::CaughtUp { partition, epoch, node, op },
                 (LeaderReport::Silent(node), Some(_)) => Input::Silent { partition, epoch, node },
                 (LeaderReport::Heard(node), Some(_)) => Input::Heard { partition, epoch, node },
-                // A takeover handles its own reports. After `Stale`, the newer claim will arrive without any action
-                // here.
+                // Without a set ID, a takeover is in progress and handles its own reports. `Stale` means that a newer
+                // owner exists, and its claim will reach the state machine without any action here.
                 (_, None) | (LeaderReport::Stale(_), _) => continue,
             };
             if context.inputs.send(input).await.is_err() {

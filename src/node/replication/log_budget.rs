@@ -11,8 +11,8 @@ use super::leader::{LeaderHandle, LogUsage};
 use crate::service::Service;
 use crate::types::{PartitionId, Time};
 
-/// Owners are far ahead once followers lack more than 1/N of the memory budget, since the followers must store those
-/// writes too.
+/// Owners are far ahead once followers lack more than the memory budget divided by this, since the followers must store
+/// those writes too.
 const FAR_AHEAD_DIVISOR: usize = 2;
 
 /// The size of one partition's log.
@@ -42,14 +42,14 @@ struct LogBudgetUsage {
 }
 
 impl LogBudgetUsage {
-    fn insert(&mut self, partition: PartitionId, retention: OfflineRetention) {
+    fn insert_offline(&mut self, partition: PartitionId, retention: OfflineRetention) {
         self.offline_bytes += retention.bytes;
         if let Some(previous) = self.offline.insert(partition, retention) {
             self.offline_bytes -= previous.bytes;
         }
     }
 
-    fn remove(&mut self, partition: PartitionId) -> Option<OfflineRetention> {
+    fn remove_offline(&mut self, partition: PartitionId) -> Option<OfflineRetention> {
         let retention = self.offline.remove(&partition)?;
         self.offline_bytes -= retention.bytes;
         Some(retention)
@@ -86,10 +86,9 @@ impl LogBudget {
         let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
         usage.set_log_size(leader.partition(), log_bytes, lacking_bytes);
         match offline_retention {
-            Some((until, bytes)) => {
-                usage.insert(leader.partition(), OfflineRetention { leader: Arc::downgrade(leader), until, bytes })
-            }
-            None => _ = usage.remove(leader.partition()),
+            Some((until, bytes)) => usage
+                .insert_offline(leader.partition(), OfflineRetention { leader: Arc::downgrade(leader), until, bytes }),
+            None => _ = usage.remove_offline(leader.partition()),
         }
         let live_bytes = usage.live_bytes();
         let budget_bytes =
@@ -105,7 +104,7 @@ impl LogBudget {
                 .filter(|(_, retention)| retention.bytes > 0)
                 .min_by_key(|(_, retention)| retention.until);
             let Some(partition) = oldest.map(|(partition, _)| *partition) else { break };
-            let Some(dropped) = usage.remove(partition) else { break };
+            let Some(dropped) = usage.remove_offline(partition) else { break };
             let LogSize { bytes: log_bytes, lacking_bytes } = usage.logs.get(&partition).copied().unwrap_or_default();
             usage.set_log_size(partition, log_bytes.saturating_sub(dropped.bytes), lacking_bytes);
             evicted.push((partition, dropped));
@@ -131,7 +130,7 @@ impl LogBudget {
     /// Removes a partition that this node no longer owns.
     pub(super) fn remove(&self, partition: PartitionId) {
         let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
-        usage.remove(partition);
+        usage.remove_offline(partition);
         usage.set_log_size(partition, 0, 0);
     }
 }

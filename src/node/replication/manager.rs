@@ -67,6 +67,7 @@ pub(in crate::node) struct ReplicaManager {
     pub(super) retains_replicas: AtomicBool,
     /// Set when the incarnation ends.
     pub(super) closed: AtomicBool,
+    /// Replica sets that `lead` will apply when ownership begins.
     pub(super) pending_sets: Mutex<HashMap<PartitionId, PendingReplicaSet>>,
     /// Replicas restored from disk that no owner has since updated or left out of its claim. They are the last resort
     /// if no other replica survives.
@@ -144,7 +145,8 @@ impl ReplicaManager {
         &self.facts
     }
 
-    /// The replica's epoch and position. `None` if it is incomplete or may contain parts of later writes.
+    /// The replica's epoch and the version of its last write. `None` if the replica is incomplete, or if a full sync
+    /// may have given it parts of later writes.
     pub(in crate::node) fn position(&self, partition: PartitionId) -> Option<(Epoch, Version)> {
         match &*self.slot(partition)? {
             ReplicaSlot::Follows(follower) if follower.is_consistent() => Some((follower.promised(), follower.at()?)),
@@ -156,8 +158,8 @@ impl ReplicaManager {
     /// Locks the partition's slot. Returns `None` if there is no such partition or the incarnation has ended.
     pub(super) fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, ReplicaSlot>> {
         let slot = self.slots.get(partition.index())?.lock().unwrap_or_else(PoisonError::into_inner);
-        // Checked under the lock: earlier holders' changes are included in what `close` retains, and later callers
-        // change nothing.
+        // Checked under the lock, so that `close` retains the changes of everyone who locked the slot earlier, and
+        // later callers change nothing.
         (!self.closed.load(Ordering::SeqCst)).then_some(slot)
     }
 
@@ -329,8 +331,8 @@ impl ReplicaManager {
 
     /// Ends ownership and turns the service's data into a replica. Returns `None` if no usable data remains.
     ///
-    /// The service is notified even if this node is also the next owner. It may have missed an epoch, because `on_own`
-    /// can fail, and would otherwise consider its data stale.
+    /// The service is notified even if this node is also the next owner. The service may have missed an epoch, because
+    /// `on_own` can fail, and would otherwise consider its data stale.
     fn end_ownership(&self, handle: &LeaderHandle) -> Option<Leader> {
         let partition = handle.partition();
         let result = catch_panic_sync(|| self.service.follow(partition));

@@ -4,8 +4,8 @@
 //! updates to the service, messages to other nodes, and reports to the state machine about replicas that have caught up
 //! or gone silent. The protocol rules are in [`crate::replica`]; this module provides their tasks and I/O.
 //!
-//! A partition's role changes only under its slot lock. Start at `manager`, then `leader_task` for the owner's side and
-//! `follower` for the other.
+//! A partition's role changes only under the lock of its `ReplicaSlot`. Start at `manager`, then `leader_task` for the
+//! owner's side and `follower` for the other.
 //!
 //! The *leader* is the owner's side of a partition's replication, and a *follower* is any other node's side. The
 //! *members* are the in-sync set, and the *replica set* is the members and the learners. A write is *committed* once

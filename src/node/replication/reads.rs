@@ -1,12 +1,14 @@
-//! Serves reads from local replicas, and from owned partitions while this node has no lease.
+//! Serves reads from this node's replicas, including those of partitions that it owns but may not serve as owner.
 //!
-//! The staleness bound of a response is the sum of two terms:
+//! Each response carries an upper bound on its staleness, computed without contacting another node. The bound is the
+//! sum of three durations:
 //!
-//! - How long the owner may have been dead. This node had not been evicted when it sent its last acknowledged
-//!   heartbeat, and until then the store named that owner. An owner is replaced within a third of a lease after its
-//!   lease expires.
-//! - How far the replica may lag. An owner removes a silent replica from the in-sync set, and a slow replica knows the
-//!   age of the writes that it receives.
+//! - The time since this node sent its last acknowledged heartbeat. It may have been cut off since, and have missed a
+//!   change of owner.
+//! - A lease and a third. The owner may already have been dead for that long when that heartbeat was sent: its lease
+//!   takes one lease duration to expire, and the takeover up to a third of one more.
+//! - How far the replica may lag behind a live owner. A replica that stops responding leaves the in-sync set after
+//!   `Bounds::silent_after`. One that is only slow adds the age of the newest write that it has received.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +26,7 @@ pub(in crate::node) struct ReplicaReads {
     gate: Arc<Gate>,
     in_sync: InSyncLookup,
     lease: Duration,
-    /// Time from sending a heartbeat until the gate closes.
+    /// Time from sending a heartbeat until the gate closes, after which this node may no longer act on its lease.
     gate_open_for: Duration,
 }
 
@@ -38,9 +40,11 @@ impl ReplicaReads {
         Arc::new(Self { replicas, gate, in_sync, lease: timing.lease, gate_open_for: timing.act() })
     }
 
-    /// Staleness bound for a replica that lags by `lag`.
+    /// Staleness bound for a replica that lags by `lag`. `None` if the gate was closed explicitly or never opened. A
+    /// gate that has only timed out still gives a bound, which grows with time.
     fn staleness(&self, lag: Duration) -> Option<Duration> {
         let until = self.gate.closes_at()?;
+        // The last acknowledged heartbeat was sent `gate_open_for` before `until`.
         let since_heartbeat = (self.replicas.clock.now() + self.gate_open_for).since(until);
         // A dead owner's lease takes one lease duration to expire, and replacing the owner takes a third of one more.
         Some(since_heartbeat + self.lease * 4 / 3 + lag)
@@ -53,7 +57,8 @@ impl ReplicaReads {
             Some(ReplicaSlot::Follows(follower)) if follower.is_consistent() => {
                 Some(silent_after + follower.max_lag(self.replicas.clock.now(), silent_after))
             }
-            // This node owns the partition but has no lease.
+            // The owner's own replica has every write, so it does not lag. It is read this way when, for example, the
+            // node is suspended because it cannot renew its lease.
             Some(ReplicaSlot::Leads(_)) => Some(Duration::ZERO),
             _ => None,
         }

@@ -13,6 +13,7 @@ pub(in crate::node) struct RingFacts {
     outdated_member: Mutex<Option<NodeName>>,
     /// Zero means no default TTL.
     default_ttl_ms: AtomicU64,
+    /// Whether reads renew the default TTL.
     is_sliding: AtomicBool,
     /// Default for requests that specify no consistency level.
     consistency: Mutex<Consistency>,
@@ -38,6 +39,7 @@ impl RingFacts {
         *self.consistency.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// A member whose release predates tags and invalidation, if any.
     pub(super) fn outdated(&self) -> Option<NodeName> {
         self.outdated_member.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

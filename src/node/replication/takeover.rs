@@ -61,7 +61,8 @@ impl Takeover<'_> {
             }
             local_version = self.fetch(node, local_version).await?;
         }
-        // A replica restored from disk may be further behind than any survivor's log reaches.
+        // A replica restored from disk may be further behind than any survivor's log reaches. Fail rather than discard
+        // the survivor's newer writes.
         if let Some((_, node)) = positions
             .first()
             .filter(|(version, _)| *version > local_version && self.replicas.restored().contains(&partition))

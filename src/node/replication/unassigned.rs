@@ -22,11 +22,11 @@ const LEAVE_SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::node) enum DropDecision {
     Drop,
-    /// A newer owner is replicating to it.
+    /// A newer owner is replicating to it, or this node itself is the owner.
     Keep,
     /// The owner must agree first.
     AskOwner {
-        /// The follower's message count, used to detect later messages from the owner.
+        /// Number of the last message received from the owner, used to detect later ones.
         received: u64,
     },
 }
@@ -87,6 +87,8 @@ impl ReplicaManager {
     }
 }
 
+/// Compares the epoch of the owner that the replica last followed (or at which this node led) with `epoch`, that of the
+/// current claim.
 fn drop_decision(slot: &ReplicaSlot, epoch: Epoch) -> DropDecision {
     match slot {
         ReplicaSlot::Leads(leader) if leader.epoch() < epoch => DropDecision::Drop,

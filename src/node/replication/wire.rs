@@ -43,7 +43,7 @@ pub(in crate::node) struct HandoffHeader {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::node) struct WireResponse {
     pub(in crate::node) response: ReplicationResponse,
-    /// In the response to `CopyEnd`: set if the full sync caused evictions.
+    /// In the response to `CopyEnd`: set if the receiver had to evict entries to make room for the full sync.
     pub(in crate::node) shortage: Option<MemoryShortage>,
 }
 

@@ -31,6 +31,7 @@ fn handle_input(state: &mut MachineState, input: Input) {
         Input::RingSnapshot(updates) => {
             for update in updates {
                 apply_update(state, update);
+                // Only tests switch the guard off, to show that acting on part of a snapshot is unsafe.
                 if !guard::holds(Guard::SnapshotAsUnit) {
                     state.ring_seen = true;
                     advance(state);
@@ -47,8 +48,10 @@ fn handle_input(state: &mut MachineState, input: Input) {
         }
         Input::LeaseChange(update) => apply_update(state, update),
         Input::Cas { op, result } => cas_done(state, op, result),
+        // A node that is giving up its lease starts and hands off nothing more.
         Input::Hook { .. } | Input::Idle { .. } | Input::Transferred { .. } if state.is_giving_up() => {}
         Input::Recovered { partition, epoch, result } => recovery::handle_result(state, partition, epoch, result),
+        // This node began to receive a full sync, so it must check again whether that replica is wanted here.
         Input::CopyBegun { partition } => replica_set::full_sync_begun(state, partition),
         Input::CaughtUp { partition, epoch, node, op } => followers::caught_up(state, partition, epoch, &node, op),
         Input::Silent { partition, epoch, node } => followers::went_silent(state, partition, epoch, &node),
@@ -66,6 +69,7 @@ fn handle_input(state: &mut MachineState, input: Input) {
         Input::StoreReset(reason) => shutdown::store_reset(state, reason),
         Input::Drain => shutdown::request_drain(state),
         Input::DrainForGood => shutdown::drain_permanently(state),
+        // The result of `Action::LetGo`: this draining node has released all its subscriptions.
         Input::LetGone => shutdown::subscriptions_released(&mut state.stage),
         Input::GiveUp(reason) => shutdown::drain_after_failure(state, reason),
     }

@@ -85,8 +85,9 @@ impl Machine {
         planning::set_degraded(&mut self.state, degraded);
     }
 
-    /// Removes from the view, and returns, the records of ended leases that have not been written for `retention`. If
-    /// deleting one fails, the next watch delivers it again and its timer restarts.
+    /// Removes from the view, and returns, the records of ended leases that have not been written for `retention`. The
+    /// caller deletes them from the store. If that fails, the next watch delivers the record again and its timer
+    /// restarts.
     pub(crate) fn take_stale(&mut self, retention: Duration) -> Vec<StaleRecords> {
         gc::take_stale(&mut self.state, retention)
     }

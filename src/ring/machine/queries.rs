@@ -229,6 +229,8 @@ fn member_state(view: &View, node: &NodeName, member: &Member) -> &'static str {
         .leases
         .get(node)
         .is_some_and(|seen| seen.record.incarnation == member.incarnation && seen.record.state == LeaseState::Evicted);
+    // Members are ordered by `since`, so one that is no younger than the plan's youngest has had its turn to be
+    // planned.
     let was_planned = view.plan.as_ref().is_some_and(|plan| {
         plan.record.members.iter().map(|member| member.since).max().is_some_and(|youngest| member.since <= youngest)
     });
@@ -269,6 +271,8 @@ fn partition_report(state: &MachineState, partition: PartitionId) -> (Option<Nod
     (holder.map(|id| id.node.clone()), epoch, status)
 }
 
+/// The replication factor, limited to the number of members that are not draining. One if any member does not
+/// replicate.
 fn attainable_replicas(view: &View) -> usize {
     let members = view.plan.as_ref().map_or(&[][..], |plan| &plan.record.members);
     if !members.iter().all(|member| member.replicates) {

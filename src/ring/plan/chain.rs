@@ -1,5 +1,8 @@
 //! Improves a placement by applying chains of exchanges (augmenting paths), cheapest first, until none is left.
 //!
+//! In an *exchange*, one node takes over another's *slot*: one replica of a partition. In a *chain*, `a` gives a slot
+//! to `b`, `b` gives one to `c`, and so on, so only the slot counts of the two ends change.
+//!
 //! The graph has one vertex per node. The edge `a -> b` is the cheapest partition in which `b` can replace `a` without
 //! reducing the number of zones. Shortest paths are found with Bellman-Ford: edges may be negative, but cycles never
 //! are. Start at `improve`.
@@ -12,8 +15,9 @@ use super::rules::{FORBIDDEN, Placement, Rules};
 /// Marks a missing edge or an unreached node.
 const INFINITE: i64 = i64::MAX;
 const NO_PARTITION: usize = usize::MAX;
-/// Distances order chains by the balance gain at their first node, then by cost, then by length. The shortest of
-/// equally cheap chains never uses one slot of a partition twice, so its exchanges do not interfere.
+/// A distance packs three criteria into one integer, most significant first: how the first node ranks by the balance
+/// gained when it gives up a slot (in `GAIN_UNIT`s), the chain's cost (in `COST_UNIT`s), and its number of exchanges.
+/// The shortest of equally cheap chains never uses one slot of a partition twice, so its exchanges do not interfere.
 const COST_UNIT: i64 = 1 << 16;
 const GAIN_UNIT: i64 = 1 << 46;
 
@@ -45,7 +49,7 @@ struct ShortestPaths {
 
 impl Graph<'_> {
     /// The cost of replacing `from` with `to` in the partition. `None` if that is forbidden or would lose a zone.
-    fn exchange(&self, partition: usize, from: usize, to: usize) -> Option<i64> {
+    fn exchange_cost(&self, partition: usize, from: usize, to: usize) -> Option<i64> {
         let (rules, holders) = (self.rules, &self.placement.holders[partition]);
         let costs = rules.costs(partition);
         let fixed = || rules.is_fixed(partition, from) || rules.is_fixed(partition, to);
@@ -60,18 +64,19 @@ impl Graph<'_> {
         keeps_zones.then(|| i64::from(costs[to]) - i64::from(costs[from]))
     }
 
-    /// Tie-break for partitions of equal cost. Each target starts at a different partition, so that few edges choose
-    /// the same one and few need recomputing when it moves.
-    fn order(&self, to: usize) -> impl Fn(i64, usize) -> (i64, bool, usize) + use<> {
+    /// The sort key by which an edge into `to` chooses its partition: by cost, then by number. The numbering starts at
+    /// a different partition for each `to`, so that few edges choose the same partition and few need recomputing when
+    /// it moves.
+    fn sort_key_for(&self, to: usize) -> impl Fn(i64, usize) -> (i64, bool, usize) + use<> {
         let first = to * self.rules.slots.len() / self.rules.nodes();
         move |cost, partition| (cost, partition < first, partition)
     }
 
     fn recompute_edge(&mut self, from: usize, to: usize) {
-        let order = self.order(to);
+        let order = self.sort_key_for(to);
         let exchanges = self.placement.held[from]
             .iter()
-            .filter_map(|&partition| Some((self.exchange(partition, from, to)?, partition)));
+            .filter_map(|&partition| Some((self.exchange_cost(partition, from, to)?, partition)));
         let best = exchanges.min_by_key(|&(cost, partition)| order(cost, partition));
         let edge = from * self.rules.nodes() + to;
         (self.cost[edge], self.via[edge]) = best.unwrap_or((INFINITE, NO_PARTITION));
@@ -84,8 +89,8 @@ impl Graph<'_> {
             let edge = from * self.rules.nodes() + to;
             if self.via[edge] == partition {
                 self.recompute_edge(from, to);
-            } else if let Some(cost) = self.exchange(partition, from, to).filter(|_| holds) {
-                let order = self.order(to);
+            } else if let Some(cost) = self.exchange_cost(partition, from, to).filter(|_| holds) {
+                let order = self.sort_key_for(to);
                 if self.cost[edge] == INFINITE || order(cost, partition) < order(self.cost[edge], self.via[edge]) {
                     (self.cost[edge], self.via[edge]) = (cost, partition);
                 }
@@ -99,7 +104,7 @@ impl Graph<'_> {
         (cost != INFINITE).then(|| cost * COST_UNIT + 1)
     }
 
-    fn count(&self, node: usize) -> usize {
+    fn slots_held(&self, node: usize) -> usize {
         self.placement.held[node].len()
     }
 
@@ -110,7 +115,8 @@ impl Graph<'_> {
         let paths = self.search();
         let mut targets: Vec<usize> =
             (0..self.rules.nodes()).filter(|&node| paths.predecessor[node].is_some()).collect();
-        targets.sort_by_key(|&node| (self.rules.shares[node].add(self.count(node)), paths.distance[node]));
+        targets
+            .sort_by_key(|&node| (self.rules.shares[node].cost_of_adding(self.slots_held(node)), paths.distance[node]));
         let mut improved = false;
         for target in targets {
             let path = paths.path_to(target);
@@ -150,9 +156,9 @@ impl Graph<'_> {
     fn sources(&self, distance: &mut [i64]) -> VecDeque<usize> {
         let shares = &self.rules.shares;
         let nodes = || 0..self.rules.nodes();
-        let cheapest_add = nodes().map(|node| shares[node].add(self.count(node))).min();
+        let cheapest_add = nodes().map(|node| shares[node].cost_of_adding(self.slots_held(node))).min();
         let mut sources: Vec<_> = nodes()
-            .filter_map(|node| Some((shares[node].remove(self.count(node))?, node)))
+            .filter_map(|node| Some((shares[node].saving_from_removing(self.slots_held(node))?, node)))
             .filter(|(saved, _)| Some(*saved) >= cheapest_add)
             .collect();
         sources.sort_by(|(a, _), (b, _)| b.cmp(a));
@@ -170,8 +176,8 @@ impl Graph<'_> {
         let is_tight = |ends: &[usize]| {
             self.edge_length(ends[0], ends[1]) == Some(paths.distance[ends[1]] - paths.distance[ends[0]])
         };
-        let Some(saved) = self.rules.shares[first].remove(self.count(first)) else { return false };
-        let balance = self.rules.shares[last].add(self.count(last)).cmp(&saved);
+        let Some(saved) = self.rules.shares[first].saving_from_removing(self.slots_held(first)) else { return false };
+        let balance = self.rules.shares[last].cost_of_adding(self.slots_held(last)).cmp(&saved);
         let cheaper = paths.distance[last] < paths.distance[first];
         let better = balance == Ordering::Less || (balance == Ordering::Equal && cheaper);
         better && path.windows(2).all(is_tight)

@@ -1,4 +1,5 @@
-//! Planning that gives degraded nodes no new assignments, unless that would reduce redundancy.
+//! Planning that gives *degraded* nodes (those that are overloaded or have repeated errors) no new assignments, unless
+//! that would reduce redundancy.
 //!
 //! Cordoning every degraded node would not work: a cordoned node keeps its partitions, but an overloaded node must be
 //! able to shed them to a joining node. Only the degraded nodes that would gain an assignment are therefore cordoned.
@@ -40,7 +41,8 @@ pub(crate) fn plan_around_degraded<'a>(
     Ok(restricted)
 }
 
-/// Gives the row as many replicas and zones as the optimal plan has: a replica on a busy node is better than none.
+/// Gives the row (one partition's planned owner and replicas) as many replicas and zones as `best`, the row of the
+/// unrestricted plan: a replica on a busy node is better than none.
 fn restore_redundancy(row: &mut Vec<NodeName>, best: Vec<NodeName>, zones: &BTreeMap<&NodeName, Option<&str>>) {
     let zone_count = |nodes: &[NodeName]| nodes.iter().map(|node| zones.get(node)).collect::<BTreeSet<_>>().len();
     if row.len() >= best.len() && zone_count(row) >= zone_count(&best) {

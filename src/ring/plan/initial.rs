@@ -4,8 +4,9 @@ use std::cmp::Reverse;
 
 use super::rules::{FORBIDDEN, Placement, Rules};
 
-/// Fills every slot. Each partition independently gets the most zones and then the lowest cost, so no cycle of
-/// exchanges can reduce the cost. Ties go to the node furthest below its share, which leaves less to rebalance.
+/// Fills every slot (a replica that needs a node). Each partition independently gets the most zones and then the lowest
+/// cost, so `chain` starts with no cycle of exchanges that could reduce the cost. Ties go to the node furthest below
+/// its share, which leaves less to rebalance.
 pub(super) fn place(rules: &Rules<'_>) -> Placement {
     let partitions = rules.slots.len();
     let mut placement = Placement { holders: vec![Vec::new(); partitions], held: vec![Vec::new(); rules.nodes()] };
@@ -28,6 +29,8 @@ fn count_cheapest_nodes(costs: &[u32]) -> usize {
     costs.iter().filter(|&cost| Some(cost) == lowest).count()
 }
 
+/// The best node for the partition's next slot: one that must keep its replica, else one in an unused zone, then the
+/// cheapest.
 fn next_holder(rules: &Rules<'_>, placement: &Placement, partition: usize) -> Option<usize> {
     let holders = &placement.holders[partition];
     let zone_used = |node: usize| {
@@ -36,7 +39,7 @@ fn next_holder(rules: &Rules<'_>, placement: &Placement, partition: usize) -> Op
         used_zones.into_iter().any(|zone| zone == rules.zones[node])
     };
     let rank_of = |node: usize, cost: u32| (Reverse(rules.is_fixed(partition, node)), zone_used(node), cost);
-    let marginal_cost = |node: usize| rules.shares[node].add(placement.held[node].len());
+    let marginal_cost = |node: usize| rules.shares[node].cost_of_adding(placement.held[node].len());
     let mut best = None;
     for (node, &cost) in rules.costs(partition).iter().enumerate() {
         if cost == FORBIDDEN || holders.contains(&node) {

@@ -7,7 +7,7 @@
 //! A candidate is *eligible* unless it is draining. An eligible node *may own* any partition that it does not exclude,
 //! unless a rule binds the partition to another node. The first rule that applies wins:
 //!
-//! - a **frozen** owner keeps the partition;
+//! - a **frozen** owner (one that appears to be suspended) keeps the partition;
 //! - the node that it is **pinned** to gets it, unless that node is frozen;
 //! - its owner keeps it if the owner is **cordoned** or the ring is **paused**;
 //! - otherwise any node that is neither frozen nor cordoned may own it; if there is none, cordoned nodes may.

@@ -54,7 +54,8 @@ pub struct PlanInput<'a> {
     pub candidates: &'a [Candidate],
     /// One row per partition.
     pub current: &'a [CurrentRow],
-    /// Whether rebalancing is paused: partitions with an eligible owner stay there.
+    /// Whether rebalancing is paused: a partition stays with its owner if that is a candidate and is not draining,
+    /// unless a pin moves it.
     pub paused: bool,
     /// Owners chosen by operators. Pins to non-candidates or of unknown partitions are ignored.
     pub pins: &'a BTreeMap<PartitionId, NodeName>,

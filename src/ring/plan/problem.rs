@@ -1,11 +1,11 @@
-//! The planner's input in indexed form: eligible nodes and zones are numbered in name order.
+//! The planner's input in indexed form: the *eligible* (not draining) nodes and their zones are numbered in name order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::model::{Absent, Candidate, CurrentRow, PlanError, PlanInput};
 use crate::types::{NodeName, PartitionId};
 
-/// The input to both planning stages.
+/// The input to both planning stages: choosing the owners, and then the replicas.
 pub(super) struct Problem<'a> {
     /// Candidates that are not draining, ordered by name.
     pub(super) nodes: Vec<&'a Candidate>,
@@ -79,12 +79,14 @@ impl<'a> Problem<'a> {
         let indexed = |node: &'a Absent| AbsentNode { node, zone: zone_indexes[&node.zone.as_deref()] };
         let absent = absent.into_iter().map(indexed).collect();
         let mut problem = Self { nodes, zones, rows, replicas: input.replicas, paused: input.paused, absent };
-        let owners: Vec<AllowedOwners> = problem.rows.iter().map(|row| problem.owners_of(row)).collect();
+        let owners: Vec<AllowedOwners> = problem.rows.iter().map(|row| problem.allowed_owners(row)).collect();
         problem.rows.iter_mut().zip(owners).for_each(|(row, owners)| row.owners = owners);
         Ok(problem)
     }
 
-    fn owners_of(&self, row: &PartitionRow) -> AllowedOwners {
+    /// Applies the rules that bind a partition to one node, in order of precedence: a frozen (apparently suspended)
+    /// owner, a pin, then a pause or a cordoned owner.
+    fn allowed_owners(&self, row: &PartitionRow) -> AllowedOwners {
         let usable = |node: &usize| !self.excludes(row, *node);
         let owner = row.owner.filter(usable);
         let frozen = |node: usize| self.nodes[node].frozen;
@@ -119,7 +121,8 @@ impl<'a> Problem<'a> {
         !self.excludes(row, node) && (gets_new || row.in_sync.contains(&node))
     }
 
-    /// Whether the node has an in-sync replica of the partition that must not be moved.
+    /// Whether the node has an in-sync replica of the partition that must not be moved. No replica is rebalanced while
+    /// an absent node may return.
     pub(super) fn keeps_replica(&self, row: &PartitionRow, node: usize) -> bool {
         let candidate = self.nodes[node];
         let keeps = candidate.frozen || candidate.cordoned || self.paused || !self.absent.is_empty();
@@ -169,6 +172,7 @@ impl PartitionRow {
         self.in_sync.contains(&node) && !self.returned.contains(&node)
     }
 
+    /// Counts the returned `nodes` as in sync, provided that the partition has fewer than `replicas` in-sync replicas.
     fn with_returned(mut self, nodes: impl Iterator<Item = usize>, replicas: usize) -> Self {
         let vacant = replicas.saturating_sub(self.in_sync.len());
         for node in nodes.filter(|_| vacant > 0) {

@@ -44,6 +44,7 @@ pub fn plan_rows<'a>(
     let config = constraints.config;
     let live: BTreeMap<&NodeName, &NodeId> = members.iter().map(|member| (&member.id.node, &member.id)).collect();
     let is_live = |id: &&NodeId| live.get(&id.node) == Some(id);
+    // A later incarnation counts too, if it has inherited the replicas of the one that the claim names.
     let has_successor =
         |id: &&NodeId| live.get(&id.node).is_some_and(|current| current.incarnation.continues(&id.incarnation));
     let candidate = |member: &PlanMember| Candidate {

@@ -97,7 +97,7 @@ impl<'a> Rules<'a> {
         self.zones.len()
     }
 
-    /// Whether exchanges in this partition must leave the node alone.
+    /// Whether the node must keep its replica of the partition, whatever that does to the balance.
     pub(super) fn is_fixed(&self, partition: usize, node: usize) -> bool {
         self.fixed[partition * self.nodes() + node]
     }

@@ -1,7 +1,9 @@
-//! A node's weighted share, and the marginal balance cost of holding one partition more or fewer.
+//! A node's weighted share of the *slots* (the replicas being assigned), and the marginal balance cost of holding one
+//! slot more or fewer.
 //!
-//! Holding `c` partitions costs `d * d / weight`, where `d` is the distance from `c` to the quota rounded down or up,
-//! whichever is nearer. The cost is convex: each additional partition costs strictly more than the previous one.
+//! A node's *quota* is `slots * weight / total weight`. Holding `c` slots costs `d * d / weight`, where `d` is the
+//! distance from `c` to the quota rounded down or up, whichever is nearer. The cost is convex: each additional slot
+//! costs strictly more than the previous one.
 
 use std::cmp::Ordering;
 
@@ -34,8 +36,8 @@ impl Share {
         Self { floor: to_usize(numerator / total), ceil: to_usize(numerator.div_ceil(total)), weight }
     }
 
-    /// The cost of adding a slot to a node that holds `count`.
-    pub(super) fn add(&self, count: usize) -> Marginal {
+    /// The cost of adding a slot to a node that holds `count`. Negative if the node is below its share.
+    pub(super) fn cost_of_adding(&self, count: usize) -> Marginal {
         // (d + 1)^2 - d^2 above the quota, d^2 - (d + 1)^2 below it.
         let odd = |distance: usize| i64::try_from(2 * distance + 1).unwrap_or(i64::MAX);
         let numerator = if count < self.floor {
@@ -49,8 +51,8 @@ impl Share {
     }
 
     /// The saving from removing a slot from a node that holds `count`. `None` if it holds none.
-    pub(super) fn remove(&self, count: usize) -> Option<Marginal> {
-        count.checked_sub(1).map(|one_fewer| self.add(one_fewer))
+    pub(super) fn saving_from_removing(&self, count: usize) -> Option<Marginal> {
+        count.checked_sub(1).map(|one_fewer| self.cost_of_adding(one_fewer))
     }
 }
 
@@ -83,7 +85,7 @@ mod tests {
     #[test]
     fn marginal_cost_strictly_increases() {
         for share in Share::of(64, &[1, 3, 7, u32::MAX]) {
-            assert!((0..80).all(|count| share.add(count) < share.add(count + 1)));
+            assert!((0..80).all(|count| share.cost_of_adding(count) < share.cost_of_adding(count + 1)));
         }
     }
 

@@ -10,7 +10,7 @@ use super::{chain, initial, validate};
 /// # Errors
 /// [`PlanError`] if the input is inconsistent.
 pub fn plan(input: &PlanInput<'_>) -> Result<Assignment, PlanError> {
-    let planned = solve_all(&Problem::new(input)?)?;
+    let planned = solve_owners_and_replicas(&Problem::new(input)?)?;
     let is_offline = |absent: &Absent| {
         !input.candidates.iter().any(|candidate| candidate.node == absent.node && !candidate.draining)
     };
@@ -19,10 +19,10 @@ pub fn plan(input: &PlanInput<'_>) -> Result<Assignment, PlanError> {
     }
     // No assignment was reserved, so replan without the offline nodes to let replicas rebalance.
     let returned: Vec<Absent> = input.absent.iter().filter(|absent| !is_offline(absent)).cloned().collect();
-    solve_all(&Problem::new(&PlanInput { absent: &returned, ..*input })?)
+    solve_owners_and_replicas(&Problem::new(&PlanInput { absent: &returned, ..*input })?)
 }
 
-fn solve_all(problem: &Problem<'_>) -> Result<Assignment, PlanError> {
+fn solve_owners_and_replicas(problem: &Problem<'_>) -> Result<Assignment, PlanError> {
     let owners: Vec<Option<usize>> =
         solve(&Rules::for_owners(problem)).iter().map(|holders| holders.first().copied()).collect();
     let mut rows: Vec<Vec<usize>> = owners.iter().map(|owner| owner.iter().copied().collect()).collect();
@@ -41,6 +41,7 @@ fn solve_all(problem: &Problem<'_>) -> Result<Assignment, PlanError> {
     Ok(Assignment { rows: rows.into_iter().map(named).collect(), kept: reserved.into_iter().map(absent).collect() })
 }
 
+/// Solves one stage, for owners or for replicas. Returns the nodes chosen for each partition.
 fn solve(rules: &Rules<'_>) -> Vec<Vec<usize>> {
     chain::improve(rules, initial::place(rules)).holders
 }

@@ -87,8 +87,8 @@ fn broken_owner_rule(problem: &Problem<'_>, row: &PartitionRow, owner: usize) ->
     is_avoidable.then_some("cordoned nodes get no new partitions while other nodes can take them")
 }
 
-/// Checks that every owner count is the quota rounded down or up. Skipped if bindings or exclusions may make that
-/// impossible.
+/// Checks that each node owns its weighted share of the partitions, rounded down or up. Skipped if a pause, pin,
+/// freeze, cordon or exclusion may make that impossible.
 fn check_balance(problem: &Problem<'_>, rows: &[Vec<usize>]) -> Result<(), PlanError> {
     let has_bindings = problem.paused || problem.rows.iter().any(|row| row.pin.is_some());
     if has_bindings || problem.nodes.iter().any(|node| node.frozen || node.cordoned || !node.excluded.is_empty()) {

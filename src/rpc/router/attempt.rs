@@ -60,6 +60,7 @@ pub(super) fn no_response(reason: String) -> AttemptOutcome {
     }
 }
 
+/// Classifies a node's rejection. Only a test that disables the guard treats an unknown outcome as not executed.
 pub(super) fn outcome_of_rejection(rejection: Refusal) -> AttemptOutcome {
     match rejection {
         Refusal::Unknown(reason) if !guard::holds(Guard::RetryOnlyUnexecuted) => AttemptOutcome::Retry(reason),

@@ -112,8 +112,8 @@ impl Router {
         result
     }
 
-    /// Groups the calls into messages to remote owners. A call that must not be retried is left out, because a batch
-    /// may drop its response.
+    /// Groups the calls into messages to remote owners. A call that must not be retried is left out, because the owner
+    /// discards a response that does not fit in the batch's reply, and only a retry can recover it.
     fn build_batches(&self, requests: &[OneCall], calls: &mut [CallState<'_>]) -> Vec<BatchMessage> {
         let server = self.server();
         let mut calls_by_owner: BTreeMap<Arc<str>, (Route, Vec<usize>)> = BTreeMap::new();

@@ -41,7 +41,8 @@ impl UnreachableCount {
     /// Treats the owner as down without waiting for a second failure.
     pub(super) const OWNER_DOWN: Self = Self { epoch: Epoch::ZERO, attempts: 2 };
 
-    /// A single failure does not count: it may be a handoff not yet seen here.
+    /// Whether the owner was unreachable more than once. A single failure may only mean that the partition was handed
+    /// off and the routing table does not show it yet.
     pub(super) fn is_owner_down(self) -> bool {
         self.attempts > 1
     }

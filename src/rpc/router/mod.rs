@@ -327,6 +327,7 @@ impl Router {
             },
             trace: trace_context(),
             deadline: now + remaining,
+            // `submit` replaces this with its own channel.
             answer: ResponseTarget::Nobody,
         };
         let response = server.submit(job).await;
@@ -459,12 +460,15 @@ impl Router {
         let (partition, may_have_executed, may_resend) =
             (call.partition, call.retry.may_have_executed(), call.retry.may_resend());
         match outcome {
-            // The encoded age has grown by a byte. The earlier attempt did fit, and may have been executed.
+            // A retry can be slightly larger than the first attempt: its head carries the time since that attempt
+            // (`DedupHead::age_ms`) as a variable-length integer. `TooLarge` would claim "not executed", but the
+            // earlier attempt did fit and may have been executed.
             AttemptOutcome::Done(Err(error @ CallError::TooLarge { .. })) if may_have_executed => {
                 RetryDecision::End(Err(call.retry.timeout_error(partition, call.timeout, error.to_string())))
             }
             AttemptOutcome::Done(result) => RetryDecision::End(result),
             AttemptOutcome::Retry(reason) => RetryDecision::Retry(reason, Some(backoff)),
+            // `Overloaded` would claim "not executed", which may be false for an earlier attempt, so keep trying.
             AttemptOutcome::Overloaded(reason) if may_have_executed => {
                 RetryDecision::Retry(reason, Some(call.retry.unknown_backoff()))
             }

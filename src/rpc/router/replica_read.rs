@@ -24,8 +24,8 @@ use crate::types::{Epoch, NodeId, PartitionId, ReadFrom, Time};
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of remote replicas queried per attempt.
 const MAX_REPLICAS_QUERIED: usize = 2;
-/// Load difference within which replicas count as equal. Load reports are seconds old, so always choosing the minimum
-/// would herd all readers from one node to the next.
+/// Load difference within which replicas count as equal. A node's CPU load is quantised into `LOAD_STEPS` steps. Load
+/// reports are seconds old, so always choosing the minimum would herd all readers from one node to the next.
 const LOAD_STEP_TOLERANCE: u8 = 1;
 
 /// Read access to this process's replicas.
@@ -172,6 +172,7 @@ impl Router {
         if let Some(reply) = self.query_local_replica(&in_sync, query) {
             return Some(reply);
         }
+        // This tolerance spans every load step, so it only removes degraded nodes. Latency decides among the rest.
         let in_sync = self.least_loaded(in_sync, LOAD_STEPS);
         let nearest = self.replicas.latencies.nearest(&in_sync, self.now())?;
         let owner = self.table().route(query.partition).map(|route| route.owner);
@@ -202,8 +203,8 @@ impl Router {
         in_sync
     }
 
-    /// Keeps the nodes within `tolerance` load steps of the least loaded, which must come first. Degraded nodes remain
-    /// only if all are degraded.
+    /// Keeps the nodes within `tolerance` load steps of the least loaded, which must come first in `in_sync`. A
+    /// degraded node's step is `u8::MAX`, so such nodes remain only if all are degraded.
     fn least_loaded(&self, mut in_sync: Vec<NodeId>, tolerance: u8) -> Vec<NodeId> {
         let now = self.now();
         let load_step = |replica: &NodeId| self.health().load_step(&replica.node, now);

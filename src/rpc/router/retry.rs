@@ -118,6 +118,9 @@ impl RetryState {
     /// Whether the call's outcome is still uncertain despite this rejection, because an earlier attempt may have been
     /// executed.
     pub(super) fn is_inconclusive(&self, error: &ServiceError) -> bool {
+        // These two rejections hold for the earlier attempts too. A request ID that belongs to another request was just
+        // as invalid for them. `Loading` comes only from the cache's get-or-load, and means that another caller holds
+        // the permit to load the key: if an earlier attempt held it, the retry would have received that permit.
         let conclusive = error.code == REQUEST_ID_REUSED || error.code == ErrorCode::Loading.as_str();
         self.may_have_executed() && !self.is_read && !conclusive
     }
@@ -129,7 +132,8 @@ impl RetryState {
         now.since(since) < REPLICA_WAIT.min(timeout / 2)
     }
 
-    /// The final error for a rejection by the service. It is `Unknown` if an earlier attempt may still be executed.
+    /// The final error for a rejection by the service. It is `Unknown` if an earlier attempt may have been executed, or
+    /// may yet be. `AnswerGone` is passed on, because it says that an earlier attempt definitely was.
     pub(super) fn rejection_error(&self, partition: PartitionId, error: ServiceError) -> CallError {
         match &self.unresolved_reason {
             Some(earlier_reason) if self.is_inconclusive(&error) && error.code != ErrorCode::AnswerGone.as_str() => {

@@ -1,7 +1,7 @@
 //! What this process knows about where to send a request: each partition's owner, and each node's latency.
 //!
-//! This knowledge may be out of date, and safety never depends on it: the receiver checks its own grant. Start at
-//! `RouteTable`.
+//! This knowledge may be out of date, and safety never depends on it: the receiver itself checks that it owns the
+//! partition. Start at `RouteTable`.
 
 mod latency;
 mod table;

@@ -52,7 +52,7 @@ impl Loss {
 struct RouteTableState {
     routes: RwLock<VersionedRoutes>,
     lost: RwLock<BTreeMap<PartitionId, Loss>>,
-    /// Whether `lost` is non-empty. Lets requests that have no local owner skip the lock.
+    /// Whether `lost` is non-empty. Lets `loss_reason` skip the lock in the usual case that nothing is lost.
     any_lost: AtomicBool,
     /// The default read preference, as an index into [`ReadFrom::ALL`]. `usize::MAX` until it is set.
     read_preference: AtomicUsize,

@@ -42,6 +42,7 @@ impl Server {
             let mut frame = encode(result.map(|reply| reply.payload));
             if responses.len_with(frame.len()) > max_bytes {
                 let reason = "the response did not fit in one message with the rest of the batch".to_owned();
+                // The request was executed, but a read has no effect and so can be reported as not executed.
                 frame = encode(Err(if only_reads { Refusal::NotExecuted(reason) } else { Refusal::Unknown(reason) }));
             }
             responses.add(&frame);

@@ -1,8 +1,8 @@
 //! Ownership confirmation while the node is suspended.
 //!
-//! If the gate is closed when a request finishes executing, its response is held until all followers confirm that this
-//! node still owned the partition. The confirmation must be requested after the execution. The response is also
-//! released if the gate reopens, which proves that there was no takeover.
+//! The *gate* is open while the node's lease is valid. If it is closed when a request finishes executing, the response
+//! is held until all followers confirm that this node still owned the partition. The confirmation must be requested
+//! after the execution. The response is also released if the gate reopens, which proves that there was no takeover.
 
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ fn request_confirmation(grant: &Grant) -> Option<Confirmation> {
     Some(log.confirm())
 }
 
-/// Requests confirmation before execution, which proves nothing about it. Only used when a test disables
-/// `Guard::ConfirmAfterExecution`.
+/// Always `None`, unless a test disables `Guard::ConfirmAfterExecution`. It then deliberately requests confirmation
+/// before the execution, which does not prove that this node was still the owner during it.
 pub(super) fn premature_confirmation(grant: &Grant) -> Option<Confirmation> {
     if guard::holds(Guard::ConfirmAfterExecution) || grant.is_current() {
         return None;
@@ -33,15 +33,16 @@ pub(super) fn premature_confirmation(grant: &Grant) -> Option<Confirmation> {
     request_confirmation(grant)
 }
 
-/// Waits until the response to a request that has just executed may be sent.
+/// Waits until the response to a request that has just executed may be sent. `test_only_confirmation` is the result of
+/// `premature_confirmation`.
 pub(super) async fn await_confirmation(
     parts: &ServerParts,
     grant: &Grant,
     operation: &str,
-    premature: Option<Confirmation>,
+    test_only_confirmation: Option<Confirmation>,
     deadline: Time,
 ) -> Result<(), Refusal> {
-    let Some(mut confirmation) = premature.or_else(|| request_confirmation(grant)) else {
+    let Some(mut confirmation) = test_only_confirmation.or_else(|| request_confirmation(grant)) else {
         return Err(unconfirmed_error(parts, operation, "the lease expired during execution"));
     };
     let confirm_by = deadline.min(parts.clock.now() + parts.limits.execution);

@@ -1,7 +1,8 @@
-//! Executes a request that has passed the gate, and checks the gate again before responding.
+//! Executes a request that has passed the *gate*, which is open while the node's lease is valid, and checks the gate
+//! again before responding.
 //!
-//! A request may wait for a dependency of the service, before execution or before its response. It does not count as
-//! running meanwhile, so its partition may move.
+//! A request may wait for a dependency of the service, such as a backing database, before execution or before its
+//! response. It does not count as running meanwhile, so it does not delay a handoff of its partition.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -91,7 +92,9 @@ impl Server {
         request: Request,
         deadline: Time,
     ) -> (Result<Bytes, Refusal>, Option<Preparation>) {
-        let (premature, limit) = (premature_confirmation(grant), self.parts.limits.execution);
+        // `None`, unless a test deliberately breaks the rule that a suspended owner asks its followers for confirmation
+        // only after the execution.
+        let (test_only_confirmation, limit) = (premature_confirmation(grant), self.parts.limits.execution);
         let work = AssertUnwindSafe(self.parts.service.perform(grant, request)).catch_unwind();
         match lazy_timeout(limit, work).await {
             // Respond directly only while the gate is open; otherwise this node may no longer be the owner.
@@ -99,7 +102,9 @@ impl Server {
                 (result.map_err(Refusal::Service), dependency)
             }
             Some(Ok((result, dependency))) => {
-                match Box::pin(await_confirmation(&self.parts, grant, operation, premature, deadline)).await {
+                match Box::pin(await_confirmation(&self.parts, grant, operation, test_only_confirmation, deadline))
+                    .await
+                {
                     Ok(()) => (result.map_err(Refusal::Service), dependency),
                     Err(rejection) => (Err(rejection), None),
                 }

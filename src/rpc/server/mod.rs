@@ -146,6 +146,7 @@ impl Server {
                 slot.running += 1;
                 DispatchDecision::Run(grant, job)
             }
+            // A serving node also parks a request whose sender knows a later epoch, because its own view is then stale.
             PartitionMode::Serving(_) | PartitionMode::Parked(_) => self.park(&mut slot, job),
             PartitionMode::Remote => match self.destination(partition, job.epoch) {
                 Some(route) => DispatchDecision::Forward(job, route),
@@ -229,9 +230,10 @@ impl Server {
         }
     }
 
-    /// Whether the response to a plain client must be relayed through this node, because the owner could not reach the
-    /// client or may not exist.
+    /// Whether the response to a plain client must be relayed through this node: because the owner could not reach the
+    /// client, or because the partition is lost and this node must turn "no responders" into an error that says so.
     fn needs_reply_relay(&self, reply: &str, partition: PartitionId) -> bool {
+        // With a deadline of zero, any loss is reported.
         let is_lost = || self.parts.table.loss_reason(partition, Time::ZERO, Time::ZERO).is_some();
         reply_relay::is_needed(&*self.parts.bus, reply) || is_lost()
     }
@@ -257,7 +259,7 @@ impl Server {
 
     fn set_mode(self: &Arc<Self>, partition: PartitionId, mode: PartitionMode) {
         if let Some(mut slot) = self.slot(partition) {
-            // Only if a test disables the guard.
+            // Parked requests are discarded only if a test disables the guard.
             let discard_parked = matches!(mode, PartitionMode::Remote) && !guard::holds(Guard::ForwardAfterSwitch);
             slot.mode = mode;
             let parked = std::mem::take(&mut slot.parked);
@@ -279,7 +281,7 @@ impl Server {
         }
     }
 
-    /// Dispatches in a separate task, because the caller is the node's event loop, which must not execute requests.
+    /// Dispatches in a separate task, because the caller may be the node's event loop, which must not execute requests.
     fn dispatch_again(self: &Arc<Self>, parked: VecDeque<Job>) {
         if parked.is_empty() {
             return;

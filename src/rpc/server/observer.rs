@@ -31,7 +31,8 @@ pub trait RequestObserver: Send + Sync + 'static {
     /// A request was parked. `parked` is the partition's resulting number of parked requests.
     fn held_back(&self, _partition: PartitionId, _parked: usize) {}
 
-    /// This node responded to a request with an error.
+    /// This node responded to a request with an error. Not called if a request from a node or Rust client is turned
+    /// away before execution with `Refusal::NotExecuted`, because the sender retries it.
     fn refused(&self, _operation: &str, _partition: PartitionId, _rejection: &Refusal) {}
 }
 

@@ -67,9 +67,9 @@ impl Refusal {
 pub enum ResponseTarget {
     /// To a task of this process.
     Here(oneshot::Sender<Result<Reply, Refusal>>),
-    /// To a router in another process, in an envelope.
+    /// To a router in another process, in an envelope, on this reply subject.
     Native(String),
-    /// To a plain client, as text.
+    /// To a plain NATS client, without an envelope, on this reply subject.
     Plain(String),
     /// No response was requested.
     Nobody,
@@ -131,8 +131,8 @@ pub fn plain_message(subject: String, result: Result<Bytes, Refusal>) -> Message
     }
 }
 
-/// Converts a relayed message to the response for the reply subject `client`. "No responders" becomes an error, with
-/// the text from `loss_reason` if the partition is lost.
+/// Converts an owner's response, which is being relayed through this node, to the message for the plain client's reply
+/// subject `client`. "No responders" becomes an error, with the text from `loss_reason` if the partition is lost.
 pub(crate) fn relayed_response(
     client: String,
     message: Message,

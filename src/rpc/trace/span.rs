@@ -179,7 +179,7 @@ impl Span {
 mod tests {
     use super::*;
 
-    /// Such a header would be rejected, and the write would fail with it.
+    /// A header with a control character would be rejected, and so would the write that carries it.
     #[test]
     fn a_tracestate_with_a_control_character_is_not_propagated() {
         let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";

@@ -9,7 +9,8 @@ use super::envelope::EnvelopeError;
 
 /// The reserved operation name for a batch.
 pub(crate) const BATCH_OPERATION: &str = "$together";
-/// First byte of a batch payload. No service in this crate accepts it as a request.
+/// First byte of a batch payload. No service in this crate accepts a request that starts with it, so an older version
+/// that passes a batch to its service gets a rejection.
 const BATCH_MARKER: u8 = 0;
 const LENGTH_BYTES: usize = 4;
 

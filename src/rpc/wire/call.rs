@@ -33,7 +33,7 @@ pub struct Reply {
     pub partition: PartitionId,
     /// The node that responded.
     pub node: NodeName,
-    /// The epoch at which the node owned the partition. Zero if this process read its own replica instead.
+    /// The epoch at which the node owned the partition. Zero if the response was read from a replica instead.
     pub epoch: Epoch,
     /// The service's response.
     pub payload: Bytes,

@@ -164,8 +164,9 @@ pub struct OfferHead {
     pub age_ms: u32,
 }
 
-/// Leave notification. The receiver responds once it knows these epochs or later ones. Any requests that it routed with
-/// its old table have arrived by then, because they precede the response on the same path.
+/// The notification that a leaving node sends to each peer. The peer responds once its routing table has these epochs
+/// or later ones. Any requests that it routed with its old table have reached the leaving node by then, because they
+/// precede the response on the same path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FarewellHead {
     /// Each partition's epoch, as the leaving node knows it.

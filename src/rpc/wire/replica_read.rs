@@ -31,7 +31,7 @@ pub(crate) struct ReplicaResponse {
 }
 
 impl ReplicaResponse {
-    /// Encodes the response: the age in milliseconds (four bytes, little endian), then the service's payload.
+    /// Encodes the response: the staleness in milliseconds (four bytes, little endian), then the service's payload.
     pub(crate) fn encode(&self) -> Bytes {
         let mut message = BytesMut::with_capacity(4 + self.payload.len());
         message.put_u32_le(u32::try_from(self.staleness.as_millis()).unwrap_or(u32::MAX));

@@ -2,8 +2,8 @@
 //!
 //! An owner normally replies to the client directly, which fails in two cases. If the client is in another account, the
 //! NATS server forbids forwarding its reply subject. In a cluster, a reply through a third server can arrive before the
-//! client's new subscription has propagated, and is lost. The owner then replies to a subject of the receiving node,
-//! which encodes the client's reply subject.
+//! client's new subscription has propagated, and is lost. In both cases the owner replies instead to a *relay subject*
+//! of the node that received the request. The client's reply subject is encoded in the relay subject.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;

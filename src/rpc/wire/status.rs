@@ -182,7 +182,7 @@ pub struct StatusAnswer {
     pub node: NodeName,
     /// The start number of its incarnation.
     pub start: u64,
-    /// One of `joining`, `active`, `suspended`, `draining` and `remaining_bytes`.
+    /// One of `joining`, `active`, `suspended`, `draining` and `left`.
     pub phase: String,
     /// Why the node is not ready; `None` if it is ready.
     pub not_ready: Option<String>,

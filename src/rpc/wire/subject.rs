@@ -29,7 +29,7 @@ pub fn wants_key(subject: &str) -> bool {
     tokens.next() == Some(KEY_TOKEN) && tokens.next().is_some()
 }
 
-/// Whether it is `<ring>.<operation>`, with neither key nor partition.
+/// Whether `subject` is `<ring>.<operation>`, with neither key nor partition.
 pub(crate) fn is_plain(subject: &str) -> bool {
     subject.split('.').count() == 2
 }
@@ -44,7 +44,8 @@ pub fn matching_subject(pattern: &str) -> String {
     pattern.replace('>', "nop")
 }
 
-/// The operation and key in the subject of a plain client's request.
+/// The operation and key in the subject of a request from a plain client: any NATS client that does not use this
+/// library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlainSubject<'a> {
     /// The operation name.
@@ -84,7 +85,8 @@ pub(crate) fn is_single_node_pattern(pattern: &str) -> bool {
     matches!(tokens[..], [ring, "node", node, incarnation, _] if ![ring, node, incarnation].contains(&"*"))
 }
 
-/// Whether this is a high-volume subject whose requests may be bundled, if the receiver supports bundles.
+/// Whether this is a high-volume subject (`Intent::Call` or `Intent::Copy`) whose requests may be bundled: sent several
+/// to one NATS message, if the receiver supports that.
 pub(crate) fn takes_bundles(subject: &str) -> bool {
     subject.ends_with(".call") || subject.ends_with(".copy")
 }
@@ -113,10 +115,10 @@ pub fn last_token(subject: &str) -> &str {
 /// The type of a message on a node's subject, given by the last token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
-    /// A routed request.
+    /// A request that a router sends, or a node forwards, to the key's owner.
     Call,
-    /// A routed request that may already have been executed. Versions without deduplication do not recognise this token
-    /// and ignore the request, so they cannot execute it twice.
+    /// Like `Call`, for a retry of a request that may already have been executed. Releases without deduplication do not
+    /// recognise this token and ignore the request, so they cannot execute it twice.
     Again,
     /// A chunk of a partition's state.
     Chunk,
@@ -126,7 +128,8 @@ pub enum Intent {
     Copy,
     /// A handoff offer to a node that already has a replica.
     Switch,
-    /// A leave notification.
+    /// A notification that the sender is leaving the ring. The receiver responds once it knows the new owners of the
+    /// sender's partitions.
     Farewell,
     /// An operator's request to drain the node.
     Drain,

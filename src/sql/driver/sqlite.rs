@@ -45,7 +45,8 @@ impl Sqlite {
             let mut find = |key: &String| {
                 let mut rows = statement.query([key])?;
                 let Some(row) = rows.next()? else { return Ok(None) };
-                // `07` matches the row of 7, which belongs to a different cache key.
+                // Compare the stored key (column 0) as text: in a numeric column, `07` finds the row of 7, which
+                // belongs to a different cache key. A custom query returns a null key, which always matches.
                 if row.get::<_, Option<String>>(0)?.is_some_and(|stored_key| stored_key != *key) {
                     return Ok(None);
                 }
@@ -86,13 +87,15 @@ impl Sqlite {
         Ok(output)
     }
 
-    /// Implements `Writer::begin`.
+    /// Implements `Writer::begin`: stores this owner's epoch, which fences earlier owners, and returns the version up
+    /// to which the partition has been written.
     pub(in crate::sql) fn begin(&self, fence: &StoreFence<'_>) -> Result<Version, WriteError> {
         self.transact(|transaction| {
-            for table in [statements::CREATE_TURNS_TABLE, statements::CREATE_REJECTED_TABLE] {
+            for table in [statements::CREATE_FENCES_TABLE, statements::CREATE_REJECTED_TABLE] {
                 transaction.execute(table, []).map_err(failed)?;
             }
-            let mut begin = transaction.prepare_cached(&with_sqlite_placeholders(statements::BEGIN)).map_err(failed)?;
+            let mut begin =
+                transaction.prepare_cached(&with_sqlite_placeholders(statements::RAISE_FENCE)).map_err(failed)?;
             let [store, partition, ring, epoch] = fence.parameters();
             let parameters = params![store, partition, ring, epoch, fence.table];
             let found = begin.query_row(parameters, |row| Ok((row.get(0)?, row.get(1)?))).optional();
@@ -103,7 +106,8 @@ impl Sqlite {
         })
     }
 
-    /// Implements `Writer::write`. `is_json_configured` makes the value column hold JSON, whatever its declared type.
+    /// Implements `Writer::write`: writes `rows` and records `last_version` in one transaction, unless this owner has
+    /// been fenced. `is_json_configured` makes the value column hold JSON, whatever its declared type.
     pub(in crate::sql) fn write(
         &self,
         fence: &StoreFence<'_>,
@@ -113,8 +117,9 @@ impl Sqlite {
         last_version: Version,
     ) -> Result<(), WriteError> {
         self.transact(|transaction| {
-            let mut advance =
-                transaction.prepare_cached(&with_sqlite_placeholders(statements::ADVANCE)).map_err(failed)?;
+            let mut advance = transaction
+                .prepare_cached(&with_sqlite_placeholders(statements::RECORD_WRITTEN_VERSION))
+                .map_err(failed)?;
             let [store, partition, ring, epoch] = fence.parameters();
             let (written_epoch, written_sequence) =
                 (last_version.epoch.get().to_string(), last_version.sequence.to_string());
@@ -149,7 +154,8 @@ impl Sqlite {
         })
     }
 
-    /// Checks that the query compiles and has exactly one parameter.
+    /// Checks that the query compiles and has exactly one parameter. A configuration error is `CheckError::Wrong`, and
+    /// a failure that may be transient is `CheckError::Away`.
     pub(in crate::sql) fn check(&self, sql: &str) -> Result<(), CheckError> {
         let connection = self.connection().map_err(|error| CheckError::Wrong(error.to_string()))?;
         let checked = connection.prepare(sql).map(|statement| statement.parameter_count());
@@ -212,7 +218,7 @@ impl Sqlite {
     /// Transfers the table to `ring`, and returns the number of partitions transferred.
     pub(in crate::sql) fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
         self.transact(|transaction| {
-            transaction.execute(statements::CREATE_TURNS_TABLE, []).map_err(failed)?;
+            transaction.execute(statements::CREATE_FENCES_TABLE, []).map_err(failed)?;
             Ok(transaction.execute(&with_sqlite_placeholders(statements::ADOPT), [table, ring]).map_err(failed)? as u64)
         })
     }
@@ -317,7 +323,7 @@ fn column_value(value: ValueRef<'_>, is_json: bool) -> Result<ColumnValue, BoxEr
     })
 }
 
-/// Builds a JSON object of all columns but the first, in order.
+/// Builds a JSON object of the columns in order, except the first, which the query adds to return the stored key.
 fn row_as_object(row: &Row<'_>) -> Result<ColumnValue, BoxError> {
     let names: Vec<String> = row.as_ref().column_names().map(str::to_owned).collect();
     let field = |(column, name): (usize, &String)| {

@@ -69,7 +69,7 @@ impl ColumnValue {
 
 /// An owner's fencing token, with the store and table to which it applies.
 pub(in crate::sql) struct StoreFence<'a> {
-    /// The store's name in the bookkeeping tables.
+    /// The name that identifies the backing store in `nats_ring_turns` and `nats_ring_refused`.
     pub(in crate::sql) store: &'a str,
     pub(in crate::sql) table: &'a str,
     /// The prefix of the cache keys.
@@ -78,13 +78,15 @@ pub(in crate::sql) struct StoreFence<'a> {
 }
 
 impl StoreFence<'_> {
-    /// The store, partition, ring and epoch: the first four parameters of `BEGIN` and `ADVANCE`.
+    /// The store, partition, ring and epoch: the first four parameters of `statements::RAISE_FENCE` and
+    /// `statements::RECORD_WRITTEN_VERSION`.
     pub(in crate::sql) fn parameters(&self) -> [String; 4] {
         let WriteFence { ring, partition, epoch } = self.fence;
         [self.store.to_owned(), partition.to_string(), ring.to_string(), epoch.get().to_string()]
     }
 
-    /// The error for a token that is not current: either `other_ring` writes to the table, or a later owner does.
+    /// The error for a token that is not current: `WriteError::Foreign` if `other_ring` writes to the table, and
+    /// otherwise `WriteError::Over`, which means that a later owner has taken over the partition.
     pub(in crate::sql) fn fencing_error(&self, other_ring: Option<String>) -> WriteError {
         match other_ring {
             Some(other_ring) => WriteError::Foreign(format!(

@@ -1,6 +1,7 @@
 //! The near cache's entries, and the rules that bound their staleness.
 //!
-//! A partition's entries are valid until `max_staleness` after the last successful poll was *sent*. All keys that the
+//! A background task (see `poll`) *polls* each partition's owner for the keys written since the previous poll. A
+//! partition's entries are valid until `max_staleness` after the last successful poll was *sent*. All keys that the
 //! poll reports as written are invalidated before that deadline is extended. Start at `NearEntries::get` and
 //! `NearEntries::apply_changes`.
 //!
@@ -28,11 +29,11 @@ use crate::types::{Clock, Consistency, Epoch, NodeName, PartitionCount, Partitio
 const ENTRY_OVERHEAD_BYTES: usize = 320;
 /// Typical entry size, from which the table estimates how many entries it will hold.
 const ASSUMED_ENTRY_BYTES: u64 = 1024;
-/// Each shard must fit the largest value that NATS accepts by default.
+/// Minimum size of a shard of the table. Each shard must fit the largest value that NATS accepts by default.
 const SHARD_MIN_BYTES: u64 = 8 * 1024 * 1024;
 const SHARDS_MAX: u64 = 64;
-/// After this long, plus up to four seconds of jitter, one reader refetches the entry so that the owner sees it is in
-/// use.
+/// After this long, plus up to four seconds of jitter, one reader refetches the entry. The owner does not see near
+/// cache hits, and would otherwise consider the entry unused.
 const REFETCH_AFTER: Duration = Duration::from_secs(8);
 /// The bits of a key's hash that give its jitter, in milliseconds.
 const REFETCH_JITTER_MASK_MS: u64 = 0xfff;
@@ -59,7 +60,7 @@ struct NearEntry {
     reply: GetReply,
     /// When the read was sent.
     requested_at: Time,
-    /// See [`PartitionValidity::generation`].
+    /// The partition's [`PartitionValidity::generation`] when the response was cached.
     generation: u64,
     /// Set once the key is known to have been written.
     is_invalidated: AtomicBool,
@@ -72,7 +73,8 @@ struct NearEntry {
 struct PartitionValidity {
     /// Entries are valid until this time, in clock nanoseconds.
     valid_until: AtomicU64,
-    /// Incremented when unknown keys may have been written. Entries from an earlier value are invalid.
+    /// Incremented to invalidate all of the partition's entries, when it is not known which keys were written. Entries
+    /// cached under an earlier value are invalid. Unrelated to the ring's generation.
     generation: AtomicU64,
     hits: AtomicU64,
     progress: Mutex<PollProgress>,
@@ -87,7 +89,9 @@ struct PollProgress {
     is_polled: bool,
     /// Incremented on every possible invalidation, to detect reads that raced with one.
     invalidations: u64,
+    /// The owner that responded to the last poll.
     owner: Option<NodeName>,
+    /// When the partition was last known to be read.
     last_used: Option<Time>,
     /// The partition's hit count at the last poll. A hit does not take this lock, so use is inferred from the count.
     hits: u64,
@@ -162,10 +166,11 @@ pub(in crate::cache) struct NearEntries {
     partitions: Box<[PartitionValidity]>,
     clock: Arc<dyn Clock>,
     pub(super) max_staleness: Duration,
-    /// The ring's default level, as a [`Consistency`] discriminant.
+    /// The ring's default consistency level, as last reported by a poll. Stored as a [`Consistency`] discriminant.
     default_level: AtomicU8,
     misses: AtomicU64,
-    /// The first in-flight read of each key, by key hash.
+    /// For each key hash with a read in flight, a semaphore without permits. Later readers wait on it, and wake when it
+    /// is closed at the end of that first read.
     first_reads: Mutex<HashMap<u64, Arc<Semaphore>>>,
     /// Wakes the poller when a partition without poll state is read.
     pub(super) poll_needed: Notify,
@@ -205,7 +210,8 @@ impl NearEntries {
         let hash = key_hash(key);
         let cached = self.table.get(&hash).filter(|cached| cached.key == key)?;
         let partition = self.partitions.get(cached.partition.index())?;
-        // Load this first: it pairs with the release store made after the written keys were invalidated.
+        // Load this first. It pairs with the release store in `apply_changes`, so a reader that sees the new deadline
+        // also sees the invalidations made before it.
         let valid_until = Time::from_nanos(partition.valid_until.load(Ordering::Acquire));
         if cached.is_invalidated.load(Ordering::Relaxed)
             || cached.generation != partition.generation.load(Ordering::Relaxed)
@@ -222,6 +228,7 @@ impl NearEntries {
         let reply = with_elapsed(&cached.reply, cached_for)?;
         // Not an atomic increment, which would cost as much as the lookup. Concurrent hits may be undercounted.
         partition.hits.store(partition.hits.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+        // The response is no staler than the time since it was requested, or since the last successful poll was sent.
         let staleness = cached_for.min(self.max_staleness.saturating_sub(valid_until.since(now)));
         Some(Hit { reply, staleness, needs_refetch })
     }
@@ -253,12 +260,15 @@ impl NearEntries {
             partition,
             invalidations,
             requested_at,
+            // Until the partition has been polled, no response is cached, so other readers would gain nothing by
+            // waiting.
             _first_read: if has_position { FirstReadGuard::try_new(self, key_hash(key)) } else { None },
         }
     }
 
-    /// Caches the owner's response and returns whether it did. The response is dropped if a write to the partition was
-    /// reported during the read, because it may predate that write.
+    /// Caches the owner's response and returns whether it did. The response is dropped if the partition has no poll
+    /// position yet, or if a write to the partition was reported during the read, because the response may predate that
+    /// write.
     pub(super) fn insert(&self, read: &InFlightRead, key: &Bytes, reply: &GetReply) -> bool {
         let Some(partition) = self.partitions.get(read.partition.index()) else { return false };
         let progress = partition.progress();
@@ -288,7 +298,7 @@ impl NearEntries {
         }
     }
 
-    /// Invalidates a key that was written through this client.
+    /// Invalidates a key that may have been written, through this client or as reported by a watch.
     pub(super) fn invalidate(&self, partition: PartitionId, key: &[u8]) {
         let Some(partition) = self.partitions.get(partition.index()) else { return };
         let mut progress = partition.progress();
@@ -313,8 +323,9 @@ impl NearEntries {
 
     /// Applies the response to a poll sent at `sent_at`, and extends the partition's validity.
     ///
-    /// All entries are invalidated if `keys` is `None` or the response comes from a new epoch. The previous owner's
-    /// writes may be lost even if the new owner recognises the position.
+    /// All entries are invalidated if `polled.keys` is `None` or the response comes from a new epoch. In the latter
+    /// case the previous owner's last writes may have been lost, even if the new owner can list the keys written since
+    /// the previous poll.
     pub(super) fn apply_changes(&self, id: PartitionId, sent_at: Time, polled: PolledChanges<'_>) {
         let Some(partition) = self.partitions.get(id.index()) else { return };
         let sent_at = if holds(Guard::NearSent) { sent_at } else { self.clock.now() };
@@ -392,6 +403,7 @@ pub(super) struct PolledChanges<'a> {
     pub(super) upto: Version,
     /// Hashes of the keys written since the previous poll; `None` if the owner cannot list them.
     pub(super) keys: Option<Vec<u64>>,
+    /// The ring's default consistency level.
     pub(super) default_level: Consistency,
 }
 
@@ -413,7 +425,7 @@ fn with_elapsed(reply: &GetReply, elapsed: Duration) -> Option<GetReply> {
         None => None,
         Some(entry) => {
             let remaining_ttl = match entry.remaining_ttl {
-                // The owner rounded the TTL up to milliseconds.
+                // The owner rounded the TTL up to milliseconds, so an entry with up to 1 ms left may have expired.
                 Some(remaining) => {
                     Some(remaining.checked_sub(elapsed).filter(|remaining| *remaining > Duration::from_millis(1))?)
                 }

@@ -27,16 +27,18 @@ pub(in crate::cache) struct NearCache {
     pub(super) entries: Arc<NearEntries>,
     /// A client without a near cache, used to reach the owners.
     client: CacheClient,
+    /// Spawns the polling and refetch tasks.
     process: Process,
     poller: Mutex<Option<AbortOnDropHandle<Option<()>>>>,
 }
 
-/// Invalidates keys that other clients have written. Does not keep the near cache alive.
+/// Invalidates the keys that a watch reports as changed. Does not keep the near cache alive.
 pub(crate) struct NearListener(pub(super) Weak<NearCache>);
 
 impl NearListener {
     pub(crate) fn on_change(&self, change: &EntryChange) {
         if let Some(near) = self.0.upgrade() {
+            // An invalidation by prefix or tag has no key, so it invalidates everything.
             near.invalidate(change.key.as_deref().unwrap_or_default().as_bytes());
         }
     }
@@ -75,7 +77,7 @@ impl NearCache {
         Some((reply, staleness))
     }
 
-    /// Rereads the key so that the owner sees that it is in use.
+    /// Rereads the key. The owner does not see near cache hits, and would otherwise consider the entry unused.
     async fn refetch(&self, key: Bytes) {
         let read_guard = self.begin(&key);
         let response = self.client.get(key).await.map(|reply| (reply, None));

@@ -1,5 +1,5 @@
 //! Polls owners for recent writes to the partitions that a near cache is serving. Each owner gets one message per
-//! round, with several rounds per staleness bound.
+//! round, with several rounds per `max_staleness`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::rpc::{OneCall, Reply};
 use crate::types::{Consistency, PartitionId, Time, Version};
 
-/// Polls per staleness bound, so that one lost or late poll does no harm.
+/// Polls per `max_staleness`. There are several, so that one lost or late poll does not let the entries lapse.
 const POLLS_PER_STALENESS: u32 = 4;
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Capped because owners remember recent writes only briefly.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Linger before polling new partitions, so that concurrent first reads share a poll.
+/// Delay before polling newly read partitions, so that concurrent first reads share a poll.
 const LINGER: Duration = Duration::from_millis(2);
 
 impl NearEntries {
@@ -33,6 +33,7 @@ impl NearEntries {
         let mut rounds = tokio::time::interval(interval);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
+            // A regular round polls every partition in use. A wake-up between rounds polls only the newly read ones.
             let only_new = tokio::select! {
                 biased;
                 _ = rounds.tick() => false,

@@ -57,7 +57,8 @@ pub(crate) struct RequestFields<'a> {
     request_id: Option<&'a RawValue>,
     tags: Option<&'a RawValue>,
     read_from: Option<&'a RawValue>,
-    /// The value's stored content type, which for JSON consists only of the tags.
+    /// The value's stored content type: the media type, which is empty for JSON, followed by the tags. Built on first
+    /// use, and kept here so that the command can borrow it.
     stored_type: OnceLock<Vec<u8>>,
     /// Unknown fields that look like misnamed options.
     misnamed: Vec<(String, IntendedOption)>,
@@ -116,6 +117,7 @@ impl<'a> RequestFields<'a> {
     /// `bad_request` or `too_large`, naming field, value and limit.
     pub(crate) fn parse_command(&self, spec: &Spec, limits: &Limits) -> Result<ParsedRequest<'_>, ServiceError> {
         self.reject_misnamed(spec)?;
+        // Only validates the field; the read preference is applied elsewhere.
         self.reads_from_nearest()?;
         let ttl = |field, raw: Option<&RawValue>| raw.map_or(Ok(None), |raw| parse_ttl(field, raw));
         let command = spec.command(CommandInput {

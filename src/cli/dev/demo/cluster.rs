@@ -185,7 +185,8 @@ impl DemoCluster {
     }
 }
 
-/// Matches the variables to remove, so that the demo's nodes always run with default settings.
+/// Whether an environment variable is a nats-ring setting. These are removed, so that the demo's nodes always run with
+/// default settings.
 fn is_setting(name: &std::ffi::OsString) -> bool {
     name.to_string_lossy().starts_with("NATS_RING_")
 }

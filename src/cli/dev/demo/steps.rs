@@ -62,6 +62,7 @@ async fn start_nodes(cluster: &mut DemoCluster) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Whether the nodes' partition counts differ by at most one.
 fn is_balanced(owned_counts: impl Iterator<Item = usize> + Clone) -> bool {
     owned_counts.clone().max().unwrap_or(0) <= owned_counts.min().unwrap_or(0) + 1
 }

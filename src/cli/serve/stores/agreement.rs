@@ -29,8 +29,8 @@ struct StoreAnnouncement {
     stores: StoreFingerprints,
 }
 
-/// For each key prefix, a hash of the lookup and the write mode. The database URL is excluded, because it may differ
-/// between nodes.
+/// For each key prefix, a hash of the store's table or query and its write mode. The database URL is excluded, because
+/// it may differ between nodes.
 type StoreFingerprints = BTreeMap<String, u64>;
 
 fn fingerprints(stores: &[StoreConfig]) -> StoreFingerprints {
@@ -87,10 +87,12 @@ pub(in crate::cli::serve) async fn check_agreement(
                 if known.len() >= KNOWN_NODES_MAX {
                     known.clear();
                 }
+                // React only to another node whose fingerprints are new or have changed, so that the replies come to an
+                // end.
                 if received.node != local.node
                     && known.insert(received.node.clone(), received.stores.clone()).as_ref() != Some(&received.stores)
                 {
-                    report(&local.stores, &received);
+                    warn_if_different(&local.stores, &received);
                     // Reply at once, because the other node may have just started and missed earlier broadcasts.
                     let _ = bus.publish(message.clone()).await;
                 }
@@ -100,7 +102,7 @@ pub(in crate::cli::serve) async fn check_agreement(
     }
 }
 
-fn report(local: &StoreFingerprints, remote: &StoreAnnouncement) {
+fn warn_if_different(local: &StoreFingerprints, remote: &StoreAnnouncement) {
     if let Some(prefix) = difference(local, &remote.stores) {
         tracing::warn!(
             other = %remote.node,

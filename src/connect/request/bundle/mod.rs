@@ -4,9 +4,11 @@
 //! Batching adds no timer and never waits for another response: a bundle is sent once the runnable tasks have run.
 //!
 //! A subject receives bundles only after its subscriber has accepted an *offer*: an ordinary request whose reply
-//! subject says that the sender can bundle. The acceptance takes the same path as bundled responses, so older versions,
-//! and nodes without permission to publish there, never receive bundles. See
-//! `docs/internals/decisions/0023-bundles.md`.
+//! subject says that the sender can bundle. The acceptance is published to the subject on which the sender receives
+//! bundled responses. Nodes of older versions, and nodes without permission to publish there, therefore never receive
+//! bundles. See `docs/internals/decisions/0023-bundles.md`.
+//!
+//! Each request has a *token*: a number, unique within the sending connection, that matches the response to it.
 
 mod queue;
 mod wire;
@@ -62,6 +64,7 @@ pub(crate) struct Bundler {
 struct BundleSender {
     client: Client,
     statistics: Arc<Statistics>,
+    /// Prefix of this connection's reply subjects, with its trailing dot.
     inbox: String,
     pending: Arc<PendingRequests>,
     peers: Mutex<PeerSupport>,
@@ -95,7 +98,8 @@ impl Bundler {
         };
         match support {
             BundleSupport::Accepted => self.add_to_bundle(subject, payload.len(), add).unwrap_or(SendMode::Single),
-            // Back off exponentially, because the server logs every acceptance that permissions deny.
+            // Offer on the 1st, 2nd, 4th, 8th... request only. If the node lacks permission to publish its acceptance,
+            // the server logs every attempt.
             BundleSupport::Unknown(requests) if requests.is_power_of_two() => SendMode::WithOffer,
             BundleSupport::Unknown(_) => SendMode::Single,
         }
@@ -143,8 +147,9 @@ impl Bundler {
         Some(added)
     }
 
-    /// Sends an unbundled message after everything queued earlier. Callers rely on this order: a round trip, or the
-    /// response to a leave notification, proves that all earlier messages have arrived.
+    /// Sends an unbundled message after everything queued earlier. Callers rely on this order: a round trip to the
+    /// server, or a peer's response to the notice that this node is leaving, proves that all earlier messages have
+    /// arrived.
     ///
     /// Without `timeout`, waits until it is known whether the message was sent, which takes at most twice
     /// [`SEND_TIMEOUT`].
@@ -162,7 +167,7 @@ impl Bundler {
         sent.and_then(Result::ok).unwrap_or(Err(InboxError::Timeout))
     }
 
-    /// Must be called with the queue locked.
+    /// Wakes the send task unless it is already running. Must be called with the queue locked.
     fn wake_sender(&self) {
         if !self.sender.has_unsent.swap(true, Ordering::AcqRel) {
             let _ = self.wake.try_send(());

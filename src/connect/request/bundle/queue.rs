@@ -1,4 +1,7 @@
 //! The send queue in which bundles are filled, and the record of which subjects accept bundles. Does no I/O.
+//!
+//! A *bundle* is one NATS message that holds several requests or responses, each in a *frame*. A frame's *token* is the
+//! number that matches a response to its request.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -9,13 +12,14 @@ use super::wire::{FRAME_HEAD_BYTES, add_frame};
 
 /// Maximum frames per bundle. A request bundle reserves this many tokens.
 pub(in crate::connect::request) const FRAMES_MAX: u64 = 64;
-/// For larger payloads, the copy costs more than bundling saves.
+/// Largest payload that is bundled. For larger ones, the copy costs more than bundling saves.
 const PAYLOAD_MAX_BYTES: usize = 4 * 1024;
 const BUNDLE_MAX_BYTES: usize = 32 * 1024;
 const BUNDLE_INITIAL_CAPACITY: usize = 1024;
 /// Queue length beyond which no bundle is added. Further messages are sent singly, behind the queued ones.
 const BUNDLES_MAX: usize = 64;
-/// Maximum number of subjects remembered. Each incarnation of a node has two.
+/// Maximum number of subjects remembered. Each incarnation of a node has two that take bundles: one for client requests
+/// and one for replication.
 const SUBJECTS_MAX: usize = 4096;
 
 #[derive(Debug)]
@@ -99,7 +103,7 @@ impl<S> SendQueue<S> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BundleSupport {
     Accepted,
-    /// No acceptance yet, after this many requests.
+    /// The subscriber has not accepted an offer to bundle yet, after this many requests.
     Unknown(u64),
 }
 
@@ -107,8 +111,8 @@ pub(super) enum BundleSupport {
 #[derive(Debug, Default)]
 pub(super) struct PeerSupport {
     subjects: HashMap<String, BundleSupport, RandomState>,
-    /// The client's connection count. A reconnect clears `subjects`, because the reply path may differ on another
-    /// server.
+    /// How many times the client has connected. A reconnect clears `subjects`, because the reply path may differ on
+    /// another server.
     connects: u64,
 }
 

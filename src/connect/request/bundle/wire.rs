@@ -1,12 +1,14 @@
 //! Wire format of bundles, and the reply subjects that distinguish them from other messages.
 //!
-//! A bundle is a sequence of frames. Each has an 8-byte token and a 4-byte length, both little-endian, followed by the
+//! A bundle is one NATS message that holds several requests or responses, as a sequence of frames. Each frame has an
+//! 8-byte token, which matches a response to its request, and a 4-byte length, both little-endian, followed by the
 //! payload.
 
 use bytes::{Buf, Bytes};
 
 pub(super) const FRAME_HEAD_BYTES: usize = 12;
-/// Token of a frame that accepts an offer. Its payload is the subject that accepts bundles.
+/// Token of a frame that accepts an offer to send bundles (`ReplyTo::Offer`). Its payload is the subject that accepts
+/// them.
 pub(in crate::connect::request) const ACCEPTANCE: u64 = u64::MAX;
 
 /// The last token of an inbox subject: the kind of request, and the number (its reply token) that identifies it.

@@ -62,9 +62,9 @@ impl JournalDraft {
 pub(super) struct EntryBuilder {
     node: NodeName,
     is_coordinator: bool,
-    /// The start number of the last `node.started` entry, so that each incarnation is recorded once.
+    /// The start number of the incarnation last recorded as `node.started`, so that each incarnation is recorded once.
     start: Option<u64>,
-    /// Nodes that this node evicted and that are still in the plan.
+    /// Nodes that this node evicted and that are still in the plan. Their `node.failed` entry has already been built.
     evicted: BTreeSet<NodeName>,
 }
 
@@ -84,7 +84,7 @@ impl EntryBuilder {
     }
 
     /// Returns `None` if the event is not journalled, or if another node records it. `was_evicted` says whether a
-    /// removed member's lease was ended for it, as opposed to released.
+    /// removed member's lease was ended by someone else, rather than released by the member itself.
     pub(super) fn entry(&mut self, event: &Event, was_evicted: impl Fn(&NodeName) -> bool) -> Option<JournalDraft> {
         match event {
             Event::Coordinating(is_coordinator) => self.is_coordinator = *is_coordinator,

@@ -64,6 +64,7 @@ pub(super) fn write_journal(
         let _finish_guard = finish_guard;
         let collecting = async {
             collector.run(events, ended).await;
+            // Give the writer limited time to write what is still queued.
             tokio::time::sleep(JOURNAL_FLUSH_TIMEOUT).await;
         };
         tokio::select! {
@@ -131,7 +132,7 @@ impl Collector {
     }
 
     fn enqueue(&mut self, draft: JournalDraft) {
-        // An entry that the stream always rejects would block all later ones.
+        // Drop an invalid entry here: the writer would retry it forever, and so block all later ones.
         self.missed += u64::from(!draft.can_be_written() || self.queue.try_send((self.clock.now(), draft)).is_err());
     }
 }
@@ -163,6 +164,7 @@ impl StreamWriter {
             });
             let (mut pending, mut backoff) = (identified.collect(), MIN_BACKOFF);
             while let Err(reason) = self.write(&mut pending).await {
+                // Warn only about the batch's first failure.
                 if backoff == MIN_BACKOFF {
                     tracing::warn!(
                         %reason,
@@ -196,7 +198,7 @@ impl StreamWriter {
     }
 }
 
-/// Records rejections in the journal, and forwards every call to the inner observer.
+/// Records rejected requests in the journal, and forwards every call to the inner observer.
 pub(super) struct JournalObserver {
     pub(super) inner: Arc<dyn RequestObserver>,
     pub(super) buffer: Arc<JournalBuffer>,

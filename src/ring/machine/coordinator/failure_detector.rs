@@ -47,12 +47,13 @@ fn older_members(state: &MachineState) -> Vec<OlderMember<'_>> {
 
 /// The older members whose leases to watch, or `None` if none seems alive and this node should coordinate.
 ///
-/// These are the silent ones before the first live one, that one, and as many again as are silent. Doubling the
-/// window detects many simultaneous failures within a few leases, rather than one per lease.
+/// Oldest first, these are the silent members before the first live one, that live one, and as many further members as
+/// are silent. The number watched thus doubles with each round of failures, so many simultaneous failures are detected
+/// within a few leases, rather than one per lease.
 pub(super) fn older_members_to_watch(state: &MachineState) -> Option<Vec<NodeName>> {
     let mut remaining = older_members(state);
     remaining.retain(|member| !has_ended(&state.view, member));
-    let silent_count = remaining.iter().take_while(|member| !may_plan(state, member)).count();
+    let silent_count = remaining.iter().take_while(|member| !seems_alive(state, member)).count();
     (silent_count < remaining.len()).then(|| {
         // Leave room for this node's own name.
         let mut names = Vec::with_capacity(2 * silent_count + 2);
@@ -94,16 +95,18 @@ fn has_ended(view: &View, member: &OlderMember<'_>) -> bool {
     view.has_ended(member.node, member.incarnation)
 }
 
-/// Whether to defer to this older member, which has not ended, as the coordinator.
-fn may_plan(state: &MachineState, member: &OlderMember<'_>) -> bool {
+/// Whether this older member, which has not ended, still seems alive, so that this node leaves coordination to it.
+fn seems_alive(state: &MachineState, member: &OlderMember<'_>) -> bool {
     !state.is_silent(member.node, member.incarnation) && !is_missing(state, member)
 }
 
 /// Whether this older member's lease has been expected but not seen for a full lease duration.
 ///
-/// This is no proof of failure, so the member is neither evicted nor replaced. But a deleted lease never appears,
-/// and two coordinators are harmless. After a store rollback, the lease of an earlier incarnation may be there
-/// instead, with the member known only from an announcement that landed after the rollback.
+/// This is no proof of failure, so the member is neither evicted nor replaced. But this node stops deferring to it,
+/// because a deleted lease never appears and two coordinators are harmless.
+///
+/// The lease also counts as missing if another incarnation's lease is stored instead and has expired. That happens when
+/// a store rollback brings back an earlier lease, and the member's announcement is applied after the rollback.
 fn is_missing(state: &MachineState, member: &OlderMember<'_>) -> bool {
     match state.view.leases.get(member.node) {
         Some(seen) if seen.record.incarnation != member.incarnation => {
@@ -128,8 +131,8 @@ pub(super) fn monitors_all_leases(state: &MachineState) -> bool {
 /// Whether the view of this lease is current. Until the snapshot of all leases arrives, only the previously watched
 /// ones are.
 ///
-/// An eviction based on a stale lease would conflict and restart the timers for older members without a lease, so
-/// this node might never plan.
+/// An eviction based on an outdated lease would conflict, which restarts all expiry timers. That includes the timers
+/// for older members whose leases are missing, so this node might never get to plan.
 fn is_watched(coordination: &Coordination, node: &NodeName) -> bool {
     let Coordination { all_leases_seen, previous_scope, .. } = coordination;
     *all_leases_seen || matches!(previous_scope, Some(WatchScope::Leases(names)) if names.contains(node))

@@ -2,7 +2,7 @@
 //! coordinator to delete.
 //!
 //! An ended lease proves that its holder will never act again, so it is retained while the plan or any claim names that
-//! node. A name without a lease gets a start number (`Incarnation::start`) above those of all deleted leases.
+//! node. If a deleted name is reused, its start number (`Incarnation::start`) is still above that of its deleted lease.
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ pub(crate) struct StaleRecords {
     pub(crate) member: Option<Revision>,
 }
 
-/// Removes from the view, and returns, the records of ended leases that have not been written for `retention`. If
-/// deleting one fails, the next watch delivers it again and its timer restarts.
+/// Removes from the view, and returns, the records of ended leases that have not been written for `retention`. The
+/// caller deletes them from the store. If that fails, the next watch delivers the record again and its timer restarts.
 pub(crate) fn take_stale(state: &mut MachineState, retention: Duration) -> Vec<StaleRecords> {
     let stale = find_stale(state, retention);
     for StaleRecords { node, .. } in &stale {
@@ -53,6 +53,7 @@ fn find_stale(state: &MachineState, retention: Duration) -> Vec<StaleRecords> {
     stale.collect()
 }
 
+/// Whether the plan or any claim names the node.
 fn is_named(view: &View, plan: &PlanRecord, node: &NodeName) -> bool {
     let planned = plan.members.iter().map(|member| &member.id).chain(&plan.gone);
     let reserved = plan.kept.iter().map(|reservation| &reservation.id);

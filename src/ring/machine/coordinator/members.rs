@@ -79,7 +79,8 @@ fn awaited_members(state: &MachineState) -> BTreeMap<NodeId, Time> {
     unseen.map(|id| (id.clone(), since(id))).collect()
 }
 
-/// The wait is bounded, because a deleted lease never appears.
+/// When to stop waiting for a lease that has been unseen since `since`. The wait is bounded, because a deleted lease
+/// never appears.
 fn awaited_until(timing: &Timing, observer: &LeaseObserver, since: Time) -> Time {
     observer.clamp_to_restart(since) + timing.lease
 }

@@ -46,6 +46,8 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
     let was_unconstrained =
         current.is_some_and(|plan| state.coordination.unconstrained_plan_revision == Some(plan.revision));
     let config = state.view.config_in_force();
+    // The stored rows can be reused if their inputs are the same. Rows that may have avoided a frozen member are
+    // recomputed once no member is frozen.
     let still_valid = current.filter(|plan| {
         let same_settings = plan.record.members == members && plan.record.config == config;
         same_settings

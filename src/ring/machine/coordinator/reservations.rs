@@ -1,8 +1,9 @@
 //! Reserves the replica assignments of offline nodes that may return.
 //!
 //! From the plan and the live members, this decides which reservations the next plan keeps, and for how long. Every
-//! member times an absence from when it first saw it in the plan, so a new coordinator continues the countdown; only a
-//! node that has just joined starts it again. Clocks of different nodes are never compared.
+//! member times an absence from when it first saw the reservation in the plan, so a new coordinator continues the
+//! countdown. The countdown starts again only on a node that has just joined. Clocks of different nodes are never
+//! compared.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -137,7 +138,7 @@ pub(crate) fn reports(state: &MachineState) -> Vec<ReservationReport> {
     vacant.map(report).collect()
 }
 
-/// The partitions of which the plan assigns this node a replica.
+/// The partitions of which the plan assigns `name` a replica.
 fn assignments_in(plan: &PlanRecord, name: &NodeName) -> Vec<PartitionId> {
     let rows = plan.rows.iter().enumerate().filter(|(_, row)| row.contains(name));
     rows.filter_map(|(index, _)| u16::try_from(index).ok().map(PartitionId::new)).collect()

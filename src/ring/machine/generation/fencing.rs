@@ -4,13 +4,14 @@
 //! The inputs are what this node's previous incarnation knew, and what this generation's leases say about the other
 //! nodes' previous incarnations.
 //!
-//! A set that is isolated from the store and unaware of the rollback keeps serving for at most ten leases. Within one
-//! lease, every node has either seen the rollback or stopped renewing. The first plan therefore waits twelve leases,
-//! unless every node that could be in such a set has rejoined.
+//! A set that is isolated from the store and unaware of the metadata loss keeps serving for at most ten leases after
+//! its last renewal. Within one lease, every node has either seen the loss or stopped renewing. The first plan
+//! therefore waits twelve leases, which includes one for clock drift, unless every node that could be in such a set has
+//! rejoined.
 //!
-//! Those nodes are the members of the newest plan that any node remembers, and the nodes that it lists as gone but
-//! still named by claims. Each must be back as the direct successor of its incarnation in that plan. Only one of those
-//! members can have written a newer plan.
+//! Those nodes are the members of the newest plan that any node remembers, and the nodes that this plan lists as gone
+//! but still named by claims. Each must be back as the direct successor of its incarnation in that plan. No newer plan
+//! can have been overlooked then, because its author would be one of those members and would remember it.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +86,7 @@ pub(crate) fn have_previous_sets_ended(state: &mut MachineState) -> bool {
     let Some(missing) = missing_previous_members(&state.view, &state.identity) else {
         return have_all_announced(&state.view, &state.identity);
     };
-    if !std::mem::replace(&mut state.previous_sets_reported, true) {
+    if !std::mem::replace(&mut state.generation_wait_reported, true) {
         let after = previous_sets_end_at(state).since(state.now);
         state.emit(Event::FormerSets { missing, after });
     }

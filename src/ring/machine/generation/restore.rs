@@ -152,7 +152,8 @@ fn config_of_plan(view: &View) -> Option<Revision> {
     view.plan.as_ref().is_none_or(|plan| plan.record.config == config.record.known()).then_some(config.revision)
 }
 
-/// Whether a claim of an earlier generation is another node's observation, rather than its owner's final version.
+/// Whether this is a claim of an earlier generation that may be only another node's outdated copy. An owner restores
+/// its own final version as released, so any other state is second-hand.
 pub(crate) fn is_second_hand(identity: &Identity, claim: &Claim) -> bool {
     claim.generation < identity.generation && claim.state != ClaimState::Released
 }

@@ -37,11 +37,11 @@ pub(super) fn advance(state: &mut MachineState) {
     }
 }
 
-/// Whether no node can still act under the previous generation: there was none, or this generation has a plan,
-/// whose author held off before taking its lease.
+/// Whether no node can still act under the previous generation: there was none, or this generation has a plan, whose
+/// author already waited in `Stage::HoldingOff` before taking its lease.
 ///
-/// `meta` alone is not enough. It may have only just been written, and a node that has not seen it can act for 3/4
-/// of a lease.
+/// The `meta` record that names the new generation is not enough. It may have only just been written, and a node that
+/// has not seen it can act for 3/4 of a lease.
 fn is_generation_established(state: &MachineState) -> bool {
     !state.identity.generation.has_former() || state.plan_is_current() || !guard::holds(Guard::HoldOff)
 }

@@ -22,7 +22,7 @@ pub(crate) fn stored_holder(view: &View, identity: &Identity) -> Option<Incarnat
     view.leases.get(&identity.node).map(|seen| seen.record.incarnation)
 }
 
-/// Handles a change to the lease of this node's name.  `previous_holder` is the holder before the change.
+/// Handles a change to the lease of this node's name. `previous_holder` is the holder before the change.
 pub(crate) fn record_changed(state: &mut MachineState, previous_holder: Option<Incarnation>) {
     let Some(seen) = state.view.leases.get(&state.identity.node) else { return };
     let (holder, lease_state, revision) = (seen.record.incarnation, seen.record.state, seen.revision);
@@ -91,7 +91,7 @@ pub(super) fn seek(state: &mut MachineState) {
     }
 }
 
-/// The start number for a name that has no lease.
+/// The start number (`Incarnation::start`, which orders the incarnations of a name) for a name that has no lease.
 ///
 /// It exceeds that of any incarnation whose lease was deleted, because a start number is at most the revision at
 /// which it was written. It also exceeds those of earlier generations, whose revisions are not comparable. In a

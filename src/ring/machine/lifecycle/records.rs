@@ -37,13 +37,14 @@ pub(crate) fn announce(state: &mut MachineState) {
         return;
     }
     let Some(wanted) = current_record(state) else { return };
-    // Clean-up may have deleted the record since it was seen. After a conflict at its revision, try creating it.
+    // The coordinator's clean-up may have deleted the record since it was seen. After a conflict at its revision, try
+    // creating it.
     let seen_at = stored.map_or(Revision::NONE, |seen| seen.revision);
     let expected = if state.member_conflict_at == Some(seen_at) { Revision::NONE } else { seen_at };
     write_member(state, expected, wanted);
 }
 
-/// Marks the member record as left. This is only for operators; no decision depends on it.
+/// Marks the member record as left. Failure detection uses the lease instead, so the write is not retried.
 pub(super) fn announce_left(state: &mut MachineState, incarnation: Incarnation) {
     let Some(seen) = state.view.members.get(&state.identity.node) else { return };
     if seen.record.incarnation == incarnation {

@@ -1,6 +1,7 @@
 //! Ends an incarnation, by draining, by eviction or by giving up the lease.
 //!
-//! The gate is closed before the lease is marked as left, because other nodes may take over as soon as they see that.
+//! The gate, which lets this node act on its lease, is closed before the lease is marked as left, because other nodes
+//! may take over as soon as they see that.
 
 use super::records;
 use crate::coord::{CasError, LeaseState, Revision};
@@ -21,7 +22,8 @@ pub(crate) fn request_drain(state: &mut MachineState) {
 }
 
 /// When a node that was asked to drain stops trying to acquire a lease. A member of the previous generation keeps
-/// trying for a while: without its lease as evidence, the new generation would wait twelve leases for it.
+/// trying for a while, because its new lease proves that it has stopped serving. Without that proof, the new generation
+/// would delay its first plan by twelve leases (see `generation::fencing`).
 pub(super) fn leaves_without_lease_at(state: &MachineState) -> Option<Time> {
     let requested_at = state.drain_requested_at.filter(|_| state.lease.is_none() && state.stage != Stage::Over)?;
     let was_member =
@@ -34,6 +36,7 @@ pub(super) fn leaves_without_lease_at(state: &MachineState) -> Option<Time> {
     })
 }
 
+/// Ends the incarnation of a draining node that has no lease, once it has stopped trying to acquire one.
 pub(crate) fn leave_without_lease(state: &mut MachineState) {
     if leaves_without_lease_at(state).is_some_and(|at| state.now >= at) {
         finish(state, IncarnationOutcome::Left);

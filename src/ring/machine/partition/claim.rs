@@ -16,6 +16,7 @@ pub(super) struct ClaimRequest {
     pub(super) origin: Origin,
     pub(super) replicas: Vec<NodeId>,
     pub(super) state: ClaimState,
+    /// The handoff that this claim abandons, if any.
     pub(super) abandoned: Option<Handoff>,
 }
 
@@ -93,6 +94,7 @@ pub(super) fn lost(state: &mut MachineState, partition: PartitionId) {
         return;
     };
     match claiming.abandoned {
+        // This node tried to take back a partition that it was handing off, and lost. The handoff completes after all.
         Some(handoff) => release::complete_handoff(state, partition, handoff),
         None => {
             let until = state.now + state.timing.beat();

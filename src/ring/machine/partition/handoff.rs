@@ -112,8 +112,9 @@ pub(super) fn release_hook_done(state: &mut MachineState, partition: PartitionId
     let (to, epoch, revision, in_sync) = (handoff.to.clone(), handoff.epoch, handoff.revision, handoff.in_sync);
     match to {
         Some(to) => state.actions.push(Action::Transfer { partition, epoch, to, in_sync }),
-        // All nodes are leaving and will return with their replicas. Flush to all of them, so that whichever
-        // returns first has every write.
+        // There is no target: all nodes are leaving and will return with their replicas. Wait until every in-sync
+        // replica has every write, so that any of them can return first. An in-sync transfer does that, and ignores
+        // `to`.
         None if state.intends_to_return() => {
             let Some(to) = state.id() else { return };
             state.actions.push(Action::Transfer { partition, epoch, to, in_sync: true });
@@ -168,8 +169,8 @@ pub(crate) fn offer_rejected(state: &mut MachineState, partition: PartitionId, e
     }
 }
 
-/// Abandons the handoff because parked requests are piling up. If `on_release` is running, that happens when it
-/// returns.
+/// Abandons the handoff because parked requests are piling up. If `on_release` is running, the handoff is abandoned
+/// when it returns, because the deadline is brought forward to now.
 pub(crate) fn abandon_under_pressure(state: &mut MachineState, partition: PartitionId) {
     let now = state.now;
     if let Some(handoff) = handoff_mut(&mut state.slots, partition) {

@@ -66,6 +66,7 @@ fn abort(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revisio
     if others.is_empty() {
         state.emit(Event::Lost { partition, accepted });
     }
+    // If no other member remains and an operator must accept the loss, keep this node in the set.
     let replicas =
         if others.is_empty() && !accepted { replica_set::own_set(state, partition).to_vec() } else { others };
     release::exclude_with_backoff(state, partition);

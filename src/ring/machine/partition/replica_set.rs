@@ -264,8 +264,8 @@ pub(super) fn publish_replica_wanted(state: &mut MachineState, partition: Partit
     }
 }
 
-/// The owner may be acting on an outdated plan, after this node has already dropped the replica. So report again
-/// whether the replica is wanted.
+/// Handles the start of a full sync to this node. The owner may be acting on an outdated plan, and resending a replica
+/// that this node has already dropped. So report again whether the replica is wanted.
 pub(crate) fn full_sync_begun(state: &mut MachineState, partition: PartitionId) {
     if state.identity.partitions.contains(partition) {
         state.slots[partition.index()].replication.last_wanted = None;

@@ -87,7 +87,7 @@ fn takeover_source(
         return None;
     }
     let seen = state.view.claims.get(&partition).filter(|_| state.identity.replicates);
-    // The last owner left with no successor, so all replicas are gone.
+    // The last owner left with no successor and recorded no in-sync set, so there is no replica to recover from.
     let left_without_set = seen.filter(|seen| was_left_without_set(state, &seen.record)).map(|seen| seen.revision);
     if let Some(revision) = left_without_set.filter(|_| planned && waits_for_operators(state)) {
         report_loss(state, partition, revision);
@@ -252,7 +252,8 @@ fn waits_for_operators(state: &MachineState) -> bool {
     plan.is_some_and(|plan| plan.record.config.on_loss == OnLoss::Wait)
 }
 
-/// Reports, once, the deadline of the wait for a set with no remaining member. Always returns `false`.
+/// Reports, once, the deadline of the wait for a set with no remaining member. Always returns `false` ("may not claim
+/// yet"), so that callers can chain it with `||`.
 fn report_wait(state: &mut MachineState, partition: PartitionId) -> bool {
     let replication = &state.slot(partition).replication;
     let at = replication.orphaned.map(|(_, since)| since + state.timing.set_ends_after());
@@ -297,8 +298,8 @@ fn surviving_members(state: &MachineState, claim: &Claim) -> Vec<NodeId> {
     let survivors: Vec<NodeId> = replica_holders(&state.view, claim).iter().filter_map(current).collect();
     let others = claim.replicas.iter().filter(|id| **id != claim.owner).count();
     let live_others = survivors.iter().filter(|id| id.node != claim.owner.node).count();
-    // A second-hand claim may list a node that has since been removed from the set. Only if all are present is an
-    // in-sync one certain to be among them.
+    // After metadata loss, a claim restored from another node's copy may list a node that had since left the set. An
+    // in-sync node is certain to be among the survivors only if all the listed followers are present.
     let may_all_be_stale = restore::is_second_hand(&state.identity, claim) && live_others < others;
     // A claim restored by its owner may be stale too: only the other members know whether one of them has taken
     // over since.

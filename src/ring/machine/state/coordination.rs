@@ -14,6 +14,7 @@ pub(crate) struct Coordination {
     pub(crate) scope: Option<WatchScope>,
     /// The previous watch scope, if the current one is all leases.
     pub(crate) previous_scope: Option<WatchScope>,
+    /// The watch on all leases has delivered its snapshot.
     pub(crate) all_leases_seen: bool,
     pub(crate) coordinating: bool,
     /// A non-coordinator skips the membership check until this time, unless an input may affect membership.
@@ -30,9 +31,10 @@ pub(crate) struct Coordination {
     pub(crate) known_members: BTreeMap<NodeName, bool>,
     /// The planner's last run failed, and that has been reported.
     pub(crate) plan_failed: bool,
+    /// Timers for the nodes whose replica assignments the plan reserves.
     pub(crate) absences: BTreeMap<NodeId, Absence>,
-    /// The revision of a plan known to be what this node would compute with no member frozen. Any other plan is
-    /// recomputed once no member is frozen.
+    /// The revision of a plan known to be what this node would compute with no member *frozen* (silent for half a
+    /// lease, and so given no new assignments). Any other plan is recomputed once no member is frozen.
     pub(crate) unconstrained_plan_revision: Option<Revision>,
     /// The inputs for which the plan was last found to be up to date.
     pub(crate) verified_inputs: Option<PlanInputs>,

@@ -35,7 +35,7 @@ pub(super) struct MachineState {
     pub(super) timing: Timing,
     pub(super) now: Time,
     pub(super) view: View,
-    /// The ring watch has delivered its snapshot.
+    /// The watch on the ring's records other than leases has delivered its snapshot.
     pub(super) ring_seen: bool,
     /// The lease watch has delivered a snapshot.
     pub(super) leases_seen: bool,
@@ -50,17 +50,21 @@ pub(super) struct MachineState {
     /// The member record write in flight.
     pub(super) member_op: Option<(OpId, Member)>,
     pub(super) member_retry_at: Time,
-    /// The expected revision of the last member record write that conflicted.
+    /// The revision at which the last write of the member record conflicted. If that is still the revision in the view,
+    /// the next attempt creates the record instead, because it may have been deleted.
     pub(super) member_conflict_at: Option<Revision>,
+    /// The expiry timers of the leases that this node watches.
     pub(super) observer: LeaseObserver,
     pub(super) coordination: Coordination,
     pub(super) slots: Slots,
+    /// The node-wide state at the last reconciliation, to detect changes.
     pub(super) last_reconcile_context: Option<(ReconcileContext, LeasePermissions)>,
     /// When this incarnation started.
     pub(super) started_at: Time,
     pub(super) restoring: RestoreState,
-    /// `Event::FormerSets` has been emitted.
-    pub(super) previous_sets_reported: bool,
+    /// After metadata loss, the first plan waits until the previous generation's in-sync sets have stopped serving.
+    /// This is set once that wait has been reported, with `Event::FormerSets`, so that it is reported only once.
+    pub(super) generation_wait_reported: bool,
     /// The last `OpId` issued.
     pub(super) last_op: u64,
     /// The highest store revision seen.
@@ -97,7 +101,7 @@ impl MachineState {
             last_reconcile_context: None,
             started_at: now,
             restoring: RestoreState::default(),
-            previous_sets_reported: false,
+            generation_wait_reported: false,
             last_op: 0,
             store_revision: Revision::NONE,
             actions: Vec::new(),
@@ -140,6 +144,7 @@ impl MachineState {
         self.id().is_some_and(|id| self.view.is_planned(&id))
     }
 
+    /// Whether this node has acquired its lease and has not given it up or lost it. It may be suspended.
     pub(super) fn is_participating(&self) -> bool {
         matches!(self.stage, Stage::Running | Stage::Lingering { .. })
     }
@@ -179,7 +184,7 @@ impl MachineState {
         self.identity.replicates && self.is_draining() && self.return_ms() > 0
     }
 
-    /// Whether this incarnation's lease is live, but no renewal has been seen for its whole duration.
+    /// Whether the lease of that node and incarnation is live, but no renewal has been seen for its whole duration.
     pub(super) fn is_silent(&self, node: &NodeName, incarnation: Incarnation) -> bool {
         self.view.leases.get(node).is_some_and(|seen| {
             let lease = &seen.record;
@@ -189,6 +194,7 @@ impl MachineState {
         })
     }
 
+    /// Whether there is a plan and it belongs to this generation.
     pub(super) fn plan_is_current(&self) -> bool {
         self.current_plan().is_some()
     }

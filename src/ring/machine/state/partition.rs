@@ -31,7 +31,7 @@ pub(crate) enum PartitionPhase {
     Releasing { op: Option<OpId>, expected: Revision, claim: Claim, retry_at: Time },
     /// Lost while `on_own` is running. `on_release` must wait for it.
     LostWhileStarting { hook: RunningHook, epoch: Epoch },
-    /// `on_release(Lost)` is running.
+    /// The partition is lost and `on_release` is running: for the loss, or for a handoff that the loss interrupted.
     Losing { hook: RunningHook },
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Claiming {
     pub(crate) expected: Revision,
     pub(crate) claim: Claim,
     pub(crate) origin: Origin,
-    /// An attempt ended without a definite result, so it may have landed or may yet land.
+    /// An attempt ended without a definite result, so the store may have applied it or may yet do so.
     pub(crate) unsettled: bool,
     pub(crate) retry_at: Time,
     /// The handoff that this claim abandons, if any. If the target wins instead, the handoff completes after all.

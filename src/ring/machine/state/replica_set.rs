@@ -19,7 +19,8 @@ pub(crate) struct ReplicaSetState {
     pub(crate) last_wanted: Option<(Epoch, bool)>,
     /// The revision of the claim whose whole set was last reported as lost.
     pub(crate) loss_reported: Option<Revision>,
-    /// The revision of a claim whose owner is gone, and when this node learned that.
+    /// The revision of a claim whose owner is gone, and the latest time at which that owner can have renewed its lease.
+    /// The wait before the partition restarts empty is timed from then.
     pub(crate) orphaned: Option<(Revision, Time)>,
     /// If no member of the set remains, the last reported time at which the partition may restart empty.
     pub(crate) empty_restart_at: Option<Time>,
@@ -101,6 +102,7 @@ pub(crate) struct Learner {
 pub(crate) struct FollowerSilence {
     /// The follower has not recovered since.
     pub(crate) ongoing: bool,
+    /// The number of silence reports in quick succession, which sets the backoff.
     pub(crate) failures: u32,
     pub(crate) at: Time,
     /// The follower may not become a learner again before this time.

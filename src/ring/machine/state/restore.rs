@@ -11,15 +11,19 @@ use crate::types::Time;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RestoreState {
     pub(crate) backup: MetadataBackup,
+    /// The keys whose records have yet to be written.
     pub(crate) remaining: BTreeSet<Key>,
+    /// The key of each write in flight.
     pub(crate) writes: BTreeMap<OpId, Key>,
     pub(crate) retry_at: Time,
-    /// The revision of the `config` that belongs to the plan being replaced. A `config` that an operator wrote since is
-    /// never overwritten.
+    /// The revision of the stored `config`, recorded when the stored plan is replaced by the remembered one, unless an
+    /// operator changed the `config` after that stored plan was made. Only this revision may be overwritten, so an
+    /// operator's later change is kept.
     pub(crate) outdated_config: Option<Revision>,
 }
 
 impl RestoreState {
+    /// The remembered record to write under `key`, if there is one.
     pub(crate) fn record(&self, key: &Key) -> Option<Record> {
         match key {
             Key::Own(partition) => self.backup.claims.get(partition).map(|entry| Record::Own(entry.claim.clone())),

@@ -24,7 +24,8 @@ pub(crate) struct Slots {
     partitions: PartitionCount,
     touched: BTreeSet<PartitionId>,
     all_touched: bool,
-    /// Partitions waiting for a free handoff slot. Reconciled as soon as there is one.
+    /// Partitions whose handoff cannot start because the limit on concurrent handoffs is reached. Reconciled as soon as
+    /// there is room.
     waiting: BTreeSet<PartitionId>,
     /// Partitions not claimed for lack of lease time. Reconciled when the lease's permissions change.
     unclaimed: BTreeSet<PartitionId>,
@@ -46,7 +47,7 @@ struct SlotIndex {
     writes: BTreeMap<OpId, PartitionId>,
     /// The partitions of each running hook call.
     hooks: BTreeMap<OpId, Vec<PartitionId>>,
-    /// Partitions that have ever been excluded.
+    /// Partitions for which `exclude` has ever been called. The exclusion may have expired.
     excluded: BTreeSet<PartitionId>,
 }
 
@@ -80,7 +81,7 @@ impl Slots {
         self.touched.append(&mut self.unclaimed);
     }
 
-    /// Touches the partitions whose deadlines have passed.
+    /// Touches the partitions whose deadlines have passed, or all of them if `touch_all` was called.
     pub(crate) fn touch_due(&mut self, now: Time) {
         while let Some((_, partition)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
             self.wake_at(partition, None);
@@ -91,8 +92,8 @@ impl Slots {
         }
     }
 
-    /// Takes the next partition after `after` to reconcile, in ascending order. Partitions waiting for a handoff slot
-    /// are included while one is free.
+    /// Takes the next partition after `after` to reconcile, in ascending order. Partitions waiting to start a handoff
+    /// are included while fewer than `max_handoffs` are in progress.
     pub(crate) fn next_touched(&mut self, after: Option<PartitionId>, max_handoffs: usize) -> Option<PartitionId> {
         let first = |set: &BTreeSet<PartitionId>| match after {
             Some(after) => set.range((Excluded(after), Unbounded)).next().copied(),
@@ -106,7 +107,7 @@ impl Slots {
         Some(next)
     }
 
-    /// Marks a partition as waiting for a free handoff slot.
+    /// Marks a partition as waiting for the number of handoffs to fall below the limit.
     pub(crate) fn wait_for_handoff_slot(&mut self, partition: PartitionId) {
         self.waiting.insert(partition);
     }
@@ -192,6 +193,7 @@ impl Slots {
             .collect()
     }
 
+    /// Stops this node from taking the partition before `until`, after it failed to start or recover it.
     pub(crate) fn exclude(&mut self, partition: PartitionId, until: Time) {
         self[partition.index()].excluded_until = Some(until);
         self.index.excluded.insert(partition);

@@ -1,4 +1,5 @@
-//! Message delivery for the in-memory bus: from a bus to the switch, and from the switch to each recipient.
+//! Message delivery for the in-memory bus: from a bus to the *switch*, which stands in for the NATS server, and from
+//! the switch to each recipient.
 //!
 //! A message is delivered immediately or queued until it is due. Order is preserved within each `DeliveryLane`. One
 //! task delivers the queued messages and exits when the queue is empty. Start at `MemSwitch::send`.
@@ -351,6 +352,7 @@ impl SwitchState {
         }
     }
 
+    /// Sends a response to a pending request. `None` means "no responders".
     fn send_to_requester(&mut self, inbox: u64, response: Option<Message>) {
         if self.roll_loss() {
             return;

@@ -352,7 +352,7 @@ struct MemSubscription {
 }
 
 impl Source for MemSubscription {
-    /// The switch knows which messages are in flight, so no count is needed.
+    /// Ignores `_extra_messages`: the switch still delivers the messages in flight, so it can unsubscribe at once.
     fn let_go(&mut self, _extra_messages: u64) {
         self.switch.state().subscriptions.remove(self.id);
     }

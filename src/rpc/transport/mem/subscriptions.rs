@@ -120,6 +120,7 @@ impl SubscriptionTable {
 
     /// Removes a subscription. Messages in flight are still delivered, and then its stream ends.
     pub(super) fn remove(&mut self, id: u64) {
+        // Takes the ID out of `unregistered`, if it is still there.
         self.register(id);
         let Some(subscriber) = self.subscribers.remove(&id) else { return };
         subscriber.ended.store(true, Relaxed);

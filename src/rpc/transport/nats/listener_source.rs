@@ -1,4 +1,6 @@
 //! Converts plain clients' raw messages from the listener into `Message`s, flagging malformed subjects and headers.
+//!
+//! The *listener* is a separate connection that receives the requests of plain NATS clients as raw bytes.
 
 use std::borrow::Cow;
 use std::pin::Pin;

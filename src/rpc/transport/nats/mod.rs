@@ -2,6 +2,9 @@
 //!
 //! It differs from the bare client in three ways: a [`Message`] published while disconnected is rejected instead of
 //! queued, requests use the connection's own inbox, and each subscription has its own bound on unread messages.
+//!
+//! A node's bus has a second connection, the *listener*, for the requests of plain NATS clients. It tolerates malformed
+//! messages, which would make the client library drop the main (*data*) connection.
 
 mod listener_source;
 mod subscription;
@@ -59,6 +62,7 @@ impl NatsBus {
         if size > limit { Err(BusError::TooLarge { size, limit }) } else { Ok(()) }
     }
 
+    /// The connection's bundler, which packs several requests or responses into one NATS message.
     fn bundler(&self) -> &Bundler {
         self.connection.inbox().bundler()
     }
@@ -169,6 +173,7 @@ impl Bus for NatsBus {
             // Do not wait out the round trip on a slow link: a message sent later on another connection is unlikely to
             // overtake the subscription.
             let flushed = tokio::time::timeout(LISTENER_FLUSH_WAIT, listener.flush()).await;
+            // Use the listener if it is up, or comes up within `SEND_TIMEOUT`.
             if flushed.is_ok()
                 || listener.is_connected()
                 || !listener.is_rejected() && tokio::time::timeout(SEND_TIMEOUT, listener.flush()).await.is_ok()

@@ -205,7 +205,7 @@ struct UnreadBuffer {
     messages: VecDeque<Message>,
     capacity: usize,
     dropped: Arc<AtomicU64>,
-    /// Set if the subject accepts bundled requests.
+    /// Set if the subject accepts *bundles*: several requests packed into one NATS message.
     bundler: Option<Bundler>,
 }
 

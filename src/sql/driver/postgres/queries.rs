@@ -42,7 +42,8 @@ pub(in crate::sql) struct Postgres {
     /// Used to open dedicated connections outside the pool.
     config: Config,
     tls: MakeRustlsConnect,
-    /// Whether the bookkeeping tables are known to exist.
+    /// Whether the bookkeeping tables, `nats_ring_turns` (fences) and `nats_ring_refused` (rejected writes), are known
+    /// to exist.
     has_tables: AtomicBool,
 }
 
@@ -122,12 +123,13 @@ impl Postgres {
         Ok(ConnectionGuard::new(self.pool.get().await.map_err(|error| describe_error(&error))?, self.tls.clone()))
     }
 
-    /// Implements `Writer::begin`.
+    /// Implements `Writer::begin`: stores this owner's epoch, which fences earlier owners, and returns the version up
+    /// to which the partition has been written.
     pub(in crate::sql) async fn begin(&self, fence: &StoreFence<'_>) -> Result<Version, WriteError> {
-        let client = self.client().await?;
+        let client = self.acquire_unguarded().await?;
         self.ensure_tables(&client).await?;
         let [store, partition, ring, epoch] = &fence.parameters();
-        let found = query(&client, statements::BEGIN, &[store, partition, ring, epoch, fence.table]).await;
+        let found = query(&client, statements::RAISE_FENCE, &[store, partition, ring, epoch, fence.table]).await;
         match found.map_err(|error| failed(&error))?.first() {
             Some(row) => parse_version(row),
             None => Err(fencing_error(&client, fence).await),
@@ -141,7 +143,7 @@ impl Postgres {
             return Ok(());
         }
         for (name, table) in [
-            ("nats_ring_turns", statements::CREATE_TURNS_TABLE),
+            ("nats_ring_turns", statements::CREATE_FENCES_TABLE),
             ("nats_ring_refused", statements::CREATE_REJECTED_TABLE),
         ] {
             let found = query(client, "SELECT CAST(to_regclass(CAST($1 AS text)) AS text)", &[name]).await;
@@ -164,7 +166,8 @@ impl Postgres {
         Ok(())
     }
 
-    /// Implements `Writer::write`. `is_json_configured` makes the value column hold JSON, whatever its declared type.
+    /// Implements `Writer::write`: writes `rows` and records `last_version` in one transaction, unless this owner has
+    /// been fenced. `is_json_configured` makes the value column hold JSON, whatever its declared type.
     pub(in crate::sql) async fn write(
         &self,
         fence: &StoreFence<'_>,
@@ -193,7 +196,7 @@ impl Postgres {
 
     /// Records a rejected write. `row` holds the parameters of `RECORD_REJECTED`, in column order.
     pub(in crate::sql) async fn record_rejected(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
-        let client = self.client().await?;
+        let client = self.acquire_unguarded().await?;
         let parameters = row.iter().map(|text| (text.as_deref().map(AsText), Type::UNKNOWN));
         let recorded = client.query_typed_raw(statements::RECORD_REJECTED, parameters).await;
         // Errors arrive through the row stream, even though the statement returns no rows.
@@ -202,7 +205,7 @@ impl Postgres {
     }
 
     pub(in crate::sql) async fn list_rejected(&self, store: &str) -> Result<Vec<RefusedRow>, WriteError> {
-        let client = self.client().await?;
+        let client = self.acquire_unguarded().await?;
         self.ensure_tables(&client).await?;
         let rows = query(&client, statements::LIST_REJECTED, &[store]).await.map_err(|error| failed(&error))?;
         let row = |row: &Row| {
@@ -217,7 +220,7 @@ impl Postgres {
     }
 
     pub(in crate::sql) async fn delete_rejected(&self, store: &str, key: &str) -> Result<(), WriteError> {
-        let client = self.client().await?;
+        let client = self.acquire_unguarded().await?;
         query(&client, statements::DELETE_REJECTED, &[store, key]).await.map(|_| ()).map_err(|error| failed(&error))
     }
 
@@ -233,7 +236,7 @@ impl Postgres {
 
     /// Transfers the table to `ring`, and returns the number of partitions transferred.
     pub(in crate::sql) async fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
-        let client = self.client().await?;
+        let client = self.acquire_unguarded().await?;
         self.ensure_tables(&client).await?;
         let parameters: [(&(dyn ToSql + Sync), Type); 2] =
             [(&AsText(table), Type::UNKNOWN), (&AsText(ring), Type::UNKNOWN)];
@@ -241,14 +244,15 @@ impl Postgres {
     }
 
     /// Takes a pooled connection, without the cancellation of `acquire`.
-    async fn client(&self) -> Result<Object, WriteError> {
+    async fn acquire_unguarded(&self) -> Result<Object, WriteError> {
         self.pool.get().await.map_err(|error| failed(&error))
     }
 }
 
 async fn find_one(client: &Object, sql: &str, key: &str) -> Result<Option<ColumnValue>, BoxError> {
     match query(client, sql, &[key]).await {
-        // `07` matches the row of 7, which belongs to a different cache key.
+        // Compare the stored key (column 2) as text: in a numeric column, `07` finds the row of 7, which belongs to a
+        // different cache key.
         Ok(rows) => rows.first().filter(|row| is_key(row, 2, key)).map(column_value).transpose(),
         // For example, 'abc' cannot match a row in a numeric column.
         Err(error) if error.code().is_some_and(is_invalid_key) => Ok(None),
@@ -294,7 +298,7 @@ async fn try_write(
     let (written_epoch, written_sequence) = (last_version.epoch.get().to_string(), last_version.sequence.to_string());
     let texts = [store, partition, ring, epoch, &written_epoch, &written_sequence].map(|text| AsText(text));
     let parameters: Vec<(&(dyn ToSql + Sync), Type)> = texts.iter().map(|text| (text as _, Type::UNKNOWN)).collect();
-    if transaction.execute_typed(statements::ADVANCE, &parameters).await? == 0 {
+    if transaction.execute_typed(statements::RECORD_WRITTEN_VERSION, &parameters).await? == 0 {
         drop(transaction);
         return Err(TransactionError::Failed(fencing_error(client, fence).await));
     }
@@ -352,8 +356,9 @@ async fn write_row(
     Ok(stored_key)
 }
 
-/// Classifies the error of one row. Errors are permanent for that row, except those caused by the connection, the
-/// server or the statement.
+/// Classifies the error of the row at index `number` of the batch. Errors are permanent for that row, except a foreign
+/// key violation and those caused by the connection, the server or the statement. A missing privilege counts as
+/// permanent.
 fn classify_row_error(number: usize, error: tokio_postgres::Error) -> TransactionError {
     let Some(code) = error.code().cloned() else { return error.into() };
     // SQLSTATE classes: connection, transaction state, rollback, syntax or access rule, resources, object state,
@@ -387,7 +392,8 @@ async fn fencing_error(client: &Object, fence: &StoreFence<'_>) -> WriteError {
     }
 }
 
-/// Interprets the result of a check. A key that does not suit its column is no fault of the statement.
+/// Interprets the result of a check. `check_query` uses an empty key, which a numeric column, for example, cannot
+/// accept. That error does not mean that the statement is wrong.
 fn check_result(result: Result<(), tokio_postgres::Error>) -> Result<(), CheckError> {
     match result {
         Err(error) if error.code().is_some_and(is_invalid_key) => Ok(()),
@@ -395,7 +401,8 @@ fn check_result(result: Result<(), tokio_postgres::Error>) -> Result<(), CheckEr
     }
 }
 
-/// Classifies configuration errors as permanent, and other errors as transient.
+/// Classifies configuration errors as permanent (`CheckError::Wrong`), and other errors as transient
+/// (`CheckError::Away`).
 fn to_check_error(error: &(dyn Error + 'static)) -> CheckError {
     let mut cause = Some(error);
     while let Some(error) = cause {

@@ -147,7 +147,7 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         // These matter only in later generations, which the model does not have.
         started_at: _,
         restoring: _,
-        previous_sets_reported: _,
+        generation_wait_reported: _,
         store_revision: _,
         last_op: _,
         actions: _,

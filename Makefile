@@ -138,6 +138,8 @@ docs:
 # The library alone, as embedders build it, and the program as `make run` builds it.
 light:
 	$(CARGO) clippy --locked --lib --no-default-features -- -D warnings
+	$(CARGO) clippy --locked --lib --no-default-features --features http,testing -- -D warnings
+	$(CARGO) clippy --locked --lib --no-default-features --features sqlite -- -D warnings
 	$(CARGO) clippy --locked --lib --bins $(RUN_FEATURES) -- -D warnings
 
 deny:

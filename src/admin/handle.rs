@@ -228,6 +228,7 @@ impl Admin {
     }
 
     /// The ring's unique ID, which identifies it to the databases that it writes to.
+    #[cfg(feature = "cli")]
     pub(crate) async fn ring_id(&self) -> Result<uuid::Uuid, AdminError> {
         let meta = self.bucket.read().await?.meta;
         meta.map(|meta| meta.nonce).ok_or_else(|| AdminError::Store("its 'meta' key is missing".to_owned()))

@@ -35,7 +35,6 @@ mod tests;
 pub use backing::backing_store::{BackingStore, Loader, MAX_LOADED_AT_ONCE};
 pub use backing::source::LoadStats;
 pub use backing::writer::{WriteError, WriteFence, Writer, Written};
-pub use client::batch::MAX_BATCH;
 pub use client::cache_client::CacheClient;
 pub use client::load::LoadError;
 pub use client::replicated_map::ReplicatedMap;
@@ -44,7 +43,7 @@ pub use client::watch::{EntryChange, EntryEvent, EntryWatch, WatchFilter};
 pub use model::condition::{Condition, MAX_VERSIONS, Matching, PRECONDITION_FAILED};
 pub use model::content_type::{ContentType, MAX_CONTENT_TYPE_BYTES};
 pub use model::limits::{
-    Limits, MAX_KEY_BYTES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, check_key, check_ttl, ttl_from_seconds,
+    Limits, MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, check_key, check_ttl, ttl_from_seconds,
 };
 pub use model::replies::{
     AddReply, CacheEntry, ChangeReply, DeleteReply, EntryInfo, GetOrSetReply, GetReply, IncrementReply, InspectReply,
@@ -62,12 +61,19 @@ pub use crate::service::NOT_ENOUGH_REPLICAS;
 pub use crate::types::{Version, VersionError};
 
 // For the HTTP front end and the command line.
+#[cfg(feature = "http")]
 pub(crate) use client::decode::{decode_inspect_reply, decode_response};
+#[cfg(feature = "http")]
 pub(crate) use client::near::NearListener;
+#[cfg(feature = "http")]
 pub(crate) use client::near::entries::NearStats;
-pub(crate) use client::{batch, selection};
+#[cfg(feature = "http")]
+pub(crate) use client::{batch, selection_params};
+#[cfg(feature = "http")]
 pub(crate) use model::limits::MAX_PERMIT;
+#[cfg(feature = "http")]
 pub(crate) use model::{content_type, merge, number, tags};
+#[cfg(feature = "http")]
 pub(crate) use protocol::{command, json, misnamed_fields, table};
 
 /// Former name of [`EntryTotals`].

@@ -27,7 +27,9 @@ mod request;
 pub use async_nats;
 pub use connection::Connection;
 pub(crate) use listener::{Listener, ListenerSubscription, RawMessage};
+#[cfg(feature = "cli")]
+pub(crate) use options::check_version;
+pub(crate) use options::key_loss_warning;
 pub use options::{ConnectError, ConnectOptions, Credentials, SERVER_VERSION_MIN, Tls};
-pub(crate) use options::{check_version, key_loss_warning};
 pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
 pub(crate) use request::{Bundler, ExpectedResponder, InboxError, Outbound, SEND_TIMEOUT};

@@ -1,4 +1,4 @@
-//! Container memory and CPU limits, and the node memory budget (`--memory`) that fits them.
+//! Container memory and CPU limits.
 //!
 //! Reads the Linux cgroups (v2 and v1) of the process. The effective limit is the lowest of its own cgroup and all
 //! ancestors. It is `None` if there is no limit, or on other systems.
@@ -9,12 +9,9 @@ use std::path::{Component, Path, PathBuf};
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// A limit of this size or more means no limit. cgroup v1 reports "unlimited" as the largest multiple of the page size.
 const UNLIMITED_MIN_BYTES: u64 = 1 << 60;
-const MIB: u64 = 1024 * 1024;
-/// Minimum overhead allowed beyond a node's memory budget. The allowance is the larger of this and a fifth of the
-/// budget.
-const MIN_OVERHEAD_BYTES: u64 = 64 * MIB;
 
 /// Whether this process seems to run in a container.
+#[cfg(feature = "cli")]
 pub(crate) fn is_container() -> bool {
     let has_marker_file = ["/.dockerenv", "/run/.containerenv"].iter().any(|file| Path::new(file).exists());
     has_marker_file || ["KUBERNETES_SERVICE_HOST", "container"].iter().any(|name| std::env::var_os(name).is_some())
@@ -48,16 +45,6 @@ pub(crate) fn cores() -> f64 {
     let whole_cores = std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64);
     let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     lowest_quota(Path::new(CGROUP_ROOT), &cgroups).map_or(whole_cores, |quota| quota.min(whole_cores))
-}
-
-/// The container limit needed by a node with this memory budget.
-pub(crate) fn container_limit_for(memory_bytes: u64) -> u64 {
-    memory_bytes.saturating_add((memory_bytes / 5).max(MIN_OVERHEAD_BYTES))
-}
-
-/// The largest memory budget that fits this limit, rounded down to whole MiB. The inverse of [`container_limit_for`].
-pub(crate) fn memory_budget_within(limit_bytes: u64) -> u64 {
-    (limit_bytes / 6 * 5).min(limit_bytes.saturating_sub(MIN_OVERHEAD_BYTES)) / MIB * MIB
 }
 
 fn lowest_limit(mount_point: &Path, cgroups: &str) -> Option<u64> {
@@ -156,18 +143,5 @@ mod tests {
     #[test]
     fn sizes_are_read_as_the_system_writes_them() {
         assert_eq!(field_bytes("Name:\tx\nVmHWM:\t   200 kB\nVmRSS:\t   100 kB\n", "VmRSS:"), Some(102_400));
-    }
-
-    #[test]
-    fn memory_budget_within_is_the_inverse_of_container_limit_for() {
-        assert_eq!((container_limit_for(100 * MIB), container_limit_for(1000 * MIB)), (164 * MIB, 1200 * MIB));
-        for limit in [0, 64 * MIB, 100 * MIB, 384 * MIB, 512 * MIB, 1200 * MIB, 7 << 30] {
-            let memory = memory_budget_within(limit);
-            assert!(memory == 0 || container_limit_for(memory) <= limit, "{limit}: {memory}");
-            assert!(
-                limit < 65 * MIB || container_limit_for(memory + 2 * MIB) > limit,
-                "{limit}: {memory} is too little"
-            );
-        }
     }
 }

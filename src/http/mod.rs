@@ -25,8 +25,10 @@ pub use handlers::{AppState, WatchHub};
 pub use introspection::{NodeView, OwnerView, bodies, cache_metrics, front, node_gauges};
 pub use protocol::{ApiError, RequestLimits};
 pub use router::app;
+#[cfg(feature = "cli")]
 pub(crate) use router::{Access, App, AppSlot};
 pub use server::{BindError, ConnectionLimits, ServeEnd, bind, serve};
+#[cfg(feature = "cli")]
 pub(crate) use server::{TlsFiles, serve_with};
 
 use crate::cache::CacheStats;

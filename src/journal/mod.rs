@@ -10,7 +10,10 @@ mod query;
 mod reader;
 
 pub use entry::JournalEntry;
+#[cfg(feature = "cli")]
 pub(crate) use entry::timestamp;
 pub use query::JournalQuery;
-pub(crate) use query::{PAGE_ENTRIES_MAX, is_event_type};
+#[cfg(feature = "http")]
+pub(crate) use query::PAGE_ENTRIES_MAX;
+pub(crate) use query::is_event_type;
 pub use reader::{Journal, JournalPage};

@@ -47,9 +47,6 @@ impl Default for JournalQuery {
 }
 
 impl JournalQuery {
-    /// The parameter names that `parse` accepts.
-    pub(crate) const PARAMETERS: [&str; 8] = ["since", "until", "type", "node", "partition", "key", "limit", "cursor"];
-
     /// Selects entries from this time on, by the NATS server's clock.
     pub fn since(self, since: SystemTime) -> Self {
         Self { since: since.clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + SINCE_MAX), ..self }
@@ -90,6 +87,46 @@ impl JournalQuery {
         Self { cursor: Some(cursor), ..self }
     }
 
+    /// The subject suffix that selects the requested types. It is a single filter, because with several the server
+    /// scans all subjects for each message.
+    pub(super) fn subject_filter(&self) -> Result<String, ServiceError> {
+        let Some(kind) = &self.kind else { return Ok(">".to_owned()) };
+        match kind {
+            _ if is_word(kind) => Ok(format!("{kind}.*")),
+            _ if is_event_type(kind) => Ok(kind.clone()),
+            _ => Err(ServiceError::bad_request(format!(
+                "invalid type '{kind:.80}': expected an event type such as node.failed, or a group such as node"
+            ))),
+        }
+    }
+
+    /// Applies the filters that the server cannot: node, partition and key.
+    pub(super) fn matches(&self, entry: &JournalEntry) -> bool {
+        let text = |field: &str| entry.fields.get(field).and_then(Value::as_str);
+        let involves_node = |node: &NodeName| {
+            entry.node == *node || ["to", "from", "detected_by"].iter().any(|field| text(field) == Some(node.as_str()))
+        };
+        let involves_partition = |partition: PartitionId| {
+            let listed = entry.fields.get("partitions").and_then(Value::as_array).into_iter().flatten();
+            listed.chain(entry.fields.get("partition")).any(|value| *value == partition.get())
+        };
+        let involves_key = |(key, partition): &(String, PartitionId)| match text("key") {
+            Some(value) => value == key,
+            None if entry.kind == "cache.invalidated" => text("prefix").is_none_or(|prefix| key.starts_with(prefix)),
+            None => involves_partition(*partition),
+        };
+        self.node.as_ref().is_none_or(involves_node)
+            && self.partition.is_none_or(involves_partition)
+            && self.key.as_ref().is_none_or(involves_key)
+    }
+}
+
+/// Parsing, for the front ends.
+#[cfg(feature = "http")]
+impl JournalQuery {
+    /// The parameter names that `parse` accepts.
+    pub(crate) const PARAMETERS: [&str; 8] = ["since", "until", "type", "node", "partition", "key", "limit", "cursor"];
+
     /// Parses name and value pairs. `partition_of` maps a key to its partition.
     pub(crate) fn parse(
         parameters: impl IntoIterator<Item = (String, String)>,
@@ -128,39 +165,11 @@ impl JournalQuery {
         }
         query.subject_filter().map(|_| query)
     }
+}
 
-    /// The subject suffix that selects the requested types. It is a single filter, because with several the server
-    /// scans all subjects for each message.
-    pub(super) fn subject_filter(&self) -> Result<String, ServiceError> {
-        let Some(kind) = &self.kind else { return Ok(">".to_owned()) };
-        match kind {
-            _ if is_word(kind) => Ok(format!("{kind}.*")),
-            _ if is_event_type(kind) => Ok(kind.clone()),
-            _ => Err(ServiceError::bad_request(format!(
-                "invalid type '{kind:.80}': expected an event type such as node.failed, or a group such as node"
-            ))),
-        }
-    }
-
-    /// Applies the filters that the server cannot: node, partition and key.
-    pub(super) fn matches(&self, entry: &JournalEntry) -> bool {
-        let text = |field: &str| entry.fields.get(field).and_then(Value::as_str);
-        let involves_node = |node: &NodeName| {
-            entry.node == *node || ["to", "from", "detected_by"].iter().any(|field| text(field) == Some(node.as_str()))
-        };
-        let involves_partition = |partition: PartitionId| {
-            let listed = entry.fields.get("partitions").and_then(Value::as_array).into_iter().flatten();
-            listed.chain(entry.fields.get("partition")).any(|value| *value == partition.get())
-        };
-        let involves_key = |(key, partition): &(String, PartitionId)| match text("key") {
-            Some(value) => value == key,
-            None if entry.kind == "cache.invalidated" => text("prefix").is_none_or(|prefix| key.starts_with(prefix)),
-            None => involves_partition(*partition),
-        };
-        self.node.as_ref().is_none_or(involves_node)
-            && self.partition.is_none_or(involves_partition)
-            && self.key.as_ref().is_none_or(involves_key)
-    }
+#[cfg(feature = "http")]
+fn parse_time(text: &str) -> Option<SystemTime> {
+    humantime::parse_rfc3339_weak(text).ok().or_else(|| humantime::parse_duration(text).ok().map(ago))
 }
 
 /// Whether `text` is a valid event type: two words joined by a dot.
@@ -171,10 +180,6 @@ pub(crate) fn is_event_type(text: &str) -> bool {
 /// Whether `text` is one part of an event type. It cannot contain a subject wildcard or separator.
 fn is_word(text: &str) -> bool {
     (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-')
-}
-
-fn parse_time(text: &str) -> Option<SystemTime> {
-    humantime::parse_rfc3339_weak(text).ok().or_else(|| humantime::parse_duration(text).ok().map(ago))
 }
 
 #[allow(clippy::disallowed_methods)] // The journal uses wall-clock time.

@@ -28,6 +28,7 @@ mod persistence;
 mod replication;
 
 pub use crate::ring::Event;
+#[cfg(feature = "http")]
 pub(crate) use crate::ring::MemberChange;
 pub use base::{
     CatchUpProgress, FullSyncLimits, InitialRingSettings, LaterAnswer, LearnerStatus, LossWait, LossWaitKind,

@@ -131,6 +131,7 @@ impl RowWriter {
         Ok(RowChange { key, value: value.transpose()? })
     }
 
+    #[cfg(feature = "postgres")]
     fn store_fence(&self, fence: WriteFence) -> StoreFence<'_> {
         StoreFence { store: &self.store, table: self.rows.table(), prefix: self.rows.prefix(), fence }
     }

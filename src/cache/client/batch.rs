@@ -17,7 +17,7 @@ use super::cache_client::CacheClient;
 use super::decode::{decode_response, is_unknown_command};
 use crate::cache::model::consistency;
 use crate::cache::model::encoding::{json_string, strip_bom, wrong_encoding_hint};
-use crate::cache::model::limits::{bad_request, too_large};
+use crate::cache::model::limits::{MAX_BATCH, bad_request, too_large};
 use crate::cache::protocol::command::Command;
 use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
 use crate::cache::protocol::keyed::CONSISTENCY_HEADER;
@@ -27,9 +27,6 @@ use crate::rpc::{CallError, REQUEST_ID_HEADER, Reply};
 use crate::service::{ReplicationState, ServiceError};
 use crate::types::{ErrorCode, RequestId};
 
-/// Maximum number of commands in a JSON batch.
-#[doc(hidden)]
-pub const MAX_BATCH: usize = 10_000;
 /// Process-wide limit on batched commands in flight: one full batch, and room for smaller ones beside it. It bounds
 /// memory, because an executing command uses over a kilobyte, about thirty times the size of its JSON.
 static COMMAND_SLOTS: Semaphore = Semaphore::const_new(MAX_BATCH + 2000);

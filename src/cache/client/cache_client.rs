@@ -14,8 +14,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::decode::is_unknown_command;
+#[cfg(feature = "http")]
+use super::near::NearListener;
 use super::near::entries::NearEntries;
-use super::near::{NearCache, NearListener, NearLookup, NearRequestGuard};
+use super::near::{NearCache, NearLookup, NearRequestGuard};
 use crate::cache::model::content_type::ContentType;
 use crate::cache::model::limits::{LOADING, Limits, bad_request, check_key};
 use crate::cache::model::replies::GetReply;
@@ -165,6 +167,7 @@ impl CacheClient {
     }
 
     /// The request ID set by the caller, if any.
+    #[cfg(feature = "http")]
     pub(super) fn request_id(&self) -> Option<&[u8]> {
         self.request_id.as_deref()
     }
@@ -179,6 +182,7 @@ impl CacheClient {
     }
 
     /// The partitions owned by the calling node.
+    #[cfg(any(feature = "sqlite", feature = "postgres"))]
     pub(crate) fn owned_partitions(&self) -> Vec<PartitionId> {
         let count = self.partition_count().map_or(0, PartitionCount::get);
         (0..count).map(PartitionId::new).filter(|partition| self.caller.owns(*partition)).collect()
@@ -200,6 +204,7 @@ impl CacheClient {
     }
 
     /// Like `request_anywhere`, and invalidates the key in the near cache, whose entry may be older than the response.
+    #[cfg(feature = "http")]
     pub(crate) async fn run_with_read_preference(
         &self,
         key: Bytes,
@@ -389,6 +394,7 @@ impl CacheClient {
 
     /// Returns a listener that invalidates changed keys in the near cache. A watch must pass it each change before
     /// delivering that change, so that a read prompted by the change does not return the old value.
+    #[cfg(feature = "http")]
     pub(crate) fn near_listener(&self) -> Option<NearListener> {
         self.near.as_ref().map(|near| NearListener(Arc::downgrade(near)))
     }

@@ -6,9 +6,10 @@
 //!
 //! - `CacheClient`: `cache_client` (settings and sending), `operations`, `selection` (whole-cache operations),
 //!   `decode`, `load` (single-flight loading), `near` (the near cache).
-//! - Built on it: `batch` (JSON batches), `replicated_map`.
+//! - Built on it: `batch` (JSON batches), `selection_params` (whole-cache operations as JSON), `replicated_map`.
 //! - `watch` receives the change feed.
 
+#[cfg(feature = "http")]
 pub(crate) mod batch;
 pub(super) mod cache_client;
 pub(super) mod decode;
@@ -16,5 +17,7 @@ pub(super) mod load;
 pub(super) mod near;
 pub(super) mod operations;
 pub(super) mod replicated_map;
-pub(crate) mod selection;
+pub(super) mod selection;
+#[cfg(feature = "http")]
+pub(crate) mod selection_params;
 pub(super) mod watch;

@@ -2,34 +2,29 @@
 //!
 //! Each operation queries the partitions separately, with one message per owner, so it is not atomic across partitions.
 //!
-//! `SelectionParams`, at the end, offers the same operations to requests over HTTP and as JSON over NATS.
+//! `selection_params` offers the same operations to the JSON front ends.
 
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use bytes::Bytes;
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 
 use super::cache_client::CacheClient;
 use super::decode::{decode_response, unexpected};
-use crate::cache::model::encoding::strip_bom;
 use crate::cache::model::limits::{BAD_REQUEST, UNAVAILABLE, bad_request, check_key};
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags;
 use crate::cache::protocol::command::{CacheResponse, Command, ListCursor};
 use crate::rpc::{CallError, OneCall, Reply, error_cause};
 use crate::service::ServiceError;
-use crate::types::{Consistency, ErrorCode, Executed, NodeName, PartitionId, Version};
+use crate::types::{ErrorCode, Executed, NodeName, PartitionId, Version};
 
-/// Default and maximum number of keys per page.
-const DEFAULT_PAGE_KEYS: usize = 1000;
-const MAX_PAGE_KEYS: usize = 10_000;
-/// Default and maximum number of hot keys.
-const DEFAULT_HOT_KEYS: usize = 20;
-const MAX_HOT_KEYS: usize = 1000;
+/// Maximum number of keys per page.
+pub(super) const MAX_PAGE_KEYS: usize = 10_000;
+/// Maximum number of hot keys.
+pub(super) const MAX_HOT_KEYS: usize = 1000;
 /// Maximum partitions queried at once, when earlier ones did not fill the page.
 const MAX_FAN_OUT: u16 = 64;
 
@@ -306,101 +301,6 @@ fn explain_old_release(error: CallError, partition: u16) -> CallError {
             ServiceError::new(UNAVAILABLE, message).into()
         }
         other => other,
-    }
-}
-
-/// A selection as JSON, or as the parameters of a URL.
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct SelectionParams {
-    pub(crate) prefix: Option<String>,
-    pub(crate) tag: Option<String>,
-    #[serde(default)]
-    pub(crate) all: bool,
-    pub(crate) limit: Option<usize>,
-    pub(crate) cursor: Option<String>,
-    #[serde(default, deserialize_with = "deserialize_level")]
-    pub(crate) consistency: Option<Consistency>,
-}
-
-/// Deserialises a consistency level from its name.
-fn deserialize_level<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Consistency>, D::Error> {
-    let text = Option::<String>::deserialize(deserializer)?;
-    text.map(|text| text.parse()).transpose().map_err(D::Error::custom)
-}
-
-/// The names of the whole-cache operations in plain (JSON over NATS) requests.
-pub(crate) const SELECTION_OPERATIONS: [&str; 4] = ["keys", "count", "invalidate", "hot"];
-
-impl SelectionParams {
-    /// Parses a JSON request body. An empty body sets no fields.
-    pub(crate) fn parse(operation: &str, body: &[u8]) -> Result<Self, ServiceError> {
-        if body.trim_ascii().is_empty() {
-            return Ok(Self::default());
-        }
-        let body = strip_bom(body);
-        let is_object = body.trim_ascii_start().starts_with(b"{");
-        let parsed = if is_object {
-            serde_json::from_slice(body)
-        } else {
-            Err(serde_json::Error::custom("the body is not an object"))
-        };
-        parsed.map_err(|error| {
-            let fields = if operation == "hot" { "\"limit\"" } else { "\"prefix\", \"tag\" or \"all\"" };
-            bad_request(format!("{operation}: expected a JSON object with {fields}: {error}"))
-        })
-    }
-
-    fn selection(&self) -> Result<Option<Selection>, ServiceError> {
-        match (&self.prefix, &self.tag, self.all) {
-            (None, None, false) => Ok(None),
-            (None, None, true) => Ok(Some(Selection::All)),
-            (Some(prefix), None, false) => Ok(Some(Selection::Prefix(prefix.clone().into()))),
-            (None, Some(tag), false) => Ok(Some(Selection::Tag(tag.clone()))),
-            _ => Err(bad_request("specify only one of \"prefix\", \"tag\" and \"all\"")),
-        }
-    }
-
-    /// Executes the operation and returns its JSON response. Invalidation requires an explicit selection.
-    pub(crate) async fn execute(self, client: &CacheClient, operation: &str) -> Result<serde_json::Value, CallError> {
-        let selection = self.selection()?;
-        // Each option's name, whether it was given, and whether this operation accepts it.
-        let options = [
-            ("limit", self.limit.is_some(), matches!(operation, "keys" | "hot")),
-            ("cursor", self.cursor.is_some(), operation == "keys"),
-            ("prefix, tag or all", selection.is_some(), operation != "hot"),
-        ];
-        if let Some((name, ..)) = options.into_iter().find(|(_, is_given, is_accepted)| *is_given && !is_accepted) {
-            return Err(bad_request(format!("not executed: {operation} does not accept \"{name}\"")).into());
-        }
-        let client = &self.consistency.map_or_else(|| client.clone(), |level| client.clone().with_consistency(level));
-        if operation == "invalidate" {
-            let missing = || bad_request("invalidate: specify \"prefix\", \"tag\" or \"all\": true");
-            client.invalidate(&selection.ok_or_else(missing)?).await?;
-            return Ok(json!({ "invalidated": true }));
-        }
-        let selection = selection.unwrap_or(Selection::All);
-        if operation == "count" {
-            return Ok(json!({ "count": client.count(&selection).await? }));
-        }
-        let (default, max) =
-            if operation == "hot" { (DEFAULT_HOT_KEYS, MAX_HOT_KEYS) } else { (DEFAULT_PAGE_KEYS, MAX_PAGE_KEYS) };
-        let limit = self.limit.unwrap_or(default);
-        if !(1..=max).contains(&limit) {
-            return Err(bad_request(format!("\"limit\": {limit} is outside 1 to {max}")).into());
-        }
-        if operation == "hot" {
-            let hot = client.hot_keys(limit).await?;
-            let to_json = |hot: &HotKey| {
-                let key = String::from_utf8_lossy(&hot.key);
-                json!({ "key": key, "per_second": hot.per_second, "node": hot.node })
-            };
-            return Ok(json!({ "keys": hot.iter().map(to_json).collect::<Vec<_>>() }));
-        }
-        let KeysPage { keys, cursor } = client.keys(&selection, self.cursor.as_deref(), limit).await?;
-        // Only library users can create keys that are not UTF-8.
-        let keys: Vec<_> = keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
-        Ok(json!({ "keys": keys, "cursor": cursor }))
     }
 }
 

@@ -88,6 +88,7 @@ impl ContentType {
     }
 
     /// Whether values are human-readable and may be UTF-8: `text/*`, forms and XML.
+    #[cfg(any(feature = "sqlite", feature = "postgres"))]
     pub(crate) fn is_text(&self) -> bool {
         is_text(&self.stored)
     }

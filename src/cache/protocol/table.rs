@@ -65,6 +65,7 @@ pub(crate) struct Spec {
     /// The name used in subjects, URL paths and the command line.
     pub(crate) name: &'static str,
     /// One-line summary.
+    #[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only help and OpenAPI show it"))]
     pub(crate) about: &'static str,
     pub(crate) takes: Takes,
     pub(crate) ttl: TakesTtl,
@@ -78,10 +79,13 @@ pub(crate) struct Spec {
     pub(crate) is_read_only: bool,
     /// Whether the command is allowed in a batch. For example, a command that returns the entry it removes is not
     /// allowed, because that entry might not fit in the batch's response.
+    #[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only batches check it"))]
     pub(crate) is_batchable: bool,
     /// Further help text; may be empty.
+    #[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only help and OpenAPI show it"))]
     pub(crate) details: &'static str,
     /// Command-line examples: the arguments, then `#` and a comment.
+    #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only help shows them"))]
     pub(crate) examples: &'static [&'static str],
     build: for<'a> fn(CommandInput<'a>) -> Command<'a>,
 }

@@ -1,7 +1,9 @@
 //! [`CacheService`]: its construction, its statistics, and the background tasks that run alongside a node.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
+#[cfg(feature = "http")]
+use std::sync::{OnceLock, Weak};
 
 #[cfg(feature = "testing")]
 use bytes::Bytes;
@@ -15,7 +17,9 @@ use crate::cache::backing::read_through::LoadHandler;
 use crate::cache::backing::source::LoadStats;
 use crate::cache::backing::state::BackingState;
 use crate::cache::client::cache_client::CacheClient;
+#[cfg(feature = "http")]
 use crate::cache::client::near::NearCache;
+#[cfg(feature = "http")]
 use crate::cache::client::near::entries::NearStats;
 use crate::cache::engine::store::CacheStore;
 use crate::cache::model::limits::Limits;
@@ -67,6 +71,7 @@ pub struct CacheService {
     pub(super) limits: Limits,
     pub(super) node: NodeName,
     /// The near cache that the node's front ends read through.
+    #[cfg(feature = "http")]
     pub(super) near: OnceLock<Weak<NearCache>>,
     pub(super) backing: BackingState,
 }
@@ -93,6 +98,7 @@ impl CacheService {
             process,
             limits,
             node: config.node,
+            #[cfg(feature = "http")]
             near: OnceLock::new(),
             backing: BackingState::new(Vec::new()),
         }
@@ -148,41 +154,11 @@ impl CacheService {
         self.store.pending_writes.bytes()
     }
 
-    /// Writes rejected by a database since the process started.
-    pub(crate) fn rejected_writes(&self) -> u64 {
-        read(&self.backing.rejected_writes)
-    }
-
-    /// The number of failed attempts to write to a database, and of requests served a stale value because a database
-    /// was failing, since the process started.
-    pub(crate) fn database_failures(&self) -> (u64, u64) {
-        (read(&self.backing.write_failures), read(&self.backing.stale_responses))
-    }
-
-    /// Number of writes that never reached their database, because this node released their partition and no other
-    /// replica had them.
-    pub(crate) fn abandoned_writes(&self) -> u64 {
-        read(&self.backing.abandoned_writes)
-    }
-
     /// Registers a callback that reports whether any other node remains when this one stops. If none does, this node
     /// flushes its pending database writes before it releases its partitions.
     pub(crate) fn set_others_remain(&self, others_remain: impl Fn() -> bool + Send + Sync + 'static) {
         // A service belongs to one node, so the first callback wins.
         let _ = self.backing.others_remain.set(Box::new(others_remain));
-    }
-
-    /// Registers the client's near cache as the node's, so that JSON requests over NATS can read through it and its
-    /// statistics are reported. The first registration wins.
-    pub(crate) fn register_near_cache(&self, client: &CacheClient) {
-        if let Some(near) = &client.near {
-            let _ = self.near.set(Arc::downgrade(near));
-        }
-    }
-
-    /// Statistics of the node's near cache, if it has one.
-    pub(crate) fn near_stats(&self) -> Option<NearStats> {
-        Some(self.near.get()?.upgrade()?.stats())
     }
 
     /// Returns the version and value of a local entry, owned or replicated, without counting as a read. For tests that
@@ -210,6 +186,42 @@ impl CacheService {
 
     pub(super) fn flusher(&self) -> FlushHandler<'_> {
         FlushHandler { store: &self.store, backing: &self.backing }
+    }
+}
+
+/// For the front ends.
+#[cfg(feature = "http")]
+impl CacheService {
+    /// Writes rejected by a database since the process started.
+    pub(crate) fn rejected_writes(&self) -> u64 {
+        read(&self.backing.rejected_writes)
+    }
+
+    /// The number of failed attempts to write to a database, and of requests served a stale value because a database
+    /// was failing, since the process started.
+    pub(crate) fn database_failures(&self) -> (u64, u64) {
+        (read(&self.backing.write_failures), read(&self.backing.stale_responses))
+    }
+
+    /// Number of writes that never reached their database, because this node released their partition and no other
+    /// replica had them.
+    #[cfg(feature = "cli")]
+    pub(crate) fn abandoned_writes(&self) -> u64 {
+        read(&self.backing.abandoned_writes)
+    }
+
+    /// Registers the client's near cache as the node's, so that JSON requests over NATS can read through it and its
+    /// statistics are reported. The first registration wins.
+    #[cfg(feature = "cli")]
+    pub(crate) fn register_near_cache(&self, client: &CacheClient) {
+        if let Some(near) = &client.near {
+            let _ = self.near.set(Arc::downgrade(near));
+        }
+    }
+
+    /// Statistics of the node's near cache, if it has one.
+    pub(crate) fn near_stats(&self) -> Option<NearStats> {
+        Some(self.near.get()?.upgrade()?.stats())
     }
 }
 

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+#[cfg(feature = "http")]
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
@@ -23,17 +24,17 @@ use crate::cache::model::rejection::RejectedRequest;
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
 use crate::cache::protocol::native;
+#[cfg(feature = "http")]
 use crate::cache::protocol::plain;
 use crate::cache::protocol::table;
 use crate::cache::storage::dedup::DedupKey;
-use crate::service::{Form, Grant, ReadThrough, Request, ServiceError};
+#[cfg(feature = "http")]
+use crate::service::ReadThrough;
+use crate::service::{Form, Grant, Request, ServiceError};
 use crate::types::{Consistency, DedupInfo, ErrorCode, RequestId, Version};
 
 /// Time limit for reloading an entry while its request is in flight.
 const RELOAD_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// Name of the read preference field in a plain request.
-const READ_FROM: &[u8] = b"read_from";
 
 /// A decoded request. `body` is hashed into the fingerprint by which deduplication detects a request ID that is reused
 /// for a different request.
@@ -239,9 +240,15 @@ impl CacheService {
             checked => checked,
         }
     }
+}
 
+/// Reads through the near cache, for the front ends.
+#[cfg(feature = "http")]
+impl CacheService {
     /// Whether a plain client's read has the read preference `nearest`.
     pub(crate) fn wants_nearest_read(request: &Request) -> bool {
+        /// Name of the read preference field in a plain request.
+        const READ_FROM: &[u8] = b"read_from";
         let payload = &request.payload;
         // Few requests have the field, so a byte search avoids parsing most of them twice.
         payload.windows(READ_FROM.len()).any(|part| part == READ_FROM)

@@ -1,12 +1,15 @@
 //! Fits `--memory` to the container's memory limit: lowers the default, and warns if the setting is too high. A
 //! container that exceeds its limit is killed without warning.
 
-use crate::host::container::{container_limit_for, memory_budget_within, memory_limit};
+use crate::host::container::memory_limit;
 
 const MIB: u64 = 1024 * 1024;
 /// Default for `--memory`. `MIN_MIB` is the minimum.
 const DEFAULT_MIB: u64 = 1024;
 const MIN_MIB: u64 = 16;
+/// Minimum overhead allowed beyond a node's memory budget. The allowance is the larger of this and a fifth of the
+/// budget.
+const MIN_OVERHEAD_BYTES: u64 = 64 * MIB;
 
 /// Returns a `--memory` value that fits the container alongside a near cache of `near_cache_bytes`, or `None` if the
 /// default fits or there is no limit.
@@ -45,6 +48,16 @@ fn limit_warning(memory_bytes: u64, limit_bytes: u64) -> Option<String> {
     ))
 }
 
+/// The container limit needed by a node with this memory budget.
+fn container_limit_for(memory_bytes: u64) -> u64 {
+    memory_bytes.saturating_add((memory_bytes / 5).max(MIN_OVERHEAD_BYTES))
+}
+
+/// The largest memory budget that fits this limit, rounded down to whole MiB. The inverse of [`container_limit_for`].
+fn memory_budget_within(limit_bytes: u64) -> u64 {
+    (limit_bytes / 6 * 5).min(limit_bytes.saturating_sub(MIN_OVERHEAD_BYTES)) / MIB * MIB
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -63,5 +76,18 @@ mod tests {
         assert_eq!((default_for(1229), default_for(4096)), (None, None), "the default fits");
         assert_eq!((default_for(512).as_deref(), default_for(256).as_deref()), (Some("426MiB"), Some("192MiB")));
         assert_eq!(default_for(50).as_deref(), Some("16MiB"));
+    }
+
+    #[test]
+    fn memory_budget_within_is_the_inverse_of_container_limit_for() {
+        assert_eq!((container_limit_for(100 * MIB), container_limit_for(1000 * MIB)), (164 * MIB, 1200 * MIB));
+        for limit in [0, 64 * MIB, 100 * MIB, 384 * MIB, 512 * MIB, 1200 * MIB, 7 << 30] {
+            let memory = memory_budget_within(limit);
+            assert!(memory == 0 || container_limit_for(memory) <= limit, "{limit}: {memory}");
+            assert!(
+                limit < 65 * MIB || container_limit_for(memory + 2 * MIB) > limit,
+                "{limit}: {memory} is too little"
+            );
+        }
     }
 }

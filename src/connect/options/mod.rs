@@ -128,6 +128,7 @@ impl ConnectOptions {
     }
 
     /// Returns the server URLs as given but without credentials, for display and for reuse in suggested commands.
+    #[cfg(feature = "cli")]
     pub(crate) fn servers_without_users(&self) -> String {
         let urls = self.servers.iter().flat_map(|entry| entry.split(','));
         let stripped = urls.map(|text| match (text.split_once("://"), text.rsplit_once('@')) {

@@ -17,7 +17,7 @@ use crate::cache::command::{CacheResponse, Command};
 use crate::cache::json::{self, RequestFields, ResponseOrigin, parse_version};
 use crate::cache::misnamed_fields::reject_options_outside_body;
 use crate::cache::plain;
-use crate::cache::selection::SelectionParams;
+use crate::cache::selection_params::SelectionParams;
 use crate::cache::table::find;
 use crate::cache::{self, Condition, decode_response};
 use crate::http::protocol::ApiError;

@@ -4,7 +4,7 @@
 use serde_json::{Map, Value, json};
 
 use super::actions::actions;
-use crate::cache::batch::MAX_BATCH;
+use crate::cache::MAX_BATCH;
 use crate::cache::table::{Spec, Takes, TakesTtl, find};
 use crate::cache::{MAX_KEY_BYTES, MAX_PERMIT, MAX_TTL_SECONDS};
 use crate::http::protocol::headers::MERGE_PATCH;

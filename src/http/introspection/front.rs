@@ -37,7 +37,7 @@ use super::metrics::{
 use super::view::{NodeView, OwnerView};
 use crate::cache::json::strip_bom;
 use crate::cache::plain::parse_key;
-use crate::cache::selection::{SELECTION_OPERATIONS, SelectionParams};
+use crate::cache::selection_params::{SELECTION_OPERATIONS, SelectionParams};
 use crate::cache::{CacheClient, CacheService, batch};
 use crate::health::Health;
 use crate::journal::{JournalPage, JournalQuery};

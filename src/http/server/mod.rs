@@ -8,6 +8,8 @@ mod head_timer;
 mod listener;
 mod tls;
 
+#[cfg(feature = "cli")]
 pub(crate) use listener::serve_with;
 pub use listener::{BindError, ConnectionLimits, ServeEnd, bind, serve};
+#[cfg(feature = "cli")]
 pub(crate) use tls::TlsFiles;

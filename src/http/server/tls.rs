@@ -34,6 +34,7 @@ impl TlsFiles {
     ///
     /// # Errors
     /// A message that names the unusable file and the reason.
+    #[cfg(feature = "cli")]
     pub(crate) fn open(certificate: PathBuf, key: PathBuf) -> Result<Self, String> {
         let modified = modified_times([&certificate, &key]);
         let acceptor = load(&certificate, &key)?;

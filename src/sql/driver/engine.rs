@@ -17,7 +17,11 @@ pub(in crate::sql) enum Engine {
 
 impl Engine {
     /// Streams the payloads of later notifications on `channel`, until the connection closes.
-    pub(in crate::sql) async fn listen(&self, channel: &str) -> Result<BoxStream<'static, String>, BoxError> {
+    pub(in crate::sql) async fn listen(
+        &self,
+        #[cfg_attr(not(feature = "postgres"), expect(unused_variables, reason = "SQLite has no channels"))]
+        channel: &str,
+    ) -> Result<BoxStream<'static, String>, BoxError> {
         match self {
             #[cfg(feature = "sqlite")]
             Self::Sqlite(_) => Err("SQLite does not support change notifications".into()),

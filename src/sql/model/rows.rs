@@ -111,6 +111,7 @@ impl Rows {
     }
 
     /// Whether the value is the whole row.
+    #[cfg(feature = "sqlite")]
     pub(in crate::sql) fn is_whole_row(&self) -> bool {
         !matches!(&self.source, RowSource::Table { value: Some(_), .. })
     }

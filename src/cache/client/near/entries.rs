@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
+#[cfg(feature = "http")]
 use serde::Serialize;
 use tokio::sync::{Notify, Semaphore};
 
@@ -43,6 +44,7 @@ const MAX_ENTRY_LIFETIME: Duration = Duration::from_secs(20);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Near cache statistics.
+#[cfg(feature = "http")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct NearStats {
     pub(crate) hits: u64,
@@ -375,6 +377,7 @@ impl NearEntries {
         targets.collect()
     }
 
+    #[cfg(feature = "http")]
     pub(super) fn stats(&self) -> NearStats {
         NearStats {
             hits: self.partitions.iter().map(|partition| partition.hits.load(Ordering::Relaxed)).sum(),

@@ -1,26 +1,30 @@
 //! The near cache: serves repeated reads from this process's memory, within a configured maximum staleness.
 //!
 //! - `entries`: the cached responses, bounded in bytes, and the check that they are still fresh.
+//! - `front_end`: what a node's front ends need to share its near cache.
 //! - `poll`: polls the owners for changed keys, several times per staleness bound.
 //!
 //! A request for a key holds a `NearRequestGuard`, which caches the response or invalidates the key.
 //! Keys that the local node owns are never cached.
 
 pub(in crate::cache) mod entries;
+#[cfg(feature = "http")]
+mod front_end;
 mod poll;
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::entries::{Hit, InFlightRead, NearEntries, NearStats};
+use self::entries::{Hit, InFlightRead, NearEntries};
+#[cfg(feature = "http")]
+pub(crate) use self::front_end::NearListener;
 use super::cache_client::CacheClient;
-use super::watch::EntryChange;
 use crate::cache::model::replies::GetReply;
 use crate::rpc::CallError;
-use crate::types::{Consistency, Process, ReadFrom};
+use crate::types::Process;
 
 /// The near cache shared by a client and its clones.
 pub(in crate::cache) struct NearCache {
@@ -32,38 +36,10 @@ pub(in crate::cache) struct NearCache {
     poller: Mutex<Option<AbortOnDropHandle<Option<()>>>>,
 }
 
-/// Invalidates the keys that a watch reports as changed. Does not keep the near cache alive.
-pub(crate) struct NearListener(pub(super) Weak<NearCache>);
-
-impl NearListener {
-    pub(crate) fn on_change(&self, change: &EntryChange) {
-        if let Some(near) = self.0.upgrade() {
-            // An invalidation by prefix or tag has no key, so it invalidates everything.
-            near.invalidate(change.key.as_deref().unwrap_or_default().as_bytes());
-        }
-    }
-}
-
 impl NearCache {
     /// `client` must not have a near cache itself.
     pub(super) fn new(entries: NearEntries, client: CacheClient, process: Process) -> Self {
         Self { entries: Arc::new(entries), client, process, poller: Mutex::default() }
-    }
-
-    pub(in crate::cache) fn stats(&self) -> NearStats {
-        self.entries.stats()
-    }
-
-    /// A client that reads through this near cache, or `None` if a read at this level must bypass it.
-    pub(in crate::cache) fn reader(
-        self: Arc<Self>,
-        level: Option<Consistency>,
-        timeout: Duration,
-    ) -> Option<CacheClient> {
-        let mut client = self.client.clone().with_timeouts(timeout, timeout);
-        (client.consistency, client.read_from, client.near) = (level, Some(ReadFrom::Available), Some(self));
-        client.near()?;
-        Some(client)
     }
 
     /// Returns the cached response and an upper bound on its staleness. Starts a background refetch if one is due.

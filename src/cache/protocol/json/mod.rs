@@ -95,6 +95,7 @@ impl<'a> RequestFields<'a> {
     }
 
     /// The command name of a batch item.
+    #[cfg(feature = "http")]
     pub(in crate::cache) fn command(&self) -> Result<String, ServiceError> {
         let missing = || bad_request("batch: field \"command\" is missing; expected a command name such as \"get\"");
         parse_string("command", self.command.ok_or_else(missing)?)

@@ -1,0 +1,39 @@
+//! What a node's front ends need to share its near cache: a reader, statistics, and invalidation by watched changes.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::NearCache;
+use super::entries::NearStats;
+use crate::cache::client::cache_client::CacheClient;
+use crate::cache::client::watch::EntryChange;
+use crate::types::{Consistency, ReadFrom};
+
+/// Invalidates the keys that a watch reports as changed. Does not keep the near cache alive.
+pub(crate) struct NearListener(pub(in crate::cache::client) Weak<NearCache>);
+
+impl NearListener {
+    pub(crate) fn on_change(&self, change: &EntryChange) {
+        if let Some(near) = self.0.upgrade() {
+            near.invalidate(change.key.as_deref().unwrap_or_default().as_bytes());
+        }
+    }
+}
+
+impl NearCache {
+    pub(in crate::cache) fn stats(&self) -> NearStats {
+        self.entries.stats()
+    }
+
+    /// A client that reads through this near cache, or `None` if a read at this level must bypass it.
+    pub(in crate::cache) fn reader(
+        self: Arc<Self>,
+        level: Option<Consistency>,
+        timeout: Duration,
+    ) -> Option<CacheClient> {
+        let mut client = self.client.clone().with_timeouts(timeout, timeout);
+        (client.consistency, client.read_from, client.near) = (level, Some(ReadFrom::Available), Some(self));
+        client.near()?;
+        Some(client)
+    }
+}

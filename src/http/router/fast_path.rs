@@ -1,0 +1,46 @@
+//! Serves `GET` and `PUT` of an entry without the route table.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::Method;
+use axum::response::Response;
+
+use super::auth::Access;
+use super::guard::RequestGuard;
+use crate::http::handlers::{AppState, rest};
+use crate::rpc::trace::Span;
+
+/// What is needed to authenticate a request and call its handler without the router.
+#[derive(Clone)]
+pub(super) struct FastPath {
+    state: Arc<AppState>,
+    access: Option<Access>,
+}
+
+impl FastPath {
+    pub(super) fn new(state: AppState, access: Option<Access>) -> Self {
+        Self { state: Arc::new(state), access }
+    }
+
+    /// Returns the handlers' state if the request may take the fast path. Unauthorised requests go through the router,
+    /// and so do traced ones, since a span is named after its route.
+    pub(super) fn accepts(&self, request: &Request) -> bool {
+        let is_for_entry = matches!(*request.method(), Method::GET | Method::PUT)
+            && request.uri().path().starts_with(rest::KEYS_PREFIX);
+        let is_authorised = || self.access.as_ref().is_none_or(|access| access.is_authorised(request.headers()));
+        is_for_entry && !Span::is_recording() && is_authorised()
+    }
+
+    /// Handles a request that `accepts` has admitted.
+    pub(super) async fn handle(&self, request: Request) -> Response {
+        let guard = RequestGuard::new(&request, self.state.limits.request_timeout);
+        let state = State(Arc::clone(&self.state));
+        if request.method() == Method::GET {
+            guard.run(pin!(rest::get(state, request))).await
+        } else {
+            guard.run(pin!(rest::put(state, request))).await
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Responds to liveness and readiness probes while the node starts, and holds other requests until it has started.
+
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::http::Uri;
+use axum::response::{IntoResponse, Response};
+use axum::{Json, Router};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::dispatch::{App, AppReceiver, AppSlot};
+use crate::http::protocol::ApiError;
+use crate::types::ErrorCode;
+
+/// How long a request waits for the node to start.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+impl AppSlot {
+    /// Serves the app that is later sent on the returned channel. Until then `/health` and `/ready` respond, and other
+    /// requests wait.
+    pub(crate) fn pending() -> (watch::Sender<Option<App>>, Self) {
+        let (sender, started) = watch::channel(None);
+        let startup_routes = Router::new().fallback(while_starting).with_state(started.clone());
+        (sender, Self { startup_routes, started })
+    }
+}
+
+/// Handles a connection that was accepted before the node had started. Probes get an immediate response. Other requests
+/// wait up to `START_TIMEOUT` for the full API.
+async fn while_starting(State(mut started): State<AppReceiver>, uri: Uri, request: Request) -> Response {
+    let not_ready = || {
+        let error = ApiError::new(ErrorCode::NotReady, "this node is still starting: waiting for NATS or for its port");
+        error.with("ready", Value::Bool(false)).into_response()
+    };
+    let has_started = started.borrow().is_some();
+    match uri.path() {
+        "/health" if !has_started && uri.query().is_none() => {
+            return Json(json!({ "status": "ok", "phase": "starting" })).into_response();
+        }
+        "/ready" if !has_started => return not_ready(),
+        _ => {}
+    }
+    let app = match timeout(START_TIMEOUT, started.wait_for(Option::is_some)).await {
+        Ok(Ok(app)) => app.clone(),
+        _ => None,
+    };
+    match app {
+        Some(app) => app.handle(request).await,
+        None => not_ready(),
+    }
+}

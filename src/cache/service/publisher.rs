@@ -12,7 +12,7 @@ use futures::StreamExt;
 
 use crate::cache::engine::feed::BufferedChanges;
 use crate::cache::engine::store::CacheStore;
-use crate::cache::protocol::subjects::interest_subject;
+use crate::cache::protocol::subjects::{interest_subject, node_changes_subject};
 use crate::rpc::{Bus, BusError, Message, Subscription};
 use crate::types::{NodeName, RingName, Time, run_catching_panic};
 
@@ -46,7 +46,7 @@ struct ChangePublisher<'a> {
 
 /// Publishes the store's changes. Never returns.
 pub(super) async fn run(store: &CacheStore, node: &NodeName, bus: Arc<dyn Bus>, ring: RingName) {
-    let subject = format!("{ring}.changes.{node}");
+    let subject = node_changes_subject(&ring, node);
     let incarnation = store.random_u64();
     let mut publisher =
         ChangePublisher { store, node, bus, subject, incarnation, sequence: 0, watched_until: Time::ZERO };

@@ -1,4 +1,5 @@
-//! The cache's implementation of [`Service`], which connects the store to the ring's requests, handoff and replication.
+//! The cache's implementation of [`Service`], which connects the `CacheStore` to the ring's requests, handoff and
+//! replication.
 
 use std::sync::Arc;
 use std::time::Duration;

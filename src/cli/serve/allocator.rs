@@ -90,6 +90,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(feature = "jemalloc")]
     fn jemalloc_accepts_the_decay_options() {
         set_decays(0).unwrap();
         for decay in DECAY_OPTIONS {

@@ -15,6 +15,7 @@ pub(crate) struct NearListener(pub(in crate::cache::client) Weak<NearCache>);
 impl NearListener {
     pub(crate) fn on_change(&self, change: &EntryChange) {
         if let Some(near) = self.0.upgrade() {
+            // An invalidation by prefix or tag has no key, so it invalidates everything.
             near.invalidate(change.key.as_deref().unwrap_or_default().as_bytes());
         }
     }

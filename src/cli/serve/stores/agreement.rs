@@ -11,7 +11,7 @@ use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::config::{StoreConfig, StoreMode};
+use crate::config::{Lookup, StoreConfig, StoreMode};
 use crate::rpc::{Bus, Message};
 use crate::types::{NodeName, RingName};
 
@@ -40,9 +40,14 @@ fn fingerprints(stores: &[StoreConfig]) -> StoreFingerprints {
             StoreMode::WriteThrough => "through",
             StoreMode::WriteBehind(_) => "behind",
         };
-        xxh3_64(format!("{:?} {mode}", store.lookup).as_bytes())
+        xxh3_64(format!("{} {mode}", describe(&store.lookup)).as_bytes())
     };
     stores.iter().map(|store| (store.prefix.clone(), fingerprint(store))).collect()
+}
+
+/// The text that is hashed. Nodes of different releases compare the hashes, so it must not change.
+fn describe(lookup: &Lookup) -> String {
+    format!("{lookup:?}")
 }
 
 /// The first prefix whose settings differ between two nodes.
@@ -116,6 +121,13 @@ fn warn_if_different(local: &StoreFingerprints, remote: &StoreAnnouncement) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lookups_are_described_as_in_release_0_2() {
+        let table = Lookup::Table { table: "t".into(), key: "k".into(), value: Some("v".into()) };
+        assert_eq!(describe(&table), r#"Table { table: "t", key: "k", value: Some("v") }"#);
+        assert_eq!(describe(&Lookup::Query("select 1".into())), r#"Query("select 1")"#);
+    }
 
     #[test]
     fn missing_or_changed_prefix_is_a_difference() {

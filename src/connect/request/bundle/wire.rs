@@ -3,6 +3,9 @@
 //! A bundle is one NATS message that holds several requests or responses, as a sequence of frames. Each frame has an
 //! 8-byte token, which matches a response to its request, and a 4-byte length, both little-endian, followed by the
 //! payload.
+//!
+//! The connection bundles unrelated requests without their callers' knowledge. A *batch* (`rpc::wire::batch`) is
+//! different: it is one request that a caller built from several.
 
 use bytes::{Buf, Bytes};
 
@@ -11,7 +14,7 @@ pub(super) const FRAME_HEAD_BYTES: usize = 12;
 /// them.
 pub(in crate::connect::request) const ACCEPTANCE: u64 = u64::MAX;
 
-/// The last token of an inbox subject: the kind of request, and the number (its reply token) that identifies it.
+/// The last part of an inbox subject: the kind of request, and its token, which is the number that identifies it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::connect::request) enum ReplyTo {
     /// An unbundled request.

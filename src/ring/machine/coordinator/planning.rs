@@ -23,6 +23,7 @@ use crate::types::{NodeId, NodeName};
 /// Writes a new plan if the stored one no longer matches its inputs.
 pub(super) fn plan_if_needed(state: &mut MachineState) {
     members::update_timers(state);
+    // After metadata loss, wait until the previous generation's in-sync sets have stopped serving.
     if !fencing::have_previous_sets_ended(state) {
         return;
     }

@@ -18,7 +18,7 @@ BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
-.PHONY: openapi monitoring explore install clients previous faults busy sim sim-guards deny-version
+.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-guards deny-version
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
 # `##` describes a common target, and `###` any other.
@@ -50,6 +50,10 @@ test-tools: clients ## install every tool the tests use, so that none is skipped
 
 test-install: install ### install the crate from its package and from a git URL, and use the program
 	$(CARGO) test --locked --test installation -- --nocapture
+
+features: ### lint the library with each of its cargo features alone
+	for feature in http sqlite postgres nkeys opentelemetry testing; do \
+		$(CARGO) clippy --locked --lib --no-default-features --features $$feature -- -D warnings || exit 1; done
 
 verify: test checks ## everything a change must pass
 
@@ -138,8 +142,6 @@ docs:
 # The library alone, as embedders build it, and the program as `make run` builds it.
 light:
 	$(CARGO) clippy --locked --lib --no-default-features -- -D warnings
-	$(CARGO) clippy --locked --lib --no-default-features --features http,testing -- -D warnings
-	$(CARGO) clippy --locked --lib --no-default-features --features sqlite -- -D warnings
 	$(CARGO) clippy --locked --lib --bins $(RUN_FEATURES) -- -D warnings
 
 deny:

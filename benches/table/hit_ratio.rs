@@ -53,7 +53,7 @@ fn zipf(exponent: f64) -> impl Iterator<Item = u64> {
 fn node(keys: &[u64]) -> (u64, u64) {
     let (clock, partitions) = (Arc::new(ManualClock::default()), PartitionCount::DEFAULT);
     let config = CacheConfig { memory_bytes: MEMORY_BYTES, max_value_bytes: 1024, node: NodeName::new("n").unwrap() };
-    let cache = CacheService::within(config, clock.clone(), Process::real(), RandomSource::seeded(1));
+    let cache = CacheService::new_in(config, clock.clone(), Process::real(), RandomSource::seeded(1));
     let incarnation = Incarnation { start: 1, id: Uuid::nil() };
     let token = FencingToken { ring: Uuid::nil(), generation: Generation::new(1), epoch: Epoch::new(1), incarnation };
     let validity = Validity::new(Gate::closed(clock));

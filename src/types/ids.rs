@@ -405,6 +405,14 @@ impl fmt::Display for Incarnation {
 }
 
 /// A specific incarnation of a node, as named in claims, plans and in-sync sets.
+///
+/// ```
+/// use nats_ring::NodeId;
+///
+/// fn has_restarted(before: &NodeId, now: &NodeId) -> bool {
+///     before.node == now.node && before.incarnation != now.incarnation
+/// }
+/// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId {
     /// The node's name.

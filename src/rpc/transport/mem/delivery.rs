@@ -17,6 +17,16 @@ use super::{HashMap, MemSwitch, Port, SwitchShared, SwitchState, inbox_of};
 use crate::rpc::wire::Message;
 
 /// Faults to inject, all off by default. Delay and loss also apply to responses.
+///
+/// ```no_run
+/// use std::time::Duration;
+///
+/// use nats_ring::testing::{BusFaults, TestRing};
+///
+/// # fn example(ring: &TestRing) {
+/// ring.set_bus_faults(BusFaults { delay: Duration::from_millis(20), loss: 0.01, ..BusFaults::default() });
+/// # }
+/// ```
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct BusFaults {
     /// Maximum random delay from a bus to the switch, in whole milliseconds. Order is preserved only among messages

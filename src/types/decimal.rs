@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of decimal places.
 const FRACTION_MAX: usize = 18;
-/// Maximum number of digits, chosen so that a sum of two numbers with the same scale fits in an `i128`.
+/// Maximum number of digits. It leaves ample room in an `i128` for a sum of two numbers with the same scale.
 const DIGITS_MAX: usize = 28;
 
 /// A number with at most 28 digits, of which at most 18 are decimal places.

@@ -68,12 +68,12 @@ pub(in crate::cache) struct PartitionData {
 }
 
 impl PartitionData {
-    /// Whether this node serves the partition at `epoch`.
+    /// Whether this node took ownership at `epoch`. It stays true after a handoff, until the data is discarded.
     pub(in crate::cache) fn serves(&self, epoch: Epoch) -> bool {
         matches!(&self.role, PartitionRole::Owned(token) if token.epoch == epoch)
     }
 
-    /// The fencing token for database writes, if this node is the owner.
+    /// The fencing token for database writes, if the role is `Owned`.
     pub(in crate::cache) fn owner(&self) -> Option<&FencingToken> {
         match &self.role {
             PartitionRole::Owned(token) => Some(token),

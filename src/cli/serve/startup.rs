@@ -110,8 +110,10 @@ pub(super) async fn start(
     Ok(StartedNode { ring, cache, metrics, stores: extended.stores })
 }
 
-/// Size of the buffer for partitions that this node is receiving in handoffs. A handoff uses this buffer only when the
-/// partition has no other replicas, so the memory that replicas would use is available for it.
+/// Size of the buffer for partitions that this node is receiving in handoffs.
+///
+/// It matches the eighth of `--memory` that replication logs may take. A handoff uses the buffer only when the
+/// partition has no other replicas, and such a partition needs no log. It is not subtracted from the cache's limit.
 fn staging_bytes(memory_bytes: u64) -> usize {
     usize::try_from((memory_bytes / 8).max(STAGING_BYTES_MIN)).unwrap_or(usize::MAX)
 }

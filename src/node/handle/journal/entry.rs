@@ -89,8 +89,8 @@ impl EntryBuilder {
         match event {
             Event::Coordinating(is_coordinator) => self.is_coordinator = *is_coordinator,
             Event::Evicted { node, .. } => _ = self.evicted.insert(node.clone()),
-            // The node's supervising process (`--supervise`) saw it die and ended its lease. That process does not
-            // write to the journal, so the coordinator does.
+            // The lease was revoked, but not by this coordinator. The usual cause is the node's supervisor
+            // (`--supervise`, or one that runs `nats-ring ended`), which does not write to the journal.
             Event::Member { node, change: MemberChange::Gone }
                 if !self.evicted.remove(node) && self.is_coordinator && was_evicted(node) =>
             {

@@ -27,6 +27,8 @@ mod membership;
 mod persistence;
 mod replication;
 
+#[doc(inline)]
+pub use crate::coord::StoreError;
 pub use crate::ring::Event;
 #[cfg(feature = "http")]
 pub(crate) use crate::ring::MemberChange;

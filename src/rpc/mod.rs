@@ -43,9 +43,10 @@ pub use wire::status;
 pub(crate) use wire::{
     BATCH_OPERATION, REPLICA_READ_PREFIX, REQUEST_ID_HEADER, ReplicaResponse, stale_seconds, with_stale,
 };
-#[doc(hidden)]
-pub use wire::{Bus, BusError, Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
+pub use wire::{Bus, BusError};
 pub use wire::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
+#[doc(hidden)]
+pub use wire::{Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
 #[doc(hidden)]
 pub use wire::{drain, envelope, subject};
 

@@ -52,7 +52,12 @@ pub struct NotCommitted;
 /// // Apply the write and append it under the partition's lock.
 /// log.append(ReplicatedChange { version, made: BootClock.now(), body });
 /// // Release the lock, and wait for the replicas before responding.
-/// log.committed(version).await.map_err(|error| ServiceError::new(ErrorCode::Unknown, error.to_string()))?;
+/// let committed = log.committed(version).await;
+/// let replicas = committed.map_err(|error| ServiceError::new(ErrorCode::Unknown, error.to_string()))?;
+/// // Replicas may have left the in-sync set during the wait.
+/// if !replicas.suffice_for(Consistency::Quorum) {
+///     return Err(ServiceError::new(ErrorCode::Unknown, "the write reached too few replicas"));
+/// }
 /// # Ok(()) }
 /// ```
 pub trait ChangeLog: fmt::Debug + Send + Sync {
@@ -64,7 +69,8 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
     fn copies(&self) -> ReplicationState;
 
     /// Waits until every in-sync replica has all changes up to `version`, and returns the replication state. There is
-    /// no timeout: an unresponsive replica is removed from the set, and the caller has its own deadline.
+    /// no timeout: an unresponsive replica is removed from the set, and the caller has its own deadline. The set may
+    /// therefore have shrunk: check the returned state with [`ReplicationState::suffice_for`].
     ///
     /// # Errors
     /// [`NotCommitted`] if the grant ends first.

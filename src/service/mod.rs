@@ -192,6 +192,9 @@ pub type CopyChunks = Box<dyn Iterator<Item = Result<Bytes, BoxError>> + Send>;
 /// - [`snapshot`](Self::snapshot) exports a partition's state during a handoff.
 /// - [`restore`](Self::restore) imports that state on the new owner.
 ///
+/// Keep a partition's state through `on_release`, because `snapshot` follows it and the handoff may still be abandoned.
+/// Drop the state in [`discard`](Self::discard).
+///
 /// Without replication, a handoff calls `on_release` and then `snapshot` on the old owner, followed by `restore` and
 /// then `on_own` on the new owner. For each partition, these four hooks never overlap and are called in epoch order.
 /// Each has a deadline (`hook_limit`): a hook that hangs is reported, and the node then gives up its lease.

@@ -453,7 +453,7 @@ impl fmt::Debug for NodeId {
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FencingToken {
-    /// The ring's random ID, which prevents comparing tokens of different rings.
+    /// The ring's random ID, which prevents comparing tokens of different rings. The type is from the `uuid` crate.
     pub ring: Uuid,
     /// The ring's generation.
     pub generation: Generation,

@@ -103,6 +103,9 @@ impl CacheClient {
     ///
     /// A write repeated with the same ID within a minute, by any client or over HTTP, is executed once and gets the
     /// same response. Each distinct write needs its own ID. By default, every call generates an ID for its own retries.
+    ///
+    /// An owner records a limited number of IDs, so a busy partition can forget one in less than a minute. The manual's
+    /// page on retries gives the limits.
     #[must_use]
     pub fn with_request_id(self, request_id: impl Into<Bytes>) -> Self {
         Self { request_id: Some(request_id.into()), ..self }

@@ -187,11 +187,10 @@ fn after_announce_delay(event: EntryEvent) -> Option<DelayedEvent> {
 }
 
 impl EntryWatch {
-    /// Starts watching the named ring.
+    /// Starts watching the named ring. [`Ring::bus`](crate::Ring::bus) provides `bus`.
     ///
     /// # Errors
     /// [`BusError`] if NATS is unavailable.
-    #[doc(hidden)]
     pub async fn open(bus: Arc<dyn Bus>, ring: &RingName) -> Result<Self, BusError> {
         let messages = bus.subscribe(&changes_subject(ring), None, SUBSCRIPTION_CAPACITY).await?;
         bus.flush().await?;

@@ -147,7 +147,7 @@ pub struct RejoinSettings {
     /// default is 256 MiB.
     pub max_bytes: usize,
     /// The data directory, in which a draining node saves its replicas for its next process. `None`, the default,
-    /// disables persistence.
+    /// disables persistence. The program's flag for this is `--data-dir`.
     pub keep: Option<PathBuf>,
     /// How long this node's replica assignments stay reserved after it is evicted, since a paused or partitioned node
     /// returns with its data. After a drain with `keep` set, [`RejoinSettings::delay`] applies instead. The default is

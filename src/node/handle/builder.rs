@@ -248,7 +248,7 @@ impl NodeBuilder {
 
     /// Interval between snapshots of all replicas to the directory [`RejoinSettings::keep`]. Setting it also logs each
     /// change immediately, so that a killed node recovers its data. With `None`, the default, replicas are saved only
-    /// when the node drains.
+    /// when the node drains. The program's flag for this is `--snapshot-interval`.
     #[must_use]
     pub fn keep_every(mut self, interval: Option<Duration>) -> Self {
         self.checkpoint_interval = interval;

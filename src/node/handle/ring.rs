@@ -285,8 +285,7 @@ impl Ring {
         self.node_id()
     }
 
-    /// The node's core NATS connection.
-    #[doc(hidden)]
+    /// The node's core NATS connection, which the cache's change feed and watches need.
     pub fn bus(&self) -> Arc<dyn Bus> {
         Arc::clone(&self.inner.parts.bus)
     }

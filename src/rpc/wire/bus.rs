@@ -70,7 +70,7 @@ pub enum RequestError {
     Timeout(String, Duration),
 }
 
-/// Core NATS, as the ring uses it.
+/// Core NATS, as the ring uses it. Embedders only pass on the one from [`Ring::bus`](crate::Ring::bus).
 #[async_trait]
 pub trait Bus: Send + Sync + 'static {
     /// Publishes a message. Fails while disconnected.

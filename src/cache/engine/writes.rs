@@ -1,7 +1,8 @@
 //! The basic writes at the owner (set, delete and get-or-set), and the precondition checks that all writes share.
 //!
-//! A write is checked twice. The first check runs before entries are evicted to make room, so a rejected write or a
-//! get-or-set hit never evicts any. The second, under the write lock, is authoritative.
+//! A write that stores a value, but may be rejected or change nothing, is checked twice. The first check runs before
+//! entries are evicted to make room, so a rejected write or a get-or-set hit never evicts any. The second, under the
+//! write lock, is authoritative.
 
 use std::time::Duration;
 

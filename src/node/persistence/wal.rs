@@ -180,7 +180,8 @@ impl Wal {
     fn update_stamp(&self, change: impl FnOnce(&mut Stamp)) {
         let mut stamp = self.stamp.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut stamp);
-        // If this write fails, the stale stamp reveals the failure to the next process.
+        // If this write fails, the stamp falls behind the lease, so the next process does not trust the files to be
+        // complete (see `freshness`).
         let _ = stamp.write(&self.lock);
     }
 

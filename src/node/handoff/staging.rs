@@ -95,7 +95,9 @@ impl Staging {
         if count != head.chunks as usize {
             return Err(format!("only {count} of {} chunks of partition {} have arrived", head.chunks, head.partition));
         }
-        let chunks = streams.remove(&head.partition).map(|stream| stream.chunks).unwrap_or_default();
+        // An offer without chunks gets here even if the buffered stream is another, abandoned one.
+        let offered = streams.remove(&head.partition).filter(|stream| stream.id == head.stream);
+        let chunks = offered.map(|stream| stream.chunks).unwrap_or_default();
         let created_at =
             chunks.values().next_back().map_or(created_at_per_offer, |last| last.arrived_at.min(created_at_per_offer));
         Ok(TransferredState { chunks: chunks.into_values().map(|chunk| chunk.payload).collect(), created_at })
@@ -172,5 +174,12 @@ mod tests {
             let transferred = staging.take_complete(&OfferHead { age_ms, ..offer(9, 1) }).unwrap();
             assert_eq!(clock.now().since(transferred.created_at), millis(expected_ms));
         }
+    }
+
+    #[test]
+    fn offer_without_chunks_takes_none_from_an_abandoned_stream() {
+        let (staging, _) = staging(100);
+        staging.insert(&chunk(8, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
+        assert_eq!(staging.take_complete(&offer(9, 0)).unwrap().chunks, Vec::<Bytes>::new());
     }
 }

@@ -425,8 +425,8 @@ pub trait Service: Send + Sync + 'static {
 
     /// Exports a local replica for persistence across a restart, in chunks of about `chunk_bytes` that
     /// [`Service::copy_chunk`] accepts. The iterator is consumed on a separate thread: at shutdown, once the replica
-    /// receives no more writes, and for a periodic checkpoint, while writes continue. The default, `None`, means that
-    /// persistence is unsupported.
+    /// receives no more writes, and for a periodic checkpoint, while writes continue. Empty chunks are not saved.
+    /// The default, `None`, means that persistence is unsupported.
     fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
         let _ = (partition, chunk_bytes);
         None

@@ -199,7 +199,10 @@ impl SnapshotDir<'_> {
         writer.write_sized(&head)?;
         for chunk in chunks {
             let chunk = chunk.map_err(FileError::Rejected)?;
-            writer.write_sized(&chunk)?;
+            // A zero length is the end marker.
+            if !chunk.is_empty() {
+                writer.write_sized(&chunk)?;
+            }
             if writer.bytes > max_bytes || self.parts.clock.now() > deadline {
                 return Err(FileError::LimitExceeded);
             }
@@ -324,4 +327,103 @@ pub(super) fn since_boot_ms() -> u64 {
 pub(super) fn wall_clock_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use super::*;
+    use crate::coord::mem::MemStore;
+    use crate::node::base::replica_bounds;
+    use crate::ring::Timing;
+    use crate::rpc::mem::MemSwitch;
+    use crate::service::{BoxError, CopyChunks, Grant, Release, Request, Service, ServiceError};
+    use crate::types::{ManualClock, NodeName, PartitionCount, Process, RandomSource, RingName};
+
+    const PARTITION: PartitionId = PartitionId::new(0);
+
+    /// A service whose state is a list of chunks.
+    struct ChunkList(Mutex<Vec<Bytes>>);
+
+    #[async_trait::async_trait]
+    impl Service for ChunkList {
+        async fn on_own(&self, _: &[Grant]) -> Result<(), BoxError> {
+            Ok(())
+        }
+
+        async fn on_release(&self, _: &[Grant], _: Release) -> Result<(), BoxError> {
+            Ok(())
+        }
+
+        async fn handle(&self, _: &Grant, _: Request) -> Result<Bytes, ServiceError> {
+            Ok(Bytes::new())
+        }
+
+        fn clear(&self, _: PartitionId) {
+            self.0.lock().unwrap().clear();
+        }
+
+        fn copy_chunk(&self, _: PartitionId, chunk: Bytes, _: Duration) -> Result<(), BoxError> {
+            self.0.lock().unwrap().push(chunk);
+            Ok(())
+        }
+
+        fn copy_chunks(&self, _: PartitionId, _: usize) -> Option<CopyChunks> {
+            Some(Box::new(self.0.lock().unwrap().clone().into_iter().map(Ok)))
+        }
+    }
+
+    fn parts(service: Arc<ChunkList>) -> NodeParts {
+        NodeParts {
+            ring: RingName::new("r").unwrap(),
+            node: NodeName::new("n").unwrap(),
+            zone: None,
+            weight: 1,
+            http: None,
+            partitions: PartitionCount::DEFAULT,
+            key_hash: Default::default(),
+            created_with: Default::default(),
+            timing: Timing::for_lease(Duration::from_secs(3)),
+            service,
+            store: Arc::new(MemStore::new(1)),
+            heartbeat_store: Arc::new(MemStore::new(1)),
+            bus: Arc::new(MemSwitch::new(1).bus()),
+            connected: tokio::sync::watch::channel(true).1,
+            clock: Arc::new(ManualClock::default()),
+            process: Process::real(),
+            chance: RandomSource::real(),
+            limits: Default::default(),
+            observer: Arc::new(crate::rpc::server::Unobserved),
+            staging_bytes: 0,
+            copying: Default::default(),
+            returning: Default::default(),
+            queries: Vec::new(),
+        }
+    }
+
+    /// Saves `chunks` in generation `saved_in`, and returns those that a node in generation 1 loads.
+    fn save_and_load(chunks: &[&'static str], saved_in: u64) -> Result<Vec<Bytes>, FileError> {
+        let service = Arc::new(ChunkList(Mutex::new(chunks.iter().copied().map(Bytes::from).collect())));
+        let (parts, folder) = (parts(service.clone()), tempfile::tempdir().unwrap());
+        let [saved, current] = [saved_in, 1].map(|generation| RingShape {
+            nonce: Uuid::nil(),
+            generation: Generation::new(generation),
+            partitions: parts.partitions,
+            key_hash: parts.key_hash,
+        });
+        let dir = |shape| SnapshotDir { incarnation: Uuid::nil(), folder: folder.path(), parts: &parts, shape };
+        let meta = SnapshotMeta { promised: Epoch::new(1), at: Version::default(), replay_from: None };
+        let path = dir(&saved).snapshot_path(PARTITION);
+        dir(&saved).write(PARTITION, &meta, &path, u64::MAX, Time::from_nanos(u64::MAX))?;
+        let bounds = replica_bounds(&parts.timing, Duration::ZERO, 65_536, parts.partitions);
+        dir(&current).read(File::open(path)?, PARTITION, bounds)?;
+        Ok(service.0.lock().unwrap().clone())
+    }
+
+    #[tokio::test]
+    async fn an_empty_chunk_does_not_end_the_file() {
+        assert_eq!(save_and_load(&["a", "", "b"], 1).unwrap(), ["a", "b"]);
+    }
 }

@@ -66,7 +66,7 @@ pub struct CacheConfig {
 /// # Ok(()) }
 /// ```
 pub struct CacheService {
-    pub(super) store: Arc<CacheStore>,
+    pub(in crate::cache) store: Arc<CacheStore>,
     pub(super) process: Process,
     pub(super) limits: Limits,
     pub(super) node: NodeName,

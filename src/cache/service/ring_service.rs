@@ -107,7 +107,7 @@ impl Service for CacheService {
     }
 
     async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
-        Ok(chunk_stream(self.snapshot_writer(grant, max_bytes)?))
+        Ok(chunk_stream(self.snapshot_writer(grant, max_bytes)?.for_handoff()))
     }
 
     async fn copy_snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {

@@ -246,6 +246,11 @@ impl Outbox {
         })
     }
 
+    /// The version of the oldest write that the database lacks, including writes that later ones have superseded.
+    pub(super) fn oldest_unflushed(&self) -> Option<Version> {
+        self.queues.values().flat_map(|queue| queue.pending.values()).map(|pending| pending.since).min()
+    }
+
     /// The prefixes that have pending writes.
     pub(in crate::cache) fn prefixes(&self) -> Vec<Box<[u8]>> {
         let non_empty = self.queues.iter().filter(|(_, queue)| !queue.pending.is_empty());

@@ -5,7 +5,7 @@
 //! - Entry chunk: `[1][0]`, then in postcard the chunk number (from 0), its age mark (nanoseconds since the snapshot
 //!   began), and entries to the end of the chunk.
 //! - Pending chunk, if there are writes that the backing database lacks: `[1][2]`, then each write in postcard. Only a
-//!   receiver that applies chunks one by one can read these; `verify` does not accept them.
+//!   receiver that applies chunks one by one can read these; `verify` does not accept them, so a handoff has none.
 //! - Trailer, the last chunk: `[1][1]`, then in postcard the number of entry chunks, the number of entries and its age
 //!   mark; then the deduplication records; then, if there are any, the records of no-op writes (earlier releases ignore
 //!   both lists); then the little-endian XXH3-64 of all preceding bytes, including this chunk's but not those of
@@ -147,6 +147,8 @@ pub(in crate::cache) struct SnapshotWriter {
     /// Whether this is a replica's full sync. A replica applies chunks one by one, so it is sent all deduplication
     /// records, in as many trailers as they need. Any other snapshot has one trailer, with the newest records that fit.
     for_replica: bool,
+    /// Whether this is a handoff, which abandons the pending database writes.
+    for_handoff: bool,
     /// Pending database writes still to be sent; `None` until that phase starts.
     pending: Option<VecDeque<Vec<u8>>>,
     /// Deduplication records still to be sent, oldest first, and the time up to which records may be missing; `None`
@@ -172,6 +174,7 @@ impl SnapshotWriter {
             entries,
             done,
             for_replica,
+            for_handoff: false,
             pending,
             dedup,
         }
@@ -192,6 +195,12 @@ impl SnapshotWriter {
         Self { for_replica: true, ..self }
     }
 
+    /// Makes this a snapshot for a handoff, whose receiver does not accept pending database writes. Their entries and
+    /// deduplication records are omitted too, or the next owner would serve and confirm what the database never gets.
+    pub(in crate::cache) fn for_handoff(self) -> Self {
+        Self { for_handoff: true, pending: Some(VecDeque::new()), ..self }
+    }
+
     fn age_ns(&self, now: Time) -> u64 {
         nanos(now.since(self.started_at))
     }
@@ -203,8 +212,9 @@ impl SnapshotWriter {
         let empty_len = out.len();
         // The lock is held for one chunk at a time.
         let data = self.partition.read();
+        let is_abandoned = |item: &Item<'_>| self.for_handoff && data.outbox.pending(item.key).is_some();
         while let Some(digest) = self.unwritten.last() {
-            if let Some(item) = data.map.peek(*digest, now) {
+            if let Some(item) = data.map.peek(*digest, now).filter(|item| !is_abandoned(item)) {
                 let size = item.key.len() + item.content_type.len() + item.value.len() + ENTRY_OVERHEAD_BYTES;
                 if size + CHUNK_OVERHEAD_BYTES > self.max_bytes {
                     return Err(SnapshotError::EntryTooLarge { size, limit: self.max_bytes });
@@ -262,7 +272,12 @@ impl SnapshotWriter {
             // Omit writes that the database rejected. The receiver does not learn of past rejections, so with their
             // records it would report success to a retry instead of executing it.
             let rejected = data.outbox.rejected_versions();
-            (newest.filter(|record| !rejected.contains(&record.version)).copied().collect(), dropped_until)
+            let records = newest.filter(|record| !rejected.contains(&record.version)).copied();
+            // A flush in progress may still deliver an abandoned write, so the outcome of its retry must be unknown.
+            let abandoned_from = data.outbox.oldest_unflushed().filter(|_| self.for_handoff);
+            let (kept, dropped): (VecDeque<_>, VecDeque<_>) =
+                records.partition(|record| abandoned_from.is_none_or(|from| record.version < from));
+            (kept, dropped.iter().map(|record| record.at).chain(dropped_until).max())
         });
         let batch = remaining_records.drain(..remaining_records.len().min(max_records.max(1)));
         let batch = batch.map(|record| (record.version, nanos(now.since(record.at)), record.executed));

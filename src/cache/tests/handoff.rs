@@ -196,3 +196,62 @@ fn the_wait_for_a_blocking_thread_is_subtracted_from_the_ttl() {
         assert_eq!(next.get(&epoch_2, b"short").await.unwrap().age_ms, 9000);
     });
 }
+
+/// Returns an owner in epoch 1 with the keys `flushed` and `pending`. The backing database lacks the latter.
+async fn owner_with_a_pending_write() -> Node {
+    let (node, epoch_1) = (node(), grant(0, 1));
+    node.own(&epoch_1).await;
+    node.set(&epoch_1, b"flushed", b"1", None).await;
+    let version = node.set(&epoch_1, b"pending", b"2", None).await;
+    let partition = node.cache.store.partition(epoch_1.partition).unwrap();
+    partition.write().outbox.add(b"", version, b"pending", Some((b"2", b"")));
+    node
+}
+
+#[tokio::test]
+async fn a_handoff_with_pending_writes_keeps_every_entry_except_theirs() {
+    let chunks = snapshot(&owner_with_a_pending_write().await, &grant(0, 1)).await;
+    let (next, epoch_2) = (node(), grant(0, 2));
+    next.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
+    next.own(&epoch_2).await;
+    assert_eq!(next.get(&epoch_2, b"flushed").await.unwrap().value, b"1");
+    assert_eq!(next.get(&epoch_2, b"pending").await, None, "the database will never have this value");
+}
+
+#[tokio::test]
+async fn the_retry_of_a_write_abandoned_in_a_handoff_has_an_unknown_outcome() {
+    let (owner, epoch_1) = (node(), grant(0, 1));
+    owner.own(&epoch_1).await;
+    let write = |node: &Node, key: &[u8], again| {
+        let id = crate::types::RequestId::named(b"id", "set", key).unwrap();
+        let once = Some(crate::types::DedupInfo { id, first_sent: node.clock.now() - Duration::from_secs(1), again });
+        Request { once, ..request("set", key, encode(&set(b"1", None), 0).unwrap(), Form::Native) }
+    };
+    owner.clock.advance(Duration::from_secs(10));
+    for key in [b"flushed", b"pending"] {
+        owner.cache.handle(&epoch_1, write(&owner, key, false)).await.unwrap();
+    }
+    let partition = owner.cache.store.partition(epoch_1.partition).unwrap();
+    partition.write().outbox.add(b"", version(1, 2), b"pending", Some((b"1", b"")));
+    let (next, epoch_2) = (node(), grant(0, 2));
+    next.clock.advance(Duration::from_secs(10));
+    next.cache.restore(&epoch_2, snapshot(&owner, &epoch_1).await, Duration::ZERO).await.unwrap();
+    next.own(&epoch_2).await;
+    next.cache.handle(&epoch_2, write(&next, b"flushed", true)).await.unwrap();
+    assert_eq!(next.cache.handle(&epoch_2, write(&next, b"pending", true)).await.unwrap_err().code, "unknown");
+}
+
+#[tokio::test]
+async fn full_syncs_and_files_carry_pending_writes_and_their_entries() {
+    let (owner, epoch_1) = (owner_with_a_pending_write().await, grant(0, 1));
+    let synced = owner.cache.copy_snapshot(&epoch_1, CHUNK_BYTES).await.unwrap().try_collect().await.unwrap();
+    let saved = owner.cache.copy_chunks(epoch_1.partition, CHUNK_BYTES).unwrap().map(Result::unwrap).collect();
+    for chunks in [synced, saved] as [Vec<Bytes>; 2] {
+        let replica = node();
+        for chunk in chunks {
+            replica.cache.copy_chunk(epoch_1.partition, chunk, Duration::ZERO).unwrap();
+        }
+        assert_eq!(replica.cache.store.partition(epoch_1.partition).unwrap().read().outbox.len(), 1);
+        assert!(replica.cache.store.local_version(epoch_1.partition, b"pending").is_some());
+    }
+}

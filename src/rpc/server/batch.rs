@@ -24,9 +24,10 @@ impl Server {
     ) -> Result<Bytes, EnvelopeError> {
         let max_bytes = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
         let (frames, now) = (split_frames(payload)?, self.parts.clock.now());
-        let mut in_flight = Vec::with_capacity(frames.len());
-        for frame in frames {
-            let (head, payload) = open::<CallHead>(&frame)?;
+        // Decode every frame before submitting any, because an error reports the whole batch as not executed.
+        let calls = frames.iter().map(open::<CallHead>).collect::<Result<Vec<_>, _>>()?;
+        let mut in_flight = Vec::with_capacity(calls.len());
+        for (head, payload) in calls {
             let only_reads = self.parts.service.only_reads(&head.operation);
             // A batch carries only first attempts.
             let is_retry = false;

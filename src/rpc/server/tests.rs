@@ -1,5 +1,5 @@
 //! Tests of the two forwarding rules that hold whatever other nodes believe: the hop limit, and that a request is never
-//! forwarded to an older epoch.
+//! forwarded to an older epoch. Also tests that a malformed batch has no effect.
 //!
 //! Whole-ring simulations exercise neither rule. A claimant parks requests before it sends its claim, so no route names
 //! a node that is behind, and ownership changes too rarely to exhaust the hops. These tests disable each rule in
@@ -16,7 +16,8 @@ use uuid::Uuid;
 use super::*;
 use crate::rpc::routes::RouteTable;
 use crate::rpc::transport::mem::MemSwitch;
-use crate::rpc::wire::envelope::{CallHead, open};
+use crate::rpc::wire::batch::BatchFrames;
+use crate::rpc::wire::envelope::{CallHead, open, seal};
 use crate::rpc::wire::{Bus, Subscription, subject};
 use crate::service::{BoxError, Form, Gate, Release, Request, Service, ServiceError, Validity};
 use crate::types::guard::without;
@@ -193,4 +194,27 @@ async fn a_request_with_a_newer_epoch_is_parked_and_then_executed() {
     assert_eq!(forwards_to_lagging_owner().await, 1);
     let _guard_disabled = without(&[Guard::EpochOfRequest]);
     assert!(forwards_to_lagging_owner().await > 1, "without the rule the request bounces between the nodes");
+}
+
+/// The caller is told that such a batch was not executed, and sends its requests again.
+#[tokio::test]
+async fn no_request_of_a_batch_with_a_malformed_frame_is_submitted() {
+    let (node, _, _) = pair().await;
+    node.server.slot(PARTITION).unwrap().mode = PartitionMode::Parked(Epoch::new(1));
+    let head = CallHead {
+        partition: PARTITION,
+        epoch: Epoch::new(1),
+        hops: 0,
+        plain: false,
+        remaining_ms: 5000,
+        operation: "incr".to_owned(),
+        key: b"k".to_vec(),
+        trace: None,
+        once: None,
+    };
+    let mut frames = BatchFrames::default();
+    frames.add(&seal(&head, b"").unwrap());
+    frames.add(b"not an envelope");
+    assert!(node.server.execute_batch(&frames.into_payload(), None).await.is_err());
+    assert_eq!(node.server.slot(PARTITION).unwrap().parked.len(), 0);
 }

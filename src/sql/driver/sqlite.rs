@@ -256,9 +256,14 @@ fn failed(error: impl Into<BoxError>) -> WriteError {
     WriteError::Failed(error.into())
 }
 
-/// Converts `$1` placeholders to SQLite's `?1`.
+/// Converts `$1` placeholders to SQLite's `?1`. Leaves quoted names alone, because they may contain `$`.
 fn with_sqlite_placeholders(statement: &str) -> String {
-    statement.replace('$', "?")
+    let mut is_quoted = false;
+    let convert = |c: char| {
+        is_quoted ^= c == '"';
+        if c == '$' && !is_quoted { '?' } else { c }
+    };
+    statement.chars().map(convert).collect()
 }
 
 /// Writes or deletes a row. Returns the key as the table stores it, or `None` if there was no row to delete.
@@ -409,5 +414,20 @@ mod tests {
         let other = folder.path().join("other.db");
         assert!(error_of(&Sqlite::new(other.clone(), 1), Rows::of_table("product", "id")).contains("other.db"));
         assert!(!other.exists());
+    }
+
+    #[test]
+    fn a_table_with_dollar_signs_in_its_names_can_be_written() {
+        let mut connection = Connection::open_in_memory().unwrap();
+        connection.execute(r#"create table "t$1" ("k$" text primary key, "$2" text)"#, []).unwrap();
+        let statements = Rows::of_table("t$1", "k$").value(r#""$2""#).for_writing().unwrap();
+        let transaction = connection.transaction().unwrap();
+        // An insert, an update and a delete.
+        for value in [Some("a"), Some("b"), None] {
+            let sql_value = value.map(|text| SqlValue::Text(text.to_owned()));
+            assert_eq!(write_row(&transaction, &statements, "7", sql_value.as_ref()).unwrap().as_deref(), Some("7"));
+            let stored = transaction.query_row(r#"select "$2" from "t$1""#, [], |row| row.get::<_, String>(0));
+            assert_eq!(stored.optional().unwrap().as_deref(), value);
+        }
     }
 }

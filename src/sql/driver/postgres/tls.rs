@@ -1,5 +1,5 @@
-//! TLS certificate verification for PostgreSQL, modelled on libpq. With `sslmode=verify-full` or an `sslrootcert` file,
-//! the certificate chain and host name are verified. Otherwise any certificate is accepted.
+//! TLS certificate verification for PostgreSQL, modelled on libpq. With `sslmode=verify-full` or `sslrootcert` (a file
+//! or `system`), the certificate chain and host name are verified. Otherwise any certificate is accepted.
 
 use std::sync::Arc;
 
@@ -28,16 +28,16 @@ impl TlsVerification {
                 Some(("sslmode", value)) => mode = value,
                 Some(("sslrootcert", file)) => {
                     let file = percent_encoding::percent_decode_str(file).decode_utf8_lossy().into_owned();
-                    authorities = Some(file).filter(|file| file != "system");
+                    authorities = Some(Self::Authorities(Some(file).filter(|file| file != "system")));
                 }
                 _ => retained.push(parameter.to_owned()),
             }
         }
-        let (client_mode, verification) = match mode {
-            "verify-full" => ("require", Self::Authorities(authorities)),
-            "verify-ca" => return Err("sslmode=verify-ca is not supported; use verify-full".to_owned()),
-            _ if authorities.is_some() => ("require", Self::Authorities(authorities)),
-            mode => (mode, Self::Unverified),
+        let (client_mode, verification) = match (mode, authorities) {
+            ("verify-ca", _) => return Err("sslmode=verify-ca is not supported; use verify-full".to_owned()),
+            (_, Some(authorities)) => ("require", authorities),
+            ("verify-full", None) => ("require", Self::Authorities(None)),
+            (mode, None) => (mode, Self::Unverified),
         };
         if !client_mode.is_empty() {
             retained.push(format!("sslmode={client_mode}"));
@@ -107,5 +107,21 @@ impl ServerCertVerifier for NoCertVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sslrootcert_system_requires_tls_and_verifies_in_every_mode() {
+        for mode in ["", "&sslmode=disable", "&sslmode=prefer", "&sslmode=require", "&sslmode=verify-full"] {
+            let url = format!("postgres://db/shop?sslrootcert=system{mode}");
+            let (url, verification) = TlsVerification::extract_from(&url).unwrap();
+            assert!(matches!(verification, TlsVerification::Authorities(None)), "{mode}");
+            assert_eq!(url, "postgres://db/shop?sslmode=require");
+        }
     }
 }

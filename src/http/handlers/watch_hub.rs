@@ -116,7 +116,9 @@ impl WatchHub {
             )));
         }
         let oldest_number = state.history.front().map_or(state.last_number + 1, |(number, _)| *number);
-        let resumable_id = last_id.filter(|id| id.stream_id == state.stream_id && id.number + 1 >= oldest_number);
+        let resumable_numbers = oldest_number - 1..=state.last_number;
+        let resumable_id =
+            last_id.filter(|id| id.stream_id == state.stream_id && resumable_numbers.contains(&id.number));
         let replay = match (last_id, resumable_id) {
             (_, Some(id)) => state.history.iter().filter(|(number, _)| *number > id.number).cloned().collect(),
             (Some(_), None) => vec![(state.last_number, Arc::new(EntryEvent::Missed.into()))],
@@ -177,6 +179,29 @@ impl WatchHub {
         if let Some(sender) = &state.sender {
             // There may be no clients at the moment.
             let _ = sender.send(numbered);
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_client_resumes_only_after_an_event_number_that_was_issued() {
+        let hub = WatchHub::new(Arc::new(crate::rpc::mem::MemSwitch::new(1).bus()), RingName::new("r").unwrap());
+        let stream_id = hub.subscribe(None).await.unwrap().stream_id;
+        hub.publish(EntryEvent::Watching);
+        for (number, expected) in [
+            (0, vec![EntryEvent::Watching]),
+            (1, vec![]),
+            (u64::MAX, vec![EntryEvent::Missed]),
+            (2, vec![EntryEvent::Missed]),
+        ] {
+            let replay = hub.subscribe(Some(EventId { stream_id, number })).await.unwrap().replay;
+            let events: Vec<_> = replay.iter().map(|(_, serialised)| serialised.event.clone()).collect();
+            assert_eq!(events, expected, "after {number}");
         }
     }
 }

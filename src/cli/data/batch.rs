@@ -40,7 +40,7 @@ pub(in crate::cli) struct MultiKeyArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct PairsArgs {
-    /// Key and value pairs; each value is JSON or plain text
+    /// Key and value pairs; each value is JSON or plain text, and one may be - to read stdin
     #[arg(required = true, value_names = ["KEY", "VALUE"], allow_negative_numbers = true)]
     pairs: Vec<String>,
     /// Expire the keys after this time, such as 90 (seconds), 5m or 1h30m
@@ -127,14 +127,21 @@ pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> 
         .into());
     }
     let mut commands = Vec::new();
-    for [key, value] in pairs {
-        let must_be_json = false;
-        let value = parse_value(value, std::io::empty(), must_be_json)?;
+    for ([key, _], value) in pairs.iter().zip(parse_values(pairs, std::io::stdin())?) {
         commands.push(json!({ "command": "set", "key": key, "value": value, "ttl": ttl.map(|ttl| ttl.as_secs_f64()) }));
     }
     let responses = send_batch(&client, commands).await?;
     let keys: Vec<&str> = pairs.iter().map(|[key, _]| key.as_str()).collect();
     show(&mut client.output(), &keys, &responses, |key, _| Ok(Some(format!("stored '{key}'"))))
+}
+
+/// Parses the value of each pair. One of them may be `-`, which reads stdin.
+fn parse_values(pairs: &[[String; 2]], mut stdin: impl std::io::Read) -> Result<Vec<Box<RawValue>>, CliError> {
+    if pairs.iter().filter(|[_, value]| value == "-").count() > 1 {
+        return Err(CliError::new(Code::Usage, "only one value can be '-', which reads stdin"));
+    }
+    let must_be_json = false;
+    pairs.iter().map(|[_, value]| parse_value(value, &mut stdin, must_be_json)).collect()
 }
 
 pub(in crate::cli) async fn delete(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
@@ -162,5 +169,13 @@ mod tests {
         assert_eq!(exit_code([None, None]), None);
         assert_eq!(exit_code([None, Some("unavailable")]), Some(Code::TryAgain));
         assert_eq!(exit_code([Some("unavailable"), Some("unknown")]), Some(Code::Unknown));
+    }
+
+    #[test]
+    fn mset_reads_stdin_for_at_most_one_value() {
+        let parse = |values: [&str; 2]| parse_values(&values.map(|value| ["k".into(), value.into()]), &b"piped\n"[..]);
+        let values = parse(["1", "-"]).unwrap();
+        assert_eq!([values[0].get(), values[1].get()], ["1", r#""piped""#]);
+        assert_eq!(parse(["-", "-"]).unwrap_err().code, Code::Usage);
     }
 }

@@ -9,7 +9,7 @@ use super::input::{parse_ttl, parse_value};
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, printable};
-use crate::cli::common::response::{display_text, field, field_is};
+use crate::cli::common::response::{decode_base64, display_text, field, field_is};
 use crate::types::{ErrorCode, Executed};
 
 pub(in crate::cli) const GET_EXAMPLES: &str = "\
@@ -72,15 +72,13 @@ fn show(
     output: &mut Output,
     keys: &[&str],
     responses: &[Box<RawValue>],
-    line: impl Fn(&str, &RawValue) -> Result<Option<String>, CliError>,
+    print: impl Fn(&mut Output, &str, &RawValue) -> CommandResult,
 ) -> CommandResult {
     for (key, response) in keys.iter().zip(responses) {
         if output.json {
             output.line(response.get())?;
-        } else if field(response, "error")?.is_none()
-            && let Some(line) = line(key, response)?
-        {
-            output.value(&line)?;
+        } else if field(response, "error")?.is_none() {
+            print(output, key, response)?;
         }
     }
     batch_failure(keys, responses)?.map_or(Ok(()), |failure| Err(failure.into()))
@@ -106,15 +104,27 @@ pub(in crate::cli) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> 
     let commands = keys.iter().map(|key| json!({ "command": "get", "key": key })).collect();
     let responses = send_batch(&client, commands).await?;
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-    show(&mut client.output(), &keys, &responses, |key, response| {
-        Ok(field(response, "value")?.map(|value| format!("{key}\t{}", display_text(value))))
-    })?;
+    show(&mut client.output(), &keys, &responses, print_entry)?;
     let missing =
         keys.iter().zip(&responses).find(|(_, response)| field_is(response, "found", "false").unwrap_or(false));
     match missing {
         Some((key, _)) => Err(CliError::new(Code::NotFound, format!("key '{}' not found", printable(key))).into()),
         None => Ok(()),
     }
+}
+
+/// Prints the key, a tab and the value, if the key exists.
+fn print_entry(output: &mut Output, key: &str, response: &RawValue) -> CommandResult {
+    let Some(value) = field(response, "value")? else { return Ok(()) };
+    if field_is(response, "encoding", "\"base64\"")? {
+        let bytes = decode_base64(value)?;
+        // A terminal gets escaped text, as for any other value.
+        if output.redraws() {
+            return output.value(&format!("{key}\t{}", String::from_utf8_lossy(&bytes)));
+        }
+        return output.bytes(&[key.as_bytes(), b"\t", &bytes, b"\n"].concat());
+    }
+    output.value(&format!("{key}\t{}", display_text(value)))
 }
 
 pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> CommandResult {
@@ -132,7 +142,7 @@ pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> 
     }
     let responses = send_batch(&client, commands).await?;
     let keys: Vec<&str> = pairs.iter().map(|[key, _]| key.as_str()).collect();
-    show(&mut client.output(), &keys, &responses, |key, _| Ok(Some(format!("stored '{key}'"))))
+    show(&mut client.output(), &keys, &responses, |output, key, _| output.value(&format!("stored '{key}'")))
 }
 
 /// Parses the value of each pair. One of them may be `-`, which reads stdin.
@@ -148,9 +158,9 @@ pub(in crate::cli) async fn delete(MultiKeyArgs { keys, client }: MultiKeyArgs) 
     let commands = keys.iter().map(|key| json!({ "command": "delete", "key": key })).collect();
     let responses = send_batch(&client, commands).await?;
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-    show(&mut client.output(), &keys, &responses, |key, response| {
+    show(&mut client.output(), &keys, &responses, |output, key, response| {
         let deleted = field_is(response, "deleted", "true")?;
-        Ok(Some(if deleted { format!("deleted '{key}'") } else { format!("'{key}' did not exist") }))
+        output.value(&if deleted { format!("deleted '{key}'") } else { format!("'{key}' did not exist") })
     })
 }
 
@@ -177,5 +187,15 @@ mod tests {
         let values = parse(["1", "-"]).unwrap();
         assert_eq!([values[0].get(), values[1].get()], ["1", r#""piped""#]);
         assert_eq!(parse(["-", "-"]).unwrap_err().code, Code::Usage);
+    }
+
+    #[test]
+    fn mget_prints_binary_values_decoded() {
+        let captured = crate::cli::common::output::tests::CapturedOutput::default();
+        for response in [json!({"value": "AAE=", "encoding": "base64"}), json!({"value": "AAE="}), json!({})] {
+            let response = serde_json::value::to_raw_value(&response).unwrap();
+            print_entry(&mut captured.plain_output(), "k", &response).unwrap();
+        }
+        assert_eq!(captured.text(), "k\t\0\u{1}\nk\tAAE=\n");
     }
 }

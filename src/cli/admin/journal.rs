@@ -123,7 +123,11 @@ async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Out
 
 fn to_cli_error(ServiceError { code, message }: ServiceError) -> CliError {
     match ErrorCode::named(&code) {
-        Some(ErrorCode::BadRequest) => CliError::new(Code::Usage, format!("--{message}")),
+        Some(ErrorCode::BadRequest) => {
+            // The parameter's name, which becomes a flag, either follows "invalid" or starts the message.
+            let (before, rest) = message.strip_prefix("invalid ").map_or(("", &*message), |rest| ("invalid ", rest));
+            CliError::new(Code::Usage, format!("{before}--{rest}"))
+        }
         Some(ErrorCode::NotFound) => {
             CliError::new(Code::NotFound, format!("{message}, or check --platform and --nats"))
         }
@@ -178,5 +182,19 @@ mod tests {
         );
         assert_eq!(field("alert.raised", "why", &json!("CPU at 95%")), "reason: CPU at 95%");
         assert_eq!(field("key.deleted", "key", &json!("handed over")), "key handed over");
+    }
+
+    #[test]
+    fn a_usage_error_names_the_flag() {
+        for (name, text, expected) in [
+            ("since", "soon", "invalid --since 'soon': "),
+            ("type", "a b", "invalid --type 'a b': "),
+            ("until", "2h", "--until is earlier than "),
+        ] {
+            let parsed =
+                JournalQuery::parse([(name.to_owned(), text.to_owned())], |_| crate::types::PartitionId::new(0));
+            let message = parsed.err().map(|error| to_cli_error(error).message).unwrap_or_default();
+            assert!(message.starts_with(expected), "{message}");
+        }
     }
 }

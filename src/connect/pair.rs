@@ -68,8 +68,8 @@ impl Connections {
     /// [`ConnectError`] if the server is too old or has no JetStream.
     pub async fn from_clients(data: async_nats::Client, heartbeat: async_nats::Client) -> Result<Self, ConnectError> {
         let (data, heartbeat) = (
-            Connection::from_client(data, "its own client").await?,
-            Connection::from_client(heartbeat, "its own client").await?,
+            Connection::from_client(data, "supplied data client").await?,
+            Connection::from_client(heartbeat, "supplied heartbeat client").await?,
         );
         let reconnect_delay_max = ConnectOptions::new([""]).reconnect_delay_max;
         spawn_failover_monitor(&heartbeat, &data, reconnect_delay_max.saturating_mul(MISSED_HEARTBEATS_MAX));
@@ -129,5 +129,43 @@ impl From<Connections> for Nats {
 impl From<&Connections> for Nats {
     fn from(connections: &Connections) -> Self {
         Self::Shared(connections.clone())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Serves one client as a NATS server without JetStream does: no request has a responder.
+    async fn serve_without_jetstream(listener: TcpListener) {
+        let (reader, mut writer) = listener.accept().await.unwrap().0.into_split();
+        let info = r#"INFO {"version":"2.12.0","proto":1,"headers":true,"max_payload":1048576}"#;
+        writer.write_all(format!("{info}\r\n").as_bytes()).await.unwrap();
+        let (mut lines, mut inbox_id) = (BufReader::new(reader).lines(), String::new());
+        while let Ok(Some(line)) = lines.next_line().await {
+            match line.split_whitespace().collect::<Vec<_>>()[..] {
+                ["PING"] => writer.write_all(b"PONG\r\n").await.unwrap(),
+                ["SUB", _, id] => id.clone_into(&mut inbox_id),
+                ["PUB" | "HPUB", _, reply, ..] => {
+                    let response = format!("HMSG {reply} {inbox_id} 16 16\r\nNATS/1.0 503\r\n\r\n\r\n");
+                    writer.write_all(response.as_bytes()).await.unwrap();
+                }
+                _ => {}
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn an_error_of_a_supplied_client_says_which_server_it_is_about() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        tokio::spawn(serve_without_jetstream(listener));
+        let client = async_nats::connect(address).await.unwrap();
+        let message = Connections::from_clients(client.clone(), client).await.unwrap_err().to_string();
+        assert!(message.starts_with("NATS at the supplied client's address has no JetStream"), "{message}");
     }
 }

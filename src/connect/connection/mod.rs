@@ -82,7 +82,8 @@ impl Connection {
     pub(super) async fn from_client(client: Client, name: &str) -> Result<Self, ConnectError> {
         check_version(&client.server_info().version)?;
         let (events, wait) = (ConnectionEvents::new(name), SUPPLIED_CLIENT_WAIT);
-        check_jetstream(&client, &events, name, wait, Instant::now()).await?;
+        // A client does not reveal the address that it dialled.
+        check_jetstream(&client, &events, "the supplied client's address", wait, Instant::now()).await?;
         Self::start(client, events, wait).await
     }
 

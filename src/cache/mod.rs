@@ -42,6 +42,8 @@ pub use client::selection::{HotKey, KeysPage, Selection};
 pub use client::watch::{EntryChange, EntryEvent, EntryWatch, WatchFilter};
 pub use model::condition::{Condition, MAX_VERSIONS, Matching, PRECONDITION_FAILED};
 pub use model::content_type::{ContentType, MAX_CONTENT_TYPE_BYTES};
+#[cfg(feature = "http")]
+pub(crate) use model::limits::named_ttl_from_seconds;
 pub use model::limits::{
     Limits, MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, check_key, check_ttl, ttl_from_seconds,
 };

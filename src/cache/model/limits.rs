@@ -116,9 +116,14 @@ pub fn check_key(key: &[u8]) -> Result<(), ServiceError> {
 /// `bad_request` if it is negative, NaN or longer than [`MAX_TTL_SECONDS`].
 #[doc(hidden)]
 pub fn ttl_from_seconds(seconds: f64) -> Result<Option<Duration>, ServiceError> {
+    named_ttl_from_seconds("field", "ttl", seconds)
+}
+
+/// Like [`ttl_from_seconds`], for a TTL given in the field, header or parameter (`kind`) called `name`.
+pub(crate) fn named_ttl_from_seconds(kind: &str, name: &str, seconds: f64) -> Result<Option<Duration>, ServiceError> {
     // Also false for NaN.
     if !(0.0..=MAX_TTL_SECONDS as f64).contains(&seconds) {
-        return Err(ttl_out_of_range(seconds));
+        return Err(ttl_out_of_range(kind, name, seconds));
     }
     // Round up, so that a tiny TTL does not turn into no TTL.
     let ttl = Duration::from_millis((seconds * 1000.0).ceil() as u64);
@@ -140,8 +145,8 @@ pub fn check_ttl(ttl: Duration) -> Result<(), ServiceError> {
     Ok(())
 }
 
-fn ttl_out_of_range(seconds: f64) -> ServiceError {
-    bad_request(format!("field \"ttl\": {seconds:?} s is outside 0 to {MAX_TTL_SECONDS} s (10 years)"))
+fn ttl_out_of_range(kind: &str, name: &str, seconds: f64) -> ServiceError {
+    bad_request(format!("{kind} \"{name}\": {seconds:?} s is outside 0 to {MAX_TTL_SECONDS} s (10 years)"))
 }
 
 /// Validates a TTL and converts it to milliseconds, rounding up.

@@ -11,7 +11,7 @@ use super::misnamed_fields::IntendedOption;
 use super::table::{Spec, Takes, TakesTtl, find};
 use crate::cache::model::consistency;
 use crate::cache::model::encoding::{check_json, json_string, strip_bom};
-use crate::cache::model::limits::{Limits, bad_request, ttl_from_seconds};
+use crate::cache::model::limits::{Limits, bad_request, named_ttl_from_seconds};
 use crate::cache::model::number::{expected_number, parse_number};
 use crate::cache::model::tags::split_tags;
 use crate::service::ServiceError;
@@ -46,7 +46,7 @@ pub(in crate::cache) fn body(
     let Spec { takes, ttl: takes_ttl, .. } = spec;
     let takes_ttl = *takes_ttl != TakesTtl::No;
     let consistency = header(headers, CONSISTENCY_HEADER).map(consistency_field).transpose()?.unwrap_or_default();
-    let ttl_from_header = |name, field| header(headers, name).map(|text| ttl_field(field, text)).transpose();
+    let ttl_from_header = |name, field| header(headers, name).map(|text| ttl_field(name, field, text)).transpose();
     let ttl = if takes_ttl { ttl_from_header(TTL_HEADER, "ttl")?.unwrap_or_default() } else { String::new() };
     let ttl = ttl + &ttl_from_header(NEW_TTL_HEADER, "new_ttl")?.unwrap_or_default();
     let read_from =
@@ -133,13 +133,13 @@ fn reject_misnamed(spec: &Spec, headers: &[(String, String)]) -> Result<(), Serv
     Err(bad_request(format!("unsupported header \"{}\"; {advice}", name.escape_debug())))
 }
 
-/// Converts a TTL header to the JSON fragment `,"<field>":<seconds>`.
-fn ttl_field(field: &str, text: &str) -> Result<String, ServiceError> {
+/// Converts the TTL header `name` to the JSON fragment `,"<field>":<seconds>`.
+fn ttl_field(name: &str, field: &str, text: &str) -> Result<String, ServiceError> {
     let seconds: f64 = text
         .trim()
         .parse()
-        .map_err(|_| bad_request(format!("header \"{TTL_HEADER}\": expected a number of seconds, got '{text}'")))?;
-    ttl_from_seconds(seconds)?;
+        .map_err(|_| bad_request(format!("header \"{name}\": expected a number of seconds, got '{text}'")))?;
+    named_ttl_from_seconds("header", name, seconds)?;
     // The value is finite and prints without an exponent, so it is a valid JSON number.
     Ok(format!(r#","{field}":{seconds}"#))
 }
@@ -247,5 +247,13 @@ mod tests {
             assert_eq!(translate(payload).unwrap(), expected, "{payload}");
         }
         assert!(translate("60").is_err());
+    }
+
+    #[test]
+    fn an_invalid_ttl_is_reported_under_the_name_of_its_header() {
+        for (name, bad) in [(NEW_TTL_HEADER, "soon"), (NEW_TTL_HEADER, "-1"), (TTL_HEADER, "-1")] {
+            let rejected = body("incr", "k", Bytes::new(), &[(name.to_owned(), bad.to_owned())], &LIMITS).unwrap_err();
+            assert!(rejected.message.starts_with(&format!("header \"{name}\": ")), "{rejected}");
+        }
     }
 }

@@ -146,3 +146,14 @@ async fn reads_are_counted_as_hits_and_misses() {
     assert_eq!(stats.capacity_bytes, 16 << 20);
     assert!(stats.bytes > 0 && stats.bytes < 1000, "{}", stats.bytes);
 }
+
+#[tokio::test]
+async fn a_ttl_out_of_range_is_reported_under_the_name_of_its_field() {
+    let (node, epoch_1) = (node(), grant(0, 1));
+    node.own(&epoch_1).await;
+    for (operation, field) in [("incr", "ttl"), ("incr", "new_ttl"), ("get-or-load", "refresh")] {
+        let rejected =
+            node.plain(&epoch_1, operation, "k", &format!(r#"{{"key":"k","{field}":-1}}"#)).await.unwrap_err();
+        assert!(rejected.message.starts_with(&format!("field \"{field}\": ")), "{rejected}");
+    }
+}

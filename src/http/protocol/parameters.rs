@@ -13,7 +13,7 @@ use super::error::ApiError;
 use super::headers;
 use crate::cache::misnamed_fields::IntendedOption;
 use crate::cache::table::Spec;
-use crate::cache::{check_key, ttl_from_seconds};
+use crate::cache::{check_key, named_ttl_from_seconds};
 
 /// Extractor for the `key` query parameter, validated against the cache's limits.
 #[derive(Debug)]
@@ -124,7 +124,7 @@ pub(in crate::http) fn ttl(uri: &Uri, headers: &HeaderMap, name: &str) -> Result
                     "parameter \"{name}\": expected a number of seconds, such as 60, got '{text}'"
                 ))
             };
-            Ok(ttl_from_seconds(text.trim().parse().map_err(|_| invalid())?)?)
+            Ok(named_ttl_from_seconds("parameter", name, text.trim().parse().map_err(|_| invalid())?)?)
         }
     }
 }
@@ -133,4 +133,16 @@ pub(in crate::http) fn ttl(uri: &Uri, headers: &HeaderMap, name: &str) -> Result
 fn decode(text: &str) -> Option<String> {
     let with_spaces: Cow<'_, str> = if text.contains('+') { text.replace('+', " ").into() } else { text.into() };
     percent_decode(with_spaces.as_bytes()).decode_utf8().ok().map(Cow::into_owned)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ttl_out_of_range_is_reported_under_the_name_of_its_parameter() {
+        let rejected = ttl(&Uri::from_static("/?new_ttl=-1"), &HeaderMap::new(), "new_ttl").unwrap_err();
+        assert!(format!("{rejected:?}").contains("new_ttl"), "{rejected:?}");
+    }
 }

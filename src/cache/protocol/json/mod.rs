@@ -24,7 +24,7 @@ use crate::cache::model::condition::{Condition, Matching};
 use crate::cache::model::consistency;
 use crate::cache::model::content_type::{self, is_json, is_text};
 use crate::cache::model::encoding::json_string;
-use crate::cache::model::limits::{Limits, bad_request, check_key, ttl_from_seconds};
+use crate::cache::model::limits::{Limits, bad_request, check_key, named_ttl_from_seconds};
 use crate::cache::model::merge::ensure_object;
 use crate::cache::model::number::expected_number;
 use crate::cache::model::tags;
@@ -281,7 +281,7 @@ fn parse_ttl(field: &str, raw: &RawValue) -> Result<Option<Duration>, ServiceErr
     }
     // Every JSON number parses as an `f64`; out-of-range ones become infinite.
     match text.parse::<f64>() {
-        Ok(seconds) => ttl_from_seconds(seconds),
+        Ok(seconds) => named_ttl_from_seconds("field", field, seconds),
         Err(_) => Err(bad_request(format!("field \"{field}\": expected a number of seconds, got {}", describe(raw)))),
     }
 }

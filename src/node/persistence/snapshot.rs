@@ -95,7 +95,7 @@ pub(super) enum FileError {
     Corrupt(&'static str),
     #[error("the file has format {0}, which this release cannot read")]
     Format(u8),
-    #[error("the file belongs to another ring, or to an earlier generation of this ring")]
+    #[error("the file belongs to another ring, or to a later generation of this ring")]
     Foreign,
     #[error("the file is corrupt or belongs to another service: {0}")]
     Rejected(crate::service::BoxError),
@@ -425,5 +425,11 @@ mod tests {
     #[tokio::test]
     async fn an_empty_chunk_does_not_end_the_file() {
         assert_eq!(save_and_load(&["a", "", "b"], 1).unwrap(), ["a", "b"]);
+    }
+
+    #[tokio::test]
+    async fn a_file_of_a_later_generation_is_rejected_as_such() {
+        let message = save_and_load(&["a"], 2).unwrap_err().to_string();
+        assert!(message.contains("a later generation"), "{message}");
     }
 }

@@ -53,7 +53,7 @@ impl<V> Clone for ReplicatedMap<V> {
 
 impl<V> fmt::Debug for ReplicatedMap<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReplicatedMap").field("begin", &self.prefix).field("ttl", &self.ttl).finish_non_exhaustive()
+        f.debug_struct("ReplicatedMap").field("prefix", &self.prefix).field("ttl", &self.ttl).finish_non_exhaustive()
     }
 }
 

@@ -121,3 +121,9 @@ async fn an_undecodable_response_leaves_the_outcome_unknown() {
         assert!(matches!(unknown, CallError::Unknown { .. }), "{unknown}");
     }
 }
+
+#[tokio::test]
+async fn a_replicated_map_shows_its_prefix_when_debugged() {
+    let map = crate::ReplicatedMap::<u8>::new(client(None).await.0, "carts");
+    assert_eq!(format!("{map:?}"), r#"ReplicatedMap { prefix: "carts:", ttl: None, .. }"#);
+}

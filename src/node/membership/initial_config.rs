@@ -46,7 +46,7 @@ pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut view: watch::Rec
     let Ok(ring_settings) = view.wait_for(|view| view.report().table_seen).await.map(|view| view.report().rules) else {
         return;
     };
-    for Difference { setting, ring, node } in differences(&parts.created_with, &ring_settings) {
+    for SettingDifference { setting, ring, node } in differences(&parts.created_with, &ring_settings) {
         tracing::warn!(
             "{setting} is a ring-wide setting: the ring uses {ring}, so this node's value {node} is ignored; run \
              `nats-ring {setting} {node}` to change it for the whole ring"
@@ -56,17 +56,21 @@ pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut view: watch::Rec
 
 /// A setting that differs between this node and the ring.
 #[derive(Debug, PartialEq, Eq)]
-struct Difference {
+struct SettingDifference {
     /// The setting's name, which is also the command that changes it.
     setting: &'static str,
     ring: String,
     node: String,
 }
 
-fn differences(node_settings: &InitialRingSettings, ring_settings: &ReplicationSettings) -> Vec<Difference> {
-    fn difference<T: PartialEq + ToString>(setting: &'static str, node: Option<T>, ring: &T) -> Option<Difference> {
+fn differences(node_settings: &InitialRingSettings, ring_settings: &ReplicationSettings) -> Vec<SettingDifference> {
+    fn difference<T: PartialEq + ToString>(
+        setting: &'static str,
+        node: Option<T>,
+        ring: &T,
+    ) -> Option<SettingDifference> {
         let node = node.filter(|node| node != ring)?;
-        Some(Difference { setting, ring: ring.to_string(), node: node.to_string() })
+        Some(SettingDifference { setting, ring: ring.to_string(), node: node.to_string() })
     }
     [
         difference("replicas", node_settings.replicas, &ring_settings.replicas),

@@ -107,6 +107,10 @@ impl Service for CacheService {
     }
 
     async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
+        let writes = self.store.owned(grant)?.read().outbox.len();
+        if writes > 0 {
+            tracing::warn!(partition = %grant.partition, writes, "the handoff omits writes that the database lacks");
+        }
         Ok(chunk_stream(self.snapshot_writer(grant, max_bytes)?.for_handoff()))
     }
 

@@ -31,7 +31,7 @@ pub struct Update {
     pub record: Record,
 }
 
-/// What a [`RecordWatcher`] yields.
+/// An event from a [`RecordWatcher`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum RecordEvent {
     /// All records in the scope. Yielded first, and again after any gap.

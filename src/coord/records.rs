@@ -121,7 +121,7 @@ impl Lease {
 pub struct RejoinInfo {
     /// The generation in which this incarnation began. An older lease has a different one, or none.
     pub generation: Generation,
-    /// What the node knew of the ring before the metadata loss. `None` if its process has restarted since.
+    /// The node's view of the ring before the metadata loss. `None` if its process has restarted since.
     pub knew: Option<PriorKnowledge>,
 }
 

@@ -128,7 +128,7 @@ impl WatchScope {
     }
 }
 
-/// What a watch yields.
+/// An item of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchItem {
     /// All existing keys in the scope. Yielded at the start of the watch, and again whenever the watch rereads the

@@ -39,7 +39,7 @@ pub struct ScheduledSend {
     pub send: SendKind,
 }
 
-/// What to send to a follower.
+/// The kind of message to send to a follower.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SendKind {
     /// A single request.

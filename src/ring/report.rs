@@ -117,7 +117,7 @@ pub struct ReservationReport {
     pub remaining: Duration,
 }
 
-/// What a partition is waiting for after losing all its replicas.
+/// The event that a partition is waiting for after losing all its replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum Wait {
@@ -134,7 +134,7 @@ pub enum Wait {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[doc(hidden)]
 pub struct WaitReport {
-    /// What it is waiting for.
+    /// The event that the partition is waiting for.
     pub wait: Wait,
     /// The nodes that its claim lists as replicas, all of which are gone.
     pub lost: Vec<NodeName>,

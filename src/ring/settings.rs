@@ -28,7 +28,7 @@ pub struct Identity {
     pub version: String,
     /// Whether the node's service keeps replicas of partitions that it does not own.
     pub replicates: bool,
-    /// What this process last knew of the ring, if it was a member before.
+    /// This process's last view of the ring, if it was a member before.
     pub former: Option<PreviousMembership>,
 }
 

@@ -176,7 +176,7 @@ impl LoadHandler<'_> {
         }
     }
 
-    /// What must happen before a request for this key can execute.
+    /// The step that a request for this key needs before it can execute.
     pub(in crate::cache) fn key_need(&self, id: PartitionId, key: &[u8], source: &BackingSource, now: Time) -> KeyNeed {
         let Some(partition) = self.store.partition(id) else { return KeyNeed::Nothing };
         let data = partition.read();

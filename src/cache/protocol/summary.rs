@@ -1,4 +1,4 @@
-//! What a replica and its owner exchange to compare their entries: groups of keys, and a summary of each entry.
+//! Key groups and entry summaries, which a replica and its owner exchange to compare their entries.
 //!
 //! The comparison (anti-entropy) has two steps. The nodes first compare one digest per group, and then the summaries of
 //! the entries in each group that differs. `service::repair` drives it.

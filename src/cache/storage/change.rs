@@ -30,7 +30,7 @@ use crate::types::Version;
 
 const FORMAT: u8 = 1;
 
-/// What a write did to an entry.
+/// The effect of a write on an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::cache) enum Effect<'a> {
     Set {

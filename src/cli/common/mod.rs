@@ -1,4 +1,4 @@
-//! What all commands share. Uses no other part of `cli`.
+//! Code shared by all commands. Uses no other part of `cli`.
 //!
 //! Every error becomes a one-line message and an exit code. A client command writes its results through `Output`, which
 //! treats a closed pipe as a normal end. Start at `exit`, then `client`.

@@ -107,7 +107,7 @@ struct MemStoreState {
     watches_paused: bool,
 }
 
-/// What a rollback needs to undo one write.
+/// The undo record of one write, used by rollbacks.
 #[derive(Debug)]
 struct UndoRecord {
     /// The store's last revision before the write.

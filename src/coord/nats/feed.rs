@@ -81,7 +81,7 @@ pub(super) struct Delivery {
     pub(super) published_nanos: i128,
 }
 
-/// What a feed yields.
+/// An item of a feed.
 pub(super) enum FeedEvent {
     Delivery(Delivery),
     /// Nothing new and nothing missed. Carries the server's revision as of its previous heartbeat.

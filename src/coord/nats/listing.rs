@@ -24,7 +24,7 @@ pub(super) struct FeedListing {
     head: Revision,
 }
 
-/// What one consumer must deliver before the listing is complete.
+/// The messages that one consumer must deliver before the listing is complete.
 pub(super) struct ExpectedKeys {
     pub(super) filter: String,
     /// Number of keys that match the filter.

@@ -1,4 +1,4 @@
-//! What a node reports about itself and the ring, independent of the transport.
+//! A node's reports about itself and the ring, independent of the transport.
 //!
 //! HTTP and plain NATS queries share this code, so they return the same JSON. Start at [`NodeView`]. [`bodies`] renders
 //! a view as JSON, `metrics` converts its contents to metrics, and [`front`] implements it for a cache node.

@@ -1,4 +1,4 @@
-//! What the listener serves: an `App`, held in an `AppSlot` so that it can change once the node has started.
+//! The `App` that the listener serves. It is held in an `AppSlot`, so that it can change once the node has started.
 
 use std::convert::Infallible;
 

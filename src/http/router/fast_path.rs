@@ -12,7 +12,7 @@ use super::guard::RequestGuard;
 use crate::http::handlers::{AppState, rest};
 use crate::rpc::trace::Span;
 
-/// What is needed to authenticate a request and call its handler without the router.
+/// The state needed to authenticate a request and call its handler without the router.
 #[derive(Clone)]
 pub(super) struct FastPath {
     state: Arc<AppState>,

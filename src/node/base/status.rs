@@ -99,7 +99,7 @@ pub struct PartitionStatus {
     /// Whether it has fewer live in-sync replicas than it should: the configured number, or one per node in a smaller
     /// ring.
     pub under_replicated: bool,
-    /// What it is waiting for, if all its replicas are lost.
+    /// The event that the partition is waiting for, if all its replicas are lost.
     pub waits: Option<LossWait>,
 }
 

@@ -51,7 +51,7 @@ pub(super) struct Session {
     pub(super) position: Position,
     /// This node's name, incarnation ID and settings, for the state machine.
     pub(super) node_identity: Identity,
-    /// What earlier incarnations knew about the ring.
+    /// The ring's metadata as earlier incarnations saw it.
     pub(super) backup: MetadataBackup,
     pub(super) timing: Timing,
     pub(super) router: Arc<Router>,

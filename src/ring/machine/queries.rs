@@ -81,7 +81,7 @@ impl Machine {
         takeover::all_waits(&self.state)
     }
 
-    /// What an ownerless partition is waiting for, if every replica in its claim is gone. Applies whichever node is to
+    /// The event that an ownerless partition awaits, if its claim has no replica left. Applies whichever node is to
     /// start it.
     pub fn waits(&self, partition: PartitionId) -> Option<WaitReport> {
         takeover::wait_report(&self.state, partition)

@@ -1,4 +1,4 @@
-//! What this process knows about where to send a request: each partition's owner, and each node's latency.
+//! This process's routing information: each partition's owner, and each node's latency.
 //!
 //! This knowledge may be out of date, and safety never depends on it: the receiver itself checks that it owns the
 //! partition. Start at `RouteTable`.

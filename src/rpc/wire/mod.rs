@@ -1,4 +1,4 @@
-//! What callers and owners agree on: subjects, message formats and the two traits at the ends of a call. Does no I/O.
+//! The protocol between callers and owners: subjects, message formats and the traits at both ends. Does no I/O.
 //!
 //! Nodes of different releases share a ring during an upgrade, so a subject or format may only be extended in ways that
 //! an older node can ignore or reject. Start at `envelope`.

@@ -82,7 +82,7 @@ struct PartitionValidity {
     progress: Mutex<PollProgress>,
 }
 
-/// What the poller knows about one partition.
+/// The poller's state for one partition.
 #[derive(Default)]
 struct PollProgress {
     /// The owner's epoch and last write version from the latest poll.

@@ -1,4 +1,4 @@
-//! What a node's front ends need to share its near cache: a reader, statistics, and invalidation by watched changes.
+//! Front-end access to a node's near cache: a reader, statistics, and invalidation by watched changes.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -37,7 +37,7 @@ pub(crate) fn previous_membership(state: &MachineState) -> Option<PreviousMember
     Some(PreviousMembership { generation: plan.generation, version: plan.version, members, was: lease.incarnation })
 }
 
-/// What this node's lease records about its previous incarnation. `None` in a first generation or without
+/// The lease's record of this node's previous incarnation. `None` in a first generation or without
 /// replication.
 pub(crate) fn rejoin_info(identity: &Identity) -> Option<RejoinInfo> {
     let prior_knowledge = |previous: &PreviousMembership| PriorKnowledge {

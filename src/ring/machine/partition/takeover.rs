@@ -220,7 +220,7 @@ pub(crate) fn all_waits(state: &MachineState) -> Vec<(PartitionId, WaitReport)> 
     lost.filter_map(|partition| Some((partition, wait_report(state, partition)?))).collect()
 }
 
-/// What an ownerless partition is waiting for, if every replica in its claim is gone. Applies whichever node is to
+/// The event that an ownerless partition awaits, if every replica in its claim is gone. Applies whichever node is to
 /// start it.
 pub(crate) fn wait_report(state: &MachineState, partition: PartitionId) -> Option<WaitReport> {
     let seen = state.view.claims.get(&partition)?;

@@ -227,7 +227,7 @@ pub(super) struct ReconcileContext {
     pub(super) draining: bool,
 }
 
-/// What the lease currently permits. This changes with every late heartbeat, so only the affected partitions are
+/// The lease's current permissions. They change with every late heartbeat, so only the affected partitions are
 /// reconciled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct LeasePermissions {

@@ -91,7 +91,7 @@ impl From<&Connections> for NatsBus {
     }
 }
 
-/// What the server counts against `max_payload`: the header block and the payload.
+/// The size that the server counts against `max_payload`: the header block and the payload.
 fn message_size(headers: &Headers, payload: &Bytes) -> usize {
     if headers.is_empty() {
         return payload.len();

@@ -81,6 +81,7 @@ fn apply_update(state: &mut MachineState, update: Update) {
         if meta.generation != state.identity.generation {
             shutdown::store_reset(state, format!("the ring has moved to generation {}", meta.generation));
         }
+        state.restoring.generation_began_at.get_or_insert(revision);
         return;
     }
     let is_own_lease = matches!(&key, Key::Lease(node) if *node == state.identity.node);

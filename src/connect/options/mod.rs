@@ -139,6 +139,13 @@ impl ConnectOptions {
         stripped.collect::<Vec<_>>().join(",")
     }
 
+    /// Checks the URLs and the files without connecting.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn check(&self) -> Result<(), ConnectError> {
+        let (addresses, credentials) = self.resolve()?;
+        self.client_options(&credentials, &addresses).await.map(drop)
+    }
+
     /// Parses the server list into one address per server.
     fn addresses(&self) -> Result<Vec<ServerAddr>, ConnectError> {
         let urls =
@@ -219,7 +226,7 @@ async fn with_credentials(
         Credentials::NkeySeed(seed) => options.nkey(seed.clone()),
         #[cfg(feature = "nkeys")]
         Credentials::CredsFile(file) => {
-            let fail = |reason| ConnectError::CredsFile { file: file.display().to_string(), reason };
+            let fail = |reason| ConnectError::CredsFile { file: text_file::name(file), reason };
             let text = text_file::read(file).map_err(fail)?;
             options.credentials(&text).map_err(|error| fail(error.to_string()))?
         }

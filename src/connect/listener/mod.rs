@@ -9,6 +9,7 @@
 //! only while that connection is up, because another server may not yet know of the requester's inbox subscription. In
 //! a cluster, responses are sent on the listener's connection too. Start at `run`.
 
+mod admission;
 mod dial;
 mod login;
 mod protocol;
@@ -68,7 +69,7 @@ pub(crate) struct ListenerSubscription {
     listener: Listener,
     /// The subscription's ID in the NATS protocol.
     sid: u64,
-    messages: mpsc::Receiver<RawMessage>,
+    messages: mpsc::Receiver<admission::QueuedMessage>,
 }
 
 impl std::fmt::Debug for Listener {
@@ -139,7 +140,7 @@ impl Listener {
 impl ListenerSubscription {
     /// The next message; `None` once the subscription has ended.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<RawMessage>> {
-        self.messages.poll_recv(cx)
+        self.messages.poll_recv(cx).map(|queued| queued.map(|(message, _permit)| message))
     }
 
     /// Unsubscribes after `extra_messages` more, all of which are still delivered.

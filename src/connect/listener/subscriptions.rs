@@ -10,6 +10,7 @@ use std::collections::{HashMap, VecDeque};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
+use super::admission::{QueuedMessage, admit};
 use super::protocol::RawMessage;
 
 /// Largest message count that servers accept in `UNSUB`. A larger count unsubscribes immediately.
@@ -44,7 +45,7 @@ enum PingPurpose {
 struct SubscriptionState {
     subject: String,
     queue: Option<String>,
-    sender: mpsc::Sender<RawMessage>,
+    sender: mpsc::Sender<QueuedMessage>,
     /// Messages received on the current connection. The server's count also restarts on each connection.
     received: u64,
     auto_unsubscribe: Option<AutoUnsubscribe>,
@@ -74,7 +75,7 @@ impl ListenerSubscriptions {
         subject: &str,
         queue: Option<&str>,
         capacity: usize,
-    ) -> (u64, mpsc::Receiver<RawMessage>) {
+    ) -> (u64, mpsc::Receiver<QueuedMessage>) {
         self.last_sid += 1;
         let (sender, messages) = mpsc::channel(capacity);
         let (subject, queue) = (subject.to_owned(), queue.map(str::to_owned));
@@ -120,7 +121,7 @@ impl ListenerSubscriptions {
         // The subscription may have just been removed.
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return true };
         subscription.received += 1;
-        let delivered = !matches!(subscription.sender.try_send(message), Err(TrySendError::Full(_)));
+        let delivered = !matches!(subscription.sender.try_send(admit(message)), Err(TrySendError::Full(_)));
         self.remove_if_ended(sid);
         delivered
     }

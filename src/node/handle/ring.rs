@@ -492,4 +492,13 @@ impl Caller for Ring {
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
         self.inner.router.call_many(calls, timeout).await
     }
+
+    async fn call_many_within(
+        &self,
+        calls: &[OneCall],
+        timeout: Duration,
+        max_bytes: usize,
+    ) -> Vec<Option<Result<Reply, CallError>>> {
+        self.inner.router.call_many_within(calls, timeout, max_bytes).await
+    }
 }

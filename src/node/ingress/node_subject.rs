@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::read_failover::LIVENESS_PROBE;
-use super::state::Ingress;
+use super::state::{Ingress, admit};
 use crate::node::handoff::{PendingOffer, seal_verdict};
 use crate::node::replication::{HandoffHeader, decode_request, encode_response, replica_spans};
 use crate::replica::{ReplicationRequest, ReplicationResponse};
@@ -31,7 +31,7 @@ use crate::rpc::{
     relayed_response,
 };
 use crate::service::{Form, Request};
-use crate::types::{Epoch, NodeId, Time};
+use crate::types::{AdmissionBudget, Epoch, NodeId, Share, Time};
 
 /// Minimum number of worker threads at which a backlog of reads is spread over other tasks. With fewer, the NATS
 /// connection and the reader task already keep all threads busy.
@@ -134,8 +134,11 @@ impl Ingress {
             Ok(opened) => opened,
             Err(error) => return self.reject_undecodable(message.reply, &error).await,
         };
+        if let Err(rejection) = admit(&message).await {
+            return Box::pin(self.reject_call(message.reply, head, rejection)).await;
+        }
         if head.operation == BATCH_OPERATION {
-            return self.handle_batch(message.reply, payload, head.trace);
+            return Box::pin(self.handle_batch(message.reply, head, payload)).await;
         }
         if let Some(operation) = head.operation.strip_prefix(REPLICA_READ_PREFIX).map(str::to_owned) {
             return self.read_replica(message.reply, operation, head, payload).await;
@@ -144,19 +147,25 @@ impl Ingress {
         if is_retry && head.once.is_none() {
             return self.reject_retry_without_id(message.reply, form).await;
         }
-        let response_target = match (message.reply, form) {
-            (Some(reply), Form::Plain) => ResponseTarget::Plain(reply),
-            (Some(reply), Form::Native) => ResponseTarget::Native(reply),
-            (None, _) => ResponseTarget::Nobody,
-        };
-        let job = Job::from_head(head, payload, self.clock.now(), is_retry, response_target);
+        let job = Job::from_head(head, payload, self.clock.now(), is_retry, response_target(message.reply, form));
         self.server.dispatch(job).await;
+    }
+
+    async fn reject_call(&self, reply: Option<String>, head: CallHead, rejection: Refusal) {
+        let (target, is_retry) = (response_target(reply, head.form()), false);
+        self.server.reject(Job::from_head(head, Bytes::new(), self.clock.now(), is_retry, target), rejection).await;
     }
 
     /// Handles a batch of requests in a separate task, so that those waiting for replication do not block the
     /// subscription.
-    fn handle_batch(&self, reply: Option<String>, payload: Bytes, trace: Option<String>) {
-        let Some(subject) = reply else { return };
+    async fn handle_batch(&self, reply: Option<String>, head: CallHead, payload: Bytes) {
+        let budget = AdmissionBudget::process();
+        // The calls are held as received, and decoded.
+        let Some(memory) = budget.try_reserve(Share::Requests, 2 * payload.len()) else {
+            budget.record_rejection(Share::Requests);
+            return self.reject_call(reply, head, Refusal::no_memory()).await;
+        };
+        let (Some(subject), trace) = (reply, head.trace) else { return };
         let (server, bus, node) = (Arc::clone(&self.server), Arc::clone(&self.bus), self.me.node.clone());
         self.tasks.spawn(async move {
             let head = ReplyHead::Ok { node, epoch: Epoch::ZERO };
@@ -168,6 +177,7 @@ impl Ingress {
             if let Err(error) = bus.publish(message).await {
                 tracing::debug!(%error, "failed to send responses");
             }
+            drop(memory);
         });
     }
 
@@ -340,6 +350,14 @@ impl Ingress {
         let (Some(subject), Some(status)) = (message.reply, self.queries.status()) else { return };
         let payload = status.answer().encode();
         self.send(Message { subject, payload, ..Message::default() }).await;
+    }
+}
+
+fn response_target(reply: Option<String>, form: Form) -> ResponseTarget {
+    match (reply, form) {
+        (Some(reply), Form::Plain) => ResponseTarget::Plain(reply),
+        (Some(reply), Form::Native) => ResponseTarget::Native(reply),
+        (None, _) => ResponseTarget::Nobody,
     }
 }
 

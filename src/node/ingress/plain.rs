@@ -11,13 +11,13 @@ use bytes::Bytes;
 use futures::FutureExt;
 
 use super::read_failover::{ReadRouting, respond_to_read};
-use super::state::{Ingress, MAX_ASYNC_QUERIES};
+use super::state::{Ingress, MAX_ASYNC_QUERIES, admit};
 use crate::node::base::LaterAnswer;
 use crate::rpc::server::{Job, Refusal, ResponseTarget, plain_message};
 use crate::rpc::trace::{Span, with_trace_context};
 use crate::rpc::{Message, REQUEST_ID_HEADER, TRACE_HEADER, UNREADABLE_HEADER, parse_traceparent, subject};
 use crate::service::{Form, Request, ServiceError};
-use crate::types::{DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId};
+use crate::types::{AdmissionBudget, DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId, Share};
 
 /// Marks a no-op message. A node that is unsubscribing publishes these to reach the message count at which its
 /// subscription ends; see `subscriptions`.
@@ -57,6 +57,13 @@ impl Ingress {
     /// Dispatches a plain request, and returns the error if it was rejected here. `key` is the key in the subject, if
     /// any.
     async fn plain_request(&self, operation: &str, key: Option<&str>, message: Message) -> Option<ServiceError> {
+        if let Err(rejection) = admit(&message).await {
+            let error = ServiceError::new(rejection.code(), rejection.message());
+            if let Some(reply) = message.reply {
+                self.respond(plain_message(reply, Err(rejection))).await;
+            }
+            return Some(error);
+        }
         if self.query_names.contains(&operation) {
             self.handle_query(operation, key, message).await;
             return None;
@@ -172,7 +179,7 @@ impl Ingress {
             let span = ingress_span(query, &message);
             let response = with_trace_context(span.context(), response)
                 .map(move |result| result.inspect_err(|error| span.fail(&error.code)));
-            return self.respond_async(reply, response.boxed()).await;
+            return self.respond_async(reply, message.payload.len(), response.boxed()).await;
         }
         let payload = match key {
             Some(key) => serde_json::json!({ "key": key }).to_string().into(),
@@ -186,10 +193,16 @@ impl Ingress {
     }
 
     /// Responds from a separate task when the query completes. Concurrency is limited because responses may be large.
-    async fn respond_async(&self, reply: String, response: LaterAnswer) {
+    async fn respond_async(&self, reply: String, request_bytes: usize, response: LaterAnswer) {
         let Ok(permit) = Arc::clone(&self.query_permits).try_acquire_owned() else {
             let reason = format!("the node is already handling its limit of {MAX_ASYNC_QUERIES} requests of this kind");
             return self.respond(plain_message(reply, Err(Refusal::Overloaded(reason)))).await;
+        };
+        let budget = AdmissionBudget::process();
+        // The request is held as received, and as encoded commands.
+        let Some(memory) = budget.try_reserve(Share::Requests, 2 * request_bytes) else {
+            budget.record_rejection(Share::Requests);
+            return self.respond(plain_message(reply, Err(Refusal::no_memory()))).await;
         };
         let bus = Arc::clone(&self.bus);
         self.tasks.spawn(async move {
@@ -198,7 +211,7 @@ impl Ingress {
             let timed_out = || Err(ServiceError::new(ErrorCode::Unknown, message));
             let result = tokio::time::timeout(MAX_TIMEOUT, response).await.unwrap_or_else(|_| timed_out());
             let _ = bus.answer(plain_message(reply, result.map_err(Refusal::Service))).await;
-            drop(permit);
+            drop((permit, memory));
         });
     }
 

@@ -13,15 +13,34 @@ use crate::node::replication::{ReplicaManager, ReplicaReads};
 use crate::ring::Input;
 use crate::rpc::envelope::EnvelopeError;
 use crate::rpc::micro::MicroService;
-use crate::rpc::server::Server;
+use crate::rpc::server::{Refusal, Server};
 use crate::rpc::{Bus, Message, RouteTable};
 use crate::service::{ReadThrough, Request, Service, ServiceError};
-use crate::types::{Clock, KeyHash, NodeId, PartitionCount, Throttle};
+use crate::types::{AdmissionBudget, Clock, KeyHash, NodeId, OVERLOADED_HEADER, PartitionCount, Share, Throttle};
 
 /// Maximum number of concurrent asynchronous queries.
 pub(in crate::node) const MAX_ASYNC_QUERIES: usize = 64;
 /// Minimum interval between log lines about malformed messages.
 pub(in crate::node) const MALFORMED_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The room that unsent messages must leave before a further request is read, and how long to wait for it.
+const RESPONSE_ROOM_BYTES: usize = 64 * 1024;
+const RESPONSE_ROOM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Admits a client's request that has been taken from a subscription.
+///
+/// The size of a response is unknown until it exists, so the reader pauses while earlier responses fill the budget.
+/// Requests wait in the subscription meanwhile, where they take far less memory.
+pub(super) async fn admit(message: &Message) -> Result<(), Refusal> {
+    if message.headers.first().is_some_and(|(name, _)| name == OVERLOADED_HEADER) {
+        return Err(Refusal::no_memory());
+    }
+    let budget = AdmissionBudget::process();
+    if budget.has_room(Share::Outgoing, RESPONSE_ROOM_BYTES) {
+        return Ok(());
+    }
+    let room = Box::pin(budget.reserve(Share::Outgoing, RESPONSE_ROOM_BYTES, RESPONSE_ROOM_TIMEOUT)).await;
+    room.map(drop).ok_or_else(Refusal::no_memory)
+}
 
 /// Produces the responses that need the node's handle. This is a trait because `Ring` is defined in a higher sub-layer,
 /// `handle`.

@@ -537,6 +537,15 @@ impl Caller for Router {
     }
 
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
-        self.call_batch(&calls, timeout).await
+        self.call_all(&calls, timeout).await
+    }
+
+    async fn call_many_within(
+        &self,
+        calls: &[OneCall],
+        timeout: Duration,
+        max_bytes: usize,
+    ) -> Vec<Option<Result<Reply, CallError>>> {
+        self.call_batch(calls, timeout, max_bytes).await
     }
 }

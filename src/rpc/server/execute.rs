@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 
 use super::confirm::{await_confirmation, premature_confirmation};
-use super::job::Job;
+use super::job::{Job, charge_waiting};
 use super::notice::Notice;
 use super::response::Refusal;
 use super::{PartitionMode, Server};
@@ -29,6 +29,7 @@ const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 impl Server {
     /// Polls the execution once inline, and spawns a task only if it has to wait.
     pub(super) fn run(self: &Arc<Self>, grant: Grant, job: Job) {
+        let waiting_bytes = job.waiting_bytes();
         let mut execution = match &job.trace {
             None => Arc::clone(self).execute(grant, job, Span::NONE).boxed(),
             Some(trace) => {
@@ -42,7 +43,11 @@ impl Server {
             }
         };
         if (&mut execution).now_or_never().is_none() {
-            self.parts.process.spawn_on(&self.tasks, execution);
+            let memory = charge_waiting(waiting_bytes);
+            self.spawn(async move {
+                execution.await;
+                drop(memory);
+            });
         }
     }
 
@@ -119,7 +124,7 @@ impl Server {
         // Time out early, so that the error reaches the caller before its deadline.
         let remaining = remaining.saturating_sub((remaining / 10).min(TIMEOUT_MARGIN));
         let rejection = match tokio::time::timeout(remaining, preparation).await {
-            Ok(Ok(())) => return self.dispatch_again(VecDeque::from([job])),
+            Ok(Ok(())) => return self.dispatch_again(VecDeque::from([(job, None)])),
             Ok(Err(error)) => Refusal::Service(error),
             Err(_) => Refusal::NotExecuted(
                 "a dependency, such as the backing database, was not ready before the deadline".to_owned(),

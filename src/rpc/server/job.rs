@@ -8,7 +8,10 @@ use super::response::ResponseTarget;
 use crate::rpc::routes::Route;
 use crate::rpc::wire::envelope::{CallHead, DedupHead, EnvelopeError, seal};
 use crate::service::{Form, Request};
-use crate::types::{Epoch, PartitionId, Time};
+use crate::types::{AdmissionBudget, BudgetPermit, Epoch, PartitionId, Share, Time};
+
+/// The memory of a waiting request apart from its payload: its task, timer and subjects.
+const WAITING_JOB_BYTES: usize = 2048;
 
 /// A request awaiting execution, with its routing data.
 #[derive(Debug)]
@@ -48,6 +51,26 @@ impl Job {
         Self::from_head(head, payload, now, is_retry, target)
     }
 
+    /// The memory that the request holds while it waits, with one copy of its payload for the service. `None` for a
+    /// caller in this process, which accounts for its own memory.
+    pub(super) fn waiting_bytes(&self) -> Option<usize> {
+        match self.answer {
+            ResponseTarget::Here(_) => None,
+            _ => Some(WAITING_JOB_BYTES + 2 * self.request.payload.len()),
+        }
+    }
+
+    /// Whether the admission budget would let the request wait. Counts a rejection if not.
+    pub(super) fn is_admissible(&self) -> bool {
+        let Some(bytes) = self.waiting_bytes() else { return true };
+        let budget = AdmissionBudget::process();
+        let has_room = budget.has_room(Share::Requests, bytes);
+        if !has_room {
+            budget.record_rejection(Share::Requests);
+        }
+        has_room
+    }
+
     /// Encodes the request for forwarding to the owner, with one more hop and the time remaining at `now`.
     pub(super) fn encode_forwarded(&self, route: &Route, now: Time) -> Result<Bytes, EnvelopeError> {
         let Request { operation, key, payload, form, once: dedup, .. } = &self.request;
@@ -64,4 +87,9 @@ impl Job {
         };
         seal(&head, payload)
     }
+}
+
+/// Counts the [`Job::waiting_bytes`] of a request that has begun to wait.
+pub(super) fn charge_waiting(bytes: Option<usize>) -> Option<BudgetPermit> {
+    bytes.map(|bytes| AdmissionBudget::process().charge(Share::Requests, bytes))
 }

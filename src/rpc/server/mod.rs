@@ -32,9 +32,10 @@ use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{Message, Reply, reply_relay};
 use crate::service::Grant;
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, PartitionId, Time};
+use crate::types::{BudgetPermit, Epoch, PartitionId, Time};
 
 pub use job::Job;
+use job::charge_waiting;
 pub use notice::{Notice, Notices};
 pub use observer::{RequestObserver, Unobserved};
 pub use parts::{ServerLimits, ServerParts};
@@ -53,12 +54,15 @@ enum PartitionMode {
     Serving(Grant),
 }
 
+/// A parked request, with its part of the admission budget.
+type ParkedJob = (Job, Option<BudgetPermit>);
+
 /// The request state of one partition.
 #[derive(Debug, Default)]
 struct RequestSlot {
     mode: PartitionMode,
     running: usize,
-    parked: VecDeque<Job>,
+    parked: VecDeque<ParkedJob>,
 }
 
 /// How a request is handled.
@@ -137,6 +141,9 @@ impl Server {
                         Refusal::NotExecuted("the owner's lease is suspended".into()),
                     );
                 }
+                if !job.is_admissible() {
+                    return DispatchDecision::Reject(job, Refusal::no_memory());
+                }
                 let limit = self.parts.limits.running;
                 if self.running.fetch_add(1, Ordering::Relaxed) >= limit {
                     self.running.fetch_sub(1, Ordering::Relaxed);
@@ -175,8 +182,11 @@ impl Server {
             let reason = format!("{limit} requests are already waiting for partition {}", job.partition);
             return DispatchDecision::Reject(job, Refusal::Overloaded(reason));
         }
-        let partition = job.partition;
-        slot.parked.push_back(job);
+        if !job.is_admissible() {
+            return DispatchDecision::Reject(job, Refusal::no_memory());
+        }
+        let (partition, memory) = (job.partition, charge_waiting(job.waiting_bytes()));
+        slot.parked.push_back((job, memory));
         self.parts.observer.held_back(partition, slot.parked.len());
         self.request_parked.notify_one();
         // Warn the node while a quarter of the queue is still free.
@@ -190,7 +200,8 @@ impl Server {
         self.parts.notices.add(notice);
     }
 
-    async fn reject(&self, job: Job, rejection: Refusal) {
+    /// Responds to a request without executing it.
+    pub(crate) async fn reject(&self, job: Job, rejection: Refusal) {
         self.parts.observer.answered(&job.request.operation, rejection.code(), Duration::ZERO);
         // A router retries unexecuted requests, and reports the failure itself if it gives up.
         if matches!(job.answer, ResponseTarget::Plain(_)) || !matches!(rejection, Refusal::NotExecuted(_)) {
@@ -282,13 +293,14 @@ impl Server {
     }
 
     /// Dispatches in a separate task, because the caller may be the node's event loop, which must not execute requests.
-    fn dispatch_again(self: &Arc<Self>, parked: VecDeque<Job>) {
+    fn dispatch_again(self: &Arc<Self>, parked: VecDeque<ParkedJob>) {
         if parked.is_empty() {
             return;
         }
         let server = Arc::clone(self);
         self.spawn(async move {
-            for job in parked {
+            for (job, memory) in parked {
+                drop(memory);
                 server.dispatch(job).await;
             }
         });
@@ -310,9 +322,10 @@ impl Server {
     pub async fn expire_parked(&self) {
         let now = self.parts.clock.now();
         for partition in self.parts.partitions.ids() {
-            let expired: VecDeque<Job> = match self.slot(partition) {
+            let expired: VecDeque<ParkedJob> = match self.slot(partition) {
                 Some(mut slot) if !slot.parked.is_empty() => {
-                    let (expired, still_parked) = slot.parked.drain(..).partition(|job: &Job| job.deadline <= now);
+                    let (expired, still_parked) =
+                        slot.parked.drain(..).partition(|(job, _): &ParkedJob| job.deadline <= now);
                     slot.parked = still_parked;
                     if !slot.parked.is_empty() {
                         self.request_parked.notify_one();
@@ -321,7 +334,7 @@ impl Server {
                 }
                 _ => continue,
             };
-            for job in expired {
+            for (job, _) in expired {
                 let reason = format!("partition {partition} had no serving owner before the deadline");
                 self.reject(job, Refusal::NotExecuted(reason)).await;
             }
@@ -368,7 +381,7 @@ impl Server {
         self.closed.store(true, Ordering::SeqCst);
         for partition in self.parts.partitions.ids() {
             let parked = self.slot(partition).map(|mut slot| std::mem::take(&mut slot.parked)).unwrap_or_default();
-            for job in parked {
+            for (job, _) in parked {
                 self.reject(job, Refusal::NotExecuted("the node is leaving the ring".into())).await;
             }
         }

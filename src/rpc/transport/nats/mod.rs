@@ -21,12 +21,15 @@ use crate::connect::{
     Bundler, Connection, Connections, ExpectedResponder, InboxError, Listener, Outbound, SEND_TIMEOUT,
 };
 use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Subscription, reply_relay, subject};
+use crate::types::{AdmissionBudget, Share};
 use listener_source::ListenerSource;
 
 /// How long to wait for the listener's round trip before treating the link as slow.
 const LISTENER_FLUSH_WAIT: Duration = Duration::from_millis(500);
 /// How long a round trip to the server may take.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Smaller payloads do not count against the admission budget: the length of the client's send queue bounds them.
+const COUNTED_PAYLOAD_MIN_BYTES: usize = 1024;
 
 /// [`Bus`] over a [`Connection`]. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -69,6 +72,10 @@ impl NatsBus {
 
     async fn publish_single(&self, message: Message) -> Result<(), BusError> {
         let Message { subject, reply, headers, payload } = message;
+        let payload = match payload.len() {
+            ..COUNTED_PAYLOAD_MIN_BYTES => payload,
+            bytes => AdmissionBudget::process().charge(Share::Outgoing, bytes).attach(payload),
+        };
         let message = Outbound { subject: subject.into(), reply, headers: header_map(&headers)?, payload };
         self.bundler().send_single(message, None).await.map_err(|error| self.to_bus_error(error))
     }
@@ -150,6 +157,8 @@ impl Bus for NatsBus {
         timeout: Duration,
     ) -> Result<Message, RequestError> {
         self.check_sendable(&headers, &payload)?;
+        let is_replication = subject::last_token(subject) == subject::Intent::Copy.token();
+        let _memory = is_replication.then(|| AdmissionBudget::process().charge_replication(payload.len()));
         let inbox = self.connection.inbox();
         let response = match header_map(&headers)? {
             None if subject::takes_bundles(subject) => inbox.request_node(subject, payload, timeout).await,

@@ -38,6 +38,7 @@ pub use common::exit::{CliError, Code};
 pub use serve::configure_allocator;
 
 use args::{Cli, CliCommand};
+use common::logging;
 
 /// Runs the program and returns its exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -57,11 +58,8 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         },
         Err(error) => usage(&error, &arguments).map(|()| ExitCode::SUCCESS),
     };
-    result.unwrap_or_else(|failure| {
-        // stderr may be closed.
-        let _ = writeln!(io::stderr(), "{failure}");
-        ExitCode::from(failure.code as u8)
-    })
+    logging::finish(result.as_ref().err());
+    result.unwrap_or_else(|failure| ExitCode::from(failure.code as u8))
 }
 
 fn typo_warnings() -> Vec<String> {

@@ -21,6 +21,7 @@ mod admin;
 mod auth;
 mod bad_input;
 mod batches;
+mod blocked_output;
 mod client_snippets;
 mod commands;
 mod common_mistakes;

@@ -124,7 +124,9 @@ async fn handshake(
 
 async fn start_tls(socket: Socket, address: &ServerAddr, options: &ConnectOptions) -> Result<Socket, String> {
     let name = ServerName::try_from(address.host().to_owned()).map_err(|error| error.to_string())?;
-    let connector = TlsConnector::from(Arc::new(options.tls.load_client_config()?));
+    let tls = options.tls.clone();
+    let config = tokio::task::spawn_blocking(move || tls.load_client_config()).await;
+    let connector = TlsConnector::from(Arc::new(config.map_err(|error| error.to_string())??));
     let socket = connector.connect(name, socket).await.map_err(|error| error.to_string())?;
     Ok(Box::new(socket))
 }

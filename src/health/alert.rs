@@ -52,6 +52,10 @@ pub enum AlertKind {
     NodeDegraded,
     /// Persistence is failing: a node cannot write to its data directory.
     KeepFailing,
+    /// A node keeps failing soon after it starts. The coordinator raises this alert, and the detail names the node.
+    CrashLoop,
+    /// The nodes have different lease durations. The coordinator raises this alert.
+    LeasesDiffer,
 }
 
 impl AlertKind {
@@ -67,6 +71,8 @@ impl AlertKind {
         Self::DatabaseBehind,
         Self::NodeDegraded,
         Self::KeepFailing,
+        Self::CrashLoop,
+        Self::LeasesDiffer,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -82,6 +88,8 @@ impl AlertKind {
             Self::DatabaseBehind => "database-behind",
             Self::NodeDegraded => "node-degraded",
             Self::KeepFailing => "keep-failing",
+            Self::CrashLoop => "crash-loop",
+            Self::LeasesDiffer => "leases-differ",
         }
     }
 
@@ -100,6 +108,7 @@ impl AlertKind {
             // These conditions are already measured over a time window.
             Self::LeaseMarginLow | Self::NodeDegraded => 0,
             Self::KeepFailing => 1,
+            Self::CrashLoop | Self::LeasesDiffer => 0,
         })
     }
 
@@ -123,6 +132,8 @@ impl AlertKind {
             Self::KeepFailing => {
                 "check free space and permissions of --data-dir; restart the node if it failed at startup"
             }
+            Self::CrashLoop => "read the log of the failing node; if it will not return, run 'nats-ring forget NODE'",
+            Self::LeasesDiffer => "restart nodes until all have the same --lease",
         }
     }
 }

@@ -71,6 +71,10 @@ pub(crate) struct RingSignals {
     pub(crate) lease: Duration,
     /// The reason that replicas cannot be written to the data directory.
     pub(crate) persistence_error: Option<String>,
+    /// The nodes that keep failing soon after they start. Set on the coordinator only.
+    pub(crate) crash_loops: Option<String>,
+    /// The members' lease durations, if they differ. Set on the coordinator only.
+    pub(crate) lease_difference: Option<String>,
 }
 
 /// One second's sample.
@@ -120,6 +124,8 @@ impl AlertRules {
             AlertKind::DatabaseBehind => vitals.database_trouble.clone(),
             AlertKind::NodeDegraded => load.degraded.clone(),
             AlertKind::KeepFailing => ring.persistence_error.clone(),
+            AlertKind::CrashLoop => ring.crash_loops.clone(),
+            AlertKind::LeasesDiffer => ring.lease_difference.clone(),
         };
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }

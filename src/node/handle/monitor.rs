@@ -189,6 +189,8 @@ impl Monitor {
 fn ring_signals(ring: &Ring) -> RingSignals {
     let (view, lease_margin) = (ring.inner.view.borrow().clone(), ring.inner.gates.borrow().margin());
     let machine = view.machine.as_ref().map(|machine| machine.lock());
+    let crash_loops = machine.as_ref().and_then(|machine| machine.describe_crash_loops());
+    let lease_difference = machine.as_ref().and_then(|machine| machine.describe_lease_difference());
     let (report, under_replicated, moves_due) = machine
         .map(|machine| (machine.brief_report(), machine.under_replicated(), machine.pending_handoffs()))
         .unwrap_or_default();
@@ -203,6 +205,8 @@ fn ring_signals(ring: &Ring) -> RingSignals {
         lease_margin: (!matches!(phase(&report, lease_margin), Phase::Joining | Phase::Left)).then_some(lease_margin),
         lease: ring.inner.parts.timing.lease,
         persistence_error: ring.inner.persistence_alert.get(),
+        crash_loops,
+        lease_difference,
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Machine;
-use super::coordinator::{failure_detector, reservations};
+use super::coordinator::{crash_loops, failure_detector, reservations};
 use super::generation::fencing;
 use super::partition::takeover;
 use super::state::{HandoffStep, MachineState, PartitionPhase, Stage};
@@ -139,6 +139,16 @@ impl Machine {
         if wanted == 0 { 0 } else { partition_count.saturating_sub(complete) }
     }
 
+    /// On the coordinator, describes the nodes that keep failing soon after they start, if there are any.
+    pub(crate) fn describe_crash_loops(&self) -> Option<String> {
+        self.state.coordination.coordinating.then(|| crash_loops::describe(&self.state))?
+    }
+
+    /// On the coordinator, lists the members by lease duration, if the durations differ.
+    pub(crate) fn describe_lease_difference(&self) -> Option<String> {
+        self.state.coordination.coordinating.then(|| failure_detector::describe_lease_difference(&self.state.view))?
+    }
+
     /// The ring configuration in force.
     pub(crate) fn config(&self) -> RingConfig {
         self.state.view.config_in_force()
@@ -207,7 +217,7 @@ fn member_reports(state: &MachineState) -> Vec<MemberReport> {
         if state.coordination.coordinating { state.id() } else { failure_detector::current_coordinator(state) };
     let report = |(node, seen): (&NodeName, &Revisioned<Member>)| MemberReport {
         node: node.clone(),
-        state: member_state(&state.view, node, &seen.record),
+        state: member_state(state, node, &seen.record),
         member: seen.record.clone(),
         owned: owned.get(node).copied().unwrap_or(0),
         coordinator: coordinator.as_ref().is_some_and(|id| id.node == *node),
@@ -223,14 +233,15 @@ fn owned_counts(view: &View) -> BTreeMap<NodeName, usize> {
     owned
 }
 
-fn member_state(view: &View, node: &NodeName, member: &Member) -> &'static str {
+fn member_state(state: &MachineState, node: &NodeName, member: &Member) -> &'static str {
+    let view = &state.view;
     let planned = view.plan_member(node).is_some_and(|id| id.incarnation == member.incarnation);
     let evicted = view
         .leases
         .get(node)
         .is_some_and(|seen| seen.record.incarnation == member.incarnation && seen.record.state == LeaseState::Evicted);
     // Members are ordered by `since`, so one that is no younger than the plan's youngest has had its turn to be
-    // planned.
+    // planned, unless it is held back.
     let was_planned = view.plan.as_ref().is_some_and(|plan| {
         plan.record.members.iter().map(|member| member.since).max().is_some_and(|youngest| member.since <= youngest)
     });
@@ -239,7 +250,7 @@ fn member_state(view: &View, node: &NodeName, member: &Member) -> &'static str {
         _ if evicted => "unreachable",
         MemberState::Draining if planned => "draining",
         MemberState::Active if planned => "active",
-        _ if was_planned => "unreachable",
+        _ if was_planned && crash_loops::held_back_until(state, node).is_none() => "unreachable",
         _ => "joining",
     }
 }

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod coordinator;
+mod crash_loops;
 mod explore;
 mod failures;
 mod generation_fencing;

@@ -2,6 +2,8 @@
 //!
 //! The right to act is always measured from when a lease write was sent, never from its acknowledgement.
 
+use std::time::Duration;
+
 use super::{records, shutdown};
 use crate::coord::{CasError, LeaseState, Revision};
 use crate::ring::event::Event;
@@ -247,7 +249,10 @@ fn heartbeat_done(state: &mut MachineState, sent: Time, result: &Result<Revision
         Ok(revision) => {
             let gap = lease.acked(*revision, sent, state.now);
             let until = lease.act_until(&state.timing);
-            if gap > state.timing.lease / 3 && guard::holds(Guard::ObserverGap) {
+            if gap > state.timing.lease / 3
+                && gap > shortest_watched_lease(state) / 3
+                && guard::holds(Guard::ObserverGap)
+            {
                 // After an outage, nodes recover one by one and this one may be first. Allow the others extra time.
                 state.observer.restart(state.now + gap.min(state.timing.lease));
             }
@@ -259,6 +264,14 @@ fn heartbeat_done(state: &mut MachineState, sent: Time, result: &Result<Revision
         // before retrying.
         Err(_) => lease.postpone(retry_at),
     }
+}
+
+/// The shortest live lease of another node in the view, or zero if there is none. A gap in this node's heartbeats that
+/// is short compared with it cannot have kept any other node from renewing.
+fn shortest_watched_lease(state: &MachineState) -> Duration {
+    let others = state.view.leases.iter().filter(|(node, _)| **node != state.identity.node);
+    let live = others.filter(|(_, seen)| seen.record.state == LeaseState::Live);
+    Duration::from_millis(live.map(|(_, seen)| seen.record.lease_ms).min().unwrap_or(0))
 }
 
 pub(super) fn notice_suspension(state: &mut MachineState) {

@@ -10,6 +10,7 @@ mod restore;
 mod slots;
 mod stage;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::coord::{LeaseState, Member, PlanRecord, Revision};
@@ -21,7 +22,7 @@ use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, NodeId, NodeName, PartitionId, Time};
 
-pub(super) use coordination::{Absence, Coordination, PlanInputs, PlanWrite};
+pub(super) use coordination::{Absence, Coordination, CrashHistory, PlanInputs, PlanWrite};
 pub(super) use partition::{Claiming, Handoff, HandoffStep, PartitionPhase, PartitionSlot, RunningHook};
 pub(super) use replica_set::{ClaimChange, FollowerSilence, Learner, ReplicaSetState};
 pub(super) use restore::RestoreState;
@@ -56,6 +57,8 @@ pub(super) struct MachineState {
     /// The expiry timers of the leases that this node watches.
     pub(super) observer: LeaseObserver,
     pub(super) coordination: Coordination,
+    /// The recent failures of each node whose member record is active.
+    pub(super) crash_histories: BTreeMap<NodeName, CrashHistory>,
     pub(super) slots: Slots,
     /// The node-wide state at the last reconciliation, to detect changes.
     pub(super) last_reconcile_context: Option<(ReconcileContext, LeasePermissions)>,
@@ -97,6 +100,7 @@ impl MachineState {
             member_conflict_at: None,
             observer: LeaseObserver::default(),
             coordination: Coordination::default(),
+            crash_histories: BTreeMap::new(),
             slots,
             last_reconcile_context: None,
             started_at: now,

@@ -144,6 +144,8 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         coordination,
         slots,
         last_reconcile_context,
+        // This only delays the third join of a node. Its times would multiply the states.
+        crash_histories: _,
         // These matter only in later generations, which the model does not have.
         started_at: _,
         restoring: _,

@@ -153,6 +153,8 @@ fn node_overview(
         node: name.clone(),
         state: match lease.state {
             LeaseState::Left => NodeState::Left,
+            // The node was forgotten, or it drained and could not end its lease.
+            LeaseState::Evicted if member.is_some_and(|member| member.state == MemberState::Left) => NodeState::Left,
             LeaseState::Evicted => NodeState::Evicted,
             LeaseState::Live if observation.suspects.contains(name) => NodeState::Suspect,
             LeaseState::Live if draining => NodeState::Draining,

@@ -102,6 +102,9 @@ pub(super) enum ClientCommand {
     /// Report that a node's process has died, for immediate failover
     #[command(after_help = ended::EXAMPLES)]
     Ended(ended::EndedArgs),
+    /// Declare that a dead node will not return
+    #[command(after_help = placement::FORGET_EXAMPLES)]
+    Forget(placement::ForgetArgs),
     /// Stream ring events
     #[command(after_help = watch::EXAMPLES)]
     Watch(watch::WatchArgs),
@@ -159,6 +162,7 @@ async fn dispatch(command: ClientCommand) -> CommandResult {
         ClientCommand::Plan(args) => plan::plan(args).await,
         ClientCommand::SafeToStop(args) => maintenance::safe_to_stop(args).await,
         ClientCommand::Ended(args) => ended::ended(args).await,
+        ClientCommand::Forget(args) => placement::forget(args).await,
         ClientCommand::Watch(args) => watch::watch(args).await,
         ClientCommand::Alerts(args) => alerts::alerts(args).await,
         ClientCommand::Journal(args) => journal::journal(args).await,

@@ -46,6 +46,7 @@ mod http_degraded_states;
 mod http_shutdown;
 mod key_hash;
 mod loading;
+mod overload;
 mod planner;
 mod replica_reads;
 mod rest;

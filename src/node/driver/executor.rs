@@ -77,7 +77,12 @@ impl Executor {
             Action::Cas { op, key, expected, record, heartbeat, subscribe, timeout } => {
                 self.cas(CasWrite { op, key, expected, record, timeout }, heartbeat, subscribe);
             }
-            Action::OpenGate(until) => self.gate.open_until(until),
+            Action::OpenGate(until) => {
+                if self.parts.timing.is_margin_low(self.gate.margin()) {
+                    self.replicas.slow_down_full_syncs();
+                }
+                self.gate.open_until(until);
+            }
             Action::CloseGate => self.gate.close(),
             Action::Route { partition, owner } => self.pending_routes.push((partition, owner)),
             Action::Park { partition, epoch } => {

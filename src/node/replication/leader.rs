@@ -385,7 +385,7 @@ impl LeaderHandle {
 
     /// Number of replicas that have the committed writes. Includes members that a pending change removes, since commits
     /// still wait for them.
-    fn committed_replicas(&self) -> ReplicationState {
+    pub(super) fn committed_replicas(&self) -> ReplicationState {
         let state = self.state();
         ReplicationState { in_sync: state.settled_replicas, ..state.replication }
     }

@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 
 use super::context::ReplicationContext;
 use super::leader::LeaderHandle;
 use super::leader_task::drive;
 use super::log_budget::LogBudget;
 use super::progress::FullSyncProgress;
-use super::rate_limit::SyncRateLimiter;
+use super::rate_limit::{SyncPermits, SyncRateLimiter};
 use super::ring_facts::RingFacts;
 use crate::node::base::{NodeParts, Supervisor, catch_panic, catch_panic_sync, replica_bounds};
 use crate::node::events::EventSender;
@@ -112,7 +112,7 @@ impl ReplicaManager {
             events,
             response_timeout: bounds.silent_after / 2,
             chunk_timeout: parts.timing.lease / 2,
-            full_sync_permits: Semaphore::new(parts.copying.parallel),
+            full_sync_permits: SyncPermits::new(parts.copying.parallel, parts.timing.beat(), Arc::clone(&parts.clock)),
             rate_limiter: SyncRateLimiter::new(parts.copying.bytes_per_second, Arc::clone(&parts.clock)),
             full_sync_bytes: AtomicU64::new(0),
             catch_up_bytes: AtomicU64::new(0),
@@ -286,6 +286,11 @@ impl ReplicaManager {
             Some(ReplicaSlot::Leads(handle)) => handle.memory_shortages(),
             _ => Vec::new(),
         }
+    }
+
+    /// Runs fewer full syncs at once from now on, because they may be delaying this node's heartbeats.
+    pub(in crate::node) fn slow_down_full_syncs(&self) {
+        self.context.full_sync_permits.congested();
     }
 
     /// Total full-sync bytes sent to other nodes.

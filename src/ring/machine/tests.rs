@@ -14,6 +14,7 @@ mod harness;
 mod invariants;
 mod lease;
 mod operators;
+mod pacing;
 mod recovery;
 mod replica_set;
 mod report;

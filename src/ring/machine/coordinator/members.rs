@@ -4,6 +4,7 @@
 //! absence proves nothing, because leases and plans arrive through different watches.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::crash_loops;
 use crate::coord::{Member, MemberState, PlanMember};
@@ -16,6 +17,8 @@ use crate::types::{NodeId, NodeName, Time};
 
 /// Further joining nodes extend the join debounce to at most this multiple of its length.
 const MAX_DEBOUNCE_FACTOR: u32 = 4;
+/// The debounce and its limit grow by their own length for each this many joining nodes.
+const JOINS_PER_DEBOUNCE: usize = 10;
 
 /// A live node's name and member record.
 #[derive(Clone, Copy)]
@@ -106,21 +109,24 @@ fn joining_nodes(state: &MachineState) -> BTreeMap<NodeId, Time> {
 fn is_debouncing_joins(state: &MachineState) -> bool {
     let joining = &state.coordination.joining;
     let (first, last) = (joining.values().min().copied(), joining.values().max().copied());
+    let (debounce, limit) = debounce_and_limit(state);
+    first.zip(last).is_some_and(|(first, last)| state.now < (last + debounce).min(first + limit))
+}
+
+/// How long to wait after the last joining node, and at most after the first. Many nodes take longer to start, and a
+/// plan for only some of them would have most partitions moved again.
+fn debounce_and_limit(state: &MachineState) -> (Duration, Duration) {
+    let scale = u32::try_from(1 + state.coordination.joining.len() / JOINS_PER_DEBOUNCE).unwrap_or(1);
     let debounce = state.timing.join_debounce;
-    first
-        .zip(last)
-        .is_some_and(|(first, last)| state.now < (last + debounce).min(first + debounce * MAX_DEBOUNCE_FACTOR))
+    (debounce * scale.min(MAX_DEBOUNCE_FACTOR), debounce * MAX_DEBOUNCE_FACTOR * scale)
 }
 
 /// The deadlines at which the selection may change.
 pub(super) fn wakes(state: &MachineState) -> impl Iterator<Item = Time> + '_ {
-    let debounce = state.timing.join_debounce;
+    let (debounce, limit) = debounce_and_limit(state);
     let joining = state.coordination.joining.values();
     let awaited =
         state.coordination.awaited.values().map(|since| awaited_until(&state.timing, &state.observer, *since));
     let held_back = state.coordination.held_back.iter().filter_map(|node| crash_loops::held_back_until(state, node));
-    joining
-        .flat_map(move |seen| [*seen + debounce, *seen + debounce * MAX_DEBOUNCE_FACTOR])
-        .chain(awaited)
-        .chain(held_back)
+    joining.flat_map(move |seen| [*seen + debounce, *seen + limit]).chain(awaited).chain(held_back)
 }

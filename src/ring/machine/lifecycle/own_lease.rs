@@ -9,6 +9,7 @@ use crate::coord::{CasError, LeaseState, Revision};
 use crate::ring::event::Event;
 use crate::ring::io::{Action, IncarnationOutcome, OpId};
 use crate::ring::lease::OwnLease;
+use crate::ring::machine::pacing;
 use crate::ring::machine::state::{Acquisition, MachineState, Stage};
 use crate::ring::settings::{Identity, Timing};
 use crate::ring::view::View;
@@ -247,8 +248,12 @@ fn heartbeat_done(state: &mut MachineState, sent: Time, result: &Result<Revision
     let Some(lease) = &mut state.lease else { return };
     match result {
         Ok(revision) => {
+            let margin = lease.act_until(&state.timing).since(state.now);
             let gap = lease.acked(*revision, sent, state.now);
             let until = lease.act_until(&state.timing);
+            if state.timing.is_margin_low(margin) {
+                pacing::note_congestion(state);
+            }
             if gap > state.timing.lease / 3
                 && gap > shortest_watched_lease(state) / 3
                 && guard::holds(Guard::ObserverGap)

@@ -10,6 +10,7 @@ use super::{release, replica_set};
 use crate::coord::{ClaimState, Revision};
 use crate::ring::event::{Event, Origin, SNAPSHOT_FAILED};
 use crate::ring::io::{Action, Offer, OpId};
+use crate::ring::machine::pacing;
 use crate::ring::machine::state::{Handoff, HandoffStep, MachineState, PartitionPhase, Slots};
 use crate::service::Release;
 use crate::types::guard::{self, Guard};
@@ -37,6 +38,9 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
     }
     if state.slots.moving() >= state.timing.parallel_moves {
         state.slots.wait_for_handoff_slot(partition);
+        return;
+    }
+    if !pacing::admit_handoff(state, partition) {
         return;
     }
     if let Some(target) = &to {

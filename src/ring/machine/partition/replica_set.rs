@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use crate::coord::{CasError, Claim, Key, Record, Revision, RingConfig};
 use crate::ring::event::{Event, RemovalReason};
 use crate::ring::io::{Action, CopySet};
+use crate::ring::machine::pacing;
 use crate::ring::machine::state::{ClaimChange, Learner, MachineState, PartitionPhase};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
@@ -88,6 +89,11 @@ pub(super) fn choose_learners(state: &mut MachineState, partition: PartitionId) 
         return;
     }
     let wanted: BTreeSet<NodeId> = wanted.into_iter().cloned().collect();
+    let wanted = pacing::admit_learners(state, partition, wanted);
+    // Writing to the slot would have a queued partition reconciled in every step.
+    if state.slot(partition).replication.learners.keys().eq(&wanted) {
+        return;
+    }
     let learners = &mut state.slots[partition.index()].replication.learners;
     learners.retain(|id, _| wanted.contains(id));
     for id in wanted {

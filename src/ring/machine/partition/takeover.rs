@@ -10,6 +10,7 @@ use super::claim::{self, ClaimRequest};
 use crate::coord::{Claim, ClaimState, Member, MemberState, OnLoss, PlanMember, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::machine::generation::{fencing, restore};
+use crate::ring::machine::pacing;
 use crate::ring::machine::state::MachineState;
 use crate::ring::report::{Wait, WaitReport};
 use crate::ring::view::View;
@@ -63,6 +64,9 @@ pub(super) fn consider_claiming(state: &mut MachineState, partition: PartitionId
         && revision == expected
         && state.now < until
     {
+        return;
+    }
+    if !pacing::admit_claim(state, partition) {
         return;
     }
     let request = takeover_request(state, partition, source, expected, epoch, origin);

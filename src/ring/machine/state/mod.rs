@@ -4,6 +4,7 @@
 //! which they do so is the order of execution.
 
 mod coordination;
+mod pacing;
 mod partition;
 mod replica_set;
 mod restore;
@@ -23,6 +24,7 @@ use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, NodeId, NodeName, PartitionId, Time};
 
 pub(super) use coordination::{Absence, Coordination, CrashHistory, PlanInputs, PlanWrite};
+pub(super) use pacing::{Admission, Pacing};
 pub(super) use partition::{Claiming, Handoff, HandoffStep, PartitionPhase, PartitionSlot, RunningHook};
 pub(super) use replica_set::{ClaimChange, FollowerSilence, Learner, ReplicaSetState};
 pub(super) use restore::RestoreState;
@@ -60,6 +62,7 @@ pub(super) struct MachineState {
     /// The recent failures of each node whose member record is active.
     pub(super) crash_histories: BTreeMap<NodeName, CrashHistory>,
     pub(super) slots: Slots,
+    pub(super) pacing: Pacing,
     /// The node-wide state at the last reconciliation, to detect changes.
     pub(super) last_reconcile_context: Option<(ReconcileContext, LeasePermissions)>,
     /// When this incarnation started.
@@ -102,6 +105,7 @@ impl MachineState {
             coordination: Coordination::default(),
             crash_histories: BTreeMap::new(),
             slots,
+            pacing: Pacing::default(),
             last_reconcile_context: None,
             started_at: now,
             restoring: RestoreState::default(),

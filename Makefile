@@ -98,8 +98,8 @@ table: install ## benchmark against baselines and peers, into docs/reference/per
 	@scripts/olric.sh
 	python3 -B benches/table/table.py $(ONLY)
 
-large: install ### start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 PROCESSES=1 IDLE=30
-	NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' BUSY='$(BUSY)' PROCESSES='$(PROCESSES)' IDLE='$(IDLE)' \
+large: install ### start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 IDLE=30
+	NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' BUSY='$(BUSY)' IDLE='$(IDLE)' \
 		$(CARGO) bench --locked --bench large_rings
 
 faults: install ## inject faults into real processes, servers and links, and check what clients saw; MINUTES=10 SEED=7

@@ -19,7 +19,7 @@ use crate::types::{NodeId, NodeName, RingName};
 /// How long each attempt waits for the node to acknowledge. Drain requests are idempotent, so they can be retried.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const ACK_ATTEMPTS: u32 = 3;
-/// Upper bound on `DrainOptions::limit`. It is far longer than any drain: by default, a node gives up after a minute.
+/// Upper bound on `DrainOptions::limit`. It keeps the deadline from overflowing.
 const WATCH_LIMIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Asks `node` to drain, and returns its progress once it has acknowledged.

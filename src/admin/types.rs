@@ -331,7 +331,7 @@ pub struct DrainOptions {
 }
 
 impl Default for DrainOptions {
-    /// Not forced, and watched for 90 s, because by default a node gives up its drain after a minute.
+    /// Not forced, and watched for 90 s, because by default a node gives up a stalled drain after a minute.
     fn default() -> Self {
         Self { force: false, limit: Duration::from_secs(90), for_good: false }
     }

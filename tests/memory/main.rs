@@ -50,6 +50,7 @@ mod planner;
 mod replica_reads;
 mod rest;
 mod sliding;
+mod slow_drain;
 mod testing_faults;
 mod testing_kit;
 mod warm_start;

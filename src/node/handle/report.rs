@@ -48,6 +48,25 @@ impl Ring {
 
     /// A snapshot of this node's current view of the ring.
     pub fn status(&self) -> Status {
+        let mut status = self.serving_status();
+        status.not_ready = status.not_ready.or_else(|| self.initial_sync_reason());
+        status
+    }
+
+    /// Describes the initial sync while it is incomplete.
+    fn initial_sync_reason(&self) -> Option<String> {
+        let view = self.inner.view.borrow().clone();
+        let (machine, replicas) = (view.machine?, view.replicas?);
+        let machine = machine.lock();
+        if replicas.facts().check_initial_sync(&machine) {
+            return None;
+        }
+        let awaited = machine.awaited_partitions().map_or(0, Iterator::count);
+        Some(format!("syncing replicas: {awaited} of {} partitions remain", self.inner.shape.partitions.get()))
+    }
+
+    /// Like `status`, but the node counts as ready as soon as it can serve requests, even during its initial sync.
+    pub(crate) fn serving_status(&self) -> Status {
         let inner = &self.inner;
         let view = inner.view.borrow().clone();
         let report = view.report();

@@ -191,6 +191,9 @@ impl Ring {
     /// Waits until the node holds its lease, is in the plan, and has loaded the routing table. Calls need not wait for
     /// this, because they wait for the key's owner themselves.
     ///
+    /// The node's replicas may still be syncing. For a readiness probe that paces a rolling restart, use
+    /// [`Status::not_ready`](crate::node::Status::not_ready) instead.
+    ///
     /// # Errors
     ///
     /// [`NodeError`] if the node ended first, for example because its name is in use.
@@ -201,7 +204,7 @@ impl Ring {
             // Check `has_joined` first, because building a status is expensive.
             let machine = self.shared_machine();
             let joined = machine.is_some_and(|machine| machine.lock().has_joined());
-            if joined && self.status().not_ready.is_none() {
+            if joined && self.serving_status().not_ready.is_none() {
                 return Ok(());
             }
             tokio::select! {

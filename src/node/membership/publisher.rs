@@ -1,10 +1,12 @@
 //! Periodically copies state from the ring state machine to other parts of this node.
 //!
 //! The routing table learns which partitions have lost every replica, so that requests for them fail fast with a
-//! reason. The replica manager receives the ring-wide settings.
+//! reason. The replica manager receives the ring-wide settings. In the other direction, the machine learns that a drain
+//! is making progress.
 
 use std::time::Duration;
 
+use super::drain_progress::{DrainProgress, SyncId};
 use super::view::SharedMachine;
 use crate::node::replication::ReplicaManager;
 use crate::ring::{Wait, WaitReport};
@@ -20,11 +22,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(in crate::node) struct StatePublisher {
     next_poll_at: Time,
     table_has_losses: bool,
+    drain: DrainProgress,
 }
 
 impl StatePublisher {
     pub(in crate::node) fn new(now: Time) -> Self {
-        Self { next_poll_at: now, table_has_losses: true }
+        Self { next_poll_at: now, table_has_losses: true, drain: DrainProgress::default() }
     }
 
     pub(in crate::node) fn poll(
@@ -51,10 +54,25 @@ impl StatePublisher {
         };
         if let Some(replicas) = replicas {
             replicas.facts().set(outdated_member, default_ttl, is_sliding, consistency);
+            // Checked here too, so that readiness does not depend on when it is probed.
+            replicas.facts().check_initial_sync(&machine.lock());
+            self.extend_drain_on_progress(now, machine, replicas);
         }
         if !waiting.is_empty() || self.table_has_losses {
             self.table_has_losses = !waiting.is_empty();
             table.set_lost(waiting.into_iter().map(|(partition, report)| (partition, loss(&report, now))).collect());
+        }
+    }
+
+    fn extend_drain_on_progress(&mut self, now: Time, machine: &SharedMachine, replicas: &ReplicaManager) {
+        let Some(claims) = machine.lock().claims_to_drain() else { return };
+        let learners = machine.lock().learners();
+        let with_bytes = |sync: SyncId| {
+            let bytes = replicas.full_sync_progress(sync.0, &sync.1)?.bytes;
+            Some((sync, bytes))
+        };
+        if self.drain.advance(claims, learners.into_iter().filter_map(with_bytes)) {
+            machine.lock().extend_drain(now);
         }
     }
 }

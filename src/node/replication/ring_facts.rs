@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use crate::ring::Machine;
 use crate::types::{Consistency, NodeName};
 
 /// A copy of ring-wide state that can be read without locking the state machine. `StatePublisher` refreshes it.
@@ -17,6 +18,9 @@ pub(in crate::node) struct RingFacts {
     is_sliding: AtomicBool,
     /// Default for requests that specify no consistency level.
     consistency: Mutex<Consistency>,
+    /// Whether this incarnation has completed its initial sync. Never cleared, so that the failure of a peer cannot
+    /// make the remaining nodes unready.
+    is_synced: AtomicBool,
 }
 
 impl RingFacts {
@@ -33,6 +37,14 @@ impl RingFacts {
         *self.outdated_member.lock().unwrap_or_else(PoisonError::into_inner) = outdated_member;
         let ttl_ms = default_ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         self.default_ttl_ms.store(ttl_ms, Ordering::Relaxed);
+    }
+
+    /// Whether the initial sync is complete, or has been at any earlier call.
+    pub(in crate::node) fn check_initial_sync(&self, machine: &Machine) -> bool {
+        let is_synced = self.is_synced.load(Ordering::Relaxed)
+            || machine.awaited_partitions().is_some_and(|mut awaited| awaited.next().is_none());
+        self.is_synced.fetch_or(is_synced, Ordering::Relaxed);
+        is_synced
     }
 
     pub(super) fn consistency(&self) -> Consistency {

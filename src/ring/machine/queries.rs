@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::Machine;
 use super::coordinator::{failure_detector, reservations};
 use super::generation::fencing;
+use super::initial_sync;
 use super::partition::takeover;
 use super::state::{HandoffStep, MachineState, PartitionPhase, Stage};
 use crate::coord::{ClaimState, LeaseState, Member, MemberState, Revision, RingConfig, WatchScope};
@@ -137,6 +138,26 @@ impl Machine {
         let sets = self.state.view.claims.values().map(|seen| &seen.record.replicas);
         let complete = sets.filter(|set| set.iter().filter(|id| !unplanned.contains(id)).count() >= wanted).count();
         if wanted == 0 { 0 } else { partition_count.saturating_sub(complete) }
+    }
+
+    /// The partitions whose syncs a node that has just joined must wait for, or `None` if this node has not joined.
+    pub(crate) fn awaited_partitions(&self) -> Option<impl Iterator<Item = PartitionId>> {
+        initial_sync::awaited_partitions(&self.state)
+    }
+
+    /// How often held claims name this node, as owner or as replica, or `None` if it is not draining.
+    pub(crate) fn claims_to_drain(&self) -> Option<usize> {
+        let me = self.id().filter(|_| self.state.is_draining())?;
+        let held = self.state.view.claims.values().map(|seen| &seen.record).filter(|claim| claim.holder().is_some());
+        Some(held.flat_map(|claim| claim.replicas.iter().chain([&claim.owner])).filter(|id| **id == me).count())
+    }
+
+    /// The learners of all partitions owned here.
+    pub(crate) fn learners(&self) -> Vec<(PartitionId, NodeName)> {
+        let learners_of = |partition| {
+            self.state.slot(partition).replication.learners().map(move |(id, _)| (partition, id.node.clone()))
+        };
+        self.state.identity.partitions.ids().flat_map(learners_of).collect()
     }
 
     /// The ring configuration in force.

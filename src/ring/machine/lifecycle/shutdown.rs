@@ -48,16 +48,21 @@ pub(crate) fn drain_permanently(state: &mut MachineState) {
     request_drain(state);
 }
 
+/// When a draining node gives up its lease, unless the drain makes progress first.
+pub(super) fn drain_deadline(state: &MachineState) -> Option<Time> {
+    Some(state.drain_requested_at?.max(state.drain_progress_at) + state.timing.drain_timeout)
+}
+
 /// Leaves once this node owns nothing and has nothing in flight.
 pub(crate) fn advance_drain(state: &mut MachineState) {
-    let Some(requested_at) = state.drain_requested_at else { return };
+    let Some(deadline) = drain_deadline(state) else { return };
     match state.stage {
         Stage::Running if is_drained(state) => {
             state.stage = Stage::Lingering { since: state.now, unsubscribed: false };
             let peers = other_members(state);
             state.actions.push(Action::LetGo { peers });
         }
-        Stage::Running if state.now.since(requested_at) >= state.timing.drain_timeout => {
+        Stage::Running if state.now >= deadline => {
             give_up(state, IncarnationOutcome::DrainIncomplete);
         }
         Stage::Lingering { since, unsubscribed } => {

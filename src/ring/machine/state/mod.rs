@@ -44,6 +44,8 @@ pub(super) struct MachineState {
     pub(super) suspended_at: Option<Time>,
     pub(super) disconnected_at: Option<Time>,
     pub(super) drain_requested_at: Option<Time>,
+    /// When the drain last made progress.
+    pub(super) drain_progress_at: Time,
     pub(super) leaves_permanently: bool,
     /// The local failure that caused the drain, if any.
     pub(super) failure_reason: Option<String>,
@@ -90,6 +92,7 @@ impl MachineState {
             suspended_at: None,
             disconnected_at: None,
             drain_requested_at: None,
+            drain_progress_at: Time::ZERO,
             leaves_permanently: false,
             failure_reason: None,
             member_op: None,

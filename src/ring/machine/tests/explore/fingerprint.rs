@@ -135,6 +135,8 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         suspended_at,
         disconnected_at,
         drain_requested_at,
+        // Only the driver sets this.
+        drain_progress_at: _,
         leaves_permanently,
         failure_reason,
         member_op,

@@ -92,6 +92,12 @@ impl Admin {
         Ok(overview::overview(&self.bucket.ring, &view, &observation))
     }
 
+    /// Counts the owned partitions that have too few in-sync replicas for the ring's consistency level.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn below_consistency(&self) -> Result<usize, AdminError> {
+        Ok(overview::below_consistency(&self.bucket.read().await?))
+    }
+
     /// Stops assigning new partitions to a node. The node keeps its current ones.
     ///
     /// # Errors
@@ -289,7 +295,8 @@ impl Admin {
     /// - the plan reflects the current configuration and every partition is owned as planned;
     /// - no node is joining, draining or suspect (leases are observed for up to one lease);
     /// - other nodes can take all of this node's partitions;
-    /// - with replication, each partition on this node has another in-sync replica.
+    /// - with replication, each partition on this node has another in-sync replica, and enough replicas remain for the
+    ///   ring's consistency level.
     ///
     /// The result holds only for the present moment, so check and stop one node at a time.
     ///

@@ -99,14 +99,28 @@ fn ring_health(status: &Status) -> Result<Json<Value>, ApiError> {
             ApiError::unavailable("this node does not know the ring's partitions yet").with("missing", json!([]))
         );
     }
-    if unserved_partitions.is_empty() {
+    let (level, factor) = (status.rules.consistency, status.rules.replicas.get());
+    let needed = level.replicas_needed(factor);
+    // A served partition has at least its owner's replica.
+    let served = status.partitions.iter().filter(|partition| status.is_served(partition));
+    let below_consistency = served.filter(|partition| partition.replicas.len().max(1) < needed).count();
+    if unserved_partitions.is_empty() && below_consistency == 0 {
         let under_replicated = status.under_replicated();
         return Ok(Json(json!({
             "status": "ok", "partitions": partitions, "not_served": 0, "under_replicated": under_replicated,
             "suspended": suspended,
         })));
     }
-    let message = format!("{} of {partitions} partitions have no serving owner", unserved_partitions.len());
-    let error = ApiError::unavailable(message).with("not_served", json!(unserved_partitions.len()));
-    Err(error.with("missing", json!(unserved_partitions)).with("suspended", suspended))
+    let message = match unserved_partitions.len() {
+        0 => format!(
+            "{below_consistency} of {partitions} partitions have fewer than the {needed} in-sync replicas that \
+             consistency {level} needs"
+        ),
+        unserved => format!("{unserved} of {partitions} partitions have no serving owner"),
+    };
+    Err(ApiError::unavailable(message)
+        .with("not_served", json!(unserved_partitions.len()))
+        .with("below_consistency", json!(below_consistency))
+        .with("missing", json!(unserved_partitions))
+        .with("suspended", suspended))
 }

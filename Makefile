@@ -125,7 +125,7 @@ install: ### install nats-server and, if possible, the nats CLI into nats/.bin
 clients: ### install the Python, Go and JavaScript clients that the tests use into target/clients
 	@scripts/client_deps.sh
 
-previous: ### build the release named in tests/previous-version, for the rolling-upgrade tests
+previous: ### build the releases named in tests/previous-version, for the rolling-upgrade tests
 	@scripts/previous.sh
 
 # The steps of `make checks`. scripts/verify.sh has their order and runs some side by side.

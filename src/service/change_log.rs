@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use crate::replica::ReplicatedChange;
-use crate::types::{Consistency, NodeName, Version};
+use crate::types::{Capability, Consistency, NodeName, Version};
 
 /// The replication state of a partition. See the example of [`ChangeLog`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,6 +96,12 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
     /// lose data that it does not support, so the cache rejects those writes until it is upgraded. Defaults to `None`.
     fn outdated(&self) -> Option<NodeName> {
         None
+    }
+
+    /// Returns a member of the ring that lacks `capability`, if there is one. Defaults to [`ChangeLog::outdated`].
+    #[doc(hidden)]
+    fn member_without(&self, _capability: Capability) -> Option<NodeName> {
+        self.outdated()
     }
 
     /// Waits until every replica that is in sync at the time of the call confirms that it still follows this grant's

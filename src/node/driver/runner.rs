@@ -258,7 +258,7 @@ impl NodeRunner {
                 zone: parts.zone.clone(),
                 weight: parts.weight,
                 http: parts.http.clone(),
-                version: env!("CARGO_PKG_VERSION").to_owned(),
+                version: crate::types::announced_version(),
                 replicates: parts.service.replicates(),
                 former: carried.previous_membership.clone(),
             },

@@ -13,7 +13,7 @@ use crate::node::base::{
 };
 use crate::node::replication::{FullSyncProgress, MemoryShortage, ReplicaManager};
 use crate::ring::{CopiesReport, MachineReport, OwnershipStatus, ReservationReport, Wait, WaitReport};
-use crate::types::{Epoch, NodeName, PartitionId};
+use crate::types::{Epoch, NodeName, PartitionId, release_of};
 
 impl Ring {
     /// Whether the lease of `node` was ended by another node or by its supervising process. Only the coordinator knows
@@ -151,7 +151,7 @@ fn member_status(member: &crate::ring::MemberReport) -> MemberStatus {
         zone: member.member.zone.clone(),
         weight: member.member.weight,
         http: member.member.http.clone(),
-        version: member.member.version.clone(),
+        version: release_of(&member.member.version).to_owned(),
         owned: member.owned,
         coordinator: member.coordinator,
     }

@@ -13,8 +13,6 @@ use crate::ring::{Wait, WaitReport};
 use crate::rpc::{Loss, RouteTable};
 use crate::types::{NodeName, Time};
 
-/// The first release that supports tags and invalidation, as (major, minor).
-const FIRST_RELEASE_WITH_TAGS: (u32, u32) = (0, 2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Polling state. The routing table may list losses from the previous incarnation, so the first poll always updates it.
@@ -41,21 +39,16 @@ impl StatePublisher {
             return;
         }
         self.next_poll_at = now + POLL_INTERVAL;
-        let (waiting, outdated_member, (default_ttl, is_sliding), consistency) = {
+        let waiting = {
             let machine = machine.lock();
-            replicas.inspect(|replicas| replicas.prune_restored(&machine));
+            if let Some(replicas) = replicas {
+                replicas.prune_restored(&machine);
+                replicas.facts().refresh(&machine);
+            }
             table.set_read_preference(machine.read_from());
-            (
-                machine.all_waits(),
-                machine.member_older_than(FIRST_RELEASE_WITH_TAGS),
-                machine.default_ttl(),
-                machine.consistency(),
-            )
+            machine.all_waits()
         };
         if let Some(replicas) = replicas {
-            replicas.facts().set(outdated_member, default_ttl, is_sliding, consistency);
-            // Checked here too, so that readiness does not depend on when it is probed.
-            replicas.facts().check_initial_sync(&machine.lock());
             self.extend_drain_on_progress(now, machine, replicas);
         }
         if !waiting.is_empty() || self.table_has_losses {

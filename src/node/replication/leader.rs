@@ -30,7 +30,7 @@ use crate::replica::{
 };
 use crate::ring::{CopySet, OpId};
 use crate::service::{ChangeLog, Grant, NotCommitted, ReplicationState};
-use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time, Version};
+use crate::types::{Capability, Epoch, NodeId, NodeName, PartitionId, Time, Version};
 
 /// The result of a message sent to a follower.
 pub(super) struct SendOutcome {
@@ -467,7 +467,11 @@ impl ChangeLog for LeaderChangeLog {
     }
 
     fn outdated(&self) -> Option<NodeName> {
-        self.0.facts.get()?.outdated()
+        self.member_without(Capability::Tags)
+    }
+
+    fn member_without(&self, capability: Capability) -> Option<NodeName> {
+        self.0.facts.get()?.member_without(capability)
     }
 
     fn sliding_ttl(&self) -> Option<Duration> {

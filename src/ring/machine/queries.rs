@@ -15,7 +15,7 @@ use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::report::{CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, WaitReport};
 use crate::ring::settings::PreviousMembership;
 use crate::ring::view::{Revisioned, View};
-use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, Time};
+use crate::types::{Capability, Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, Time};
 
 impl Machine {
     /// The ID of this incarnation, or `None` before it has its lease.
@@ -181,15 +181,12 @@ impl Machine {
         self.state.view.config_in_force().read_from
     }
 
-    /// A member that runs a version older than `release` (major, minor), if any.
-    pub(crate) fn member_older_than(&self, release: (u32, u32)) -> Option<NodeName> {
-        let plan = self.state.view.plan.as_ref()?;
-        let is_older = |node: &NodeName| {
-            let version = self.state.view.members.get(node).map_or("", |seen| seen.record.version.as_str());
-            let mut numbers = version.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
-            (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) < release
-        };
-        plan.record.members.iter().map(|member| &member.id.node).find(|node| is_older(node)).cloned()
+    /// A member of the plan that lacks `capability`, or whose record has not been seen yet, if any.
+    pub(crate) fn member_without(&self, capability: Capability) -> Option<NodeName> {
+        let (view, plan) = (&self.state.view, self.state.view.plan.as_ref()?);
+        let lacks_it =
+            |node: &&NodeName| view.members.get(*node).is_none_or(|seen| !capability.is_in(&seen.record.version));
+        plan.record.members.iter().map(|member| &member.id.node).find(lacks_it).cloned()
     }
 
     /// The default consistency level.

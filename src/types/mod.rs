@@ -4,6 +4,7 @@
 //! key or a URL.
 
 mod admission;
+mod capability;
 mod decimal;
 mod error_code;
 #[doc(hidden)]
@@ -23,6 +24,8 @@ mod timeout;
 mod version;
 
 pub(crate) use admission::{AdmissionBudget, BudgetPermit, OVERLOADED_HEADER, Share};
+pub use capability::Capability;
+pub(crate) use capability::{announced_version, release_of};
 pub use decimal::{Decimal, InvalidDecimal};
 pub(crate) use error_code::http_status_of;
 pub use error_code::{ErrorCode, Executed};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::Machine;
 use super::coordinator::{crash_loops, failure_detector, reservations};
 use super::generation::fencing;
+use super::initial_sync;
 use super::partition::takeover;
 use super::state::{HandoffStep, MachineState, PartitionPhase, Stage};
 use crate::coord::{ClaimState, LeaseState, Member, MemberState, Revision, RingConfig, WatchScope};
@@ -14,7 +15,7 @@ use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::report::{CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, WaitReport};
 use crate::ring::settings::PreviousMembership;
 use crate::ring::view::{Revisioned, View};
-use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, Time};
+use crate::types::{Capability, Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, Time};
 
 impl Machine {
     /// The ID of this incarnation, or `None` before it has its lease.
@@ -149,6 +150,26 @@ impl Machine {
         self.state.coordination.coordinating.then(|| failure_detector::describe_lease_difference(&self.state.view))?
     }
 
+    /// The partitions whose syncs a node that has just joined must wait for, or `None` if this node has not joined.
+    pub(crate) fn awaited_partitions(&self) -> Option<impl Iterator<Item = PartitionId>> {
+        initial_sync::awaited_partitions(&self.state)
+    }
+
+    /// How often held claims name this node, as owner or as replica, or `None` if it is not draining.
+    pub(crate) fn claims_to_drain(&self) -> Option<usize> {
+        let me = self.id().filter(|_| self.state.is_draining())?;
+        let held = self.state.view.claims.values().map(|seen| &seen.record).filter(|claim| claim.holder().is_some());
+        Some(held.flat_map(|claim| claim.replicas.iter().chain([&claim.owner])).filter(|id| **id == me).count())
+    }
+
+    /// The learners of all partitions owned here.
+    pub(crate) fn learners(&self) -> Vec<(PartitionId, NodeName)> {
+        let learners_of = |partition| {
+            self.state.slot(partition).replication.learners().map(move |(id, _)| (partition, id.node.clone()))
+        };
+        self.state.identity.partitions.ids().flat_map(learners_of).collect()
+    }
+
     /// The ring configuration in force.
     pub(crate) fn config(&self) -> RingConfig {
         self.state.view.config_in_force()
@@ -170,15 +191,12 @@ impl Machine {
         self.state.view.config_in_force().read_from
     }
 
-    /// A member that runs a version older than `release` (major, minor), if any.
-    pub(crate) fn member_older_than(&self, release: (u32, u32)) -> Option<NodeName> {
-        let plan = self.state.view.plan.as_ref()?;
-        let is_older = |node: &NodeName| {
-            let version = self.state.view.members.get(node).map_or("", |seen| seen.record.version.as_str());
-            let mut numbers = version.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
-            (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) < release
-        };
-        plan.record.members.iter().map(|member| &member.id.node).find(|node| is_older(node)).cloned()
+    /// A member of the plan that lacks `capability`, or whose record has not been seen yet, if any.
+    pub(crate) fn member_without(&self, capability: Capability) -> Option<NodeName> {
+        let (view, plan) = (&self.state.view, self.state.view.plan.as_ref()?);
+        let lacks_it =
+            |node: &&NodeName| view.members.get(*node).is_none_or(|seen| !capability.is_in(&seen.record.version));
+        plan.record.members.iter().map(|member| &member.id.node).find(lacks_it).cloned()
     }
 
     /// The default consistency level.

@@ -6,7 +6,7 @@
 use clap::Subcommand;
 
 use super::admin::{
-    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, ring_settings, store, watch,
+    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, restore, ring_settings, store, watch,
 };
 use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};
@@ -102,6 +102,9 @@ pub(super) enum ClientCommand {
     /// Report that a node's process has died, for immediate failover
     #[command(after_help = ended::EXAMPLES)]
     Ended(ended::EndedArgs),
+    /// Load the entries from files that a node moved aside
+    #[command(after_help = restore::EXAMPLES)]
+    Restore(restore::RestoreArgs),
     /// Stream ring events
     #[command(after_help = watch::EXAMPLES)]
     Watch(watch::WatchArgs),
@@ -159,6 +162,7 @@ async fn dispatch(command: ClientCommand) -> CommandResult {
         ClientCommand::Plan(args) => plan::plan(args).await,
         ClientCommand::SafeToStop(args) => maintenance::safe_to_stop(args).await,
         ClientCommand::Ended(args) => ended::ended(args).await,
+        ClientCommand::Restore(args) => restore::restore(args).await,
         ClientCommand::Watch(args) => watch::watch(args).await,
         ClientCommand::Alerts(args) => alerts::alerts(args).await,
         ClientCommand::Journal(args) => journal::journal(args).await,

@@ -25,7 +25,7 @@ const COMMAND_GROUPS: [(&str, &str); 4] = [
     ("Cluster", "serve status nodes ring owner replicas consistency on-loss default-ttl read-from"),
     (
         "Operations",
-        "drain safe-to-stop cordon uncordon pause resume move unpin plan ended store top watch alerts journal",
+        "drain safe-to-stop cordon uncordon pause resume move unpin plan ended restore store top watch alerts journal",
     ),
     ("Development", "dev demo bench completion help"),
 ];

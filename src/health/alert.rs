@@ -52,6 +52,8 @@ pub enum AlertKind {
     NodeDegraded,
     /// Persistence is failing: a node cannot write to its data directory.
     KeepFailing,
+    /// A node could not use files in its data directory, and has moved them aside.
+    UnusedFiles,
 }
 
 impl AlertKind {
@@ -67,6 +69,7 @@ impl AlertKind {
         Self::DatabaseBehind,
         Self::NodeDegraded,
         Self::KeepFailing,
+        Self::UnusedFiles,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -82,6 +85,7 @@ impl AlertKind {
             Self::DatabaseBehind => "database-behind",
             Self::NodeDegraded => "node-degraded",
             Self::KeepFailing => "keep-failing",
+            Self::UnusedFiles => "unused-files",
         }
     }
 
@@ -99,7 +103,7 @@ impl AlertKind {
             Self::ClusterUnhealthy | Self::MemoryShort | Self::HotKey | Self::DatabaseBehind => 10,
             // These conditions are already measured over a time window.
             Self::LeaseMarginLow | Self::NodeDegraded => 0,
-            Self::KeepFailing => 1,
+            Self::KeepFailing | Self::UnusedFiles => 1,
         })
     }
 
@@ -120,9 +124,8 @@ impl AlertKind {
                 "check the database; until it recovers, writes queue in memory and uncached keys may fail to load"
             }
             Self::NodeDegraded => "give the node more CPU or memory, add nodes, or check its log for errors",
-            Self::KeepFailing => {
-                "check free space and permissions of --data-dir; restart the node if it failed at startup"
-            }
+            Self::KeepFailing => "check free space and permissions of --data-dir, and the limit on open files",
+            Self::UnusedFiles => "if entries are missing, run 'nats-ring restore DIR'; then delete the directory",
         }
     }
 }

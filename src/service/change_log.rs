@@ -76,6 +76,13 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
     /// [`NotCommitted`] if the grant ends first.
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>>;
 
+    /// Completes when the node's write-ahead log has all changes appended so far. `None` if there is nothing to wait
+    /// for. The ring waits for this before it responds to a request.
+    #[doc(hidden)]
+    fn logged(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
     /// Whether the owner is so far ahead of its replicas that the unreplicated changes use memory needed elsewhere. If
     /// so, the service should slow its writes by waiting for `committed`, even at `eventual`. Defaults to false.
     fn is_far_ahead(&self) -> bool {

@@ -25,6 +25,8 @@ mod client_snippets;
 mod commands;
 mod common_mistakes;
 mod config;
+#[cfg(target_os = "linux")]
+mod data_dir;
 mod databases;
 mod dedup;
 mod deploy;

@@ -17,6 +17,7 @@ pub(super) mod owner;
 mod partition_map;
 pub(super) mod placement;
 pub(super) mod plan;
+pub(super) mod restore;
 pub(super) mod ring_settings;
 pub(super) mod store;
 pub(super) mod watch;

@@ -23,7 +23,7 @@ use crate::node::ingress::{
 use crate::node::membership::{
     GcSchedule, IncarnationView, SharedMachine, StatePublisher, WatchSlot, WatchTask, gc, in_sync_lookup, stream_check,
 };
-use crate::node::persistence::{RetainedCell, RetainedReplicas, Wal, discard, sync_periodically, write_checkpoints};
+use crate::node::persistence::{RetainedCell, RetainedReplicas, Wal, discard, write_checkpoints, write_log};
 use crate::node::replication::{ReplicaManager, ReplicaReads};
 use crate::ring::{Action, Identity, IncarnationOutcome, Input, Machine, MetadataBackup, Timing};
 use crate::rpc::micro::{EndpointInfo, MicroService, ServiceInfo};
@@ -439,8 +439,7 @@ impl SessionLoop {
         if let Some((wal, checkpoint_interval)) = session.wal.clone() {
             let (replicas, parts, shape) = (Arc::clone(&replicas), Arc::clone(parts), session.shape.clone());
             let (sync_wal, sync_parts) = (Arc::clone(&wal), Arc::clone(&parts));
-            self.supervisor
-                .supervise("disk", move || sync_periodically(Arc::clone(&sync_wal), Arc::clone(&sync_parts)));
+            self.supervisor.supervise("disk", move || write_log(Arc::clone(&sync_wal), Arc::clone(&sync_parts)));
             self.supervisor.supervise("snapshot writer", move || {
                 let replicas = Arc::clone(&replicas);
                 let position = move |partition| replicas.position(partition);

@@ -19,6 +19,7 @@ use crate::journal::Journal;
 use crate::node::base::{FullSyncLimits, InitialRingSettings, NodeParts, RejoinSettings};
 use crate::node::driver::NodeError;
 use crate::node::membership::{MetaError, stream_check};
+use crate::node::persistence::check_writable;
 use crate::ring::Timing;
 use crate::rpc::nats::NatsBus;
 use crate::rpc::server::{RequestObserver, ServerLimits, Unobserved};
@@ -291,6 +292,9 @@ impl NodeBuilder {
     /// [`StartError`] if a setting is invalid, NATS or the bucket is unavailable, or the node cannot join the ring.
     pub async fn start(self, service: Arc<dyn Service>) -> Result<Ring, StartError> {
         self.check()?;
+        if let Some(folder) = self.rejoin_settings.keep.clone().filter(|_| service.replicates()) {
+            check_data_dir(folder).await?;
+        }
         let nats = self.connections().await?;
         #[allow(clippy::disallowed_methods)] // This deadline does not affect ownership.
         let deadline = Instant::now() + nats.data().startup_timeout();
@@ -392,6 +396,17 @@ impl NodeBuilder {
             }
         }
     }
+}
+
+/// Checks now that the data directory is usable, rather than failing during the drain.
+async fn check_data_dir(folder: std::path::PathBuf) -> Result<(), StartError> {
+    let path = folder.display().to_string();
+    let checked = tokio::task::spawn_blocking(move || check_writable(&folder)).await;
+    checked.unwrap_or_else(|error| Err(error.into())).map_err(|error| StartError::Setting {
+        setting: "data directory",
+        value: format!("'{path}' ({error})"),
+        limit: "a directory in which this user can create files",
+    })
 }
 
 /// Repeats the announcement of the ring's identity, by which nodes detect and warn about another ring of the same name.

@@ -14,10 +14,10 @@ use tokio_util::sync::CancellationToken;
 use super::queries::{Queries, QueryContext};
 use crate::journal::{Journal, JournalPage, JournalQuery};
 use crate::node::base::{InitialRingSettings, LeaveSignal, NodeParts, RingShape, log_panic};
-use crate::node::driver::{NodeCommand, NodeError, NodePersistence, NodeRunner};
+use crate::node::driver::{NodeCommand, NodeError, NodeRunner};
 use crate::node::events::EventSender;
 use crate::node::membership::{IncarnationView, RingIdentity, SharedMachine, in_sync_lookup, initial_config, meta};
-use crate::node::persistence::{PersistenceAlert, RetainedCell, RingFile};
+use crate::node::persistence::{PersistenceAlert, RetainedCell};
 use crate::ring::Event;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{
@@ -119,7 +119,9 @@ impl Ring {
         checkpoint_interval: Option<Duration>,
     ) -> Result<Self, NodeError> {
         let parts = Arc::new(parts);
-        let (ring_file, persistence_alert) = (RingFile::read(&parts), PersistenceAlert::default());
+        let persistence_alert = PersistenceAlert::default();
+        let (persistence, ring_file) =
+            NodeRunner::open_persistence(&parts, checkpoint_interval, &persistence_alert).await?;
         let agreed = meta::agree_at_startup(&parts, ring_file.as_ref()).await?;
         let shape = agreed.shape.clone();
         let table = RouteTable::new(parts.ring.clone(), shape.partitions);
@@ -152,7 +154,7 @@ impl Ring {
             queries: queries.clone(),
             leave: LeaveSignal::default(),
             retained: RetainedCell::default(),
-            persistence: NodePersistence::new(Arc::clone(&parts), checkpoint_interval, persistence_alert.clone()),
+            persistence,
         };
         let started = clock.now();
         let main_task = parts.process.spawn_main(runner.run(agreed, ring_file));

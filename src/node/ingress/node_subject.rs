@@ -242,10 +242,18 @@ impl Ingress {
         if is_sync_start && response.response == ReplicationResponse::Accepted {
             let _ = self.inputs.send(Input::CopyBegun { partition }).await;
         }
-        match encode_response(partition, &response, now) {
-            Ok(payload) => self.send(Message { subject, payload, ..Message::default() }).await,
-            Err(error) => self.log_undecodable(&error),
-        }
+        let response = match encode_response(partition, &response, now) {
+            Ok(payload) => Message { subject, payload, ..Message::default() },
+            Err(error) => return self.log_undecodable(&error),
+        };
+        let Some(logged) = self.replica_manager.logged() else { return self.send(response).await };
+        // Wait in a separate task, so that later messages are handled meanwhile and share the write to the log.
+        let bus = Arc::clone(&self.bus);
+        self.tasks.spawn(async move {
+            logged.await;
+            // If the response is lost, the owner sends the request again.
+            let _ = bus.publish(response).await;
+        });
     }
 
     /// Buffers one chunk of a state transfer, and acknowledges it.

@@ -4,6 +4,8 @@
 
 use std::sync::PoisonError;
 
+use futures::future::BoxFuture;
+
 use super::manager::{ReplicaManager, ReplicaSlot};
 use super::progress::MemoryShortage;
 use super::wire::WireResponse;
@@ -29,6 +31,11 @@ impl ReplicaManager {
             _ => None,
         };
         WireResponse { response, shortage }
+    }
+
+    /// Completes when the write-ahead log has the requests handled so far. `None` if there is nothing to wait for.
+    pub(in crate::node) fn logged(&self) -> Option<BoxFuture<'static, ()>> {
+        self.wal.as_ref().and_then(|wal| wal.written(wal.last_ticket()))
     }
 
     /// Records the eviction count at the start of a full sync. A duplicate `CopyBegin` does not reset it.
@@ -96,6 +103,7 @@ impl ReplicaManager {
             match operation {
                 Apply::Clear => {
                     self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).remove(&partition);
+                    self.inherited().remove(&partition);
                     self.service.clear(partition);
                     if let Some(wal) = &self.wal {
                         wal.log_full_sync_started(partition);

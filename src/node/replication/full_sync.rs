@@ -17,7 +17,8 @@ use super::wire::WireResponse;
 use crate::node::base::{catch_panic, catch_panic_sync};
 use crate::replica::{CHUNK_WINDOW, ReplicationFailure, ReplicationRequest, ReplicationResponse};
 use crate::ring::{Event, SNAPSHOT_FAILED};
-use crate::types::{NodeId, Throttle, Time, Version};
+use crate::service::ServiceError;
+use crate::types::{ErrorCode, NodeId, Throttle, Time, Version};
 
 /// Upper bound on the message overhead of a chunk.
 const CHUNK_OVERHEAD_BYTES: usize = 1024;
@@ -236,5 +237,10 @@ fn expect_accepted(response: ReplicationResponse) -> Result<(), ReplicationFailu
 }
 
 fn snapshot_failure(error: crate::service::BoxError) -> ReplicationFailure {
-    ReplicationFailure::Told(ReplicationResponse::Refused(format!("{SNAPSHOT_FAILED}{error}")))
+    // Replication starts before `on_own` and ends after a handoff, so a service may rightly say that it is not the
+    // owner.
+    let is_not_owner =
+        error.downcast_ref::<ServiceError>().is_some_and(|error| error.code == ErrorCode::Unavailable.as_str());
+    let reason = if is_not_owner { error.to_string() } else { format!("{SNAPSHOT_FAILED}{error}") };
+    ReplicationFailure::Told(ReplicationResponse::Refused(reason))
 }

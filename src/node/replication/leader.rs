@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -111,6 +111,8 @@ pub(in crate::node) struct LeaderHandle {
     is_far_ahead: AtomicBool,
     /// Receives each write before it is acknowledged.
     wal: OnceLock<Arc<Wal>>,
+    /// The ticket of the partition's last write in the write-ahead log.
+    wal_ticket: AtomicU64,
     /// Ring-wide settings, readable without locking the state machine.
     facts: OnceLock<Arc<RingFacts>>,
     pub(super) traces: WriteTraces,
@@ -147,6 +149,7 @@ impl LeaderHandle {
             fatal_error: OnceLock::new(),
             is_far_ahead: AtomicBool::new(false),
             wal: OnceLock::new(),
+            wal_ticket: AtomicU64::new(0),
             facts: OnceLock::new(),
             traces: WriteTraces::default(),
             waiters: ReplicaWaiters::default(),
@@ -445,8 +448,12 @@ impl ChangeLog for LeaderChangeLog {
         self.0.wakeup.notify_one();
         // The service serialises writes to a partition, so the log order is correct even outside the lock.
         if let Some((wal, change)) = wal {
-            wal.log_changes(self.0.partition(), &[change]);
+            self.0.wal_ticket.store(wal.log_changes(self.0.partition(), &[change]), Ordering::SeqCst);
         }
+    }
+
+    fn logged(&self) -> Option<BoxFuture<'static, ()>> {
+        self.0.wal.get()?.written(self.0.wal_ticket.load(Ordering::SeqCst))
     }
 
     fn copies(&self) -> ReplicationState {

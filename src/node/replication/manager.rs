@@ -72,6 +72,8 @@ pub(in crate::node) struct ReplicaManager {
     /// Replicas restored from disk that no owner has since updated or left out of its claim. They are the last resort
     /// if no other replica survives.
     pub(super) restored: Mutex<BTreeSet<PartitionId>>,
+    /// Replicas that this incarnation started with and has not cleared since.
+    pub(super) inherited: Mutex<BTreeSet<PartitionId>>,
     /// The write-ahead log, if enabled.
     pub(super) wal: Option<Arc<Wal>>,
     pub(super) facts: Arc<RingFacts>,
@@ -120,6 +122,7 @@ impl ReplicaManager {
             log_budget: LogBudget::new(parts.returning.max_bytes),
         });
         let restored = if retained.is_from_files() { retained.partitions() } else { BTreeSet::new() };
+        let inherited = Mutex::new(retained.partitions());
         let mut followers = retained.followers;
         let follower = |partition| followers.remove(&partition).unwrap_or_else(|| Follower::new(Epoch::ZERO, bounds));
         let slots = partitions.ids().map(follower).map(|follower| Mutex::new(ReplicaSlot::follows(follower))).collect();
@@ -136,6 +139,7 @@ impl ReplicaManager {
             closed: AtomicBool::new(false),
             pending_sets: Mutex::default(),
             restored: Mutex::new(restored),
+            inherited,
             wal,
             facts: Arc::default(),
         })
@@ -199,6 +203,7 @@ impl ReplicaManager {
             (InitialState::None | InitialState::Transferred, previous_slot) => {
                 end_if_leading(previous_slot);
                 // Do not start from leftover data.
+                self.inherited().remove(&partition);
                 catch_panic_sync(|| self.service.clear(partition))?;
                 if let Some(wal) = &self.wal {
                     wal.log_dropped(partition);
@@ -252,6 +257,7 @@ impl ReplicaManager {
     /// Clears the partition in the service. A panic is only logged: leftover data is never read, and is cleared again
     /// before a full sync.
     pub(super) fn clear(&self, partition: PartitionId) {
+        self.inherited().remove(&partition);
         if let Err(error) = catch_panic_sync(|| self.service.clear(partition)) {
             tracing::error!(%partition, %error, "the service could not clear a partition");
         }
@@ -380,6 +386,16 @@ impl ReplicaManager {
 
     pub(super) fn restored(&self) -> MutexGuard<'_, BTreeSet<PartitionId>> {
         self.restored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn inherited(&self) -> MutexGuard<'_, BTreeSet<PartitionId>> {
+        self.inherited.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// `None` while this node holds the replica that the incarnation started with. Otherwise the epoch that it follows.
+    pub(in crate::node) fn replaced_at(&self, partition: PartitionId) -> Option<Epoch> {
+        let is_inherited = self.inherited().contains(&partition);
+        (!is_inherited).then(|| self.slot(partition).map_or(Epoch::ZERO, |slot| slot.promised()))
     }
 
     /// Whether the slot holds a consistent replica that was restored from disk and has not been superseded.

@@ -98,6 +98,7 @@ fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
         closed: AtomicBool::new(false),
         pending_sets: Mutex::default(),
         restored: Mutex::default(),
+        inherited: Mutex::default(),
         wal: None,
         facts: Arc::default(),
     };

@@ -96,7 +96,12 @@ impl Server {
         // only after the execution.
         let (test_only_confirmation, limit) = (premature_confirmation(grant), self.parts.limits.execution);
         let work = AssertUnwindSafe(self.parts.service.perform(grant, request)).catch_unwind();
-        match lazy_timeout(limit, work).await {
+        let outcome = lazy_timeout(limit, work).await;
+        // The write-ahead log bounds this wait itself.
+        if let Some(logged) = grant.log().and_then(|log| log.logged()) {
+            logged.await;
+        }
+        match outcome {
             // Respond directly only while the gate is open; otherwise this node may no longer be the owner.
             Some(Ok((result, dependency))) if grant.is_current() || !guard::holds(Guard::GateAfter) => {
                 (result.map_err(Refusal::Service), dependency)

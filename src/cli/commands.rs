@@ -6,7 +6,7 @@
 use clap::Subcommand;
 
 use super::admin::{
-    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, ring_settings, store, watch,
+    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, restore, ring_settings, store, watch,
 };
 use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};
@@ -105,6 +105,9 @@ pub(super) enum ClientCommand {
     /// Declare that a dead node will not return
     #[command(after_help = placement::FORGET_EXAMPLES)]
     Forget(placement::ForgetArgs),
+    /// Load the entries from files that a node moved aside
+    #[command(after_help = restore::EXAMPLES)]
+    Restore(restore::RestoreArgs),
     /// Stream ring events
     #[command(after_help = watch::EXAMPLES)]
     Watch(watch::WatchArgs),
@@ -163,6 +166,7 @@ async fn dispatch(command: ClientCommand) -> CommandResult {
         ClientCommand::SafeToStop(args) => maintenance::safe_to_stop(args).await,
         ClientCommand::Ended(args) => ended::ended(args).await,
         ClientCommand::Forget(args) => placement::forget(args).await,
+        ClientCommand::Restore(args) => restore::restore(args).await,
         ClientCommand::Watch(args) => watch::watch(args).await,
         ClientCommand::Alerts(args) => alerts::alerts(args).await,
         ClientCommand::Journal(args) => journal::journal(args).await,

@@ -56,6 +56,8 @@ pub enum AlertKind {
     CrashLoop,
     /// The nodes have different lease durations. The coordinator raises this alert.
     LeasesDiffer,
+    /// A node could not use files in its data directory, and has moved them aside.
+    UnusedFiles,
 }
 
 impl AlertKind {
@@ -73,6 +75,7 @@ impl AlertKind {
         Self::KeepFailing,
         Self::CrashLoop,
         Self::LeasesDiffer,
+        Self::UnusedFiles,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -90,6 +93,7 @@ impl AlertKind {
             Self::KeepFailing => "keep-failing",
             Self::CrashLoop => "crash-loop",
             Self::LeasesDiffer => "leases-differ",
+            Self::UnusedFiles => "unused-files",
         }
     }
 
@@ -107,7 +111,7 @@ impl AlertKind {
             Self::ClusterUnhealthy | Self::MemoryShort | Self::HotKey | Self::DatabaseBehind => 10,
             // These conditions are already measured over a time window.
             Self::LeaseMarginLow | Self::NodeDegraded => 0,
-            Self::KeepFailing => 1,
+            Self::KeepFailing | Self::UnusedFiles => 1,
             Self::CrashLoop | Self::LeasesDiffer => 0,
         })
     }
@@ -129,9 +133,8 @@ impl AlertKind {
                 "check the database; until it recovers, writes queue in memory and uncached keys may fail to load"
             }
             Self::NodeDegraded => "give the node more CPU or memory, add nodes, or check its log for errors",
-            Self::KeepFailing => {
-                "check free space and permissions of --data-dir; restart the node if it failed at startup"
-            }
+            Self::KeepFailing => "check free space and permissions of --data-dir, and the limit on open files",
+            Self::UnusedFiles => "if entries are missing, run 'nats-ring restore DIR'; then delete the directory",
             Self::CrashLoop => "read the log of the failing node; if it will not return, run 'nats-ring forget NODE'",
             Self::LeasesDiffer => "restart nodes until all have the same --lease",
         }

@@ -75,6 +75,8 @@ pub(crate) struct RingSignals {
     pub(crate) crash_loops: Option<String>,
     /// The members' lease durations, if they differ. Set on the coordinator only.
     pub(crate) lease_difference: Option<String>,
+    /// Where the files are that the node moved aside.
+    pub(crate) unused_files: Option<String>,
 }
 
 /// One second's sample.
@@ -126,6 +128,7 @@ impl AlertRules {
             AlertKind::KeepFailing => ring.persistence_error.clone(),
             AlertKind::CrashLoop => ring.crash_loops.clone(),
             AlertKind::LeasesDiffer => ring.lease_difference.clone(),
+            AlertKind::UnusedFiles => ring.unused_files.clone(),
         };
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }

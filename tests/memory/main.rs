@@ -48,6 +48,7 @@ mod key_hash;
 mod loading;
 mod overload;
 mod planner;
+mod refused_snapshot;
 mod replica_reads;
 mod rest;
 mod sliding;

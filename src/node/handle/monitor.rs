@@ -207,6 +207,7 @@ fn ring_signals(ring: &Ring) -> RingSignals {
         persistence_error: ring.inner.persistence_alert.get(),
         crash_loops,
         lease_difference,
+        unused_files: ring.inner.persistence_alert.unused_files(),
     }
 }
 

@@ -87,6 +87,23 @@ async fn a_missing_journal_gives_a_hint_and_a_deleted_one_is_recreated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_entries_are_written_even_if_an_acknowledgement_is_lost() {
+    let server = NatsServer::start();
+    let nats = server.url();
+    let node = NodeProcess::spawn("node-1", &nats, &["--journal", "1h"]);
+    node.wait_ready(LIMIT).await;
+    written(&nats, "node.started", "node-1").await;
+    // The server drops the entries that are in flight when it deletes a stream, and responds to none of them. While
+    // this subscriber exists, later entries get no response either.
+    let client = async_nats::connect(&nats).await.unwrap();
+    let _silent = client.subscribe("cache-platform.journal.>").await.unwrap();
+    async_nats::jetstream::new(client).delete_stream("journal-cache-platform").await.unwrap();
+    node.sigterm();
+    node.wait_exit(LIMIT).await;
+    written(&nats, "node.left", "node-1").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_are_journalled_and_every_front_end_reads_the_same_pages() {
     let server = NatsServer::start();
     let (nats, http) = (server.url(), Http::new());

@@ -91,8 +91,19 @@ impl JournalStream {
         format!("{}.journal.{kind}", self.ring)
     }
 
+    fn error(&self, reason: impl std::fmt::Display) -> StoreError {
+        StoreError(format!("stream '{}': {reason}", self.name()))
+    }
+
+    /// Fails while disconnected. The client would buffer a request until it reconnects, which delays the caller and
+    /// gives an entry a misleading timestamp.
+    fn check_connected(&self) -> Result<(), StoreError> {
+        if self.connection.is_connected() { Ok(()) } else { Err(self.error("not connected to NATS")) }
+    }
+
     /// Creates the stream with retention time `retention`. An existing stream is left unchanged.
     pub(crate) async fn ensure(&self, retention: Duration) -> Result<(), StoreError> {
+        self.check_connected()?;
         let created = match self.create(retention, self.replicas).await {
             // There may be fewer servers than replicas, or only one even though it reports a cluster name.
             Err(error) if self.replicas > 1 && lacks_servers(&error) => {
@@ -104,7 +115,7 @@ impl JournalStream {
             }
             created => created,
         };
-        created.map_err(|error| StoreError(format!("stream '{}': {error}", self.name())))
+        created.map_err(|error| self.error(error))
     }
 
     async fn create(&self, retention: Duration, num_replicas: usize) -> Result<(), CreateStreamError> {
@@ -127,26 +138,21 @@ impl JournalStream {
     pub(crate) async fn append(&self, kind: &str, id: &str, entry: Bytes) -> Result<(), StoreError> {
         let mut headers = HeaderMap::new();
         headers.insert(NATS_MESSAGE_ID, id);
-        let to_error = |error: &dyn std::fmt::Display| StoreError(format!("stream '{}': {error}", self.name()));
-        // The client would buffer the entry until it reconnects, giving it a misleading timestamp.
-        if !self.connection.is_connected() {
-            return Err(to_error(&"not connected to NATS"));
-        }
+        self.check_connected()?;
         let sent = self.jetstream.publish_with_headers(self.subject(kind), headers, entry).await;
-        sent.map_err(|error| to_error(&error))?.await.map(drop).map_err(|error| to_error(&error))
+        sent.map_err(|error| self.error(error))?.await.map(drop).map_err(|error| self.error(error))
     }
 
     /// Opens a reader at `start` for the entry types that match the pattern `types`. Returns `None` if there is no
     /// journal.
     pub(crate) async fn read(&self, start: JournalStart, types: &str) -> Result<Option<StreamReader>, StoreError> {
-        let to_error = |error: String| StoreError(format!("stream '{}': {error}", self.name()));
         let stream = match self.jetstream.get_stream(self.name()).await {
             Ok(stream) => stream,
             Err(error) => match error.kind() {
                 GetStreamErrorKind::JetStream(cause) if cause.error_code() == ErrorCode::STREAM_NOT_FOUND => {
                     return Ok(None);
                 }
-                _ => return Err(to_error(error.to_string())),
+                _ => return Err(self.error(error)),
             },
         };
         let deliver_policy = match start {
@@ -164,8 +170,7 @@ impl JournalStream {
             num_replicas: 1,
             ..pull::Config::default()
         };
-        let consumer: PullConsumer =
-            stream.create_consumer(config).await.map_err(|error| to_error(error.to_string()))?;
+        let consumer: PullConsumer = stream.create_consumer(config).await.map_err(|error| self.error(error))?;
         let pending = consumer.cached_info().num_pending;
         Ok(Some(StreamReader { jetstream: self.jetstream.clone(), consumer, fetched: VecDeque::new(), pending }))
     }

@@ -26,8 +26,9 @@ use crate::rpc::{
 use crate::service::{Gate, ServiceError};
 use crate::types::{ErrorCode, NodeId, NodeName, PartitionCount, PartitionId, ReadFrom, Time};
 
-/// Time allowed for writing the journal's last entries after the node has ended.
-pub(super) const JOURNAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time allowed for writing the journal's last entries after the node has ended. It covers the 2 s wait for a lost
+/// acknowledgement, followed by recreating the stream and sending the entries again.
+pub(super) const JOURNAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of the node's main task, or `None` while it is running.
 type NodeExit = Option<Result<(), NodeError>>;

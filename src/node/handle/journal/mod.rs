@@ -62,14 +62,16 @@ pub(super) fn write_journal(
     let (finish_guard, ended) = (finished.clone().drop_guard(), ring.ended());
     parts.process.spawn(log_panic("journal", async move {
         let _finish_guard = finish_guard;
+        let node_ended = CancellationToken::new();
         let collecting = async {
             collector.run(events, ended).await;
+            node_ended.cancel();
             // Give the writer limited time to write what is still queued.
             tokio::time::sleep(JOURNAL_FLUSH_TIMEOUT).await;
         };
         tokio::select! {
             () = collecting => {}
-            () = writer.run(queued) => {}
+            () = writer.run(queued, &node_ended) => {}
         }
     }));
     finished
@@ -154,7 +156,8 @@ struct PendingEntry {
 }
 
 impl StreamWriter {
-    async fn run(self, mut queued: mpsc::Receiver<(Time, JournalDraft)>) {
+    /// Runs until the queue is closed and empty, or until an attempt that began after `node_ended` fails.
+    async fn run(self, mut queued: mpsc::Receiver<(Time, JournalDraft)>, node_ended: &CancellationToken) {
         let mut batch = Vec::new();
         while queued.recv_many(&mut batch, MAX_IN_FLIGHT).await > 0 {
             let identified = batch.drain(..).map(|(queued_at, draft)| PendingEntry {
@@ -163,7 +166,13 @@ impl StreamWriter {
                 draft,
             });
             let (mut pending, mut backoff) = (identified.collect(), MIN_BACKOFF);
-            while let Err(reason) = self.write(&mut pending).await {
+            loop {
+                let is_last_attempt = node_ended.is_cancelled();
+                let Err(reason) = self.write(&mut pending).await else { break };
+                if is_last_attempt {
+                    let entries = pending.len() + queued.len();
+                    return tracing::warn!(%reason, entries, "cannot write the journal's last entries");
+                }
                 // Warn only about the batch's first failure.
                 if backoff == MIN_BACKOFF {
                     tracing::warn!(
@@ -171,7 +180,8 @@ impl StreamWriter {
                         "cannot write the journal at the moment; the ring keeps running without it"
                     );
                 }
-                tokio::time::sleep(backoff).await;
+                // The backoff may be longer than the time that an ended node has left.
+                let _ = tokio::time::timeout(backoff, node_ended.cancelled()).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
             }
         }

@@ -52,6 +52,8 @@ pub enum AlertKind {
     NodeDegraded,
     /// Persistence is failing: a node cannot write to its data directory.
     KeepFailing,
+    /// A node cannot write its events to the journal.
+    JournalFailing,
 }
 
 impl AlertKind {
@@ -67,6 +69,7 @@ impl AlertKind {
         Self::DatabaseBehind,
         Self::NodeDegraded,
         Self::KeepFailing,
+        Self::JournalFailing,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -82,6 +85,7 @@ impl AlertKind {
             Self::DatabaseBehind => "database-behind",
             Self::NodeDegraded => "node-degraded",
             Self::KeepFailing => "keep-failing",
+            Self::JournalFailing => "journal-failing",
         }
     }
 
@@ -100,6 +104,7 @@ impl AlertKind {
             // These conditions are already measured over a time window.
             Self::LeaseMarginLow | Self::NodeDegraded => 0,
             Self::KeepFailing => 1,
+            Self::JournalFailing => 10,
         })
     }
 
@@ -123,6 +128,7 @@ impl AlertKind {
             Self::KeepFailing => {
                 "check free space and permissions of --data-dir; restart the node if it failed at startup"
             }
+            Self::JournalFailing => "check JetStream, the NATS account's storage quota and this user's permissions",
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::journal::{JournalObserver, write_journal};
@@ -332,8 +333,10 @@ impl NodeBuilder {
         let ring =
             retry_until(deadline, || Ring::start_with_checkpoints(parts.clone(), self.checkpoint_interval)).await?;
         let stream = JournalStream::new(nats.data(), &parts.ring).with_replicas(self.kv_replicas);
-        let writer_finished = journal.map(|(retention, buffer)| write_journal(&ring, stream, retention, buffer));
-        let _ = ring.inner.journal.set(NodeJournal { reader: Journal::of(nats.data(), &parts.ring), writer_finished });
+        let (reader, (errors, write_error)) = (Journal::of(nats.data(), &parts.ring), watch::channel(None));
+        let writer_finished =
+            journal.map(|(retention, buffer)| write_journal(&ring, stream, retention, buffer, errors));
+        let _ = ring.inner.journal.set(NodeJournal { reader, writer_finished, write_error });
         let mut meter = Meter::new(parts.clock.now());
         ring.monitor(move |now| meter.read(now), self.degraded_above);
         ring.announce().await;

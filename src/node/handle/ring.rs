@@ -101,6 +101,8 @@ pub(super) struct NodeJournal {
     pub(super) reader: Journal,
     /// Cancelled when the writer has finished. `None` if this node does not write to the journal.
     pub(super) writer_finished: Option<CancellationToken>,
+    /// The reason that the last write failed, until a write succeeds.
+    pub(super) write_error: watch::Receiver<Option<String>>,
 }
 
 impl Ring {

@@ -36,6 +36,7 @@ mod journal;
 mod key_subjects;
 mod logging;
 mod manual;
+mod micro_service;
 mod monitoring;
 mod openapi;
 mod permissions;

@@ -158,6 +158,10 @@ impl Queries for CacheQueries {
             "stats" => bodies::stats(&view),
             ALERTS => bodies::to_json(&view.ring.health()),
             "ring" => bodies::ring(&view.ring.status()),
+            other if queries().contains(&other) => {
+                let message = format!("'{other}' is served only on <ring>.{other}, without a key in the subject");
+                return Err(ServiceError::bad_request(message));
+            }
             other => return Err(ServiceError::new(ErrorCode::BadRequest, format!("unknown query '{other}'"))),
         };
         Ok(text.into())
@@ -179,6 +183,10 @@ impl Queries for CacheQueries {
             Ok(response?.to_string().into())
         };
         Some(select.boxed())
+    }
+
+    fn accepts_key(&self, query: &str) -> bool {
+        QUERIES.contains(&query) || query == ALERTS
     }
 
     fn is_for_nearest(&self, request: &Request) -> bool {

@@ -26,7 +26,7 @@ use crate::node::membership::{
 use crate::node::persistence::{RetainedCell, RetainedReplicas, Wal, discard, sync_periodically, write_checkpoints};
 use crate::node::replication::{ReplicaManager, ReplicaReads};
 use crate::ring::{Action, Identity, IncarnationOutcome, Input, Machine, MetadataBackup, Timing};
-use crate::rpc::micro::{EndpointInfo, MicroService, ServiceInfo};
+use crate::rpc::micro::{EndpointInfo, KEY_SUBJECT, MicroService, ServiceInfo};
 use crate::rpc::server::{Notice, Notices, Server, ServerParts};
 use crate::rpc::{Router, subject};
 use crate::service::Gate;
@@ -389,6 +389,7 @@ impl SessionLoop {
             micro: self.micro_service(&me),
             malformed_throttle: Throttle::new(MALFORMED_LOG_INTERVAL),
         });
+        server.set_micro_service(Arc::clone(&ingress.micro));
         self.listen(&me, &ingress);
         session.router.set_server(Some(Arc::clone(&server)));
         let executor = Executor {
@@ -458,7 +459,7 @@ impl SessionLoop {
             name: name.to_owned(),
             subject: subject::entry(&parts.ring, name),
             queue_group: subject::QUEUE.to_owned(),
-            metadata: BTreeMap::from([("key_subject".to_owned(), subject::keyed_operation(&parts.ring, name))]),
+            metadata: BTreeMap::from([(KEY_SUBJECT.to_owned(), subject::keyed_operation(&parts.ring, name))]),
         };
         let metadata = BTreeMap::from([
             ("node".to_owned(), me.node.to_string()),
@@ -489,11 +490,14 @@ impl SessionLoop {
                 Ok(())
             }
         });
-        let (bus, micro) = (Arc::clone(&self.session.parts.bus), Arc::clone(&ingress.micro));
+        let described = Arc::clone(ingress);
         self.supervisor.supervise("discovery", move || {
-            let (bus, micro) = (Arc::clone(&bus), Arc::clone(&micro));
-            // The supervisor cancels this task, so its own token is unused.
-            async move { micro.run(bus, CancellationToken::new()).await.map_err(|error| error.to_string()) }
+            let ingress = Arc::clone(&described);
+            async move {
+                let accepts_key =
+                    |name: &str| !ingress.query_names.contains(&name) || ingress.queries.accepts_key(name);
+                ingress.micro.serve(&*ingress.bus, accepts_key).await.map_err(|error| error.to_string())
+            }
         });
         let server = Arc::clone(&ingress.server);
         self.supervisor.supervise("deadlines", move || {

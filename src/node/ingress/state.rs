@@ -36,6 +36,8 @@ pub(in crate::node) trait LocalQueries: Send + Sync {
 
     fn answer_later(&self, query: &str, message: &Message) -> Option<LaterAnswer>;
 
+    fn accepts_key(&self, query: &str) -> bool;
+
     fn is_for_nearest(&self, request: &Request) -> bool;
 
     fn read_through(&self, request: &Request) -> Option<ReadThrough>;

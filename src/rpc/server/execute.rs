@@ -75,6 +75,7 @@ impl Server {
         self.parts.observer.answered(&operation, code, self.parts.clock.now().since(started));
         if let Err(rejection) = &result {
             self.parts.observer.refused(&operation, partition, rejection);
+            self.count_plain_error(&target, &operation, rejection);
             span.set_text("nats_ring.outcome", &code);
             if http_status_of(code) >= 500 {
                 span.fail(code);

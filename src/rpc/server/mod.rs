@@ -19,7 +19,7 @@ mod response;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -27,6 +27,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::task::TaskTracker;
 
 use crate::rpc::routes::Route;
+use crate::rpc::transport::micro::MicroService;
 use crate::rpc::wire::envelope::MAX_HOPS;
 use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{Message, Reply, reply_relay};
@@ -80,6 +81,8 @@ pub struct Server {
     /// Notified when a request is parked.
     request_parked: Notify,
     tasks: TaskTracker,
+    /// Counts the errors returned to plain clients.
+    micro: OnceLock<Arc<MicroService>>,
 }
 
 impl Server {
@@ -93,7 +96,19 @@ impl Server {
             closed: AtomicBool::new(false),
             request_parked: Notify::new(),
             tasks: TaskTracker::new(),
+            micro: OnceLock::new(),
         })
+    }
+
+    /// Sets the micro service whose statistics count the errors returned to plain clients.
+    pub(crate) fn set_micro_service(&self, micro: Arc<MicroService>) {
+        let _ = self.micro.set(micro);
+    }
+
+    fn count_plain_error(&self, target: &ResponseTarget, operation: &str, rejection: &Refusal) {
+        if let (ResponseTarget::Plain(_), Some(micro)) = (target, self.micro.get()) {
+            micro.record_error(operation, rejection.message());
+        }
     }
 
     fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, RequestSlot>> {
@@ -196,6 +211,7 @@ impl Server {
         if matches!(job.answer, ResponseTarget::Plain(_)) || !matches!(rejection, Refusal::NotExecuted(_)) {
             self.parts.observer.refused(&job.request.operation, job.partition, &rejection);
         }
+        self.count_plain_error(&job.answer, &job.request.operation, &rejection);
         job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(rejection)).await;
     }
 

@@ -185,6 +185,30 @@ async fn a_node_exports_exactly_the_documented_metrics() {
     assert_eq!(scraped.symmetric_difference(&documented).collect::<Vec<_>>(), [""; 0]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn while_nats_is_away_reads_are_counted_as_their_clients_saw_them() {
+    let (mut server, http) = (NatsServer::start(), Http::with_limit(LIMIT));
+    // The node is evicted after ten leases without NATS.
+    let node = NodeProcess::spawn("node-1", &server.url(), &["--lease", "6s", "--partitions", "4"]);
+    node.wait_ready(LIMIT).await;
+    let (entry, metrics) = (node.url("/v1/keys/k").await, node.url("/metrics").await);
+    assert_eq!(http.post(&node.url("/set").await, &json!({ "key": "k", "value": 1 })).await.unwrap().status, 200);
+    server.kill9();
+    eventually(LIMIT, "the node is suspended", || async {
+        http.get(&metrics).await?.text().contains("\nnats_ring_suspended 1").then_some(()).ok_or(String::new())
+    })
+    .await;
+    for _ in 0..3 {
+        assert_eq!(http.get(&entry).await.unwrap().status, 200);
+    }
+    let from_owner = http.request_with(hyper::Method::GET, &entry, &[("read-from", "owner")], None).await.unwrap();
+    assert_eq!(from_owner.status, 503, "{}", from_owner.text());
+    let text = http.get(&metrics).await.unwrap().text();
+    let counts = text.lines().filter_map(|line| line.strip_prefix(r#"nats_ring_requests_total{operation="get","#));
+    let counts: Vec<_> = counts.filter(|line| !line.ends_with(" 0")).collect();
+    assert_eq!(counts, [r#"outcome="ok"} 3"#, r#"outcome="unavailable"} 1"#]);
+}
+
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_overloaded_node_is_reported_as_degraded_everywhere() {

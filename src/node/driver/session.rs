@@ -359,6 +359,7 @@ impl SessionLoop {
             Arc::clone(&gate),
             &parts.timing,
             in_sync_lookup(session.view.subscribe()),
+            Arc::clone(&parts.observer),
         );
         session.router.set_local_replicas(Some(Arc::clone(&reads) as _));
         let ingress = Arc::new(Ingress {

@@ -275,11 +275,14 @@ impl Router {
         }
     }
 
-    /// Builds the error for a call that cannot complete by its deadline, and records it in the journal.
+    /// Builds the error for a call that cannot complete by its deadline, and records it in the journal and the metrics.
     fn give_up(&self, call: &mut CallState<'_>, waited: Duration, reason: String) -> CallError {
         let error = call.retry.timeout_error(call.partition, waited, reason);
         if let Some(journal) = self.journal_buffer() {
             journal.record_rejection(call.operation, call.partition, error.code(), &error);
+        }
+        if let Some(server) = self.server() {
+            server.observer().answered(call.operation, error.code(), waited);
         }
         error
     }

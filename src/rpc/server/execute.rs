@@ -71,15 +71,16 @@ impl Server {
                 (None, Box::pin(respond_after(dependency, result, remaining)).await)
             }
         };
-        let code = result.as_ref().err().map_or("ok", Refusal::code);
-        self.parts.observer.answered(&operation, code, self.parts.clock.now().since(started));
+        let elapsed = self.parts.clock.now().since(started);
         if let Err(rejection) = &result {
-            self.parts.observer.refused(&operation, partition, rejection);
-            self.count_plain_error(&target, &operation, rejection);
+            self.observe_error(&target, &operation, partition, rejection, elapsed);
+            let code = rejection.code();
             span.set_text("nats_ring.outcome", &code);
             if http_status_of(code) >= 500 {
                 span.fail(code);
             }
+        } else {
+            self.parts.observer.answered(&operation, "ok", elapsed);
         }
         target.send(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result).await;
         drop(running);

@@ -105,10 +105,30 @@ impl Server {
         let _ = self.micro.set(micro);
     }
 
-    fn count_plain_error(&self, target: &ResponseTarget, operation: &str, rejection: &Refusal) {
+    /// Reports an error that is about to be sent to `target`.
+    fn observe_error(
+        &self,
+        target: &ResponseTarget,
+        operation: &str,
+        partition: PartitionId,
+        rejection: &Refusal,
+        elapsed: Duration,
+    ) {
+        // A router retries an unexecuted request or reads a replica, and reports the failure itself if it gives up.
+        if matches!((target, rejection), (ResponseTarget::Here(_) | ResponseTarget::Native(_), Refusal::NotExecuted(_)))
+        {
+            return;
+        }
+        self.parts.observer.answered(operation, rejection.code(), elapsed);
+        self.parts.observer.refused(operation, partition, rejection);
         if let (ResponseTarget::Plain(_), Some(micro)) = (target, self.micro.get()) {
             micro.record_error(operation, rejection.message());
         }
+    }
+
+    /// The observer of this node's requests.
+    pub(crate) fn observer(&self) -> &dyn RequestObserver {
+        &*self.parts.observer
     }
 
     fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, RequestSlot>> {
@@ -206,12 +226,7 @@ impl Server {
     }
 
     async fn reject(&self, job: Job, rejection: Refusal) {
-        self.parts.observer.answered(&job.request.operation, rejection.code(), Duration::ZERO);
-        // A router retries unexecuted requests, and reports the failure itself if it gives up.
-        if matches!(job.answer, ResponseTarget::Plain(_)) || !matches!(rejection, Refusal::NotExecuted(_)) {
-            self.parts.observer.refused(&job.request.operation, job.partition, &rejection);
-        }
-        self.count_plain_error(&job.answer, &job.request.operation, &rejection);
+        self.observe_error(&job.answer, &job.request.operation, job.partition, &rejection, Duration::ZERO);
         job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(rejection)).await;
     }
 

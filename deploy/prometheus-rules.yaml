@@ -10,6 +10,30 @@ groups:
         annotations:
           summary: "A node cannot be scraped"
           description: "Restart the node; find the cause with nats-ring journal --type node"
+      - alert: NatsRingNoNodes
+        expr: "(group by (job) (last_over_time(nats_ring_ready[1d])) unless on (job) nats_ring_ready) or absent_over_time(nats_ring_ready[1d])"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No node of the ring reports metrics"
+          description: "Check that the nodes run and that service discovery finds them"
+      - alert: NatsRingNoQuorum
+        expr: "max by (job) (nats_ring_members{state=\"active\"}) < max by (job) (nats_ring_required_replicas)"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Too few nodes are active for the ring's default consistency"
+          description: "Start a node or lower nats-ring consistency"
+      - alert: NatsRingTooFewNodes
+        expr: "max by (job) (nats_ring_members{state=\"active\"}) < max by (job) (nats_ring_configured_replicas)"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Fewer nodes are active than the ring has replicas"
+          description: "Start a node or lower nats-ring replicas"
       - alert: NatsRingPartitionsNotServed
         expr: "max by (job) (nats_ring_partitions_by_state{state=~\"unowned|orphaned\"}) > 0"
         for: 30s
@@ -114,6 +138,14 @@ groups:
         annotations:
           summary: "The node cannot write to its data directory"
           description: "Read the path and the error from nats-ring alerts"
+      - alert: NatsRingJournalFailing
+        expr: "nats_ring_alert_active{alert=\"journal-failing\"} == 1"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node cannot write to the journal"
+          description: "Read the cause from nats-ring alerts"
       - alert: NatsRingNodeDegraded
         expr: "nats_ring_alert_active{alert=\"node-degraded\"} == 1"
         for: 5m

@@ -4,8 +4,8 @@
 
 use std::sync::OnceLock;
 
-use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::metrics::info::Info;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 
 use super::labels::PREFIX;
@@ -23,8 +23,10 @@ pub(super) fn registry() -> Registry {
         let help = "Start time of the process since the Unix epoch";
         registry.register_with_unit("process_start_time", help, Unit::Seconds, start);
     }
-    let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
-    registry.sub_registry_with_prefix(PREFIX).register("build", "Version of nats-ring", build);
+    // A gauge, because parsers of the Prometheus text format reject the OpenMetrics type `info`.
+    let build = Family::<Vec<(&str, &str)>, Gauge>::default();
+    build.get_or_create(&vec![("version", env!("CARGO_PKG_VERSION"))]).set(1);
+    registry.sub_registry_with_prefix(PREFIX).register("build_info", "Version of nats-ring", build);
     registry
 }
 

@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::Uri;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_TYPE, VARY};
+use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
 use super::state::AppState;
-use crate::http::introspection::bodies;
+use crate::http::introspection::{bodies, negotiate_format};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::{KeyParam, parameter, reject_unknown};
 use crate::journal::JournalQuery;
-use crate::metrics;
 use crate::node::Status;
 use crate::types::ErrorCode;
 
@@ -50,8 +49,9 @@ fn json_text(body: String) -> Response {
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-pub(in crate::http) async fn metrics(State(state): State<Arc<AppState>>) -> Response {
-    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], state.view.metrics_text()).into_response()
+pub(in crate::http) async fn metrics(State(state): State<Arc<AppState>>, headers: HeaderMap) -> Response {
+    let (content_type, text) = negotiate_format(&headers, state.view.metrics_text());
+    ([(CONTENT_TYPE, content_type), (VARY, "Accept")], text).into_response()
 }
 
 /// Timeout for a suspended node's loopback probe over NATS.

@@ -132,8 +132,9 @@ impl NodeView for CacheNodeView {
         sampled.extend(repair_metrics(&self.cache.repair_stats()));
         sampled.extend(database_metrics(&self.cache));
         sampled.extend(self.cache.near_stats().iter().flat_map(near_cache_metrics));
-        let gauges = node_gauges(&self.ring.status(), self.ring.dropped_messages(), self.ring.resends(), sampled);
-        self.metrics.encode_with(&gauges, &health_metrics(&self.ring.health(), self.ring.name()))
+        let status = self.ring.status();
+        let gauges = node_gauges(&status, self.ring.dropped_messages(), self.ring.resends(), sampled);
+        self.metrics.encode_with(&gauges, &health_metrics(&self.ring.health(), &status))
     }
 }
 

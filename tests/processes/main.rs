@@ -34,6 +34,7 @@ mod formats;
 mod http_access;
 mod journal;
 mod key_subjects;
+mod killed_container;
 mod logging;
 mod manual;
 mod micro_service;

@@ -76,7 +76,7 @@ pub(super) async fn serve(config: Config, extended: ExtendedConfig) -> Result<()
     let (mut reporter, parent_exited) = Parent::split(Parent::find());
     let mut parent_exited = pin!(parent_exited);
     if let Some(file) = &extended.life_file {
-        reporter.write_to(file, &config.platform).await?;
+        reporter.write_to(file, &config).await?;
     }
     let listener = startup::bind(config.http).await?;
     let address =

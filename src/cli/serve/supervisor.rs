@@ -164,12 +164,20 @@ pub(super) struct IncarnationReporter {
 }
 
 impl IncarnationReporter {
-    /// Also reports to `file` from now on.
+    /// Also reports to `file` from now on. If the file names a node that was killed together with its supervisor, ends
+    /// that node's lease.
     ///
     /// # Errors
     /// Fails if the file cannot be opened or locked.
-    pub(super) async fn write_to(&mut self, file: &Path, ring: &RingName) -> Result<(), CliError> {
-        self.file = Some((Box::leak(Box::new(IncarnationFile::acquire(file).await?)), ring.clone()));
+    pub(super) async fn write_to(&mut self, file: &Path, config: &Config) -> Result<(), CliError> {
+        let mut file = IncarnationFile::acquire(file).await?;
+        if let Some(dead) = file.dead_predecessor().filter(|dead| dead.ring == config.platform)
+            // On failure, the lease expires by itself.
+            && let Ok(Ok(true)) = timeout(NOTIFY_TIMEOUT, end_node_lease(config, &dead.node)).await
+        {
+            tracing::warn!(node = %dead.node.node, "the previous process was killed; other nodes were notified");
+        }
+        self.file = Some((Box::leak(Box::new(file)), config.platform.clone()));
         Ok(())
     }
 

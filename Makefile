@@ -47,6 +47,7 @@ test-tools: clients ## install every tool the tests use, so that none is skipped
 	@$(INSTALL) --old-servers
 	@scripts/databases.sh
 	@scripts/promtool.sh
+	@scripts/compose.sh
 
 test-install: install ### install the crate from its package and from a git URL, and use the program
 	$(CARGO) test --locked --test installation -- --nocapture
@@ -122,7 +123,7 @@ sim-guards: ### find a seed that fails without each protocol guard; GUARDS=a,b+c
 install: ### install nats-server and, if possible, the nats CLI into nats/.bin
 	@$(INSTALL)
 
-clients: ### install the Python, Go and JavaScript clients that the tests use into target/clients
+clients: ### install the Python, Go and JavaScript clients and checkers that the tests use into target/clients
 	@scripts/client_deps.sh
 
 previous: ### build the release named in tests/previous-version, for the rolling-upgrade tests

@@ -5,6 +5,7 @@
 //!
 //! - Showing the ring: `overview` (drawn with `partition_map`), `owner`, `plan`, `watch`, `alerts` and `journal`.
 //! - Changing it: `placement`, `ring_settings`, `maintenance` and `ended`. `change` has their `--wait` flag and report.
+//! - `ready`: one node's readiness, over HTTP.
 //! - `store`: the backing databases.
 
 pub(super) mod alerts;
@@ -17,6 +18,7 @@ pub(super) mod owner;
 mod partition_map;
 pub(super) mod placement;
 pub(super) mod plan;
+pub(super) mod ready;
 pub(super) mod ring_settings;
 pub(super) mod store;
 pub(super) mod watch;

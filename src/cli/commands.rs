@@ -1,12 +1,12 @@
 //! The list of client commands, and their dispatch to `data`, `bench` and `admin`.
 //!
-//! Client commands work over NATS, so they need no node's address and start no node. Results go to stdout as text or
-//! JSON.
+//! Client commands start no node. All but `ready` work over NATS, so they need no node's address. Results go to stdout
+//! as text or JSON.
 
 use clap::Subcommand;
 
 use super::admin::{
-    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, restore, ring_settings, store, watch,
+    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, ready, restore, ring_settings, store, watch,
 };
 use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};
@@ -99,6 +99,9 @@ pub(super) enum ClientCommand {
     /// Check whether a node can be stopped safely
     #[command(after_help = maintenance::SAFE_EXAMPLES)]
     SafeToStop(maintenance::NodeArgs),
+    /// Check whether the local node is ready, for container health checks
+    #[command(after_help = ready::EXAMPLES)]
+    Ready(ready::ReadyArgs),
     /// Report that a node's process has died, for immediate failover
     #[command(after_help = ended::EXAMPLES)]
     Ended(ended::EndedArgs),
@@ -164,6 +167,7 @@ async fn dispatch(command: ClientCommand) -> CommandResult {
         ClientCommand::ReadFrom(args) => ring_settings::read_from(args).await,
         ClientCommand::Plan(args) => plan::plan(args).await,
         ClientCommand::SafeToStop(args) => maintenance::safe_to_stop(args).await,
+        ClientCommand::Ready(args) => ready::ready(args).await,
         ClientCommand::Ended(args) => ended::ended(args).await,
         ClientCommand::Forget(args) => placement::forget(args).await,
         ClientCommand::Restore(args) => restore::restore(args).await,

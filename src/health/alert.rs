@@ -58,6 +58,8 @@ pub enum AlertKind {
     LeasesDiffer,
     /// A node could not use files in its data directory, and has moved them aside.
     UnusedFiles,
+    /// A node cannot write its events to the journal.
+    JournalFailing,
 }
 
 impl AlertKind {
@@ -76,6 +78,7 @@ impl AlertKind {
         Self::CrashLoop,
         Self::LeasesDiffer,
         Self::UnusedFiles,
+        Self::JournalFailing,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -94,6 +97,7 @@ impl AlertKind {
             Self::CrashLoop => "crash-loop",
             Self::LeasesDiffer => "leases-differ",
             Self::UnusedFiles => "unused-files",
+            Self::JournalFailing => "journal-failing",
         }
     }
 
@@ -113,6 +117,7 @@ impl AlertKind {
             Self::LeaseMarginLow | Self::NodeDegraded => 0,
             Self::KeepFailing | Self::UnusedFiles => 1,
             Self::CrashLoop | Self::LeasesDiffer => 0,
+            Self::JournalFailing => 10,
         })
     }
 
@@ -137,6 +142,7 @@ impl AlertKind {
             Self::UnusedFiles => "if entries are missing, run 'nats-ring restore DIR'; then delete the directory",
             Self::CrashLoop => "read the log of the failing node; if it will not return, run 'nats-ring forget NODE'",
             Self::LeasesDiffer => "restart nodes until all have the same --lease",
+            Self::JournalFailing => "check JetStream, the NATS account's storage quota and this user's permissions",
         }
     }
 }

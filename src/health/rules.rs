@@ -77,6 +77,8 @@ pub(crate) struct RingSignals {
     pub(crate) lease_difference: Option<String>,
     /// Where the files are that the node moved aside.
     pub(crate) unused_files: Option<String>,
+    /// The reason that the last write to the journal failed.
+    pub(crate) journal_error: Option<String>,
 }
 
 /// One second's sample.
@@ -129,6 +131,7 @@ impl AlertRules {
             AlertKind::CrashLoop => ring.crash_loops.clone(),
             AlertKind::LeasesDiffer => ring.lease_difference.clone(),
             AlertKind::UnusedFiles => ring.unused_files.clone(),
+            AlertKind::JournalFailing => ring.journal_error.clone(),
         };
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }

@@ -5,6 +5,7 @@
 //!
 //! - Showing the ring: `overview` (drawn with `partition_map`), `owner`, `plan`, `watch`, `alerts` and `journal`.
 //! - Changing it: `placement`, `ring_settings`, `maintenance` and `ended`. `change` has their `--wait` flag and report.
+//! - `ready`: one node's readiness, over HTTP.
 //! - `store`: the backing databases.
 
 pub(super) mod alerts;
@@ -18,6 +19,7 @@ mod partition_map;
 pub(super) mod placement;
 pub(super) mod plan;
 pub(super) mod restore;
+pub(super) mod ready;
 pub(super) mod ring_settings;
 pub(super) mod store;
 pub(super) mod watch;

@@ -208,6 +208,7 @@ fn ring_signals(ring: &Ring) -> RingSignals {
         crash_loops,
         lease_difference,
         unused_files: ring.inner.persistence_alert.unused_files(),
+        journal_error: ring.inner.journal.get().and_then(|journal| journal.write_error.borrow().clone()),
     }
 }
 

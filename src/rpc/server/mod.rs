@@ -19,7 +19,7 @@ mod response;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -27,6 +27,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::task::TaskTracker;
 
 use crate::rpc::routes::Route;
+use crate::rpc::transport::micro::MicroService;
 use crate::rpc::wire::envelope::MAX_HOPS;
 use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{Message, Reply, reply_relay};
@@ -84,6 +85,8 @@ pub struct Server {
     /// Notified when a request is parked.
     request_parked: Notify,
     tasks: TaskTracker,
+    /// Counts the errors returned to plain clients.
+    micro: OnceLock<Arc<MicroService>>,
 }
 
 impl Server {
@@ -97,7 +100,39 @@ impl Server {
             closed: AtomicBool::new(false),
             request_parked: Notify::new(),
             tasks: TaskTracker::new(),
+            micro: OnceLock::new(),
         })
+    }
+
+    /// Sets the micro service whose statistics count the errors returned to plain clients.
+    pub(crate) fn set_micro_service(&self, micro: Arc<MicroService>) {
+        let _ = self.micro.set(micro);
+    }
+
+    /// Reports an error that is about to be sent to `target`.
+    fn observe_error(
+        &self,
+        target: &ResponseTarget,
+        operation: &str,
+        partition: PartitionId,
+        rejection: &Refusal,
+        elapsed: Duration,
+    ) {
+        // A router retries an unexecuted request or reads a replica, and reports the failure itself if it gives up.
+        if matches!((target, rejection), (ResponseTarget::Here(_) | ResponseTarget::Native(_), Refusal::NotExecuted(_)))
+        {
+            return;
+        }
+        self.parts.observer.answered(operation, rejection.code(), elapsed);
+        self.parts.observer.refused(operation, partition, rejection);
+        if let (ResponseTarget::Plain(_), Some(micro)) = (target, self.micro.get()) {
+            micro.record_error(operation, rejection.message());
+        }
+    }
+
+    /// The observer of this node's requests.
+    pub(crate) fn observer(&self) -> &dyn RequestObserver {
+        &*self.parts.observer
     }
 
     fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, RequestSlot>> {
@@ -202,11 +237,7 @@ impl Server {
 
     /// Responds to a request without executing it.
     pub(crate) async fn reject(&self, job: Job, rejection: Refusal) {
-        self.parts.observer.answered(&job.request.operation, rejection.code(), Duration::ZERO);
-        // A router retries unexecuted requests, and reports the failure itself if it gives up.
-        if matches!(job.answer, ResponseTarget::Plain(_)) || !matches!(rejection, Refusal::NotExecuted(_)) {
-            self.parts.observer.refused(&job.request.operation, job.partition, &rejection);
-        }
+        self.observe_error(&job.answer, &job.request.operation, job.partition, &rejection, Duration::ZERO);
         job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(rejection)).await;
     }
 

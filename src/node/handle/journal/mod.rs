@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -37,13 +37,14 @@ const QUEUE_CAPACITY: usize = 8192;
 /// Maximum number of entries in flight.
 const MAX_IN_FLIGHT: usize = 64;
 
-/// Spawns the journal writer, which runs until the node ends. `retention` applies to a new stream. The returned token
-/// is cancelled when the writer finishes.
+/// Spawns the journal writer, which runs until the node ends. `retention` applies to a new stream. `write_error` holds
+/// the reason while writes fail. The returned token is cancelled when the writer finishes.
 pub(super) fn write_journal(
     ring: &Ring,
     stream: JournalStream,
     retention: Duration,
     buffer: Arc<JournalBuffer>,
+    write_error: watch::Sender<Option<String>>,
 ) -> CancellationToken {
     let parts = &ring.inner.parts;
     ring.inner.router.set_journal_buffer(Arc::clone(&buffer));
@@ -51,7 +52,7 @@ pub(super) fn write_journal(
     let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
     let (events, status, clock) = (ring.events(), ring.status(), Arc::clone(&parts.clock));
     let is_coordinator = status.members.iter().any(|member| member.node == status.node && member.coordinator);
-    let writer = StreamWriter { stream, retention, clock: Arc::clone(&clock), rng: parts.chance.clone() };
+    let writer = StreamWriter { stream, retention, write_error, clock: Arc::clone(&clock), rng: parts.chance.clone() };
     let entries = EntryBuilder::new(status.node, is_coordinator);
     let mut collector = Collector { ring: ring.downgrade(), entries, buffer, queue, clock, missed: 0 };
     // The lease may have been acquired before the subscription to events.
@@ -62,14 +63,16 @@ pub(super) fn write_journal(
     let (finish_guard, ended) = (finished.clone().drop_guard(), ring.ended());
     parts.process.spawn(log_panic("journal", async move {
         let _finish_guard = finish_guard;
+        let node_ended = CancellationToken::new();
         let collecting = async {
             collector.run(events, ended).await;
+            node_ended.cancel();
             // Give the writer limited time to write what is still queued.
             tokio::time::sleep(JOURNAL_FLUSH_TIMEOUT).await;
         };
         tokio::select! {
             () = collecting => {}
-            () = writer.run(queued) => {}
+            () = writer.run(queued, &node_ended) => {}
         }
     }));
     finished
@@ -141,6 +144,7 @@ impl Collector {
 struct StreamWriter {
     stream: JournalStream,
     retention: Duration,
+    write_error: watch::Sender<Option<String>>,
     clock: Arc<dyn Clock>,
     rng: RandomSource,
 }
@@ -154,7 +158,8 @@ struct PendingEntry {
 }
 
 impl StreamWriter {
-    async fn run(self, mut queued: mpsc::Receiver<(Time, JournalDraft)>) {
+    /// Runs until the queue is closed and empty, or until an attempt that began after `node_ended` fails.
+    async fn run(self, mut queued: mpsc::Receiver<(Time, JournalDraft)>, node_ended: &CancellationToken) {
         let mut batch = Vec::new();
         while queued.recv_many(&mut batch, MAX_IN_FLIGHT).await > 0 {
             let identified = batch.drain(..).map(|(queued_at, draft)| PendingEntry {
@@ -163,7 +168,15 @@ impl StreamWriter {
                 draft,
             });
             let (mut pending, mut backoff) = (identified.collect(), MIN_BACKOFF);
-            while let Err(reason) = self.write(&mut pending).await {
+            loop {
+                let is_last_attempt = node_ended.is_cancelled();
+                let failure = self.write(&mut pending).await.err().map(|error| error.0);
+                self.write_error.send_replace(failure.clone());
+                let Some(reason) = failure else { break };
+                if is_last_attempt {
+                    let entries = pending.len() + queued.len();
+                    return tracing::warn!(%reason, entries, "cannot write the journal's last entries");
+                }
                 // Warn only about the batch's first failure.
                 if backoff == MIN_BACKOFF {
                     tracing::warn!(
@@ -171,7 +184,8 @@ impl StreamWriter {
                         "cannot write the journal at the moment; the ring keeps running without it"
                     );
                 }
-                tokio::time::sleep(backoff).await;
+                // The backoff may be longer than the time that an ended node has left.
+                let _ = tokio::time::timeout(backoff, node_ended.cancelled()).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
             }
         }

@@ -37,6 +37,7 @@ mod key_subjects;
 mod logging;
 mod manual;
 mod monitoring;
+mod nats_changes;
 mod openapi;
 mod permissions;
 mod plain_replies;

@@ -4,6 +4,7 @@
 //! notified of every reconnect, even if the outage itself was too short to be seen. Start at `LinkMonitor`.
 
 mod events;
+mod payload_limit;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,6 +17,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 pub(super) use events::ConnectionEvents;
+pub(super) use payload_limit::PayloadLimit;
 
 /// How often the state is polled, in case an event was dropped.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

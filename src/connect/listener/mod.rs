@@ -3,15 +3,12 @@
 //!
 //! The NATS client library drops its connection on a message that it cannot parse, such as a subject or header that is
 //! not UTF-8, or a header line without a colon. That would lose other clients' requests. The listener instead treats
-//! subjects and headers as raw bytes (`protocol`).
+//! subjects and headers as raw bytes (`raw::protocol`).
 //!
 //! The listener connects to the same server as the data connection (the one that carries requests between nodes), and
 //! only while that connection is up, because another server may not yet know of the requester's inbox subscription. In
 //! a cluster, responses are sent on the listener's connection too. Start at `run`.
 
-mod dial;
-mod login;
-mod protocol;
 mod subscriptions;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,12 +23,10 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::connect::connection::Connection;
-use crate::connect::options::{self, ConnectOptions};
+use crate::connect::options::{self, ResolvedOptions};
+use crate::connect::raw::protocol::{self, RawMessage, ServerOp};
+use crate::connect::raw::{Dialled, dial_beside, send};
 use crate::types::{BootClock, Clock, Throttle};
-use dial::{DialSettings, Dialled, send};
-use login::Login;
-pub(crate) use protocol::RawMessage;
-use protocol::ServerOp;
 use subscriptions::ListenerSubscriptions;
 
 /// Buffer space reserved before each read.
@@ -50,7 +45,9 @@ pub(crate) struct Listener {
 }
 
 struct ListenerShared {
-    options: ConnectOptions,
+    /// Name of the connection, as server monitoring shows it.
+    name: String,
+    resolved: Arc<ResolvedOptions>,
     data: Connection,
     subscriptions: Mutex<ListenerSubscriptions>,
     /// Signalled when there are bytes to send.
@@ -73,19 +70,20 @@ pub(crate) struct ListenerSubscription {
 
 impl std::fmt::Debug for Listener {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Listener").field("name", &self.shared.options.name).finish_non_exhaustive()
+        f.debug_struct("Listener").field("name", &self.shared.name).finish_non_exhaustive()
     }
 }
 
 impl Listener {
-    /// Creates a listener that follows `data`. `options` must be those of `data`.
-    pub(super) fn new(data: Connection, options: ConnectOptions) -> Self {
+    /// Creates a listener that follows `data`. Returns `None` for a supplied client, whose options are not known.
+    pub(super) fn beside(data: &Connection, name: String) -> Option<Self> {
         let (subscriptions, wake_writer, dropped) = (Mutex::default(), Notify::new(), AtomicU64::new(0));
         let [dial_error_log, server_error_log] = [(); 2].map(|()| Throttle::new(REPORT_INTERVAL));
         let is_rejected = AtomicBool::new(false);
         let shared = Arc::new(ListenerShared {
-            options,
-            data,
+            name,
+            resolved: Arc::clone(data.resolved_options()?),
+            data: data.clone(),
             subscriptions,
             wake_writer,
             dropped,
@@ -93,7 +91,7 @@ impl Listener {
             dial_error_log,
             server_error_log,
         });
-        Self { shared, task: Arc::default() }
+        Some(Self { shared, task: Arc::default() })
     }
 
     /// Subscribes, buffering at most `capacity` unread messages. The subscription is active once [`Self::flush`]
@@ -168,23 +166,13 @@ impl ListenerShared {
     /// Logs a server error, such as a denied subscription. Other subscriptions are unaffected.
     fn log_server_error(&self, error: &str) {
         if let Some(suppressed) = self.server_error_log.pass(BootClock.now()) {
-            tracing::warn!(connection = self.options.name, error, held_back = suppressed, "NATS reported an error");
+            tracing::warn!(connection = self.name, error, held_back = suppressed, "NATS reported an error");
         }
-    }
-
-    /// Connects to a server. `login` caches the credentials across attempts.
-    async fn dial(&self, login: &mut Option<Login>) -> Result<Dialled, String> {
-        let (configured, credentials) = self.options.resolve().map_err(|error| error.to_string())?;
-        let login = match login {
-            Some(login) => login,
-            None => login.insert(Login::read(credentials)?),
-        };
-        dial::dial(&self.data, &DialSettings { options: &self.options, login, configured: &configured }).await
     }
 
     fn log_dial_error(&self, reason: &str) {
         if self.dial_error_log.pass(BootClock.now()).is_some() {
-            let connection = &self.options.name;
+            let connection = &self.name;
             tracing::warn!(connection, reason, "cannot receive requests from plain NATS clients; retrying");
         }
     }
@@ -193,22 +181,24 @@ impl ListenerShared {
 /// Keeps the listener connected for as long as the data connection is up.
 async fn run(shared: Arc<ListenerShared>) {
     let mut data_connected = shared.data.connected();
-    let (mut attempt, mut login) = (0, None);
+    let (mut attempt, reconnect_delay_max) = (0, shared.resolved.options.reconnect_delay_max);
     loop {
         if data_connected.wait_for(|connected| *connected).await.is_err() {
             return;
         }
-        let dialled = shared.dial(&mut login).await;
+        let data_server_id = server_of(&shared.data);
+        let dialled = dial_beside(shared.data.client(), &shared.resolved, &shared.name).await;
         shared.is_rejected.store(dialled.is_err() && shared.data.is_connected(), Ordering::Relaxed);
         match dialled {
             Ok(dialled) => {
                 let connected_at = Instant::now();
+                shared.data.on_announced_max_payload(dialled.max_payload);
                 shared.subscriptions().connected();
-                let reason = listen(&shared, dialled).await;
+                let reason = listen(&shared, dialled, &data_server_id).await;
                 shared.subscriptions().disconnected();
-                tracing::debug!(connection = shared.options.name, ended = reason, "listener connection closed");
+                tracing::debug!(connection = shared.name, ended = reason, "listener connection closed");
                 // Back off if the server closes the connection soon after accepting it.
-                attempt = if connected_at.elapsed() > shared.options.reconnect_delay_max { 0 } else { attempt + 1 };
+                attempt = if connected_at.elapsed() > reconnect_delay_max { 0 } else { attempt + 1 };
             }
             Err(reason) => {
                 attempt += 1;
@@ -217,14 +207,25 @@ async fn run(shared: Arc<ListenerShared>) {
                 }
             }
         }
-        tokio::time::sleep(options::reconnect_delay(attempt, shared.options.reconnect_delay_max)).await;
+        tokio::time::sleep(options::reconnect_delay(attempt, reconnect_delay_max)).await;
     }
 }
 
-/// Serves one connection until it fails or must be replaced. Returns the reason.
-async fn listen(shared: &ListenerShared, Dialled { mut socket, mut buffer, data_server_id }: Dialled) -> String {
+/// ID of the server that the data connection is connected to.
+fn server_of(data: &Connection) -> String {
+    data.client().server_info().server_id
+}
+
+/// Serves one connection until it fails, or the data connection leaves the server `data_server_id`. Returns the reason.
+async fn listen(
+    shared: &ListenerShared,
+    Dialled { mut socket, mut buffer, .. }: Dialled,
+    data_server_id: &str,
+) -> String {
     let mut data_connected = shared.data.connected();
-    let mut keepalives = tokio::time::interval(shared.options.ping_interval);
+    // The data connection may have moved during the dial.
+    data_connected.mark_changed();
+    let mut keepalives = tokio::time::interval(shared.resolved.options.ping_interval);
     // After this process is paused, a burst of ticks would give the server no time to respond.
     keepalives.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -255,7 +256,7 @@ async fn listen(shared: &ListenerShared, Dialled { mut socket, mut buffer, data_
             }
             changed = data_connected.changed() => {
                 let is_down = changed.is_err() || !*data_connected.borrow_and_update();
-                if is_down || dial::server_of(&shared.data) != data_server_id {
+                if is_down || server_of(&shared.data) != data_server_id {
                     return "the data connection is down or has moved to another server".to_owned();
                 }
             }

@@ -10,7 +10,7 @@ use std::collections::{HashMap, VecDeque};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
-use super::protocol::RawMessage;
+use crate::connect::raw::protocol::RawMessage;
 
 /// Largest message count that servers accept in `UNSUB`. A larger count unsubscribes immediately.
 const UNSUB_COUNT_MAX: u64 = 999_999_999;

@@ -112,6 +112,9 @@ pub struct NodeBuilder {
 impl NodeBuilder {
     /// Creates a builder for `node` in `ring`. `nats` is either [`ConnectOptions`] for dedicated connections, or
     /// [`Connections`] shared with other nodes and clients of this process.
+    ///
+    /// Dedicated connections are named `<ring> <node>`, unless the options set a name. They try to reconnect once per
+    /// heartbeat interval (a sixth of the lease), or more often if the options set a shorter delay.
     pub fn new(nats: impl Into<Nats>, ring: RingName, node: NodeName) -> Self {
         Self {
             nats: nats.into(),
@@ -366,17 +369,24 @@ impl NodeBuilder {
         Ok(())
     }
 
+    /// Replaces the default name and reconnect delay with ones that suit this node.
+    fn own_options(&self, given: &ConnectOptions) -> ConnectOptions {
+        let (mut options, defaults) = (given.clone(), ConnectOptions::new([""]));
+        if given.name == defaults.name {
+            options.name = format!("{} {}", self.ring, self.node);
+        }
+        let heartbeat_interval = self.timing.beat();
+        if given.reconnect_delay_max == defaults.reconnect_delay_max || given.reconnect_delay_max > heartbeat_interval {
+            options.reconnect_delay_max = heartbeat_interval;
+        }
+        options
+    }
+
     async fn connections(&self) -> Result<Connections, ConnectError> {
         let heartbeat_interval = self.timing.beat();
         match &self.nats {
             Nats::Own(options) => {
-                let name = format!("{} {}", self.ring, self.node);
-                Connections::open(&ConnectOptions {
-                    name,
-                    reconnect_delay_max: heartbeat_interval,
-                    ..(**options).clone()
-                })
-                .await
+                Connections::open_with_heartbeat_interval(&self.own_options(options), heartbeat_interval).await
             }
             Nats::Shared(connections) => {
                 let delay = connections.reconnect_delay_max();
@@ -442,6 +452,25 @@ mod tests {
         let error_of = |node: NodeBuilder| node.check().unwrap_err().to_string();
         assert_eq!(error_of(node().weight(0)), "invalid weight 0: expected 1 or more");
         assert!(error_of(lease(0)).starts_with("invalid timing.lease 0ns: expected 6 ms or more"));
+    }
+
+    #[test]
+    fn a_given_connection_name_and_a_shorter_reconnect_delay_are_kept() {
+        let defaults = ConnectOptions::new(["nats://localhost:4222"]);
+        let node = NodeBuilder::new(defaults.clone(), RingName::new("r").unwrap(), NodeName::new("n").unwrap())
+            .timing(Timing::for_lease(Duration::from_secs(6)));
+        let used = |given: &ConnectOptions| {
+            let options = node.own_options(given);
+            (options.name, options.reconnect_delay_max.as_millis())
+        };
+        let custom = |ms| ConnectOptions {
+            name: "checkout".to_owned(),
+            reconnect_delay_max: Duration::from_millis(ms),
+            ..defaults.clone()
+        };
+        assert_eq!(used(&defaults), ("r n".to_owned(), 1000));
+        assert_eq!(used(&custom(50)), ("checkout".to_owned(), 50));
+        assert_eq!(used(&custom(9000)), ("checkout".to_owned(), 1000));
     }
 
     /// Returns whether startup succeeds, and how long it takes, if the bucket fails for `unreadable_for`.

@@ -7,6 +7,7 @@
 //! messages, which would make the client library drop the main (*data*) connection.
 
 mod listener_source;
+mod parts;
 mod subscription;
 
 use std::sync::Arc;
@@ -19,9 +20,11 @@ use bytes::Bytes;
 
 use crate::connect::{
     Bundler, Connection, Connections, ExpectedResponder, InboxError, Listener, Outbound, SEND_TIMEOUT,
+    split_into_parts, subject_of_response_parts,
 };
 use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Subscription, reply_relay, subject};
 use listener_source::ListenerSource;
+use parts::{JoiningSource, subject_of_parts};
 
 /// How long to wait for the listener's round trip before treating the link as slow.
 const LISTENER_FLUSH_WAIT: Duration = Duration::from_millis(500);
@@ -71,6 +74,23 @@ impl NatsBus {
         let Message { subject, reply, headers, payload } = message;
         let message = Outbound { subject: subject.into(), reply, headers: header_map(&headers)?, payload };
         self.bundler().send_single(message, None).await.map_err(|error| self.to_bus_error(error))
+    }
+
+    /// Handles a message that `check_sendable` rejected with `error`. If it is only too large and its receiver takes
+    /// parts, on `subject`, sends all parts but the last and returns that one.
+    async fn send_leading_parts(
+        &self,
+        error: BusError,
+        subject: Option<String>,
+        payload: Bytes,
+    ) -> Result<Message, BusError> {
+        let (&BusError::TooLarge { limit, .. }, Some(subject)) = (&error, subject) else { return Err(error) };
+        let mut parts = split_into_parts(&payload, limit).unwrap_or_default();
+        let last = parts.pop().ok_or(error)?;
+        for payload in parts {
+            self.publish_single(Message { subject: subject.clone(), payload, ..Message::default() }).await?;
+        }
+        Ok(Message { subject, payload: last, ..Message::default() })
     }
 
     fn to_bus_error(&self, error: InboxError) -> BusError {
@@ -132,8 +152,12 @@ fn from_nats(message: async_nats::Message) -> Message {
 #[async_trait]
 impl Bus for NatsBus {
     async fn publish(&self, message: Message) -> Result<(), BusError> {
-        self.check_sendable(&message.headers, &message.payload)?;
         let is_bare = message.reply.is_none() && message.headers.is_empty();
+        if let Err(error) = self.check_sendable(&message.headers, &message.payload) {
+            let subject = subject_of_response_parts(&message.subject).filter(|_| is_bare);
+            let last = Box::pin(self.send_leading_parts(error, subject, message.payload)).await?;
+            return Box::pin(self.publish_single(last)).await;
+        }
         if is_bare && self.bundler().queue_response(&message.subject, &message.payload) {
             // Yield occasionally, so that a long run of responses is sent as it is produced.
             tokio::task::coop::consume_budget().await;
@@ -149,7 +173,11 @@ impl Bus for NatsBus {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Message, RequestError> {
-        self.check_sendable(&headers, &payload)?;
+        if let Err(error) = self.check_sendable(&headers, &payload) {
+            let subject = subject_of_parts(subject).filter(|_| headers.is_empty());
+            let last = Box::pin(self.send_leading_parts(error, subject, payload)).await?;
+            return self.request(&last.subject, headers, last.payload, timeout).await;
+        }
         let inbox = self.connection.inbox();
         let response = match header_map(&headers)? {
             None if subject::takes_bundles(subject) => inbox.request_node(subject, payload, timeout).await,
@@ -164,7 +192,8 @@ impl Bus for NatsBus {
     }
 
     async fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
-        subscription::open(self, subject, queue, capacity).await
+        let messages = subscription::open(self, subject, queue, capacity).await?;
+        Ok(if subject::is_single_node_pattern(subject) { Box::new(JoiningSource::new(messages)) } else { messages })
     }
 
     async fn listen(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
@@ -195,12 +224,13 @@ impl Bus for NatsBus {
 
     async fn answer(&self, message: Message) -> Result<(), BusError> {
         let Message { subject, headers, payload, .. } = &message;
+        // Checked here, because `publish` might split the response, and a plain client cannot join the parts.
+        self.check_sendable(headers, payload)?;
         // A response relayed through another node must stay ordered with other messages to that node.
-        if let Some(listener) = self.response_listener().filter(|_| !reply_relay::is_relay_subject(subject)) {
-            self.check_sendable(headers, payload)?;
-            if listener.publish(subject, headers, payload) {
-                return Ok(());
-            }
+        if let Some(listener) = self.response_listener().filter(|_| !reply_relay::is_relay_subject(subject))
+            && listener.publish(subject, headers, payload)
+        {
+            return Ok(());
         }
         self.publish(message).await
     }

@@ -102,6 +102,25 @@ impl Connections {
         self.listener.clone()
     }
 
+    /// Why an inbox, or a subscription to a subject that starts with `prefix`, is currently missing on any connection.
+    pub(crate) fn lost_subscription(&self, prefix: &str) -> Option<String> {
+        let of_clients = [&self.data, &self.heartbeat].iter().find_map(|client| client.lost_subscription(prefix));
+        of_clients.or_else(|| self.listener.as_ref()?.lost_subscription(prefix))
+    }
+
+    /// Checks that the server allows `count` more subscriptions for plain NATS clients. Passes if that cannot be found
+    /// out.
+    pub(crate) async fn check_subscription_limit(&self, count: usize) -> Result<(), ConnectError> {
+        let Some(listener) = &self.listener else { return Ok(()) };
+        match listener.try_subscriptions(count).await {
+            Some(accepted) if accepted < count => Err(ConnectError::Client(format!(
+                "NATS accepted only {accepted} of the {count} subscriptions that this node needs on one connection: \
+                 raise max_subscriptions for the server, account or user"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Maximum delay between reconnect attempts.
     pub fn reconnect_delay_max(&self) -> Duration {
         self.reconnect_delay_max

@@ -52,6 +52,8 @@ pub enum AlertKind {
     NodeDegraded,
     /// Persistence is failing: a node cannot write to its data directory.
     KeepFailing,
+    /// A node is connected to NATS, but requests do not reach it or its responses are lost.
+    SelfProbeFailing,
 }
 
 impl AlertKind {
@@ -67,6 +69,7 @@ impl AlertKind {
         Self::DatabaseBehind,
         Self::NodeDegraded,
         Self::KeepFailing,
+        Self::SelfProbeFailing,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -82,6 +85,7 @@ impl AlertKind {
             Self::DatabaseBehind => "database-behind",
             Self::NodeDegraded => "node-degraded",
             Self::KeepFailing => "keep-failing",
+            Self::SelfProbeFailing => "self-probe-failing",
         }
     }
 
@@ -100,6 +104,7 @@ impl AlertKind {
             // These conditions are already measured over a time window.
             Self::LeaseMarginLow | Self::NodeDegraded => 0,
             Self::KeepFailing => 1,
+            Self::SelfProbeFailing => 1,
         })
     }
 
@@ -123,6 +128,7 @@ impl AlertKind {
             Self::KeepFailing => {
                 "check free space and permissions of --data-dir; restart the node if it failed at startup"
             }
+            Self::SelfProbeFailing => "check the permissions and max_subscriptions of the node's NATS user",
         }
     }
 }

@@ -71,6 +71,8 @@ pub(crate) struct RingSignals {
     pub(crate) lease: Duration,
     /// The reason that replicas cannot be written to the data directory.
     pub(crate) persistence_error: Option<String>,
+    /// The reason that the node cannot be reached over NATS.
+    pub(crate) self_probe_failure: Option<String>,
 }
 
 /// One second's sample.
@@ -120,6 +122,7 @@ impl AlertRules {
             AlertKind::DatabaseBehind => vitals.database_trouble.clone(),
             AlertKind::NodeDegraded => load.degraded.clone(),
             AlertKind::KeepFailing => ring.persistence_error.clone(),
+            AlertKind::SelfProbeFailing => ring.self_probe_failure.clone(),
         };
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use super::alerts;
 use super::partition_map;
+use super::reachability::unreachable_nodes;
 use crate::admin::{
     ConfigView, NodeOverview, NodeReports, NodeState, Overview, PartitionMove, PartitionOverview, ReservationOverview,
 };
@@ -24,9 +25,9 @@ use crate::http::front::queries;
 use crate::types::NodeName;
 
 pub(in crate::cli) const STATUS_EXAMPLES: &str = "\
-The ring is healthy when every partition has a live owner, and at rest when no partitions or
-replicas are moving. A crashed node counts as live until its lease expires; --observe detects the
-crash sooner.
+The ring is healthy when every partition has a live owner that responds over NATS, and at rest when
+no partitions or replicas are moving. A crashed node is listed as live until its lease expires;
+--observe detects the crash sooner.
 
 Examples:
   nats-ring status
@@ -132,7 +133,7 @@ struct NodesReport<'a> {
 }
 
 impl<'a> StatusReport<'a> {
-    /// `nodes_respond` is false if a JetStream stream captures the ring's subjects and replies in place of the nodes.
+    /// `nodes_respond` is false if a JetStream stream captures the ring's subjects, or an owner is unreachable.
     fn new(overview: &'a Overview, reports: &'a NodeReports, nodes_respond: bool) -> Self {
         let (unowned, orphaned) = (overview.unowned.len(), overview.orphaned.len());
         let suspects: Vec<_> = overview.nodes.iter().filter(|node| node.state == NodeState::Suspect).collect();
@@ -183,9 +184,10 @@ pub(in crate::cli) async fn status(args: StatusArgs) -> CommandResult {
         let admin = client.admin().await?;
         let mut overview = admin.overview(*observe).await?;
         let operations: Vec<&str> = CacheService::commands().into_iter().chain(queries()).collect();
-        let (reports, capturing_stream, health) = tokio::join!(
+        let (reports, capturing_stream, unreachable, health) = tokio::join!(
             admin.query_nodes(&overview),
             admin.answering_stream(&operations),
+            unreachable_nodes(client, &overview),
             alerts::health_or_default(client)
         );
         // If all nodes have crashed, none is left to evict them, so observe the leases directly.
@@ -194,18 +196,19 @@ pub(in crate::cli) async fn status(args: StatusArgs) -> CommandResult {
             overview = admin.overview(UNRESPONSIVE_OBSERVE_TIME).await?;
         }
         overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
-        overview.warnings.extend(capturing_stream.iter().map(ToString::to_string));
-        Ok((overview, reports, capturing_stream))
+        let nats_problems: Vec<_> = capturing_stream.iter().map(ToString::to_string).chain(unreachable).collect();
+        overview.warnings.extend(nats_problems.clone());
+        Ok((overview, reports, nats_problems))
     };
-    let (overview, reports, capturing_stream) = match fetched.await {
+    let (overview, reports, nats_problems) = match fetched.await {
         Ok(fetched) => fetched,
         Err(failure) => return Err(client.with_node_status(failure).await.into()),
     };
-    let summary = StatusReport::new(&overview, &reports, capturing_stream.is_none());
+    let summary = StatusReport::new(&overview, &reports, nats_problems.is_empty());
     if output.json { output.document(&summary) } else { write_status(&summary, &mut output) }?;
     if args.check && !summary.healthy {
-        let problem = capturing_stream
-            .map_or_else(|| describe_partitions(&summary), |capturing_stream| capturing_stream.to_string());
+        let problem =
+            [describe_partitions(&summary)].iter().chain(nats_problems.first()).cloned().collect::<Vec<_>>().join("; ");
         let message = format!("ring '{}' is not healthy: {problem}", summary.ring);
         return Err(CliError::new(Code::NotSafe, message).into());
     }

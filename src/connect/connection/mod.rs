@@ -2,10 +2,11 @@
 //!
 //! A `Connection` exists only after the server's version has been checked. Start at `Connection::open`. `startup` waits
 //! for the server, and `failover` later moves a pair of connections off a server that is isolated from its cluster.
-//! `payload_query` follows the account's `max_payload`.
+//! `payload_query` follows the account's `max_payload`, and `recovery` acts on the server's notices.
 
 mod failover;
 mod payload_query;
+mod recovery;
 mod startup;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,7 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::connect::link::{self, ConnectionEvents, LinkMonitor, PayloadLimit};
+use crate::connect::link::{self, ConnectionEvents, LinkMonitor, PayloadLimit, Resubscribe, ResubscribeRequests};
 use crate::connect::options::{ConnectError, ConnectOptions, ResolvedOptions, check_version, format_addresses};
 use crate::connect::request::Inbox;
 use crate::types::run_catching_panic;
@@ -103,7 +104,7 @@ impl Connection {
 
     async fn connect(options: &ConnectOptions) -> Result<(Self, Arc<ResolvedOptions>), ConnectError> {
         let resolved = Arc::new(ResolvedOptions::new(options).await?);
-        let events = ConnectionEvents::new(&options.name);
+        let events = ConnectionEvents::new(&options.name, options.inbox_prefix.as_deref());
         let client_options = events.install(resolved.client_options()?);
         let client =
             connect_with_retry(options.wait, &resolved.credentials, &resolved.addresses, client_options).await?;
@@ -112,12 +113,12 @@ impl Connection {
 
     /// Wraps a client that the caller created and may continue to use.
     pub(super) async fn from_client(client: Client, name: &str) -> Result<Self, ConnectError> {
-        let connection = Self::start(client, ConnectionEvents::new(name), None).await?;
+        let connection = Self::start(client, ConnectionEvents::new(name, None), None).await?;
         connection.wait_for_jetstream(Instant::now()).await?;
         Ok(connection)
     }
 
-    /// Checks the server's version, and starts the client's inbox and link monitor.
+    /// Checks the server's version, and starts the client's inbox and background tasks.
     async fn start(
         client: Client,
         events: Arc<ConnectionEvents>,
@@ -138,7 +139,12 @@ impl Connection {
             payload_limit_outdated: Arc::default(),
             tasks: Mutex::default(),
         };
-        Ok(Self { inner: Arc::new(inner) })
+        let connection = Self { inner: Arc::new(inner) };
+        let (weak, events) = (Arc::downgrade(&connection.inner), Arc::clone(&connection.inner.events));
+        connection.spawn(async move {
+            while run_catching_panic("connection recovery", recovery::recover(&weak, &events)).await {}
+        });
+        Ok(connection)
     }
 
     async fn wait_for_jetstream(&self, started: Instant) -> Result<(), ConnectError> {
@@ -230,6 +236,25 @@ impl Connection {
         while !self.inner.events.permissions_violation().is_some_and(|message| message.contains(subject)) {
             tokio::time::sleep(DENIAL_POLL_INTERVAL).await;
         }
+    }
+
+    /// The requests to subscribe to `subject` again, after the server has rejected or removed that subscription.
+    pub(crate) fn resubscribe_requests(&self, subject: &str) -> ResubscribeRequests {
+        self.inner.events.resubscribe_requests(subject)
+    }
+
+    /// Reports that the server does not have this connection's subscription to `subject`. If no error has said so, as
+    /// with a supplied client, others may be missing too, and the connection reconnects.
+    pub(crate) fn on_missing_subscription(&self, subject: &str, reason: String) {
+        let is_known = self.inner.events.lost_subscriptions().reason(&Resubscribe::Subject(subject.into())).is_some();
+        if !is_known {
+            self.inner.events.on_lost(Resubscribe::All, reason);
+        }
+    }
+
+    /// Why an inbox, or a subscription to a subject that starts with `prefix`, is currently missing.
+    pub(super) fn lost_subscription(&self, prefix: &str) -> Option<String> {
+        self.inner.events.lost_subscriptions().reason_under(prefix)
     }
 
     /// How often the client reported that a subscription's messages were dropped unread.

@@ -11,18 +11,19 @@
 
 mod subscriptions;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::io::AsyncReadExt;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::connect::connection::Connection;
+use crate::connect::link::resubscribe_delay;
 use crate::connect::options::{self, ResolvedOptions};
 use crate::connect::raw::protocol::{self, RawMessage, ServerOp};
 use crate::connect::raw::{Dialled, dial_beside, send};
@@ -33,6 +34,8 @@ use subscriptions::ListenerSubscriptions;
 const READ_BYTES: usize = 64 * 1024;
 /// Maximum number of outstanding keepalive PINGs, as in the NATS client library.
 const PENDING_PINGS_MAX: usize = 3;
+/// Timeout for the round trips that only check the server.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between warnings.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -55,7 +58,7 @@ struct ListenerShared {
     /// Number of messages dropped because a subscription's buffer was full.
     dropped: AtomicU64,
     /// Whether the last dial failed while the data connection was up.
-    is_rejected: AtomicBool,
+    is_rejected: watch::Sender<bool>,
     dial_error_log: Throttle,
     server_error_log: Throttle,
 }
@@ -79,7 +82,7 @@ impl Listener {
     pub(super) fn beside(data: &Connection, name: String) -> Option<Self> {
         let (subscriptions, wake_writer, dropped) = (Mutex::default(), Notify::new(), AtomicU64::new(0));
         let [dial_error_log, server_error_log] = [(); 2].map(|()| Throttle::new(REPORT_INTERVAL));
-        let is_rejected = AtomicBool::new(false);
+        let is_rejected = watch::Sender::new(false);
         let shared = Arc::new(ListenerShared {
             name,
             resolved: Arc::clone(data.resolved_options()?),
@@ -102,12 +105,35 @@ impl Listener {
         ListenerSubscription { listener: self.clone(), sid, messages }
     }
 
-    /// Waits until the server has registered all earlier subscriptions.
-    pub(crate) async fn flush(&self) {
+    /// Waits until the server has processed all earlier subscriptions. Returns false if that takes longer than
+    /// `timeout`, or no server accepts the listener.
+    pub(crate) async fn flush(&self, timeout: Duration) -> bool {
         let (waiter, flushed) = oneshot::channel();
         self.shared.update(|subscriptions| subscriptions.flush(waiter));
-        // Cannot fail: `self` keeps the sender alive.
-        let _ = flushed.await;
+        let mut rejected = self.rejected();
+        tokio::select! {
+            biased;
+            _ = flushed => true,
+            _ = rejected.wait_for(|rejected| *rejected) => false,
+            () = tokio::time::sleep(timeout) => false,
+        }
+    }
+
+    /// Makes `count` temporary subscriptions, and returns how many the server accepted. `None` if it did not respond.
+    pub(super) async fn try_subscriptions(&self, count: usize) -> Option<usize> {
+        // One subject for all of them, so that a cluster has only one to propagate.
+        let subject = self.shared.data.client().new_inbox();
+        let _subscriptions: Vec<_> = (0..count).map(|_| self.subscribe(&subject, None, 1)).collect();
+        let is_flushed = self.flush(CHECK_TIMEOUT).await;
+        let lost = self.shared.subscriptions().lost().filter(|(lost, _)| *lost == subject).count();
+        is_flushed.then_some(count - lost)
+    }
+
+    /// The server's error for a lost subscription to a subject that starts with `prefix`.
+    pub(super) fn lost_subscription(&self, prefix: &str) -> Option<String> {
+        let subscriptions = self.shared.subscriptions();
+        let lost = subscriptions.lost().find(|(subject, _)| subject.starts_with(prefix));
+        lost.filter(|_| subscriptions.is_connected()).map(|(_, error)| error.to_owned())
     }
 
     /// Queues a message. Returns false if the listener is disconnected, its buffer is full, or the subject or headers
@@ -119,9 +145,9 @@ impl Listener {
         is_queued
     }
 
-    /// Whether no server accepted the last connection attempt, in which case callers should not wait for the listener.
-    pub(crate) fn is_rejected(&self) -> bool {
-        self.shared.is_rejected.load(Ordering::Relaxed)
+    /// Watches whether no server accepts the listener although the data connection works, as at `max_connections`.
+    pub(crate) fn rejected(&self) -> watch::Receiver<bool> {
+        self.shared.is_rejected.subscribe()
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -173,7 +199,11 @@ impl ListenerShared {
     fn log_dial_error(&self, reason: &str) {
         if self.dial_error_log.pass(BootClock.now()).is_some() {
             let connection = &self.name;
-            tracing::warn!(connection, reason, "cannot receive requests from plain NATS clients; retrying");
+            tracing::warn!(
+                connection,
+                reason,
+                "cannot open the connection for plain NATS clients; using the data connection and retrying"
+            );
         }
     }
 }
@@ -188,12 +218,12 @@ async fn run(shared: Arc<ListenerShared>) {
         }
         let data_server_id = server_of(&shared.data);
         let dialled = dial_beside(shared.data.client(), &shared.resolved, &shared.name).await;
-        shared.is_rejected.store(dialled.is_err() && shared.data.is_connected(), Ordering::Relaxed);
         match dialled {
             Ok(dialled) => {
                 let connected_at = Instant::now();
                 shared.data.on_announced_max_payload(dialled.max_payload);
                 shared.subscriptions().connected();
+                shared.is_rejected.send_if_modified(std::mem::take);
                 let reason = listen(&shared, dialled, &data_server_id).await;
                 shared.subscriptions().disconnected();
                 tracing::debug!(connection = shared.name, ended = reason, "listener connection closed");
@@ -202,7 +232,9 @@ async fn run(shared: Arc<ListenerShared>) {
             }
             Err(reason) => {
                 attempt += 1;
-                if shared.data.is_connected() {
+                // The data connection may not have noticed yet that its server is down.
+                if shared.data.inbox().round_trip(CHECK_TIMEOUT).await.is_ok() {
+                    shared.is_rejected.send_if_modified(|rejected| !std::mem::replace(rejected, true));
                     shared.log_dial_error(&reason);
                 }
             }
@@ -228,11 +260,16 @@ async fn listen(
     let mut keepalives = tokio::time::interval(shared.resolved.options.ping_interval);
     // After this process is paused, a burst of ticks would give the server no time to respond.
     keepalives.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut retry: Option<SubscriptionRetry> = None;
     loop {
         if let Err(reason) = process_input(shared, &mut buffer) {
             return reason;
         }
-        let unsent = shared.subscriptions().take_unsent();
+        let (unsent, has_lost) = {
+            let mut subscriptions = shared.subscriptions();
+            (subscriptions.take_unsent(), subscriptions.lost().next().is_some())
+        };
+        retry = has_lost.then(|| retry.unwrap_or_else(|| SubscriptionRetry::after(Instant::now())));
         if !unsent.is_empty()
             && let Err(reason) = send(&mut socket, &unsent).await
         {
@@ -247,6 +284,10 @@ async fn listen(
                 Err(error) => return error.to_string(),
             },
             () = shared.wake_writer.notified() => {}
+            Some(lost_since) = SubscriptionRetry::wait(retry) => {
+                shared.subscriptions().retry_lost();
+                retry = Some(SubscriptionRetry::after(lost_since));
+            }
             _ = keepalives.tick() => {
                 let mut subscriptions = shared.subscriptions();
                 if subscriptions.pending_keepalives() >= PENDING_PINGS_MAX {
@@ -264,6 +305,26 @@ async fn listen(
     }
 }
 
+/// When to make the lost subscriptions again.
+#[derive(Clone, Copy)]
+struct SubscriptionRetry {
+    lost_since: Instant,
+    due_at: Instant,
+}
+
+impl SubscriptionRetry {
+    fn after(lost_since: Instant) -> Self {
+        Self { lost_since, due_at: Instant::now() + resubscribe_delay(lost_since.elapsed()) }
+    }
+
+    /// Waits until the retry is due, if there is one, and returns `lost_since`.
+    async fn wait(retry: Option<Self>) -> Option<Instant> {
+        let Self { lost_since, due_at } = retry?;
+        tokio::time::sleep_until(due_at).await;
+        Some(lost_since)
+    }
+}
+
 /// Handles all complete protocol operations in `buffer`.
 fn process_input(shared: &ListenerShared, buffer: &mut BytesMut) -> Result<(), String> {
     while let Some(op) = protocol::next(buffer)? {
@@ -275,7 +336,10 @@ fn process_input(shared: &ListenerShared, buffer: &mut BytesMut) -> Result<(), S
             }
             ServerOp::Ping => shared.subscriptions().queue_line("PONG\r\n"),
             ServerOp::Pong => shared.subscriptions().on_pong(),
-            ServerOp::Error(error) => shared.log_server_error(&error),
+            ServerOp::Error(error) => {
+                shared.subscriptions().on_error(&error);
+                shared.log_server_error(&error);
+            }
             // Cluster changes are tracked by the data connection.
             ServerOp::Info(_) | ServerOp::Ok => {}
         }

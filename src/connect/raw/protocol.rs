@@ -41,6 +41,25 @@ pub(crate) struct RawMessage {
     pub(crate) payload: Bytes,
 }
 
+/// Why the server rejected or removed a subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::connect) enum SubscriptionError<'a> {
+    /// The user may not subscribe to this subject.
+    Denied(&'a str),
+    /// The connection has reached `max_subscriptions`. The error does not name the subscription.
+    TooMany,
+}
+
+impl<'a> SubscriptionError<'a> {
+    /// Parses the text of an `-ERR`. Returns `None` for other errors.
+    pub(in crate::connect) fn parse(error: &'a str) -> Option<Self> {
+        match error.split_once("Permissions Violation for Subscription to \"") {
+            Some((_, rest)) => rest.split_once('"').map(|(subject, _)| Self::Denied(subject)),
+            None => error.to_lowercase().ends_with("maximum subscriptions exceeded").then_some(Self::TooMany),
+        }
+    }
+}
+
 /// Consumes the next operation from `buffer`. Returns `None` if it is incomplete.
 ///
 /// # Errors

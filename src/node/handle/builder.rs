@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::journal::{JournalObserver, write_journal};
 use super::ring::{NodeJournal, Ring, WeakRing};
+use super::self_probe::SelfProbe;
 use crate::connect::{ConnectError, ConnectOptions, Connections, Nats};
 use crate::coord::StoreError;
 use crate::coord::nats::NatsStore;
@@ -33,6 +34,11 @@ const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const START_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Successive delays before the node again announces its ring's identity. See `reannounce`.
 const REANNOUNCE_DELAYS: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
+/// Subscriptions for plain NATS clients other than those per operation and partition: nine for service discovery, and
+/// one for keys in subjects.
+const FIXED_SUBSCRIPTIONS: usize = 10;
+/// A node must be able to subscribe to all partitions, or to this many: larger rings have many nodes.
+const REQUIRED_PARTITION_SUBSCRIPTIONS_MAX: usize = 256;
 const DEFAULT_STAGING_BYTES: usize = 256 * 1024 * 1024;
 
 /// Why a node could not be started.
@@ -300,6 +306,8 @@ impl NodeBuilder {
         let operations: Vec<&str> = service.operations().into_iter().chain(self.queries.iter().copied()).collect();
         // A JetStream stream that captured the ring's subjects would reply to requests before the nodes do.
         stream_check::ensure_absent(nats.data(), &self.ring, &operations).await?;
+        let partitions = usize::from(self.partitions.get()).min(REQUIRED_PARTITION_SUBSCRIPTIONS_MAX);
+        nats.check_subscription_limit(FIXED_SUBSCRIPTIONS + operations.len() + partitions).await?;
         let store = NatsStore::open(nats.data(), &self.ring, self.kv_replicas).await?;
         let heartbeat_store = NatsStore::open(nats.heartbeat(), &self.ring, self.kv_replicas).await?;
         let journal = self.journal_retention.map(|retention| (retention, Arc::new(JournalBuffer::default())));
@@ -334,6 +342,9 @@ impl NodeBuilder {
         };
         let ring =
             retry_until(deadline, || Ring::start_with_checkpoints(parts.clone(), self.checkpoint_interval)).await?;
+        let self_probe =
+            Arc::clone(ring.inner.self_probe.get_or_init(|| SelfProbe::new(nats.clone(), parts.ring.clone())));
+        ring.spawn_background("self-probe", self_probe.run(ring.inner.view.clone(), ring.bus()));
         let stream = JournalStream::new(nats.data(), &parts.ring).with_replicas(self.kv_replicas);
         let writer_finished = journal.map(|(retention, buffer)| write_journal(&ring, stream, retention, buffer));
         let _ = ring.inner.journal.set(NodeJournal { reader: Journal::of(nats.data(), &parts.ring), writer_finished });

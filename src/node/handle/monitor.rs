@@ -203,6 +203,7 @@ fn ring_signals(ring: &Ring) -> RingSignals {
         lease_margin: (!matches!(phase(&report, lease_margin), Phase::Joining | Phase::Left)).then_some(lease_margin),
         lease: ring.inner.parts.timing.lease,
         persistence_error: ring.inner.persistence_alert.get(),
+        self_probe_failure: ring.inner.self_probe.get().and_then(|self_probe| self_probe.failure()),
     }
 }
 

@@ -72,7 +72,10 @@ impl Ring {
             difference_bytes: view.replicas.as_ref().map_or(0, |manager| manager.catch_up_bytes()),
             lease_margin: margin,
             suspended,
-            not_ready: not_ready(&report, phase, suspended, connected),
+            not_ready: match (not_ready(&report, phase, suspended, connected), inner.self_probe.get()) {
+                (reason, Some(self_probe)) if phase != Phase::Left => self_probe.not_ready(report.start, reason),
+                (reason, _) => reason,
+            },
         }
     }
 }

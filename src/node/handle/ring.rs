@@ -12,6 +12,7 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::queries::{Queries, QueryContext};
+use super::self_probe::SelfProbe;
 use crate::journal::{Journal, JournalPage, JournalQuery};
 use crate::node::base::{InitialRingSettings, LeaveSignal, NodeParts, RingShape, log_panic};
 use crate::node::driver::{NodeCommand, NodeError, NodePersistence, NodeRunner};
@@ -91,6 +92,8 @@ pub(super) struct RingInner {
     ended: watch::Receiver<NodeExit>,
     pub(super) started: Time,
     pub(super) journal: OnceLock<NodeJournal>,
+    /// Unset for an in-memory node.
+    pub(super) self_probe: OnceLock<Arc<SelfProbe>>,
     pub(super) persistence_alert: PersistenceAlert,
     queries: Arc<QueryContext>,
 }
@@ -180,6 +183,7 @@ impl Ring {
             ended,
             started,
             journal: OnceLock::new(),
+            self_probe: OnceLock::new(),
             persistence_alert,
             queries,
         };

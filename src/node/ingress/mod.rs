@@ -11,6 +11,6 @@ mod state;
 mod subscriptions;
 
 pub(super) use node_subject::own_subject;
-pub(super) use read_failover::ReadFailover;
+pub(super) use read_failover::{LIVENESS_PROBE, ReadFailover};
 pub(super) use state::{Ingress, LocalQueries, MALFORMED_LOG_INTERVAL, MAX_ASYNC_QUERIES};
 pub(super) use subscriptions::Subscriptions;

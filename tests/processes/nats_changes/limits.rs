@@ -10,7 +10,8 @@ const PAYLOAD_VIOLATION: &str = "maximum payload exceeded";
 /// An account for all clients, with these limits.
 fn account(limits: &str) -> String {
     format!(
-        "accounts {{ ring {{ jetstream: enabled, users: [{{ user: ring, password: ring }}], limits {{ {limits} }} }} }}\n\
+        "accounts {{ ring {{ jetstream: enabled, users: [{{ user: ring, password: ring }}], \
+         limits {{ {limits} }} }} }}\n\
          no_auth_user: ring\n"
     )
 }
@@ -100,4 +101,23 @@ async fn a_reply_subject_near_the_control_line_limit_disconnects_no_node() {
     // A request that is too long to be forwarded gets an error.
     let all = tokio::time::timeout(LIMIT, responses.by_ref().take(requests).count()).await;
     assert_eq!((all, server.logged("maximum control line exceeded")), (Ok(requests), 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_does_not_start_with_too_few_subscriptions_and_names_the_number_that_it_needs() {
+    let server = ReloadableServer::start(&account("max_subscriptions: 30"));
+    let refused = node("node-1", &server.url(), &[]);
+    assert_eq!(refused.wait_exit(LIMIT).await, Some(3), "{}", refused.log());
+    let line = refused.wait_log("nats-ring: ", LIMIT).await;
+    assert!(line.contains("raise max_subscriptions"), "{line}");
+    let needed = line.split_once("only 30 of the ").unwrap().1.split(' ').next().unwrap();
+
+    server.reload(&account(&format!("max_subscriptions: {needed}"))).await;
+    let node = node("node-1", &server.url(), &[]);
+    wait_replicated(&[&node], 1).await;
+    let client = async_nats::connect(server.url()).await.unwrap();
+    for partition in 0..PARTITIONS {
+        wait_plain_write(&client, &format!("cache-platform.p.{partition}.set")).await;
+    }
+    assert!(!node.log().contains("maximum subscriptions"), "{}", node.log());
 }

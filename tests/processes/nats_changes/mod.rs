@@ -4,6 +4,7 @@
 
 mod connections;
 mod limits;
+mod permissions;
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -8,6 +8,7 @@
 
 mod listener_source;
 mod parts;
+mod renewing_source;
 mod subscription;
 
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use crate::connect::{
 use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Subscription, reply_relay, subject};
 use listener_source::ListenerSource;
 use parts::{JoiningSource, subject_of_parts};
+use renewing_source::Interest;
 
 /// How long to wait for the listener's round trip before treating the link as slow.
 const LISTENER_FLUSH_WAIT: Duration = Duration::from_millis(500);
@@ -55,6 +57,10 @@ impl NatsBus {
     /// the request.
     fn response_listener(&self) -> Option<&Listener> {
         self.listener.as_ref().filter(|_| self.connection.is_clustered())
+    }
+
+    fn interest(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Interest {
+        Interest { bus: self.clone(), subject: subject.to_owned(), queue: queue.map(str::to_owned), capacity }
     }
 
     fn check_sendable(&self, headers: &Headers, payload: &Bytes) -> Result<(), BusError> {
@@ -192,34 +198,20 @@ impl Bus for NatsBus {
     }
 
     async fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
-        let messages = subscription::open(self, subject, queue, capacity).await?;
+        let messages = self.interest(subject, queue, capacity).subscribe().await?;
         Ok(if subject::is_single_node_pattern(subject) { Box::new(JoiningSource::new(messages)) } else { messages })
     }
 
     async fn listen(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
-        if let Some(listener) = &self.listener {
-            let subscription = listener.subscribe(subject, queue, capacity);
-            // Do not wait out the round trip on a slow link: a message sent later on another connection is unlikely to
-            // overtake the subscription.
-            let flushed = tokio::time::timeout(LISTENER_FLUSH_WAIT, listener.flush()).await;
-            // Use the listener if it is up, or comes up within `SEND_TIMEOUT`.
-            if flushed.is_ok()
-                || listener.is_connected()
-                || !listener.is_rejected() && tokio::time::timeout(SEND_TIMEOUT, listener.flush()).await.is_ok()
-                // NATS is down: both connections will recover together.
-                || !self.connection.is_connected()
-            {
-                return Ok(Box::new(ListenerSource::new(subscription)));
-            }
-            // The listener has already logged one warning for all subjects.
-            tracing::debug!(
-                subject,
-                "subscribing on the data connection instead of the listener; a request that is not valid UTF-8 would \
-                 disconnect it"
-            );
+        let Some(listener) = &self.listener else { return self.subscribe(subject, queue, capacity).await };
+        let subscription = listener.subscribe(subject, queue, capacity);
+        // Do not wait out the round trip on a slow link: a message sent later on another connection is unlikely to
+        // overtake the subscription. Wait longer for a listener that is still connecting.
+        if !listener.flush(LISTENER_FLUSH_WAIT).await && !listener.is_connected() {
+            listener.flush(SEND_TIMEOUT).await;
         }
-        // Fall back to the data connection, for example if the server is at its connection limit.
-        self.subscribe(subject, queue, capacity).await
+        let interest = self.interest(subject, queue, capacity);
+        Ok(Box::new(ListenerSource::open(subscription, listener.rejected(), interest).await?))
     }
 
     async fn answer(&self, message: Message) -> Result<(), BusError> {
@@ -238,7 +230,7 @@ impl Bus for NatsBus {
     async fn flush(&self) -> Result<(), BusError> {
         if let Some(listener) = self.response_listener().filter(|listener| listener.is_connected()) {
             // If the server is down, the round trip below reports it.
-            let _ = tokio::time::timeout(LISTENER_FLUSH_WAIT, listener.flush()).await;
+            listener.flush(LISTENER_FLUSH_WAIT).await;
         }
         self.connection.inbox().round_trip(FLUSH_TIMEOUT).await.map_err(|error| self.to_bus_error(error))
     }

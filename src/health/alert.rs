@@ -60,6 +60,8 @@ pub enum AlertKind {
     UnusedFiles,
     /// A node cannot write its events to the journal.
     JournalFailing,
+    /// A node is connected to NATS, but requests do not reach it or its responses are lost.
+    SelfProbeFailing,
 }
 
 impl AlertKind {
@@ -79,6 +81,7 @@ impl AlertKind {
         Self::LeasesDiffer,
         Self::UnusedFiles,
         Self::JournalFailing,
+        Self::SelfProbeFailing,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -98,6 +101,7 @@ impl AlertKind {
             Self::LeasesDiffer => "leases-differ",
             Self::UnusedFiles => "unused-files",
             Self::JournalFailing => "journal-failing",
+            Self::SelfProbeFailing => "self-probe-failing",
         }
     }
 
@@ -118,6 +122,7 @@ impl AlertKind {
             Self::KeepFailing | Self::UnusedFiles => 1,
             Self::CrashLoop | Self::LeasesDiffer => 0,
             Self::JournalFailing => 10,
+            Self::SelfProbeFailing => 1,
         })
     }
 
@@ -143,6 +148,7 @@ impl AlertKind {
             Self::CrashLoop => "read the log of the failing node; if it will not return, run 'nats-ring forget NODE'",
             Self::LeasesDiffer => "restart nodes until all have the same --lease",
             Self::JournalFailing => "check JetStream, the NATS account's storage quota and this user's permissions",
+            Self::SelfProbeFailing => "check the permissions and max_subscriptions of the node's NATS user",
         }
     }
 }

@@ -79,6 +79,8 @@ pub(crate) struct RingSignals {
     pub(crate) unused_files: Option<String>,
     /// The reason that the last write to the journal failed.
     pub(crate) journal_error: Option<String>,
+    /// The reason that the node cannot be reached over NATS.
+    pub(crate) self_probe_failure: Option<String>,
 }
 
 /// One second's sample.
@@ -132,6 +134,7 @@ impl AlertRules {
             AlertKind::LeasesDiffer => ring.lease_difference.clone(),
             AlertKind::UnusedFiles => ring.unused_files.clone(),
             AlertKind::JournalFailing => ring.journal_error.clone(),
+            AlertKind::SelfProbeFailing => ring.self_probe_failure.clone(),
         };
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }

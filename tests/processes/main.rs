@@ -44,6 +44,7 @@ mod manual;
 mod membership;
 mod micro_service;
 mod monitoring;
+mod nats_changes;
 mod openapi;
 mod permissions;
 mod plain_replies;

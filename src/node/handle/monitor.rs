@@ -209,6 +209,7 @@ fn ring_signals(ring: &Ring) -> RingSignals {
         lease_difference,
         unused_files: ring.inner.persistence_alert.unused_files(),
         journal_error: ring.inner.journal.get().and_then(|journal| journal.write_error.borrow().clone()),
+        self_probe_failure: ring.inner.self_probe.get().and_then(|self_probe| self_probe.failure()),
     }
 }
 

@@ -12,6 +12,7 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::queries::{Queries, QueryContext};
+use super::self_probe::SelfProbe;
 use crate::journal::{Journal, JournalPage, JournalQuery};
 use crate::node::base::{InitialRingSettings, LeaveSignal, NodeParts, RingShape, log_panic};
 use crate::node::driver::{NodeCommand, NodeError, NodeRunner};
@@ -92,6 +93,8 @@ pub(super) struct RingInner {
     ended: watch::Receiver<NodeExit>,
     pub(super) started: Time,
     pub(super) journal: OnceLock<NodeJournal>,
+    /// Unset for an in-memory node.
+    pub(super) self_probe: OnceLock<Arc<SelfProbe>>,
     pub(super) persistence_alert: PersistenceAlert,
     queries: Arc<QueryContext>,
 }
@@ -185,6 +188,7 @@ impl Ring {
             ended,
             started,
             journal: OnceLock::new(),
+            self_probe: OnceLock::new(),
             persistence_alert,
             queries,
         };

@@ -52,6 +52,8 @@ pub enum AlertKind {
     NodeDegraded,
     /// Persistence is failing: a node cannot write to its data directory.
     KeepFailing,
+    /// The service's `restore`, `on_own` or `snapshot` fails on a node.
+    HookFailing,
 }
 
 impl AlertKind {
@@ -67,6 +69,7 @@ impl AlertKind {
         Self::DatabaseBehind,
         Self::NodeDegraded,
         Self::KeepFailing,
+        Self::HookFailing,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -82,6 +85,7 @@ impl AlertKind {
             Self::DatabaseBehind => "database-behind",
             Self::NodeDegraded => "node-degraded",
             Self::KeepFailing => "keep-failing",
+            Self::HookFailing => "hook-failing",
         }
     }
 
@@ -100,6 +104,7 @@ impl AlertKind {
             // These conditions are already measured over a time window.
             Self::LeaseMarginLow | Self::NodeDegraded => 0,
             Self::KeepFailing => 1,
+            Self::HookFailing => 0,
         })
     }
 
@@ -120,6 +125,7 @@ impl AlertKind {
                 "check the database; until it recovers, writes queue in memory and uncached keys may fail to load"
             }
             Self::NodeDegraded => "give the node more CPU or memory, add nodes, or check its log for errors",
+            Self::HookFailing => "find the error in the node's log; if a deployment caused it, roll the node back",
             Self::KeepFailing => {
                 "check free space and permissions of --data-dir; restart the node if it failed at startup"
             }

@@ -71,6 +71,8 @@ pub(crate) struct RingSignals {
     pub(crate) lease: Duration,
     /// The reason that replicas cannot be written to the data directory.
     pub(crate) persistence_error: Option<String>,
+    /// The recent failures of the service's hooks.
+    pub(crate) hook_failures: Option<String>,
 }
 
 /// One second's sample.
@@ -120,6 +122,7 @@ impl AlertRules {
             AlertKind::DatabaseBehind => vitals.database_trouble.clone(),
             AlertKind::NodeDegraded => load.degraded.clone(),
             AlertKind::KeepFailing => ring.persistence_error.clone(),
+            AlertKind::HookFailing => ring.hook_failures.clone(),
         };
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }

@@ -67,11 +67,11 @@ pub struct Timing {
     pub lease: Duration,
     /// How long the coordinator waits for more joining nodes before it plans.
     pub join_debounce: Duration,
-    /// How long a partition may stay parked in a handoff before the handoff is abandoned.
+    /// How long a handoff may make no progress before it is abandoned. Time in the service's hooks does not count.
     pub move_timeout: Duration,
     /// How long a hook may run before it is reported as slow.
     pub hook_slow: Duration,
-    /// How long a hook may run before the node gives up its lease.
+    /// How long a hook may run before the node gives up its lease. A `snapshot` is cancelled instead.
     pub hook_limit: Duration,
     /// Minimum time for which a leaving node keeps forwarding after it has handed off everything.
     pub linger: Duration,

@@ -351,7 +351,7 @@ impl SessionLoop {
             notices: Arc::clone(&self.notices),
             observer: Arc::clone(&parts.observer),
         });
-        let staging = Arc::new(Staging::new(Arc::clone(&parts.clock), parts.staging_bytes));
+        let staging = Arc::new(Staging::new(Arc::clone(&parts.clock), parts.staging_bytes, &parts.timing));
         let replicas = self.start_replication(&me);
         session.view.send_modify(|view| view.replicas = Some(Arc::clone(&replicas)));
         let reads = ReplicaReads::new(

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 
 use super::read_failover::LIVENESS_PROBE;
 use super::state::Ingress;
-use crate::node::handoff::{PendingOffer, seal_verdict};
+use crate::node::handoff::{PendingOffer, seal_verdict, transfer};
 use crate::node::replication::{HandoffHeader, decode_request, encode_response, replica_spans};
 use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::ring::{Input, Offer, OpId};
@@ -263,13 +263,15 @@ impl Ingress {
     async fn handle_offer(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let checked = open::<OfferHead>(&message.payload).map_err(|error| error.to_string());
-        let checked =
-            checked.and_then(|(head, _)| self.staging.take_complete(&head).map(|transferred| (head, transferred)));
+        let checked = checked.and_then(|(head, payload)| Ok((self.staging.take_complete(&head)?, head, payload)));
         match checked {
-            Ok((head, transferred)) => {
+            Ok((transferred, head, payload)) => {
                 let OfferHead { partition, epoch, revision, from, .. } = head;
                 let op: OpId = self.offers.add(PendingOffer { reply, partition, epoch, state: Some(transferred) });
-                let offer = Offer { partition, epoch, revision, from, replicas: Vec::new() };
+                // A service that replicates would mistake the listed owner for an in-sync replica.
+                let has_keeper = payload == transfer::KEEPS_STATE && !self.service.replicates();
+                let replicas = if has_keeper { vec![self.me.clone(), from.clone()] } else { Vec::new() };
+                let offer = Offer { partition, epoch, revision, from, replicas };
                 let _ = self.inputs.send(Input::Offered { op, offer }).await;
             }
             Err(reason) => {

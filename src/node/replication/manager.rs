@@ -100,7 +100,9 @@ impl ReplicaManager {
         retained: RetainedReplicas,
         wal: Option<Arc<Wal>>,
     ) -> Arc<Self> {
-        let memory_bytes = parts.service.memory().map_or(u64::MAX, |memory| memory.bound_bytes);
+        let memory_bytes = catch_panic_sync(|| parts.service.memory())
+            .unwrap_or_default()
+            .map_or(u64::MAX, |memory| memory.bound_bytes);
         let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), partitions)
             .scaled_to_memory(memory_bytes, partitions);
         let context = Arc::new(ReplicationContext {

@@ -78,6 +78,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::AbandonByClaim, By(1)),
     (Guard::RevokeAtOffer, By(13)),
     (Guard::FinishRunning, By(102)),
+    (Guard::NeverServed, By(1)),
     (Guard::OwnIncarnation, ByMachine),
     (Guard::NameObserved, By(1)),
     (Guard::LiveNameRefused, ByMachine),

@@ -6,7 +6,8 @@
 use clap::Subcommand;
 
 use super::admin::{
-    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, ready, restore, ring_settings, store, watch,
+    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, ready, restore, ring_settings,
+    store, watch,
 };
 use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};

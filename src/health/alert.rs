@@ -62,6 +62,8 @@ pub enum AlertKind {
     JournalFailing,
     /// A node is connected to NATS, but requests do not reach it or its responses are lost.
     SelfProbeFailing,
+    /// The service's `restore`, `on_own` or `snapshot` fails on a node.
+    HookFailing,
 }
 
 impl AlertKind {
@@ -82,6 +84,7 @@ impl AlertKind {
         Self::UnusedFiles,
         Self::JournalFailing,
         Self::SelfProbeFailing,
+        Self::HookFailing,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -102,6 +105,7 @@ impl AlertKind {
             Self::UnusedFiles => "unused-files",
             Self::JournalFailing => "journal-failing",
             Self::SelfProbeFailing => "self-probe-failing",
+            Self::HookFailing => "hook-failing",
         }
     }
 
@@ -123,6 +127,7 @@ impl AlertKind {
             Self::CrashLoop | Self::LeasesDiffer => 0,
             Self::JournalFailing => 10,
             Self::SelfProbeFailing => 1,
+            Self::HookFailing => 0,
         })
     }
 
@@ -149,6 +154,7 @@ impl AlertKind {
             Self::LeasesDiffer => "restart nodes until all have the same --lease",
             Self::JournalFailing => "check JetStream, the NATS account's storage quota and this user's permissions",
             Self::SelfProbeFailing => "check the permissions and max_subscriptions of the node's NATS user",
+            Self::HookFailing => "find the error in the node's log; if a deployment caused it, roll the node back",
         }
     }
 }

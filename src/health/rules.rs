@@ -81,6 +81,8 @@ pub(crate) struct RingSignals {
     pub(crate) journal_error: Option<String>,
     /// The reason that the node cannot be reached over NATS.
     pub(crate) self_probe_failure: Option<String>,
+    /// The recent failures of the service's hooks.
+    pub(crate) hook_failures: Option<String>,
 }
 
 /// One second's sample.
@@ -135,6 +137,7 @@ impl AlertRules {
             AlertKind::UnusedFiles => ring.unused_files.clone(),
             AlertKind::JournalFailing => ring.journal_error.clone(),
             AlertKind::SelfProbeFailing => ring.self_probe_failure.clone(),
+            AlertKind::HookFailing => ring.hook_failures.clone(),
         };
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::protocol::RawMessage;
+use crate::connect::raw::protocol::RawMessage;
 use crate::types::{AdmissionBudget, BudgetPermit, OVERLOADED_HEADER};
 
 /// A message in a subscription's buffer.

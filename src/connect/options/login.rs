@@ -57,7 +57,7 @@ impl Login {
             Credentials::NkeySeed(seed) => return Ok(Self::Nkey(seed.clone())),
             #[cfg(feature = "nkeys")]
             Credentials::CredsFile(file) => {
-                let fail = |reason| ConnectError::CredsFile { file: file.display().to_string(), reason };
+                let fail = |reason| ConnectError::CredsFile { file: text_file::name(file), reason };
                 let user = UserJwt::read(file).await.map_err(fail)?;
                 return Ok(Self::CredsFile { file: file.clone(), last_valid: Mutex::new(user) });
             }
@@ -83,7 +83,7 @@ impl Login {
                 match read.unwrap_or_else(|_| Err("timed out".to_owned())) {
                     Ok(current) => *user = current,
                     Err(reason) => tracing::warn!(
-                        file = %file.display(), reason,
+                        file = %text_file::name(file), reason,
                         "cannot read the credentials file again; using its previous contents"
                     ),
                 }

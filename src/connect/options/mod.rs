@@ -149,8 +149,7 @@ impl ConnectOptions {
     /// Checks the URLs and the files without connecting.
     #[cfg(feature = "cli")]
     pub(crate) async fn check(&self) -> Result<(), ConnectError> {
-        let (addresses, credentials) = self.resolve()?;
-        self.client_options(&credentials, &addresses).await.map(drop)
+        ResolvedOptions::new(self).await.map(drop)
     }
 
     /// Parses the server list into one address per server.

@@ -83,7 +83,9 @@ fn overwrites_config(stored: Vec<(Key, Record)>) -> bool {
 }
 
 fn config(on_loss: OnLoss) -> (Key, Record) {
-    (Key::Config, Record::Config(Ok(RingConfig { on_loss, ..RingConfig::default() })))
+    let mut config = RingConfig::default();
+    config.on_loss = on_loss;
+    (Key::Config, Record::Config(Ok(config)))
 }
 
 fn meta() -> (Key, Record) {

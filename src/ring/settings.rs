@@ -77,7 +77,7 @@ pub struct Timing {
     pub linger: Duration,
     /// Time limit, at the end of a drain, for ending all subscriptions and notifying all peers.
     pub let_go_limit: Duration,
-    /// How long a drain may go without progress: a handoff, a replaced replica, or more data sent in a full sync.
+    /// How long a drain may go without progress: a handoff, a replaced replica, or more data sent by this node.
     pub drain_timeout: Duration,
     /// Maximum number of concurrent handoffs from one node. A large or overloaded ring runs fewer.
     pub parallel_moves: usize,

@@ -1,15 +1,17 @@
-//! Drains and readiness when full syncs take minutes.
+//! Drains and readiness when full syncs or state transfers take minutes.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures::StreamExt;
 use nats_ring::admin::Admin;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits, Selection};
-use nats_ring::node::{FullSyncLimits, Ring, Status};
+use nats_ring::node::{FullSyncLimits, NodeError, Ring, Status};
 use nats_ring::testing::TestRing;
 use nats_ring::types::Factor;
-use nats_ring::{Bytes, NodeName};
+use nats_ring::{BoxError, Bytes, Chunks, Grant, NodeName, Release, Request, Service, ServiceError, async_trait};
 
 const LIMITS: Limits = Limits { max_value_bytes: 1 << 20 };
 /// Entries of 10 KB, which take one node 200 s to send.
@@ -62,6 +64,93 @@ async fn a_drain_outlasts_its_timeout_while_it_sends_the_only_replica() {
     tokio::time::timeout(LONG, ring.node("node-1").shutdown()).await.unwrap().unwrap();
     assert!(ring.elapsed() - began > Duration::from_secs(120));
     assert_eq!(count(&ring.node("node-2")).await, ENTRIES);
+}
+
+/// An unreplicated service that is slow to hand off its partitions.
+#[derive(Default)]
+struct SlowToMove {
+    release_time: Duration,
+    /// The time that `snapshot` takes to produce each chunk, and to end its stream.
+    chunk_time: Duration,
+    /// The chunks in the next snapshot. Each has one more than the last, as if the state were growing.
+    chunks: AtomicUsize,
+    restore_time: Duration,
+    /// How many calls of `restore` fail before one succeeds.
+    failing_restores: usize,
+    restores: AtomicUsize,
+    restored_chunks: AtomicUsize,
+}
+
+#[async_trait]
+impl Service for SlowToMove {
+    async fn handle(&self, _: &Grant, _: Request) -> Result<Bytes, ServiceError> {
+        Ok(Bytes::new())
+    }
+
+    async fn on_release(&self, _: &[Grant], _: Release) -> Result<(), BoxError> {
+        tokio::time::sleep(self.release_time).await;
+        Ok(())
+    }
+
+    async fn snapshot(&self, _: &Grant, _: usize) -> Result<Chunks, BoxError> {
+        let chunk_time = self.chunk_time;
+        tokio::time::sleep(chunk_time).await;
+        let chunks = futures::stream::unfold(self.chunks.fetch_add(1, Ordering::SeqCst), move |remaining| async move {
+            tokio::time::sleep(chunk_time).await;
+            Some((Ok(Bytes::from_static(b"state")), remaining.checked_sub(1)?))
+        });
+        Ok(chunks.boxed())
+    }
+
+    async fn restore(&self, _: &Grant, chunks: Vec<Bytes>, _: Duration) -> Result<(), BoxError> {
+        tokio::time::sleep(self.restore_time).await;
+        if self.restores.fetch_add(1, Ordering::SeqCst) < self.failing_restores {
+            return Err("cannot restore".into());
+        }
+        self.restored_chunks.store(chunks.len(), Ordering::SeqCst);
+        Ok(())
+    }
+}
+
+/// Drains the owner of a ring's only partition while a second node stands by. Both run `service`.
+async fn drain_owner(service: &Arc<SlowToMove>) -> Result<(), NodeError> {
+    let ring = TestRing::builder().partitions(1).build();
+    let owner = ring.add_node("node-1", service.clone()).await;
+    ring.settled().await;
+    ring.add_node("node-2", service.clone()).await;
+    ring.settled().await;
+    assert_eq!((owner.status().owned(), service.restores.load(Ordering::SeqCst)), (1, 0));
+    tokio::time::timeout(LONG, owner.shutdown()).await.expect("the drain has not ended")
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_outlasts_its_timeout_while_it_transfers_unreplicated_state() {
+    for (hook_seconds, chunk_seconds, chunks) in [(25, 1, 40), (0, 1, 200), (29, 29, 2)] {
+        let service = Arc::new(SlowToMove {
+            release_time: Duration::from_secs(hook_seconds),
+            chunk_time: Duration::from_secs(chunk_seconds),
+            chunks: chunks.into(),
+            restore_time: Duration::from_secs(hook_seconds),
+            ..SlowToMove::default()
+        });
+        drain_owner(&service).await.unwrap();
+        assert_eq!(service.restored_chunks.load(Ordering::SeqCst), chunks);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_waits_for_a_slow_transfer_that_is_repeated_after_a_failure() {
+    let chunk_time = Duration::from_secs(1);
+    let service = Arc::new(SlowToMove { chunk_time, chunks: 90.into(), failing_restores: 1, ..SlowToMove::default() });
+    drain_owner(&service).await.unwrap();
+    assert_eq!(service.restored_chunks.load(Ordering::SeqCst), 91);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_ends_if_its_successor_keeps_failing_although_each_transfer_is_larger() {
+    let service = Arc::new(SlowToMove { chunks: 1.into(), failing_restores: usize::MAX, ..SlowToMove::default() });
+    assert!(matches!(drain_owner(&service).await, Err(NodeError::DrainIncomplete)));
+    assert!(service.restores.load(Ordering::SeqCst) > 3);
 }
 
 #[tokio::test(start_paused = true)]

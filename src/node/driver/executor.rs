@@ -17,7 +17,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::coord::{CasError, Key, Position, Record, Revision};
 use crate::node::base::{NodeParts, RingShape, Supervisor, catch_panic};
-use crate::node::handoff::{Hooks, PendingOffer, TransferSummary, TransferredState, seal_verdict, transfer};
+use crate::node::handoff::{
+    Hooks, PendingOffer, TransferActivity, TransferSummary, TransferredState, seal_verdict, transfer,
+};
 use crate::node::ingress::{Ingress, Subscriptions};
 use crate::node::membership::own_lease;
 use crate::node::replication::{
@@ -64,6 +66,7 @@ pub(super) struct Executor {
     /// State received with an accepted offer, and the epoch at which it will be claimed.
     pub(super) received_state: HashMap<PartitionId, (Epoch, TransferredState)>,
     pub(super) transfers: HashMap<PartitionId, OutgoingTransfer>,
+    pub(super) transfer_activity: TransferActivity,
     pub(super) replicas: Arc<ReplicaManager>,
     /// Cancels the tasks that are asking an owner for permission to drop a replica.
     pub(super) leave_tasks: HashMap<PartitionId, CancellationToken>,
@@ -396,8 +399,9 @@ impl Executor {
         let subject = subject::node(&self.parts.ring, to);
         let stream = self.parts.chance.number();
         let (clock, timing) = (Arc::clone(&self.parts.clock), self.parts.timing.clone());
+        let activity = self.transfer_activity.clone();
         let work = async move {
-            let sending = transfer::send(&*bus, &*service, &grant, &*clock, &timing, &subject, stream);
+            let sending = transfer::send(&*bus, &*service, &grant, &*clock, &timing, &subject, stream, &activity);
             catch_panic(sending).await.map_err(|panic| format!("{SNAPSHOT_FAILED}{panic}")).and_then(|result| result)
         };
         let call = self.hooks.enqueue(&[partition], stop.run_until_cancelled_owned(work));

@@ -408,6 +408,7 @@ impl SessionLoop {
             grants: HashMap::new(),
             received_state: HashMap::new(),
             transfers: HashMap::new(),
+            transfer_activity: self.publisher.transfer_activity(),
             leave_tasks: HashMap::new(),
             replicas,
             partitions_changed: false,

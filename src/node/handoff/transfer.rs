@@ -11,6 +11,7 @@ use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::activity::TransferActivity;
 use crate::ring::{SNAPSHOT_FAILED, Timing};
 use crate::rpc::envelope::{ChunkHead, FarewellHead, Verdict, open, seal};
 use crate::rpc::subject::Intent;
@@ -51,7 +52,7 @@ pub(in crate::node) struct TransferSummary {
 /// Streams the partition's state to the node at `subject`. `stream` identifies this attempt.
 ///
 /// Only a lack of progress fails the transfer: the service has `hook_limit` to return from `snapshot` and to produce
-/// each chunk, and the target has `move_timeout` to acknowledge each chunk.
+/// each chunk, and the target has `move_timeout` to acknowledge each chunk. Progress is recorded in `activity`.
 pub(in crate::node) async fn send(
     bus: &dyn Bus,
     service: &dyn Service,
@@ -60,7 +61,11 @@ pub(in crate::node) async fn send(
     timing: &Timing,
     subject: &str,
     stream: u64,
+    activity: &TransferActivity,
 ) -> Result<TransferSummary, String> {
+    let record_progress = || activity.record((grant.partition, grant.epoch()));
+    // `on_release` has returned.
+    record_progress();
     let max_bytes = bus.max_payload().saturating_sub(HEADER_MAX_BYTES).min(MAX_CHUNK_BYTES);
     let chunks = within_hook_limit(timing.hook_limit, service.snapshot(grant, max_bytes)).await?;
     let head = ChunkHead { partition: grant.partition, epoch: grant.epoch(), stream, sequence: 0, checksum: 0 };
@@ -76,7 +81,14 @@ pub(in crate::node) async fn send(
     let acknowledged = numbered.map(|(chunk, sequence)| {
         send_acknowledged(bus, &subject, ChunkHead { sequence, ..head }, chunk, timing.move_timeout)
     });
-    let sizes: Vec<u64> = acknowledged.buffered(MAX_CHUNKS_IN_FLIGHT).try_collect().await?;
+    // Empty chunks do not count, because the target's limit on staged bytes would never end a stream of them.
+    let sizes = acknowledged.buffered(MAX_CHUNKS_IN_FLIGHT).inspect_ok(|bytes| {
+        if *bytes > 0 {
+            record_progress();
+        }
+    });
+    let sizes: Vec<u64> = sizes.try_collect().await?;
+    record_progress();
     let count = u32::try_from(sizes.len()).map_err(|_| "too many chunks".to_owned())?;
     Ok(TransferSummary {
         stream,

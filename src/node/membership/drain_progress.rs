@@ -1,11 +1,16 @@
 //! Tells a slow drain from a stalled one, so that only a stalled drain times out.
 //!
-//! Progress is measured against the best values so far. A full sync that keeps restarting therefore does not extend a
-//! drain for ever.
+//! Work that keeps restarting must not extend a drain for ever. Claims and full syncs are therefore measured against
+//! their best values so far, and only the first few state transfers of each partition count.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::{NodeName, PartitionId};
+use crate::node::handoff::TransferId;
+use crate::types::{Epoch, NodeName, PartitionId};
+
+/// How many attempts to transfer a partition count as progress. Their sizes cannot be compared instead: the partition
+/// is served between attempts, so each may be larger than the last.
+const MAX_COUNTED_TRANSFERS: usize = 3;
 
 /// A full sync from this node: the partition and the learner.
 pub(super) type SyncId = (PartitionId, NodeName);
@@ -15,6 +20,7 @@ pub(super) type SyncId = (PartitionId, NodeName);
 pub(super) struct DrainProgress {
     fewest_claims: Option<usize>,
     most_bytes: BTreeMap<SyncId, u64>,
+    counted_transfers: BTreeMap<PartitionId, BTreeSet<Epoch>>,
 }
 
 impl DrainProgress {
@@ -28,6 +34,19 @@ impl DrainProgress {
             let most = self.most_bytes.entry(sync).or_default();
             has_advanced |= bytes > *most;
             *most = bytes.max(*most);
+        }
+        has_advanced
+    }
+
+    /// Records the state transfers that have advanced. Returns whether any of them counts as progress.
+    pub(super) fn advance_transfers(&mut self, transfers: impl IntoIterator<Item = TransferId>) -> bool {
+        let mut has_advanced = false;
+        for (partition, epoch) in transfers {
+            let counted = self.counted_transfers.entry(partition).or_default();
+            if counted.len() < MAX_COUNTED_TRANSFERS {
+                counted.insert(epoch);
+            }
+            has_advanced |= counted.contains(&epoch);
         }
         has_advanced
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::drain_progress::{DrainProgress, SyncId};
 use super::view::SharedMachine;
+use crate::node::handoff::TransferActivity;
 use crate::node::replication::ReplicaManager;
 use crate::ring::{Wait, WaitReport};
 use crate::rpc::{Loss, RouteTable};
@@ -21,11 +22,22 @@ pub(in crate::node) struct StatePublisher {
     next_poll_at: Time,
     table_has_losses: bool,
     drain: DrainProgress,
+    transfers: TransferActivity,
 }
 
 impl StatePublisher {
     pub(in crate::node) fn new(now: Time) -> Self {
-        Self { next_poll_at: now, table_has_losses: true, drain: DrainProgress::default() }
+        Self {
+            next_poll_at: now,
+            table_has_losses: true,
+            drain: DrainProgress::default(),
+            transfers: TransferActivity::default(),
+        }
+    }
+
+    /// Where state transfers record their progress, which extends a drain.
+    pub(in crate::node) fn transfer_activity(&self) -> TransferActivity {
+        self.transfers.clone()
     }
 
     pub(in crate::node) fn poll(
@@ -58,13 +70,16 @@ impl StatePublisher {
     }
 
     fn extend_drain_on_progress(&mut self, now: Time, machine: &SharedMachine, replicas: &ReplicaManager) {
+        // Taken first, so that transfers from before the drain are forgotten.
+        let transfers = self.transfers.take();
         let Some(claims) = machine.lock().claims_to_drain() else { return };
         let learners = machine.lock().learners();
         let with_bytes = |sync: SyncId| {
             let bytes = replicas.full_sync_progress(sync.0, &sync.1)?.bytes;
             Some((sync, bytes))
         };
-        if self.drain.advance(claims, learners.into_iter().filter_map(with_bytes)) {
+        let has_transferred = self.drain.advance_transfers(transfers);
+        if self.drain.advance(claims, learners.into_iter().filter_map(with_bytes)) || has_transferred {
             machine.lock().extend_drain(now);
         }
     }

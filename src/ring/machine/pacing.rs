@@ -6,6 +6,9 @@
 //! low, and grows as work completes. Work never waits for less urgent work, and removing a failed replica never waits.
 //!
 //! A partition that is not admitted is queued. [`resume`] has it reconciled again when there is room.
+//!
+//! Admission must be the last condition for starting work. Partitions that were admitted and then did nothing could
+//! displace each other from the window for ever, within one step.
 
 use std::collections::BTreeSet;
 

@@ -36,6 +36,9 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
     if state.is_replicating() && to.as_ref().is_some_and(|target| !replica_set::is_member(state, partition, target)) {
         return;
     }
+    if to.as_ref().is_some_and(|target| probation::awaits_turn(state, partition, target)) {
+        return;
+    }
     if state.slots.moving() >= state.timing.parallel_moves {
         state.slots.wait_for_handoff_slot(partition);
         return;
@@ -44,9 +47,7 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
         return;
     }
     if let Some(target) = &to {
-        if !probation::take_turn(state, partition, target) {
-            return;
-        }
+        probation::take_turn(state, target);
         state.emit(Event::MoveStarted { partition, to: target.node.clone() });
     }
     let (started, deadline) = (state.now, state.now + state.timing.move_timeout);

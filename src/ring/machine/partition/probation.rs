@@ -59,17 +59,22 @@ pub(super) fn offer_accepted(state: &mut MachineState, target: &NodeId) {
     state.slots.touch_all();
 }
 
-/// Whether a handoff to `target` may start now. If so, and the target is on probation, the next one has to wait.
-pub(super) fn take_turn(state: &mut MachineState, partition: PartitionId, target: &NodeId) -> bool {
-    if state.is_draining() {
-        return true;
-    }
-    let Some(backoff) = state.slots.probation.targets.get_mut(target) else { return true };
-    let next_at = backoff.next_at;
-    if state.now < next_at {
+/// Whether a handoff to `target` must wait for that node's backoff. If so, schedules the partition's next attempt.
+pub(super) fn awaits_turn(state: &mut MachineState, partition: PartitionId, target: &NodeId) -> bool {
+    let next_at = state.slots.probation.targets.get(target).map(|backoff| backoff.next_at);
+    let Some(next_at) = next_at.filter(|at| state.now < *at && !state.is_draining()) else { return false };
+    // Writing to the slot would have a waiting partition reconciled in every step.
+    if state.slot(partition).next_turn_at != Some(next_at) {
         state.slots[partition.index()].next_turn_at = Some(next_at);
-        return false;
     }
-    backoff.next_at = state.now + state.timing.backoff_after(backoff.rejections);
     true
+}
+
+/// Records that a handoff to `target` starts. If the target is on probation, the next one has to wait.
+pub(super) fn take_turn(state: &mut MachineState, target: &NodeId) {
+    if !state.is_draining()
+        && let Some(backoff) = state.slots.probation.targets.get_mut(target)
+    {
+        backoff.next_at = state.now + state.timing.backoff_after(backoff.rejections);
+    }
 }

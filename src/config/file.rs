@@ -37,11 +37,13 @@ impl Settings {
             let secret = secret_or_file(name, values.remove(name), values.remove(&format!("{name}-file")))?;
             values.extend(secret.map(|secret| (name.to_owned(), secret)));
         }
-        let (mut settings, mut extended) = (Self::default(), ExtendedSettings { stores, ..Default::default() });
-        for (name, value) in values {
-            settings.set(&name, Some(value.clone()));
-            extended.set(&name, Some(value));
+        let mut extended = ExtendedSettings { stores, ..Default::default() };
+        for name in ExtendedSettings::NAMES {
+            extended.set(name, values.remove(*name));
         }
+        let settings = config::Value::new(None, values.into_iter().collect::<config::Map<_, _>>())
+            .try_deserialize()
+            .map_err(|error| ConfigError::File { file: path.to_owned(), reason: error.to_string() })?;
         Ok((settings, extended))
     }
 }

@@ -87,13 +87,6 @@ macro_rules! fields {
                 }
             }
 
-            pub(super) fn set(&mut self, name: &str, text: Option<String>) {
-                match name {
-                    $($name => self.$field = text,)+
-                    _ => {}
-                }
-            }
-
             /// Merges two layers, taking values from `lower` only where `self` has none.
             #[must_use]
             pub fn or(self, mut lower: Self) -> Self {

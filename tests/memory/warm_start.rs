@@ -289,6 +289,70 @@ async fn files_that_a_running_ring_has_superseded_are_removed() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_earlier_files_are_moved_aside_if_a_drain_is_killed_while_it_saves() {
+    let site = Site::new(1, Ending::Drained, &["a"]).await;
+    site.end(&["a"]).await;
+    site.start(&["a"]).await;
+    site.assert_holds_all().await;
+    site.ring.advance(SECOND).await;
+    // Hide the earlier files, which a complete drain removes, and undo all but the first of its snapshots.
+    let (loaded, hidden) = (site.files(".loaded").remove(0), site.folder.path().join("hidden"));
+    std::fs::rename(&loaded, &hidden).unwrap();
+    site.end(&["a"]).await;
+    std::fs::rename(&hidden, &loaded).unwrap();
+    (1..8).flat_map(|id| site.files(&format!(".{id}.copy"))).for_each(|file| std::fs::remove_file(file).unwrap());
+    site.start(&["a"]).await;
+    site.ring.advance(SECOND).await;
+    let manifest = std::fs::read(site.files(".unused-1").remove(0).join("manifest.json")).unwrap();
+    let manifest: serde_json::Value = serde_json::from_slice(&manifest).unwrap();
+    let unused = manifest["partitions"].as_object().unwrap();
+    assert!(!unused.is_empty() && !unused.contains_key("0"), "{manifest}");
+}
+
+/// Drains the nodes one by one. Each has writes that the one before lacks.
+async fn drained_under_writes() -> Site {
+    let mut site = Site::new(1, Ending::Drained, &THREE).await;
+    for name in ["a", "b"] {
+        site.end(&[name]).await;
+        site.change().await;
+    }
+    site.end(&["c"]).await;
+    site
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_node_moves_its_files_aside_if_a_former_peer_has_started_empty() {
+    for peer_restarts in [false, true] {
+        let site = drained_under_writes().await;
+        site.start(&["b"]).await;
+        site.ring.settled().await;
+        if peer_restarts {
+            site.end(&["b"]).await;
+            site.start(&["b"]).await;
+            site.ring.settled().await;
+        }
+        site.start(&["a"]).await;
+        site.ring.settled().await;
+        site.ring.advance(SECOND).await;
+        assert_eq!(site.files(".a.unused-").len(), 1, "{peer_restarts}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_in_time_moves_no_files_aside_in_any_order() {
+    for order in ["abc", "acb", "bac", "bca", "cab", "cba"] {
+        let site = drained_under_writes().await;
+        for index in 0..3 {
+            site.start(&[&order[index..=index]]).await;
+            site.ring.advance(SECOND * 10).await;
+        }
+        site.assert_holds_all().await;
+        site.end(&THREE).await;
+        assert_eq!([site.files(".unused-"), site.files(".loaded")].concat(), [] as [PathBuf; 0], "{order}");
+    }
+}
+
 #[cfg(target_os = "linux")]
 #[tokio::test(start_paused = true)]
 async fn a_log_that_a_power_failure_cut_off_before_the_next_log_is_used_up_to_its_end() {

@@ -38,6 +38,9 @@ pub(in crate::cli) struct RestoreArgs {
     /// The directory that the unused-files alert names
     #[arg(value_name = "DIR")]
     directory: PathBuf,
+    /// Include the partitions that the ring had resumed, in case it has lost them since
+    #[arg(long)]
+    all: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -50,11 +53,13 @@ struct RestoreReport {
     existing: u64,
     /// Partitions that were skipped because their file is damaged.
     damaged: Vec<PartitionId>,
+    /// Partitions that were skipped because the ring had resumed them.
+    resumed: Vec<PartitionId>,
 }
 
 pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
     let read_error = |error| CliError::new(Code::Usage, format!("cannot read the files to restore: {error}"));
-    let files = Arc::new(UnusedFiles::open(&args.directory).map_err(read_error)?);
+    let files = Arc::new(UnusedFiles::open(&args.directory, args.all).map_err(read_error)?);
     let ring = RingClient::connect(args.client.connect_options()?, args.client.platform.clone()).await;
     let ring = ring.map_err(|error| match error {
         ClientError::Connect(error) => error.into(),
@@ -66,7 +71,7 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
     let config = CacheConfig { memory_bytes: u64::MAX >> 16, max_value_bytes: MAX_VALUE_BYTES, node };
     let cache = Arc::new(CacheService::new(config, Arc::new(BootClock)));
 
-    let mut report = RestoreReport::default();
+    let mut report = RestoreReport { resumed: files.resumed().to_vec(), ..RestoreReport::default() };
     for pass in 0..PASSES {
         let share: BTreeSet<_> = files.partitions().iter().copied().filter(|id| id.get() % PASSES == pass).collect();
         if share.is_empty() {
@@ -87,8 +92,14 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
     if output.json {
         return output.document(&report);
     }
-    let RestoreReport { restored, existing, damaged } = report;
+    let RestoreReport { restored, existing, damaged, resumed } = report;
     output.line(&format!("restored {restored} entries; skipped {existing} whose keys exist"))?;
+    if !resumed.is_empty() {
+        let count = resumed.len();
+        output.line(&format!(
+            "skipped {count} partitions that the ring had resumed; if it has lost them since, repeat with --all"
+        ))?;
+    }
     damaged.iter().try_for_each(|partition| output.line(&format!("skipped partition {partition}: its file is damaged")))
 }
 

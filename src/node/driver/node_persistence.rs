@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::coord::{Lease, LeaseState, Meta, ReadMetaError, WatchScope, read_leases};
+use crate::coord::{Key, Lease, LeaseState, Meta, ReadMetaError, Record, WatchScope, read_leases, read_records};
 use crate::node::base::{NodeParts, RingShape};
 use crate::node::membership::{AgreedMeta, IncarnationView};
 use crate::node::persistence::data_dir::{self, Loaded};
@@ -49,6 +49,14 @@ impl From<io::Error> for DataDirError {
     }
 }
 
+/// The leases against which the files are checked.
+#[derive(Default)]
+pub(super) struct LeasesAtStart {
+    /// The last lease of this node's name.
+    own: Option<Lease>,
+    others: Vec<Lease>,
+}
+
 /// The state of a process that has ended, to be saved for the next.
 pub(super) struct FinalState {
     /// The incarnation that held the replicas.
@@ -66,7 +74,9 @@ pub(in crate::node) struct NodePersistence {
     dir: Option<Arc<DataDir>>,
     wal: Option<Arc<Wal>>,
     /// The files found at startup, if they held any entries.
-    loaded_files: Option<Arc<Mutex<LoadedFiles>>>,
+    loaded_files: Option<Arc<LoadedFiles>>,
+    /// Held until a write of the ring file returns, which may be after its incarnation has ended.
+    ring_file_lock: Arc<Mutex<()>>,
     alert: PersistenceAlert,
 }
 
@@ -85,7 +95,15 @@ impl NodePersistence {
         alert: PersistenceAlert,
     ) -> Result<(Self, Option<RingFile>), DataDirError> {
         let folder = parts.returning.keep.clone().filter(|_| parts.service.replicates());
-        let mut persistence = Self { parts, checkpoint_interval, dir: None, wal: None, loaded_files: None, alert };
+        let mut persistence = Self {
+            parts,
+            checkpoint_interval,
+            dir: None,
+            wal: None,
+            loaded_files: None,
+            ring_file_lock: Arc::default(),
+            alert,
+        };
         let Some(folder) = folder else { return Ok((persistence, None)) };
         let dir = Arc::new(persistence.lock(&folder).await?);
         persistence.dir = Some(Arc::clone(&dir));
@@ -123,12 +141,25 @@ impl NodePersistence {
         self.parts.process.run_blocking(move || work(&parts)).await.map_err(io::Error::other)?
     }
 
-    /// The last lease of this node's name, against which the files are checked. `None` without a data directory.
-    pub(super) async fn last_lease(&self) -> Result<Option<Lease>, ReadMetaError> {
-        if self.parts.returning.keep.is_none() || !self.parts.service.replicates() {
-            return Ok(None);
-        }
+    /// The last lease of this node's name.
+    async fn last_lease(&self) -> Result<Option<Lease>, ReadMetaError> {
         Ok(read_leases(&*self.parts.store, WatchScope::Leases(vec![self.parts.node.clone()])).await?.pop())
+    }
+
+    /// Reads nothing without a data directory.
+    pub(super) async fn leases(&self) -> Result<LeasesAtStart, ReadMetaError> {
+        if self.dir.is_none() {
+            return Ok(LeasesAtStart::default());
+        }
+        let mut leases = LeasesAtStart::default();
+        for update in read_records(&*self.parts.store, WatchScope::AllLeases).await? {
+            match (update.key, update.record) {
+                (Key::Lease(node), Record::Lease(lease)) if node == self.parts.node => leases.own = Some(lease),
+                (_, Record::Lease(lease)) => leases.others.push(lease),
+                _ => {}
+            }
+        }
+        Ok(leases)
     }
 
     /// The write-ahead log and its checkpoint interval, if the log is enabled.
@@ -140,7 +171,7 @@ impl NodePersistence {
     pub(super) async fn load(
         &mut self,
         agreed: &AgreedMeta,
-        lease: Option<Lease>,
+        LeasesAtStart { own: lease, others: other_leases }: LeasesAtStart,
         previous_membership: Option<&PreviousMembership>,
         backup: &MetadataBackup,
     ) -> io::Result<RetainedReplicas> {
@@ -152,6 +183,7 @@ impl NodePersistence {
             wal_enabled: self.checkpoint_interval.is_some(),
             previous: PreviousIncarnation { lease, start: was.map(|was| was.start), voided },
             backup: backup.clone(),
+            other_leases,
             alert: self.alert.clone(),
         };
         let (shape, alert) = (agreed.shape.clone(), self.alert.clone());
@@ -159,7 +191,7 @@ impl NodePersistence {
             data_dir::load(&dir, parts, &shape, options).inspect(|_| report_unused(&dir, &alert))
         };
         let Loaded { replicas, wal, files } = self.blocking(load).await?;
-        (self.wal, self.loaded_files) = (wal.map(Arc::new), files.map(|files| Arc::new(Mutex::new(files))));
+        (self.wal, self.loaded_files) = (wal.map(Arc::new), files.map(Arc::new));
         let saved_by = known_incarnations.into_iter().flatten().find(|known| Some(known.id) == replicas.incarnation());
         if let Some(incarnation) = saved_by {
             let saved_by = NodeId { node: self.parts.node.clone(), incarnation };
@@ -216,8 +248,8 @@ impl NodePersistence {
                 (version != saved_version).then(|| (version, machine.previous_membership(), machine.backup()))
             };
             let Some((version, previous_membership, backup)) = poller.next(changed).await else { return };
-            saved_version =
-                if self.write_ring_file(agreed, previous_membership, backup).await { version } else { None };
+            let is_written = poller.finish(self.write_ring_file(agreed, previous_membership, backup)).await;
+            saved_version = version.filter(|_| is_written == Some(true));
         }
     }
 
@@ -232,14 +264,19 @@ impl NodePersistence {
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
         let (meta, highest_revision) = (Meta { nonce, generation, partitions, key_hash }, agreed.position.get());
         let file = RingFile { meta, highest_revision, previous_membership, backup };
-        self.parts.process.run_blocking(move || file.write(&dir, &alert)).await.unwrap_or(false)
+        let guard = Arc::clone(&self.ring_file_lock).lock_owned().await;
+        let write = move || {
+            let _guard = guard;
+            file.write(&dir, &alert)
+        };
+        self.parts.process.run_blocking(write).await.unwrap_or(false)
     }
 
     /// Decides the fate of the files found at startup, then keeps the alert about unused files current.
     async fn follow_loaded_files(&self, dir: &Arc<DataDir>, poller: &MachinePoller) {
         if let Some(files) = &self.loaded_files {
             let mut is_running = true;
-            while is_running && !files.lock().await.is_decided() {
+            while is_running && !files.is_decided() {
                 // The last pass sees the incarnation's final state.
                 is_running = poller.sleep(POLL_INTERVAL).await.is_some();
                 let IncarnationView { machine, replicas } = poller.view.borrow().clone();
@@ -248,9 +285,9 @@ impl NodePersistence {
                     Some((machine.id()?, machine.backup()))
                 });
                 let Some(((me, claims), replicas)) = state.zip(replicas) else { continue };
-                if files.lock().await.observe(&me, &claims, |partition| replicas.replaced_at(partition)) {
+                if files.observe(&me, &claims, |partition| replicas.replaced_at(partition)) {
                     // With the log, a replica that was used is on disk already.
-                    self.update_loaded_files(self.wal.is_some()).await;
+                    poller.finish(self.update_loaded_files(self.wal.is_some())).await;
                 }
             }
         }
@@ -262,7 +299,7 @@ impl NodePersistence {
 
     async fn update_loaded_files(&self, is_saved_again: bool) {
         let Some((dir, files)) = self.dir.clone().zip(self.loaded_files.clone()) else { return };
-        let (mut files, alert) = (files.lock_owned().await, self.alert.clone());
+        let alert = self.alert.clone();
         let update = move |_: &NodeParts| {
             let updated = files.update(&dir, is_saved_again);
             report_unused(&dir, &alert);
@@ -281,6 +318,9 @@ impl NodePersistence {
         if let Some(wal) = self.wal.clone() {
             let _ = self.parts.process.run_blocking(move || wal.close()).await;
         }
+        drop(self.ring_file_lock.lock().await);
+        // This follows any update that is still running.
+        self.update_loaded_files(self.wal.is_some()).await;
     }
 
     /// Removes the persisted state after a permanent leave, so that no later process resumes from it.
@@ -295,7 +335,7 @@ impl NodePersistence {
 
     async fn conclude_loaded_files(&self, saved: impl Fn(PartitionId) -> bool, lost: &BTreeSet<PartitionId>) {
         if let Some(files) = &self.loaded_files {
-            files.lock().await.conclude(saved, lost);
+            files.conclude(saved, lost);
             self.update_loaded_files(true).await;
         }
     }
@@ -351,9 +391,14 @@ impl MachinePoller {
         self.ended.run_until_cancelled(tokio::time::sleep(duration)).await
     }
 
-    /// Waits for `work`, but does not let a slow disk delay the next incarnation.
-    async fn finish(&self, work: impl Future) {
-        self.ended.run_until_cancelled(work).await;
+    /// Waits for `work`, but does not let a slow disk delay the next incarnation. The work is started even if the
+    /// incarnation has ended, and its blocking part then runs on by itself.
+    async fn finish<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            output = work => Some(output),
+            () = self.ended.cancelled() => None,
+        }
     }
 
     /// Polls until `read` returns a value. Returns `None` once the incarnation ends.

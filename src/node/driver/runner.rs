@@ -190,9 +190,9 @@ impl NodeRunner {
         ring_file: Option<RingFile>,
     ) -> Result<Option<CarriedState>, NodeError> {
         let mut backoff = MIN_BACKOFF;
-        let lease = loop {
-            match self.persistence.last_lease().await {
-                Ok(lease) => break lease,
+        let leases = loop {
+            match self.persistence.leases().await {
+                Ok(leases) => break leases,
                 Err(error) => tracing::warn!(%error, "cannot check the files against this node's last lease; retrying"),
             }
             if self.is_leaving() {
@@ -209,7 +209,7 @@ impl NodeRunner {
             ring_file.filter(|ring_file| ring_file.meta.nonce == agreed.shape.nonce && !is_voided(ring_file));
         let (previous_membership, backup) =
             ring_file.map(|ring_file| (ring_file.previous_membership, ring_file.backup)).unwrap_or_default();
-        let loaded = self.persistence.load(agreed, lease, previous_membership.as_ref(), &backup).await;
+        let loaded = self.persistence.load(agreed, leases, previous_membership.as_ref(), &backup).await;
         let loaded = loaded.map_err(DataDirError::Io)?;
         let incarnation_id = loaded.incarnation();
         *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = loaded;

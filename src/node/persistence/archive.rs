@@ -9,7 +9,7 @@
 //!
 //! The file `manifest.json` in such a directory is a [`Manifest`]. Without it, all replicas count as unused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -28,17 +28,20 @@ const FORMAT: u32 = 1;
 pub(super) type OpenReplicas = BTreeMap<PartitionId, Option<Version>>;
 
 #[derive(Serialize, Deserialize)]
-struct Manifest {
+pub(super) struct Manifest {
     format: u32,
-    partitions: OpenReplicas,
+    pub(super) partitions: OpenReplicas,
+    /// The other replicas in the archive. The ring has used or superseded them, possibly in memory only.
+    #[serde(default)]
+    pub(super) resumed: BTreeSet<PartitionId>,
 }
 
 /// Reads the manifest of an archive. Returns `None` if it is missing or has an unknown format.
-pub(super) fn read_manifest(folder: &Path) -> io::Result<Option<OpenReplicas>> {
+pub(super) fn read_manifest(folder: &Path) -> io::Result<Option<Manifest>> {
     let path = folder.join(MANIFEST);
     let json = if_present(std::fs::read(&path)).map_err(at(&path))?;
     let manifest = json.and_then(|json| serde_json::from_slice::<Manifest>(&json).ok());
-    Ok(manifest.filter(|manifest| manifest.format == FORMAT).map(|manifest| manifest.partitions))
+    Ok(manifest.filter(|manifest| manifest.format == FORMAT))
 }
 
 /// A directory of preserved files. All methods block.
@@ -46,6 +49,8 @@ pub(super) fn read_manifest(folder: &Path) -> io::Result<Option<OpenReplicas>> {
 pub(super) struct Archive {
     path: PathBuf,
     is_aside: bool,
+    /// All replicas in the archive, as far as they are known.
+    partitions: BTreeSet<PartitionId>,
 }
 
 impl Archive {
@@ -58,18 +63,20 @@ impl Archive {
             let copy = |_| std::fs::copy(file, &link).and_then(|_| std::fs::File::open(&link)?.sync_all());
             std::fs::hard_link(file, &link).or_else(copy).map_err(at(file))?;
         }
-        Self { path: temp.path().to_owned(), is_aside: false }.set_manifest(dir, replicas)?;
+        let partitions = replicas.into_iter().flat_map(BTreeMap::keys).copied().collect();
+        let staged = Self { path: temp.path().to_owned(), is_aside: false, partitions };
+        staged.set_manifest(dir, replicas)?;
         let path = dir.path(LOADED);
         std::fs::rename(temp.path(), &path).map_err(at(&path))?;
         temp.disable_cleanup(true);
         dir.sync()?;
-        Ok(Self { path, is_aside: false })
+        Ok(Self { path, ..staged })
     }
 
     /// Removes or moves aside the archive that the previous process left, if any. It is removed if the replicas that
     /// this process has `loaded` continue it.
     pub(super) fn settle_leftover(dir: &DataDir, loaded: &BTreeMap<PartitionId, Version>) -> io::Result<()> {
-        let mut leftover = Self { path: dir.path(LOADED), is_aside: false };
+        let mut leftover = Self { path: dir.path(LOADED), is_aside: false, partitions: BTreeSet::new() };
         if !leftover.path.try_exists().map_err(at(&leftover.path))? {
             return Ok(());
         }
@@ -79,8 +86,15 @@ impl Archive {
         };
         if loaded.is_empty() {
             leftover.set_manifest(dir, None)?;
-        } else if read_manifest(&leftover.path)?.is_some_and(|replicas| replicas.iter().all(is_continued)) {
-            return leftover.remove(dir);
+        } else if let Some(Manifest { partitions: mut open, resumed, .. }) = read_manifest(&leftover.path)? {
+            // A drain that was interrupted has saved only some of the replicas again.
+            let unsaved = resumed.iter().filter(|partition| !loaded.contains_key(partition));
+            open.extend(unsaved.map(|partition| (*partition, None)));
+            if open.iter().all(is_continued) {
+                return leftover.remove(dir);
+            }
+            leftover.partitions = resumed;
+            leftover.set_manifest(dir, Some(&open))?;
         }
         leftover.move_aside(dir, "the previous process ended before it had saved newer replicas")
     }
@@ -90,8 +104,10 @@ impl Archive {
         let path = self.path.join(MANIFEST);
         match replicas {
             Some(replicas) => {
+                let resumed = self.partitions.iter().copied().filter(|id| !replicas.contains_key(id)).collect();
+                let manifest = Manifest { format: FORMAT, partitions: replicas.clone(), resumed };
                 let mut file = dir.temp_file()?;
-                file.write_all(&serde_json::to_vec(&Manifest { format: FORMAT, partitions: replicas.clone() })?)?;
+                file.write_all(&serde_json::to_vec(&manifest)?)?;
                 file.as_file().sync_all()?;
                 file.persist(&path)?;
             }
@@ -112,7 +128,7 @@ impl Archive {
             reason, folder = %path.display(),
             "moved files aside; load their entries with 'nats-ring restore', or delete the directory"
         );
-        *self = Self { path, is_aside: true };
+        (self.path, self.is_aside) = (path, true);
         dir.sync()
     }
 

@@ -22,6 +22,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// How long acknowledgements wait for one write to the log. After that, the node serves without the log.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much longer they wait for the files to be marked as outdated. If that stalls too, the missing lease renewals in
+/// the stamp show that the files are behind (see `freshness`).
+const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Writes the queued records and syncs the log periodically. Neither waits for the other, or for checkpoints.
 pub(in crate::node) async fn write_log(wal: Arc<Wal>, parts: Arc<NodeParts>) -> Result<(), String> {
@@ -37,11 +40,19 @@ async fn flush_continuously(wal: &Arc<Wal>, parts: &NodeParts) -> Result<(), Str
         let task_wal = Arc::clone(wal);
         let mut flush = pin!(parts.process.run_blocking(move || task_wal.flush()));
         // Two waits, so that a process that was frozen for the whole time does not blame the disk.
-        let mut has_timed_out = false;
+        let (mut has_timed_out, mut is_marked) = (false, false);
         let flushed = loop {
             match tokio::time::timeout(WRITE_TIMEOUT / 2, &mut flush).await {
                 Ok(flushed) => break flushed,
-                Err(_) if has_timed_out => wal.abandon_stalled_write(),
+                Err(_) if has_timed_out => {
+                    let (ticket, task_wal) = (wal.abandon_stalled_write(), Arc::clone(wal));
+                    // Once is enough: the mark stays until a flush has returned.
+                    if !std::mem::replace(&mut is_marked, true) {
+                        let mark = parts.process.run_blocking(move || task_wal.write_stamp());
+                        let _ = tokio::time::timeout(MARK_TIMEOUT, mark).await;
+                    }
+                    wal.release(ticket);
+                }
                 Err(_) => has_timed_out = true,
             }
         };

@@ -12,13 +12,14 @@ use super::alert::PersistenceAlert;
 use super::archive::{Archive, OpenReplicas};
 use super::files::{DataDir, DataFile, FileKind, at, if_present};
 use super::freshness::{Freshness, PreviousIncarnation, RecoveredState};
-use super::loaded::LoadedFiles;
+use super::loaded::{LoadedFiles, doubtful_incarnations};
 use super::replay::replay;
 use super::retained::RetainedReplicas;
 use super::ring_file::RingFile;
 use super::snapshot::{SnapshotMeta, SnapshotReader, SnapshotWriter};
 use super::stamp::{Stamp, WalPosition};
 use super::wal::{Wal, WalStart};
+use crate::coord::Lease;
 use crate::node::base::{NodeParts, RingShape, replica_bounds};
 use crate::ring::MetadataBackup;
 use crate::types::{PartitionId, Version};
@@ -30,6 +31,8 @@ pub(in crate::node) struct DataDirOptions {
     pub(in crate::node) previous: PreviousIncarnation,
     /// The ring's metadata as it was saved with the files.
     pub(in crate::node) backup: MetadataBackup,
+    /// The current leases of the other nodes.
+    pub(in crate::node) other_leases: Vec<Lease>,
     pub(in crate::node) alert: PersistenceAlert,
 }
 
@@ -67,7 +70,7 @@ pub(in crate::node) fn load(
     let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
     let reader = SnapshotReader { service: &*parts.service, shape: Some(shape), bounds };
     let recovery = recover(dir, &reader, &files, stamp, &options.previous)?;
-    let archived = archive(dir, parts, &files, &recovery, &options.backup)?;
+    let archived = archive(dir, parts, &files, &recovery, &options)?;
 
     let Recovery { state, is_from_log, .. } = recovery;
     let wal = if options.wal_enabled {
@@ -128,7 +131,7 @@ fn archive(
     parts: &NodeParts,
     files: &[DataFile],
     Recovery { state, rejection, .. }: &Recovery,
-    backup: &MetadataBackup,
+    options: &DataDirOptions,
 ) -> io::Result<Option<LoadedFiles>> {
     let versions: BTreeMap<PartitionId, Version> =
         state.followers.iter().filter_map(|(partition, follower)| Some((*partition, follower.at()?))).collect();
@@ -149,7 +152,9 @@ fn archive(
     {
         archive.move_aside(dir, reason)?;
     }
-    Ok(Some(LoadedFiles::new(archive, open, backup)))
+    // Less one lease, for the time until this node follows the claims.
+    let loss_wait = parts.returning.delay.min(parts.timing.set_ends_after()).saturating_sub(parts.timing.lease);
+    Ok(Some(LoadedFiles::new(archive, open, &options.backup, doubtful_incarnations(&options.other_leases, loss_wait))))
 }
 
 /// Prepares to log after the logs that were replayed.

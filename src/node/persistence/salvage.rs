@@ -19,6 +19,7 @@ use crate::types::{PartitionCount, PartitionId};
 pub(crate) struct UnusedFiles {
     files: Vec<DataFile>,
     partitions: Vec<PartitionId>,
+    resumed: Vec<PartitionId>,
 }
 
 /// The result of [`UnusedFiles::load`].
@@ -30,26 +31,31 @@ pub(crate) struct Salvaged {
 }
 
 impl UnusedFiles {
-    /// Lists a directory.
+    /// Lists a directory. `all` also selects the replicas that the ring has used or superseded.
     ///
     /// # Errors
     /// If it cannot be read, or does not hold the files of exactly one node.
-    pub(crate) fn open(folder: &Path) -> io::Result<Self> {
+    pub(crate) fn open(folder: &Path, all: bool) -> io::Result<Self> {
         let files = data_files_in(folder)?;
         let nodes = files.iter().map(|file| &file.prefix).collect::<BTreeSet<_>>().len();
         if nodes != 1 {
             return Err(io::Error::other(format!("{} holds the files of {nodes} nodes, not of one", folder.display())));
         }
-        let partitions = match read_manifest(folder)? {
-            Some(replicas) => replicas.into_keys().collect(),
-            None => (0..PartitionCount::MAX).map(PartitionId::new).collect(),
+        let (partitions, resumed) = match read_manifest(folder)?.filter(|_| !all) {
+            Some(manifest) => (manifest.partitions.into_keys().collect(), manifest.resumed.into_iter().collect()),
+            None => ((0..PartitionCount::MAX).map(PartitionId::new).collect(), Vec::new()),
         };
-        Ok(Self { files, partitions })
+        Ok(Self { files, partitions, resumed })
     }
 
-    /// The partitions whose replicas the ring has not used. Not all of them need have files.
+    /// The partitions to restore. Not all of them need have files.
     pub(crate) fn partitions(&self) -> &[PartitionId] {
         &self.partitions
+    }
+
+    /// The partitions that are left out, because the ring had used or superseded their replicas.
+    pub(crate) fn resumed(&self) -> &[PartitionId] {
+        &self.resumed
     }
 
     /// Loads some partitions into `service`, each with as many of its logged writes as can be read.

@@ -287,15 +287,15 @@ impl Wal {
         self.has_queued.notify_one();
     }
 
-    /// Pauses the log because a write does not return, and lets the waiting acknowledgements go. If the files cannot be
-    /// marked either, the missing lease renewals in the stamp show that they are behind (see `freshness`).
-    pub(super) fn abandon_stalled_write(&self) {
+    /// Pauses the log because a write does not return. Returns the ticket of the waiting acknowledgements, which the
+    /// caller must release once it has tried to mark the files as outdated with [`Wal::write_stamp`].
+    pub(super) fn abandon_stalled_write(&self) -> u64 {
         let mut log = self.log();
         self.pause(&mut log, &io::Error::other("a write has stalled"));
-        self.release(log.ticket);
+        log.ticket
     }
 
-    fn release(&self, ticket: u64) {
+    pub(super) fn release(&self, ticket: u64) {
         self.released.fetch_max(ticket, Ordering::SeqCst);
         self.on_release.notify_waiters();
     }
@@ -434,7 +434,7 @@ impl Wal {
         self.write_stamp();
     }
 
-    fn write_stamp(&self) {
+    pub(super) fn write_stamp(&self) {
         let _stamping = lock(&self.stamping);
         let log = self.log();
         let stamp = if log.is_outdated { log.stamp.outdated() } else { log.stamp };

@@ -47,6 +47,13 @@ ssize_t write(int fd, const void *buffer, size_t count) {
     return syscall(SYS_write, fd, buffer, count);
 }
 
+// Only the stamp in the lock file is written this way.
+ssize_t pwrite64(int fd, const void *buffer, size_t count, off64_t offset) {
+    char path[PATH_MAX];
+    if (is_data(fd, path) && is_active("slow-stamp")) usleep(500000);
+    return syscall(SYS_pwrite64, fd, buffer, count, offset);
+}
+
 static void before_sync(int fd) {
     char path[PATH_MAX], link[2 * PATH_MAX];
     struct stat status;

@@ -52,7 +52,7 @@ async fn files_of_a_late_node_are_moved_aside_reported_and_restored_on_command()
     }
     let unused = site.wait_for_file("c", ".unused-1").await;
     let report = site.command(&["restore", unused.to_str().unwrap()]).await;
-    assert_eq!(report, json!({"restored": KEYS.len() - 1, "existing": 1, "damaged": []}));
+    assert_eq!(report, json!({"restored": KEYS.len() - 1, "existing": 1, "damaged": [], "resumed": []}));
     assert_all(&a, 0..1, Some("third")).await;
     assert_all(&a, 1..KEYS.end, Some("second")).await;
     assert_eq!(site.command(&["count", "--tag", "t"]).await["count"], KEYS.len());
@@ -63,6 +63,30 @@ async fn files_of_a_late_node_are_moved_aside_reported_and_restored_on_command()
     wait_for_alert(&c, "unused-files", true).await;
     std::fs::remove_dir_all(unused).unwrap();
     wait_for_alert(&c, "unused-files", false).await;
+}
+
+#[tokio::test]
+async fn restore_reports_the_partitions_that_it_skips_and_can_include_them() {
+    let site = Site::new();
+    let flags = ["--return-delay", "1s", "--lease", "10s"];
+    stop(&one_node(&site, &flags).await).await;
+    std::fs::write(site.files("a", ".0.copy").remove(0), "damaged").unwrap();
+    let node = site.start("a", &flags).await;
+    let unused = site.wait_for_file("a", ".unused-1").await;
+    let restore = ["restore", unused.to_str().unwrap(), "--all"];
+    eventually(LIMIT, "three resumed partitions", || async {
+        let report = site.command(&restore[..2]).await;
+        (report["resumed"] == json!([1, 2, 3])).then_some(()).ok_or(report)
+    })
+    .await;
+    set_all(&node, KEYS, "second", "eventual").await;
+    for key in KEYS {
+        site.command(&["delete", &format!("key-{key}")]).await;
+    }
+    assert_eq!(site.command(&restore[..2]).await["restored"], 0);
+    let report = site.command(&restore).await;
+    assert_eq!((&report["damaged"], &report["resumed"]), (&json!([0]), &json!([])));
+    assert!(report["restored"] != 0 && report["restored"] == site.command(&["count"]).await["count"], "{report}");
 }
 
 #[tokio::test]
@@ -179,6 +203,34 @@ async fn a_stalled_write_pauses_the_log_and_the_node_serves_on() {
     site.heal("stalled-write");
     stop(&node).await;
     assert_all(&site.start("a", LOG).await, 0..1, Some("second")).await;
+}
+
+#[tokio::test]
+async fn a_write_that_bypasses_a_stalled_log_is_acknowledged_only_after_the_files_are_marked() {
+    let site = Site::new();
+    let node = one_node(&site, LOG).await;
+    site.inject("slow-stamp");
+    site.inject("stalled-write");
+    set_all(&node, 0..1, "second", "eventual").await;
+    node.kill9();
+    site.heal("slow-stamp");
+    site.heal("stalled-write");
+    assert_all(&site.start("a", LOG).await, 0..1, None).await;
+}
+
+#[tokio::test]
+async fn a_stalled_sync_does_not_keep_a_node_from_rejoining() {
+    let site = Site::new();
+    let node = one_node(&site, LOG).await;
+    site.inject("stalled-file-sync");
+    // The ring file is rewritten at each interval, whereas the snapshots wait for the sync of the log.
+    let before = site.temp_files_synced();
+    eventually(LIMIT, "a stalled sync", || async { (site.temp_files_synced() > before).then_some(()).ok_or(before) })
+        .await;
+    let store = async_nats::jetstream::new(async_nats::connect(site.server.url()).await.unwrap());
+    store.delete_key_value("ring-cache-platform").await.unwrap();
+    node.wait_log("resuming under a new generation", LIMIT).await;
+    assert_all(&node, KEYS, Some("first")).await;
 }
 
 #[tokio::test]

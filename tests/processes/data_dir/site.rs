@@ -96,6 +96,12 @@ impl Site {
         self.faults.path().join(format!("synced-{name}")).exists()
     }
 
+    /// The number of temporary files whose sync has begun.
+    pub fn temp_files_synced(&self) -> usize {
+        let all = std::fs::read_dir(self.faults.path()).unwrap().map(|file| file.unwrap().file_name());
+        all.filter(|name| name.to_str().unwrap().contains(".unfinished-")).count()
+    }
+
     /// Runs a client command, which must succeed, and returns its JSON output.
     pub async fn command(&self, arguments: &[&str]) -> Value {
         let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));

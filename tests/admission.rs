@@ -16,7 +16,9 @@ use futures::StreamExt;
 use futures::future::join_all;
 use hyper::Method;
 use nats_ring::cache::{CacheClient, Limits};
-use nats_ring::{RingClient, RingName};
+use nats_ring::rpc::envelope::{CallHead, seal};
+use nats_ring::rpc::subject::Intent;
+use nats_ring::{Epoch, PartitionId, RingClient, RingName};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -71,7 +73,7 @@ async fn metric(node: &NodeProcess, name: &str) -> f64 {
 
 /// Waits until the node holds nothing for clients but the scrape's own connection.
 async fn assert_budget_is_released(node: &NodeProcess) {
-    for share in ["incoming", "requests", "responses", "outgoing", "batches", "batch_results", "batch_responses"] {
+    for share in "incoming requests calls parked responses outgoing small_batches batches batch_responses".split(' ') {
         let name = format!("admission_used_bytes{{share=\"{share}\"}}");
         eventually(LIMIT, &name, || async {
             Some(metric(node, &name).await).filter(|used| *used > 0.0).map_or(Ok(()), Err)
@@ -164,7 +166,7 @@ async fn writes_that_wait_for_a_replica_are_bounded_and_the_rest_get_overloaded(
     replica.sigstop();
     let writes = join_all((0..60).map(|_| cache.set("k".into(), value.clone(), None)));
     let resume = async {
-        let name = "admission_rejections_total{share=\"requests\"}";
+        let name = "admission_rejections_total{share=\"calls\"}";
         eventually(LIMIT, name, || async { (metric(&owner, name).await > 0.0).then_some(()).ok_or("none") }).await;
         replica.sigcont();
     };
@@ -182,12 +184,7 @@ async fn writes_that_wait_for_a_replica_are_bounded_and_the_rest_get_overloaded(
 async fn concurrent_large_batch_reads_stay_within_the_margin_and_are_complete() {
     const KEYS: usize = 200;
     let server = server();
-    let flags = ["--replicas", "1", "--partitions", "8"];
-    let nodes = [start("node-1", &server, "true", &flags).await, start("node-2", &server, "true", &flags).await];
-    eventually(LIMIT, "both nodes own partitions", || async {
-        Some(metric(&nodes[1], "owned_partitions ").await).filter(|owned| *owned != 4.0).map_or(Ok(()), Err)
-    })
-    .await;
+    let nodes = two_owners(&server).await;
     for key in 0..KEYS {
         put(&nodes[0], &key.to_string(), 100_000 + key).await;
     }
@@ -213,6 +210,161 @@ async fn concurrent_large_batch_reads_stay_within_the_margin_and_are_complete() 
         }
     }
     assert_budget_is_released(&nodes[0]).await;
+}
+
+async fn two_owners(server: &NatsServer) -> [NodeProcess; 2] {
+    let flags = ["--replicas", "1", "--partitions", "8"];
+    let nodes = [start("node-1", server, "true", &flags).await, start("node-2", server, "true", &flags).await];
+    eventually(LIMIT, "both nodes own partitions", || async {
+        Some(metric(&nodes[1], "owned_partitions ").await).filter(|owned| *owned != 4.0).map_or(Ok(()), Err)
+    })
+    .await;
+    nodes
+}
+
+async fn wait_for_use(node: &NodeProcess, share: &str, min_mib: u64) {
+    let name = format!("admission_used_bytes{{share=\"{share}\"}}");
+    eventually(LIMIT, &name, || async {
+        Some(metric(node, &name).await).filter(|used| *used < (min_mib * MIB) as f64).map_or(Ok(()), Err)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_uploads_do_not_make_an_owner_reject_routed_writes() {
+    let server = server();
+    let nodes = two_owners(&server).await;
+    let mut stalled = Vec::new();
+    for _ in 0..80 {
+        let mut stream = TcpStream::connect(nodes[1].address().await).await.unwrap();
+        stream.write_all(b"PUT /v1/keys/k HTTP/1.1\r\ncontent-length: 100000\r\n\r\n").await.unwrap();
+        stalled.push(stream);
+    }
+    wait_for_use(&nodes[1], "requests", 1).await;
+    for key in 0..20 {
+        put(&nodes[0], &key.to_string(), 256 * 1024).await;
+    }
+    assert_eq!(metric(&nodes[1], "admission_rejections_total{share=\"calls\"}").await, 0.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn measure() {
+    let server = server();
+    let flags = ["--consistency", &std::env::var("LEVEL").unwrap()];
+    let nodes = [
+        start("node-1", &server, "true", &flags).await,
+        start("node-2", &server, "true", &flags).await,
+        start("node-3", &server, "true", &flags).await,
+    ];
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    let value = Bytes::from(format!("\"{}\"", "v".repeat(256 * 1024)));
+    let (nodes, value) = (&nodes, &value);
+    let all = join_all((0..60).map(|writer| async move {
+        let mut statuses = Vec::new();
+        for key in 0..10 {
+            let url = nodes[writer % 3].url(&format!("/v1/keys/{writer}-{}", key % 2)).await;
+            statuses.push(
+                Http::with_limit(LIMIT).request(Method::PUT, &url, Some(value.clone().into())).await.unwrap().status,
+            );
+        }
+        statuses
+    }))
+    .await;
+    let mut counts = std::collections::BTreeMap::new();
+    all.iter().flatten().for_each(|status| *counts.entry(*status).or_insert(0) += 1);
+    println!("{counts:?}");
+    for node in nodes {
+        let text = Http::with_limit(LIMIT).get(&node.url("/metrics").await).await.unwrap().text();
+        println!(
+            "{} {:?}",
+            peak_mib(node),
+            text.lines()
+                .filter(|line| line.starts_with("nats_ring_admission_rej") && !line.ends_with(" 0"))
+                .collect::<Vec<_>>()
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn parked_requests_are_bounded_and_do_not_make_a_node_reject_others() {
+    let server = server();
+    let node = start("node-1", &server, "true", &["--partitions", "1"]).await;
+    put(&node, "k", 1).await;
+    let (before, client) = (peak_mib(&node), async_nats::connect(server.url()).await.unwrap());
+    // The node's self-probe shows its subject.
+    let mut probes = client.subscribe(Intent::Status.at("cache-platform.node.*.*")).await.unwrap();
+    let probe = timeout(LIMIT, probes.next()).await.unwrap().unwrap();
+    let subject = Intent::Call.at(probe.subject.rsplit_once('.').unwrap().0);
+    // A request for a later epoch is parked until its deadline.
+    let head = CallHead {
+        partition: PartitionId::new(0),
+        epoch: Epoch::new(1000),
+        hops: 0,
+        plain: false,
+        remaining_ms: 600_000,
+        operation: "set".to_owned(),
+        key: b"k".to_vec(),
+        trace: None,
+        once: None,
+    };
+    let call = seal(&head, &[0; 8000]).unwrap();
+    let name = "admission_rejections_total{share=\"parked\"}";
+    eventually(LIMIT, name, || async {
+        for _ in 0..200 {
+            client.publish(subject.clone(), call.clone()).await.unwrap();
+        }
+        (metric(&node, name).await > 0.0).then_some(()).ok_or("none")
+    })
+    .await;
+    // The response to a probe shows that the node has read all of them.
+    let request = async_nats::Request::new().payload(probe.payload).timeout(Some(LIMIT));
+    client.send_request(probe.subject, request).await.unwrap();
+    let set = json!({ "key": "k", "value": "v".repeat(100_000) }).to_string();
+    assert_eq!(burst(&server, "set", set.into(), 1).await, 1);
+    assert_eq!(burst(&server, "key.get.k", Bytes::new(), 1).await, 1);
+    assert_growth("parked requests", &node, before, MARGIN_MIB);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_routed_reads_wait_for_a_slow_link_within_the_margin() {
+    let server = server();
+    let node = start("node-1", &server, "true", &[]).await;
+    put(&node, "k", 500_000).await;
+    let client = RingClient::connect(server.connect_options(), RingName::new("cache-platform").unwrap()).await.unwrap();
+    let cache = CacheClient::new(std::sync::Arc::new(client), Limits::default()).with_timeouts(LIMIT, LIMIT);
+    cache.get("k".into()).await.unwrap();
+    let before = peak_mib(&node);
+    let results = join_all((0..200).map(|_| async { cache.get("k".into()).await.map(drop) })).await;
+    let errors: Vec<_> = results.iter().filter_map(|result| Some(result.as_ref().err()?.code())).collect();
+    assert!(errors.len() < 100 && errors.iter().all(|code| *code == "overloaded"), "{errors:?}");
+    assert_growth("routed gets", &node, before, MARGIN_MIB);
+    assert_budget_is_released(&node).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_batch_does_not_wait_for_a_slow_large_one() {
+    let server = server();
+    let nodes = two_owners(&server).await;
+    let (http, url) = (Http::with_limit(LIMIT), nodes[0].url("/v1/batch").await);
+    let large: Value = (0..10_000).map(|key| json!({ "command": "get", "key": key.to_string() })).collect();
+    // These need admission, but no owner.
+    let small: Value = (0..100).map(|_| json!({ "command": "get" })).collect();
+    nodes[1].sigstop();
+    let keep_busy = async {
+        for _ in 0..100 {
+            http.post(&url, &large).await.unwrap();
+        }
+    };
+    let send_small = async {
+        wait_for_use(&nodes[0], "batches", 10).await;
+        http.post(&url, &small).await.unwrap()
+    };
+    let answer = tokio::select! {
+        answer = send_small => answer,
+        () = keep_busy => panic!("the small batch got no response"),
+    };
+    nodes[1].sigcont();
+    assert_eq!(answer.status, 200, "{}", answer.text());
 }
 
 #[tokio::test]
@@ -325,4 +477,21 @@ async fn connections_beyond_the_hard_descriptor_limit_leave_room_for_probes_and_
         let answer = eventually(LIMIT, path, || async { Http::new().get(&url).await }).await;
         assert_eq!((answer.status, answer.headers.contains_key("retry-after")), (status, status == 429), "{path}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_room_for_some_partition_subjects_raises_an_alert_and_stays_ready() {
+    // Enough for the check at startup, which counts at most 256 partitions.
+    let extra = "max_subscriptions: 320".to_owned();
+    let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
+    let node = start("node-1", &server, "true", &["--partitions", "320"]).await;
+    let url = node.url("/alerts").await;
+    eventually(LIMIT, "the alert is raised", || async {
+        let alerts = Http::with_limit(LIMIT).get(&url).await?.text();
+        let is_raised = alerts.contains("self-probe-failing") && alerts.contains("maximum subscriptions exceeded");
+        if is_raised { Ok(()) } else { Err(alerts) }
+    })
+    .await;
+    node.wait_ready(LIMIT).await;
+    put(&node, "k", 1).await;
 }

@@ -103,9 +103,10 @@ impl Connections {
     }
 
     /// Why an inbox, or a subscription to a subject that starts with `prefix`, is currently missing on any connection.
-    pub(crate) fn lost_subscription(&self, prefix: &str) -> Option<String> {
+    /// Ignores a subject for which `is_optional` holds, if it is known to be only over `max_subscriptions`.
+    pub(crate) fn lost_subscription(&self, prefix: &str, is_optional: impl Fn(&str) -> bool) -> Option<String> {
         let of_clients = [&self.data, &self.heartbeat].iter().find_map(|client| client.lost_subscription(prefix));
-        of_clients.or_else(|| self.listener.as_ref()?.lost_subscription(prefix))
+        of_clients.or_else(|| self.listener.as_ref()?.lost_subscription(prefix, is_optional))
     }
 
     /// Checks that the server allows `count` more subscriptions for plain NATS clients. Passes if that cannot be found

@@ -70,10 +70,12 @@ fn share_label(share: Share) -> &'static str {
         Share::Connections => "connections",
         Share::Incoming => "incoming",
         Share::Requests => "requests",
+        Share::Calls => "calls",
+        Share::Parked => "parked",
         Share::Responses => "responses",
         Share::Outgoing => "outgoing",
+        Share::SmallBatches => "small_batches",
         Share::Batches => "batches",
-        Share::BatchResults => "batch_results",
         Share::BatchResponses => "batch_responses",
         Share::Replication => "replication",
     }

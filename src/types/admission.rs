@@ -14,10 +14,10 @@ use tokio::sync::{Mutex, Notify};
 
 /// The limit of a program that embeds this crate. The `nats-ring` program derives its limit from `--memory`.
 const DEFAULT_LIMIT_BYTES: usize = 256 << 20;
-/// A guaranteed part is this fraction (1/n) of the limit.
-const GUARANTEE_DIVISOR: usize = 16;
-/// This fraction (1/n) of the limit is closed to amounts above `SMALL_BYTES`, so large values cannot starve small ones.
-const SMALL_RESERVE_DIVISOR: usize = 8;
+/// The limit is divided into this many *parts*.
+const PARTS: usize = 32;
+/// The parts that are closed to amounts above `SMALL_BYTES`, so that large values cannot starve small ones.
+const SMALL_RESERVE_PARTS: usize = 4;
 const SMALL_BYTES: usize = 32 * 1024;
 /// The memory of a queued NATS message, apart from its subjects and content.
 const QUEUED_MESSAGE_BYTES: usize = 256;
@@ -32,16 +32,20 @@ pub(crate) enum Share {
     Connections,
     /// NATS requests that have arrived and wait for their reader.
     Incoming,
-    /// Requests that are being received, executed or parked.
+    /// HTTP requests that are being received or executed.
     Requests,
+    /// NATS requests that are being executed, which includes the wait for replicas.
+    Calls,
+    /// NATS requests that wait for a partition or a database before they are executed.
+    Parked,
     /// HTTP responses that the client has yet to read.
     Responses,
     /// NATS messages that have yet to be written to the server.
     Outgoing,
-    /// The parsed commands of large batches.
+    /// The commands of small batches, and the results that they collect before their size is known.
+    SmallBatches,
+    /// The same for large batches.
     Batches,
-    /// The results that batches collect before their size is known.
-    BatchResults,
     /// Large batch responses, from their first result until the client has read them.
     BatchResponses,
     /// Large messages between nodes, such as replication. They are never turned away, and leave less for clients.
@@ -49,21 +53,39 @@ pub(crate) enum Share {
 }
 
 impl Share {
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Connections,
         Self::Incoming,
         Self::Requests,
+        Self::Calls,
+        Self::Parked,
         Self::Responses,
         Self::Outgoing,
+        Self::SmallBatches,
         Self::Batches,
-        Self::BatchResults,
         Self::BatchResponses,
         Self::Replication,
     ];
 
-    /// A batch would not fit in a guaranteed part. It relies on the rule that an empty share admits anything.
-    fn has_guarantee(self) -> bool {
-        matches!(self, Self::Connections | Self::Incoming | Self::Requests | Self::Responses | Self::Outgoing)
+    fn guaranteed_parts(self) -> usize {
+        match self {
+            Self::Connections | Self::Incoming | Self::Calls | Self::Responses | Self::Outgoing => 2,
+            Self::SmallBatches => 2,
+            Self::Requests | Self::Parked => 1,
+            // A large batch would not fit in a guarantee. It relies on the rule that an empty share admits anything.
+            Self::Batches | Self::BatchResponses | Self::Replication => 0,
+        }
+    }
+
+    /// The parts of the pool that this share must leave free for NATS requests, which are rejected if they do not fit.
+    /// HTTP bodies wait instead, and would take all memory as soon as it is released. Parked requests can hold theirs
+    /// for seconds.
+    fn headroom_parts(self) -> usize {
+        match self {
+            Self::Requests => 6,
+            Self::Parked => 4,
+            _ => 0,
+        }
     }
 }
 
@@ -93,12 +115,13 @@ impl AdmissionBudget {
         Arc::new(Self { limit_bytes: AtomicUsize::new(limit_bytes), ..Self::default() })
     }
 
-    /// Creates a budget in which one share can hold `share_bytes` of large amounts while the others are unused.
+    /// Creates a budget in which `share` can hold `share_bytes` of large amounts while the others are unused.
     #[cfg(feature = "http")]
-    pub(crate) fn with_room_for(share_bytes: usize) -> Arc<Self> {
-        let other_guarantees = Share::ALL.into_iter().filter(|share| share.has_guarantee()).count() - 1;
-        let parts = GUARANTEE_DIVISOR - other_guarantees - GUARANTEE_DIVISOR / SMALL_RESERVE_DIVISOR;
-        Self::new((share_bytes / parts).saturating_mul(GUARANTEE_DIVISOR))
+    pub(crate) fn with_room_for(share: Share, share_bytes: usize) -> Arc<Self> {
+        let others = Share::ALL.into_iter().filter(|other| *other != share);
+        let guaranteed_parts: usize = others.map(Share::guaranteed_parts).sum();
+        let parts = PARTS - guaranteed_parts - SMALL_RESERVE_PARTS - share.headroom_parts();
+        Self::new(share_bytes.div_ceil(parts).saturating_mul(PARTS))
     }
 
     /// The budget that all nodes and listeners of this process share, as they share its memory.
@@ -128,15 +151,15 @@ impl AdmissionBudget {
         if used == 0 {
             return true;
         }
-        let (wanted, limit) = (used.saturating_add(bytes), self.limit_bytes());
-        let guarantee = |share: Share| if share.has_guarantee() { limit / GUARANTEE_DIVISOR } else { 0 };
+        let (wanted, part_bytes) = (used.saturating_add(bytes), self.limit_bytes() / PARTS);
+        let guarantee = |share: Share| share.guaranteed_parts() * part_bytes;
         if wanted <= guarantee(share) {
             return true;
         }
         let others = Share::ALL.into_iter().filter(|other| *other != share);
         let claimed: usize = others.map(|other| self.used_bytes(other).max(guarantee(other))).sum();
-        let closed = if bytes > SMALL_BYTES { limit / SMALL_RESERVE_DIVISOR } else { 0 };
-        claimed.saturating_add(wanted) <= limit - closed
+        let closed_parts = share.headroom_parts() + if bytes > SMALL_BYTES { SMALL_RESERVE_PARTS } else { 0 };
+        claimed.saturating_add(wanted) <= (PARTS - closed_parts) * part_bytes
     }
 
     /// Counts `bytes` whether or not they fit: for memory that is already in use, or for work that must not wait.
@@ -311,13 +334,24 @@ mod tests {
 
     #[test]
     fn a_full_share_leaves_room_for_small_requests_and_for_the_other_shares() {
-        let budget = AdmissionBudget::with_room_for(10 * MIB);
-        let (large, small) = (fill(&budget, Share::Requests, MIB), fill(&budget, Share::Requests, 1024));
-        assert_eq!((large.len(), small.len()), (10, 2048));
-        let others = [Share::Connections, Share::Incoming, Share::Responses, Share::Outgoing];
+        let budget = AdmissionBudget::with_room_for(Share::Calls, 16 * MIB);
+        let (large, small) = (fill(&budget, Share::Calls, MIB), fill(&budget, Share::Calls, 1024));
+        assert_eq!((large.len(), small.len()), (16, 4096));
+        let others = [Share::Connections, Share::Incoming, Share::Responses, Share::Outgoing, Share::SmallBatches];
         let others = others.map(|share| fill(&budget, share, MIB / 4));
+        assert!(others.iter().all(|permits| permits.len() == 8));
+        let others = [Share::Requests, Share::Parked].map(|share| fill(&budget, share, MIB / 4));
         assert!(others.iter().all(|permits| permits.len() == 4));
-        assert_eq!(Share::ALL.map(|share| budget.used_bytes(share)).iter().sum::<usize>(), 16 * MIB);
+        assert_eq!(Share::ALL.map(|share| budget.used_bytes(share)).iter().sum::<usize>(), 32 * MIB);
+    }
+
+    #[test]
+    fn http_bodies_and_parked_requests_leave_room_for_large_calls() {
+        for (share, held, calls) in [(Share::Requests, 9, 8), (Share::Parked, 11, 6)] {
+            let budget = AdmissionBudget::new(32 * MIB);
+            let permits = fill(&budget, share, MIB);
+            assert_eq!((permits.len(), fill(&budget, Share::Calls, MIB).len()), (held, calls), "{share:?}");
+        }
     }
 
     #[test]

@@ -32,7 +32,7 @@ use crate::types::{AdmissionBudget, BudgetPermit, ErrorCode, RequestId, Share};
 
 /// The memory of an executing command, about thirty times the size of its JSON.
 const COMMAND_BYTES: usize = 1200;
-/// Batches up to this size never wait behind large ones.
+/// Batches up to this size have their own share, and wait behind large ones only if their results need a second round.
 const SMALL_BATCH: usize = 100;
 /// How long a batch waits at each of its reservations.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -104,15 +104,17 @@ pub(crate) async fn run_within(
     response_max_bytes: usize,
 ) -> Result<(Bytes, BudgetPermit), ServiceError> {
     let commands = split_commands(body)?;
-    let _commands_permit = admit_commands(budget, commands.len()).await?;
+    let share = if commands.len() <= SMALL_BATCH { Share::SmallBatches } else { Share::Batches };
+    let commands_bytes = commands.len() * COMMAND_BYTES;
+    let first_round_bytes = (commands.len() * FIRST_ROUND_BYTES_PER_COMMAND).min(FIRST_ROUND_MAX_BYTES);
+    let mut memory =
+        budget.reserve(share, commands_bytes + first_round_bytes, ADMISSION_TIMEOUT).await.ok_or_else(overloaded)?;
     let fields: Vec<_> = commands.into_iter().map(|item| RequestFields::read("batch", item.get().as_bytes())).collect();
     let items = fields.iter().enumerate().map(|(index, fields)| parse_item(client_for_index(client, index)?, fields));
     let items: Vec<Result<BatchItem<'_>, ServiceError>> = items.collect();
     let only_reads = items.iter().flatten().all(|item| item.command.is_read_only());
     let round_bytes = ROUND_BYTES + items.len() * ROUND_BYTES_PER_COMMAND;
     let mut batch = BatchExecution::new(client, &items, response_max_bytes);
-    let estimate = (items.len() * FIRST_ROUND_BYTES_PER_COMMAND).min(FIRST_ROUND_MAX_BYTES);
-    let first_round = budget.reserve(Share::BatchResults, estimate, ADMISSION_TIMEOUT).await.ok_or_else(overloaded)?;
     batch.run_round(round_bytes).await;
     if batch.calls.is_empty() || response_max_bytes <= round_bytes {
         while !batch.calls.is_empty() {
@@ -130,7 +132,7 @@ pub(crate) async fn run_within(
         batch = BatchExecution::new(client, &items, response_max_bytes);
     }
     let first_results = budget.charge(Share::Responses, batch.response_bytes);
-    drop(first_round);
+    memory.resize(commands_bytes);
     let Some(permit) = budget.reserve(Share::BatchResponses, response_max_bytes, ADMISSION_TIMEOUT).await else {
         if only_reads {
             return Err(overloaded());
@@ -242,7 +244,7 @@ fn overflow() -> ServiceError {
 }
 
 fn overloaded() -> ServiceError {
-    let message = "not executed: this node is busy with other large batches; retry, or send smaller batches";
+    let message = "not executed: this node is busy with other batches; retry, or send smaller batches";
     ServiceError::new(ErrorCode::Overloaded, message)
 }
 
@@ -252,14 +254,6 @@ fn client_for_index(client: &CacheClient, index: usize) -> Result<Cow<'_, CacheC
     let id = RequestId::named(batch_id, "batch", &index.to_le_bytes());
     let id = id.map_err(|error| bad_request(error.to_string()))?;
     Ok(Cow::Owned(client.clone().with_request_id(id.to_string())))
-}
-
-/// Reserves the memory for executing this many commands.
-async fn admit_commands(budget: &Arc<AdmissionBudget>, count: usize) -> Result<BudgetPermit, ServiceError> {
-    if count <= SMALL_BATCH {
-        return Ok(budget.charge(Share::Requests, count * COMMAND_BYTES));
-    }
-    budget.reserve(Share::Batches, count * COMMAND_BYTES, ADMISSION_TIMEOUT).await.ok_or_else(overloaded)
 }
 
 /// Returns the JSON text of each command in the body.

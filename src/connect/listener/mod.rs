@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::connect::connection::Connection;
 use crate::connect::link::resubscribe_delay;
 use crate::connect::options::{self, ResolvedOptions};
-use crate::connect::raw::protocol::{self, RawMessage, ServerOp};
+use crate::connect::raw::protocol::{self, RawMessage, ServerOp, SubscriptionError};
 use crate::connect::raw::{Dialled, dial_beside, send};
 use crate::types::{BootClock, Clock, Throttle};
 use subscriptions::ListenerSubscriptions;
@@ -130,10 +130,14 @@ impl Listener {
         is_flushed.then_some(count - lost)
     }
 
-    /// The server's error for a lost subscription to a subject that starts with `prefix`.
-    pub(super) fn lost_subscription(&self, prefix: &str) -> Option<String> {
+    /// The server's error for a lost subscription to a subject that starts with `prefix`. Ignores a subject for
+    /// which `is_optional` holds, if it is only over `max_subscriptions`.
+    pub(super) fn lost_subscription(&self, prefix: &str, is_optional: impl Fn(&str) -> bool) -> Option<String> {
         let subscriptions = self.shared.subscriptions();
-        let lost = subscriptions.lost().find(|(subject, _)| subject.starts_with(prefix));
+        let lost = subscriptions.lost().find(|(subject, error)| {
+            let is_over_limit = SubscriptionError::parse(error) == Some(SubscriptionError::TooMany);
+            subject.starts_with(prefix) && !(is_over_limit && is_optional(subject))
+        });
         lost.filter(|_| subscriptions.is_connected()).map(|(_, error)| error.to_owned())
     }
 

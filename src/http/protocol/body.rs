@@ -43,7 +43,8 @@ pub(in crate::http) struct BudgetedBody {
 impl BodyReader {
     /// Creates a reader with a budget of its own, in which `limits.all_bodies_bytes` of bodies fit.
     pub(in crate::http) fn new(limits: RequestLimits, body_max_bytes: usize) -> Self {
-        let budget = AdmissionBudget::with_room_for(limits.all_bodies_bytes.saturating_mul(BODY_COPIES));
+        let budget =
+            AdmissionBudget::with_room_for(Share::Requests, limits.all_bodies_bytes.saturating_mul(BODY_COPIES));
         Self { budget, body_timeout: limits.body_timeout, body_max_bytes }
     }
 

@@ -78,10 +78,14 @@ impl SelfProbe {
     /// Why the node cannot be reached although it is connected: the server has rejected a subscription to one of the
     /// ring's subjects, or the probe fails.
     pub(super) fn failure(&self) -> Option<String> {
+        self.failure_except(|_| false)
+    }
+
+    fn failure_except(&self, is_optional: impl Fn(&str) -> bool) -> Option<String> {
         if !self.connections.data().is_connected() {
             return None;
         }
-        self.connections.lost_subscription(&format!("{}.", self.ring)).or_else(|| self.results().failure())
+        self.connections.lost_subscription(&format!("{}.", self.ring), is_optional).or_else(|| self.results().failure())
     }
 
     /// Why the incarnation with this start number is not ready, given the reason that it has apart from the probe.
@@ -92,7 +96,10 @@ impl SelfProbe {
                 results.has_succeeded && results.me.as_ref().is_some_and(|me| me.incarnation.start == start);
             (!is_confirmed).then(|| "no request to this node's own subject has returned yet".to_owned())
         };
-        self.failure().map(|reason| format!("{UNREACHABLE_PREFIX}{reason}")).or(other_reason).or_else(unconfirmed)
+        // A failover can put every survivor over `max_subscriptions` at once. They still serve all requests but those
+        // on the subjects of some partitions, so they stay ready.
+        let failure = self.failure_except(|lost| lost.starts_with(&subject::partition_prefix(&self.ring)));
+        failure.map(|reason| format!("{UNREACHABLE_PREFIX}{reason}")).or(other_reason).or_else(unconfirmed)
     }
 
     /// Probes each incarnation while it is in the ring. Never returns.

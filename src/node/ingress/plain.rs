@@ -206,8 +206,8 @@ impl Ingress {
         };
         let budget = AdmissionBudget::process();
         // The request is held as received, and as encoded commands.
-        let Some(memory) = budget.try_reserve(Share::Requests, 2 * request_bytes) else {
-            budget.record_rejection(Share::Requests);
+        let Some(memory) = budget.try_reserve(Share::Calls, 2 * request_bytes) else {
+            budget.record_rejection(Share::Calls);
             let rejection = Refusal::no_memory();
             self.micro.record_error(query, rejection.message());
             return self.respond(plain_message(reply, Err(rejection))).await;

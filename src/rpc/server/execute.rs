@@ -18,7 +18,7 @@ use super::job::{Job, charge_waiting};
 use super::notice::Notice;
 use super::response::Refusal;
 use super::{PartitionMode, Server};
-use crate::rpc::trace::{Span, SpanRole, with_trace_context};
+use crate::rpc::trace::{Span, SpanRole, trace_context, with_trace_context};
 use crate::service::{Grant, Preparation, Request};
 use crate::types::guard::{self, Guard};
 use crate::types::{PartitionId, Time, http_status_of, lazy_timeout};
@@ -64,7 +64,7 @@ impl Server {
         }
         if let Some(preparation) = self.parts.service.prepare(&grant, &job.request) {
             drop(running);
-            return Box::pin(self.dispatch_after(preparation, job, remaining)).await;
+            return self.await_preparation(preparation, job, remaining, span);
         }
         let Job { request, answer: target, deadline, .. } = job;
         let operation = request.operation.clone();
@@ -123,6 +123,23 @@ impl Server {
             }
             Some(Err(_)) => (Err(Refusal::Unknown("the service panicked while executing the request".into())), None),
             None => (Err(Refusal::Unknown(format!("the service did not respond within {limit:?}"))), None),
+        }
+    }
+
+    /// Continues apart from the execution, so that the request's memory counts as parked and not as executing.
+    #[cold]
+    fn await_preparation(self: &Arc<Self>, preparation: Preparation, job: Job, remaining: Duration, span: Span) {
+        let server = Arc::clone(self);
+        let wait = async move {
+            let _span = span;
+            match job.reserve_parked() {
+                Ok(_memory) => server.dispatch_after(preparation, job, remaining).await,
+                Err(rejection) => server.reject(job, rejection).await,
+            }
+        };
+        let mut wait = with_trace_context(trace_context(), wait).boxed();
+        if (&mut wait).now_or_never().is_none() {
+            self.spawn(wait);
         }
     }
 

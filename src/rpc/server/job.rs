@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::response::ResponseTarget;
+use super::response::{Refusal, ResponseTarget};
 use crate::rpc::routes::Route;
 use crate::rpc::wire::envelope::{CallHead, DedupHead, EnvelopeError, seal};
-use crate::service::{Form, Request};
+use crate::service::{Form, Request, Service};
 use crate::types::{AdmissionBudget, BudgetPermit, Epoch, PartitionId, Share, Time};
 
 /// The memory of a waiting request apart from its payload: its task, timer and subjects.
 const WAITING_JOB_BYTES: usize = 2048;
+/// The room that writes must leave. Reads rarely wait, so they are served while writes that wait fill the share.
+const READ_ROOM_BYTES: usize = 16 * 1024;
 
 /// A request awaiting execution, with its routing data.
 #[derive(Debug)]
@@ -60,15 +62,26 @@ impl Job {
         }
     }
 
-    /// Whether the admission budget would let the request wait. Counts a rejection if not.
-    pub(super) fn is_admissible(&self) -> bool {
+    /// Whether the admission budget would let the request wait during its execution. Counts a rejection if not.
+    pub(super) fn is_admissible(&self, service: &dyn Service) -> bool {
         let Some(bytes) = self.waiting_bytes() else { return true };
         let budget = AdmissionBudget::process();
-        let has_room = budget.has_room(Share::Requests, bytes);
+        let has_room = budget.has_room(Share::Calls, bytes + READ_ROOM_BYTES)
+            || (service.only_reads(&self.request.operation) && budget.has_room(Share::Calls, bytes));
         if !has_room {
-            budget.record_rejection(Share::Requests);
+            budget.record_rejection(Share::Calls);
         }
         has_room
+    }
+
+    /// Reserves the memory for a wait before the execution.
+    pub(super) fn reserve_parked(&self) -> Result<Option<BudgetPermit>, Refusal> {
+        let Some(bytes) = self.waiting_bytes() else { return Ok(None) };
+        let budget = AdmissionBudget::process();
+        budget.try_reserve(Share::Parked, bytes).map(Some).ok_or_else(|| {
+            budget.record_rejection(Share::Parked);
+            Refusal::no_memory()
+        })
     }
 
     /// Encodes the request for forwarding to the owner, with one more hop and the time remaining at `now`.
@@ -89,7 +102,7 @@ impl Job {
     }
 }
 
-/// Counts the [`Job::waiting_bytes`] of a request that has begun to wait.
+/// Counts the [`Job::waiting_bytes`] of an execution that has begun to wait.
 pub(super) fn charge_waiting(bytes: Option<usize>) -> Option<BudgetPermit> {
-    bytes.map(|bytes| AdmissionBudget::process().charge(Share::Requests, bytes))
+    bytes.map(|bytes| AdmissionBudget::process().charge(Share::Calls, bytes))
 }

@@ -36,7 +36,6 @@ use crate::types::guard::{self, Guard};
 use crate::types::{BudgetPermit, Epoch, PartitionId, Time};
 
 pub use job::Job;
-use job::charge_waiting;
 pub use notice::{Notice, Notices};
 pub use observer::{RequestObserver, Unobserved};
 pub use parts::{ServerLimits, ServerParts};
@@ -176,7 +175,7 @@ impl Server {
                         Refusal::NotExecuted("the owner's lease is suspended".into()),
                     );
                 }
-                if !job.is_admissible() {
+                if !job.is_admissible(&*self.parts.service) {
                     return DispatchDecision::Reject(job, Refusal::no_memory());
                 }
                 let limit = self.parts.limits.running;
@@ -217,10 +216,10 @@ impl Server {
             let reason = format!("{limit} requests are already waiting for partition {}", job.partition);
             return DispatchDecision::Reject(job, Refusal::Overloaded(reason));
         }
-        if !job.is_admissible() {
-            return DispatchDecision::Reject(job, Refusal::no_memory());
-        }
-        let (partition, memory) = (job.partition, charge_waiting(job.waiting_bytes()));
+        let (partition, memory) = match job.reserve_parked() {
+            Ok(memory) => (job.partition, memory),
+            Err(rejection) => return DispatchDecision::Reject(job, rejection),
+        };
         slot.parked.push_back((job, memory));
         self.parts.observer.held_back(partition, slot.parked.len());
         self.request_parked.notify_one();

@@ -20,6 +20,6 @@ COPY --from=build --chown=65532:65532 /volumes/ /
 USER 65532:65532
 ENV NATS_RING_HTTP=0.0.0.0:8080
 EXPOSE 8080
-# SIGTERM starts a drain, which can take up to 60 s.
+# SIGTERM starts a drain, which gives up after 60 s without progress.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/nats-ring"]

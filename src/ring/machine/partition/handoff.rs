@@ -47,7 +47,7 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
         return;
     }
     if let Some(target) = &to {
-        probation::take_turn(state, target);
+        probation::take_turn(state, partition, target);
         state.emit(Event::MoveStarted { partition, to: target.node.clone() });
     }
     let (started, deadline) = (state.now, state.now + state.timing.move_timeout);

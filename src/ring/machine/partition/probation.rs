@@ -4,6 +4,8 @@
 //! handoff at a time, after a backoff, and owners whose offers it rejects send theirs one at a time too. Partitions
 //! without an owner are exempt, because an attempt to start them disturbs nothing.
 
+use std::time::Duration;
+
 use crate::ring::machine::state::MachineState;
 use crate::types::{NodeId, PartitionId};
 
@@ -11,6 +13,8 @@ use crate::types::{NodeId, PartitionId};
 const ON_PROBATION: &str = "the target's hooks are failing";
 /// The number of different partitions that must fail. One failure may be the fault of that partition's state.
 const MIN_FAILED_PARTITIONS: usize = 2;
+/// The time between the turns of consecutive partitions, once a target's backoff has ended.
+const TURN_SPACING: Duration = Duration::from_millis(1);
 
 /// Records that `restore` or `on_own` failed.
 pub(super) fn start_failed(state: &mut MachineState, partition: PartitionId) {
@@ -60,9 +64,17 @@ pub(super) fn offer_accepted(state: &mut MachineState, target: &NodeId) {
 }
 
 /// Whether a handoff to `target` must wait for that node's backoff. If so, schedules the partition's next attempt.
+///
+/// Partitions take turns in rotation. The target's backoff grows only with the number of different partitions that
+/// fail, so it would stay short if the lowest few were offered again and again.
 pub(super) fn awaits_turn(state: &mut MachineState, partition: PartitionId, target: &NodeId) -> bool {
-    let next_at = state.slots.probation.targets.get(target).map(|backoff| backoff.next_at);
-    let Some(next_at) = next_at.filter(|at| state.now < *at && !state.is_draining()) else { return false };
+    let Some(backoff) = state.slots.probation.targets.get(target) else { return false };
+    let count = u32::from(state.identity.partitions.get());
+    let place = (u32::from(partition.get()) + count - backoff.first_in_turn) % count;
+    let next_at = backoff.next_at + TURN_SPACING * place;
+    if state.now >= next_at || state.is_draining() {
+        return false;
+    }
     // Writing to the slot would have a waiting partition reconciled in every step.
     if state.slot(partition).next_turn_at != Some(next_at) {
         state.slots[partition.index()].next_turn_at = Some(next_at);
@@ -71,10 +83,11 @@ pub(super) fn awaits_turn(state: &mut MachineState, partition: PartitionId, targ
 }
 
 /// Records that a handoff to `target` starts. If the target is on probation, the next one has to wait.
-pub(super) fn take_turn(state: &mut MachineState, target: &NodeId) {
+pub(super) fn take_turn(state: &mut MachineState, partition: PartitionId, target: &NodeId) {
     if !state.is_draining()
         && let Some(backoff) = state.slots.probation.targets.get_mut(target)
     {
+        backoff.first_in_turn = u32::from(partition.get()) + 1;
         backoff.next_at = state.now + state.timing.backoff_after(backoff.rejections);
     }
 }

@@ -53,6 +53,8 @@ pub(crate) struct Probation {
 pub(crate) struct TargetBackoff {
     pub(crate) rejections: u32,
     pub(crate) next_at: Time,
+    /// The number of the partition after the one that was last offered.
+    pub(crate) first_in_turn: u32,
 }
 
 /// Indexes derived from the slots.

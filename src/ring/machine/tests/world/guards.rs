@@ -39,7 +39,7 @@ const FAILING_SEEDS: &[(Guard, u64)] = &[
     (Guard::FullLeaseSilence, 9),
     (Guard::ObserverGap, 16),
     (Guard::TakeoverByPlan, 16),
-    (Guard::GoneByIncarnation, 214),
+    (Guard::GoneByIncarnation, 119),
     (Guard::AbandonByClaim, 1),
     (Guard::OwnIncarnation, 101),
     (Guard::NameObserved, 1),
@@ -50,13 +50,13 @@ const FAILING_SEEDS: &[(Guard, u64)] = &[
 
 /// Like `FAILING_SEEDS`, with replication.
 const FAILING_SEEDS_WITH_REPLICAS: &[(Guard, u64)] = &[
-    (Guard::TakeoverByMember, 25),
-    (Guard::MemberByIncarnation, 138),
+    (Guard::TakeoverByMember, 24),
+    (Guard::MemberByIncarnation, 62),
     (Guard::PendingBeforeChange, 1),
     (Guard::JoinedBeforeChange, 1),
     (Guard::UnsettledSet, 18),
     (Guard::CaughtUpFirst, 14),
-    (Guard::CaughtUpSince, 2834),
+    (Guard::CaughtUpSince, 112),
     (Guard::SuspendLimit, 220),
     (Guard::WaitBeforeEmptyStart, 220),
 ];

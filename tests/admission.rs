@@ -248,44 +248,6 @@ async fn stalled_uploads_do_not_make_an_owner_reject_routed_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn measure() {
-    let server = server();
-    let flags = ["--consistency", &std::env::var("LEVEL").unwrap()];
-    let nodes = [
-        start("node-1", &server, "true", &flags).await,
-        start("node-2", &server, "true", &flags).await,
-        start("node-3", &server, "true", &flags).await,
-    ];
-    tokio::time::sleep(Duration::from_secs(8)).await;
-    let value = Bytes::from(format!("\"{}\"", "v".repeat(256 * 1024)));
-    let (nodes, value) = (&nodes, &value);
-    let all = join_all((0..60).map(|writer| async move {
-        let mut statuses = Vec::new();
-        for key in 0..10 {
-            let url = nodes[writer % 3].url(&format!("/v1/keys/{writer}-{}", key % 2)).await;
-            statuses.push(
-                Http::with_limit(LIMIT).request(Method::PUT, &url, Some(value.clone().into())).await.unwrap().status,
-            );
-        }
-        statuses
-    }))
-    .await;
-    let mut counts = std::collections::BTreeMap::new();
-    all.iter().flatten().for_each(|status| *counts.entry(*status).or_insert(0) += 1);
-    println!("{counts:?}");
-    for node in nodes {
-        let text = Http::with_limit(LIMIT).get(&node.url("/metrics").await).await.unwrap().text();
-        println!(
-            "{} {:?}",
-            peak_mib(node),
-            text.lines()
-                .filter(|line| line.starts_with("nats_ring_admission_rej") && !line.ends_with(" 0"))
-                .collect::<Vec<_>>()
-        );
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parked_requests_are_bounded_and_do_not_make_a_node_reject_others() {
     let server = server();
     let node = start("node-1", &server, "true", &["--partitions", "1"]).await;
@@ -326,7 +288,7 @@ async fn parked_requests_are_bounded_and_do_not_make_a_node_reject_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_routed_reads_wait_for_a_slow_link_within_the_margin() {
+async fn a_burst_of_large_routed_reads_stays_within_the_margin() {
     let server = server();
     let node = start("node-1", &server, "true", &[]).await;
     put(&node, "k", 500_000).await;

@@ -88,9 +88,9 @@ mod tests {
         assert!(["first", "second", "third"].into_iter().all(|subject| held.push(message(subject)).is_none()));
         assert!(held.push(Message { payload: vec![0; 1 << 20].into(), ..message("large") }).is_some());
 
-        let (mut messages, started) = (futures::stream::iter([message("copy")]), tokio::time::Instant::now());
-        assert!(matches!(held.next(&mut messages).await, Some(NextMessage::Arrived(next)) if next.subject == "copy"));
-        assert!(started.elapsed().is_zero());
+        let mut messages = futures::stream::iter([message("copy")]);
+        let next = futures::FutureExt::now_or_never(held.next(&mut messages)).flatten();
+        assert!(matches!(next, Some(NextMessage::Arrived(next)) if next.subject == "copy"));
         assert!(matches!(held.next(&mut messages).await, Some(NextMessage::TimedOut(next)) if next.subject == "first"));
         drop(unsent);
         for subject in ["second", "third"] {

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use super::keys::RENAMED;
-use crate::host::redact;
 
 /// An invalid configuration. The message is one line that says what to change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -34,7 +33,7 @@ pub enum ConfigError {
         reason: String,
     },
     /// The file of `--config` cannot be used.
-    #[error("cannot use config file '{}': {reason}", redact::value(&file.to_string_lossy()))]
+    #[error("cannot use config file '{}': {reason}", file.display())]
     File {
         /// The file's path.
         file: PathBuf,

@@ -101,10 +101,7 @@ pub enum ConnectError {
         servers: String,
     },
     /// JetStream did not become ready in time.
-    #[error(
-        "JetStream at {servers} not ready within {waited:?} ({reason}): is a majority of its servers running? At a \
-         leaf node, add ?domain=NAME to the URL"
-    )]
+    #[error("JetStream at {servers} not ready within {waited:?} ({reason}): is a majority of its servers running?")]
     JetStreamNotReady {
         /// The servers that were tried.
         servers: String,

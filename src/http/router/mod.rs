@@ -16,8 +16,5 @@ mod startup;
 
 #[cfg(feature = "cli")]
 pub(crate) use auth::Access;
-#[cfg(feature = "cli")]
-pub(crate) use dispatch::App;
-pub(crate) use dispatch::AppSlot;
-pub(super) use guard::PROBE_PATHS;
+pub(crate) use dispatch::{App, AppSlot};
 pub use routes::app;

@@ -5,7 +5,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod coordinator;
-mod crash_loops;
 mod explore;
 mod failures;
 mod generation_fencing;
@@ -14,7 +13,6 @@ mod harness;
 mod invariants;
 mod lease;
 mod operators;
-mod pacing;
 mod recovery;
 mod replica_set;
 mod report;

@@ -11,5 +11,4 @@ mod inspection;
 mod keys;
 mod placement;
 mod replication_settings;
-mod rolling_restart;
 mod watching;

@@ -1,7 +1,5 @@
 //! Writes this node's own records to the store: its lease, and the member record that announces it to the ring.
 
-use std::time::Duration;
-
 use crate::coord::{CasError, Key, Lease, LeaseState, Member, MemberState, Record, Revision};
 use crate::ring::io::{Action, OpId};
 use crate::ring::machine::generation::fencing;
@@ -43,23 +41,19 @@ pub(crate) fn announce(state: &mut MachineState) {
     // creating it.
     let seen_at = stored.map_or(Revision::NONE, |seen| seen.revision);
     let expected = if state.member_conflict_at == Some(seen_at) { Revision::NONE } else { seen_at };
-    write_member(state, expected, wanted, state.timing.lease / 2);
+    write_member(state, expected, wanted);
 }
 
-/// Marks the member record as left, or retries that when due. Returns whether the record still has to be marked.
-pub(super) fn announce_left(state: &mut MachineState) -> bool {
-    let (Some(lease), Some(seen)) = (&state.lease, state.view.members.get(&state.identity.node)) else { return false };
-    if seen.record.incarnation != lease.incarnation || seen.record.state == MemberState::Left {
-        return false;
-    }
-    if state.member_op.is_none() && state.now >= state.member_retry_at {
+/// Marks the member record as left. Failure detection uses the lease instead, so the write is not retried.
+pub(super) fn announce_left(state: &mut MachineState, incarnation: Incarnation) {
+    let Some(seen) = state.view.members.get(&state.identity.node) else { return };
+    if seen.record.incarnation == incarnation {
         let (revision, record) = (seen.revision, Member { state: MemberState::Left, ..seen.record.clone() });
-        write_member(state, revision, record, state.timing.beat());
+        write_member(state, revision, record);
     }
-    true
 }
 
-fn write_member(state: &mut MachineState, expected: Revision, record: Member, timeout: Duration) {
+fn write_member(state: &mut MachineState, expected: Revision, record: Member) {
     let op = state.next_op();
     state.member_op = Some((op, record.clone()));
     state.actions.push(Action::Cas {
@@ -69,7 +63,7 @@ fn write_member(state: &mut MachineState, expected: Revision, record: Member, ti
         record: Record::Member(record),
         heartbeat: false,
         subscribe: None,
-        timeout,
+        timeout: state.timing.lease / 2,
     });
 }
 
@@ -89,9 +83,7 @@ pub(crate) fn member_cas_done(state: &mut MachineState, op: OpId, result: &Resul
 /// Handles a failed write of the member record. After conflicts, attempts alternate between updating and creating
 /// it.
 fn member_write_failed(state: &mut MachineState, error: &CasError) {
-    // A node that is giving up its lease has only a few heartbeat intervals left.
-    let pause = if state.is_giving_up() { state.timing.beat() / 4 } else { state.timing.beat() };
-    state.member_retry_at = state.now + pause;
+    state.member_retry_at = state.now + state.timing.beat();
     if *error == CasError::Conflict {
         let seen_at = state.view.members.get(&state.identity.node).map(|seen| seen.revision);
         state.member_conflict_at = seen_at.filter(|at| state.member_conflict_at != Some(*at));

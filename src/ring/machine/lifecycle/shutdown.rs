@@ -3,8 +3,6 @@
 //! The gate, which lets this node act on its lease, is closed before the lease is marked as left, because other nodes
 //! may take over as soon as they see that.
 
-use std::time::Duration;
-
 use super::records;
 use crate::coord::{CasError, LeaseState, Revision};
 use crate::ring::event::Event;
@@ -50,21 +48,16 @@ pub(crate) fn drain_permanently(state: &mut MachineState) {
     request_drain(state);
 }
 
-/// When a draining node gives up its lease, unless the drain makes progress first.
-pub(super) fn drain_deadline(state: &MachineState) -> Option<Time> {
-    Some(state.drain_requested_at?.max(state.drain_progress_at) + state.timing.drain_timeout)
-}
-
 /// Leaves once this node owns nothing and has nothing in flight.
 pub(crate) fn advance_drain(state: &mut MachineState) {
-    let Some(deadline) = drain_deadline(state) else { return };
+    let Some(requested_at) = state.drain_requested_at else { return };
     match state.stage {
         Stage::Running if is_drained(state) => {
             state.stage = Stage::Lingering { since: state.now, unsubscribed: false };
             let peers = other_members(state);
             state.actions.push(Action::LetGo { peers });
         }
-        Stage::Running if state.now >= deadline => {
+        Stage::Running if state.now.since(requested_at) >= state.timing.drain_timeout => {
             give_up(state, IncarnationOutcome::DrainIncomplete);
         }
         Stage::Lingering { since, unsubscribed } => {
@@ -111,34 +104,17 @@ pub(crate) fn give_up(state: &mut MachineState, outcome: IncarnationOutcome) {
     if guard::holds(Guard::GateShutBeforeLeft) {
         state.actions.push(Action::CloseGate);
     }
-    if state.lease.is_none() {
-        return finish(state, outcome);
-    }
-    let member_record_limit = if state.intends_to_return() { state.timing.lease / 2 } else { Duration::ZERO };
-    let until = state.now + member_record_limit + lease_release_limit(state);
+    let Some(lease) = &state.lease else { return finish(state, outcome) };
+    let incarnation = lease.incarnation;
+    let until = state.now + state.timing.beat() * 2;
     state.stage = Stage::GivingUp { op: None, tried: Revision::NONE, outcome, until };
-    // Earlier writes of the member record no longer matter. If one still lands, the next conflicts and is retried.
-    (state.member_op, state.member_retry_at) = (None, Time::ZERO);
+    records::announce_left(state, incarnation);
     advance_giving_up(state);
 }
 
-/// Time allowed for marking the lease as left.
-fn lease_release_limit(state: &MachineState) -> Duration {
-    state.timing.beat() * 2
-}
-
-/// Marks the member record and the lease as left. The lease is tried once per revision, and not while a heartbeat is in
-/// flight, which would win the compare-and-set.
-///
-/// The incarnation ends with its lease. A node that intends to return therefore settles its member record first, for up
-/// to half a lease: that record tells the next owners that the node's replicas are worth waiting for.
+/// Marks the lease as left, trying once per revision. Waits for a heartbeat in flight, which would win the
+/// compare-and-set.
 pub(super) fn advance_giving_up(state: &mut MachineState) {
-    let Stage::GivingUp { until, .. } = state.stage else { return };
-    let is_unrecorded = records::announce_left(state);
-    // The member record's timeout or retry wakes the machine at least once per heartbeat interval.
-    if is_unrecorded && state.intends_to_return() && state.now + lease_release_limit(state) < until {
-        return;
-    }
     let Stage::GivingUp { op: None, tried, .. } = &state.stage else { return };
     let Some(lease) = state.lease.as_ref().filter(|lease| !lease.is_renewing()) else { return };
     if *tried == lease.revision {

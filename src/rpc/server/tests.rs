@@ -196,7 +196,7 @@ async fn a_request_with_a_newer_epoch_is_parked_and_then_executed() {
     assert!(forwards_to_lagging_owner().await > 1, "without the rule the request bounces between the nodes");
 }
 
-/// The caller is told that such a batch was not executed, and sends its requests again.
+/// The caller gets a "not executed" error and retries the whole batch, so no request in it may have run.
 #[tokio::test]
 async fn no_request_of_a_batch_with_a_malformed_frame_is_submitted() {
     let (node, _, _) = pair().await;

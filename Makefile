@@ -47,6 +47,7 @@ test-tools: clients ## install every tool the tests use, so that none is skipped
 	@$(INSTALL) --old-servers
 	@scripts/databases.sh
 	@scripts/promtool.sh
+	@scripts/compose.sh
 
 test-install: install ### install the crate from its package and from a git URL, and use the program
 	$(CARGO) test --locked --test installation -- --nocapture
@@ -98,8 +99,8 @@ table: install ## benchmark against baselines and peers, into docs/reference/per
 	@scripts/olric.sh
 	python3 -B benches/table/table.py $(ONLY)
 
-large: install ### start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 PROCESSES=1 IDLE=30
-	NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' BUSY='$(BUSY)' PROCESSES='$(PROCESSES)' IDLE='$(IDLE)' \
+large: install ### start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 IDLE=30
+	NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' BUSY='$(BUSY)' IDLE='$(IDLE)' \
 		$(CARGO) bench --locked --bench large_rings
 
 faults: install ## inject faults into real processes, servers and links, and check what clients saw; MINUTES=10 SEED=7
@@ -122,10 +123,10 @@ sim-guards: ### find a seed that fails without each protocol guard; GUARDS=a,b+c
 install: ### install nats-server and, if possible, the nats CLI into nats/.bin
 	@$(INSTALL)
 
-clients: ### install the Python, Go and JavaScript clients that the tests use into target/clients
+clients: ### install the Python, Go and JavaScript clients and checkers that the tests use into target/clients
 	@scripts/client_deps.sh
 
-previous: ### build the release named in tests/previous-version, for the rolling-upgrade tests
+previous: ### build the releases named in tests/previous-version, for the rolling-upgrade tests
 	@scripts/previous.sh
 
 # The steps of `make checks`. scripts/verify.sh has their order and runs some side by side.

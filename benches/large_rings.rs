@@ -1,11 +1,11 @@
 //! Measures a large ring's time to full replication, its crash recovery time, and its idle load on the NATS server.
 //!
-//! Run with `make large`, or `make large NODES=100 PARTITIONS=1024 BUSY=2 PROCESSES=1`. All nodes start at once on a
-//! real nats-server, embedded 25 to a process, or as separate `nats-ring` processes with `PROCESSES=1`.
+//! Run with `make large`, or `make large NODES=100 PARTITIONS=1024 BUSY=2`. All nodes start at once on a real
+//! nats-server, each as one `nats-ring` command.
 //!
-//! The ring is whole when the bucket shows every partition held by its planned owner with all replicas in sync. It then
-//! idles for `IDLE` seconds, and one node is killed. Nodes log if `RUST_LOG` is set. `BUSY` processes each occupy a
-//! core throughout.
+//! The ring is whole when the plan has all nodes, and the bucket shows every partition held by its planned owner with
+//! all replicas in sync. It then idles for `IDLE` seconds, and one node is killed. `BUSY` threads each occupy a core
+//! throughout. `LOGS` names an existing folder for the nodes' logs.
 #![allow(missing_docs, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
 #![allow(clippy::print_stdout, clippy::print_stderr, clippy::disallowed_methods)]
 
@@ -16,11 +16,12 @@ mod observed;
 #[path = "large_rings/worker.rs"]
 mod worker;
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use common::nats_server::NatsServer;
 use observed::Observed;
-use worker::{Crowd, Worker};
+use worker::Worker;
 
 /// Timeout for the ring to become whole.
 const WHOLE_LIMIT: Duration = Duration::from_secs(300);
@@ -32,7 +33,6 @@ struct Size {
     partitions: u16,
     busy: usize,
     idle: Duration,
-    processes: bool,
 }
 
 fn number(name: &str, otherwise: usize) -> usize {
@@ -48,17 +48,13 @@ impl Size {
             partitions: number("PARTITIONS", partitions).try_into().expect("PARTITIONS"),
             busy: number("BUSY", 0),
             idle: Duration::from_secs(number("IDLE", idle) as u64),
-            processes: number("PROCESSES", 0) > 0,
         }
     }
 }
 
 fn main() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    match Crowd::from_environment() {
-        Some(crowd) => runtime.block_on(crowd.run()),
-        None => runtime.block_on(measure(Size::asked())),
-    }
+    runtime.block_on(measure(Size::asked()));
 }
 
 fn load() -> String {
@@ -75,23 +71,31 @@ fn cpu(pid: u32) -> Duration {
 }
 
 async fn measure(size: Size) {
-    let Size { nodes, partitions, busy, idle, processes } = size;
-    println!("{nodes} nodes, {partitions} partitions, {busy} busy processes; load of the machine before: {}", load());
+    let Size { nodes, partitions, busy, idle } = size;
+    println!("{nodes} nodes, {partitions} partitions, {busy} busy threads; load of the machine before: {}", load());
     let server = NatsServer::start();
-    let _busy: Vec<Worker> = (0..busy).map(|_| Worker::busy()).collect();
+    for _ in 0..busy {
+        std::thread::spawn(|| {
+            loop {
+                std::hint::spin_loop()
+            }
+        });
+    }
+    let logs = std::env::var_os("LOGS").map(PathBuf::from);
     let began = Instant::now();
-    let mut workers = Worker::start_all(&server.url(), nodes, partitions, processes);
+    let mut workers: Vec<Worker> =
+        (0..nodes).map(|number| Worker::start(&server.url(), number, partitions, logs.as_deref())).collect();
     let mut ring = Observed::begin(&server).await;
-    let owned = ring.until(WHOLE_LIMIT, Observed::is_owned).await;
+    let owned = ring.until(WHOLE_LIMIT, |ring| ring.members() == nodes && ring.is_owned()).await;
     println!("every partition has its owner after {:.1?}", owned - began);
-    let whole = ring.until(WHOLE_LIMIT, Observed::is_whole).await;
-    let all = || workers.iter().map(|worker| cpu(worker.pid())).sum::<Duration>();
+    let whole = ring.until(WHOLE_LIMIT, |ring| ring.members() == nodes && ring.is_whole()).await;
+    let pids: Vec<u32> = workers.iter().flat_map(Worker::pids).collect();
+    let all = || pids.iter().copied().map(cpu).sum::<Duration>();
     let (server_used, nodes_used) = (cpu(server.process_id()), all());
     println!(
-        "whole with all copies after {:.1?}; {} plans, {} changes; processor time: server {server_used:.1?}, nodes {nodes_used:.1?}",
+        "whole with all copies after {:.1?}; {}; processor time: server {server_used:.1?}, nodes {nodes_used:.1?}",
         whole - began,
-        ring.plans,
-        ring.changes
+        ring.summary()
     );
     if !idle.is_zero() {
         ring.pass(CALM).await;
@@ -101,9 +105,8 @@ async fn measure(size: Size) {
         let (server, nodes) = (share(cpu(server.process_id()) - server_before), share(all() - nodes_before));
         println!("at rest: server {server:.0} % of a core, all nodes together {nodes:.0} %");
     }
-    // The last worker runs only one node.
     let last = workers.pop().unwrap();
-    let gone = last.last_node().to_owned();
+    let gone = last.name.clone();
     drop(last);
     let killed = Instant::now();
     let owned = ring.until(WHOLE_LIMIT, |ring| !ring.is_owner(&gone) && ring.is_owned()).await;

@@ -10,6 +10,30 @@ groups:
         annotations:
           summary: "A node cannot be scraped"
           description: "Restart the node; find the cause with nats-ring journal --type node"
+      - alert: NatsRingNoNodes
+        expr: "(group by (job) (last_over_time(nats_ring_ready[1d])) unless on (job) nats_ring_ready) or absent_over_time(nats_ring_ready[1d])"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No node of the ring reports metrics"
+          description: "Check that the nodes run and that service discovery finds them"
+      - alert: NatsRingNoQuorum
+        expr: "max by (job) (nats_ring_members{state=\"active\"}) < max by (job) (nats_ring_required_replicas)"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Too few nodes are active for the ring's default consistency"
+          description: "Start a node or lower nats-ring consistency"
+      - alert: NatsRingTooFewNodes
+        expr: "max by (job) (nats_ring_members{state=\"active\"}) < max by (job) (nats_ring_configured_replicas)"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Fewer nodes are active than the ring has replicas"
+          description: "Start a node or lower nats-ring replicas"
       - alert: NatsRingPartitionsNotServed
         expr: "max by (job) (nats_ring_partitions_by_state{state=~\"unowned|orphaned\"}) > 0"
         for: 30s
@@ -114,6 +138,38 @@ groups:
         annotations:
           summary: "The node cannot write to its data directory"
           description: "Read the path and the error from nats-ring alerts"
+      - alert: NatsRingUnusedFiles
+        expr: "nats_ring_alert_active{alert=\"unused-files\"} == 1"
+        for: 0s
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node moved aside files that it could not use"
+          description: "Run nats-ring restore if entries are missing, then delete the directory"
+      - alert: NatsRingJournalFailing
+        expr: "nats_ring_alert_active{alert=\"journal-failing\"} == 1"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node cannot write to the journal"
+          description: "Read the cause from nats-ring alerts"
+      - alert: NatsRingSelfProbeFailing
+        expr: "nats_ring_alert_active{alert=\"self-probe-failing\"} == 1"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The node cannot be reached over NATS"
+          description: "Check the permissions and limits of its NATS user"
+      - alert: NatsRingHookFailing
+        expr: "nats_ring_alert_active{alert=\"hook-failing\"} == 1"
+        for: 0s
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node cannot start or hand off partitions"
+          description: "Read the hook and the error from nats-ring alerts"
       - alert: NatsRingNodeDegraded
         expr: "nats_ring_alert_active{alert=\"node-degraded\"} == 1"
         for: 5m
@@ -122,6 +178,22 @@ groups:
         annotations:
           summary: "The node is overloaded or has repeated errors"
           description: "Read the cause from nats-ring alerts; add nodes if overloaded"
+      - alert: NatsRingCrashLoop
+        expr: "nats_ring_alert_active{alert=\"crash-loop\"} == 1"
+        for: 0s
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node keeps failing soon after it starts"
+          description: "Read the node's name from nats-ring alerts, then its log"
+      - alert: NatsRingLeasesDiffer
+        expr: "nats_ring_alert_active{alert=\"leases-differ\"} == 1"
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The nodes have different lease durations"
+          description: "Restart nodes until all have the same --lease"
       - alert: NatsRingTooFewCopies
         expr: "sum by (job) (rate(nats_ring_requests_total{outcome=\"not_enough_replicas\"}[2m])) > 0"
         for: 3m

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# The NATS clients that the programs of docs/guides/clients.md use, and what checks /openapi.json, into target/clients: tests run them there.
+# The NATS clients that the programs of docs/guides/clients.md use, and what checks /openapi.json and the Kubernetes manifests, into target/clients: tests run them there.
 # A language that this machine lacks is skipped, loudly; with NATS_RING_REQUIRE_CLIENTS=1 that is a failure.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 PYTHON_CLIENT=nats-py==2.16.0
 OPENAPI_CHECKER=schemathesis==4.32.5
+KUBERNETES_CHECKER=kubernetes-validate==1.37.0
 GO_CLIENT=github.com/nats-io/nats.go@v1.55.0
 JAVASCRIPT_CLIENT=@nats-io/transport-node@3.4.0
 STEP_LIMIT_SECONDS=600 # no download may take longer
@@ -77,6 +78,7 @@ install() {
 : >"$into/log"
 install python "$PYTHON_CLIENT" python python3
 install openapi "$OPENAPI_CHECKER" python python3
+install kubernetes "$KUBERNETES_CHECKER" python python3
 install go "$GO_CLIENT" go_module go
 install javascript "$JAVASCRIPT_CLIENT" javascript node npm
 

@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# The program as an earlier commit has it, into target/previous/nats-ring: tests/rolling_upgrade.rs runs it beside today's.
-#   scripts/previous.sh [COMMIT]     default: the release that tests/previous-version names
-# Built from `git archive`, so neither uncommitted changes nor the checked-out tree matter; nothing outside target/ is written.
-# Its dependencies are those of today's tests, compiled once for both, in the profile that NATS_RING_PROFILE names (dev): the
-# versions of today's Cargo.lock, with the features that today's crate asks for, which an example is built beside.
-# Without the history it says what is missing; with NATS_RING_REQUIRE_PREVIOUS=1 that is a failure.
+# Builds the program of each release in tests/previous-version, for tests/rolling_upgrade.rs. The result is
+# target/previous/nats-ring-COMMIT, named by the first seven digits of the commit.
+#
+# The sources come from `git archive`, and nothing outside target/ is written. The releases are built in one workspace with
+# an empty copy of the current crate. They therefore compile in parallel, and reuse the dependencies that were compiled for
+# the tests in the profile that NATS_RING_PROFILE names (dev).
+#
+# Without the git history the script only warns. With NATS_RING_REQUIRE_PREVIOUS=1 it fails.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -22,54 +24,60 @@ without() {
     exit 0
 }
 
-wanted=${1:-$(head -n 1 tests/previous-version)}
+# Copies a manifest, leaving only the tables whose names match the regular expression $1.
+tables() { awk -v wanted="^[[]($1)[]]$" '/^\[/ { keep = $0 ~ wanted } keep && !/^default-run/'; }
 
 [ "$(git rev-parse --show-prefix 2>/dev/null || echo none)" = "" ] ||
     without "this folder is no clone of the repository, so there is no earlier commit (a source archive?)"
-if ! commit=$(git rev-parse --verify --quiet "$wanted^{commit}"); then
-    [ "$(git rev-parse --is-shallow-repository)" = true ] &&
-        without "commit $wanted is not in this shallow clone; 'git fetch --unshallow' brings the history"
-    without "there is no commit $wanted"
-fi
 
-if [ -x "$into/nats-ring" ] && [ "$(cat "$into/commit" 2>/dev/null || true)" = "$commit" ]; then
-    say "$wanted ($commit) is built already"
+missing=()
+while read -r commit; do
+    [ ! -x "$into/nats-ring-${commit:0:7}" ] || continue
+    if ! git rev-parse --verify --quiet "$commit^{commit}" >/dev/null; then
+        [ "$(git rev-parse --is-shallow-repository)" = true ] &&
+            without "commit $commit is not in this shallow clone; 'git fetch --unshallow' brings the history"
+        without "there is no commit $commit"
+    fi
+    missing+=("$commit")
+done <tests/previous-version
+if [ ${#missing[@]} = 0 ]; then
+    say "all releases are built already"
     exit 0
 fi
 
-begin=$(date +%s)
-rm -rf "$into/nats-ring" "$into/commit" "$into/source"
-mkdir -p "$into/source"
-# -m: files are as old as this build. With the commit's own times cargo would take them for what it built before.
-git archive --format=tar "$commit" | tar -x -m -C "$into/source"
-# Today's settings of cargo hold, which lie above: others would have the shared dependencies built anew by turns.
-rm -rf "$into/source/.cargo"
-cp Cargo.lock "$into/source/Cargo.lock"
-# Today's crate as far as its dependencies go: without the code, and the programs, tests and benches that have it.
-mkdir -p "$into/source/today/src"
-echo '//! Nothing.' >"$into/source/today/src/lib.rs"
-sed -e '/^\[\[/,/^$/d' -e '/^default-run/d' Cargo.toml >"$into/source/today/Cargo.toml"
-# Today's profiles replace the release's: with other settings, every dependency would be compiled a second time.
-sed '/^\[profile\./,/^$/d' "$into/source/Cargo.toml" >"$into/source/manifest"
-sed -n '/^\[profile\./,/^$/p' Cargo.toml >>"$into/source/manifest"
-mv "$into/source/manifest" "$into/source/Cargo.toml"
-cat >>"$into/source/Cargo.toml" <<END
-
-[dev-dependencies.today]
-package = "nats-ring"
-path = "today"
-features = ["testing", "guard-switches"]
-END
+source=$into/source
+rm -rf "$source"
+mkdir -p "$source/crates/current/src" "$source/crates/current/examples"
+cp Cargo.lock "$source"
+# With other profiles than the current ones, every dependency would be compiled a second time.
+{
+    printf '[workspace]\nresolver = "3"\nmembers = ["crates/*"]\n\n'
+    tables 'profile.*' <Cargo.toml
+} >"$source/Cargo.toml"
+# Building an example gives the dependencies the same features as in the tests.
+tables 'package|lib|features|dependencies|dev-dependencies' <Cargo.toml >"$source/crates/current/Cargo.toml"
+echo '//! Empty.' >"$source/crates/current/src/lib.rs"
+echo 'fn main() {}' >"$source/crates/current/examples/empty.rs"
+for commit in "${missing[@]}"; do
+    name=nats-ring-${commit:0:7}
+    mkdir "$source/crates/$name"
+    # -m: with the commit's own modification times, cargo could mistake the files for those of an earlier build.
+    git archive --format=tar "$commit" | tar -x -m -C "$source/crates/$name"
+    # The members of a workspace need different names. The program is named after its package.
+    git show "$commit:Cargo.toml" | tables 'package|lib|features|dependencies' |
+        sed "s/^name = \"nats-ring\"$/name = \"$name\"/" >"$source/crates/$name/Cargo.toml"
+done
 (
-    cd "$into/source"
-    # What is finished goes elsewhere than today's; dependencies are found, or put, where today's tests have them. (Before
-    # cargo 1.91, which does not know the variable, they are built anew.) With an example they have the tests' features, too.
+    cd "$source"
+    # The programs go to a folder of their own, and dependencies to the folder that the tests use. Cargo before 1.91 ignores
+    # the second variable, and compiles the dependencies again.
     CARGO_TARGET_DIR=$into/target CARGO_BUILD_BUILD_DIR=$target CARGO_INCREMENTAL=0 \
-        cargo build --profile "$profile" --bin nats-ring --example counter
+        cargo build --profile "$profile" --workspace --bins --example empty
 )
 folder=$profile # cargo's own name for it
 [ "$profile" != dev ] || folder=debug
-mv "$into/target/$folder/nats-ring" "$into/nats-ring"
-rm -rf "$into/source" "$into/target"
-printf '%s\n' "$commit" >"$into/commit"
-say "$wanted ($commit) built in $(($(date +%s) - begin)) s"
+for commit in "${missing[@]}"; do
+    mv "$into/target/$folder/nats-ring-${commit:0:7}" "$into"
+done
+rm -rf "$source" "$into/target"
+say "built ${missing[*]} in $SECONDS s"

@@ -55,7 +55,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
 /// The sub-layers of the large layers, lowest first. Each may use only earlier ones. `.` stands for the other files
 /// directly in the layer's folder.
 const SUB_LAYERS: &[(&str, &[&str])] = &[
-    ("connect", &["options", "link", "request", "connection", "listener", "pair", "."]),
+    ("connect", &["options", "raw", "link", "request", "connection", "listener", "pair", "."]),
     ("rpc", &["wire", "trace", "transport", "routes", "server", "router", "."]),
     (
         "node",

@@ -206,7 +206,13 @@ async fn three() {
     third.wait_exit(LIMIT).await;
     fill("one is away", &[&first, &second], 2).await;
     let third = spawn_third();
-    third.wait_ready(LIMIT).await;
+    // The writes must overlap the node's sync, which `/ready` would wait for.
+    let (http, url) = (common::http::Http::new(), third.url("/health").await);
+    common::eventually::eventually(LIMIT, "node-3 has joined", || async {
+        let health = http.get(&url).await?.text();
+        if health.contains(r#""phase":"active""#) { Ok(()) } else { Err(health) }
+    })
+    .await;
     fill("it is back", &[&first, &second, &third], 3).await;
 }
 

@@ -1,7 +1,7 @@
-//! A rolling upgrade from an earlier commit's binary to the current one, and back, under traffic. No request fails, no
+//! Rolling upgrades from each earlier release to the current binary, and back, under traffic. No request fails, no
 //! entry is lost, and either version can coordinate a mixed ring.
 //!
-//! `scripts/previous.sh` builds the earlier binary. Without it these tests are skipped.
+//! `scripts/previous.sh` builds the earlier binaries. Without them these tests are skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
 mod common;
@@ -37,31 +37,82 @@ enum Program {
     New,
 }
 
-/// The earlier program. Skips the test if it has not been built.
-fn previous() -> PathBuf {
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("previous");
-    let commit = std::fs::read_to_string(folder.join("commit")).unwrap_or_default();
-    let program = folder.join("nats-ring");
-    if !program.is_file() || commit.is_empty() {
-        common::skip::skip("the previous release of nats-ring");
-    }
-    eprintln!("the earlier program is that of commit {}", commit.trim());
-    program
+/// A release in `tests/previous-version`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Release {
+    V0_1,
+    V0_2,
 }
+
+impl Release {
+    /// The release's program. Skips the test if it has not been built.
+    fn program(self) -> PathBuf {
+        let name = match self {
+            Self::V0_1 => "previous/nats-ring-7d474df",
+            Self::V0_2 => "previous/nats-ring-bffc309",
+        };
+        let program = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join(name);
+        if !program.is_file() {
+            common::skip::skip("the previous releases of nats-ring");
+        }
+        program
+    }
+}
+
+/// Runs every scenario against one release.
+macro_rules! tests_from {
+    ($module:ident, $release:expr) => {
+        mod $module {
+            use super::*;
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn either_version_evicts_and_takes_over_from_the_other() {
+                evict_each_other($release).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn a_rolling_upgrade_and_rollback_fails_no_request_and_loses_no_entry() {
+                upgrade_and_roll_back($release).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn persisted_data_is_restored() {
+                restore_persisted_data($release).await;
+            }
+        }
+    };
+}
+
+tests_from!(from_0_1, Release::V0_1);
+tests_from!(from_0_2, Release::V0_2);
+
+const STORE: &str = "[store]\nurl = 'sqlite:notes.db'\nprefix = 'note:'\ntable = 'notes'\nkey = 'id'\nvalue = 'body'\n\
+                     mode = 'write-through'";
 
 /// A ring of three whose nodes are replaced one by one.
 struct Cluster {
     server: NatsServer,
+    release: Release,
     previous: PathBuf,
+    /// The nodes' working directory, with their database and its settings.
+    folder: tempfile::TempDir,
     nodes: Vec<(Program, NodeProcess)>,
     front: Arc<Front>,
     http: Http,
 }
 
 impl Cluster {
-    fn new(previous: PathBuf) -> Self {
+    fn new(release: Release) -> Self {
+        let (previous, folder) = (release.program(), tempfile::tempdir().unwrap());
+        std::fs::write(folder.path().join("store.toml"), STORE).unwrap();
         let (server, front) = (NatsServer::start(), Arc::default());
-        Self { server, previous, nodes: Vec::new(), front, http: Http::new() }
+        let cluster = Self { server, release, previous, folder, nodes: Vec::new(), front, http: Http::new() };
+        cluster.database().execute_batch("create table notes(id integer primary key, body text)").unwrap();
+        cluster
+    }
+
+    fn database(&self) -> rusqlite::Connection {
+        rusqlite::Connection::open(self.folder.path().join("notes.db")).unwrap()
     }
 
     async fn join(&mut self, program: Program, name: &str) {
@@ -71,6 +122,9 @@ impl Cluster {
         };
         // A long lease, so that a busy machine does not cause suspensions, which are not under test here.
         command.args(["--node", name, "--nats", &self.server.url(), "--http", ":0", "--lease", "6s"]);
+        if (program, self.release) != (Program::Old, Release::V0_1) {
+            command.current_dir(self.folder.path()).args(["--config", "store.toml"]);
+        }
         let node = NodeProcess::spawn_command(name, command);
         node.wait_ready(READY).await;
         self.nodes.push((program, node));
@@ -216,6 +270,9 @@ async fn replace_each(
             mixed.push(coordinator);
         }
         cluster.operators_see_all().await;
+        if cluster.release == Release::V0_2 {
+            tags_and_database_writes_work(cluster).await;
+        }
         bulk.read_all(&traffic.client, &cluster.addresses().await).await;
         eprintln!("{name} replaced by {to:?} in {changed:.1?}; the coordinator is {coordinator:?}");
         let plain = traffic.account.problems.lock().await;
@@ -224,6 +281,53 @@ async fn replace_each(
         assert!(front.is_empty(), "{name}: {front:#?}");
     }
     mixed
+}
+
+/// Writes tagged entries and database rows through every node. Entries tagged `kept` and the rows accumulate over the
+/// calls, so their counts also show that nothing from an earlier call was lost or has reappeared.
+async fn tags_and_database_writes_work(cluster: &Cluster) {
+    const PER_NODE: i64 = 8;
+    let rows = || cluster.database().query_row("select count(*) from notes", [], |row| row.get::<_, i64>(0)).unwrap();
+    let http = &cluster.http;
+    for address in cluster.addresses().await {
+        let first = rows();
+        for n in first..first + PER_NODE {
+            for body in [
+                json!({"key": format!("kept-{n}"), "value": n, "tags": ["kept"]}),
+                json!({"key": format!("dropped-{n}"), "value": n, "tags": ["dropped"]}),
+                json!({"key": format!("note:{n}"), "value": "text"}),
+            ] {
+                let response = http.post(&format!("{address}/set"), &body).await.unwrap();
+                assert_eq!(response.status, 200, "{body}: {}", response.text());
+            }
+        }
+        assert_eq!(rows(), first + PER_NODE);
+        let count = async |tag: &str| http.get(&format!("{address}/v1/count?tag={tag}")).await.unwrap().json();
+        assert_eq!(count("dropped").await["count"], PER_NODE);
+        assert_eq!(http.delete(&format!("{address}/v1/keys?tag=dropped")).await.unwrap().status, 200);
+        assert_eq!(count("dropped").await["count"], 0);
+        assert_eq!(count("kept").await["count"], first + PER_NODE);
+    }
+}
+
+/// A new owner rejects the writes that a 0.1 replica would lose, and names that replica's node.
+async fn tags_and_database_writes_are_rejected(cluster: &Cluster) {
+    let (_, node) = cluster.nodes.iter().find(|(program, _)| *program == Program::New).unwrap();
+    let http = &cluster.http;
+    for (prefix, tags) in [("tagged-", json!(["tag"])), ("note:", json!([]))] {
+        let mut rejected = 0;
+        for key in (0..20).map(|n| format!("{prefix}{n}")) {
+            if http.get(&node.url(&format!("/owner?key={key}")).await).await.unwrap().json()["is_local"] == true {
+                let body = json!({"key": key, "value": "text", "tags": tags});
+                let set = http.post(&node.url("/set").await, &body).await.unwrap();
+                assert!(set.status == 503 && set.text().contains("upgrade 'node-1'"), "{key}: {}", set.text());
+                rejected += 1;
+            }
+        }
+        assert!(rejected > 0, "{prefix}");
+    }
+    let count = http.get(&node.url("/v1/count").await).await.unwrap();
+    assert!(count.status == 503 && count.text().contains("runs an earlier release"), "{}", count.text());
 }
 
 /// Existing commands and batches work for every key. Newer commands are rejected if an old node would have to execute
@@ -256,14 +360,15 @@ async fn commands_reach_owners_of_either_program(cluster: &Cluster) {
 }
 
 /// Eviction and takeover across versions, in both directions.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn either_version_evicts_and_takes_over_from_the_other() {
-    let previous = previous();
-    let mut cluster = Cluster::new(previous);
+async fn evict_each_other(release: Release) {
+    let mut cluster = Cluster::new(release);
     cluster.join(Program::Old, "node-1").await;
     cluster.join(Program::New, "node-2").await;
     cluster.settled().await;
-    commands_reach_owners_of_either_program(&cluster).await;
+    if release == Release::V0_1 {
+        commands_reach_owners_of_either_program(&cluster).await;
+        tags_and_database_writes_are_rejected(&cluster).await;
+    }
     for (killed, joins, name) in [(Program::Old, Program::Old, "node-3"), (Program::New, Program::New, "node-4")] {
         assert_eq!(cluster.coordinator().await, killed);
         let (program, oldest) = cluster.nodes.remove(0);
@@ -276,10 +381,8 @@ async fn either_version_evicts_and_takes_over_from_the_other() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_upgrade_from_the_earlier_program_and_back_fails_no_request_and_loses_no_entry() {
-    let previous = previous();
-    let mut cluster = Cluster::new(previous);
+async fn upgrade_and_roll_back(release: Release) {
+    let mut cluster = Cluster::new(release);
     let front = Arc::clone(&cluster.front);
     for name in ["node-1", "node-2", "node-3"] {
         cluster.join(Program::Old, name).await;
@@ -323,10 +426,9 @@ async fn a_rolling_upgrade_from_the_earlier_program_and_back_fails_no_request_an
 }
 
 /// All old nodes are drained, one ahead of the others, and the current version starts from their data directories.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_persisted_by_the_previous_version_is_restored() {
+async fn restore_persisted_data(release: Release) {
     const KEPT: usize = 200;
-    let previous = previous();
+    let previous = release.program();
     let (server, folders, http) = (NatsServer::start(), tempfile::tempdir().unwrap(), Http::new());
     let start = |program: &Path| {
         ["node-1", "node-2", "node-3"].map(|name| {

@@ -16,14 +16,18 @@ use super::worker::RING;
 
 /// Polling interval. Checking every partition after each change would cost more than running a node.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Interval between progress lines during a wait.
+const REPORT_EVERY: Duration = Duration::from_secs(10);
 
 pub struct Observed {
     _connection: Connection,
     follower: RecordWatcher,
     claims: HashMap<usize, Claim>,
     plan: Option<PlanRecord>,
-    pub plans: usize,
-    pub changes: usize,
+    plans: usize,
+    changes: usize,
+    /// Incarnations that a plan dropped. While no node is killed, these are evictions caused by overload.
+    dropped: usize,
 }
 
 impl Observed {
@@ -38,7 +42,7 @@ impl Observed {
             {
                 let follower = RecordWatcher::new(Arc::new(store), WatchScope::Ring, identity);
                 let (claims, plan) = (HashMap::new(), None);
-                return Self { _connection: connection, follower, claims, plan, plans: 0, changes: 0 };
+                return Self { _connection: connection, follower, claims, plan, plans: 0, changes: 0, dropped: 0 };
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -61,6 +65,8 @@ impl Observed {
             }
             (Key::Plan, Record::Plan(plan)) => {
                 self.plans += 1;
+                let previous = self.plan.iter().flat_map(|previous| &previous.members);
+                self.dropped += previous.filter(|old| plan.members.iter().all(|new| new.id != old.id)).count();
                 self.plan = Some(plan);
             }
             _ => {}
@@ -70,7 +76,12 @@ impl Observed {
     /// Follows changes until `holds` is true, and returns that time.
     pub async fn until(&mut self, limit: Duration, holds: impl Fn(&Self) -> bool) -> Instant {
         let began = Instant::now();
+        let mut report_at = began + REPORT_EVERY;
         while !holds(self) {
+            if Instant::now() >= report_at {
+                println!("  still waiting after {:.0?}: {}", began.elapsed(), self.summary());
+                report_at += REPORT_EVERY;
+            }
             assert!(began.elapsed() < limit, "not within {limit:?}: {}", self.summary());
             self.pass(LOOK_EVERY).await;
         }
@@ -83,11 +94,19 @@ impl Observed {
         while tokio::time::timeout_at(end, self.take()).await.is_ok() {}
     }
 
-    fn summary(&self) -> String {
+    /// The number of members in the latest plan.
+    pub fn members(&self) -> usize {
+        self.plan.as_ref().map_or(0, |plan| plan.members.len())
+    }
+
+    pub fn summary(&self) -> String {
         let held = self.claims.values().filter(|claim| claim.state == ClaimState::Held).count();
         let copies: usize = self.claims.values().map(|claim| claim.replicas.len()).sum();
-        let members = self.plan.as_ref().map_or(0, |plan| plan.members.len());
-        format!("{held} held, {copies} copies, {} plans, the last of {members} members", self.plans)
+        let (members, Self { plans, changes, dropped, .. }) = (self.members(), self);
+        format!(
+            "{members} members, {held} owners, {copies} replicas, {plans} plans, {changes} claim writes, \
+             {dropped} evictions"
+        )
     }
 
     /// The partition's claim, if the planned owner holds it.

@@ -25,7 +25,7 @@ pub(super) struct BucketView {
     /// Keys that failed to decode, with the error.
     pub(super) unreadable: BTreeMap<String, String>,
     /// The latest revision applied for each key.
-    revisions: BTreeMap<String, Revision>,
+    pub(super) revisions: BTreeMap<String, Revision>,
 }
 
 impl BucketView {

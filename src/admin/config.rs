@@ -11,7 +11,7 @@ use crate::coord::{CasError, Key, Record, RingConfig};
 use crate::types::{Consistency, Factor, NodeName, OnLoss, PartitionId, ReadFrom};
 
 /// Maximum number of compare-and-set attempts.
-const ATTEMPTS_MAX: u32 = 8;
+pub(super) const ATTEMPTS_MAX: u32 = 8;
 
 /// A configuration change requested by an operator.
 #[derive(Debug, Clone, Copy)]
@@ -22,6 +22,7 @@ pub(super) enum ConfigUpdate<'a> {
     Resume,
     Pin(PartitionId, &'a NodeName),
     Unpin(PartitionId),
+    Forget(&'a NodeName),
     Replicas(Factor),
     Consistency(Consistency),
     OnLoss(OnLoss),
@@ -62,6 +63,10 @@ impl ConfigUpdate<'_> {
             Self::Resume => config.paused = false,
             Self::Pin(partition, node) => _ = config.pins.insert(partition, node.clone()),
             Self::Unpin(partition) => _ = config.pins.remove(&partition),
+            Self::Forget(node) => {
+                config.cordoned.remove(node);
+                config.pins.retain(|_, pinned| pinned != node);
+            }
             // If the default already has this value, leave the field unset, so that no change is reported.
             Self::Replicas(replicas) if config.factor() == replicas => {}
             Self::Replicas(replicas) => config.replicas = Some(replicas),

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::bucket::{BucketChanges, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
-use super::preview::{live_node, stranded_by};
+use super::preview::{below_consistency_without, live_node, stranded_by};
 use super::types::{DrainOptions, DrainStep, DrainSteps};
 use crate::coord::LeaseState;
 use crate::rpc::drain::{DrainAnswer, DrainRequest};
@@ -19,7 +19,7 @@ use crate::types::{NodeId, NodeName, RingName};
 /// How long each attempt waits for the node to acknowledge. Drain requests are idempotent, so they can be retried.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const ACK_ATTEMPTS: u32 = 3;
-/// Upper bound on `DrainOptions::limit`. It is far longer than any drain: by default, a node gives up after a minute.
+/// Upper bound on `DrainOptions::limit`. It keeps the deadline from overflowing.
 const WATCH_LIMIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Asks `node` to drain, and returns its progress once it has acknowledged.
@@ -35,7 +35,7 @@ pub(super) async fn start(
     let id = live_node(&view, node)?;
     let owned = view.owned_count(&id);
     let stranded = stranded_by(&view, &id)?;
-    if !options.force && !stranded.is_empty() {
+    if !options.force && (!stranded.is_empty() || !below_consistency_without(&view, node)?.is_empty()) {
         return Err(AdminError::NobodyElse { node: node.clone(), owned, stranded });
     }
     let response = request_drain(bus, &bucket.ring, &id, &DrainRequest { for_good: options.for_good }).await?;

@@ -89,11 +89,11 @@ pub enum AdminError {
         /// The state of its lease.
         state: &'static str,
     },
-    /// No other node can take some of the node's partitions.
+    /// No other node can take some of the node's partitions. If `stranded` is empty, no other node can take its
+    /// replicas, and too few would remain for the ring's consistency level.
     #[error(
-        "drain not started: no other node can take {} of the {owned} partitions of node '{node}', so their data \
-         could be lost; start another node first, or use 'drain --force'",
-        stranded.len()
+        "drain not started: {}; start another node first, or use 'drain --force'",
+        drain_risk(node, *owned, stranded.len())
     )]
     NobodyElse {
         /// Node name.
@@ -172,6 +172,13 @@ impl AdminError {
             Self::Connect(_) => "connect",
         }
     }
+}
+
+fn drain_risk(node: &NodeName, owned: usize, stranded: usize) -> String {
+    if stranded == 0 {
+        return format!("without node '{node}', too few replicas would remain for the ring's consistency level");
+    }
+    format!("no other node can take {stranded} of the {owned} partitions of node '{node}', so their data could be lost")
 }
 
 fn join_names(known: &[NodeName]) -> String {

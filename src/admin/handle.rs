@@ -8,7 +8,7 @@ use super::config::{ConfigUpdate, update_config};
 use super::error::AdminError;
 use super::node_reports::{self, NodeReports};
 use super::types::{ConfigChange, DrainOptions, DrainSteps, Overview, Preview, RingEvents, Safety};
-use super::{drain, events, overview, preview, safety};
+use super::{drain, events, forget, overview, preview, safety};
 use crate::connect::Connection;
 use crate::coord::nats::{NatsStore, bucket_name};
 use crate::coord::{AnsweringStream, Store};
@@ -92,6 +92,12 @@ impl Admin {
         Ok(overview::overview(&self.bucket.ring, &view, &observation))
     }
 
+    /// Counts the owned partitions that have too few in-sync replicas for the ring's consistency level.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn below_consistency(&self) -> Result<usize, AdminError> {
+        Ok(overview::below_consistency(&self.bucket.read().await?))
+    }
+
     /// Stops assigning new partitions to a node. The node keeps its current ones.
     ///
     /// # Errors
@@ -151,6 +157,16 @@ impl Admin {
     /// [`AdminError::UnknownPartition`], or a failure to write the bucket.
     pub async fn unpin(&self, partition: PartitionId) -> Result<ConfigChange, AdminError> {
         update_config(&self.bucket, ConfigUpdate::Unpin(partition)).await
+    }
+
+    /// Declares that a dead node will not return. The ring stops counting it as failed, reassigns the replicas reserved
+    /// for it, and removes its cordon and pins. The name can be used again at any time.
+    ///
+    /// # Errors
+    /// [`AdminError::AlreadyMember`] while the node holds its lease, [`AdminError::UnknownNode`], or a failure to write
+    /// the bucket. After a failure the change may be partly applied, and the call is safe to repeat.
+    pub async fn forget(&self, node: &NodeName) -> Result<ConfigChange, AdminError> {
+        forget::forget(&self.bucket, node).await
     }
 
     /// Sets the number of replicas per partition, including the owner's. The effective number is capped at the node
@@ -289,7 +305,8 @@ impl Admin {
     /// - the plan reflects the current configuration and every partition is owned as planned;
     /// - no node is joining, draining or suspect (leases are observed for up to one lease);
     /// - other nodes can take all of this node's partitions;
-    /// - with replication, each partition on this node has another in-sync replica.
+    /// - with replication, each partition on this node has another in-sync replica, and enough replicas remain for the
+    ///   ring's consistency level.
     ///
     /// The result holds only for the present moment, so check and stop one node at a time.
     ///

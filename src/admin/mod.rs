@@ -1,13 +1,15 @@
 //! The admin API: inspects and configures a ring without joining it.
 //!
-//! Start at [`Admin`]. It reads the ring's bucket and writes only the `config` key. Liveness is never inferred from
-//! timestamps, only from the lease records and from renewals observed while watching.
+//! Start at [`Admin`]. It reads the ring's bucket, and writes only the `config` key and the member records of dead
+//! nodes. Liveness is never inferred from timestamps, only from the lease records and from renewals observed while
+//! watching.
 //!
 //! - `types`, `error`: the results, which are plain data that serialises to JSON, and the errors.
 //! - `bucket`, `bucket_view`: read and decode the bucket.
 //! - `overview`, `events`: the ring's state, and its changes.
 //! - `preview`, `safety`: run the nodes' planner to preview a change, or to check that a node can stop.
 //! - `config`: changes the configuration.
+//! - `forget`: declares that a dead node will not return.
 //! - `drain`, `node_reports`: requests that go directly to the nodes.
 
 mod bucket;
@@ -16,6 +18,7 @@ mod config;
 mod drain;
 mod error;
 mod events;
+mod forget;
 mod handle;
 mod node_reports;
 mod overview;

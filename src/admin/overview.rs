@@ -10,7 +10,7 @@ use super::types::{
     ReservationOverview,
 };
 use crate::coord::{ClaimState, Lease, LeaseState, MemberState, PlanReservation, RingConfig};
-use crate::types::{Epoch, NodeId, NodeName, PartitionId, RingName};
+use crate::types::{Epoch, NodeId, NodeName, PartitionId, RingName, release_of};
 
 pub(super) fn overview(ring: &RingName, view: &BucketView, observation: &LeaseObservation) -> Overview {
     let config = view.effective_config();
@@ -87,6 +87,22 @@ pub(super) fn effective_replicas(view: &BucketView, config: &RingConfig) -> usiz
     if supports_replication(view) { config.factor().get().min(not_draining.max(1)) } else { 1 }
 }
 
+/// The in-sync replicas that a partition needs for requests at the ring's consistency level, if that is more than its
+/// owner. A service without replication has no consistency levels.
+pub(super) fn replicas_needed(view: &BucketView) -> Option<usize> {
+    let config = view.effective_config();
+    let needed = config.consistency.replicas_needed(config.factor().get());
+    (needed > 1 && supports_replication(view)).then_some(needed)
+}
+
+/// The number of partitions that have a live owner, but too few live in-sync replicas for the ring's consistency level.
+#[cfg(feature = "cli")]
+pub(super) fn below_consistency(view: &BucketView) -> usize {
+    let Some(needed) = replicas_needed(view) else { return 0 };
+    let has_owner = |partition: &PartitionId| view.owner(*partition).is_some_and(|id| !view.is_gone(id));
+    view.partitions().ids().filter(has_owner).filter(|partition| live_replicas(view, *partition).len() < needed).count()
+}
+
 /// Whether all live members support replication.
 fn supports_replication(view: &BucketView) -> bool {
     view.live_members().iter().all(|member| member.replicates)
@@ -153,6 +169,8 @@ fn node_overview(
         node: name.clone(),
         state: match lease.state {
             LeaseState::Left => NodeState::Left,
+            // The node was forgotten, or it drained and could not end its lease.
+            LeaseState::Evicted if member.is_some_and(|member| member.state == MemberState::Left) => NodeState::Left,
             LeaseState::Evicted => NodeState::Evicted,
             LeaseState::Live if observation.suspects.contains(name) => NodeState::Suspect,
             LeaseState::Live if draining => NodeState::Draining,
@@ -167,7 +185,7 @@ fn node_overview(
         copies: view.claims.values().filter(|claim| claim.replicas.contains(&id)).count(),
         zone: member.and_then(|member| member.zone.clone()),
         weight: member.map(|member| member.weight),
-        version: member.map(|member| member.version.clone()),
+        version: member.map(|member| release_of(&member.version).to_owned()),
         http: member.and_then(|member| member.http.clone()),
         start: lease.incarnation.start,
         incarnation: lease.incarnation.token(),

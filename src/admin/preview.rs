@@ -8,28 +8,28 @@ use uuid::Uuid;
 
 use super::bucket_view::BucketView;
 use super::error::AdminError;
+use super::overview::replicas_needed;
 use super::types::{NodeShare, NodeState, PartitionMove, Preview};
 use crate::coord::{LeaseState, PlanMember, Revision};
 use crate::ring::plan::{PlanConstraints, plan_rows};
 use crate::types::{Incarnation, NodeId, NodeName, PartitionId};
 
-/// Computes the plan for `members` and compares it with the current claims.
-fn preview(view: &BucketView, members: &[PlanMember]) -> Result<Preview, AdminError> {
+/// Plans each partition's replicas on `members`, owner first.
+fn planned_rows(view: &BucketView, members: &[PlanMember]) -> Result<Vec<Vec<NodeName>>, AdminError> {
     let config = view.effective_config();
     let claim = |partition| view.claims.get(&partition);
     let reservations = view.plan.as_ref().map_or(&[][..], |plan| &plan.kept);
     // The planner assigns nothing new to a *frozen* member, one whose lease renewal is overdue. A preview assumes that
     // there is none.
     let is_frozen = |_: &PlanMember| false;
-    let rows = plan_rows(
-        view.partitions(),
-        members,
-        claim,
-        is_frozen,
-        PlanConstraints { config: &config, kept: reservations },
-    )
-    .map_err(|error| AdminError::Plan(error.to_string()))?
-    .rows;
+    let constraints = PlanConstraints { config: &config, kept: reservations };
+    let planned = plan_rows(view.partitions(), members, claim, is_frozen, constraints);
+    Ok(planned.map_err(|error| AdminError::Plan(error.to_string()))?.rows)
+}
+
+/// Computes the plan for `members` and compares it with the current claims.
+fn preview(view: &BucketView, members: &[PlanMember]) -> Result<Preview, AdminError> {
+    let rows = planned_rows(view, members)?;
     let live_members = view.live_members();
     let names = live_members.iter().chain(members).map(|member| &member.id.node);
     let mut shares: BTreeMap<&NodeName, NodeShare> =
@@ -47,7 +47,7 @@ fn preview(view: &BucketView, members: &[PlanMember]) -> Result<Preview, AdminEr
             moves.push(PartitionMove { partition, from: from.cloned(), to: to.cloned() });
         }
     }
-    Ok(Preview { moves, nodes: shares.into_values().collect(), stranded, paused: config.paused })
+    Ok(Preview { moves, nodes: shares.into_values().collect(), stranded, paused: view.effective_config().paused })
 }
 
 /// All live members except `node`.
@@ -70,6 +70,20 @@ pub(super) fn stranded_by(view: &BucketView, id: &NodeId) -> Result<Vec<Partitio
     let plan_without_node = preview(view, &other_members(view, &id.node))?;
     let is_owned = |partition: &PartitionId| view.owner(*partition) == Some(id);
     Ok(plan_without_node.stranded.into_iter().filter(is_owned).collect())
+}
+
+/// The partitions that would have too few replicas for the ring's consistency level once `node` has left. A draining
+/// node stays in each in-sync set until the planned replicas have joined it, so the plan decides.
+pub(super) fn below_consistency_without(view: &BucketView, node: &NodeName) -> Result<Vec<PartitionId>, AdminError> {
+    let Some(needed) = replicas_needed(view) else { return Ok(Vec::new()) };
+    let rows = planned_rows(view, &other_members(view, node))?;
+    Ok(view
+        .partitions()
+        .ids()
+        .zip(rows)
+        .filter(|(_, row)| row.len() < needed)
+        .map(|(partition, _)| partition)
+        .collect())
 }
 
 /// Previews the departure of a live node.

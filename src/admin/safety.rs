@@ -8,7 +8,7 @@ use super::bucket::{LeaseObservation, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
 use super::overview::{effective_replicas, live_replicas, overview};
-use super::preview::{other_members, stranded_by};
+use super::preview::{below_consistency_without, other_members, stranded_by};
 use super::types::{NodeState, Overview, PartitionMove, Reason, Safety};
 use crate::coord::LeaseState;
 use crate::types::{NodeId, NodeName, PartitionId};
@@ -35,6 +35,7 @@ pub(super) async fn safe_to_stop(bucket: &RingBucket, node: &NodeName) -> Result
             reasons.push(Reason { code: "nobody_else", message });
         }
         reasons.extend(sole_replica_reason(&view, &id));
+        reasons.extend(consistency_reason(&view, node)?);
     }
     Ok(Safety { node: node.clone(), safe: reasons.is_empty(), reasons })
 }
@@ -71,6 +72,16 @@ fn sole_replica_reason(view: &BucketView, id: &NodeId) -> Option<Reason> {
     }
     let message = format!("'{}' has the only in-sync replica of {}", id.node, describe_partitions(&at_risk));
     Some(Reason { code: "only_copy", message })
+}
+
+/// Reports partitions that would reject requests at the ring's consistency level without this node.
+fn consistency_reason(view: &BucketView, node: &NodeName) -> Result<Option<Reason>, AdminError> {
+    let (affected, level) = (below_consistency_without(view, node)?, view.effective_config().consistency);
+    let message = format!(
+        "without '{node}', too few replicas of {} would remain for consistency {level}",
+        describe_partitions(&affected)
+    );
+    Ok((!affected.is_empty()).then_some(Reason { code: "not_enough_replicas", message }))
 }
 
 /// Reports partitions whose in-sync set differs from the plan.
@@ -128,7 +139,7 @@ mod tests {
 
     use super::*;
     use crate::coord::{Claim, ClaimState, Lease, Member, MemberState, PlanRecord, Revision, RingConfig};
-    use crate::types::{Epoch, Generation, Incarnation, RingName};
+    use crate::types::{Consistency, Epoch, Generation, Incarnation, RingName};
 
     fn id(name: &str) -> NodeId {
         NodeId { node: NodeName::new(name).unwrap(), incarnation: Incarnation { start: 1, id: Uuid::from_u128(7) } }
@@ -185,6 +196,17 @@ mod tests {
             None,
             "an unreplicated ring has one replica of each partition"
         );
+    }
+
+    #[test]
+    fn consistency_level_limits_stops_only_in_a_replicated_ring() {
+        let is_blocked = |replicates, consistency| {
+            let mut view = two_nodes(&["a", "b"], replicates);
+            view.plan.as_mut().unwrap().config.consistency = consistency;
+            consistency_reason(&view, &id("a").node).unwrap().is_some()
+        };
+        assert_eq!(Consistency::ALL.map(|level| is_blocked(true, level)), [false, true, true]);
+        assert_eq!(Consistency::ALL.map(|level| is_blocked(false, level)), [false; 3]);
     }
 
     #[test]

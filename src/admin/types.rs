@@ -286,8 +286,8 @@ pub struct Preview {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Reason {
     /// Machine-readable code: `no_plan`, `unowned`, `orphaned`, `moving`, `draining`, `suspect`, `joining`,
-    /// `replanning`, `nobody_else` (no other node can take over) or `only_copy` (the node has the only in-sync
-    /// replica).
+    /// `replanning`, `nobody_else` (no other node can take over), `only_copy` (the node has the only in-sync replica)
+    /// or `not_enough_replicas` (too few would remain for the ring's consistency level).
     pub code: &'static str,
     /// Human-readable explanation.
     pub message: String,
@@ -322,7 +322,8 @@ pub struct Safety {
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DrainOptions {
-    /// Drain even if no other node can take the partitions, which loses their data.
+    /// Drain even if no other node can take the partitions, which loses their data, or if too few replicas would remain
+    /// for the ring's consistency level.
     pub force: bool,
     /// How long to watch the drain. The drain itself continues after this limit.
     pub limit: Duration,
@@ -331,7 +332,7 @@ pub struct DrainOptions {
 }
 
 impl Default for DrainOptions {
-    /// Not forced, and watched for 90 s, because by default a node gives up its drain after a minute.
+    /// Not forced, and watched for 90 s, because by default a node gives up a stalled drain after a minute.
     fn default() -> Self {
         Self { force: false, limit: Duration::from_secs(90), for_good: false }
     }

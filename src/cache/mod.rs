@@ -77,6 +77,8 @@ pub(crate) use model::limits::MAX_PERMIT;
 pub(crate) use model::{content_type, merge, number, tags};
 #[cfg(feature = "http")]
 pub(crate) use protocol::{command, json, misnamed_fields, table};
+#[cfg(feature = "cli")]
+pub(crate) use service::export::export_entries;
 
 /// Former name of [`EntryTotals`].
 #[doc(hidden)]

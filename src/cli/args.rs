@@ -5,6 +5,7 @@ use clap::{Parser, Subcommand};
 use super::commands::ClientCommand;
 use super::dev::{DemoArgs, DevArgs};
 use super::serve::ServeArgs;
+use super::serve::show_config::{self, ConfigArgs};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -77,6 +78,9 @@ pub(super) enum CliCommand {
     /// Run a node (the default command)
     #[command(after_help = AFTER_HELP, after_long_help = AFTER_LONG_HELP)]
     Serve(Box<ServeArgs>),
+    /// Check a node's settings and show where each comes from
+    #[command(after_help = show_config::EXAMPLES)]
+    Config(Box<ConfigArgs>),
     #[command(flatten)]
     Client(Box<ClientCommand>),
     /// Run a local NATS server and several nodes, with a live view

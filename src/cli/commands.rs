@@ -1,12 +1,13 @@
 //! The list of client commands, and their dispatch to `data`, `bench` and `admin`.
 //!
-//! Client commands work over NATS, so they need no node's address and start no node. Results go to stdout as text or
-//! JSON.
+//! Client commands start no node. All but `ready` work over NATS, so they need no node's address. Results go to stdout
+//! as text or JSON.
 
 use clap::Subcommand;
 
 use super::admin::{
-    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, ring_settings, store, watch,
+    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, ready, restore, ring_settings,
+    store, watch,
 };
 use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};
@@ -99,9 +100,18 @@ pub(super) enum ClientCommand {
     /// Check whether a node can be stopped safely
     #[command(after_help = maintenance::SAFE_EXAMPLES)]
     SafeToStop(maintenance::NodeArgs),
+    /// Check whether the local node is ready, for container health checks
+    #[command(after_help = ready::EXAMPLES)]
+    Ready(ready::ReadyArgs),
     /// Report that a node's process has died, for immediate failover
     #[command(after_help = ended::EXAMPLES)]
     Ended(ended::EndedArgs),
+    /// Declare that a dead node will not return
+    #[command(after_help = placement::FORGET_EXAMPLES)]
+    Forget(placement::ForgetArgs),
+    /// Load the entries from files that a node moved aside
+    #[command(after_help = restore::EXAMPLES)]
+    Restore(restore::RestoreArgs),
     /// Stream ring events
     #[command(after_help = watch::EXAMPLES)]
     Watch(watch::WatchArgs),
@@ -158,7 +168,10 @@ async fn dispatch(command: ClientCommand) -> CommandResult {
         ClientCommand::ReadFrom(args) => ring_settings::read_from(args).await,
         ClientCommand::Plan(args) => plan::plan(args).await,
         ClientCommand::SafeToStop(args) => maintenance::safe_to_stop(args).await,
+        ClientCommand::Ready(args) => ready::ready(args).await,
         ClientCommand::Ended(args) => ended::ended(args).await,
+        ClientCommand::Forget(args) => placement::forget(args).await,
+        ClientCommand::Restore(args) => restore::restore(args).await,
         ClientCommand::Watch(args) => watch::watch(args).await,
         ClientCommand::Alerts(args) => alerts::alerts(args).await,
         ClientCommand::Journal(args) => journal::journal(args).await,

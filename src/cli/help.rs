@@ -22,10 +22,11 @@ const COMMAND_GROUPS: [(&str, &str); 4] = [
         "get set delete exists incr decr expire ttl touch persist append merge take evict inspect get-or-set \
          get-and-set get-and-touch get-or-load give-up mget mset mdelete keys count invalidate",
     ),
-    ("Cluster", "serve status nodes ring owner replicas consistency on-loss default-ttl read-from"),
+    ("Cluster", "serve config ready status nodes ring owner replicas consistency on-loss default-ttl read-from"),
     (
         "Operations",
-        "drain safe-to-stop cordon uncordon pause resume move unpin plan ended store top watch alerts journal",
+        "drain safe-to-stop cordon uncordon pause resume move unpin plan ended forget restore store top watch alerts \
+         journal",
     ),
     ("Development", "dev demo bench completion help"),
 ];

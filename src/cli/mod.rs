@@ -11,8 +11,9 @@
 //! 5. `admin`: the commands that show or change the ring itself.
 //! 6. `dev`: runs a local ring, for `dev` and `demo`.
 //!
-//! The files beside this one assemble the command line: `args` and `commands` list the commands, and `normalise`
-//! rewrites the arguments before parsing. `help` and `completion` generate their output from clap's command tree.
+//! The files beside this one assemble the command line: `args` and `commands` list the commands. Before parsing,
+//! `normalise` rewrites the arguments and `variables` selects the environment variables. `secret_args` keeps secrets
+//! out of usage errors. `help` and `completion` generate their output from clap's command tree.
 
 mod admin;
 mod args;
@@ -24,7 +25,9 @@ mod data;
 mod dev;
 mod help;
 mod normalise;
+mod secret_args;
 mod serve;
+mod variables;
 
 use std::ffi::OsString;
 use std::io::ErrorKind::BrokenPipe;
@@ -32,22 +35,28 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use clap::error::{Error, ErrorKind};
-use clap::{CommandFactory, FromArgMatches};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
 pub use common::exit::{CliError, Code};
 pub use serve::configure_allocator;
 
 use args::{Cli, CliCommand};
+use common::logging;
 
 /// Runs the program and returns its exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let result = match parse(&arguments) {
-        Ok(cli) => match cli.into_command() {
-            CliCommand::Serve(args) => serve::run(&arguments, *args, typo_warnings),
+        Ok((cli, matches)) => match cli.into_command() {
+            CliCommand::Serve(args) => serve::run(&arguments, *args, || variables::warnings(&Cli::command(), &matches)),
+            CliCommand::Config(args) => {
+                let warnings = variables::warnings(&Cli::command(), &matches);
+                let matches = matches.subcommand().map_or(&matches, |(_, matches)| matches);
+                serve::show_config::run(*args, matches, warnings).map(|()| ExitCode::SUCCESS)
+            }
             CliCommand::Client(command) => {
                 // A misspelt variable could make the command act on the wrong ring.
-                for warning in typo_warnings() {
+                for warning in variables::warnings(&Cli::command(), &matches) {
                     let _ = writeln!(io::stderr(), "nats-ring: {warning}");
                 }
                 commands::run(*command).map(|()| ExitCode::SUCCESS)
@@ -57,27 +66,22 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         },
         Err(error) => usage(&error, &arguments).map(|()| ExitCode::SUCCESS),
     };
-    result.unwrap_or_else(|failure| {
-        // stderr may be closed.
-        let _ = writeln!(io::stderr(), "{failure}");
-        ExitCode::from(failure.code as u8)
-    })
+    logging::finish(result.as_ref().err());
+    result.unwrap_or_else(|failure| ExitCode::from(failure.code as u8))
 }
 
-fn typo_warnings() -> Vec<String> {
-    normalise::typo_warnings(&Cli::command())
-}
-
-fn parse(arguments: &[OsString]) -> Result<Cli, Error> {
-    let program = normalise::without_empty_variables(Cli::command());
-    let arguments = normalise::command_first(normalise::with_two_dashes(arguments), &program);
-    let mut matches = program.try_get_matches_from(&arguments).map_err(|error| match error.kind() {
+fn parse(arguments: &[OsString]) -> Result<(Cli, ArgMatches), Error> {
+    let arguments = normalise::with_two_dashes(arguments);
+    let program = variables::without_ignored(Cli::command(), &arguments);
+    let arguments = normalise::command_first(arguments, &program);
+    let matches = program.try_get_matches_from(&arguments).map_err(|error| match error.kind() {
         // The custom help is rendered only on request. Parsing again with it installed makes clap select the right
         // subcommand's help, in the short or long form.
         ErrorKind::DisplayHelp => help::install(Cli::command()).try_get_matches_from(&arguments).err().unwrap_or(error),
         _ => error,
     })?;
-    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut Cli::command()))
+    let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
+    Ok((cli, matches))
 }
 
 /// Prints the help or version if requested. Converts any other parse error into a one-line usage failure.
@@ -89,16 +93,21 @@ fn usage(parse_error: &Error, arguments: &[OsString]) -> Result<(), CliError> {
             _ => Ok(()),
         };
     }
-    let text = parse_error.to_string();
+    let message = secret_args::misread_secret_message(parse_error, arguments)
+        .unwrap_or_else(|| one_line_message(parse_error, arguments));
+    let command = normalise::command_path(arguments, &Cli::command());
+    Err(CliError::new(Code::Usage, format!("{message}: see {command} --help")))
+}
+
+fn one_line_message(parse_error: &Error, arguments: &[OsString]) -> String {
+    let text = secret_args::redacted(parse_error);
     // Drop clap's trailing hints, which read badly on one line.
     let is_trailer = |line: &str| line.starts_with("Usage:") || line.starts_with("tip:");
     let lines = text.lines().map(str::trim).take_while(|line| !is_trailer(line));
     let words: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with("For more")).collect();
     let message = words.join(" ");
     let message = normalise::as_typed(message.strip_prefix("error: ").unwrap_or(&message), arguments);
-    let message = normalise::negative_value_message(&message, arguments).unwrap_or(message);
-    let command = normalise::command_path(arguments, &Cli::command());
-    Err(CliError::new(Code::Usage, format!("{message}: see {command} --help")))
+    normalise::negative_value_message(&message, arguments).unwrap_or(message)
 }
 
 /// The old name of [`configure_allocator`].

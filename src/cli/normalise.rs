@@ -1,17 +1,9 @@
-//! Lenient argument handling: accepts one-dash long flags and flags before the command, treats empty variables as
-//! unset, and warns of misspelt variables.
+//! Lenient argument handling: accepts one-dash long flags and flags before the command.
 
 use std::ffi::{OsStr, OsString};
 
-use clap::builder::Resettable;
 use clap::{Arg, Command};
 
-const VARIABLE_PREFIX: &str = "NATS_RING_";
-const USER_VARIABLE: &str = "NATS_RING_NATS_USER";
-const PASSWORD_VARIABLE: &str = "NATS_RING_NATS_PASSWORD";
-/// Minimum similarity to a known variable, from 0 to 1, for a name to count as a typo. Other names may belong to
-/// another program: Kubernetes sets variables such as `NATS_RING_SERVICE_HOST` for a service named `nats-ring`.
-const TYPO_SIMILARITY_MIN: f64 = 0.75;
 /// The only short flags: `-h` and `-V`.
 const SHORT_FLAGS: &[u8] = b"hV";
 
@@ -97,39 +89,6 @@ fn find_flag<'a>(program: &'a Command, flag: &str) -> Option<&'a Arg> {
     all.find(|argument| argument.get_long() == Some(flag))
 }
 
-/// Makes the program treat empty environment variables as unset.
-pub(super) fn without_empty_variables(program: Command) -> Command {
-    let program = program.mut_args(|argument| match argument.get_env() {
-        Some(name) if name.to_str().is_some_and(is_unset) => argument.env(Resettable::Reset),
-        _ => argument,
-    });
-    program.mut_subcommands(without_empty_variables)
-}
-
-fn is_unset(name: &str) -> bool {
-    let is_empty = |name| std::env::var_os(name).is_some_and(|value| value.is_empty());
-    // An empty password counts as set if a user name is set too, because a NATS user may have an empty password.
-    is_empty(name) && (name != PASSWORD_VARIABLE || std::env::var_os(USER_VARIABLE).is_none_or(|user| user.is_empty()))
-}
-
-/// Returns a warning for each variable that looks like a misspelt setting.
-pub(super) fn typo_warnings(program: &Command) -> Vec<String> {
-    let known: Vec<&str> = program.get_arguments().filter_map(|argument| argument.get_env()?.to_str()).collect();
-    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    names.filter_map(|name| typo_warning(&name, &known)).collect()
-}
-
-fn typo_warning(name: &str, known: &[&str]) -> Option<String> {
-    let suffix = name.strip_prefix(VARIABLE_PREFIX).filter(|_| !known.contains(&name))?;
-    let similarity =
-        |other: &&str| strsim::normalized_damerau_levenshtein(suffix, other.trim_start_matches(VARIABLE_PREFIX));
-    let nearest = known
-        .iter()
-        .max_by(|a, b| similarity(a).total_cmp(&similarity(b)))
-        .filter(|other| similarity(other) >= TYPO_SIMILARITY_MIN)?;
-    Some(format!("ignoring unknown variable {name}: did you mean {nearest}?"))
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::ffi::OsStrExt;
@@ -208,16 +167,6 @@ mod tests {
                 assert!(arg.get_long().is_none_or(|long| is_one_dash_long_flag(format!("-{long}").as_bytes())));
             }
             to_visit.extend(command.get_subcommands());
-        }
-    }
-
-    #[test]
-    fn a_misspelt_variable_is_reported_with_a_suggestion() {
-        let known = ["NATS_RING_MEMORY", "NATS_RING_NATS_USER", "NATS_RING_HTTP"];
-        let warning = typo_warning("NATS_RING_MEMMORY", &known);
-        assert!(warning.is_some_and(|warning| warning.ends_with("did you mean NATS_RING_MEMORY?")));
-        for not_a_typo in ["NATS_RING_MEMORY", "NATS_RING_SERVICE_HOST", "NATS_RING_PORT_8080_TCP", "MEMMORY"] {
-            assert_eq!(typo_warning(not_a_typo, &known), None, "{not_a_typo}");
         }
     }
 }

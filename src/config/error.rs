@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::keys::RENAMED;
+use crate::host::redact;
 
 /// An invalid configuration. The message is one line that says what to change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -33,7 +34,7 @@ pub enum ConfigError {
         reason: String,
     },
     /// The file of `--config` cannot be used.
-    #[error("cannot use config file '{}': {reason}", file.display())]
+    #[error("cannot use config file '{}': {reason}", redact::value(&file.to_string_lossy()))]
     File {
         /// The file's path.
         file: PathBuf,

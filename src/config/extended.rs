@@ -25,6 +25,13 @@ macro_rules! extended_settings {
             /// Keys in a settings file, which match the flag names.
             pub(crate) const NAMES: &[&str] = &[$($name),*];
 
+            pub(crate) fn get(&self, name: &str) -> Option<&str> {
+                match name {
+                    $($name => self.$field.as_deref(),)*
+                    _ => None,
+                }
+            }
+
             pub(crate) fn set(&mut self, name: &str, text: Option<String>) {
                 match name {
                     $($name => self.$field = text,)*
@@ -158,7 +165,9 @@ impl ExtendedSettings {
         };
         let http_tls = match (self.http_cert, self.http_key) {
             (None, None) => None,
-            (Some(certificate), Some(key)) => Some((parse::path(&certificate), parse::path(&key))),
+            (Some(certificate), Some(key)) => {
+                Some((parse::key_file("http-cert", &certificate)?, parse::key_file("http-key", &key)?))
+            }
             _ => return invalid_redacted("http-cert", "set both http-cert and http-key (PEM files)"),
         };
         if self.near_cache.is_none()

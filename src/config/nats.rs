@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use super::error::ConfigError;
 use super::settings::Settings;
 use super::{nats_context, parse};
+use crate::host::text_file;
 
 /// Default NATS server URL.
 pub const DEFAULT_NATS: &str = "nats://localhost:4222";
@@ -28,9 +29,9 @@ pub enum NatsLogin {
     },
     /// A token.
     Token(String),
-    /// A `.creds` file: JWT and seed.
+    /// A `.creds` file: JWT and seed. If a context embeds the file, the path is a `data:` URI and must not be logged.
     CredsFile(PathBuf),
-    /// A file that holds an nkey seed.
+    /// A file that holds an nkey seed. It may be embedded in the same way.
     NkeySeedFile(PathBuf),
 }
 
@@ -88,17 +89,16 @@ impl NatsConfig {
     /// # Errors
     /// Returns a [`ConfigError`] for the first invalid setting.
     pub fn new(settings: Settings) -> Result<Self, ConfigError> {
-        let settings = match settings.context.clone() {
-            Some(name) => settings.or(nats_context::read(&name)?),
-            None => settings,
-        };
+        let settings = nats_context::with_context(settings)?;
         let client_certificate = match (settings.nats_cert.as_deref(), settings.nats_key.as_deref()) {
-            (Some(certificate), Some(key)) => Some((parse::path(certificate), parse::path(key))),
+            (Some(certificate), Some(key)) => {
+                Some((parse::key_file("nats-cert", certificate)?, parse::key_file("nats-key", key)?))
+            }
             (None, None) => None,
             _ => return Err(ConfigError::HalfCertificate),
         };
         let tls = NatsTls {
-            ca_file: settings.nats_ca.as_deref().map(parse::path),
+            ca_file: settings.nats_ca.as_deref().map(|file| parse::key_file("nats-ca", file)).transpose()?,
             client_certificate,
             first: parse::or_default("nats-tls-first", settings.nats_tls_first.clone(), "false", parse::boolean)?,
         };
@@ -124,8 +124,13 @@ fn login(settings: &Settings) -> Result<NatsLogin, ConfigError> {
         _ => return Err(ConfigError::Credentials("set both nats-user and nats-password")),
     };
     let token = settings.nats_token.clone().map(NatsLogin::Token);
-    let creds = settings.nats_creds.as_ref().map(|file| NatsLogin::CredsFile(parse::path(file)));
-    let nkey = settings.nats_nkey.as_ref().map(|file| NatsLogin::NkeySeedFile(parse::path(file)));
+    let file = |field, text: &str| {
+        if text_file::is_embedded(text.as_ref()) { Ok(text.into()) } else { parse::key_file(field, text) }
+    };
+    let creds =
+        settings.nats_creds.as_deref().map(|text| file("nats-creds", text).map(NatsLogin::CredsFile)).transpose()?;
+    let nkey =
+        settings.nats_nkey.as_deref().map(|text| file("nats-nkey", text).map(NatsLogin::NkeySeedFile)).transpose()?;
     let mut methods = [user, token, creds, nkey].into_iter().flatten();
     match (methods.next(), methods.next()) {
         (method, None) => Ok(method.unwrap_or_default()),

@@ -8,9 +8,10 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
+use super::context_values;
 use super::error::ConfigError;
 use super::settings::Settings;
-use crate::host::text_file;
+use crate::host::{redact, text_file};
 
 /// File format of `nats context`, without the fields that do not affect the connection.
 #[derive(Deserialize, Default)]
@@ -36,12 +37,19 @@ struct Context {
     windows_cert_store: String,
 }
 
-/// Prefixes of references to externally stored secrets.
-const SECRET_REF_PREFIXES: [&str; 3] = ["op://", "nsc://", "env://"];
+/// Fills the unset values from the context that `settings` names, if any.
+///
+/// # Errors
+/// Returns [`ConfigError::Context`] if the context cannot be used.
+pub(crate) fn with_context(settings: Settings) -> Result<Settings, ConfigError> {
+    let Some(name) = &settings.context else { return Ok(settings) };
+    let from_context = read(name, &settings)?;
+    Ok(settings.or(from_context))
+}
 
-/// Reads the named context as a settings layer.
-pub(super) fn read(name: &str) -> Result<Settings, ConfigError> {
-    let context_error = |reason: String| ConfigError::Context { name: name.to_owned(), reason };
+/// Reads the named context as the layer below `upper`.
+fn read(name: &str, upper: &Settings) -> Result<Settings, ConfigError> {
+    let context_error = |reason: String| ConfigError::Context { name: redact::value(name), reason };
     let file = context_path(name).map_err(context_error)?;
     let text = text_file::read(&file).map_err(|error| {
         context_error(format!("{}: {error}; 'nats context ls' lists the available contexts", file.display()))
@@ -52,7 +60,7 @@ pub(super) fn read(name: &str) -> Result<Settings, ConfigError> {
     if let Some((field, alternative)) = context.unsupported_field() {
         return Err(context_error(format!("{field} is not supported; {alternative}")));
     }
-    Ok(context.settings())
+    context.settings(upper).map_err(context_error)
 }
 
 /// Describes a parse error without quoting the file.
@@ -74,15 +82,13 @@ fn context_path(name: &str) -> Result<PathBuf, String> {
 impl Context {
     /// Returns the first unsupported field that is set, and the suggested alternative.
     fn unsupported_field(&self) -> Option<(&'static str, &'static str)> {
-        let use_file_hint = "put the secret in a file and use --nats-creds or --nats-nkey";
+        let use_file_hint = "set both user_jwt and user_seed, or use --nats-creds";
         let direct_server_hint = "use --nats to connect directly to a server in that JetStream domain or account";
         let unsupported = [
             (!self.socks_proxy.is_empty(), "socks_proxy", "use --nats with directly reachable servers"),
             (!self.nsc.is_empty(), "nsc", "write the credentials to a file with 'nsc generate creds'"),
-            (!self.user_jwt.is_empty(), "user_jwt", use_file_hint),
-            (!self.user_seed.is_empty(), "user_seed", use_file_hint),
-            (is_secret_ref(&self.creds), "creds", use_file_hint),
-            (is_secret_ref(&self.nkey), "nkey", use_file_hint),
+            (!self.user_jwt.is_empty() && self.user_seed.is_empty(), "user_jwt alone", use_file_hint),
+            (!self.user_seed.is_empty() && self.user_jwt.is_empty(), "user_seed alone", use_file_hint),
             (!self.jetstream_domain.is_empty(), "jetstream_domain", direct_server_hint),
             (!self.jetstream_api_prefix.is_empty(), "jetstream_api_prefix", direct_server_hint),
             (
@@ -94,32 +100,63 @@ impl Context {
         unsupported.into_iter().find(|(is_set, ..)| *is_set).map(|(_, field, alternative)| (field, alternative))
     }
 
-    /// If several authentication methods are set, picks the same one as the `nats` CLI.
-    fn settings(self) -> Settings {
+    /// Skips the references that `upper` overrides, because they need not resolve on this machine.
+    fn settings(self, upper: &Settings) -> Result<Settings, String> {
         let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
-        let mut settings = Settings {
+        let path = |field, text: &str, upper: &Option<String>| match upper {
+            Some(_) => Ok(None),
+            None => resolve(field, text, context_values::path).map(non_empty),
+        };
+        let login = self.login(upper)?;
+        Ok(Settings {
             nats: non_empty(self.url),
-            nats_ca: non_empty(self.ca),
-            nats_cert: non_empty(self.cert),
-            nats_key: non_empty(self.key),
+            nats_ca: path("ca", &self.ca, &upper.nats_ca)?,
+            nats_cert: path("cert", &self.cert, &upper.nats_cert)?,
+            nats_key: path("key", &self.key, &upper.nats_key)?,
             nats_tls_first: self.tls_first.then(|| true.to_string()),
             nats_inbox_prefix: non_empty(self.inbox_prefix),
-            ..Settings::default()
-        };
-        if let Some(user) = non_empty(self.user) {
-            // A user without a password has an empty one.
-            (settings.nats_user, settings.nats_password) = (Some(user), Some(self.password));
-        } else if let Some(creds) = non_empty(self.creds) {
-            settings.nats_creds = Some(creds);
-        } else if let Some(nkey) = non_empty(self.nkey) {
-            settings.nats_nkey = Some(nkey);
-        } else {
-            settings.nats_token = non_empty(self.token);
+            ..login
+        })
+    }
+
+    /// If several authentication methods are set, picks the same one as the `nats` CLI.
+    fn login(&self, upper: &Settings) -> Result<Settings, String> {
+        let mut login = Settings::default();
+        let upper_has_user = upper.nats_user.is_some() || upper.nats_password.is_some();
+        if upper.has_token_or_file() || upper_has_user && self.user.is_empty() {
+            return Ok(login);
         }
-        settings
+        if !self.user.is_empty() {
+            login.nats_user = Some(self.user.clone());
+            if upper.nats_password.is_none() {
+                // A user without a password has an empty one.
+                login.nats_password = Some(resolve("password", &self.password, context_values::secret)?);
+            }
+        } else if !self.creds.is_empty() {
+            login.nats_creds = Some(resolve("creds", &self.creds, context_values::credentials_file)?);
+        } else if !self.nkey.is_empty() {
+            login.nats_nkey = Some(resolve("nkey", &self.nkey, context_values::credentials_file)?);
+        } else if !self.user_jwt.is_empty() {
+            let jwt = resolve("user_jwt", &self.user_jwt, context_values::secret)?;
+            let seed = resolve("user_seed", &self.user_seed, context_values::secret)?;
+            let creds = creds_block("NATS USER JWT", &jwt) + &creds_block("USER NKEY SEED", &seed);
+            login.nats_creds = Some(text_file::embed(&creds));
+        } else if !self.token.is_empty() {
+            login.nats_token = Some(resolve("token", &self.token, context_values::secret)?);
+        }
+        Ok(login)
     }
 }
 
-fn is_secret_ref(text: &str) -> bool {
-    SECRET_REF_PREFIXES.iter().any(|prefix| text.starts_with(prefix))
+/// Resolves a field's value, and names the field in the error.
+fn resolve(field: &str, text: &str, resolver: fn(&str) -> Result<String, String>) -> Result<String, String> {
+    resolver(text).map_err(|reason| format!("{field}: {reason}"))
+}
+
+/// Formats one part of a `.creds` file. A value from a file may already have the marker lines.
+fn creds_block(label: &str, value: &str) -> String {
+    if value.contains("-----BEGIN") {
+        return format!("{value}\n");
+    }
+    format!("-----BEGIN {label}-----\n{}\n------END {label}------\n", value.trim())
 }

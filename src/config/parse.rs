@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 
 use super::error::ConfigError;
+use crate::host::redact::{self, HIDDEN};
 use crate::types::{Consistency, Factor, KeyHash, NAME_MAX_BYTES, OnLoss, PartitionCount};
 
 const LEASE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
@@ -61,15 +62,19 @@ pub(super) fn checked<T>(
     parse: impl FnOnce(&str) -> Parsed<T>,
 ) -> Result<T, ConfigError> {
     parse(text.trim()).map_err(|limit| {
-        // Server URLs may contain a password.
-        let given = if field == "nats" { "…".to_owned() } else { quoted(text) };
+        let given = match field {
+            // In a malformed list of URLs, any part may belong to a password.
+            "nats" => HIDDEN.to_owned(),
+            "otlp" => quoted(&redact::url(text.trim())),
+            _ => quoted(text),
+        };
         ConfigError::Invalid { field, given, limit }
     })
 }
 
-/// Truncates and escapes a value for a one-line error message.
-fn quoted(text: &str) -> String {
-    text.chars().take(QUOTED_MAX_CHARS).flat_map(char::escape_debug).collect()
+/// Redacts, truncates and escapes a value for a one-line error message.
+pub(super) fn quoted(text: &str) -> String {
+    redact::value(text).chars().take(QUOTED_MAX_CHARS).flat_map(char::escape_debug).collect()
 }
 
 /// A name that becomes one subject token.
@@ -84,7 +89,28 @@ pub(super) fn servers(text: &str) -> Parsed<Vec<String>> {
     if servers.is_empty() {
         return Err("expected one or more nats://host:port URLs, separated by commas".to_owned());
     }
+    // Such a character ends the URL or its host early, so part of the password would be looked up and logged as a host.
+    let is_cut = |url: &String| {
+        let rest = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
+        let location = rest.split('?').next().unwrap_or_default();
+        rest.rsplit_once('@').map_or(!redact::is_location(location), |(login, _)| login.contains(['/', '?', '#']))
+    };
+    if text.contains('@') && servers.iter().any(is_cut) {
+        return Err("expected nats://user:password@host:port; in a password or token, write ',' as %2C, '/' as %2F, \
+                    '?' as %3F and '#' as %23"
+            .to_owned());
+    }
     Ok(servers)
+}
+
+/// Parses the path of a file with a key, certificate or credentials. Rejects the file's contents in place of its path,
+/// because the error from opening that path would print them.
+pub(super) fn key_file(field: &'static str, text: &str) -> Result<PathBuf, ConfigError> {
+    if redact::is_key_material(text) || text.trim().contains('\n') {
+        let limit = "expected the path of a file, not its contents".to_owned();
+        return Err(ConfigError::Invalid { field, given: HIDDEN.to_owned(), limit });
+    }
+    Ok(path(text))
 }
 
 /// Parses a path, expanding a leading `~`, because settings files and variables do not pass through a shell.
@@ -270,6 +296,11 @@ pub(super) fn write_delay(text: &str) -> Parsed<Duration> {
 pub(super) fn store_timeout(text: &str) -> Parsed<Duration> {
     let range = Duration::from_millis(10)..=Duration::from_secs(60);
     duration(text, "expected 10ms to 1m, such as 3s".to_owned(), |timeout| range.contains(timeout))
+}
+
+pub(super) fn store_connections(text: &str) -> Parsed<usize> {
+    let count = text.parse().ok().filter(|count| (1..=100).contains(count));
+    count.ok_or_else(|| "expected a number from 1 to 100".to_owned())
 }
 
 pub(super) fn directory(text: &str) -> Parsed<PathBuf> {

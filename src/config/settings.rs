@@ -73,63 +73,78 @@ pub struct Settings {
     pub log_format: Option<String>,
 }
 
-macro_rules! merged {
-    ($upper:expr, $lower:expr, $($field:ident),+ $(,)?) => {
-        Settings { $($field: $upper.$field.or($lower.$field)),+ }
+/// Implements the methods that visit every field, from rows of: field name, key in a settings file.
+macro_rules! fields {
+    ($($field:ident $name:literal),+ $(,)?) => {
+        impl Settings {
+            /// Keys in a settings file, which match the flag names.
+            pub(super) const NAMES: &[&str] = &[$($name),+];
+
+            pub(crate) fn get(&self, name: &str) -> Option<&str> {
+                match name {
+                    $($name => self.$field.as_deref(),)+
+                    _ => None,
+                }
+            }
+
+            /// Merges two layers, taking values from `lower` only where `self` has none.
+            #[must_use]
+            pub fn or(self, mut lower: Self) -> Self {
+                lower.clear_overridden_logins(&self);
+                Self { $($field: self.$field.or(lower.$field)),+ }
+            }
+        }
     };
 }
 
+fields! {
+    node "node",
+    nats "nats",
+    context "context",
+    nats_user "nats-user",
+    nats_password "nats-password",
+    nats_token "nats-token",
+    nats_creds "nats-creds",
+    nats_nkey "nats-nkey",
+    nats_ca "nats-ca",
+    nats_cert "nats-cert",
+    nats_key "nats-key",
+    nats_tls_first "nats-tls-first",
+    nats_inbox_prefix "nats-inbox-prefix",
+    http "http",
+    partitions "partitions",
+    key_hash "key-hash",
+    platform "platform",
+    zone "zone",
+    weight "weight",
+    lease "lease",
+    memory "memory",
+    replicas "replicas",
+    consistency "consistency",
+    on_loss "on-loss",
+    copy_parallel "copy-parallel",
+    copy_rate "copy-rate",
+    return_delay "return-delay",
+    evicted_delay "evicted-delay",
+    keep "data-dir",
+    kv_replicas "kv-replicas",
+    wait "wait",
+    log_format "log-format",
+}
+
 impl Settings {
-    /// Merges two layers, taking values from `lower` only where `self` has none.
-    #[must_use]
-    pub fn or(self, mut lower: Self) -> Self {
-        lower.clear_overridden_logins(&self);
-        merged!(
-            self,
-            lower,
-            node,
-            nats,
-            context,
-            nats_user,
-            nats_password,
-            nats_token,
-            nats_creds,
-            nats_nkey,
-            nats_ca,
-            nats_cert,
-            nats_key,
-            nats_tls_first,
-            nats_inbox_prefix,
-            http,
-            partitions,
-            key_hash,
-            platform,
-            zone,
-            weight,
-            lease,
-            memory,
-            replicas,
-            consistency,
-            on_loss,
-            copy_parallel,
-            copy_rate,
-            return_delay,
-            evicted_delay,
-            keep,
-            kv_replicas,
-            wait,
-            log_format,
-        )
+    /// Whether this layer sets a NATS authentication method other than user and password.
+    pub(super) fn has_token_or_file(&self) -> bool {
+        self.nats_token.is_some() || self.nats_creds.is_some() || self.nats_nkey.is_some()
     }
 
     /// Clears this layer's NATS credentials if `upper`, the layer that takes precedence, sets another authentication
     /// method. The user and password may still come from different layers.
     fn clear_overridden_logins(&mut self, upper: &Self) {
-        let has_token_or_file = upper.nats_token.is_some() || upper.nats_creds.is_some() || upper.nats_nkey.is_some();
-        if has_token_or_file {
+        if upper.has_token_or_file() {
             (self.nats_user, self.nats_password) = (None, None);
         }
-        if has_token_or_file || upper.nats_user.is_some() || upper.nats_password.is_some() {
+        if upper.has_token_or_file() || upper.nats_user.is_some() || upper.nats_password.is_some() {
             (self.nats_token, self.nats_creds, self.nats_nkey) = (None, None, None);
         }
     }

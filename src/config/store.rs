@@ -1,42 +1,36 @@
 //! Settings of the backing databases: the `[store]` sections of the settings file. Each store serves the keys with one
 //! prefix.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::Deserialize;
 
 use super::error::ConfigError;
 use super::parse;
+use crate::host::redact;
 
 /// Characters to percent-encode in a substituted URL component. The colon is exempt, so that a variable can hold
 /// `host:port`.
 const URL_COMPONENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
 
-/// One store's unvalidated settings.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub(crate) struct StoreSettings {
-    url: String,
-    #[serde(default)]
-    prefix: String,
-    table: Option<String>,
-    key: Option<String>,
-    value: Option<String>,
-    query: Option<String>,
-    content_type: Option<String>,
-    ttl: Option<String>,
-    stale_while_revalidate: Option<String>,
-    stale_if_error: Option<String>,
-    missing_for: Option<String>,
-    timeout: Option<String>,
-    connections: Option<u32>,
-    mode: Option<String>,
-    write_delay: Option<String>,
-    notify: Option<String>,
-}
+/// Defaults of the settings that have one.
+const DEFAULTS: [(&str, &str); 9] = [
+    ("prefix", ""),
+    ("ttl", "10m"),
+    ("stale-while-revalidate", "0s"),
+    ("stale-if-error", "0s"),
+    ("missing-for", "1s"),
+    ("timeout", "3s"),
+    ("connections", "4"),
+    ("mode", "read"),
+    ("write-delay", "200ms"),
+];
+
+/// One store's unvalidated settings, by key.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct StoreSettings(BTreeMap<String, String>);
 
 /// How writes reach the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +80,7 @@ pub(crate) struct StoreConfig {
 
 impl fmt::Debug for StoreSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StoreSettings").field("prefix", &self.prefix).finish_non_exhaustive()
+        f.debug_struct("StoreSettings").field("prefix", &self.value("prefix")).finish_non_exhaustive()
     }
 }
 
@@ -102,83 +96,104 @@ impl fmt::Debug for StoreConfig {
 /// Validates the stores, expanding variables from this process's environment. Prefixes must be unique.
 pub(super) fn checked(stores: Vec<StoreSettings>) -> Result<Vec<StoreConfig>, ConfigError> {
     let mut prefixes = BTreeSet::new();
-    if let Some(duplicate) = stores.iter().find(|store| !prefixes.insert(store.prefix.clone())) {
+    if let Some(duplicate) = stores.iter().find(|store| !prefixes.insert(store.value("prefix"))) {
         let limit = "two stores have this prefix; each needs its own".to_owned();
-        return Err(ConfigError::Invalid { field: "store.prefix", given: duplicate.prefix.clone(), limit });
+        return Err(ConfigError::Invalid { field: "store.prefix", given: duplicate.value("prefix").to_owned(), limit });
     }
     stores.into_iter().map(|store| store.check(|name| std::env::var(name).ok())).collect()
 }
 
-/// Deserialises a single store or a list of stores.
-pub(super) fn read(value: config::Value) -> Result<Vec<StoreSettings>, config::ConfigError> {
-    match value.clone().into_array() {
-        Ok(stores) => stores.into_iter().map(StoreSettings::deserialize).collect(),
-        Err(_) => Ok(vec![StoreSettings::deserialize(value)?]),
-    }
-}
-
 impl StoreSettings {
+    /// Keys of a store in a settings file.
+    pub(crate) const NAMES: [&str; 16] = [
+        "url",
+        "prefix",
+        "table",
+        "key",
+        "value",
+        "query",
+        "content-type",
+        "ttl",
+        "stale-while-revalidate",
+        "stale-if-error",
+        "missing-for",
+        "timeout",
+        "connections",
+        "mode",
+        "write-delay",
+        "notify",
+    ];
+
+    pub(super) fn new(values: BTreeMap<String, String>) -> Result<Self, String> {
+        if values.contains_key("url") { Ok(Self(values)) } else { Err("the key `url` is missing".to_owned()) }
+    }
+
+    /// The value that the settings file gives.
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    pub(crate) fn default_value(name: &str) -> Option<&'static str> {
+        DEFAULTS.iter().find(|(key, _)| *key == name).map(|(_, value)| *value)
+    }
+
+    /// The value of a setting that is required or has a default.
+    fn value(&self, name: &str) -> &str {
+        self.get(name).or(Self::default_value(name)).unwrap_or_default()
+    }
+
+    /// Parses the setting `store.NAME`.
+    fn parsed<T>(&self, field: &'static str, parser: fn(&str) -> parse::Parsed<T>) -> Result<T, ConfigError> {
+        parse::checked(field, self.value(field.trim_start_matches("store.")), parser)
+    }
+
     /// Validates the settings. `variable` looks up an environment variable.
     ///
     /// # Errors
     /// Returns [`ConfigError::Invalid`] for the first invalid setting.
     fn check(self, variable: impl Fn(&str) -> Option<String>) -> Result<StoreConfig, ConfigError> {
-        let invalid =
-            |field, given: String, limit: &str| ConfigError::Invalid { field, given, limit: limit.to_owned() };
-        let lookup = match (self.table, self.key, self.query) {
-            (Some(table), Some(key), None) => Lookup::Table { table, key, value: self.value },
-            (None, None, Some(query)) if self.value.is_none() => Lookup::Query(query),
+        let invalid = |field, given: &str, limit: &str| ConfigError::Invalid {
+            field,
+            given: parse::quoted(given),
+            limit: limit.to_owned(),
+        };
+        let given = |name| self.get(name).map(str::to_owned);
+        let (url, prefix) = (self.value("url"), self.value("prefix"));
+        let lookup = match (given("table"), given("key"), given("value"), given("query")) {
+            (Some(table), Some(key), value, None) => Lookup::Table { table, key, value },
+            (None, None, None, Some(query)) => Lookup::Query(query),
             _ => {
                 let limit =
                     "set either table and key (optionally value, to select one column), or query with $1 for the key";
-                return Err(invalid("store", self.prefix, limit));
+                return Err(invalid("store", prefix, limit));
             }
         };
-        let mode = match self.mode.as_deref().unwrap_or("read") {
+        let mode = match self.value("mode") {
             "read" => StoreMode::Read,
             "write-through" => StoreMode::WriteThrough,
-            "write-behind" => StoreMode::WriteBehind(parse::or_default(
-                "store.write-delay",
-                self.write_delay,
-                "200ms",
-                parse::write_delay,
-            )?),
-            other => {
-                return Err(invalid("store.mode", other.to_owned(), "expected read, write-through or write-behind"));
-            }
+            "write-behind" => StoreMode::WriteBehind(self.parsed("store.write-delay", parse::write_delay)?),
+            other => return Err(invalid("store.mode", other, "expected read, write-through or write-behind")),
         };
         if mode != StoreMode::Read && !matches!(lookup, Lookup::Table { value: Some(_), .. }) {
-            return Err(invalid(
-                "store",
-                self.prefix,
-                "write-through and write-behind require table, key and value (the value column)",
-            ));
+            let limit = "write-through and write-behind require table, key and value (the value column)";
+            return Err(invalid("store", prefix, limit));
         }
-        if self.notify.is_some() && self.url.trim_start().starts_with("sqlite:") {
-            return Err(invalid(
-                "store.notify",
-                self.notify.unwrap_or_default(),
-                "change notifications require PostgreSQL",
-            ));
-        }
-        let span = |field, text: Option<String>, default| parse::or_default(field, text, default, parse::store_span);
-        let connections = self.connections.unwrap_or(4);
-        if !(1..=100).contains(&connections) {
-            return Err(invalid("store.connections", connections.to_string(), "expected a number from 1 to 100"));
+        if let Some(channel) = self.get("notify").filter(|_| url.trim_start().starts_with("sqlite:")) {
+            return Err(invalid("store.notify", channel, "change notifications require PostgreSQL"));
         }
         Ok(StoreConfig {
-            url: expand_variables(&self.url, variable)?,
-            prefix: self.prefix,
+            connections: self.parsed("store.connections", parse::store_connections)?,
+            url: expand_variables(url, variable)?,
+            prefix: prefix.to_owned(),
             lookup,
-            content_type: self.content_type,
-            ttl: parse::or_default("store.ttl", self.ttl, "10m", parse::store_ttl)?,
-            stale_while_revalidate: span("store.stale-while-revalidate", self.stale_while_revalidate, "0s")?,
-            stale_if_error: span("store.stale-if-error", self.stale_if_error, "0s")?,
-            missing_for: span("store.missing-for", self.missing_for, "1s")?,
-            timeout: parse::or_default("store.timeout", self.timeout, "3s", parse::store_timeout)?,
-            connections: connections as usize,
+            content_type: given("content-type"),
+            ttl: self.parsed("store.ttl", parse::store_ttl)?,
+            stale_while_revalidate: self.parsed("store.stale-while-revalidate", parse::store_span)?,
+            stale_if_error: self.parsed("store.stale-if-error", parse::store_span)?,
+            missing_for: self.parsed("store.missing-for", parse::store_span)?,
+            timeout: self.parsed("store.timeout", parse::store_timeout)?,
             mode,
-            notify: self.notify,
+            notify: given("notify"),
         })
     }
 }
@@ -193,7 +208,7 @@ fn expand_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Res
     };
     let (mut out, mut rest) = (String::new(), url.trim());
     while let Some((before, after)) = rest.split_once("${") {
-        let (name, after) = after.split_once('}').ok_or_else(|| invalid("…", "'${' without '}'"))?;
+        let (name, after) = after.split_once('}').ok_or_else(|| invalid(redact::HIDDEN, "'${' without '}'"))?;
         let value =
             variable(name).ok_or_else(|| invalid(&format!("${{{name}}}"), "the environment variable is not set"))?;
         let value = value.trim();

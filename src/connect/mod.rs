@@ -9,11 +9,12 @@
 //! The sub-layers, lowest first. Each uses only earlier ones.
 //!
 //! 1. `options`: servers, credentials, TLS, supported server versions and errors.
-//! 2. `link`: the client's events, and whether the connection is up.
-//! 3. `request`: request-reply, with bundling of small messages.
-//! 4. `connection`: one checked connection, and failover from an isolated server.
-//! 5. `listener`: the separate connection that receives requests from NATS clients that do not use this library.
-//! 6. `pair`: all connections of a process.
+//! 2. `raw`: the NATS protocol without the client library.
+//! 3. `link`: the client's events, whether the connection is up, and its payload limit.
+//! 4. `request`: request-reply, with bundling of small messages and splitting of large ones.
+//! 5. `connection`: one checked connection, and failover from an isolated server.
+//! 6. `listener`: the separate connection that receives requests from NATS clients that do not use this library.
+//! 7. `pair`: all connections of a process.
 #![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never decide ownership.
 
 mod connection;
@@ -21,15 +22,20 @@ mod link;
 mod listener;
 mod options;
 mod pair;
+mod raw;
 mod request;
 
 /// The NATS client, in the version that [`Connections::from_clients`] takes.
 pub use async_nats;
 pub use connection::Connection;
-pub(crate) use listener::{Listener, ListenerSubscription, RawMessage};
+pub(crate) use listener::{Listener, ListenerSubscription};
 #[cfg(feature = "cli")]
 pub(crate) use options::check_version;
 pub(crate) use options::key_loss_warning;
 pub use options::{ConnectError, ConnectOptions, Credentials, SERVER_VERSION_MIN, Tls};
 pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
-pub(crate) use request::{Bundler, ExpectedResponder, InboxError, Outbound, SEND_TIMEOUT};
+pub(crate) use raw::protocol::RawMessage;
+pub(crate) use request::{
+    Bundler, ExpectedResponder, InboxError, Outbound, Reassembly, SEND_TIMEOUT, split_into_parts,
+    subject_of_response_parts,
+};

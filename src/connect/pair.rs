@@ -13,8 +13,8 @@ use super::options::{ConnectError, ConnectOptions};
 /// Maximum number of unread messages buffered per subscription of the data connection.
 pub const SUBSCRIPTION_CAPACITY: usize = 65_536;
 
-/// Number of unanswered heartbeats after which another server is tried. Heartbeats are a sixth of a lease apart. The
-/// lease is not known here, so `reconnect_delay_max`, which should be at most that long, is used as their interval.
+/// Number of unanswered heartbeats after which another server is tried. Heartbeats are a sixth of a lease apart. If
+/// the lease is not known, `reconnect_delay_max`, which should be at most that long, is used as their interval.
 const MISSED_HEARTBEATS_MAX: u32 = 2;
 
 /// Two connections to the same servers. Cheap to clone; closed when the last clone is dropped.
@@ -45,12 +45,21 @@ impl Connections {
     /// # Errors
     /// [`ConnectError`] if either connection fails. The message suggests a remedy.
     pub async fn open(options: &ConnectOptions) -> Result<Self, ConnectError> {
-        let options_for = |role: &str| ConnectOptions { name: format!("{} {role}", options.name), ..options.clone() };
+        Self::open_with_heartbeat_interval(options, options.reconnect_delay_max).await
+    }
+
+    /// Like `open`, for a known interval between heartbeats.
+    pub(crate) async fn open_with_heartbeat_interval(
+        options: &ConnectOptions,
+        heartbeat_interval: Duration,
+    ) -> Result<Self, ConnectError> {
+        let name = |role: &str| format!("{} {role}", options.name);
+        let options_for = |role: &str| ConnectOptions { name: name(role), ..options.clone() };
         let data_options = ConnectOptions { subscription_capacity: SUBSCRIPTION_CAPACITY, ..options_for("data") };
-        let (data, heartbeat) =
-            (Connection::open(&data_options).await?, Connection::open(&options_for("heartbeat")).await?);
-        spawn_failover_monitor(&heartbeat, &data, options.reconnect_delay_max.saturating_mul(MISSED_HEARTBEATS_MAX));
-        let listener = Some(Listener::new(data.clone(), options_for("requests")));
+        let data = Connection::open(&data_options).await?;
+        let heartbeat = Connection::open_for_heartbeats(&options_for("heartbeat")).await?;
+        spawn_failover_monitor(&heartbeat, &data, heartbeat_interval.saturating_mul(MISSED_HEARTBEATS_MAX));
+        let listener = Listener::beside(&data, name("requests"));
         Ok(Self { data, heartbeat, listener, reconnect_delay_max: options.reconnect_delay_max })
     }
 
@@ -59,6 +68,8 @@ impl Connections {
     ///
     /// `async_nats` drops a connection when it receives a message that it cannot parse, such as one whose subject is
     /// not UTF-8, and any client can send one. Connections from [`Self::open`] isolate other traffic from this failure.
+    ///
+    /// The clients do not learn an account's `max_payload`, so it must not be lower than the server's.
     ///
     /// The caller must log the clients' events (server errors, dropped messages). Both clients should attempt to
     /// reconnect at least every sixth of the lease (`reconnect_delay_callback`), and `data` should have a
@@ -91,12 +102,32 @@ impl Connections {
         self.listener.clone()
     }
 
+    /// Why an inbox, or a subscription to a subject that starts with `prefix`, is currently missing on any connection.
+    /// Ignores a subject for which `is_optional` holds, if it is known to be only over `max_subscriptions`.
+    pub(crate) fn lost_subscription(&self, prefix: &str, is_optional: impl Fn(&str) -> bool) -> Option<String> {
+        let of_clients = [&self.data, &self.heartbeat].iter().find_map(|client| client.lost_subscription(prefix));
+        of_clients.or_else(|| self.listener.as_ref()?.lost_subscription(prefix, is_optional))
+    }
+
+    /// Checks that the server allows `count` more subscriptions for plain NATS clients. Passes if that cannot be found
+    /// out.
+    pub(crate) async fn check_subscription_limit(&self, count: usize) -> Result<(), ConnectError> {
+        let Some(listener) = &self.listener else { return Ok(()) };
+        match listener.try_subscriptions(count).await {
+            Some(accepted) if accepted < count => Err(ConnectError::Client(format!(
+                "NATS accepted only {accepted} of the {count} subscriptions that this node needs on one connection: \
+                 raise max_subscriptions for the server, account or user"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Maximum delay between reconnect attempts.
     pub fn reconnect_delay_max(&self) -> Duration {
         self.reconnect_delay_max
     }
 
-    /// Maximum message size that the server accepts, in bytes.
+    /// Maximum message size in bytes. See [`Connection::max_payload`].
     pub fn max_payload(&self) -> usize {
         self.data.max_payload()
     }

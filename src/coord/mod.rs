@@ -16,7 +16,7 @@ mod ring_config;
 mod store;
 
 pub use record_watcher::{ReadMetaError, RecordEvent, RecordWatcher, Update, read_meta};
-pub(crate) use record_watcher::{read_entry, read_leases, read_records};
+pub(crate) use record_watcher::{read_entry, read_leases, read_meta_value, read_records};
 pub use records::{
     Claim, ClaimState, FORMAT, Key, Lease, LeaseState, Member, MemberState, Meta, PlanMember, PlanRecord,
     PlanReservation, PriorKnowledge, Record, RecordError, RejoinInfo,

@@ -213,6 +213,13 @@ pub(crate) async fn read_leases(store: &dyn Store, scope: WatchScope) -> Result<
 /// # Errors
 /// [`ReadMetaError`] if the store does not respond or the record cannot be decoded.
 pub async fn read_meta(store: &dyn Store) -> Result<Option<(Revision, Meta)>, ReadMetaError> {
+    Ok(read_meta_value(store).await?.map(|(revision, meta, _)| (revision, meta)))
+}
+
+/// Like [`read_meta`], with the stored value, which may have fields that `Meta` lacks.
+pub(crate) async fn read_meta_value(
+    store: &dyn Store,
+) -> Result<Option<(Revision, Meta, bytes::Bytes)>, ReadMetaError> {
     let store_error = |reason: String| ReadMetaError::Store(reason);
     let read = tokio::time::timeout(READ_TIMEOUT, store.meta()).await;
     let found = read.map_err(|_| store_error(format!("no response within {READ_TIMEOUT:?}")))?;
@@ -221,7 +228,7 @@ pub async fn read_meta(store: &dyn Store) -> Result<Option<(Revision, Meta)>, Re
         return Ok(None);
     };
     match Record::decode(&Key::Meta, &value) {
-        Ok(Record::Meta(meta)) => Ok(Some((revision, meta))),
+        Ok(Record::Meta(meta)) => Ok(Some((revision, meta, value))),
         Ok(_) => Ok(None),
         Err(error) => Err(ReadMetaError::Unreadable(error.to_string())),
     }

@@ -163,7 +163,7 @@ pub struct Member {
     pub weight: u32,
     /// Its HTTP address, if any.
     pub http: Option<String>,
-    /// The program's version.
+    /// The program's version. Any build metadata, after a `+`, lists the member's capabilities.
     pub version: String,
     /// Partitions that this node failed to start. They are not assigned to it until it removes them from the list.
     pub excluded: Vec<PartitionId>,

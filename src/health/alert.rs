@@ -52,6 +52,18 @@ pub enum AlertKind {
     NodeDegraded,
     /// Persistence is failing: a node cannot write to its data directory.
     KeepFailing,
+    /// A node keeps failing soon after it starts. The coordinator raises this alert, and the detail names the node.
+    CrashLoop,
+    /// The nodes have different lease durations. The coordinator raises this alert.
+    LeasesDiffer,
+    /// A node could not use files in its data directory, and has moved them aside.
+    UnusedFiles,
+    /// A node cannot write its events to the journal.
+    JournalFailing,
+    /// A node is connected to NATS, but requests do not reach it or its responses are lost.
+    SelfProbeFailing,
+    /// The service's `restore`, `on_own` or `snapshot` fails on a node.
+    HookFailing,
 }
 
 impl AlertKind {
@@ -67,6 +79,12 @@ impl AlertKind {
         Self::DatabaseBehind,
         Self::NodeDegraded,
         Self::KeepFailing,
+        Self::CrashLoop,
+        Self::LeasesDiffer,
+        Self::UnusedFiles,
+        Self::JournalFailing,
+        Self::SelfProbeFailing,
+        Self::HookFailing,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -82,6 +100,12 @@ impl AlertKind {
             Self::DatabaseBehind => "database-behind",
             Self::NodeDegraded => "node-degraded",
             Self::KeepFailing => "keep-failing",
+            Self::CrashLoop => "crash-loop",
+            Self::LeasesDiffer => "leases-differ",
+            Self::UnusedFiles => "unused-files",
+            Self::JournalFailing => "journal-failing",
+            Self::SelfProbeFailing => "self-probe-failing",
+            Self::HookFailing => "hook-failing",
         }
     }
 
@@ -99,7 +123,11 @@ impl AlertKind {
             Self::ClusterUnhealthy | Self::MemoryShort | Self::HotKey | Self::DatabaseBehind => 10,
             // These conditions are already measured over a time window.
             Self::LeaseMarginLow | Self::NodeDegraded => 0,
-            Self::KeepFailing => 1,
+            Self::KeepFailing | Self::UnusedFiles => 1,
+            Self::CrashLoop | Self::LeasesDiffer => 0,
+            Self::JournalFailing => 10,
+            Self::SelfProbeFailing => 1,
+            Self::HookFailing => 0,
         })
     }
 
@@ -120,9 +148,13 @@ impl AlertKind {
                 "check the database; until it recovers, writes queue in memory and uncached keys may fail to load"
             }
             Self::NodeDegraded => "give the node more CPU or memory, add nodes, or check its log for errors",
-            Self::KeepFailing => {
-                "check free space and permissions of --data-dir; restart the node if it failed at startup"
-            }
+            Self::KeepFailing => "check free space and permissions of --data-dir, and the limit on open files",
+            Self::UnusedFiles => "if entries are missing, run 'nats-ring restore DIR'; then delete the directory",
+            Self::CrashLoop => "read the log of the failing node; if it will not return, run 'nats-ring forget NODE'",
+            Self::LeasesDiffer => "restart nodes until all have the same --lease",
+            Self::JournalFailing => "check JetStream, the NATS account's storage quota and this user's permissions",
+            Self::SelfProbeFailing => "check the permissions and max_subscriptions of the node's NATS user",
+            Self::HookFailing => "find the error in the node's log; if a deployment caused it, roll the node back",
         }
     }
 }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use rustix::time::{ClockId, clock_gettime};
+use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::host::container;
 use crate::types::Time;
@@ -27,36 +29,58 @@ impl Usage {
     }
 }
 
+/// Usage is reported as 0 until the limits have been read.
+#[derive(Default)]
 struct ResourceLimits {
     cores: f64,
     memory_bytes: Option<u64>,
-    read_at: Time,
 }
 
 impl ResourceLimits {
-    fn read(now: Time) -> Self {
+    /// Blocks: cgroup files share a lock with the container runtime, which may also serve `/proc/meminfo` itself.
+    fn read() -> Self {
         let memory_bytes = container::memory_limit().into_iter().chain(container::machine_memory_bytes()).min();
-        Self { cores: container::cores(), memory_bytes, read_at: now }
+        Self { cores: container::cores(), memory_bytes }
     }
 }
 
 /// Samples resource usage. Each CPU reading covers the time since the previous one.
 pub(crate) struct Meter {
     limits: ResourceLimits,
+    /// The read of the limits that is in progress, and when the latest one started.
+    refresh: Option<JoinHandle<ResourceLimits>>,
+    refreshed_at: Time,
     last_read_at: Time,
     /// The CPU time of the process at `last_read_at`.
     last_cpu_time: Duration,
 }
 
 impl Meter {
+    /// Must be called within a runtime.
     pub(crate) fn new(now: Time) -> Self {
-        Self { limits: ResourceLimits::read(now), last_read_at: now, last_cpu_time: process_cpu_time() }
+        Self {
+            limits: ResourceLimits::default(),
+            refresh: Some(spawn_blocking(ResourceLimits::read)),
+            refreshed_at: now,
+            last_read_at: now,
+            last_cpu_time: process_cpu_time(),
+        }
+    }
+
+    fn refresh_limits(&mut self, now: Time) {
+        if let Some(result) = self.refresh.as_mut().and_then(FutureExt::now_or_never) {
+            self.refresh = None;
+            if let Ok(limits) = result {
+                self.limits = limits;
+            }
+        }
+        if self.refresh.is_none() && now.since(self.refreshed_at) >= LIMITS_REFRESH_INTERVAL {
+            (self.refresh, self.refreshed_at) = (Some(spawn_blocking(ResourceLimits::read)), now);
+        }
     }
 
     pub(crate) fn read(&mut self, now: Time) -> Usage {
-        if now.since(self.limits.read_at) >= LIMITS_REFRESH_INTERVAL {
-            self.limits = ResourceLimits::read(now);
-        }
+        self.refresh_limits(now);
         let cpu_time = process_cpu_time();
         let (elapsed, cpu_used) = (now.since(self.last_read_at), cpu_time.saturating_sub(self.last_cpu_time));
         (self.last_read_at, self.last_cpu_time) = (now, cpu_time);

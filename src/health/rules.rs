@@ -71,6 +71,18 @@ pub(crate) struct RingSignals {
     pub(crate) lease: Duration,
     /// The reason that replicas cannot be written to the data directory.
     pub(crate) persistence_error: Option<String>,
+    /// The nodes that keep failing soon after they start. Set on the coordinator only.
+    pub(crate) crash_loops: Option<String>,
+    /// The members' lease durations, if they differ. Set on the coordinator only.
+    pub(crate) lease_difference: Option<String>,
+    /// Where the files are that the node moved aside.
+    pub(crate) unused_files: Option<String>,
+    /// The reason that the last write to the journal failed.
+    pub(crate) journal_error: Option<String>,
+    /// The reason that the node cannot be reached over NATS.
+    pub(crate) self_probe_failure: Option<String>,
+    /// The recent failures of the service's hooks.
+    pub(crate) hook_failures: Option<String>,
 }
 
 /// One second's sample.
@@ -120,6 +132,12 @@ impl AlertRules {
             AlertKind::DatabaseBehind => vitals.database_trouble.clone(),
             AlertKind::NodeDegraded => load.degraded.clone(),
             AlertKind::KeepFailing => ring.persistence_error.clone(),
+            AlertKind::CrashLoop => ring.crash_loops.clone(),
+            AlertKind::LeasesDiffer => ring.lease_difference.clone(),
+            AlertKind::UnusedFiles => ring.unused_files.clone(),
+            AlertKind::JournalFailing => ring.journal_error.clone(),
+            AlertKind::SelfProbeFailing => ring.self_probe_failure.clone(),
+            AlertKind::HookFailing => ring.hook_failures.clone(),
         };
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }

@@ -1,4 +1,4 @@
-//! Container memory and CPU limits.
+//! Container memory and CPU limits, and the limit on file descriptors.
 //!
 //! Reads the Linux cgroups (v2 and v1) of the process. The effective limit is the lowest of its own cgroup and all
 //! ancestors. It is `None` if there is no limit, or on other systems.
@@ -17,6 +17,25 @@ pub(crate) fn is_container() -> bool {
     has_marker_file || ["KUBERNETES_SERVICE_HOST", "container"].iter().any(|name| std::env::var_os(name).is_some())
 }
 
+/// The number of files and sockets that this process may have open. `None` if there is no limit.
+#[cfg(feature = "http")]
+pub(crate) fn descriptor_limit() -> Option<u64> {
+    rustix::process::getrlimit(rustix::process::Resource::Nofile).current
+}
+
+/// Raises the soft limit on file descriptors to the hard limit. A failure leaves the limit unchanged.
+#[cfg(feature = "cli")]
+pub(crate) fn raise_descriptor_limit() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    /// The most that macOS accepts, even if the hard limit is higher.
+    const MACOS_OPEN_MAX: u64 = 10_240;
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let raise_to = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum });
+    if raise_to(maximum).is_err() && current.is_some_and(|current| current < MACOS_OPEN_MAX) {
+        let _ = raise_to(Some(MACOS_OPEN_MAX));
+    }
+}
+
 /// The container's memory limit, in bytes.
 pub(crate) fn memory_limit() -> Option<u64> {
     let cgroups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
@@ -28,7 +47,8 @@ pub(crate) fn machine_memory_bytes() -> Option<u64> {
     field_bytes(&std::fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")
 }
 
-/// The resident set size of this process.
+/// The resident set size of this process. Unlike the limits, it comes from counters that the kernel reads without
+/// waiting, so a runtime thread may call this.
 pub(crate) fn resident_bytes() -> Option<u64> {
     field_bytes(&std::fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
 }

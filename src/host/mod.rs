@@ -1,6 +1,9 @@
 //! Reads what the host provides: the container's resource limits, and the files that users name in settings.
+//! `redact` keeps the secrets in those settings out of messages.
 
 pub(crate) mod container;
 pub(crate) mod pem;
+#[cfg(any(feature = "sqlite", feature = "postgres"))]
+pub(crate) mod redact;
 #[cfg(any(feature = "nkeys", feature = "cli"))]
 pub(crate) mod text_file;

@@ -93,15 +93,15 @@ impl Journal {
         let start = query.cursor.map_or(JournalStart::At(query.since), JournalStart::After);
         let Some(mut reader) = self.stream.read(start, &subject_filter).await.map_err(read_error)? else {
             let message = format!(
-                "ring '{}' has no journal: start its nodes with --journal 7d (if they already have that flag, their \
-                 logs say why the 64 MiB stream could not be created)",
+                "ring '{}' has no journal: start its nodes with --journal 7d (if they already have that flag, \
+                 'nats-ring alerts' says why the stream cannot be created)",
                 self.stream.ring()
             );
             return Err(ServiceError::new(ErrorCode::NotFound, message));
         };
-        let page = self.scan_page(&mut reader, query).await.map_err(read_error)?;
+        let page = self.scan_page(&mut reader, query).await;
         reader.close().await;
-        Ok(page)
+        page.map_err(read_error)
     }
 
     async fn scan_page(&self, reader: &mut StreamReader, query: &JournalQuery) -> Result<JournalPage, StoreError> {

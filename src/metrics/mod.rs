@@ -9,6 +9,7 @@ mod process;
 mod recorder;
 mod requests;
 mod sampled;
+pub(crate) mod traffic;
 
 pub use labels::{Hook, MoveOutcome, RequestOutcome};
 pub use recorder::Metrics;

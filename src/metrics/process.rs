@@ -4,8 +4,8 @@
 
 use std::sync::OnceLock;
 
-use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::metrics::info::Info;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 
 use super::labels::PREFIX;
@@ -23,13 +23,15 @@ pub(super) fn registry() -> Registry {
         let help = "Start time of the process since the Unix epoch";
         registry.register_with_unit("process_start_time", help, Unit::Seconds, start);
     }
-    let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
-    registry.sub_registry_with_prefix(PREFIX).register("build", "Version of nats-ring", build);
+    // A gauge, because the Prometheus text format, which `promtool check metrics` expects, has no info type.
+    let build = Family::<[(&str, &str); 1], Gauge>::default();
+    build.get_or_create(&[("version", env!("CARGO_PKG_VERSION"))]).set(1);
+    registry.sub_registry_with_prefix(PREFIX).register("build_info", "Version of nats-ring", build);
     registry
 }
 
 /// Process start in seconds since the Unix epoch: the boot time plus the process's start offset. Computed once.
-fn start_seconds() -> Option<f64> {
+pub(super) fn start_seconds() -> Option<f64> {
     static START: OnceLock<Option<f64>> = OnceLock::new();
     *START.get_or_init(|| {
         let (system_stat, process_stat) =

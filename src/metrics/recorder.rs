@@ -12,6 +12,7 @@ use super::labels::{Hook, MoveOutcome, PREFIX, RequestOutcome};
 use super::process;
 use super::requests::RequestMetrics;
 use super::sampled::{Gauges, SampledMetric};
+use super::traffic::TrafficMetrics;
 
 const PAUSE_BUCKETS_SECONDS: [f64; 11] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 const MOVE_BUCKETS_SECONDS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 15.0, 60.0];
@@ -53,6 +54,9 @@ impl Metrics {
         let mut registry = Registry::with_prefix(PREFIX);
         let requests = RequestMetrics::new(operations);
         registry.register_collector(Box::new(requests.clone()));
+        registry.register_collector(Box::new(TrafficMetrics));
+        // Read `/proc/stat` now instead of during a scrape: some container runtimes serve it from another process.
+        process::start_seconds();
         let moves =
             register_family(&mut registry, "moves", MOVES_HELP, "end", MoveOutcome::ALL.map(MoveOutcome::label));
         let hooks = register_family(&mut registry, "hook_failures", HOOKS_HELP, "hook", Hook::ALL.map(Hook::label));

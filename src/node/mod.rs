@@ -40,6 +40,8 @@ pub use base::{
 pub use driver::NodeError;
 pub use handle::{DEFAULT_LEASE, NodeBuilder, Queries, Ring, StartError, WeakRing};
 pub use membership::MetaError;
+#[cfg(feature = "cli")]
+pub(crate) use persistence::UnusedFiles;
 
 /// The former name of [`FullSyncLimits`].
 #[doc(hidden)]

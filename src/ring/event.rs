@@ -32,7 +32,7 @@ pub enum Origin {
     Takeover,
     /// The previous owner handed it off.
     Switch,
-    /// This node reclaimed it after abandoning its own handoff.
+    /// This node reclaimed it after abandoning its own handoff, or because the target failed to start it.
     Abandoned,
 }
 

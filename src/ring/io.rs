@@ -28,8 +28,8 @@ pub struct Offer {
     pub revision: Revision,
     /// The current owner.
     pub from: NodeId,
-    /// The in-sync set for the target's claim to record, including the target. Empty if the state was transferred
-    /// instead.
+    /// The nodes with the state, for the target's claim to record: the in-sync set, or the target and an unreplicated
+    /// owner, which keeps its state while the claim lists it. Empty if only the target will have the state.
     pub replicas: Vec<NodeId>,
 }
 
@@ -342,6 +342,9 @@ pub enum Action {
         wanted: bool,
     },
     /// Stream the partition's state to the target, or wait until the target has it. Yields [`Input::Transferred`].
+    ///
+    /// The machine sets no deadline for a stream. The driver must fail it once `snapshot` has produced nothing for
+    /// `hook_limit`, or a chunk has gone unacknowledged for `move_timeout`.
     Transfer {
         /// The partition.
         partition: PartitionId,

@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use super::view::View;
 use crate::coord::{Claim, ClaimState, PlanRecord, RingConfig, Update};
-use crate::types::{Epoch, Generation, Incarnation, NodeName, PartitionId};
+use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId};
 
 /// The newest records seen by any incarnation of this process, or loaded from an earlier process's files. The fields
 /// are a persisted format.
@@ -63,6 +64,25 @@ impl MetadataBackup {
             self.config = Some(config.record.clone());
         }
         self
+    }
+
+    /// The newest known claim of a partition.
+    pub(crate) fn claim(&self, partition: PartitionId) -> Option<&Claim> {
+        self.claims.get(&partition).map(|known| &known.claim)
+    }
+
+    /// Whether `node` is in the partition's in-sync set, and no other node serves the partition.
+    pub(crate) fn depends_on(&self, partition: PartitionId, node: &NodeName) -> bool {
+        self.claim(partition).is_some_and(|claim| {
+            let is_member = claim.replicas.iter().chain([&claim.owner]).any(|id| id.node == *node);
+            is_member && claim.holder().is_none_or(|holder| holder.node == *node)
+        })
+    }
+
+    /// The node whose incarnation has this ID, if it was the last owner of any released partition.
+    pub(crate) fn releaser(&self, incarnation: Uuid) -> Option<&NodeId> {
+        let released = self.claims.values().map(|known| &known.claim).filter(|claim| claim.holder().is_none());
+        released.map(|claim| &claim.owner).find(|owner| owner.incarnation.id == incarnation)
     }
 
     /// Whether this backup has a claim of `generation` that is missing from the store's `records`, or is outdated

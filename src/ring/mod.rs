@@ -5,6 +5,7 @@
 //!
 //! An embedder needs only [`Event`], the types in its variants, and [`Timing`].
 
+mod congestion;
 mod event;
 mod io;
 mod lease;
@@ -16,6 +17,7 @@ mod report;
 mod settings;
 mod view;
 
+pub(crate) use congestion::{CongestionWindow, Priority};
 pub use event::{Event, MemberChange, Origin, RemovalReason, ReservationEnd};
 pub(crate) use event::{RESTORE_FAILED, SNAPSHOT_FAILED};
 pub use io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId};

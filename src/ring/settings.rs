@@ -65,21 +65,21 @@ pub struct Timing {
     /// The lease duration. The node sends a heartbeat every sixth of it, acts for three quarters of it, and can be
     /// evicted after all of it.
     pub lease: Duration,
-    /// How long the coordinator waits for more joining nodes before it plans.
+    /// How long the coordinator waits for more joining nodes before it plans. It waits longer if ten or more join.
     pub join_debounce: Duration,
-    /// How long a partition may stay parked in a handoff before the handoff is abandoned.
+    /// How long a handoff may make no progress before it is abandoned. Time in the service's hooks does not count.
     pub move_timeout: Duration,
     /// How long a hook may run before it is reported as slow.
     pub hook_slow: Duration,
-    /// How long a hook may run before the node gives up its lease.
+    /// How long a hook may run before the node gives up its lease. A `snapshot` is cancelled instead.
     pub hook_limit: Duration,
     /// Minimum time for which a leaving node keeps forwarding after it has handed off everything.
     pub linger: Duration,
     /// Time limit, at the end of a drain, for ending all subscriptions and notifying all peers.
     pub let_go_limit: Duration,
-    /// Time limit for a whole drain.
+    /// How long a drain may go without progress: a handoff, a replaced replica, or more data sent by this node.
     pub drain_timeout: Duration,
-    /// Maximum number of concurrent handoffs from one node.
+    /// Maximum number of concurrent handoffs from one node. A large or overloaded ring runs fewer.
     pub parallel_moves: usize,
     /// Initial delay after a failed `on_own` or an abandoned handoff; doubles up to [`Timing::backoff_max`].
     pub backoff: Duration,
@@ -124,6 +124,12 @@ impl Timing {
     #[doc(hidden)]
     pub fn act(&self) -> Duration {
         self.lease * 3 / 4
+    }
+
+    /// Whether a heartbeat that was acknowledged with only `margin` left to act is a sign of overload. A prompt one
+    /// leaves 7/12 of the lease.
+    pub(crate) fn is_margin_low(&self, margin: Duration) -> bool {
+        margin < self.lease / 3
     }
 
     /// How long after sending an acknowledged heartbeat a suspended node may serve requests that its followers confirm:

@@ -4,6 +4,7 @@
 //! from the view proves nothing. Decisions based on the view must therefore be committed by compare-and-set.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crate::coord::{Claim, Key, Lease, LeaseState, Member, PlanRecord, Record, Revision, RingConfig, Update};
 use crate::types::guard::{self, Guard};
@@ -218,6 +219,12 @@ impl View {
     pub(crate) fn holds_lease(&self, node: &NodeName, incarnation: Incarnation) -> bool {
         let lease = self.leases.get(node).map(|seen| &seen.record);
         lease.is_some_and(|lease| lease.state == LeaseState::Live && lease.incarnation == incarnation)
+    }
+
+    /// The duration of this incarnation's lease, if that lease has been seen.
+    pub(crate) fn lease_duration(&self, node: &NodeName, incarnation: Incarnation) -> Option<Duration> {
+        let seen = self.leases.get(node).filter(|seen| seen.record.incarnation == incarnation)?;
+        Some(Duration::from_millis(seen.record.lease_ms))
     }
 
     /// The plan member that has this incarnation's replicas: the incarnation itself, or a later one that retained its

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use crate::replica::ReplicatedChange;
-use crate::types::{Consistency, NodeName, Version};
+use crate::types::{Capability, Consistency, NodeName, Version};
 
 /// The replication state of a partition. See the example of [`ChangeLog`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +76,13 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
     /// [`NotCommitted`] if the grant ends first.
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>>;
 
+    /// Completes when the node's write-ahead log has all changes appended so far. `None` if there is nothing to wait
+    /// for. The ring waits for this before it responds to a request.
+    #[doc(hidden)]
+    fn logged(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
     /// Whether the owner is so far ahead of its replicas that the unreplicated changes use memory needed elsewhere. If
     /// so, the service should slow its writes by waiting for `committed`, even at `eventual`. Defaults to false.
     fn is_far_ahead(&self) -> bool {
@@ -96,6 +103,12 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
     /// lose data that it does not support, so the cache rejects those writes until it is upgraded. Defaults to `None`.
     fn outdated(&self) -> Option<NodeName> {
         None
+    }
+
+    /// Returns a member of the ring that lacks `capability`, if there is one. Defaults to [`ChangeLog::outdated`].
+    #[doc(hidden)]
+    fn member_without(&self, _capability: Capability) -> Option<NodeName> {
+        self.outdated()
     }
 
     /// Waits until every replica that is in sync at the time of the call confirms that it still follows this grant's

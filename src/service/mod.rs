@@ -192,12 +192,14 @@ pub type CopyChunks = Box<dyn Iterator<Item = Result<Bytes, BoxError>> + Send>;
 /// - [`snapshot`](Self::snapshot) exports a partition's state during a handoff.
 /// - [`restore`](Self::restore) imports that state on the new owner.
 ///
-/// Keep a partition's state through `on_release`, because `snapshot` follows it and the handoff may still be abandoned.
-/// Drop the state in [`discard`](Self::discard).
+/// Keep a partition's state through `on_release`, and through the `snapshot` that follows it. If the handoff is
+/// abandoned, or the new owner fails to start the partition, `on_own` is called here again at a higher epoch, without
+/// `restore`. Drop the state in [`discard`](Self::discard).
 ///
 /// Without replication, a handoff calls `on_release` and then `snapshot` on the old owner, followed by `restore` and
 /// then `on_own` on the new owner. For each partition, these four hooks never overlap and are called in epoch order.
-/// Each has a deadline (`hook_limit`): a hook that hangs is reported, and the node then gives up its lease.
+/// A slow hook delays the handoff for up to `hook_limit`, which `restore` shares with `on_own`. At that limit
+/// `snapshot` is cancelled, and any other hook makes the node give up its lease. A panic counts as an error.
 ///
 /// ```
 /// use nats_ring::{Bytes, Grant, Request, Service, ServiceError, async_trait};
@@ -234,7 +236,8 @@ pub trait Service: Send + Sync + 'static {
     /// default.
     ///
     /// # Errors
-    /// An error makes the node release the partitions.
+    /// An error makes the node release the partitions. After a handoff, the previous owner resumes with the state that
+    /// it handed off, so changes that `on_own` made to that state are lost.
     async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
         let _ = grants;
         Ok(())
@@ -341,6 +344,9 @@ pub trait Service: Send + Sync + 'static {
     ///
     /// During a rolling upgrade, the receiver may run an older or newer program. Start with a format version, so that
     /// it can reject state that it would misread.
+    ///
+    /// # Errors
+    /// An error, or waiting `hook_limit` for this call or for a chunk, abandons the handoff. It is retried later.
     async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
         let _ = (grant, max_bytes);
         Ok(Box::pin(futures::stream::empty()))
@@ -355,6 +361,9 @@ pub trait Service: Send + Sync + 'static {
     /// Imports the state of a handed-off partition, replacing any existing state. Called before `on_own` for the same
     /// grant. `waited` is the time since the last chunk was read from the old owner's [`Service::snapshot`], excluding
     /// one message's transit time.
+    ///
+    /// # Errors
+    /// An error makes the node release the partition, and the previous owner resumes with its state.
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
         let _ = (grant, chunks, waited);
         Ok(())
@@ -383,6 +392,8 @@ pub trait Service: Send + Sync + 'static {
 
     /// Called when this node stops owning the partition but keeps its state as a replica. The replica then either
     /// follows the new owner, or becomes authoritative again at this node's next `on_own`.
+    ///
+    /// Without replication, it is called only before an `on_own` that resumes with the state kept from a handoff.
     fn follow(&self, partition: PartitionId) {
         let _ = partition;
     }
@@ -463,9 +474,9 @@ pub trait Service: Send + Sync + 'static {
         let _ = journal;
     }
 
-    /// Called when a handoff or loss is complete and the partition's state can be dropped. A replicated service gets
-    /// [`Service::clear`] instead, except when the node's incarnation ends: this method is then called for many
-    /// partitions concurrently.
+    /// Called when the partition's state can be dropped: the new owner has started it, or it was lost. A replicated
+    /// service gets [`Service::clear`] instead, except when the node's incarnation ends: this method is then called for
+    /// many partitions concurrently.
     async fn discard(&self, partition: PartitionId) {
         let _ = partition;
     }

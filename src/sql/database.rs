@@ -11,6 +11,7 @@ use super::driver::Postgres;
 use super::driver::Sqlite;
 use super::model::DatabaseError;
 use crate::cache::CacheClient;
+use crate::host::redact;
 use crate::service::BoxError;
 
 /// A database that connects on first use. Clones share its connections.
@@ -59,7 +60,7 @@ impl Database {
         match url.split_once(':') {
             Some(("sqlite", path)) => Self::sqlite(path, connections),
             Some(("postgres" | "postgresql", _)) => Self::postgres(url, connections),
-            _ => Err(DatabaseError::Address(redact_url(url))),
+            _ => Err(DatabaseError::Address(redact::url(url))),
         }
     }
 
@@ -80,8 +81,17 @@ impl Database {
 
     #[cfg(feature = "postgres")]
     fn postgres(url: &str, connections: usize) -> Result<Self, DatabaseError> {
-        let engine = Engine::Postgres(Arc::new(Postgres::new(url, connections).map_err(DatabaseError::Invalid)?));
-        Ok(Self { engine, name: redact_url(url) })
+        let url = escape_query(url);
+        let postgres = Postgres::new(&url, connections).map_err(|reason| {
+            // An unescaped character can turn the rest of a password into an option, which the client would name.
+            let may_quote_password = url.contains("password=") || url.matches('@').count() > 1;
+            if may_quote_password && reason.contains("unknown option") {
+                return "it has an unknown option; in a password, write '&' as %26 and '@' as %40".to_owned();
+            }
+            reason
+        });
+        let engine = Engine::Postgres(Arc::new(postgres.map_err(DatabaseError::Invalid)?));
+        Ok(Self { engine, name: redact::url(&url) })
     }
 
     #[cfg(not(feature = "postgres"))]
@@ -119,15 +129,18 @@ impl Database {
     }
 }
 
-/// Removes the password and query string from a URL, for display.
-fn redact_url(url: &str) -> String {
-    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
-    let redacted = match rest.rsplit_once('@') {
-        Some((login, location)) => format!("{}@{location}", login.split(':').next().unwrap_or_default()),
-        None => rest.to_owned(),
-    };
-    let redacted = redacted.split('?').next().unwrap_or_default().to_owned();
-    if scheme.is_empty() { redacted } else { format!("{scheme}://{redacted}") }
+/// Percent-encodes each `@` in the query string of a URL. The client ends the login at the first `@` wherever it is, so
+/// it would take the `b` of `postgres://db/shop?password=a@b` for the host.
+#[cfg(feature = "postgres")]
+fn escape_query(url: &str) -> String {
+    let Some((base, query)) = url.split_once('?') else { return url.to_owned() };
+    let location = base.split_once("://").map_or(base, |(_, rest)| rest);
+    let location = location.split_once('@').map_or(location, |(_, rest)| rest);
+    // Otherwise the `?` is part of a password.
+    let is_query = location.contains('/')
+        && redact::is_location(location)
+        && query.split('@').next().is_some_and(|start| start.contains('='));
+    if is_query { format!("{base}?{}", query.replace('@', "%40")) } else { url.to_owned() }
 }
 
 #[cfg(test)]
@@ -135,10 +148,19 @@ fn redact_url(url: &str) -> String {
 mod tests {
     use super::*;
 
+    #[cfg(feature = "postgres")]
     #[test]
-    fn urls_are_shown_without_secrets_and_invalid_urls_are_rejected() {
-        let redacted = redact_url("postgres://app:p@ss:w0rd@db.example:5432/shop?password=x");
-        assert_eq!(redacted, "postgres://app@db.example:5432/shop");
+    fn an_at_sign_in_a_parameter_does_not_end_the_login() {
+        for url in ["postgres://db/shop?password=a@b", "postgres://app:c@db:1/shop?password=a@b"] {
+            assert_eq!(escape_query(url), url.replace("a@b", "a%40b"));
+        }
+        for url in ["postgres://app:a?b=c@db/shop", "postgres://app:a/b?c=d@db/shop", "postgres://app:1/b?c@db/shop"] {
+            assert_eq!(escape_query(url), url);
+        }
+    }
+
+    #[test]
+    fn invalid_urls_are_rejected() {
         for (url, expected) in [
             ("mysql://db/shop", "sqlite:FILE"),
             ("shop.db", "sqlite:FILE"),

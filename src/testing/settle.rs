@@ -45,7 +45,7 @@ impl SettleCheck<'_> {
         }
         let mut statuses = Vec::with_capacity(nodes.len());
         for node in nodes {
-            let status = node.status();
+            let status = node.serving_status();
             check_idle(&status)?;
             claims.iter().try_for_each(|(partition, claim)| check_agreement(&status, *partition, claim))?;
             statuses.push(status);

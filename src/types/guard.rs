@@ -153,6 +153,10 @@ guards! {
     ///
     /// Without it: a write made after the snapshot is acknowledged and lost.
     FinishRunning = "finish-running",
+    /// A new owner removes the old owner from its claim before serving (`ring::machine::partition::start`).
+    ///
+    /// Without it: the old owner resumes with state that lacks the new owner's writes.
+    NeverServed = "never-served",
     /// A node renews only the lease of its own incarnation (`ring::machine::lifecycle::own_lease`).
     ///
     /// Without it: two processes with one name renew the same lease.

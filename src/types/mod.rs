@@ -3,6 +3,8 @@
 //! This module does no I/O. Identifiers are validated on construction, so they can be used unescaped in a subject, a KV
 //! key or a URL.
 
+mod admission;
+mod capability;
 mod decimal;
 mod error_code;
 #[doc(hidden)]
@@ -21,6 +23,9 @@ mod time;
 mod timeout;
 mod version;
 
+pub(crate) use admission::{AdmissionBudget, BudgetPermit, OVERLOADED_HEADER, Share};
+pub use capability::Capability;
+pub(crate) use capability::{announced_version, release_of};
 pub use decimal::{Decimal, InvalidDecimal};
 pub(crate) use error_code::http_status_of;
 pub use error_code::{ErrorCode, Executed};

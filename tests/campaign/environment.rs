@@ -8,18 +8,30 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
+use serde_json::json;
+use tokio::net::TcpStream;
+
 use crate::checker::ownership::Eviction;
 use crate::clients::{CACHE_RING, Doors, WRITERS_RING};
 use crate::common::http::Http;
 use crate::common::node::NodeProcess;
 use crate::common::proxy::{Link, Proxy};
 use crate::common::sink::program;
+use crate::exhaustion;
+use crate::faulty_node::{self, Hooks};
 use crate::history::{Clock, Moment, nanos};
-use crate::schedule::{CLIENT_LINKS, Direction, Fault, Kind, LEASE, Planned, Topology, first_nodes};
-use crate::servers::Servers;
+use crate::schedule::{
+    CLIENT_LINKS, Direction, Fault, Kind, LEASE, Planned, Stress, StressKind, Topology, first_nodes,
+};
+use crate::servers::{PASSWORD, Servers};
 
 /// Time allowed for the cache ring to recover after all faults are healed: two JetStream elections plus a margin.
 const WHOLE_LIMIT: Duration = Duration::from_secs(40);
+/// How long all nodes may report ready while one of them cannot execute a write.
+const READY_BUT_FAILING_LIMIT: Duration = Duration::from_secs(15);
+/// Number of keys written through each node to show that it serves. They are spread over all owners.
+const PROBE_KEYS: usize = 16;
 /// Time allowed for a node to drain. The node's own limit is 60 s.
 const LEAVE_LIMIT: Duration = Duration::from_secs(75);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -52,6 +64,11 @@ pub struct Ground {
     /// Every node that was ever drained. These names are not reused.
     asked_to_leave: Vec<String>,
     clients: Vec<Vec<Proxy>>,
+    /// The HTTP connections that the current stress holds open.
+    held_connections: Vec<TcpStream>,
+    /// The node with misbehaving hooks that the current stress has started.
+    faulty_node: Option<Member>,
+    data_dirs: tempfile::TempDir,
     pub doors: Doors,
     sink: String,
     logs: PathBuf,
@@ -81,6 +98,9 @@ impl Ground {
             leaving,
             asked_to_leave: Vec::new(),
             clients,
+            held_connections: Vec::new(),
+            faulty_node: None,
+            data_dirs: tempfile::tempdir().unwrap(),
             doors,
             sink,
             logs,
@@ -110,14 +130,17 @@ impl Ground {
     async fn join(&mut self, name: &str) {
         let links = self.servers.proxies().await;
         let lease = format!("{}ms", LEASE.as_millis());
-        let common = ["--node", name, "--nats", &urls(&links), "--lease", &lease].map(str::to_owned);
+        let common = ["--node", name, "--lease", &lease];
         let command = if is_writer(name) {
             let mut command = Command::new(program());
-            command.args(common).args(["--ring", WRITERS_RING, "--sink", &self.sink]);
+            command.args(common).args(["--nats", &urls(&links), "--ring", WRITERS_RING, "--sink", &self.sink]);
             command
         } else {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+            let mut command = exhaustion::limited(env!("CARGO_BIN_EXE_nats-ring"));
             command.args(common).args(["--platform", CACHE_RING, "--http", ":0", "--partitions", "64"]);
+            command.args(["--nats", &urls(&links).replace("://", &format!("://{name}:{PASSWORD}@"))]);
+            command.args(["--memory", "128MiB", "--snapshot-interval", "10s", "--return-delay", "2s"]);
+            command.arg("--data-dir").arg(self.data_dirs.path().join(name));
             command
         };
         let process = NodeProcess::spawn_logging(name, command, Some(&self.logs.join(format!("{name}.log"))));
@@ -203,19 +226,62 @@ impl Ground {
         }
     }
 
+    /// Applies a stress that is expected to last for the time `lasts`.
+    pub async fn apply_stress(&mut self, Stress { kind, node }: &Stress, lasts: Duration) {
+        match kind {
+            StressKind::IdleConnections => {
+                self.held_connections = exhaustion::idle_connections(self.members[node].process.address().await).await;
+            }
+            StressKind::StalledClients => {
+                self.held_connections = exhaustion::stalled_clients(self.members[node].process.address().await).await;
+            }
+            StressKind::DiskFull => exhaustion::set_disk_full(&self.members[node].process, true),
+            StressKind::PermissionRevoked => self.servers.set_may_subscribe(node, false),
+            StressKind::MaxPayloadLowered => self.servers.set_max_payload_lowered(true),
+            StressKind::FailingHooks => self.start_faulty_node(node, Hooks::Fail, lasts).await,
+            StressKind::SlowHooks => self.start_faulty_node(node, Hooks::Slow, lasts).await,
+        }
+    }
+
+    async fn start_faulty_node(&mut self, name: &str, hooks: Hooks, lasts: Duration) {
+        let links = self.servers.proxies().await;
+        let command = faulty_node::command(name, &urls(&links), hooks, lasts + LEASE);
+        let process = NodeProcess::spawn_logging(name, command, Some(&self.logs.join(format!("{name}.log"))));
+        // Its hooks run only once it has joined, which the fault could otherwise prevent.
+        tokio::time::sleep(LEASE / 2).await;
+        self.faulty_node = Some(Member { process, links });
+    }
+
+    /// Ends a stress. A node with misbehaving hooks drains.
+    pub fn end_stress(&mut self, Stress { kind, node }: &Stress) {
+        match kind {
+            StressKind::IdleConnections | StressKind::StalledClients => self.held_connections.clear(),
+            StressKind::DiskFull => exhaustion::set_disk_full(&self.members[node].process, false),
+            StressKind::PermissionRevoked => self.servers.set_may_subscribe(node, true),
+            StressKind::MaxPayloadLowered => self.servers.set_max_payload_lowered(false),
+            StressKind::FailingHooks | StressKind::SlowHooks => {
+                self.faulty_node.take().into_iter().for_each(|member| self.drain(member));
+            }
+        }
+    }
+
     /// Starts a join or a drain without waiting for it to finish.
     pub async fn begin(&mut self, planned: &Planned) {
         match planned {
             Planned::Join(name) => self.join(name).await,
-            Planned::Drain(name) => {
-                let Some(member) = self.members.remove(name) else { return };
-                member.process.sigterm();
-                self.asked_to_leave.push(name.clone());
-                self.leaving.push(member.process);
-                // Keep the node's proxies alive until the round ends.
-                self.clients.push(member.links);
-            }
+            Planned::Drain(name) => self.members.remove(name).into_iter().for_each(|member| self.drain(member)),
         }
+    }
+
+    fn drain(&mut self, Member { process, links }: Member) {
+        if let Some(status) = process.exit_status() {
+            return self.wrong.push(format!("{} ended by itself: {status}", process.name));
+        }
+        process.sigterm();
+        self.asked_to_leave.push(process.name.clone());
+        self.leaving.push(process);
+        // Keep the node's proxies alive until the round ends.
+        self.clients.push(links);
     }
 
     /// Records each unexpected process exit as a violation, and restarts the process.
@@ -228,16 +294,23 @@ impl Ground {
         }
     }
 
-    /// Waits until every cache node is ready and all partitions are served, and returns the time taken. A timeout is
-    /// recorded as a violation.
+    /// Waits until every cache node is ready and executes writes, and returns the time taken. A timeout is recorded as
+    /// a violation.
     pub async fn whole(&mut self) -> Duration {
         let began = Instant::now();
-        let mut last = String::new();
+        let (mut last, mut ready_since) = (String::new(), None);
         while began.elapsed() < WHOLE_LIMIT {
             self.open_doors();
-            match self.missing().await {
-                Some(missing) => last = missing,
-                None => return began.elapsed(),
+            if let Some(missing) = self.missing().await {
+                (last, ready_since) = (missing, None);
+            } else {
+                let ready_since = *ready_since.get_or_insert_with(Instant::now);
+                let Some(failure) = self.failed_write().await else { return began.elapsed() };
+                if ready_since.elapsed() > READY_BUT_FAILING_LIMIT {
+                    self.wrong.push(format!("all nodes are ready, but cannot serve: {failure}"));
+                    return began.elapsed();
+                }
+                last = failure;
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -263,6 +336,22 @@ impl Ground {
             }
         }
         None
+    }
+
+    /// Writes keys at `quorum` through every node, and describes the first failure.
+    async fn failed_write(&self) -> Option<String> {
+        let http = Http::with_limit(Duration::from_secs(2));
+        let doors = self.doors.read().unwrap().clone();
+        let write = async |name: &str, base: &str, number: usize| {
+            let entry = json!({ "key": format!("probe-{number}"), "value": number, "consistency": "quorum" });
+            match http.post(&format!("{base}/set"), &entry).await {
+                Ok(answer) if answer.status < 300 => None,
+                Ok(answer) => Some(format!("{name}: {} {}", answer.status, answer.text())),
+                Err(error) => Some(format!("{name}: {error}")),
+            }
+        };
+        let writes = doors.iter().flat_map(|(name, base)| (0..PROBE_KEYS).map(|number| write(name, base, number)));
+        join_all(writes).await.into_iter().flatten().next()
     }
 
     /// Waits for all draining nodes to exit, and checks their exit codes.

@@ -4,10 +4,11 @@
 //! This is a program: `make faults MINUTES=10 SEED=7` runs [`faults`], and `make busy MINUTES=5` runs [`busy`].
 //! `tests/memory` tests the checker and the schedule.
 //!
-//! - `schedule` generates the faults from a seed. `ground` and `servers` apply them.
+//! - `schedule` generates the faults from a seed. `environment` applies them, using `servers`, `exhaustion` and
+//!   `faulty_node`.
 //! - `clients` and `history` send requests and record responses. `observer` reads the rings' records, bypassing the
 //!   nodes.
-//! - `checker` finds violations, and `plant` injects violations that it must detect.
+//! - `checker` finds violations, and `planted_violations` injects violations that it must detect.
 //! - `report` prints statistics and saves the evidence of a failed run.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods, clippy::print_stderr)]
 
@@ -18,6 +19,8 @@ mod busy;
 mod checker;
 mod clients;
 mod environment;
+mod exhaustion;
+mod faulty_node;
 mod history;
 mod observer;
 mod planted_violations;
@@ -55,6 +58,7 @@ fn main() -> ExitCode {
         Some("faults") => faults(),
         Some("busy") => busy::busy(),
         Some(busy::BURN) => busy::burn(),
+        Some(faulty_node::FAULTY_NODE) => faulty_node::run(),
         other => vec![format!("faults or busy, not {other:?}")],
     };
     wrong.iter().for_each(|why| eprintln!("WRONG: {why}"));
@@ -66,6 +70,7 @@ fn faults() -> Vec<String> {
     let (length, plant) = (minutes(3.0), given::<Plant>("PLANT"));
     let seed = given("SEED").unwrap_or_else(rand::random::<u32>);
     eprintln!("real faults for {length:.0?}: make faults MINUTES={:.1} SEED={seed}", length.as_secs_f64() / 60.0);
+    exhaustion::raise_own_descriptor_limit();
     let rounds = (length.as_secs_f64() / ROUND_MAX.as_secs_f64()).ceil().max(2.0);
     let kept = Kept::under(u64::from(seed));
     let mut summary = Summary::default();

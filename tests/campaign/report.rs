@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::checker::Evidence;
 use crate::history::{Action, Counts, Moment, Outcome as Told};
 use crate::planted_violations::{Plant, Recorded};
-use crate::schedule::{Kind, Planned, Step, Topology};
+use crate::schedule::{Kind, Planned, Step, StressKind, Topology};
 
 /// Maximum number of failure reasons printed.
 const REASONS: usize = 12;
@@ -31,6 +31,7 @@ pub struct Figures {
     /// When the clients stopped.
     pub ended: Moment,
     faults: BTreeMap<Kind, usize>,
+    stresses: BTreeMap<StressKind, usize>,
     /// Longest recovery time for each kind of fault, measured from the end of the fault.
     whole_after: BTreeMap<Kind, Duration>,
     /// Number of unsuccessful operations for each reason.
@@ -56,6 +57,7 @@ impl Figures {
             began,
             ended: began,
             faults: BTreeMap::new(),
+            stresses: BTreeMap::new(),
             whole_after: BTreeMap::new(),
             reasons: BTreeMap::new(),
             joins: 0,
@@ -72,6 +74,9 @@ impl Figures {
 
     pub fn count(&mut self, step: &Step, whole_after: Option<Duration>) {
         *self.faults.entry(step.fault.kind).or_default() += 1;
+        if let Some(stress) = &step.stress {
+            *self.stresses.entry(stress.kind).or_default() += 1;
+        }
         if let Some(whole_after) = whole_after {
             let longest = self.whole_after.entry(step.fault.kind).or_default();
             *longest = whole_after.max(*longest);
@@ -120,6 +125,7 @@ impl Figures {
             100.0 * self.lost.0.as_secs_f64() / self.lost.1.as_secs_f64().max(f64::MIN_POSITIVE)
         );
         eprintln!("  faults: {:?}, joins {}, drains {}", self.faults, self.joins, self.drains);
+        eprintln!("  stresses: {:?}", self.stresses);
         eprintln!(
             "  changes of owner {owners_changed}, of them without a handover {losses}; evictions {evictions}; sink: {} taken, {} refused",
             self.appends.0, self.appends.1

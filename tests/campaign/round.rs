@@ -84,8 +84,12 @@ impl Round {
     async fn step(&self, ground: &mut Ground, step: &Step, now: &Now) -> Option<Duration> {
         let planned = step.planned.as_ref().map_or(String::new(), |planned| format!(", {planned:?}"));
         let (kind, nodes) = (step.fault.kind, step.fault.nodes.join(" "));
-        let what = format!("{kind:?} {nodes}{planned}");
+        let stress = step.stress.as_ref().map(|stress| format!(", {:?} {}", stress.kind, stress.node));
+        let what = format!("{kind:?} {nodes}{planned}{}", stress.unwrap_or_default());
         self.kept.note(&format!("{what}, for {:?}", step.lasts));
+        if let Some(stress) = &step.stress {
+            ground.apply_stress(stress, step.lasts).await;
+        }
         ground.inject(&step.fault, step.lasts).await;
         if let Some(planned) = &step.planned {
             ground.begin(planned).await;
@@ -93,6 +97,9 @@ impl Round {
         *now.lock().unwrap() = (what, ground.names());
         tokio::time::sleep(step.lasts).await;
         ground.heal(&step.fault).await;
+        if let Some(stress) = &step.stress {
+            ground.end_stress(stress);
+        }
         self.kept.note("healed");
         *now.lock().unwrap() = ("none".to_owned(), ground.names());
         let whole_after = if step.patient { Some(ground.whole().await) } else { None };

@@ -3,7 +3,7 @@
 //! Fault kinds are dealt from a shuffled deck, so that even a short round covers most of them. A fault lasts 0.5 to 6 s
 //! and is then healed. Two steps in three wait for recovery, and every step then pauses for 3 to 5 s. Each fault is
 //! thus followed by at least as much healthy time as the downtime it caused. Every eleventh or twelfth fault is a total
-//! NATS outage.
+//! NATS outage. Every second fault coincides with a [`Stress`], dealt from a deck of its own.
 //!
 //! Expected downtime, with a 2 s lease:
 //!
@@ -124,12 +124,44 @@ pub enum Planned {
     Drain(String),
 }
 
+/// The kind of a [`Stress`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StressKind {
+    IdleConnections,
+    StalledClients,
+    DiskFull,
+    PermissionRevoked,
+    MaxPayloadLowered,
+    FailingHooks,
+    SlowHooks,
+}
+
+const STRESSES: &[StressKind] = &[
+    StressKind::IdleConnections,
+    StressKind::StalledClients,
+    StressKind::DiskFull,
+    StressKind::PermissionRevoked,
+    StressKind::MaxPayloadLowered,
+    StressKind::FailingHooks,
+    StressKind::SlowHooks,
+];
+
+/// Resource exhaustion, a configuration reload or a node with misbehaving hooks, for the duration of a fault. None of
+/// them may cause an eviction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stress {
+    pub kind: StressKind,
+    /// A cache node that the step does not otherwise involve. For hooks, the name of an additional node.
+    pub node: String,
+}
+
 /// One fault and the pause after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     pub fault: Fault,
     pub lasts: Duration,
     pub planned: Option<Planned>,
+    pub stress: Option<Stress>,
     /// Whether to wait for recovery before the pause begins.
     pub patient: bool,
     pub rest: Duration,
@@ -146,7 +178,34 @@ pub fn steps(seed: u64, topology: Topology, count: usize) -> Vec<Step> {
     let rng = StdRng::seed_from_u64(seed);
     let (nodes, writers) = first_nodes();
     let mut maker = Maker { rng, topology, named: nodes.len(), nodes, writers, deck: Vec::new() };
-    (0..count).map(|_| maker.step()).collect()
+    let mut stresses = StressDeck { rng: StdRng::seed_from_u64(!seed), deck: Vec::new() };
+    let step = |number: usize| {
+        let running = maker.nodes.clone();
+        let step = maker.step();
+        let spare: Vec<_> =
+            running.iter().filter(|node| maker.nodes.contains(node) && !step.fault.nodes.contains(node)).collect();
+        Step { stress: number.is_multiple_of(2).then(|| stresses.deal(number, &spare)).flatten(), ..step }
+    };
+    (0..count).map(step).collect()
+}
+
+/// Has its own generator, so that the faults of a seed do not depend on the stresses.
+struct StressDeck {
+    rng: StdRng,
+    deck: Vec<StressKind>,
+}
+
+impl StressDeck {
+    fn deal(&mut self, step_number: usize, spare_nodes: &[&String]) -> Option<Stress> {
+        let target = (*spare_nodes.choose(&mut self.rng)?).clone();
+        if self.deck.is_empty() {
+            self.deck = STRESSES.to_vec();
+            self.deck.shuffle(&mut self.rng);
+        }
+        let kind = self.deck.pop()?;
+        let is_hooks = matches!(kind, StressKind::FailingHooks | StressKind::SlowHooks);
+        Some(Stress { kind, node: if is_hooks { format!("faulty-{step_number}") } else { target } })
+    }
 }
 
 struct Maker {
@@ -170,7 +229,8 @@ impl Maker {
         let planned = self.planned(&fault);
         let lasts = self.rng.random_range(Self::lasts_ms(kind));
         let (patient, rest) = (self.rng.random_ratio(2, 3), self.rng.random_range(3000..5000));
-        Step { fault, lasts: Duration::from_millis(lasts), planned, patient, rest: Duration::from_millis(rest) }
+        let (lasts, rest) = (Duration::from_millis(lasts), Duration::from_millis(rest));
+        Step { fault, lasts, planned, stress: None, patient, rest }
     }
 
     /// Duration range in milliseconds: longer than the lease for faults that should expire one node's lease, and
@@ -263,5 +323,15 @@ fn schedules_cover_every_fault_kind_with_rare_outages_and_bounded_node_count() {
             }
             assert!(NODES.contains(&count), "{count} nodes");
         }
+    }
+}
+
+#[test]
+fn schedules_cover_every_stress_and_aim_it_at_a_node_that_the_step_leaves_running() {
+    let steps = steps(3, Topology::Single, 30);
+    let stressed: Vec<_> = steps.iter().filter_map(|step| Some((step, step.stress.as_ref()?))).collect();
+    assert!(STRESSES.iter().all(|kind| stressed.iter().any(|(_, stress)| stress.kind == *kind)));
+    for (step, Stress { node, .. }) in stressed {
+        assert!(!step.fault.nodes.contains(node) && step.planned != Some(Planned::Drain(node.clone())), "{step:?}");
     }
 }

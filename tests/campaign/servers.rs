@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::clients::CACHE_RING;
 use crate::common::nats_server::{NatsCluster, NatsServer, ServerOptions};
 use crate::common::proxy::{Link, Proxy};
 use crate::common::routes::Routes;
@@ -11,6 +12,25 @@ use crate::schedule::Topology;
 
 /// Timeout for looking up a stream's leader.
 const ASKED: Duration = Duration::from_secs(2);
+/// Number of cache nodes that have a user of their own: more than a round can start.
+const NODE_USERS: usize = 200;
+/// The password of every user.
+pub const PASSWORD: &str = "campaign";
+const MAX_PAYLOAD: &str = "max_payload: 1MB";
+const LOWERED_MAX_PAYLOAD: &str = "max_payload: 64KB";
+
+/// A user's entry in the configuration.
+fn user(name: &str, may_subscribe: bool) -> String {
+    let denied = format!(r#", permissions: {{ subscribe: {{ deny: ["{CACHE_RING}.>"] }} }}"#);
+    format!("{{ user: {name}, password: {PASSWORD}{} }}", if may_subscribe { "" } else { &denied })
+}
+
+/// Gives each cache node a user with its name. All other clients connect without credentials.
+fn config() -> String {
+    let names = (1..=NODE_USERS).map(|n| format!("node-{n}")).chain(["anonymous".to_owned()]);
+    let users = names.map(|name| user(&name, true)).collect::<Vec<_>>().join("\n");
+    format!("{MAX_PAYLOAD}\nauthorization {{ users: [\n{users}\n] }}\nno_auth_user: anonymous\n")
+}
 
 /// The NATS servers of a round.
 pub struct Servers {
@@ -27,10 +47,11 @@ impl Servers {
     /// Starts the servers, with their logs in the `logs` folder.
     pub async fn start(topology: Topology, logs: &Path) -> Self {
         if topology == Topology::Single {
-            let options = ServerOptions { log: Some(logs.join("server-0.log")), ..ServerOptions::default() };
+            let options =
+                ServerOptions { extra: config(), log: Some(logs.join("server-0.log")), ..ServerOptions::default() };
             return Self { running: Running::One(NatsServer::start_with(options)), killed: Vec::new() };
         }
-        let (cluster, routes) = Routes::start(logs).await;
+        let (cluster, routes) = Routes::start_with(logs, &config()).await;
         Self { running: Running::Three(cluster, routes), killed: Vec::new() }
     }
 
@@ -75,6 +96,23 @@ impl Servers {
         // Starting them sequentially is safe, because each becomes ready without the others.
         let killed = std::mem::take(&mut self.killed);
         tokio::task::block_in_place(|| killed.iter().for_each(|number| self.server(*number).start_again()));
+    }
+
+    /// Revokes or restores a node's permission to subscribe to the cache ring's subjects.
+    pub fn set_may_subscribe(&mut self, node: &str, may_subscribe: bool) {
+        self.edit_configs(&user(node, !may_subscribe), &user(node, may_subscribe));
+    }
+
+    /// Lowers or restores `max_payload`.
+    pub fn set_max_payload_lowered(&mut self, is_lowered: bool) {
+        match is_lowered {
+            true => self.edit_configs(MAX_PAYLOAD, LOWERED_MAX_PAYLOAD),
+            false => self.edit_configs(LOWERED_MAX_PAYLOAD, MAX_PAYLOAD),
+        }
+    }
+
+    fn edit_configs(&mut self, old: &str, new: &str) {
+        (0..self.count()).for_each(|number| self.server(number).edit_config(old, new));
     }
 
     /// Sets the state of all routes of one server.

@@ -70,7 +70,8 @@ pub struct Operator {
 impl Operator {
     pub fn new() -> Self {
         let (operator, account, system) = (KeyPair::new_operator(), KeyPair::new_account(), KeyPair::new_account());
-        let token = |subject: &KeyPair, name: &str, nats: Value| signed(&operator, &subject.public_key(), name, nats);
+        let token =
+            |subject: &KeyPair, name: &str, nats: Value| signed(&operator, &subject.public_key(), name, 0, nats);
         let limits = json!({"subs": -1, "data": -1, "payload": -1, "imports": -1, "exports": -1, "wildcards": true,
             "conn": -1, "leaf": -1, "mem_storage": -1, "disk_storage": -1, "streams": -1, "consumer": -1});
         let no_jetstream = json!({"subs": -1, "data": -1, "payload": -1, "conn": -1, "leaf": -1});
@@ -88,9 +89,14 @@ impl Operator {
 
     /// Writes the `.creds` file of a new user of the account.
     pub fn creds(&self, file: &Path) {
+        self.creds_until(file, 0);
+    }
+
+    /// Like `creds`, with a JWT that expires at this Unix time, or never if that is 0.
+    pub fn creds_until(&self, file: &Path, expiry: u64) {
         let user = KeyPair::new_user();
         let nats = json!({"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1, "pub": {}, "sub": {}});
-        let token = signed(&self.account, &user.public_key(), "node", nats);
+        let token = signed(&self.account, &user.public_key(), "node", expiry, nats);
         let seed = user.seed().unwrap();
         let text = format!(
             "-----BEGIN NATS USER JWT-----\n{token}\n------END NATS USER JWT------\n\n\
@@ -100,9 +106,10 @@ impl Operator {
     }
 }
 
-fn signed(issuer: &KeyPair, subject: &str, name: &str, nats: Value) -> String {
+fn signed(issuer: &KeyPair, subject: &str, name: &str, expiry: u64, nats: Value) -> String {
     let part = |json: Value| URL_SAFE_NO_PAD.encode(json.to_string());
-    let claims = json!({"jti": name, "iat": 1, "iss": issuer.public_key(), "name": name, "sub": subject, "nats": nats});
+    let claims = json!({"jti": name, "iat": 1, "exp": expiry, "iss": issuer.public_key(), "name": name, "sub": subject,
+        "nats": nats});
     let text = format!("{}.{}", part(json!({"typ": "JWT", "alg": "ed25519-nkey"})), part(claims));
     let signature = URL_SAFE_NO_PAD.encode(issuer.sign(text.as_bytes()).unwrap());
     format!("{text}.{signature}")

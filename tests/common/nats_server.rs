@@ -111,6 +111,17 @@ impl NatsServer {
         self.launch().wait_ready(&mut self.port);
     }
 
+    /// Replaces `old` by `new` in the extra configuration lines. A running server reloads them.
+    pub fn edit_config(&mut self, old: &str, new: &str) {
+        assert!(self.options.extra.contains(old), "the configuration lacks {old:?}");
+        self.options.extra = self.options.extra.replace(old, new);
+        let config = self.dir.path().join("server.conf");
+        std::fs::write(&config, std::fs::read_to_string(&config).unwrap().replace(old, new)).unwrap();
+        if self.child.is_some() {
+            kill_process(self.pid(), Signal::HUP).unwrap();
+        }
+    }
+
     /// Copies the server's store. The server must be stopped.
     pub fn copy_files(&self) -> TempDir {
         let copy = tempfile::tempdir().unwrap();
@@ -246,13 +257,13 @@ impl NatsCluster {
 
     /// Starts three servers that reach each other only through the given routes; `routes[n]` are those of server `n`.
     /// They advertise no other usable address to clients or peers, so proxies on the links cannot be bypassed.
-    pub fn start_routed(ports: &[u16], routes: &[Vec<String>], logs: &Path) -> Self {
+    pub fn start_routed(ports: &[u16], routes: &[Vec<String>], logs: &Path, extra: &str) -> Self {
         Self::launch((0..3).map(|n| {
             let routes = routes[n].iter().map(|url| format!("\"{url}\"")).collect::<Vec<_>>().join(", ");
             // Servers also learn each other's addresses by gossip, so advertise one on which nothing listens.
             let told = "no_advertise: true, advertise: \"127.0.0.1:1\"";
             let listen = format!("listen: \"127.0.0.1:{}\"", ports[n]);
-            let extra = format!("cluster {{ name: test, {listen}, {told}, routes: [{routes}] }}\n");
+            let extra = format!("cluster {{ name: test, {listen}, {told}, routes: [{routes}] }}\n{extra}");
             ServerOptions { extra, log: Some(logs.join(format!("server-{n}.log"))), ..ServerOptions::default() }
         }))
     }

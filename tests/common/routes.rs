@@ -12,6 +12,11 @@ pub struct Routes(Vec<(usize, usize, Proxy)>);
 impl Routes {
     /// Starts three servers that can reach each other only through the proxies. Server logs go to `logs`.
     pub async fn start(logs: &Path) -> (NatsCluster, Self) {
+        Self::start_with(logs, "").await
+    }
+
+    /// Like `start`, with extra configuration lines for each server.
+    pub async fn start_with(logs: &Path, extra: &str) -> (NatsCluster, Self) {
         let ports = free_ports(3);
         let mut routes = Vec::new();
         for (from, to) in (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).filter(|(from, to)| from != to) {
@@ -20,7 +25,7 @@ impl Routes {
         let urls: Vec<Vec<String>> = (0..3)
             .map(|server| routes.iter().filter(|(from, ..)| *from == server).map(|(.., proxy)| proxy.url()).collect())
             .collect();
-        let cluster = tokio::task::block_in_place(|| NatsCluster::start_routed(&ports, &urls, logs));
+        let cluster = tokio::task::block_in_place(|| NatsCluster::start_routed(&ports, &urls, logs, extra));
         (cluster, Self(routes))
     }
 

@@ -63,6 +63,13 @@ impl Ground {
         self.nodes.push(spawn(&self.server, name, &self.zones[name], &self.lease));
     }
 
+    /// Starts a node with a new name in the zone of one that is gone for good.
+    pub fn spawn_instead(&mut self, gone: &str, name: &str) {
+        self.zones.insert(name.to_owned(), self.zones[gone].clone());
+        self.bases.lock().unwrap().remove(gone);
+        self.spawn(name);
+    }
+
     /// Removes the named node's process from the harness and returns it.
     pub fn take(&mut self, name: &str) -> NodeProcess {
         let at = self.nodes.iter().position(|node| node.name == name).unwrap();

@@ -13,6 +13,7 @@ mod harness;
 mod load;
 mod observations;
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
@@ -186,7 +187,7 @@ async fn killing_any_node_right_after_a_quorum_or_strong_ack_loses_nothing() {
 async fn kill_on_acknowledgement(first_partition: usize) {
     let mut ground = Ground::start(&[("node-1", "a"), ("node-2", "b"), ("node-3", "c"), ("node-4", "a")], "1s").await;
     let keys: Vec<String> = load::keys("round").into_values().skip(first_partition).take(ROUNDS).collect();
-    let (mut written, mut took) = (Vec::new(), Vec::new());
+    let (mut written, mut took, mut restarted) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (round, key) in keys.iter().enumerate() {
         let level = if round % 2 == 0 { Consistency::Quorum } else { Consistency::Strong };
         let killed = write_and_kill(&mut ground, key, round, level).await;
@@ -198,7 +199,12 @@ async fn kill_on_acknowledgement(first_partition: usize) {
         let read = eventually(READ_AGAIN, &what, || front.get(key, Consistency::Eventual)).await;
         assert_eq!(read, Some(round as u64), "{what}");
         took.push(began.elapsed());
-        ground.spawn(&killed);
+        // A node that is killed twice in a row would be held back as a crash loop.
+        if restarted.insert(killed.clone()) {
+            ground.spawn(&killed);
+        } else {
+            ground.spawn_instead(&killed, &format!("spare-{round}"));
+        }
         ground.whole().await;
     }
     let lost = check_all(&ground, &written).await;

@@ -15,11 +15,15 @@ mod common;
 #[path = "../common/server_conf.rs"]
 mod server_conf;
 
+#[path = "../common/faulty_counters.rs"]
+mod faulty_counters;
+
 use common::{cli, eventually};
 
 mod bundles;
 mod bus_conformance;
 mod connect;
+mod hook_faults;
 mod hooks;
 mod install;
 mod micro;

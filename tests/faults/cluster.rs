@@ -102,7 +102,7 @@ fn unadvertised(logs: &Path) -> NatsCluster {
     let ports = free_ports(3);
     let others = |n: usize| (0..3).filter(move |other| *other != n);
     let routes = (0..3).map(|n| others(n).map(|other| format!("nats://127.0.0.1:{}", ports[other])).collect());
-    NatsCluster::start_routed(&ports, &routes.collect::<Vec<_>>(), logs)
+    NatsCluster::start_routed(&ports, &routes.collect::<Vec<_>>(), logs, "")
 }
 
 /// Forces elections until server `number` leads the stream.

@@ -348,6 +348,13 @@ async fn a_node_starting_during_a_rollback_begins_the_next_generation() {
     assert!(second.0.load(Ordering::Relaxed));
 }
 
+/// The number of files, without the manifest, in each directory of files that were moved aside.
+fn moved_aside(folder: &std::path::Path) -> Vec<usize> {
+    let paths = |folder: &std::path::Path| std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
+    let unused = paths(folder).filter(|path| path.to_str().unwrap().contains(".unused-"));
+    unused.map(|unused| paths(&unused).filter(|path| !path.ends_with("manifest.json")).count()).collect()
+}
+
 /// One of the four files is corrupt. That partition gets a full sync, and the others resume from their files.
 #[tokio::test(start_paused = true)]
 async fn a_drained_node_resumes_from_its_files_and_rejects_a_corrupt_one() {
@@ -368,7 +375,8 @@ async fn a_drained_node_resumes_from_its_files_and_rejects_a_corrupt_one() {
     bed.write(0..ENTRIES / 5, 1).await;
     bed.ring.add_node("node-3", cache_of(&bed.ring, "node-3")).await;
     bed.all_in_sync().await;
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "used, or of no use");
+    assert!(!files[0].exists());
+    assert_eq!(moved_aside(folder.path()), [5], "four replicas and the ring file");
     let after = bed.sent(&NODES[..2]);
     let copied = after.0 - before.0;
     assert!((ALL_BYTES / 8..ALL_BYTES / 2).contains(&copied), "one of four: {copied}");
@@ -379,7 +387,7 @@ async fn a_drained_node_resumes_from_its_files_and_rejects_a_corrupt_one() {
 
 /// Data persisted by another ring must not be loaded into this one.
 #[tokio::test(start_paused = true)]
-async fn files_of_another_ring_are_rejected_and_removed() {
+async fn files_of_another_ring_are_rejected_and_moved_aside() {
     let folder = tempfile::tempdir().unwrap();
     let returning = || RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
     let first = TestRing::builder().partitions(2).rejoin_settings(returning()).build();
@@ -389,7 +397,7 @@ async fn files_of_another_ring_are_rejected_and_removed() {
     first.settled().await;
     first.advance(SECOND).await;
     first.leave("node-2").await.unwrap();
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 3, "two copies, and what it knew of the ring");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 5, "two replicas, the ring file and two locks");
     let second = TestRing::builder().partitions(2).seed(2).rejoin_settings(returning()).build();
     second.add_node("node-9", cache_of(&second, "node-9")).await;
     // A newly created ring would yield to the ring recorded in the files, so let this one age.
@@ -397,6 +405,6 @@ async fn files_of_another_ring_are_rejected_and_removed() {
     let meta = second.store().value("meta");
     second.add_node("node-2", cache_of(&second, "node-2")).await;
     second.settled().await;
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+    assert_eq!(moved_aside(folder.path()), [3]);
     assert_eq!((second.owners().await.len(), second.store().value("meta")), (2, meta));
 }

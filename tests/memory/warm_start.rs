@@ -2,7 +2,7 @@
 //! rolled back. The ring must recover the entries in the newest files, never resurrect a deleted entry, and never reuse
 //! a version.
 //!
-//! Set `WARM_SEEDS=500` to run more seeds than the default 60.
+//! Set `WARM_SEEDS=500` to run more seeds, and `WARM_FIRST_SEED` to start at another than 0.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -111,6 +111,11 @@ impl Site {
         written.unwrap()
     }
 
+    /// The path and content of each file of node `a`.
+    fn read_files(&self) -> Vec<(PathBuf, Vec<u8>)> {
+        self.files(".a.").into_iter().map(|file| (file.clone(), std::fs::read(file).unwrap())).collect()
+    }
+
     /// Returns the files whose name contains `part`.
     fn files(&self, part: &str) -> Vec<PathBuf> {
         let all = std::fs::read_dir(self.folder.path()).unwrap().map(|file| file.unwrap());
@@ -119,14 +124,13 @@ impl Site {
 }
 
 /// Runs two random restarts. In each, one node may stop early and miss changes, then the rest stop. The nodes restart
-/// in random order, possibly after new nodes have joined.
-async fn restart_as_drawn(seed: u64) {
+/// in random order, possibly after new nodes have joined. In a ring of low `age`, a rollback can predate the first
+/// claims, so that the new nodes start every partition empty.
+async fn restart_as_drawn(seed: u64, age: Duration) {
     let ending = if seed.is_multiple_of(2) { Ending::Drained } else { Ending::Killed };
     let mut names = ["a", "b", "c", "d", "e"][..3 + seed as usize % 3].to_vec();
     let mut site = Site::new(seed, ending, &names).await;
-    // Keep rollbacks from predating the first claims, which would let new nodes start every partition empty. This is a
-    // known limit; see docs/internals/replication.md.
-    site.ring.advance(SECOND * 30).await;
+    site.ring.advance(age).await;
     let chance = site.ring.fork_rng();
     let draw = |below: usize| chance.number() as usize % below;
     for newcomers in [["v", "w"], ["x", "y"]] {
@@ -151,14 +155,27 @@ async fn restart_as_drawn(seed: u64) {
     }
 }
 
-#[test]
-fn a_restart_recovers_the_newest_files_for_any_store_state_and_start_order() {
+/// The seeds that fail among the default or requested ones, and `regression`.
+fn failing_seeds(age: Duration, default_count: u64, regression: u64) -> Vec<u64> {
     let fails = |seed: &u64| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| runtime.block_on(restart_as_drawn(*seed)))).is_err()
+        let run = || runtime.block_on(restart_as_drawn(*seed, age));
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).is_err()
     };
-    let seeds = std::env::var("WARM_SEEDS").map_or(60, |seeds| seeds.parse().unwrap());
-    assert_eq!((0..seeds).filter(fails).collect::<Vec<_>>(), [0; 0]);
+    let number = |name| std::env::var(name).ok().map(|number| number.parse::<u64>().unwrap());
+    let first = number("WARM_FIRST_SEED").unwrap_or(0);
+    (first..first + number("WARM_SEEDS").unwrap_or(default_count)).chain([regression]).filter(fails).collect()
+}
+
+#[test]
+fn a_restart_recovers_the_newest_files_for_any_store_state_and_start_order() {
+    // Seed 951 rolls the store back to a short-lived ring that the saved ring had replaced.
+    assert_eq!(failing_seeds(SECOND * 30, 60, 951), [0; 0]);
+}
+
+#[test]
+fn a_restart_recovers_the_newest_files_if_the_store_predates_the_first_claims() {
+    assert_eq!(failing_seeds(Duration::ZERO, 15, 19), [0; 0]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -206,7 +223,7 @@ async fn a_restored_backup_or_truncated_log_waits_for_peers_and_restores_nothing
         let backup: Vec<_> =
             site.files(restored).into_iter().map(|file| (std::fs::read(&file).unwrap(), file)).collect();
         site.change().await;
-        site.ring.advance(SECOND * if restored == ".a." && is_alone { 30 } else { 3 }).await;
+        site.ring.advance(SECOND * 3).await;
         site.end(&THREE).await;
         site.files(restored).into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
         backup.into_iter().for_each(|(bytes, file)| std::fs::write(file, bytes).unwrap());
@@ -219,6 +236,167 @@ async fn a_restored_backup_or_truncated_log_waits_for_peers_and_restores_nothing
         site.start(&["b", "c"]).await;
         site.assert_holds_all().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backup_is_not_taken_for_current_while_the_lease_is_unreadable() {
+    let mut site = Site::new(1, Ending::Killed, &["a"]).await;
+    let backup = site.read_files();
+    site.change().await;
+    site.ring.advance(SECOND * 30).await;
+    site.end(&["a"]).await;
+    site.files(".a.").into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    backup.into_iter().for_each(|(file, bytes)| std::fs::write(file, bytes).unwrap());
+    site.start(&["a"]).await;
+    site.ring.cut("a");
+    site.ring.advance(SECOND * 20).await;
+    site.ring.heal("a");
+    site.ring.settled().await;
+    assert_eq!(site.files(".unused-").len(), 1);
+    site.assert_holds_nothing().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn complete_files_are_used_without_the_node_that_stopped_last_and_others_are_not() {
+    let mut site = Site::new(1, Ending::Drained, &THREE).await;
+    site.end(&["a"]).await;
+    site.change().await;
+    site.end(&["b"]).await;
+    site.end(&["c"]).await;
+    site.start(&["a"]).await;
+    assert!(site.ring.settles_within(SECOND * 10).await.is_err(), "a lacks writes");
+    site.start(&["b"]).await;
+    site.ring.settles_within(SECOND * 10).await.unwrap();
+    site.assert_holds_all().await;
+    site.ring.advance(SECOND * 40).await;
+    site.start(&["c"]).await;
+    site.assert_holds_all().await;
+    site.ring.advance(SECOND).await;
+    assert_eq!(site.files(".unused-"), [] as [PathBuf; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_that_a_running_ring_has_superseded_are_removed() {
+    for ending in [Ending::Drained, Ending::Killed] {
+        let mut site = Site::new(1, ending, &THREE).await;
+        site.end(&["a"]).await;
+        site.ring.advance(SECOND * 60).await;
+        site.change().await;
+        site.start(&["a"]).await;
+        site.change().await;
+        site.end(&THREE).await;
+        assert_eq!([site.files(".unused-"), site.files(".loaded")].concat(), [] as [PathBuf; 0], "{ending:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_earlier_files_are_moved_aside_if_a_drain_is_killed_while_it_saves() {
+    let site = Site::new(1, Ending::Drained, &["a"]).await;
+    site.end(&["a"]).await;
+    site.start(&["a"]).await;
+    site.assert_holds_all().await;
+    site.ring.advance(SECOND).await;
+    // Hide the earlier files, which a complete drain removes, and undo all but the first of its snapshots.
+    let (loaded, hidden) = (site.files(".loaded").remove(0), site.folder.path().join("hidden"));
+    std::fs::rename(&loaded, &hidden).unwrap();
+    site.end(&["a"]).await;
+    std::fs::rename(&hidden, &loaded).unwrap();
+    (1..8).flat_map(|id| site.files(&format!(".{id}.copy"))).for_each(|file| std::fs::remove_file(file).unwrap());
+    site.start(&["a"]).await;
+    site.ring.advance(SECOND).await;
+    let manifest = std::fs::read(site.files(".unused-1").remove(0).join("manifest.json")).unwrap();
+    let manifest: serde_json::Value = serde_json::from_slice(&manifest).unwrap();
+    let unused = manifest["partitions"].as_object().unwrap();
+    assert!(!unused.is_empty() && !unused.contains_key("0"), "{manifest}");
+}
+
+/// Drains the nodes one by one. Each has writes that the one before lacks.
+async fn drained_under_writes() -> Site {
+    let mut site = Site::new(1, Ending::Drained, &THREE).await;
+    for name in ["a", "b"] {
+        site.end(&[name]).await;
+        site.change().await;
+    }
+    site.end(&["c"]).await;
+    site
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_node_moves_its_files_aside_if_a_former_peer_has_started_empty() {
+    for peer_restarts in [false, true] {
+        let site = drained_under_writes().await;
+        site.start(&["b"]).await;
+        site.ring.settled().await;
+        if peer_restarts {
+            site.end(&["b"]).await;
+            site.start(&["b"]).await;
+            site.ring.settled().await;
+        }
+        site.start(&["a"]).await;
+        site.ring.settled().await;
+        site.ring.advance(SECOND).await;
+        assert_eq!(site.files(".a.unused-").len(), 1, "{peer_restarts}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_in_time_moves_no_files_aside_in_any_order() {
+    for order in ["abc", "acb", "bac", "bca", "cab", "cba"] {
+        let site = drained_under_writes().await;
+        for index in 0..3 {
+            site.start(&[&order[index..=index]]).await;
+            site.ring.advance(SECOND * 10).await;
+        }
+        site.assert_holds_all().await;
+        site.end(&THREE).await;
+        assert_eq!([site.files(".unused-"), site.files(".loaded")].concat(), [] as [PathBuf; 0], "{order}");
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(start_paused = true)]
+async fn a_log_that_a_power_failure_cut_off_before_the_next_log_is_used_up_to_its_end() {
+    let mut site = Site::new(1, Ending::Killed, &["a"]).await;
+    let mut files = site.read_files();
+    let values = site.values.clone();
+    site.change().await;
+    site.ring.advance(SECOND * 20).await;
+    site.end(&["a"]).await;
+    // The disk has the new log's header, but neither the end of the old log nor anything else that came later.
+    files.extend(site.read_files().into_iter().filter(|(path, _)| path.to_str().unwrap().ends_with(".2.log")));
+    site.files(".a.").into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    for (path, mut bytes) in files {
+        if path.extension().unwrap() == "log" {
+            let is_new = path.to_str().unwrap().ends_with(".2.log");
+            bytes = from_another_boot(&bytes, if is_new { 1 } else { usize::MAX });
+        }
+        std::fs::write(path, bytes).unwrap();
+    }
+    // Without the lease, which would show that the node ran on.
+    site.ring.recreate_store();
+    site.values = values;
+    for _ in 0..2 {
+        site.start(&["a"]).await;
+        site.assert_holds_all().await;
+        site.end(&["a"]).await;
+    }
+}
+
+/// The first `count` records of a log, with another boot ID in its headers.
+#[cfg(target_os = "linux")]
+fn from_another_boot(log: &[u8], count: usize) -> Vec<u8> {
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+    let (mut changed, mut rest) = (log[..5].to_vec(), &log[5..]);
+    for _ in 0..count {
+        let Some(length) = rest.first_chunk().map(|length| u32::from_le_bytes(*length)) else { break };
+        let mut body = rest[12..][..length as usize].to_vec();
+        rest = &rest[12 + body.len()..];
+        if let Some(offset) = body.windows(36).position(|window| window == boot.trim().as_bytes()) {
+            body[offset] = b'x';
+        }
+        changed.extend([&length.to_le_bytes()[..], &xxhash_rust::xxh3::xxh3_64(&body).to_le_bytes(), &body].concat());
+    }
+    changed
 }
 
 #[tokio::test(start_paused = true)]

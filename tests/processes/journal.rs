@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
-use crate::common::nats_server::NatsServer;
+use crate::common::nats_server::{NatsCluster, NatsServer, ServerOptions};
 use crate::common::node::NodeProcess;
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -155,4 +155,107 @@ async fn a_full_journal_does_not_block_requests_and_catches_up_later() {
         (owned == 64).then_some(()).ok_or(owned)
     })
     .await;
+}
+
+/// Starts a server with these lines in its `jetstream` block and after it.
+fn server_with(store: &tempfile::TempDir, jetstream: &str, more: &str) -> NatsServer {
+    let extra = format!("jetstream {{ store_dir: {:?}\n{jetstream} }}\n{more}", store.path());
+    NatsServer::start_with(ServerOptions { jetstream: false, extra, ..ServerOptions::default() })
+}
+
+/// Server configuration that puts all clients into an account with these JetStream limits.
+fn account_with(limits: &str) -> String {
+    format!("accounts {{ A {{ jetstream {{ {limits} }}, users: [{{ user: a, password: a }}] }} }}\nno_auth_user: a")
+}
+
+/// Starts a node with a journal, and returns the settings of the stream that it creates.
+async fn created_stream(nats: &str) -> stream::Config {
+    let _node = NodeProcess::spawn("node-1", nats, &["--journal", "1h", "--partitions", "4"]);
+    written(nats, "node.started", "node-1").await;
+    let jetstream = async_nats::jetstream::new(async_nats::connect(nats.split(',').next().unwrap()).await.unwrap());
+    eventually(LIMIT, "the stream's settings", || async {
+        jetstream.get_stream("journal-cache-platform").await.map(|stream| stream.cached_info().config.clone())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_stream_fits_the_account_and_the_server_and_leaves_room_for_the_bucket() {
+    for (server_limit, account_limits, mib) in [
+        ("", "max_file: 50MB", 24..=25),
+        ("", "max_file: 1GB, disk_max_stream_bytes: 32MB", 32..=32),
+        ("max_file_store: 30MB", "", 4..=4),
+        ("", "", 64..=64),
+    ] {
+        let store = tempfile::tempdir().unwrap();
+        let server = server_with(&store, server_limit, &account_with(account_limits));
+        let max_bytes = created_stream(&server.url()).await.max_bytes;
+        assert!(mib.contains(&(max_bytes >> 20)), "{server_limit}{account_limits}: {max_bytes}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_stream_replicas_share_the_accounts_quota() {
+    let cluster = NatsCluster::start_with(&account_with("max_file: 150MB"));
+    cluster.connect().await;
+    let config = created_stream(&cluster.url()).await;
+    assert!(config.num_replicas == 3 && (24..=25).contains(&(config.max_bytes >> 20)), "{config:?}");
+}
+
+/// Reads 30 entries 20 times from a server with this configuration.
+async fn read_repeatedly(jetstream: &str, more: &str) {
+    let store = tempfile::tempdir().unwrap();
+    let server = server_with(&store, jetstream, more);
+    let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
+    let (name, subjects) = ("journal-cache-platform".to_owned(), vec!["cache-platform.journal.>".to_owned()]);
+    jetstream.create_stream(stream::Config { name, subjects, ..Default::default() }).await.unwrap();
+    for number in 0..30 {
+        let entry = json!({ "type": "node.started", "node": "node-1", "start": number }).to_string();
+        jetstream.publish("cache-platform.journal.node.started", entry.into()).await.unwrap().await.unwrap();
+    }
+    let journal = Journal::of(&server.connect().await, &"cache-platform".parse().unwrap());
+    for _ in 0..20 {
+        let page = journal.read(&JournalQuery::default()).await.unwrap();
+        let numbers: Vec<_> = page.entries.iter().map(|entry| entry.fields["start"].as_u64().unwrap()).collect();
+        assert_eq!(numbers, Vec::from_iter(0..30));
+    }
+}
+
+#[tokio::test]
+async fn reads_respect_the_servers_limit_on_pull_requests() {
+    read_repeatedly("limits { max_request_batch: 7 }", "").await;
+}
+
+#[tokio::test]
+async fn a_pull_that_finds_no_consumer_is_repeated() {
+    // Half of the pulls get "no responders", as they do in a cluster until every server knows of a new consumer.
+    let pulls = "$JS.API.CONSUMER.MSG.NEXT.journal-cache-platform.*";
+    read_repeatedly("", &format!(r#"mappings {{ "{pulls}": [{{ destination: "nobody.$1", weight: 50% }}] }}"#)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_alert_names_the_archive_that_blocks_the_journal_until_it_is_removed() {
+    let (server, http) = (NatsServer::start(), Http::new());
+    let nats = server.url();
+    let jetstream = async_nats::jetstream::new(async_nats::connect(&nats).await.unwrap());
+    let (name, subjects) = ("ARCHIVE".to_owned(), vec!["cache-platform.>".to_owned()]);
+    jetstream.create_stream(stream::Config { name, subjects, no_ack: true, ..Default::default() }).await.unwrap();
+    let node = NodeProcess::spawn("node-1", &nats, &["--journal", "1h", "--partitions", "4"]);
+    node.wait_ready(LIMIT).await;
+    let url = node.url("/alerts").await;
+    let wait_for_alert = async |what, holds: fn(&Value) -> bool| {
+        eventually(2 * LIMIT, what, || async {
+            let health = http.get(&url).await?.json();
+            let mut alerts = health["alerts"].as_array().unwrap().iter();
+            alerts
+                .any(|alert| alert["name"] == "journal-failing" && holds(alert))
+                .then_some(())
+                .ok_or(health.to_string())
+        })
+        .await;
+    };
+    wait_for_alert("raised", |alert| alert["detail"].as_str().unwrap().contains("stream 'ARCHIVE' already")).await;
+    jetstream.delete_stream("ARCHIVE").await.unwrap();
+    wait_for_alert("resolved", |alert| alert["resolved_seconds_ago"].is_u64()).await;
+    written(&nats, "node.started", "node-1").await;
 }

@@ -145,12 +145,16 @@ fn rules_and_board_are_those_of_the_page() {
     }
 }
 
-#[test]
-fn promtool_loads_the_rules_and_the_queries_of_the_board() {
+/// The `promtool` program. Skips the test if it is not installed.
+pub fn promtool() -> Command {
     let fetched = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("tools/bin/promtool");
     let runs = |program: &&Path| Command::new(program).arg("--version").output().is_ok();
     let promtool = [&fetched, Path::new("promtool")].into_iter().find(runs);
-    let promtool = promtool.unwrap_or_else(|| crate::common::skip::skip("promtool"));
+    Command::new(promtool.unwrap_or_else(|| crate::common::skip::skip("promtool")))
+}
+
+#[test]
+fn promtool_loads_the_rules_and_the_queries_of_the_board() {
     let (board, file) = (board(), tempfile::NamedTempFile::new().unwrap());
     let as_rule = |panel: &Value| {
         let expr = panel["targets"][0]["expr"].as_str()?.replace("$__rate_interval", "1m");
@@ -159,9 +163,77 @@ fn promtool_loads_the_rules_and_the_queries_of_the_board() {
     let queries: Vec<Value> = board["panels"].as_array().unwrap().iter().filter_map(as_rule).collect();
     std::fs::write(&file, json!({ "groups": [{ "name": "board", "rules": queries }] }).to_string()).unwrap();
     for (file, count) in [(&*cli::root().join(RULES), rows::<6>("rule").len()), (file.path(), metrics().len())] {
-        let checked = Command::new(promtool).args(["check", "rules"]).arg(file).output().unwrap();
+        let checked = promtool().args(["check", "rules"]).arg(file).output().unwrap();
         assert!(String::from_utf8_lossy(&checked.stdout).contains(&format!("SUCCESS: {count} rules")), "{checked:?}");
     }
+}
+
+/// One case for `promtool test rules`: the series, sampled once a minute, and the alerts that fire after ten minutes.
+fn rule_case(series: &[(&str, &str)], firing: &[(&str, &str)]) -> Value {
+    let series: Vec<_> = series.iter().map(|(series, values)| json!({ "series": series, "values": values })).collect();
+    let sample = |(alert, job): &(&str, &str)| {
+        let job = if job.is_empty() { String::new() } else { format!(r#", job="{job}""#) };
+        json!({ "labels": format!(r#"{{alertname="NatsRing{alert}"{job}}}"#), "value": 1 })
+    };
+    let expr = r#"group by (alertname, job) (ALERTS{alertstate="firing"})"#;
+    let query = json!({ "expr": expr, "eval_time": "10m", "exp_samples": Vec::from_iter(firing.iter().map(sample)) });
+    json!({ "interval": "1m", "input_series": series, "promql_expr_test": [query] })
+}
+
+#[test]
+fn rules_fire_when_nodes_leave_the_scrape_targets() {
+    let ring = |active, required| {
+        [
+            (r#"nats_ring_ready{job="a"}"#, "1x10"),
+            (r#"nats_ring_members{job="a",state="active"}"#, active),
+            (r#"nats_ring_configured_replicas{job="a"}"#, "3x10"),
+            (r#"nats_ring_required_replicas{job="a"}"#, required),
+        ]
+    };
+    let gone = (r#"nats_ring_ready{job="b"}"#, "1 1 stale");
+    let cases = [
+        rule_case(&ring("3x10", "2x10"), &[]),
+        // A rolling restart.
+        rule_case(&ring("3 3 3 3 3 3 3 2 2 2 2", "2x10"), &[]),
+        rule_case(&ring("3 1x9", "1x10"), &[("TooFewNodes", "a")]),
+        rule_case(&ring("3 1x9", "2x10"), &[("TooFewNodes", "a"), ("NoQuorum", "a")]),
+        rule_case(&[gone], &[("NoNodes", "b")]),
+        rule_case(&[&ring("3x10", "2x10")[..], &[gone]].concat(), &[("NoNodes", "b")]),
+        rule_case(&[(r#"up{job="other"}"#, "1x10")], &[("NoNodes", "")]),
+    ];
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, json!({ "rule_files": [cli::root().join(RULES)], "tests": cases }).to_string()).unwrap();
+    let tested = promtool().args(["test", "rules"]).arg(file.path()).output().unwrap();
+    assert!(tested.status.success(), "{tested:?}");
+}
+
+#[tokio::test]
+async fn promtool_accepts_the_prometheus_text_format_with_the_same_series() {
+    let (server, folder, http) = (NatsServer::start(), tempfile::tempdir().unwrap(), Http::new());
+    let flags = ["--near-cache", "8MiB", "--config", &crate::traces::notes_table(folder.path())];
+    let node = NodeProcess::spawn("node-1", &server.url(), &[&flags[..], &["--consistency", "quorum"]].concat());
+    node.wait_ready(LIMIT).await;
+    let url = node.url("/metrics").await;
+    let scrape = async |accept, content_type| {
+        let response = http.request_with(hyper::Method::GET, &url, &[("accept", accept)], None).await.unwrap();
+        assert!(response.headers["content-type"].to_str().unwrap().starts_with(content_type), "{response:?}");
+        response.text()
+    };
+    let of_prometheus = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1";
+    let open_metrics = scrape(of_prometheus, "application/openmetrics-text").await;
+    let text = scrape("text/plain", "text/plain; version=0.0.4").await;
+    let series = |text: &str| -> BTreeSet<String> {
+        let samples = text.lines().filter(|line| !line.starts_with('#'));
+        samples.map(|line| line.rsplit_once(' ').unwrap().0.to_owned()).collect()
+    };
+    assert_eq!(series(&text), series(&open_metrics));
+    for sample in ["\nnats_ring_configured_replicas 3", "\nnats_ring_required_replicas 2", "\nnats_ring_build_info{"] {
+        assert!(text.contains(sample), "{sample}");
+    }
+    let file = folder.path().join("scrape");
+    std::fs::write(&file, text).unwrap();
+    let checked = promtool().args(["check", "metrics"]).stdin(std::fs::File::open(file).unwrap()).output().unwrap();
+    assert!(checked.status.success(), "{checked:?}");
 }
 
 #[cfg(target_os = "linux")]
@@ -183,6 +255,30 @@ async fn a_node_exports_exactly_the_documented_metrics() {
     let documented =
         metrics().iter().map(|Metric { kind, name, labels, .. }| format!("{kind} {name} {labels:?}")).collect();
     assert_eq!(scraped.symmetric_difference(&documented).collect::<Vec<_>>(), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn while_nats_is_away_reads_are_counted_as_their_clients_saw_them() {
+    let (mut server, http) = (NatsServer::start(), Http::with_limit(LIMIT));
+    // The node is evicted after ten leases without NATS.
+    let node = NodeProcess::spawn("node-1", &server.url(), &["--lease", "6s", "--partitions", "4"]);
+    node.wait_ready(LIMIT).await;
+    let (entry, metrics) = (node.url("/v1/keys/k").await, node.url("/metrics").await);
+    assert_eq!(http.post(&node.url("/set").await, &json!({ "key": "k", "value": 1 })).await.unwrap().status, 200);
+    server.kill9();
+    eventually(LIMIT, "the node is suspended", || async {
+        http.get(&metrics).await?.text().contains("\nnats_ring_suspended 1").then_some(()).ok_or(String::new())
+    })
+    .await;
+    for _ in 0..3 {
+        assert_eq!(http.get(&entry).await.unwrap().status, 200);
+    }
+    let from_owner = http.request_with(hyper::Method::GET, &entry, &[("read-from", "owner")], None).await.unwrap();
+    assert_eq!(from_owner.status, 503, "{}", from_owner.text());
+    let text = http.get(&metrics).await.unwrap().text();
+    let counts = text.lines().filter_map(|line| line.strip_prefix(r#"nats_ring_requests_total{operation="get","#));
+    let counts: Vec<_> = counts.filter(|line| !line.ends_with(" 0")).collect();
+    assert_eq!(counts, [r#"outcome="ok"} 3"#, r#"outcome="unavailable"} 1"#]);
 }
 
 #[cfg(target_os = "linux")]

@@ -128,12 +128,12 @@ async fn a_restarted_node_resumes_from_its_persisted_data() {
     let before = bed.sent().await;
     bed.nodes[1].sigterm();
     assert_eq!(bed.nodes[1].wait_exit(LIMIT).await, Some(0));
-    assert_eq!(kept(folder.path()), 2, "one partition, and the ring: {}", bed.nodes[1].log());
+    assert_eq!(kept(folder.path()), 4, "one partition, the ring file and two locks: {}", bed.nodes[1].log());
     bed.write(AGAIN, 1, Consistency::Eventual).await;
     bed.nodes[1] = spawn(&bed.server, "node-2", &keep);
     bed.two_copies().await;
     let sent = report("restarted with what it kept", (before, bed.sent().await));
     assert!((MEGABYTE..=2 * MEGABYTE).contains(&sent), "{sent}");
-    assert_eq!(kept(folder.path()), 0, "they are of no use any more");
+    assert_eq!(kept(folder.path()), 3, "two locks, and the directory of the loaded files");
     bed.assert_second_has_all().await;
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Method;
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::collector::trace::v1::{
+    ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
+};
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message;
@@ -16,6 +18,7 @@ use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
+use crate::effective_settings::program;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -28,6 +31,10 @@ struct Collector {
 
 impl Collector {
     async fn start() -> Self {
+        Self::responding(ExportTraceServiceResponse::default()).await
+    }
+
+    async fn responding(response: ExportTraceServiceResponse) -> Self {
         let spans = Arc::<Mutex<Vec<_>>>::default();
         let kept = Arc::clone(&spans);
         let take = move |body: Bytes| async move {
@@ -36,6 +43,7 @@ impl Collector {
                 let spans = sent.scope_spans.into_iter().flat_map(|scope| scope.spans);
                 kept.lock().unwrap().extend(spans.map(|span| (node.clone(), span)));
             }
+            response.encode_to_vec()
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -149,4 +157,69 @@ async fn an_unresponsive_collector_blocks_neither_requests_nor_shutdown() {
     node.wait_log("cannot export traces; requests are unaffected", LIMIT).await;
     node.sigterm();
     assert_eq!(node.wait_exit(LIMIT).await, Some(0), "{}", node.log());
+}
+
+/// Starts a node that exports to `collector`, with these variables.
+fn exporting_node(server: &NatsServer, collector: &Collector, variables: &[(&str, &str)]) -> NodeProcess {
+    let arguments = ["--nats", &server.url(), "--http", ":0", "--partitions", "2", "--otlp", &collector.url];
+    NodeProcess::spawn_command("node-1", program(&arguments, variables))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_standard_variables_turn_tracing_off() {
+    let (server, collector) = (NatsServer::start(), Collector::start().await);
+    for (name, value) in [("OTEL_SDK_DISABLED", "TRUE"), ("OTEL_TRACES_EXPORTER", "none")] {
+        let node = exporting_node(&server, &collector, &[(name, value)]);
+        node.wait_ready(LIMIT).await;
+        Http::new().get(&node.url("/v1/keys/k").await).await.unwrap();
+        node.sigterm();
+        assert_eq!(node.wait_exit(LIMIT).await, Some(0), "{}", node.log());
+        assert_eq!(collector.spans.lock().unwrap().len(), 0, "{name}");
+        assert!(node.log().contains(&format!("{name} turns tracing off")), "{}", node.log());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ignored_variables_and_rejected_spans_are_logged() {
+    let partial = ExportTracePartialSuccess { rejected_spans: 1, error_message: "over quota".to_owned() };
+    let collector = Collector::responding(ExportTraceServiceResponse { partial_success: Some(partial) }).await;
+    let ignored = [
+        ("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip"),
+        ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "grpc"),
+        ("OTEL_EXPORTER_OTLP_HEADERS", "Bearer s3cret"),
+        ("OTEL_EXPORTER_OTLP_CLIENT_KEY", "key.pem"),
+        ("OTEL_TRACES_SAMPLER", "xray"),
+        ("OTEL_PROPAGATORS", "b3"),
+        ("OTEL_CONFIG_FILE", "otel.yaml"),
+    ];
+    let followed = [
+        ("OTEL_BSP_SCHEDULE_DELAY", "50"),
+        ("OTEL_EXPORTER_OTLP_TIMEOUT", "60000"),
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", &collector.url),
+        ("OTEL_SDK_DISABLED", "false"),
+        ("OTEL_METRICS_EXPORTER", "none"),
+    ];
+    let server = NatsServer::start();
+    let node = exporting_node(&server, &collector, &[&ignored[..], &followed].concat());
+    node.wait_ready(LIMIT).await;
+    let log = node.log();
+    for (name, _) in ignored {
+        assert!(log.contains(&format!("ignoring {name}: ")), "{name}: {log}");
+    }
+    assert!(log.matches("ignoring OTEL_").count() == ignored.len() && !log.contains("s3cret"), "{log}");
+    Http::new().get(&node.url("/v1/keys/k").await).await.unwrap();
+    let warning = node.wait_log("the collector rejected spans", LIMIT).await;
+    assert!(warning.contains("rejected_spans=1") && warning.contains("over quota"), "{warning}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_certificate_for_traces_overrides_the_one_for_all_signals() {
+    let (server, collector) = (NatsServer::start(), Collector::start().await);
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_CERTIFICATE", "/absent/all.pem"),
+        ("OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", "/absent/traces.pem"),
+    ];
+    let node = exporting_node(&server, &collector, &variables);
+    assert_eq!(node.wait_exit(LIMIT).await, Some(2), "{}", node.log());
+    assert!(node.log().contains("/absent/traces.pem"), "{}", node.log());
 }

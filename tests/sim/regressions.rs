@@ -213,4 +213,6 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     ),
     // A bug in the simulation.
     (2174, "the read that is to show that an owner serves let a copy answer, which did not have the write yet"),
+    // `ring::machine::tests::restore::a_config_that_an_operator_wrote_before_the_plan_was_restored_is_kept`
+    (2_612_251_546, "after metadata loss, restoring the old settings undid an operator's `on-loss accept`"),
 ];

@@ -162,6 +162,9 @@ impl Service for Recorded {
         }
         self.mood.suffer().await?;
         self.cache.on_own(grants).await?;
+        for grant in grants {
+            self.witness.ask(|judge| judge.claims.started(grant.partition, grant.epoch()));
+        }
         running.ok = true;
         Ok(())
     }
@@ -228,6 +231,10 @@ impl Service for Recorded {
             return self.cache.snapshot(grant, max_bytes.min(chunk_bytes)).await;
         }
         let mut running = self.began(Hook::Snapshot, std::slice::from_ref(grant));
+        // The other partitions can leave a node whose hooks fail.
+        if grant.partition.get().is_multiple_of(2) {
+            self.mood.suffer().await?;
+        }
         let chunks = self.cache.snapshot(grant, max_bytes).await;
         running.ok = chunks.is_ok();
         chunks
@@ -239,6 +246,10 @@ impl Service for Recorded {
 
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
         let mut running = self.began(Hook::Restore, std::slice::from_ref(grant));
+        // The other partitions reach `on_own`.
+        if grant.partition.get().is_multiple_of(2) {
+            self.mood.suffer().await?;
+        }
         let restored = self.cache.restore(grant, chunks, waited).await;
         running.ok = restored.is_ok();
         restored

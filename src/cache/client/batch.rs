@@ -2,18 +2,21 @@
 //!
 //! A batch is not atomic. Each command has its own result, and results are returned in request order.
 //!
-//! Start at `run`.
+//! The size of the results is unknown in advance, so a batch runs in *rounds*, each of which ends when its results
+//! exceed a limit. Most batches need one. Before a second round, a batch waits for the memory of a full response.
+//!
+//! Start at `run_within`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
-use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::cache_client::CacheClient;
+use super::cache_client::{CacheClient, missing_result};
 use super::decode::{decode_response, is_unknown_command};
 use crate::cache::model::consistency;
 use crate::cache::model::encoding::{json_string, strip_bom, wrong_encoding_hint};
@@ -23,17 +26,24 @@ use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
 use crate::cache::protocol::keyed::CONSISTENCY_HEADER;
 use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
 use crate::cache::protocol::table;
-use crate::rpc::{CallError, REQUEST_ID_HEADER, Reply};
+use crate::rpc::{CallError, OneCall, REQUEST_ID_HEADER, Reply};
 use crate::service::{ReplicationState, ServiceError};
-use crate::types::{ErrorCode, RequestId};
+use crate::types::{AdmissionBudget, BudgetPermit, ErrorCode, RequestId, Share};
 
-/// Process-wide limit on batched commands in flight: one full batch, and room for smaller ones beside it. It bounds
-/// memory, because an executing command uses over a kilobyte, about thirty times the size of its JSON.
-static COMMAND_SLOTS: Semaphore = Semaphore::const_new(MAX_BATCH + 2000);
-/// Batches up to this size bypass the limit, so they never wait behind large ones.
+/// The memory of an executing command, about thirty times the size of its JSON.
+const COMMAND_BYTES: usize = 1200;
+/// Batches up to this size have their own share, and wait behind large ones only if their results need a second round.
 const SMALL_BATCH: usize = 100;
-/// How long a large batch waits for `COMMAND_SLOTS` before it is rejected.
-const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a batch waits at each of its reservations.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The memory reserved for a first round, per command and at most: it can receive a full message from several owners.
+const FIRST_ROUND_BYTES_PER_COMMAND: usize = 12 * 1024;
+const FIRST_ROUND_MAX_BYTES: usize = 3 * 1024 * 1024;
+/// The results after which a first round ends: this much, and a part of each command's memory.
+const ROUND_BYTES: usize = 1024 * 1024;
+const ROUND_BYTES_PER_COMMAND: usize = 256;
+/// Once the results, including those that did not fit in the response, exceed this, no further read is executed.
+const RESULTS_MAX_BYTES: usize = 64 * 1024 * 1024;
 /// Space that must remain in the response after each result, for an error that follows and the closing brackets.
 const RESPONSE_RESERVE_BYTES: usize = 200;
 
@@ -43,6 +53,12 @@ struct BatchItem<'a> {
     /// The client to use if the command has its own consistency level or request ID. Boxed because few commands do.
     own_client: Option<Box<CacheClient>>,
     key: Bytes,
+}
+
+impl BatchItem<'_> {
+    fn client<'c>(&'c self, batch_client: &'c CacheClient) -> &'c CacheClient {
+        self.own_client.as_deref().unwrap_or(batch_client)
+    }
 }
 
 /// Applies a batch message's consistency and request ID headers to the client.
@@ -73,40 +89,163 @@ pub(crate) fn client_for_headers(
 /// as single requests. The response is `{"answers":[…]}`, with `{"error":{…}}` for each failed command.
 ///
 /// # Errors
-/// `bad_request` if the body is malformed, `too_large` if it has too many commands, `overloaded` if the node is busy
-/// with other large batches. Nothing is executed in these cases.
+/// `bad_request` if the body is malformed, `too_large` if it has too many commands, `overloaded` if the node has no
+/// memory for the batch. Nothing is changed in these cases.
 pub(crate) async fn run(client: &CacheClient, body: &[u8], response_max_bytes: usize) -> Result<Bytes, ServiceError> {
+    let (response, _permit) = run_within(AdmissionBudget::process(), client, body, response_max_bytes).await?;
+    Ok(response)
+}
+
+/// Like [`run`], within `budget`. Also returns the permit for the response's memory.
+pub(crate) async fn run_within(
+    budget: &Arc<AdmissionBudget>,
+    client: &CacheClient,
+    body: &[u8],
+    response_max_bytes: usize,
+) -> Result<(Bytes, BudgetPermit), ServiceError> {
     let commands = split_commands(body)?;
-    let _slots = acquire_slots(commands.len()).await?;
+    let share = if commands.len() <= SMALL_BATCH { Share::SmallBatches } else { Share::Batches };
+    let commands_bytes = commands.len() * COMMAND_BYTES;
+    let first_round_bytes = (commands.len() * FIRST_ROUND_BYTES_PER_COMMAND).min(FIRST_ROUND_MAX_BYTES);
+    let mut memory =
+        budget.reserve(share, commands_bytes + first_round_bytes, ADMISSION_TIMEOUT).await.ok_or_else(overloaded)?;
     let fields: Vec<_> = commands.into_iter().map(|item| RequestFields::read("batch", item.get().as_bytes())).collect();
     let items = fields.iter().enumerate().map(|(index, fields)| parse_item(client_for_index(client, index)?, fields));
     let items: Vec<Result<BatchItem<'_>, ServiceError>> = items.collect();
-    let mut calls = Vec::with_capacity(items.len());
-    calls.extend(items.iter().flatten().map(|BatchItem { command, own_client, key }| {
-        own_client.as_deref().unwrap_or(client).batch_call(key.clone(), command)
-    }));
-    let mut replies = client.call_all(calls).await.into_iter();
-    let mut responses = Vec::from(&br#"{"answers":["#[..]);
-    for (index, item) in items.into_iter().enumerate() {
-        let response = match item {
-            Ok(BatchItem { command, own_client, key }) => match replies.next() {
+    let only_reads = items.iter().flatten().all(|item| item.command.is_read_only());
+    let round_bytes = ROUND_BYTES + items.len() * ROUND_BYTES_PER_COMMAND;
+    let mut batch = BatchExecution::new(client, &items, response_max_bytes);
+    batch.run_round(round_bytes).await;
+    if batch.calls.is_empty() || response_max_bytes <= round_bytes {
+        while !batch.calls.is_empty() {
+            batch.run_round(round_bytes).await;
+        }
+        // Writes have been executed, so their results must be delivered.
+        let must_respond = !only_reads || batch.response_bytes <= items.len() * ROUND_BYTES_PER_COMMAND;
+        if must_respond || budget.has_room(Share::Responses, batch.response_bytes) {
+            let permit = budget.charge(Share::Responses, batch.response_bytes);
+            return Ok((batch.into_response(), permit));
+        }
+    }
+    // Reads are repeated, so that a waiting batch holds no results.
+    if only_reads {
+        batch = BatchExecution::new(client, &items, response_max_bytes);
+    }
+    let first_results = budget.charge(Share::Responses, batch.response_bytes);
+    memory.resize(commands_bytes);
+    let Some(permit) = budget.reserve(Share::BatchResponses, response_max_bytes, ADMISSION_TIMEOUT).await else {
+        if only_reads {
+            return Err(overloaded());
+        }
+        batch.fail_unsent(&overloaded());
+        return Ok((batch.into_response(), first_results));
+    };
+    drop(first_results);
+    while !batch.calls.is_empty() {
+        batch.run_round(round_bytes.max(response_max_bytes.saturating_sub(batch.response_bytes))).await;
+    }
+    Ok((batch.into_response(), permit))
+}
+
+/// The progress of one batch.
+struct BatchExecution<'a> {
+    client: &'a CacheClient,
+    /// The calls that have no result yet, and for each its index in the batch and its command.
+    calls: Vec<OneCall>,
+    commands: Vec<(usize, &'a BatchItem<'a>)>,
+    /// The JSON result of each command.
+    results: Vec<Bytes>,
+    response_bytes: usize,
+    response_max_bytes: usize,
+    /// The size of all results, including those that did not fit.
+    fetched_bytes: usize,
+}
+
+impl<'a> BatchExecution<'a> {
+    fn new(
+        client: &'a CacheClient,
+        items: &'a [Result<BatchItem<'a>, ServiceError>],
+        response_max_bytes: usize,
+    ) -> Self {
+        let (calls, commands) = (Vec::with_capacity(items.len()), Vec::with_capacity(items.len()));
+        let results = vec![Bytes::new(); items.len()];
+        let mut batch =
+            Self { client, calls, commands, results, response_bytes: 0, response_max_bytes, fetched_bytes: 0 };
+        for (index, item) in items.iter().enumerate() {
+            match item {
+                Ok(item) => match item.client(client).batch_call(item.key.clone(), &item.command) {
+                    Ok(call) => {
+                        batch.calls.push(call);
+                        batch.commands.push((index, item));
+                    }
+                    Err(error) => batch.set_result(index, render_result(&item.command, Err(error))),
+                },
+                Err(error) => batch.set_result(index, render_error(&error.code, &error.message)),
+            }
+        }
+        batch
+    }
+
+    /// Makes calls until their responses exceed `max_bytes`. The others remain for the next round.
+    async fn run_round(&mut self, max_bytes: usize) {
+        let (client, calls, commands) =
+            (self.client, std::mem::take(&mut self.calls), std::mem::take(&mut self.commands));
+        let near_guards: Vec<_> = calls.iter().filter_map(|call| client.invalidate_near_on_drop(&call.key)).collect();
+        let mut replies = client.caller.call_many_within(&calls, client.write_timeout, max_bytes).await;
+        drop(near_guards);
+        replies.resize_with(calls.len(), || Some(Err(missing_result())));
+        for ((call, (index, item)), reply) in calls.into_iter().zip(commands).zip(replies) {
+            let reply = match reply {
                 // The owner runs an older release. Sent singly, the command falls back to a form that it knows.
                 Some(Err(CallError::Service(error))) if is_unknown_command(&error) => {
-                    render_result(&command, own_client.as_deref().unwrap_or(client).run(key, &command).await)
+                    item.client(client).run(call.key, &item.command).await
                 }
-                Some(reply) => render_result(&command, reply),
-                None => Bytes::new(),
-            },
-            Err(error) => render_error(&error.code, &error.message),
-        };
-        let fits = responses.len() + response.len() + RESPONSE_RESERVE_BYTES <= response_max_bytes;
-        let overflow = || too_large("the result does not fit in the batch response; send this command separately");
-        let response = if fits { response } else { render_error(&overflow().code, &overflow().message) };
-        responses.extend_from_slice(if index > 0 { b"," } else { b"" });
-        responses.extend_from_slice(&response);
+                Some(reply) => reply,
+                None if self.fetched_bytes > RESULTS_MAX_BYTES && item.command.is_read_only() => Err(overflow().into()),
+                None => {
+                    self.calls.push(call);
+                    self.commands.push((index, item));
+                    continue;
+                }
+            };
+            self.set_result(index, render_result(&item.command, reply));
+        }
     }
-    responses.extend_from_slice(b"]}");
-    Ok(responses.into())
+
+    fn set_result(&mut self, index: usize, result: Bytes) {
+        self.fetched_bytes += result.len();
+        let fits = self.response_bytes + result.len() + RESPONSE_RESERVE_BYTES <= self.response_max_bytes;
+        self.results[index] = if fits { result } else { render_error(&overflow().code, &overflow().message) };
+        self.response_bytes += self.results[index].len() + ",".len();
+    }
+
+    fn fail_unsent(&mut self, error: &ServiceError) {
+        let result = render_error(&error.code, &error.message);
+        for (index, _) in std::mem::take(&mut self.commands) {
+            self.set_result(index, result.clone());
+        }
+    }
+
+    /// Frees each result as it is copied, so that the response is never held twice.
+    fn into_response(self) -> Bytes {
+        let mut response = Vec::with_capacity(self.response_bytes + RESPONSE_RESERVE_BYTES);
+        response.extend_from_slice(br#"{"answers":["#);
+        for (index, result) in self.results.into_iter().enumerate() {
+            response.extend_from_slice(if index > 0 { b"," } else { b"" });
+            response.extend_from_slice(&result);
+        }
+        response.extend_from_slice(b"]}");
+        response.into()
+    }
+}
+
+fn overflow() -> ServiceError {
+    too_large("the result does not fit in the batch response; send this command separately")
+}
+
+fn overloaded() -> ServiceError {
+    let message = "not executed: this node is busy with other batches; retry, or send smaller batches";
+    ServiceError::new(ErrorCode::Overloaded, message)
 }
 
 /// The client for the command at this index. If the batch has a request ID, each command derives its own from it.
@@ -115,16 +254,6 @@ fn client_for_index(client: &CacheClient, index: usize) -> Result<Cow<'_, CacheC
     let id = RequestId::named(batch_id, "batch", &index.to_le_bytes());
     let id = id.map_err(|error| bad_request(error.to_string()))?;
     Ok(Cow::Owned(client.clone().with_request_id(id.to_string())))
-}
-
-/// Reserves one slot for each command, unless the batch is small.
-async fn acquire_slots(command_count: usize) -> Result<Option<SemaphorePermit<'static>>, ServiceError> {
-    if command_count <= SMALL_BATCH {
-        return Ok(None);
-    }
-    let slots = tokio::time::timeout(SLOT_TIMEOUT, COMMAND_SLOTS.acquire_many(command_count as u32)).await;
-    let message = "not executed: this node is busy with other large batches; retry, or send smaller batches";
-    slots.map(Result::ok).map_err(|_| ServiceError::new(ErrorCode::Overloaded, message))
 }
 
 /// Returns the JSON text of each command in the body.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::cache_client::CacheClient;
-use super::decode::{decode_response, unexpected};
+use super::decode::{decode_response, is_unknown_command, unexpected};
 use crate::cache::model::limits::{BAD_REQUEST, UNAVAILABLE, bad_request, check_key};
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags;
@@ -291,11 +291,13 @@ fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> 
     }
 }
 
-/// Releases up to 0.1 do not support commands addressed to a partition: they expect a key, and return a misleading
-/// `bad_request`. Replaces that error with advice to upgrade.
+/// Replaces the misleading `bad_request` of an owner that does not support the command with advice to upgrade.
 fn explain_old_release(error: CallError, partition: u16) -> CallError {
+    /// Release 0.1 has no commands that are addressed to a partition, and checks the key before it decodes the command.
+    const EMPTY_KEY_IN_0_1: &str = "field \"key\": it is empty";
+    let wants_key = |error: &ServiceError| error.code == BAD_REQUEST && error.message.starts_with(EMPTY_KEY_IN_0_1);
     match error {
-        CallError::Service(ServiceError { code, .. }) if code == BAD_REQUEST => {
+        CallError::Service(error) if wants_key(&error) || is_unknown_command(&error) => {
             let message =
                 format!("the owner of partition {partition} runs an earlier release; upgrade all nodes first");
             ServiceError::new(UNAVAILABLE, message).into()
@@ -308,6 +310,19 @@ fn explain_old_release(error: CallError, partition: u16) -> CallError {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_unsupported_command_is_blamed_on_an_earlier_release() {
+        let explained = |message: &str| explain_old_release(bad_request(message).into(), 3);
+        for message in [
+            "field \"key\": it is empty; 1 to 1024 bytes are allowed",
+            "cache message of format 1: unknown operation or malformed",
+        ] {
+            assert!(explained(message).to_string().contains("partition 3 runs an earlier release"), "{message}");
+        }
+        let other = "cache message: unknown consistency level";
+        assert_eq!(explained(other), bad_request(other).into());
+    }
 
     #[test]
     fn a_partly_applied_invalidation_keeps_its_code_and_does_not_say_not_executed() {

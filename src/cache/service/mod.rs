@@ -6,9 +6,12 @@
 //! - `CacheService`: `cache_service` (public API), `request` (the request path), `ring_service` (the ring's callbacks).
 //! - Background tasks: `sweeper` (expiry), `publisher` (change feed), `repair` (anti-entropy), with `comparison` as the
 //!   owner's side.
+//! - `export` reads a replica's entries for `nats-ring restore`.
 
 pub(super) mod cache_service;
 mod comparison;
+#[cfg(feature = "cli")]
+pub(super) mod export;
 pub(super) mod publisher;
 pub(super) mod repair;
 pub(super) mod request;

@@ -31,10 +31,16 @@ use crate::cache::storage::dedup::DedupKey;
 #[cfg(feature = "http")]
 use crate::service::ReadThrough;
 use crate::service::{Form, Grant, Request, ServiceError};
-use crate::types::{Consistency, DedupInfo, ErrorCode, RequestId, Version};
+use crate::types::{Capability, Consistency, DedupInfo, ErrorCode, RequestId, Version};
 
 /// Time limit for reloading an entry while its request is in flight.
 const RELOAD_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Rejects a write whose effect would be lost if a member without `capability` replicated it.
+fn require_capability(grant: &Grant, capability: Capability, feature: &str) -> Result<(), ServiceError> {
+    let Some(node) = grant.log().and_then(|log| log.member_without(capability)) else { return Ok(()) };
+    Err(ServiceError::new(UNAVAILABLE, format!("not executed: {feature} need support on every node; upgrade '{node}'")))
+}
 
 /// A decoded request. `body` is hashed into the fingerprint by which deduplication detects a request ID that is reused
 /// for a different request.
@@ -126,14 +132,11 @@ impl CacheService {
             self.store.hot_keys.record_request(grant.partition, &request.key, || self.now());
         }
         let backing_prefix_len = self.backing.writer_prefix_len(&request.key).filter(|_| command.needs_backing_write());
-        if (command.needs_upgraded_members() || backing_prefix_len.is_some())
-            && let Some(node) = grant.log().and_then(|log| log.outdated())
-        {
-            let message = format!(
-                "not executed: tags, invalidation and database writes need every node on this release; upgrade \
-                 '{node}'"
-            );
-            return Err(ServiceError::new(UNAVAILABLE, message));
+        if command.needs_upgraded_members() {
+            require_capability(grant, Capability::Tags, "tags and invalidation")?;
+        }
+        if backing_prefix_len.is_some() {
+            require_capability(grant, Capability::DatabaseWrites, "database writes")?;
         }
         let dedup_key = dedup.map(|dedup| DedupKey::of(request, dedup, body));
         let is_backed = command.needs_entry() && self.backing.backs(&request.key);

@@ -216,7 +216,8 @@ impl SnapshotWriter {
         while let Some(digest) = self.unwritten.last() {
             if let Some(item) = data.map.peek(*digest, now).filter(|item| !is_abandoned(item)) {
                 let size = item.key.len() + item.content_type.len() + item.value.len() + ENTRY_OVERHEAD_BYTES;
-                if size + CHUNK_OVERHEAD_BYTES > self.max_bytes {
+                // An entry may predate a lower `max_payload`. It then gets its own chunk, which the bus sends in parts.
+                if size + CHUNK_OVERHEAD_BYTES > self.max_bytes && !self.for_replica && !self.for_handoff {
                     return Err(SnapshotError::EntryTooLarge { size, limit: self.max_bytes });
                 }
                 let is_full = out.len() + size > self.max_bytes.min(TARGET_CHUNK_BYTES);

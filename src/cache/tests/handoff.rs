@@ -110,7 +110,7 @@ async fn an_incomplete_or_corrupt_snapshot_is_rejected_and_existing_data_stays()
 }
 
 #[tokio::test]
-async fn an_empty_partition_has_a_snapshot_too_and_an_entry_over_the_chunk_size_is_an_error() {
+async fn an_empty_partition_has_a_snapshot_too_and_an_entry_over_the_chunk_size_gets_its_own_chunk() {
     let (node, epoch_1) = (node(), grant(0, 1));
     node.own(&epoch_1).await;
     let chunks = snapshot(&node, &epoch_1).await;
@@ -118,8 +118,10 @@ async fn an_empty_partition_has_a_snapshot_too_and_an_entry_over_the_chunk_size_
     node.cache.restore(&grant(0, 2), chunks, Duration::ZERO).await.unwrap();
     node.own(&grant(0, 2)).await;
     node.set(&grant(0, 2), b"large", &json_string(5000), None).await;
-    let chunks: Result<Vec<_>, _> = node.cache.snapshot(&grant(0, 2), CHUNK_BYTES).await.unwrap().try_collect().await;
-    assert!(chunks.unwrap_err().to_string().contains("chunk of 4096 bytes"));
+    node.set(&grant(0, 2), b"small", &json_string(100), None).await;
+    let chunks = snapshot(&node, &grant(0, 2)).await;
+    assert_eq!((chunks.len(), chunks.iter().filter(|chunk| chunk.len() > CHUNK_BYTES).count()), (3, 1));
+    node.cache.restore(&grant(0, 3), chunks, Duration::ZERO).await.unwrap();
 }
 
 #[tokio::test]

@@ -31,17 +31,18 @@ other nodes, then exits with code 0. This command waits until the node has left.
 code 8 if the drain fails or takes longer than --for. Ctrl-C stops waiting (code 130) but does not
 stop the drain.
 
+Without --force, it exits with code 11 and leaves the node running if no other node can take the
+partitions, or if too few replicas would remain for the ring's consistency level.
+
 Examples:
   nats-ring drain node-2
   nats-ring drain node-2 --json | jq -c '[.type, .left]'    # one line per progress update
   nats-ring drain node-2 && echo 'node-2 has left'";
 pub(in crate::cli) const SAFE_EXAMPLES: &str = "\
-Exits with code 0 if the node can be stopped with SIGTERM without losing data or leaving a
-partition without an owner. Otherwise exits with code 11 and prints the reasons on stderr. In a
-rolling restart, check and restart one node at a time.
-
-The check ignores consistency levels: quorum and strong requests are rejected if too few replicas
-remain.
+Exits with code 0 if the node can be stopped with SIGTERM without losing data, leaving a partition
+without an owner, or leaving too few replicas for the ring's consistency level. Otherwise exits
+with code 11 and prints the reasons on stderr. In a rolling restart, check and restart one node at
+a time.
 
 Examples:
   nats-ring safe-to-stop node-2
@@ -71,7 +72,7 @@ pub(in crate::cli) struct CordonArgs {
 pub(in crate::cli) struct DrainArgs {
     /// Node name
     node: NodeName,
-    /// Drain even if no other node can take the partitions; their data is lost unless the node has --data-dir
+    /// Drain even if too few nodes remain; the last node's data is lost unless it has --data-dir
     #[arg(long)]
     force: bool,
     /// Remove the node permanently: rebuild its replicas on other nodes first, even if it has --data-dir

@@ -3,8 +3,10 @@
 //! Most call [`crate::admin`], which holds the logic; these files only define flags and format results. Start at
 //! `placement` for a small example.
 //!
-//! - Showing the ring: `overview` (drawn with `partition_map`), `owner`, `plan`, `watch`, `alerts` and `journal`.
+//! - Showing the ring: `overview` (with `partition_map` and `reachability`), `owner`, `plan`, `watch`, `alerts` and
+//!   `journal`.
 //! - Changing it: `placement`, `ring_settings`, `maintenance` and `ended`. `change` has their `--wait` flag and report.
+//! - `ready`: one node's readiness, over HTTP.
 //! - `store`: the backing databases.
 
 pub(super) mod alerts;
@@ -17,6 +19,9 @@ pub(super) mod owner;
 mod partition_map;
 pub(super) mod placement;
 pub(super) mod plan;
+mod reachability;
+pub(super) mod ready;
+pub(super) mod restore;
 pub(super) mod ring_settings;
 pub(super) mod store;
 pub(super) mod watch;

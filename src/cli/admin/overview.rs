@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use super::alerts;
 use super::partition_map;
+use super::reachability::unreachable_nodes;
 use crate::admin::{
     ConfigView, NodeOverview, NodeReports, NodeState, Overview, PartitionMove, PartitionOverview, ReservationOverview,
 };
@@ -21,12 +22,12 @@ use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use crate::cli::common::status_text;
 use crate::health::NodeLoad;
 use crate::http::front::queries;
-use crate::types::NodeName;
+use crate::types::{Consistency, NodeName};
 
 pub(in crate::cli) const STATUS_EXAMPLES: &str = "\
-The ring is healthy when every partition has a live owner, and at rest when no partitions or
-replicas are moving. A crashed node counts as live until its lease expires; --observe detects the
-crash sooner.
+The ring is healthy when every partition has a live owner that responds over NATS, and enough
+in-sync replicas for the ring's consistency level. It is at rest when no partitions or replicas are
+moving. A crashed node is listed as live until its lease expires; --observe detects the crash sooner.
 
 Examples:
   nats-ring status
@@ -102,6 +103,8 @@ struct StatusReport<'a> {
     suspect: usize,
     /// Partitions whose owner is suspended and not serving.
     not_served: usize,
+    /// Partitions that have an owner, but too few in-sync replicas for the ring's consistency level.
+    below_consistency: usize,
     moving: usize,
     /// Partitions with fewer live in-sync replicas than are both configured and possible with the current nodes.
     under_replicated: usize,
@@ -132,8 +135,8 @@ struct NodesReport<'a> {
 }
 
 impl<'a> StatusReport<'a> {
-    /// `nodes_respond` is false if a JetStream stream captures the ring's subjects and replies in place of the nodes.
-    fn new(overview: &'a Overview, reports: &'a NodeReports, nodes_respond: bool) -> Self {
+    /// `nodes_respond` is false if a JetStream stream captures the ring's subjects, or an owner is unreachable.
+    fn new(overview: &'a Overview, reports: &'a NodeReports, below_consistency: usize, nodes_respond: bool) -> Self {
         let (unowned, orphaned) = (overview.unowned.len(), overview.orphaned.len());
         let suspects: Vec<_> = overview.nodes.iter().filter(|node| node.state == NodeState::Suspect).collect();
         let serves = |node: &NodeName| {
@@ -144,8 +147,9 @@ impl<'a> StatusReport<'a> {
         let not_served = not_serving.map(|node| node.owned).sum();
         Self {
             ring: overview.ring.as_str(),
-            healthy: nodes_respond && unowned + orphaned + not_served == 0 && suspects.is_empty(),
+            healthy: nodes_respond && unowned + orphaned + not_served + below_consistency == 0 && suspects.is_empty(),
             not_served,
+            below_consistency,
             at_rest: overview.plan_current && overview.moves.is_empty() && overview.copying.is_empty(),
             partitions: overview.partition_count.get(),
             unowned,
@@ -183,9 +187,10 @@ pub(in crate::cli) async fn status(args: StatusArgs) -> CommandResult {
         let admin = client.admin().await?;
         let mut overview = admin.overview(*observe).await?;
         let operations: Vec<&str> = CacheService::commands().into_iter().chain(queries()).collect();
-        let (reports, capturing_stream, health) = tokio::join!(
+        let (reports, capturing_stream, unreachable, health) = tokio::join!(
             admin.query_nodes(&overview),
             admin.answering_stream(&operations),
+            unreachable_nodes(client, &overview),
             alerts::health_or_default(client)
         );
         // If all nodes have crashed, none is left to evict them, so observe the leases directly.
@@ -194,18 +199,23 @@ pub(in crate::cli) async fn status(args: StatusArgs) -> CommandResult {
             overview = admin.overview(UNRESPONSIVE_OBSERVE_TIME).await?;
         }
         overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
-        overview.warnings.extend(capturing_stream.iter().map(ToString::to_string));
-        Ok((overview, reports, capturing_stream))
+        let nats_problems: Vec<_> = capturing_stream.iter().map(ToString::to_string).chain(unreachable).collect();
+        overview.warnings.extend(nats_problems.clone());
+        let below_consistency = match overview.config.consistency {
+            Consistency::Eventual => 0,
+            Consistency::Quorum | Consistency::Strong => admin.below_consistency().await?,
+        };
+        Ok((overview, reports, below_consistency, nats_problems))
     };
-    let (overview, reports, capturing_stream) = match fetched.await {
+    let (overview, reports, below_consistency, nats_problems) = match fetched.await {
         Ok(fetched) => fetched,
         Err(failure) => return Err(client.with_node_status(failure).await.into()),
     };
-    let summary = StatusReport::new(&overview, &reports, capturing_stream.is_none());
+    let summary = StatusReport::new(&overview, &reports, below_consistency, nats_problems.is_empty());
     if output.json { output.document(&summary) } else { write_status(&summary, &mut output) }?;
     if args.check && !summary.healthy {
-        let problem = capturing_stream
-            .map_or_else(|| describe_partitions(&summary), |capturing_stream| capturing_stream.to_string());
+        let problem =
+            [describe_partitions(&summary)].iter().chain(nats_problems.first()).cloned().collect::<Vec<_>>().join("; ");
         let message = format!("ring '{}' is not healthy: {problem}", summary.ring);
         return Err(CliError::new(Code::NotSafe, message).into());
     }
@@ -265,6 +275,7 @@ fn describe_partitions(summary: &StatusReport<'_>) -> String {
         (summary.orphaned, "whose owner is down"),
         (summary.suspect, "whose owner is not renewing its lease"),
         (summary.not_served, "not served while JetStream is unavailable"),
+        (summary.below_consistency, "with too few replicas for the consistency level"),
         (summary.moving, "moving"),
     ] {
         if count > 0 {
@@ -492,7 +503,7 @@ mod tests {
     use super::*;
     use crate::admin::{OwnershipState, PartitionOverview};
     use crate::cli::common::output::tests::CapturedOutput;
-    use crate::types::{Consistency, Epoch, Generation, PartitionCount, PartitionId, RingName};
+    use crate::types::{Epoch, Generation, PartitionCount, PartitionId, RingName};
 
     fn name(text: &str) -> NodeName {
         NodeName::new(text).unwrap()
@@ -568,7 +579,7 @@ mod tests {
     #[test]
     fn status_shows_problems_and_operator_overrides() {
         let captured = CapturedOutput::default();
-        write_status(&StatusReport::new(&overview(), &NodeReports::default(), true), &mut captured.plain_output())
+        write_status(&StatusReport::new(&overview(), &NodeReports::default(), 0, true), &mut captured.plain_output())
             .unwrap();
         let expected = "r: not healthy\n\
                         partitions  3 of 4 have a live owner, 1 without an owner, 1 moving\n\
@@ -589,18 +600,18 @@ mod tests {
     fn a_suspect_or_a_move_shows_in_the_summary() {
         let (mut overview, reports) = (overview(), NodeReports::default());
         overview.unowned.clear();
-        let summary = StatusReport::new(&overview, &reports, true);
+        let summary = StatusReport::new(&overview, &reports, 0, true);
         assert_eq!((summary.healthy, summary.at_rest), (true, false));
         overview.nodes[1].state = NodeState::Suspect;
-        let summary = StatusReport::new(&overview, &reports, true);
+        let summary = StatusReport::new(&overview, &reports, 0, true);
         assert_eq!((summary.healthy, summary.suspect), (false, 1));
         assert!(describe_partitions(&summary).starts_with("3 of 4 have a live owner, 1 whose owner is not renewing"));
         overview.moves.clear();
-        assert!(!StatusReport::new(&overview, &reports, true).at_rest, "a replica is still syncing");
+        assert!(!StatusReport::new(&overview, &reports, 0, true).at_rest, "a replica is still syncing");
         overview.copying.clear();
-        assert!(StatusReport::new(&overview, &reports, true).at_rest);
+        assert!(StatusReport::new(&overview, &reports, 0, true).at_rest);
         overview.plan_current = false;
-        assert!(!StatusReport::new(&overview, &reports, true).at_rest);
+        assert!(!StatusReport::new(&overview, &reports, 0, true).at_rest);
     }
 
     #[test]

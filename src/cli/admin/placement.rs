@@ -1,8 +1,10 @@
-//! `pause`, `resume`, `move` and `unpin`: control of partition placement.
+//! `pause`, `resume`, `move`, `unpin` and `forget`: control of partition placement.
 
 use clap::Args;
 
 use super::change::ChangeArgs;
+use crate::admin::AdminError;
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::CommandResult;
 use crate::types::{NodeName, PartitionId};
 
@@ -26,6 +28,12 @@ Examples:
 pub(in crate::cli) const UNPIN_EXAMPLES: &str = "\
 Examples:
   nats-ring unpin 17";
+pub(in crate::cli) const FORGET_EXAMPLES: &str = "\
+The ring stops counting the node as failed, reassigns the replicas reserved for it, and removes its
+cordon and pins. Exits with code 11 while the node holds its lease.
+
+Examples:
+  nats-ring forget node-4";
 
 #[derive(Args)]
 pub(in crate::cli) struct MoveArgs {
@@ -41,6 +49,14 @@ pub(in crate::cli) struct MoveArgs {
 pub(in crate::cli) struct UnpinArgs {
     /// Partition number
     partition: u16,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct ForgetArgs {
+    /// Name of the dead node
+    node: NodeName,
     #[command(flatten)]
     change: ChangeArgs,
 }
@@ -67,4 +83,18 @@ pub(in crate::cli) async fn unpin(args: UnpinArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.unpin(PartitionId::new(args.partition)).await?;
     args.change.report(&admin, &change, &format!("partition {} is not pinned", args.partition)).await
+}
+
+pub(in crate::cli) async fn forget(args: ForgetArgs) -> CommandResult {
+    let admin = args.change.admin().await?;
+    let change = admin.forget(&args.node).await.map_err(|error| match error {
+        AdminError::AlreadyMember { node } => CliError::new(
+            Code::NotSafe,
+            format!(
+                "node '{node}' still holds its lease: drain it if it is running, or wait until another node evicts it"
+            ),
+        ),
+        error => error.into(),
+    })?;
+    args.change.report(&admin, &change, &format!("{} is forgotten", args.node)).await
 }

@@ -5,6 +5,7 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -23,6 +24,14 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(in crate::cli) struct IncarnationRecord {
     pub(in crate::cli) ring: RingName,
     pub(in crate::cli) node: NodeId,
+}
+
+/// A record as stored, with the identity of the file that it was written to.
+#[derive(Serialize, Deserialize)]
+struct StoredRecord {
+    #[serde(flatten)]
+    record: IncarnationRecord,
+    origin: Option<String>,
 }
 
 /// The open file, exclusively locked.
@@ -70,7 +79,8 @@ impl IncarnationFile {
 
     /// Records the incarnation. `None` empties the file, meaning that the node has left the ring.
     pub(in crate::cli) fn write(&mut self, record: Option<&IncarnationRecord>) -> std::io::Result<()> {
-        let text = record.map(serde_json::to_string).transpose()?.unwrap_or_default();
+        let stored = record.map(|record| StoredRecord { record: record.clone(), origin: self.identity() });
+        let text = stored.as_ref().map(serde_json::to_string).transpose()?.unwrap_or_default();
         self.0.rewind()?;
         self.0.set_len(0)?;
         self.0.write_all(text.as_bytes())
@@ -78,6 +88,23 @@ impl IncarnationFile {
 
     /// Returns the recorded incarnation, or `None` if the node had left the ring.
     pub(in crate::cli) fn read(&mut self) -> std::io::Result<Option<IncarnationRecord>> {
+        Ok(self.read_stored()?.map(|stored| stored.record))
+    }
+
+    /// Returns the recorded incarnation only if it held the lock of this very file, and so is certainly dead. The lock
+    /// of a copy, as on a cloned volume, says nothing about the node that wrote the original.
+    pub(in crate::cli) fn dead_predecessor(&mut self) -> Option<IncarnationRecord> {
+        let StoredRecord { record, origin } = self.read_stored().ok()??;
+        (origin? == self.identity()?).then_some(record)
+    }
+
+    /// Identifies the running kernel and the file within it. `None` on systems other than Linux.
+    fn identity(&self) -> Option<String> {
+        let (boot, file) = (std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?, self.0.metadata().ok()?);
+        Some(format!("{}:{}:{}", boot.trim(), file.dev(), file.ino()))
+    }
+
+    fn read_stored(&mut self) -> std::io::Result<Option<StoredRecord>> {
         let mut text = String::new();
         self.0.rewind()?;
         self.0.read_to_string(&mut text)?;

@@ -44,13 +44,14 @@ fn credentials(login: &NatsLogin) -> Result<Credentials, CliError> {
 
 fn read_seed(file: &Path) -> Result<String, CliError> {
     let text = text_file::read(file).map_err(|error| {
-        let message = format!("cannot read NKey seed file '{}' ({error}): check --nats-nkey", file.display());
+        let message = format!("cannot read NKey seed file '{}' ({error}): check --nats-nkey", text_file::name(file));
         CliError::new(Code::Usage, message)
     })?;
     // The file may also contain comments and BEGIN/END marker lines.
     let line = text.lines().map(str::trim).find(|line| line.starts_with('S') && line.len() >= SEED_CHARS_MIN);
     // Validate here, because the NATS client reports a malformed seed as a rejection by the server.
     line.filter(|seed| KeyPair::from_seed(seed).is_ok()).map(str::to_owned).ok_or_else(|| {
-        CliError::new(Code::Usage, format!("file '{}' contains no valid NKey seed: check --nats-nkey", file.display()))
+        let file = text_file::name(file);
+        CliError::new(Code::Usage, format!("file '{file}' contains no valid NKey seed: check --nats-nkey"))
     })
 }

@@ -3,7 +3,7 @@
 //! Every error becomes a one-line message and an exit code. A client command writes its results through `Output`, which
 //! treats a closed pipe as a normal end. Start at `exit`, then `client`.
 //!
-//! - Process: `exit`, `logging`, `runtime` and `signals`.
+//! - Process: `exit`, `logging` with its `log_queue`, `runtime` and `signals`.
 //! - Flags: `nats_args` and `client` define the shared ones, and `help_headings` groups them.
 //! - Reaching the ring: `login` builds the NATS credentials, `client` sends a request, `response` reads its fields, and
 //!   `http_client` calls a node over HTTP.
@@ -16,6 +16,7 @@ pub(super) mod exit;
 pub(super) mod help_headings;
 pub(super) mod http_client;
 pub(super) mod incarnation_file;
+mod log_queue;
 pub(super) mod logging;
 pub(super) mod login;
 pub(super) mod nats_args;

@@ -7,7 +7,7 @@ use clap::Args;
 use super::exit::CliError;
 use super::help_headings::NATS;
 use super::login;
-use crate::config::{NatsConfig, Settings};
+use crate::config::{NatsConfig, Settings, secret_or_file};
 use crate::connect::ConnectOptions;
 
 // The values are strings, so that the code that validates the settings file validates them too, with the same messages.
@@ -26,9 +26,15 @@ pub(in crate::cli) struct NatsArgs {
     /// Password for NATS. Prefer the variable: other users of the machine can see flags
     #[arg(long, env = "NATS_RING_NATS_PASSWORD", value_name = "PASSWORD", help_heading = NATS, hide_env_values = true)]
     nats_password: Option<String>,
+    /// File containing the password for NATS
+    #[arg(long, env = "NATS_RING_NATS_PASSWORD_FILE", value_name = "FILE", help_heading = NATS)]
+    nats_password_file: Option<String>,
     /// Token for NATS. Prefer the variable: other users of the machine can see flags
     #[arg(long, env = "NATS_RING_NATS_TOKEN", value_name = "TOKEN", help_heading = NATS, hide_env_values = true)]
     nats_token: Option<String>,
+    /// File containing the token for NATS
+    #[arg(long, env = "NATS_RING_NATS_TOKEN_FILE", value_name = "FILE", help_heading = NATS)]
+    nats_token_file: Option<String>,
     /// NATS credentials file (.creds)
     #[arg(long, env = "NATS_RING_NATS_CREDS", value_name = "FILE", help_heading = NATS)]
     nats_creds: Option<String>,
@@ -44,7 +50,7 @@ pub(in crate::cli) struct NatsArgs {
     /// Private key (PEM) for --nats-cert
     #[arg(long, env = "NATS_RING_NATS_KEY", value_name = "FILE", help_heading = NATS)]
     nats_key: Option<String>,
-    /// Start with the TLS handshake, for servers configured with handshake_first
+    /// Start with the TLS handshake, for servers configured with handshake_first [default: false]
     #[arg(long, env = "NATS_RING_NATS_TLS_FIRST", value_name = "BOOL", help_heading = NATS)]
     // Without the `=`, the flag would take the key in `get --nats-tls-first KEY` as its value.
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -56,13 +62,16 @@ pub(in crate::cli) struct NatsArgs {
 
 impl NatsArgs {
     /// Converts the flags into a settings layer.
-    pub(in crate::cli) fn settings(self) -> Settings {
-        Settings {
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if a file with a secret cannot be used.
+    pub(in crate::cli) fn settings(self) -> Result<Settings, CliError> {
+        Ok(Settings {
             nats: self.nats,
             context: self.context,
             nats_user: self.nats_user,
-            nats_password: self.nats_password,
-            nats_token: self.nats_token,
+            nats_password: secret_or_file("nats-password", self.nats_password, self.nats_password_file)?,
+            nats_token: secret_or_file("nats-token", self.nats_token, self.nats_token_file)?,
             nats_creds: self.nats_creds,
             nats_nkey: self.nats_nkey,
             nats_ca: self.nats_ca,
@@ -71,7 +80,7 @@ impl NatsArgs {
             nats_tls_first: self.nats_tls_first,
             nats_inbox_prefix: self.nats_inbox_prefix,
             ..Settings::default()
-        }
+        })
     }
 
     /// Builds connection options from these flags alone. `wait` is how long to wait for an unreachable server.
@@ -79,7 +88,7 @@ impl NatsArgs {
     /// # Errors
     /// Returns a [`CliError`] if a flag, the context or a referenced file is invalid.
     pub(in crate::cli) fn connect_options(self, wait: Duration) -> Result<ConnectOptions, CliError> {
-        login::connect_options(&NatsConfig::new(self.settings())?, wait)
+        login::connect_options(&NatsConfig::new(self.settings()?)?, wait)
     }
 }
 
@@ -120,7 +129,11 @@ mod tests {
     fn an_explicit_false_overrides_the_settings_file() {
         let file = Settings { nats_tls_first: Some("true".to_owned()), ..Settings::default() };
         for (value, first) in [("false", false), ("0", false), ("No", false), ("OFF", false), ("1", true)] {
-            let flags = TestCli::try_parse_from(["any", &format!("--nats-tls-first={value}")]).unwrap().nats.settings();
+            let flags = TestCli::try_parse_from(["any", &format!("--nats-tls-first={value}")])
+                .unwrap()
+                .nats
+                .settings()
+                .unwrap();
             assert_eq!(NatsConfig::new(flags.or(file.clone())).unwrap().tls.first, first, "{value}");
         }
     }

@@ -98,7 +98,7 @@ fn credentials() -> Result<Settings, CliError> {
     let nats = parsed.map_err(|error| CliError::internal("invalid NATS settings in the environment", error))?.nats;
     // Ignore the servers and context, so that a development ring cannot end up on a deployment configured for something
     // else.
-    Ok(Settings { nats: None, context: None, ..nats.settings() })
+    Ok(Settings { nats: None, context: None, ..nats.settings()? })
 }
 
 /// Validates and returns the ring name and the options for connecting to an existing NATS deployment.

@@ -9,7 +9,7 @@ use super::renamed_args::RenamedArgs;
 use crate::cli::common::exit::CliError;
 use crate::cli::common::help_headings::{HTTP, MEMORY, NATS, OBSERVABILITY, RING};
 use crate::cli::common::nats_args::NatsArgs;
-use crate::config::{Config, ExtendedConfig, ExtendedSettings, Settings};
+use crate::config::{Config, ExtendedConfig, ExtendedSettings, Settings, secret_or_file};
 
 /// Values are strings, so that flags and the settings file share their validation and error messages.
 #[derive(Args)]
@@ -32,12 +32,18 @@ pub(in crate::cli) struct ServeArgs {
     /// Require this bearer token, except for /health and /ready [default: no authentication]
     #[arg(long, env = "NATS_RING_HTTP_TOKEN", value_name = "TOKEN", help_heading = HTTP, hide_env_values = true)]
     http_token: Option<String>,
+    /// File containing the bearer token
+    #[arg(long, env = "NATS_RING_HTTP_TOKEN_FILE", value_name = "FILE", help_heading = HTTP)]
+    http_token_file: Option<String>,
     /// Require basic authentication as this user; requires --http-password
     #[arg(long, env = "NATS_RING_HTTP_USER", value_name = "USER", help_heading = HTTP)]
     http_user: Option<String>,
     /// Password for --http-user. Prefer the variable: other users of the machine can see flags
     #[arg(long, env = "NATS_RING_HTTP_PASSWORD", value_name = "PASSWORD", help_heading = HTTP, hide_env_values = true)]
     http_password: Option<String>,
+    /// File containing the password for --http-user
+    #[arg(long, env = "NATS_RING_HTTP_PASSWORD_FILE", value_name = "FILE", help_heading = HTTP)]
+    http_password_file: Option<String>,
     /// Serve HTTPS with this certificate (PEM); requires --http-key [default: plain HTTP]
     #[arg(long, env = "NATS_RING_HTTP_CERT", value_name = "FILE", help_heading = HTTP)]
     http_cert: Option<String>,
@@ -127,22 +133,60 @@ pub(in crate::cli) struct ServeArgs {
     otlp: Option<String>,
 }
 
-impl ServeArgs {
-    /// Merges the flags with the settings file into the node's configuration.
+/// A node's unvalidated settings from one or more sources.
+#[derive(Clone)]
+pub(super) struct NodeSettings {
+    pub(super) settings: Settings,
+    pub(super) extended: ExtendedSettings,
+}
+
+impl NodeSettings {
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.settings.get(name).or(self.extended.get(name))
+    }
+
+    /// The default of `--memory`, if the container's limit lowers it.
+    pub(super) fn container_memory(&self) -> Option<String> {
+        memory_limit::container_default(self.extended.near_cache_bytes())
+    }
+
+    /// Validates the settings and applies the defaults.
     ///
     /// # Errors
     /// [`CliError`] if a setting is invalid.
-    pub(super) fn into_config(self) -> Result<(Config, ExtendedConfig), CliError> {
+    pub(super) fn into_config(mut self) -> Result<(Config, ExtendedConfig), CliError> {
+        self.settings.memory = self.settings.memory.take().or_else(|| self.container_memory());
+        let config = Config::new(self.settings)?;
+        let extended = self.extended.check(&config)?;
+        Ok((config, extended))
+    }
+}
+
+/// The result of [`ServeArgs::merge`].
+pub(super) struct MergedSettings {
+    /// The flags and variables, over the settings file.
+    pub(super) merged: NodeSettings,
+    /// The settings file alone.
+    pub(super) file: NodeSettings,
+}
+
+impl ServeArgs {
+    /// Merges the flags with the settings file.
+    ///
+    /// # Errors
+    /// [`CliError`] if the settings file or a file with a secret cannot be used.
+    pub(super) fn merge(self) -> Result<MergedSettings, CliError> {
         let no_file = || Ok((Settings::default(), ExtendedSettings::default()));
         let (from_file, extended_from_file) = self.config.as_deref().map_or_else(no_file, Settings::read_file)?;
+        let file = NodeSettings { settings: from_file.clone(), extended: extended_from_file.clone() };
         let extended = ExtendedSettings {
             snapshot_interval: self.renamed.snapshot_interval?,
             supervise: self.renamed.supervise?,
             life_file: self.life_file,
             drain_delay: self.drain_delay,
-            http_token: self.http_token,
+            http_token: secret_or_file("http-token", self.http_token, self.http_token_file)?,
             http_user: self.http_user,
-            http_password: self.http_password,
+            http_password: secret_or_file("http-password", self.http_password, self.http_password_file)?,
             http_cert: self.http_cert,
             http_key: self.http_key,
             near_cache: self.near_cache,
@@ -175,12 +219,8 @@ impl ServeArgs {
             kv_replicas: self.kv_replicas,
             wait: self.wait,
             log_format: self.log_format,
-            ..self.nats.settings()
+            ..self.nats.settings()?
         };
-        let mut settings = from_flags.or(from_file);
-        settings.memory = settings.memory.or_else(|| memory_limit::container_default(extended.near_cache_bytes()));
-        let config = Config::new(settings)?;
-        let extended = extended.check(&config)?;
-        Ok((config, extended))
+        Ok(MergedSettings { merged: NodeSettings { settings: from_flags.or(from_file), extended }, file })
     }
 }

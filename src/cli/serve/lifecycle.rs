@@ -32,7 +32,6 @@ use crate::http::{
 };
 use crate::node::Ring;
 use crate::ring::Event;
-use crate::service::Service;
 
 /// Time allowed for in-flight HTTP requests to finish after the node has left.
 const HTTP_STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,11 +71,12 @@ impl HttpFrontEnd {
 /// Runs a node until it is stopped or leaves the ring by itself.
 pub(super) async fn serve(config: Config, extended: ExtendedConfig) -> Result<(), CliError> {
     let mut signals = Signals::listen()?;
+    memory_limit::configure_admission(config.memory_bytes);
     memory_limit::log_limit(config.memory_bytes + extended.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
     let (mut reporter, parent_exited) = Parent::split(Parent::find());
     let mut parent_exited = pin!(parent_exited);
     if let Some(file) = &extended.life_file {
-        reporter.write_to(file, &config.platform).await?;
+        reporter.write_to(file, &config).await?;
     }
     let listener = startup::bind(config.http).await?;
     let address =
@@ -136,18 +136,6 @@ fn warn_about_exposure(address: SocketAddr, extended: &ExtendedConfig) {
             tracing::warn!(%address, "HTTP credentials and data are unencrypted: set --http-cert and --http-key")
         }
         _ => {}
-    }
-}
-
-/// Request bodies do not count towards `--memory` and are copied while being handled, so a small node buffers fewer
-/// bytes at once.
-fn request_limits(node: &StartedNode) -> RequestLimits {
-    let (defaults, bound_bytes) =
-        (RequestLimits::default(), node.cache.memory().map_or(u64::MAX, |memory| memory.bound_bytes));
-    RequestLimits {
-        // 1/32 of the cache's memory limit, but at least 8 MiB.
-        all_bodies_bytes: (bound_bytes / 32).clamp(8 << 20, defaults.all_bodies_bytes as u64) as usize,
-        ..defaults
     }
 }
 
@@ -312,7 +300,7 @@ fn app(HttpFrontEnd { login, leaving, near_cache, .. }: &HttpFrontEnd, node: &St
     node.ring.answer_queries(Arc::new(CacheQueries { cache: Arc::clone(&cache), metrics: Arc::clone(&metrics) }));
     let node_view = CacheNodeView { ring: node.ring.clone(), cache, metrics };
     let hub = WatchHub::new(node.ring.bus(), node.ring.status().ring);
-    let state = AppState::new(client, Arc::new(node_view), request_limits(node)).with_watch_hub(hub);
+    let state = AppState::new(client, Arc::new(node_view), RequestLimits::default()).with_watch_hub(hub);
     tokio::spawn(cancel_on_drain(node.ring.events(), leaving.clone()));
     let access = match login.clone() {
         HttpLogin::None => None,

@@ -1,7 +1,8 @@
 //! Fits `--memory` to the container's memory limit: lowers the default, and warns if the setting is too high. A
-//! container that exceeds its limit is killed without warning.
+//! container that exceeds its limit is killed without warning. Also sizes the admission budget.
 
-use crate::host::container::memory_limit;
+use crate::host::container::{memory_limit, raise_descriptor_limit};
+use crate::types::AdmissionBudget;
 
 const MIB: u64 = 1024 * 1024;
 /// Default for `--memory`. `MIN_MIB` is the minimum.
@@ -10,6 +11,19 @@ const MIN_MIB: u64 = 16;
 /// Minimum overhead allowed beyond a node's memory budget. The allowance is the larger of this and a fifth of the
 /// budget.
 const MIN_OVERHEAD_BYTES: u64 = 64 * MIB;
+/// The part of the minimum overhead that clients may use. The rest is for the program, replication and fragmentation.
+const MIN_ADMISSION_BYTES: u64 = 24 * MIB;
+
+/// Sets the limits on the memory and descriptors that clients can use. Call it before the node listens.
+pub(super) fn configure_admission(memory_bytes: u64) {
+    raise_descriptor_limit();
+    AdmissionBudget::process().set_limit_bytes(usize::try_from(admission_bytes(memory_bytes)).unwrap_or(usize::MAX));
+}
+
+/// Clients may also use 9/16 of the overhead beyond the minimum.
+fn admission_bytes(memory_bytes: u64) -> u64 {
+    MIN_ADMISSION_BYTES + (memory_bytes / 5).saturating_sub(MIN_OVERHEAD_BYTES) / 16 * 9
+}
 
 /// Returns a `--memory` value that fits the container alongside a near cache of `near_cache_bytes`, or `None` if the
 /// default fits or there is no limit.
@@ -76,6 +90,11 @@ mod tests {
         assert_eq!((default_for(1229), default_for(4096)), (None, None), "the default fits");
         assert_eq!((default_for(512).as_deref(), default_for(256).as_deref()), (Some("426MiB"), Some("192MiB")));
         assert_eq!(default_for(50).as_deref(), Some("16MiB"));
+    }
+
+    #[test]
+    fn the_admission_budget_grows_with_the_overhead() {
+        assert_eq!([16, 320, 1024, 8192].map(|mib| admission_bytes(mib * MIB) / MIB), [24, 24, 103, 909]);
     }
 
     #[test]

@@ -19,6 +19,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::process::{Child, Command};
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::cli::common::exit::CliError;
@@ -37,6 +38,8 @@ const SUPERVISED_VARIABLE: &str = "NATS_RING_HAS_PARENT";
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for reading the remaining lines after the node has exited.
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long the node waits for a write to the `--life-file`, which may be on a slow disk.
+const FILE_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// By shell convention, a process killed by a signal exits with this plus the signal number.
 const SIGNAL_EXIT_BASE: i32 = 128;
 
@@ -160,24 +163,37 @@ pub(super) struct IncarnationReporter {
     parent: Option<OwnedWriteHalf>,
     /// The `--life-file`. Leaked, so that it stays locked until the process exits: other processes take a free lock as
     /// proof that no part of the node is running.
-    file: Option<(&'static mut IncarnationFile, RingName)>,
+    file: Option<(&'static Mutex<IncarnationFile>, RingName)>,
 }
 
 impl IncarnationReporter {
-    /// Also reports to `file` from now on.
+    /// Also reports to `file` from now on. If the file names a node that was killed together with its supervisor, ends
+    /// that node's lease.
     ///
     /// # Errors
     /// Fails if the file cannot be opened or locked.
-    pub(super) async fn write_to(&mut self, file: &Path, ring: &RingName) -> Result<(), CliError> {
-        self.file = Some((Box::leak(Box::new(IncarnationFile::acquire(file).await?)), ring.clone()));
+    pub(super) async fn write_to(&mut self, file: &Path, config: &Config) -> Result<(), CliError> {
+        let mut file = IncarnationFile::acquire(file).await?;
+        if let Some(dead) = file.dead_predecessor().filter(|dead| dead.ring == config.platform)
+            // On failure, the lease expires by itself.
+            && let Ok(Ok(true)) = timeout(NOTIFY_TIMEOUT, end_node_lease(config, &dead.node)).await
+        {
+            tracing::warn!(node = %dead.node.node, "the previous process was killed; other nodes were notified");
+        }
+        self.file = Some((Box::leak(Box::new(Mutex::new(file))), config.platform.clone()));
         Ok(())
     }
 
     /// Reports the current incarnation, or `None` once the node has left the ring.
     pub(super) async fn report(&mut self, incarnation: Option<&NodeId>) {
-        if let Some((file, ring)) = &mut self.file {
+        if let Some((file, ring)) = &self.file {
             let incarnation = incarnation.map(|node| IncarnationRecord { ring: ring.clone(), node: node.clone() });
-            if let Err(error) = file.write(incarnation.as_ref()) {
+            let file: &'static Mutex<IncarnationFile> = file;
+            let write = async move {
+                let mut file = file.lock().await;
+                tokio::task::spawn_blocking(move || file.write(incarnation.as_ref())).await?
+            };
+            if let Err(error) = timeout(FILE_WRITE_TIMEOUT, write).await.unwrap_or_else(|late| Err(late.into())) {
                 tracing::warn!(%error, "cannot write the --life-file");
             }
         }

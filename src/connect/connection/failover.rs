@@ -144,7 +144,7 @@ impl SilenceTimer {
 
 impl Connection {
     /// Reconnects, to another server of the cluster if there is one. Logs `reason` if given.
-    async fn change_server(&self, reason: Option<&str>) {
+    pub(super) async fn change_server(&self, reason: Option<&str>) {
         let Ok(Ok(pool)) = tokio::time::timeout(CHANGE_TIMEOUT, self.client().server_pool()).await else { return };
         let (events, previous) = (&self.inner.events, self.client().server_info());
         // One address may front a whole cluster, as a Kubernetes service or load balancer does.
@@ -170,6 +170,13 @@ impl Connection {
             reason.iter().for_each(|reason| events.warn_no_other_server(&previous.server_name, reason));
         }
         events.set_failing_over(false);
+    }
+
+    /// Reconnects without logging an outage. The client then makes all its subscriptions again.
+    pub(super) async fn reconnect_quietly(&self) {
+        self.inner.events.set_failing_over(true);
+        let _ = tokio::time::timeout(CHANGE_TIMEOUT, self.reconnect()).await;
+        self.inner.events.set_failing_over(false);
     }
 
     async fn reconnect(&self) -> Option<()> {

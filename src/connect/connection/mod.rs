@@ -2,22 +2,29 @@
 //!
 //! A `Connection` exists only after the server's version has been checked. Start at `Connection::open`. `startup` waits
 //! for the server, and `failover` later moves a pair of connections off a server that is isolated from its cluster.
+//! `payload_query` follows the account's `max_payload`, and `recovery` acts on the server's notices.
 
 mod failover;
+mod payload_query;
+mod recovery;
 mod startup;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_nats::Client;
-use tokio::sync::watch;
+use async_nats::jetstream::Context;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::connect::link::{self, ConnectionEvents, LinkMonitor};
-use crate::connect::options::{ConnectError, ConnectOptions, check_version, format_addresses};
+use crate::connect::link::{self, ConnectionEvents, LinkMonitor, PayloadLimit, Resubscribe, ResubscribeRequests};
+use crate::connect::options::{ConnectError, ConnectOptions, ResolvedOptions, check_version, format_addresses};
 use crate::connect::request::Inbox;
+use crate::types::run_catching_panic;
 pub(super) use failover::spawn_failover_monitor;
-use startup::{check_jetstream, connect_with_retry};
+use payload_query::PayloadQuery;
+use startup::{check_jetstream, connect_with_retry, jetstream_context};
 
 /// How long to wait for JetStream on a client supplied by the caller.
 const SUPPLIED_CLIENT_WAIT: Duration = Duration::from_secs(30);
@@ -45,8 +52,12 @@ struct ConnectionInner {
     inbox: Inbox,
     link: LinkMonitor,
     events: Arc<ConnectionEvents>,
-    startup_timeout: Duration,
+    /// `None` for a supplied client.
+    resolved: Option<Arc<ResolvedOptions>>,
+    payload_limit: PayloadLimit,
+    payload_limit_outdated: Arc<Notify>,
     clustered: bool,
+    tasks: Mutex<JoinSet<()>>,
 }
 
 impl Connection {
@@ -57,9 +68,7 @@ impl Connection {
     pub async fn open(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let started = Instant::now();
         let connection = Self::open_core(options).await?;
-        let (addresses, _) = options.resolve()?;
-        let servers = format_addresses(&addresses);
-        check_jetstream(connection.client(), &connection.inner.events, &servers, options.wait, started).await?;
+        connection.wait_for_jetstream(started).await?;
         Ok(connection)
     }
 
@@ -69,31 +78,88 @@ impl Connection {
     /// # Errors
     /// As [`Connection::open`].
     pub async fn open_core(options: &ConnectOptions) -> Result<Self, ConnectError> {
-        let (addresses, credentials) = options.resolve()?;
-        let events = ConnectionEvents::new(&options.name);
-        let client_options = events.install(options.client_options(&credentials, &addresses).await?);
+        let (connection, resolved) = Self::connect(options).await?;
+        let ConnectionInner { client, payload_limit, payload_limit_outdated, .. } = &*connection.inner;
+        let query = PayloadQuery {
+            client: client.clone(),
+            resolved,
+            limit: payload_limit.clone(),
+            outdated: Arc::clone(payload_limit_outdated),
+        };
+        let connected = connection.connected();
+        let is_known = query.run_once().await.is_some();
+        connection.spawn(async move {
+            while run_catching_panic("max_payload query", query.follow(connected.clone(), is_known)).await {}
+        });
+        Ok(connection)
+    }
 
-        let client = connect_with_retry(options.wait, &credentials, &addresses, client_options).await?;
-        check_version(&client.server_info().version)?;
-        Self::start(client, events, options.wait).await
+    /// Like `open`, for a connection whose messages are too small for the account's payload limit to matter.
+    pub(super) async fn open_for_heartbeats(options: &ConnectOptions) -> Result<Self, ConnectError> {
+        let started = Instant::now();
+        let (connection, _) = Self::connect(options).await?;
+        connection.wait_for_jetstream(started).await?;
+        Ok(connection)
+    }
+
+    async fn connect(options: &ConnectOptions) -> Result<(Self, Arc<ResolvedOptions>), ConnectError> {
+        let resolved = Arc::new(ResolvedOptions::new(options).await?);
+        let events = ConnectionEvents::new(&options.name, options.inbox_prefix.as_deref());
+        let client_options = events.install(resolved.client_options()?);
+        let client =
+            connect_with_retry(options.wait, &resolved.credentials, &resolved.addresses, client_options).await?;
+        Ok((Self::start(client, events, Some(Arc::clone(&resolved))).await?, resolved))
     }
 
     /// Wraps a client that the caller created and may continue to use.
     pub(super) async fn from_client(client: Client, name: &str) -> Result<Self, ConnectError> {
-        check_version(&client.server_info().version)?;
-        let (events, wait) = (ConnectionEvents::new(name), SUPPLIED_CLIENT_WAIT);
-        // A client does not reveal the address that it dialled.
-        check_jetstream(&client, &events, "the supplied client's address", wait, Instant::now()).await?;
-        Self::start(client, events, wait).await
+        let connection = Self::start(client, ConnectionEvents::new(name, None), None).await?;
+        connection.wait_for_jetstream(Instant::now()).await?;
+        Ok(connection)
     }
 
-    /// Starts the inbox and the link monitor of a client that has passed its checks.
-    async fn start(client: Client, events: Arc<ConnectionEvents>, wait: Duration) -> Result<Self, ConnectError> {
-        let inbox = Inbox::open(client.clone(), Arc::clone(&events)).await;
-        let inbox = inbox.map_err(|error| ConnectError::Client(format!("NATS client: {error}")))?;
-        let link = LinkMonitor::start(client.clone(), Arc::clone(&events));
-        let clustered = client.server_info().cluster.is_some();
-        Ok(Self { inner: Arc::new(ConnectionInner { client, inbox, link, events, startup_timeout: wait, clustered }) })
+    /// Checks the server's version, and starts the client's inbox and background tasks.
+    async fn start(
+        client: Client,
+        events: Arc<ConnectionEvents>,
+        resolved: Option<Arc<ResolvedOptions>>,
+    ) -> Result<Self, ConnectError> {
+        let server = client.server_info();
+        check_version(&server.version)?;
+        let payload_limit = PayloadLimit::new(client.clone());
+        let inbox = Inbox::open(client.clone(), payload_limit.clone(), Arc::clone(&events)).await;
+        let inner = ConnectionInner {
+            inbox: inbox.map_err(|error| ConnectError::Client(format!("NATS client: {error}")))?,
+            link: LinkMonitor::start(client.clone(), Arc::clone(&events)),
+            clustered: server.cluster.is_some() || resolved.as_ref().is_some_and(|resolved| resolved.domain.is_some()),
+            client,
+            events,
+            resolved,
+            payload_limit,
+            payload_limit_outdated: Arc::default(),
+            tasks: Mutex::default(),
+        };
+        let connection = Self { inner: Arc::new(inner) };
+        let (weak, events) = (Arc::downgrade(&connection.inner), Arc::clone(&connection.inner.events));
+        connection.spawn(async move {
+            while run_catching_panic("connection recovery", recovery::recover(&weak, &events)).await {}
+        });
+        Ok(connection)
+    }
+
+    async fn wait_for_jetstream(&self, started: Instant) -> Result<(), ConnectError> {
+        let servers = match self.resolved_options() {
+            Some(resolved) => format_addresses(&resolved.addresses),
+            // A client does not reveal the address that it dialled.
+            None => "the supplied client's address".to_owned(),
+        };
+        let (domain, max_wait) = (self.configured_domain(), self.startup_timeout());
+        check_jetstream(self.client(), &self.inner.events, &servers, domain, max_wait, started).await
+    }
+
+    /// Runs `task` until the connection is dropped.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.inner.tasks.lock().unwrap_or_else(PoisonError::into_inner).spawn(task);
     }
 
     /// Version of the connected server.
@@ -101,17 +167,42 @@ impl Connection {
         self.inner.client.server_info().version
     }
 
-    /// Largest message that the server accepts, in bytes, including headers.
+    /// Largest message that the server accepts from this user, in bytes, including headers. It follows changes of the
+    /// limit. For a supplied client it is the server's limit, even if the account's is lower.
     pub fn max_payload(&self) -> usize {
-        self.inner.client.max_payload()
+        self.inner.payload_limit.bytes()
     }
 
-    /// The server's JetStream domain, if it has one.
+    /// Records the payload limit that was announced to another connection with the same credentials.
+    pub(super) fn on_announced_max_payload(&self, bytes: usize) {
+        if bytes != self.max_payload() {
+            self.inner.payload_limit.set_announced(bytes);
+            self.inner.payload_limit_outdated.notify_one();
+        }
+    }
+
+    /// `None` for a supplied client.
+    pub(super) fn resolved_options(&self) -> Option<&Arc<ResolvedOptions>> {
+        self.inner.resolved.as_ref()
+    }
+
+    /// The JetStream domain that the URLs name.
+    pub(crate) fn configured_domain(&self) -> Option<&str> {
+        self.resolved_options()?.domain.as_deref()
+    }
+
+    /// The JetStream domain in use, if it has a name.
     pub(crate) fn domain(&self) -> Option<String> {
-        self.inner.client.server_info().domain.filter(|domain| !domain.is_empty())
+        let of_server = || self.inner.client.server_info().domain.filter(|domain| !domain.is_empty());
+        self.configured_domain().map(str::to_owned).or_else(of_server)
     }
 
-    /// Whether the first server connected to is part of a cluster.
+    /// The JetStream API of that domain.
+    pub(crate) fn jetstream(&self, timeout: Duration) -> Context {
+        jetstream_context(self.client(), self.configured_domain(), timeout)
+    }
+
+    /// Whether there are several servers: the first one connected to is part of a cluster, or the URLs name a domain.
     pub(crate) fn is_clustered(&self) -> bool {
         self.inner.clustered
     }
@@ -128,7 +219,7 @@ impl Connection {
 
     /// How long the caller allowed for the server to become available at startup.
     pub(crate) fn startup_timeout(&self) -> Duration {
-        self.inner.startup_timeout
+        self.resolved_options().map_or(SUPPLIED_CLIENT_WAIT, |resolved| resolved.options.wait)
     }
 
     pub(crate) fn client(&self) -> &Client {
@@ -145,6 +236,25 @@ impl Connection {
         while !self.inner.events.permissions_violation().is_some_and(|message| message.contains(subject)) {
             tokio::time::sleep(DENIAL_POLL_INTERVAL).await;
         }
+    }
+
+    /// The requests to subscribe to `subject` again, after the server has rejected or removed that subscription.
+    pub(crate) fn resubscribe_requests(&self, subject: &str) -> ResubscribeRequests {
+        self.inner.events.resubscribe_requests(subject)
+    }
+
+    /// Reports that the server does not have this connection's subscription to `subject`. If no error has said so, as
+    /// with a supplied client, others may be missing too, and the connection reconnects.
+    pub(crate) fn on_missing_subscription(&self, subject: &str, reason: String) {
+        let is_known = self.inner.events.lost_subscriptions().reason(&Resubscribe::Subject(subject.into())).is_some();
+        if !is_known {
+            self.inner.events.on_lost(Resubscribe::All, reason);
+        }
+    }
+
+    /// Why an inbox, or a subscription to a subject that starts with `prefix`, is currently missing.
+    pub(super) fn lost_subscription(&self, prefix: &str) -> Option<String> {
+        self.inner.events.lost_subscriptions().reason_under(prefix)
     }
 
     /// How often the client reported that a subscription's messages were dropped unread.

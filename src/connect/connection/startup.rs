@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use async_nats::jetstream::context::{AccountErrorKind, ContextBuilder};
+use async_nats::jetstream::context::{AccountErrorKind, Context, ContextBuilder};
 use async_nats::{Client, ConnectErrorKind, ServerAddr};
 use tokio::time::Instant;
 
@@ -68,15 +68,25 @@ fn is_auth_failure(error: &async_nats::ConnectError) -> bool {
         .is_some_and(|server_error| server_error.contains("authentication") && !server_error.contains("timeout"))
 }
 
+/// The JetStream API of `domain`, or else of the connected server.
+pub(super) fn jetstream_context(client: &Client, domain: Option<&str>, timeout: Duration) -> Context {
+    let builder = ContextBuilder::new().timeout(timeout);
+    match domain {
+        Some(domain) => builder.domain(domain).build(client.clone()),
+        None => builder.build(client.clone()),
+    }
+}
+
 /// Waits for JetStream by requesting the account statistics, the cheapest request that needs it to work.
 pub(super) async fn check_jetstream(
     client: &Client,
     events: &ConnectionEvents,
     servers: &str,
+    domain: Option<&str>,
     max_wait: Duration,
     started: Instant,
 ) -> Result<(), ConnectError> {
-    let jetstream = ContextBuilder::new().timeout(JETSTREAM_TIMEOUT).build(client.clone());
+    let jetstream = jetstream_context(client, domain, JETSTREAM_TIMEOUT);
     let mut log = WaitLog::new(format!("waiting for JetStream at {servers}"));
     loop {
         let error = match jetstream.query_account().await {
@@ -88,9 +98,9 @@ pub(super) async fn check_jetstream(
         if let Some(reason) = events.permissions_violation() {
             return Err(ConnectError::Forbidden { servers, reason });
         }
-        // In a cluster, the request may arrive before the servers have found each other.
+        // The request may arrive before the servers of a cluster, or a leaf node and its hub, have found each other.
         let server = client.server_info();
-        let may_be_starting = server.jetstream || server.cluster.is_some();
+        let may_be_starting = server.jetstream || server.cluster.is_some() || domain.is_some();
         match error.kind() {
             AccountErrorKind::JetStreamUnavailable if !may_be_starting => {
                 return Err(ConnectError::NoJetStream { servers });
@@ -101,7 +111,8 @@ pub(super) async fn check_jetstream(
                 return Err(ConnectError::NoJetStream { servers });
             }
             _ if started.elapsed() >= max_wait => {
-                return Err(ConnectError::JetStreamNotReady { servers, waited: max_wait, reason: error.to_string() });
+                let reason = domain.map_or_else(|| error.to_string(), |domain| format!("domain '{domain}': {error}"));
+                return Err(ConnectError::JetStreamNotReady { servers, waited: max_wait, reason });
             }
             _ => log.progress(&error.to_string()),
         }

@@ -4,12 +4,16 @@
 //! permissions violation would otherwise appear only as a timeout.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_nats::{ConnectOptions, Event};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
+use super::lost_subscriptions::{LostSubscriptions, Resubscribe};
+use super::resubscribe::{ResubscribeRequests, RetryCounts};
+use crate::connect::raw::protocol::SubscriptionError;
 use crate::types::{BootClock, Clock, Throttle};
 
 /// Log throttle for server errors, which the server repeats for every rejected message.
@@ -23,10 +27,17 @@ const NO_OTHER_SERVER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(in crate::connect) struct ConnectionEvents {
     /// Name of the connection, for logs.
     connection: String,
+    /// Prefix of all reply subjects, with its trailing dot.
+    inbox_prefix: String,
     slow_consumers: AtomicU64,
     /// Set during a deliberate server change.
     failing_over: AtomicBool,
     changed: Notify,
+    /// Signalled when a subscription is lost, or the server enters lame duck mode.
+    notice: Notify,
+    is_lame_duck: AtomicBool,
+    lost_subscriptions: Mutex<LostSubscriptions>,
+    retry_counts: watch::Sender<RetryCounts>,
     last_error: Mutex<Option<String>>,
     server_error_log: Throttle,
     no_other_server_log: Throttle,
@@ -34,12 +45,17 @@ pub(in crate::connect) struct ConnectionEvents {
 }
 
 impl ConnectionEvents {
-    pub(in crate::connect) fn new(connection: &str) -> Arc<Self> {
+    pub(in crate::connect) fn new(connection: &str, inbox_prefix: Option<&str>) -> Arc<Self> {
         Arc::new(Self {
             connection: connection.to_owned(),
+            inbox_prefix: format!("{}.", inbox_prefix.unwrap_or("_INBOX")),
             slow_consumers: AtomicU64::new(0),
             failing_over: AtomicBool::new(false),
             changed: Notify::new(),
+            notice: Notify::new(),
+            is_lame_duck: AtomicBool::new(false),
+            lost_subscriptions: Mutex::default(),
+            retry_counts: watch::Sender::default(),
             last_error: Mutex::default(),
             server_error_log: Throttle::new(SERVER_ERROR_LOG_INTERVAL),
             no_other_server_log: Throttle::new(NO_OTHER_SERVER_LOG_INTERVAL),
@@ -69,15 +85,62 @@ impl ConnectionEvents {
                         "NATS reported an error"
                     );
                 }
-                self.set_last_error(error.to_string());
+                let error = error.to_string();
+                match SubscriptionError::parse(&error) {
+                    Some(SubscriptionError::Denied(subject)) if !subject.starts_with(&self.inbox_prefix) => {
+                        self.on_lost(Resubscribe::Subject(subject.to_owned()), error.clone());
+                    }
+                    Some(_) => self.on_lost(Resubscribe::All, error.clone()),
+                    None => {}
+                }
+                self.set_last_error(error);
             }
             Event::ClientError(error) => self.set_last_error(error.to_string()),
             Event::LameDuckMode => {
-                tracing::info!(connection = self.connection, "the NATS server is about to shut down (lame duck mode)")
+                tracing::info!(connection = self.connection, "the NATS server is about to shut down (lame duck mode)");
+                self.is_lame_duck.store(true, Ordering::Relaxed);
+                self.notice.notify_one();
             }
+            Event::Disconnected => self.is_lame_duck.store(false, Ordering::Relaxed),
             _ => {}
         }
         self.changed.notify_one();
+    }
+
+    /// Records that subscriptions must be made again.
+    pub(in crate::connect) fn on_lost(&self, lost: Resubscribe, reason: String) {
+        self.lost_subscriptions().add(Instant::now(), lost, reason);
+        self.notice.notify_one();
+    }
+
+    pub(in crate::connect) fn lost_subscriptions(&self) -> MutexGuard<'_, LostSubscriptions> {
+        self.lost_subscriptions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Asks the readers of the named subjects to subscribe again.
+    pub(in crate::connect) fn request_resubscribe(&self, due: Vec<Resubscribe>) {
+        self.retry_counts.send_if_modified(|counts| {
+            for lost in &due {
+                if let Resubscribe::Subject(subject) = lost {
+                    *counts.entry(subject.clone()).or_default() += 1;
+                }
+            }
+            !due.is_empty()
+        });
+    }
+
+    pub(in crate::connect) fn resubscribe_requests(&self, subject: &str) -> ResubscribeRequests {
+        ResubscribeRequests::new(self.retry_counts.subscribe(), subject)
+    }
+
+    /// Waits until a subscription is lost, or the server enters lame duck mode.
+    pub(in crate::connect) async fn next_notice(&self) {
+        self.notice.notified().await;
+    }
+
+    /// Whether the current server has entered lame duck mode since the last call.
+    pub(in crate::connect) fn take_lame_duck_notice(&self) -> bool {
+        self.is_lame_duck.swap(false, Ordering::Relaxed)
     }
 
     fn set_last_error(&self, reason: String) {
@@ -137,9 +200,12 @@ impl ConnectionEvents {
         self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The last error, if it is a permissions violation. The server does not reply to such a request.
+    /// The last error if it is a permissions violation, or else the denial of an inbox. Either leaves requests without
+    /// a response.
     pub(in crate::connect) fn permissions_violation(&self) -> Option<String> {
-        self.last_error().filter(|error| error.to_lowercase().contains("permissions violation"))
+        let is_violation = |error: &String| error.to_lowercase().contains("permissions violation");
+        let of_inbox = || self.lost_subscriptions().reason(&Resubscribe::All).filter(is_violation);
+        self.last_error().filter(is_violation).or_else(of_inbox)
     }
 
     /// Clears the last error. Called when the connection works again.

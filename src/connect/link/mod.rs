@@ -2,8 +2,14 @@
 //!
 //! `events` receives the NATS client's events. The client can drop them, so its state is also polled. Watchers are
 //! notified of every reconnect, even if the outage itself was too short to be seen. Start at `LinkMonitor`.
+//!
+//! `lost_subscriptions` schedules the retries of subscriptions that the server has rejected, and `resubscribe` passes
+//! them to their readers. `payload_limit` holds the size limit for messages.
 
 mod events;
+mod lost_subscriptions;
+mod payload_limit;
+mod resubscribe;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,6 +22,9 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 pub(super) use events::ConnectionEvents;
+pub(super) use lost_subscriptions::{Resubscribe, resubscribe_delay};
+pub(super) use payload_limit::PayloadLimit;
+pub(crate) use resubscribe::ResubscribeRequests;
 
 /// How often the state is polled, in case an event was dropped.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

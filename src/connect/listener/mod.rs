@@ -3,41 +3,40 @@
 //!
 //! The NATS client library drops its connection on a message that it cannot parse, such as a subject or header that is
 //! not UTF-8, or a header line without a colon. That would lose other clients' requests. The listener instead treats
-//! subjects and headers as raw bytes (`protocol`).
+//! subjects and headers as raw bytes (`raw::protocol`).
 //!
 //! The listener connects to the same server as the data connection (the one that carries requests between nodes), and
 //! only while that connection is up, because another server may not yet know of the requester's inbox subscription. In
 //! a cluster, responses are sent on the listener's connection too. Start at `run`.
 
-mod dial;
-mod login;
-mod protocol;
+mod admission;
 mod subscriptions;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::io::AsyncReadExt;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::connect::connection::Connection;
-use crate::connect::options::{self, ConnectOptions};
+use crate::connect::link::resubscribe_delay;
+use crate::connect::options::{self, ResolvedOptions};
+use crate::connect::raw::protocol::{self, RawMessage, ServerOp, SubscriptionError};
+use crate::connect::raw::{Dialled, dial_beside, send};
 use crate::types::{BootClock, Clock, Throttle};
-use dial::{DialSettings, Dialled, send};
-use login::Login;
-pub(crate) use protocol::RawMessage;
-use protocol::ServerOp;
 use subscriptions::ListenerSubscriptions;
 
 /// Buffer space reserved before each read.
 const READ_BYTES: usize = 64 * 1024;
 /// Maximum number of outstanding keepalive PINGs, as in the NATS client library.
 const PENDING_PINGS_MAX: usize = 3;
+/// Timeout for the round trips that only check the server.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between warnings.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -50,7 +49,9 @@ pub(crate) struct Listener {
 }
 
 struct ListenerShared {
-    options: ConnectOptions,
+    /// Name of the connection, as server monitoring shows it.
+    name: String,
+    resolved: Arc<ResolvedOptions>,
     data: Connection,
     subscriptions: Mutex<ListenerSubscriptions>,
     /// Signalled when there are bytes to send.
@@ -58,7 +59,7 @@ struct ListenerShared {
     /// Number of messages dropped because a subscription's buffer was full.
     dropped: AtomicU64,
     /// Whether the last dial failed while the data connection was up.
-    is_rejected: AtomicBool,
+    is_rejected: watch::Sender<bool>,
     dial_error_log: Throttle,
     server_error_log: Throttle,
 }
@@ -68,24 +69,25 @@ pub(crate) struct ListenerSubscription {
     listener: Listener,
     /// The subscription's ID in the NATS protocol.
     sid: u64,
-    messages: mpsc::Receiver<RawMessage>,
+    messages: mpsc::Receiver<admission::QueuedMessage>,
 }
 
 impl std::fmt::Debug for Listener {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Listener").field("name", &self.shared.options.name).finish_non_exhaustive()
+        f.debug_struct("Listener").field("name", &self.shared.name).finish_non_exhaustive()
     }
 }
 
 impl Listener {
-    /// Creates a listener that follows `data`. `options` must be those of `data`.
-    pub(super) fn new(data: Connection, options: ConnectOptions) -> Self {
+    /// Creates a listener that follows `data`. Returns `None` for a supplied client, whose options are not known.
+    pub(super) fn beside(data: &Connection, name: String) -> Option<Self> {
         let (subscriptions, wake_writer, dropped) = (Mutex::default(), Notify::new(), AtomicU64::new(0));
         let [dial_error_log, server_error_log] = [(); 2].map(|()| Throttle::new(REPORT_INTERVAL));
-        let is_rejected = AtomicBool::new(false);
+        let is_rejected = watch::Sender::new(false);
         let shared = Arc::new(ListenerShared {
-            options,
-            data,
+            name,
+            resolved: Arc::clone(data.resolved_options()?),
+            data: data.clone(),
             subscriptions,
             wake_writer,
             dropped,
@@ -93,7 +95,7 @@ impl Listener {
             dial_error_log,
             server_error_log,
         });
-        Self { shared, task: Arc::default() }
+        Some(Self { shared, task: Arc::default() })
     }
 
     /// Subscribes, buffering at most `capacity` unread messages. The subscription is active once [`Self::flush`]
@@ -104,12 +106,39 @@ impl Listener {
         ListenerSubscription { listener: self.clone(), sid, messages }
     }
 
-    /// Waits until the server has registered all earlier subscriptions.
-    pub(crate) async fn flush(&self) {
+    /// Waits until the server has processed all earlier subscriptions. Returns false if that takes longer than
+    /// `timeout`, or no server accepts the listener.
+    pub(crate) async fn flush(&self, timeout: Duration) -> bool {
         let (waiter, flushed) = oneshot::channel();
         self.shared.update(|subscriptions| subscriptions.flush(waiter));
-        // Cannot fail: `self` keeps the sender alive.
-        let _ = flushed.await;
+        let mut rejected = self.rejected();
+        tokio::select! {
+            biased;
+            _ = flushed => true,
+            _ = rejected.wait_for(|rejected| *rejected) => false,
+            () = tokio::time::sleep(timeout) => false,
+        }
+    }
+
+    /// Makes `count` temporary subscriptions, and returns how many the server accepted. `None` if it did not respond.
+    pub(super) async fn try_subscriptions(&self, count: usize) -> Option<usize> {
+        // One subject for all of them, so that a cluster has only one to propagate.
+        let subject = self.shared.data.client().new_inbox();
+        let _subscriptions: Vec<_> = (0..count).map(|_| self.subscribe(&subject, None, 1)).collect();
+        let is_flushed = self.flush(CHECK_TIMEOUT).await;
+        let lost = self.shared.subscriptions().lost().filter(|(lost, _)| *lost == subject).count();
+        is_flushed.then_some(count - lost)
+    }
+
+    /// The server's error for a lost subscription to a subject that starts with `prefix`. Ignores a subject for
+    /// which `is_optional` holds, if it is only over `max_subscriptions`.
+    pub(super) fn lost_subscription(&self, prefix: &str, is_optional: impl Fn(&str) -> bool) -> Option<String> {
+        let subscriptions = self.shared.subscriptions();
+        let lost = subscriptions.lost().find(|(subject, error)| {
+            let is_over_limit = SubscriptionError::parse(error) == Some(SubscriptionError::TooMany);
+            subject.starts_with(prefix) && !(is_over_limit && is_optional(subject))
+        });
+        lost.filter(|_| subscriptions.is_connected()).map(|(_, error)| error.to_owned())
     }
 
     /// Queues a message. Returns false if the listener is disconnected, its buffer is full, or the subject or headers
@@ -121,9 +150,9 @@ impl Listener {
         is_queued
     }
 
-    /// Whether no server accepted the last connection attempt, in which case callers should not wait for the listener.
-    pub(crate) fn is_rejected(&self) -> bool {
-        self.shared.is_rejected.load(Ordering::Relaxed)
+    /// Watches whether no server accepts the listener although the data connection works, as at `max_connections`.
+    pub(crate) fn rejected(&self) -> watch::Receiver<bool> {
+        self.shared.is_rejected.subscribe()
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -139,7 +168,7 @@ impl Listener {
 impl ListenerSubscription {
     /// The next message; `None` once the subscription has ended.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<RawMessage>> {
-        self.messages.poll_recv(cx)
+        self.messages.poll_recv(cx).map(|queued| queued.map(|(message, _permit)| message))
     }
 
     /// Unsubscribes after `extra_messages` more, all of which are still delivered.
@@ -168,24 +197,18 @@ impl ListenerShared {
     /// Logs a server error, such as a denied subscription. Other subscriptions are unaffected.
     fn log_server_error(&self, error: &str) {
         if let Some(suppressed) = self.server_error_log.pass(BootClock.now()) {
-            tracing::warn!(connection = self.options.name, error, held_back = suppressed, "NATS reported an error");
+            tracing::warn!(connection = self.name, error, held_back = suppressed, "NATS reported an error");
         }
-    }
-
-    /// Connects to a server. `login` caches the credentials across attempts.
-    async fn dial(&self, login: &mut Option<Login>) -> Result<Dialled, String> {
-        let (configured, credentials) = self.options.resolve().map_err(|error| error.to_string())?;
-        let login = match login {
-            Some(login) => login,
-            None => login.insert(Login::read(credentials)?),
-        };
-        dial::dial(&self.data, &DialSettings { options: &self.options, login, configured: &configured }).await
     }
 
     fn log_dial_error(&self, reason: &str) {
         if self.dial_error_log.pass(BootClock.now()).is_some() {
-            let connection = &self.options.name;
-            tracing::warn!(connection, reason, "cannot receive requests from plain NATS clients; retrying");
+            let connection = &self.name;
+            tracing::warn!(
+                connection,
+                reason,
+                "cannot open the connection for plain NATS clients; using the data connection and retrying"
+            );
         }
     }
 }
@@ -193,45 +216,65 @@ impl ListenerShared {
 /// Keeps the listener connected for as long as the data connection is up.
 async fn run(shared: Arc<ListenerShared>) {
     let mut data_connected = shared.data.connected();
-    let (mut attempt, mut login) = (0, None);
+    let (mut attempt, reconnect_delay_max) = (0, shared.resolved.options.reconnect_delay_max);
     loop {
         if data_connected.wait_for(|connected| *connected).await.is_err() {
             return;
         }
-        let dialled = shared.dial(&mut login).await;
-        shared.is_rejected.store(dialled.is_err() && shared.data.is_connected(), Ordering::Relaxed);
+        let data_server_id = server_of(&shared.data);
+        let dialled = dial_beside(shared.data.client(), &shared.resolved, &shared.name).await;
         match dialled {
             Ok(dialled) => {
                 let connected_at = Instant::now();
+                shared.data.on_announced_max_payload(dialled.max_payload);
                 shared.subscriptions().connected();
-                let reason = listen(&shared, dialled).await;
+                shared.is_rejected.send_if_modified(std::mem::take);
+                let reason = listen(&shared, dialled, &data_server_id).await;
                 shared.subscriptions().disconnected();
-                tracing::debug!(connection = shared.options.name, ended = reason, "listener connection closed");
+                tracing::debug!(connection = shared.name, ended = reason, "listener connection closed");
                 // Back off if the server closes the connection soon after accepting it.
-                attempt = if connected_at.elapsed() > shared.options.reconnect_delay_max { 0 } else { attempt + 1 };
+                attempt = if connected_at.elapsed() > reconnect_delay_max { 0 } else { attempt + 1 };
             }
             Err(reason) => {
                 attempt += 1;
-                if shared.data.is_connected() {
+                // The data connection may not have noticed yet that its server is down.
+                if shared.data.inbox().round_trip(CHECK_TIMEOUT).await.is_ok() {
+                    shared.is_rejected.send_if_modified(|rejected| !std::mem::replace(rejected, true));
                     shared.log_dial_error(&reason);
                 }
             }
         }
-        tokio::time::sleep(options::reconnect_delay(attempt, shared.options.reconnect_delay_max)).await;
+        tokio::time::sleep(options::reconnect_delay(attempt, reconnect_delay_max)).await;
     }
 }
 
-/// Serves one connection until it fails or must be replaced. Returns the reason.
-async fn listen(shared: &ListenerShared, Dialled { mut socket, mut buffer, data_server_id }: Dialled) -> String {
+/// ID of the server that the data connection is connected to.
+fn server_of(data: &Connection) -> String {
+    data.client().server_info().server_id
+}
+
+/// Serves one connection until it fails, or the data connection leaves the server `data_server_id`. Returns the reason.
+async fn listen(
+    shared: &ListenerShared,
+    Dialled { mut socket, mut buffer, .. }: Dialled,
+    data_server_id: &str,
+) -> String {
     let mut data_connected = shared.data.connected();
-    let mut keepalives = tokio::time::interval(shared.options.ping_interval);
+    // The data connection may have moved during the dial.
+    data_connected.mark_changed();
+    let mut keepalives = tokio::time::interval(shared.resolved.options.ping_interval);
     // After this process is paused, a burst of ticks would give the server no time to respond.
     keepalives.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut retry: Option<SubscriptionRetry> = None;
     loop {
         if let Err(reason) = process_input(shared, &mut buffer) {
             return reason;
         }
-        let unsent = shared.subscriptions().take_unsent();
+        let (unsent, has_lost) = {
+            let mut subscriptions = shared.subscriptions();
+            (subscriptions.take_unsent(), subscriptions.lost().next().is_some())
+        };
+        retry = has_lost.then(|| retry.unwrap_or_else(|| SubscriptionRetry::after(Instant::now())));
         if !unsent.is_empty()
             && let Err(reason) = send(&mut socket, &unsent).await
         {
@@ -246,6 +289,10 @@ async fn listen(shared: &ListenerShared, Dialled { mut socket, mut buffer, data_
                 Err(error) => return error.to_string(),
             },
             () = shared.wake_writer.notified() => {}
+            Some(lost_since) = SubscriptionRetry::wait(retry) => {
+                shared.subscriptions().retry_lost();
+                retry = Some(SubscriptionRetry::after(lost_since));
+            }
             _ = keepalives.tick() => {
                 let mut subscriptions = shared.subscriptions();
                 if subscriptions.pending_keepalives() >= PENDING_PINGS_MAX {
@@ -255,11 +302,31 @@ async fn listen(shared: &ListenerShared, Dialled { mut socket, mut buffer, data_
             }
             changed = data_connected.changed() => {
                 let is_down = changed.is_err() || !*data_connected.borrow_and_update();
-                if is_down || dial::server_of(&shared.data) != data_server_id {
+                if is_down || server_of(&shared.data) != data_server_id {
                     return "the data connection is down or has moved to another server".to_owned();
                 }
             }
         }
+    }
+}
+
+/// When to make the lost subscriptions again.
+#[derive(Clone, Copy)]
+struct SubscriptionRetry {
+    lost_since: Instant,
+    due_at: Instant,
+}
+
+impl SubscriptionRetry {
+    fn after(lost_since: Instant) -> Self {
+        Self { lost_since, due_at: Instant::now() + resubscribe_delay(lost_since.elapsed()) }
+    }
+
+    /// Waits until the retry is due, if there is one, and returns `lost_since`.
+    async fn wait(retry: Option<Self>) -> Option<Instant> {
+        let Self { lost_since, due_at } = retry?;
+        tokio::time::sleep_until(due_at).await;
+        Some(lost_since)
     }
 }
 
@@ -274,7 +341,10 @@ fn process_input(shared: &ListenerShared, buffer: &mut BytesMut) -> Result<(), S
             }
             ServerOp::Ping => shared.subscriptions().queue_line("PONG\r\n"),
             ServerOp::Pong => shared.subscriptions().on_pong(),
-            ServerOp::Error(error) => shared.log_server_error(&error),
+            ServerOp::Error(error) => {
+                shared.subscriptions().on_error(&error);
+                shared.log_server_error(&error);
+            }
             // Cluster changes are tracked by the data connection.
             ServerOp::Info(_) | ServerOp::Ok => {}
         }

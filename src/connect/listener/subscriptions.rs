@@ -1,16 +1,17 @@
 //! A listener's protocol state: its subscriptions, outstanding PINGs and unsent bytes. Does no I/O.
 //!
 //! The server replies to PINGs in order, so each PONG confirms everything sent before the matching PING. Subscriptions
-//! are restored on reconnect.
+//! are restored on reconnect. Each `SUB` is followed by a PING, which shows whether the server accepted it.
 //!
 //! A *sid* is a subscription's ID in the NATS protocol.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
-use super::protocol::RawMessage;
+use super::admission::{QueuedMessage, admit};
+use crate::connect::raw::protocol::{RawMessage, SubscriptionError};
 
 /// Largest message count that servers accept in `UNSUB`. A larger count unsubscribes immediately.
 const UNSUB_COUNT_MAX: u64 = 999_999_999;
@@ -22,6 +23,8 @@ const UNSENT_MAX_BYTES: usize = 256 * 1024;
 pub(super) struct ListenerSubscriptions {
     last_sid: u64,
     by_sid: HashMap<u64, SubscriptionState>,
+    /// The server's error for each subscription that it rejected or removed, until it accepts a retry.
+    lost: BTreeMap<u64, String>,
     connected: bool,
     /// Bytes to send, in order. Empty while disconnected.
     unsent: Vec<u8>,
@@ -35,6 +38,8 @@ pub(super) struct ListenerSubscriptions {
 enum PingPurpose {
     /// The server is alive.
     Keepalive,
+    /// The server has accepted this subscription, unless an error came first.
+    Subscribe(u64),
     /// All earlier subscriptions are active.
     Flush(oneshot::Sender<()>),
     /// The server has processed this subscription's `UNSUB`, and all messages sent before that have arrived.
@@ -44,9 +49,11 @@ enum PingPurpose {
 struct SubscriptionState {
     subject: String,
     queue: Option<String>,
-    sender: mpsc::Sender<RawMessage>,
+    sender: mpsc::Sender<QueuedMessage>,
     /// Messages received on the current connection. The server's count also restarts on each connection.
     received: u64,
+    /// Whether the server has yet to accept or reject the last `SUB`.
+    is_pending: bool,
     auto_unsubscribe: Option<AutoUnsubscribe>,
 }
 
@@ -74,14 +81,56 @@ impl ListenerSubscriptions {
         subject: &str,
         queue: Option<&str>,
         capacity: usize,
-    ) -> (u64, mpsc::Receiver<RawMessage>) {
+    ) -> (u64, mpsc::Receiver<QueuedMessage>) {
         self.last_sid += 1;
         let (sender, messages) = mpsc::channel(capacity);
         let (subject, queue) = (subject.to_owned(), queue.map(str::to_owned));
-        let subscription = SubscriptionState { subject, queue, sender, received: 0, auto_unsubscribe: None };
-        self.queue_line(&subscription.sub_line(self.last_sid));
+        let subscription =
+            SubscriptionState { subject, queue, sender, received: 0, is_pending: false, auto_unsubscribe: None };
         self.by_sid.insert(self.last_sid, subscription);
+        self.send_sub(self.last_sid);
         (self.last_sid, messages)
+    }
+
+    fn send_sub(&mut self, sid: u64) {
+        let Some(subscription) = self.by_sid.get_mut(&sid) else { return };
+        (subscription.received, subscription.is_pending) = (0, true);
+        let line = subscription.sub_line(sid);
+        self.queue_line(&line);
+        self.round_trip(PingPurpose::Subscribe(sid));
+    }
+
+    /// Handles a server error, which may report the loss of subscriptions.
+    pub(super) fn on_error(&mut self, error: &str) {
+        let sids: Vec<u64> = match (SubscriptionError::parse(error), self.round_trips.front()) {
+            (Some(SubscriptionError::Denied(subject)), _) => {
+                self.by_sid.iter().filter(|(_, state)| state.subject == subject).map(|(sid, _)| *sid).collect()
+            }
+            (Some(SubscriptionError::TooMany), Some(PingPurpose::Subscribe(sid))) => vec![*sid],
+            _ => return,
+        };
+        for sid in sids {
+            match self.by_sid.get_mut(&sid) {
+                Some(subscription) if subscription.auto_unsubscribe.is_none() => {
+                    subscription.is_pending = false;
+                    self.lost.insert(sid, error.to_owned());
+                }
+                // It would never receive its last messages.
+                _ => self.remove(sid),
+            }
+        }
+    }
+
+    /// Makes the lost subscriptions again.
+    pub(super) fn retry_lost(&mut self) {
+        let is_idle = |sid: &u64| self.by_sid.get(sid).is_some_and(|subscription| !subscription.is_pending);
+        let sids: Vec<u64> = self.lost.keys().copied().filter(is_idle).collect();
+        sids.into_iter().for_each(|sid| self.send_sub(sid));
+    }
+
+    /// The subject and the server's error of each lost subscription.
+    pub(super) fn lost(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.lost.iter().filter_map(|(sid, error)| Some((self.by_sid.get(sid)?.subject.as_str(), error.as_str())))
     }
 
     /// Queues a message. Returns false if disconnected or the buffer is full.
@@ -95,6 +144,7 @@ impl ListenerSubscriptions {
 
     /// Unsubscribes immediately.
     pub(super) fn remove(&mut self, sid: u64) {
+        self.lost.remove(&sid);
         if self.by_sid.remove(&sid).is_some() {
             self.queue_line(&format!("UNSUB {sid}\r\n"));
         }
@@ -103,6 +153,9 @@ impl ListenerSubscriptions {
     /// Unsubscribes after `extra_messages` more. `UNSUB` takes a total, which the server counts from the `SUB` just as
     /// `received` does, so both sides agree on the last message.
     pub(super) fn end_after(&mut self, sid: u64, extra_messages: u64) {
+        if self.lost.contains_key(&sid) {
+            return self.remove(sid);
+        }
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return };
         let final_count = subscription.received + extra_messages;
         let (final_count, line) = match final_count <= UNSUB_COUNT_MAX {
@@ -120,7 +173,7 @@ impl ListenerSubscriptions {
         // The subscription may have just been removed.
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return true };
         subscription.received += 1;
-        let delivered = !matches!(subscription.sender.try_send(message), Err(TrySendError::Full(_)));
+        let delivered = !matches!(subscription.sender.try_send(admit(message)), Err(TrySendError::Full(_)));
         self.remove_if_ended(sid);
         delivered
     }
@@ -149,12 +202,9 @@ impl ListenerSubscriptions {
         sids.sort_unstable();
         for sid in sids {
             let Some(subscription) = self.by_sid.get_mut(&sid) else { continue };
-            let received = std::mem::take(&mut subscription.received);
-            let (line, extra_messages) = (
-                subscription.sub_line(sid),
-                subscription.auto_unsubscribe.take().map(|auto_unsubscribe| auto_unsubscribe.final_count - received),
-            );
-            self.queue_line(&line);
+            let ending = subscription.auto_unsubscribe.take();
+            let extra_messages = ending.map(|ending| ending.final_count - subscription.received);
+            self.send_sub(sid);
             if let Some(extra_messages) = extra_messages {
                 self.end_after(sid, extra_messages);
             }
@@ -170,7 +220,7 @@ impl ListenerSubscriptions {
         self.unsent.clear();
         let unconfirmed = self.round_trips.drain(..).filter_map(|purpose| match purpose {
             PingPurpose::Flush(waiter) => Some(waiter),
-            PingPurpose::Keepalive | PingPurpose::Unsubscribe(_) => None,
+            PingPurpose::Keepalive | PingPurpose::Subscribe(_) | PingPurpose::Unsubscribe(_) => None,
         });
         self.deferred_flushes.extend(unconfirmed);
     }
@@ -206,6 +256,11 @@ impl ListenerSubscriptions {
         match self.round_trips.pop_front() {
             // The caller may have stopped waiting.
             Some(PingPurpose::Flush(waiter)) => _ = waiter.send(()),
+            Some(PingPurpose::Subscribe(sid)) => {
+                if self.by_sid.get_mut(&sid).is_some_and(|subscription| std::mem::take(&mut subscription.is_pending)) {
+                    self.lost.remove(&sid);
+                }
+            }
             Some(PingPurpose::Unsubscribe(sid)) => {
                 if let Some(auto_unsubscribe) =
                     self.by_sid.get_mut(&sid).and_then(|subscription| subscription.auto_unsubscribe.as_mut())
@@ -257,7 +312,7 @@ mod tests {
         let (sid, mut messages) = subscriptions.add("ring.get", Some("group"), 8);
         assert_eq!(sent(&mut subscriptions), "", "there is no server yet");
         subscriptions.connected();
-        assert_eq!(sent(&mut subscriptions), "SUB ring.get group 1\r\n");
+        assert_eq!(sent(&mut subscriptions), "SUB ring.get group 1\r\nPING\r\n");
         assert!(subscriptions.deliver(sid, message()) && subscriptions.deliver(sid, message()));
         subscriptions.end_after(sid, 3);
         assert_eq!(sent(&mut subscriptions), "UNSUB 1 5\r\nPING\r\n");
@@ -265,7 +320,8 @@ mod tests {
 
         subscriptions.disconnected();
         subscriptions.connected();
-        assert_eq!(sent(&mut subscriptions), "SUB ring.get group 1\r\nUNSUB 1 2\r\nPING\r\n");
+        assert_eq!(sent(&mut subscriptions), "SUB ring.get group 1\r\nPING\r\nUNSUB 1 2\r\nPING\r\n");
+        subscriptions.on_pong();
         subscriptions.on_pong();
         assert!(subscriptions.deliver(sid, message()) && subscriptions.deliver(sid, message()));
         let received = std::iter::from_fn(|| messages.try_recv().ok()).count();
@@ -280,6 +336,7 @@ mod tests {
         let mut subscriptions = ListenerSubscriptions::default();
         let (sid, mut messages) = subscriptions.add("ring.get", Some("group"), 8);
         subscriptions.connected();
+        subscriptions.on_pong();
         subscriptions.end_after(sid, 1);
         for _ in 0..4 {
             assert!(subscriptions.deliver(sid, message()));
@@ -294,6 +351,7 @@ mod tests {
         let mut subscriptions = ListenerSubscriptions::default();
         let (sid, mut messages) = subscriptions.add("ring.get", None, 8);
         subscriptions.connected();
+        subscriptions.on_pong();
         subscriptions.end_after(sid, UNSUB_COUNT_MAX + 1);
         assert!(sent(&mut subscriptions).ends_with("UNSUB 1\r\nPING\r\n"));
         assert!(subscriptions.deliver(sid, message()));
@@ -306,10 +364,37 @@ mod tests {
         let mut subscriptions = ListenerSubscriptions::default();
         let (sid, mut messages) = subscriptions.add("slow", None, 1);
         subscriptions.connected();
+        subscriptions.on_pong();
         subscriptions.end_after(sid, 2);
         subscriptions.on_pong();
         assert!(subscriptions.deliver(sid, message()) && !subscriptions.deliver(sid, message()));
         assert!(messages.try_recv().is_ok() && messages.try_recv().is_err() && messages.is_closed());
+    }
+
+    #[test]
+    fn only_lost_subscriptions_are_retried_until_the_server_accepts_them() {
+        let mut subscriptions = ListenerSubscriptions::default();
+        subscriptions.connected();
+        let _receivers = ["a", "b", "c"].map(|subject| subscriptions.add(subject, None, 1));
+        let lost = |subscriptions: &ListenerSubscriptions| -> String {
+            subscriptions.lost().map(|(subject, _)| subject).collect()
+        };
+        subscriptions.on_pong();
+        subscriptions.on_pong();
+        subscriptions.on_error("maximum subscriptions exceeded");
+        subscriptions.on_pong();
+        subscriptions.on_error(r#"Permissions Violation for Subscription to "a" (sid "1")"#);
+        subscriptions.on_error(r#"Permissions Violation for Publish to "b""#);
+        assert_eq!(lost(&subscriptions), "ac");
+
+        sent(&mut subscriptions);
+        subscriptions.retry_lost();
+        subscriptions.retry_lost();
+        assert_eq!(sent(&mut subscriptions), "SUB a 1\r\nPING\r\nSUB c 3\r\nPING\r\n");
+        subscriptions.on_error(r#"Permissions Violation for Subscription to "a""#);
+        subscriptions.on_pong();
+        subscriptions.on_pong();
+        assert_eq!(lost(&subscriptions), "a");
     }
 
     #[test]

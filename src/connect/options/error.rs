@@ -101,7 +101,10 @@ pub enum ConnectError {
         servers: String,
     },
     /// JetStream did not become ready in time.
-    #[error("JetStream at {servers} not ready within {waited:?} ({reason}): is a majority of its servers running?")]
+    #[error(
+        "JetStream at {servers} not ready within {waited:?} ({reason}): is a majority of its servers running? At a \
+         leaf node, add ?domain=NAME to the URL"
+    )]
     JetStreamNotReady {
         /// The servers that were tried.
         servers: String,

@@ -1,10 +1,13 @@
 //! Connection options (servers, credentials, TLS and timeouts), the supported server versions, and connection errors.
 //!
 //! Converts user-supplied text into `async_nats` options. An unusable field yields a [`ConnectError`] that names it.
-//! No error or `Debug` output contains a secret. Start at `ConnectOptions::client_options`.
+//! No error or `Debug` output contains a secret. Start at `ResolvedOptions::new`.
 
 mod error;
+mod login;
+mod resolved;
 mod tls;
+mod tls_context;
 mod version;
 
 use std::path::PathBuf;
@@ -12,12 +15,14 @@ use std::time::Duration;
 
 use async_nats::ServerAddr;
 
-#[cfg(feature = "nkeys")]
-use crate::host::text_file;
 pub use error::{ConnectError, SERVER_VERSION_MIN};
+pub(super) use resolved::ResolvedOptions;
 pub use tls::Tls;
 pub(super) use tls::tls_failure;
 pub(crate) use version::{check_version, key_loss_warning};
+
+/// Time limit for reading credentials or certificates again before a connection attempt.
+const REREAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Credentials for authenticating to NATS.
 ///
@@ -42,7 +47,7 @@ pub enum Credentials {
     },
     /// A token.
     Token(String),
-    /// A `.creds` file: JWT and seed. Needs the `nkeys` feature.
+    /// A `.creds` file: JWT and seed. It is read again for every connection attempt. Needs the `nkeys` feature.
     CredsFile(PathBuf),
     /// An nkey seed. Needs the `nkeys` feature.
     NkeySeed(String),
@@ -77,7 +82,9 @@ impl std::fmt::Debug for Credentials {
 /// ```
 #[derive(Clone)]
 pub struct ConnectOptions {
-    /// Servers of one cluster; each entry may hold several, comma-separated.
+    /// Servers of one cluster; each entry may hold several, comma-separated. WebSocket URLs are rejected.
+    ///
+    /// `nats://leaf:4222?domain=hub` uses the JetStream of the domain `hub` in place of the server's own.
     pub servers: Vec<String>,
     /// Credentials. Unless `None`, they override any in the server URLs.
     pub credentials: Credentials,
@@ -139,16 +146,17 @@ impl ConnectOptions {
         stripped.collect::<Vec<_>>().join(",")
     }
 
+    /// Checks the URLs and the files without connecting.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn check(&self) -> Result<(), ConnectError> {
+        ResolvedOptions::new(self).await.map(drop)
+    }
+
     /// Parses the server list into one address per server.
     fn addresses(&self) -> Result<Vec<ServerAddr>, ConnectError> {
         let urls =
             self.servers.iter().flat_map(|entry| entry.split(',')).map(str::trim).filter(|text| !text.is_empty());
-        let addresses = urls
-            .map(|text| {
-                text.parse::<ServerAddr>()
-                    .map_err(|error| ConnectError::BadUrl { url: redacted(text), reason: error.to_string() })
-            })
-            .collect::<Result<Vec<_>, _>>()?;
+        let addresses = urls.map(parse_address).collect::<Result<Vec<_>, _>>()?;
         if addresses.is_empty() {
             let reason = "no server was given".to_owned();
             return Err(ConnectError::BadUrl { url: self.servers.join(","), reason });
@@ -159,7 +167,7 @@ impl ConnectOptions {
     /// Returns the addresses without credentials, and the credentials to use: the explicit ones, or else those in the
     /// URLs. The two are separated because `async_nats` does not log in with the user and password in a URL, but writes
     /// both to its log.
-    pub(super) fn resolve(&self) -> Result<(Vec<ServerAddr>, Credentials), ConnectError> {
+    fn resolve(&self) -> Result<(Vec<ServerAddr>, Credentials), ConnectError> {
         let addresses = self.addresses()?;
         let mut from_urls: Vec<Credentials> = addresses.iter().filter_map(url_credentials).collect();
         from_urls.dedup();
@@ -176,54 +184,34 @@ impl ConnectOptions {
         Ok((addresses, credentials))
     }
 
-    /// Builds the `async_nats` options, except those that need per-connection state.
-    pub(super) async fn client_options(
-        &self,
-        credentials: &Credentials,
-        addresses: &[ServerAddr],
-    ) -> Result<async_nats::ConnectOptions, ConnectError> {
-        let reconnect_delay_max = self.reconnect_delay_max;
-        let mut options = async_nats::ConnectOptions::new()
-            .name(&self.name)
-            .connection_timeout(self.connection_timeout)
-            .ping_interval(self.ping_interval)
-            .subscription_capacity(self.subscription_capacity)
-            .reconnect_delay_callback(move |attempt| reconnect_delay(attempt, reconnect_delay_max));
-        if let Some(prefix) = &self.inbox_prefix {
-            options = options.custom_inbox_prefix(prefix);
+    /// The JetStream domain that the URLs name with `?domain=`.
+    fn domain(&self) -> Result<Option<String>, ConnectError> {
+        let addresses = self.addresses()?;
+        let bad_url = |reason: &str| ConnectError::BadUrl { url: format_addresses(&addresses), reason: reason.into() };
+        let is_name = |name: &&str| {
+            !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        };
+        let mut domain = None;
+        for (_, query) in addresses.iter().filter_map(|address| address.as_url_str().split_once('?')) {
+            let name = query.strip_prefix("domain=").filter(is_name);
+            let name = name.ok_or_else(|| bad_url("the only parameter is ?domain=NAME, for a JetStream domain"))?;
+            if domain.replace(name).is_some_and(|other| other != name) {
+                return Err(bad_url("the server URLs name different JetStream domains"));
+            }
         }
-        // If one URL requires TLS, require it for all servers, including those discovered through that one.
-        let required = self.tls.required || addresses.iter().any(ServerAddr::tls_required);
-        let options = Tls { required, ..self.tls.clone() }.apply_to(options)?;
-        with_credentials(credentials, options).await
+        Ok(domain.map(str::to_owned))
     }
 }
 
-async fn with_credentials(
-    credentials: &Credentials,
-    options: async_nats::ConnectOptions,
-) -> Result<async_nats::ConnectOptions, ConnectError> {
-    Ok(match credentials {
-        Credentials::None => options,
-        Credentials::UserPassword { user, password } => options.user_and_password(user.clone(), password.clone()),
-        Credentials::Token(token) => options.token(token.clone()),
-        #[cfg(not(feature = "nkeys"))]
-        Credentials::NkeySeed(_) | Credentials::CredsFile(_) => {
-            let reason = format!(
-                "credentials ({credentials:?}) need the \"nkeys\" feature of the {} crate",
-                env!("CARGO_PKG_NAME")
-            );
-            return Err(ConnectError::Client(reason));
-        }
-        #[cfg(feature = "nkeys")]
-        Credentials::NkeySeed(seed) => options.nkey(seed.clone()),
-        #[cfg(feature = "nkeys")]
-        Credentials::CredsFile(file) => {
-            let fail = |reason| ConnectError::CredsFile { file: file.display().to_string(), reason };
-            let text = text_file::read(file).map_err(fail)?;
-            options.credentials(&text).map_err(|error| fail(error.to_string()))?
-        }
-    })
+fn parse_address(text: &str) -> Result<ServerAddr, ConnectError> {
+    let bad_url = |reason: String| ConnectError::BadUrl { url: redacted(text), reason };
+    let address = text.parse::<ServerAddr>().map_err(|error| bad_url(error.to_string()))?;
+    // The client would treat such a URL as `nats://`, and so send the credentials of a `wss://` URL unencrypted.
+    if address.is_websocket() {
+        let reason = "WebSocket URLs are not supported: use the server's client port, with tls:// for encryption";
+        return Err(bad_url(reason.to_owned()));
+    }
+    Ok(address)
 }
 
 /// Formats addresses for messages: host and port, never a password.
@@ -294,6 +282,24 @@ mod tests {
         let error = ConnectOptions::new(["http://me:secret@host"]).addresses().unwrap_err();
         assert!(matches!(&error, ConnectError::BadUrl { url, .. } if url == "…@host"), "{error}");
         assert!(matches!(ConnectOptions::new([" , "]).addresses(), Err(ConnectError::BadUrl { .. })));
+    }
+
+    #[test]
+    fn websocket_urls_are_rejected_by_name() {
+        for url in ["ws://a", "nats://a,WSS://me:secret@b:443"] {
+            let message = ConnectOptions::new([url]).resolve().unwrap_err().to_string();
+            assert!(message.contains("WebSocket URLs are not supported") && !message.contains("secret"), "{message}");
+        }
+    }
+
+    #[test]
+    fn the_urls_name_at_most_one_domain() {
+        let domain = |urls: &str| ConnectOptions::new([urls]).domain();
+        assert_eq!(domain("nats://me:a%3Fb@a"), Ok(None));
+        assert_eq!(domain("nats://me:pw@a:1?domain=hub,b,c?domain=hub"), Ok(Some("hub".to_owned())));
+        for invalid in ["a?domain=hub,b?domain=edge", "a?domain=", "a?domain=a.b", "a?domian=hub"] {
+            assert!(matches!(domain(invalid), Err(ConnectError::BadUrl { .. })), "{invalid}");
+        }
     }
 
     #[test]

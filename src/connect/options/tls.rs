@@ -4,12 +4,10 @@
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use async_nats::rustls::{self, ClientConfig, RootCertStore};
+use async_nats::rustls;
 
 use super::error::ConnectError;
-use crate::host::pem;
 
 /// Marker of a certificate in a PEM file.
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
@@ -47,55 +45,35 @@ impl Tls {
         self.required || self.first || self.ca_file.is_some() || self.client_certificate.is_some()
     }
 
-    /// Applies these settings to `options`. The files are validated here because the client reports problems only at
-    /// the handshake, and without the file name.
-    pub(super) fn apply_to(
-        &self,
-        options: async_nats::ConnectOptions,
-    ) -> Result<async_nats::ConnectOptions, ConnectError> {
+    /// Validates the files, because the client reports problems only at the handshake, and without the file name.
+    pub(super) fn check_files(&self) -> Result<(), ConnectError> {
+        if let Some(file) = &self.ca_file {
+            check_pem_file(file, CERTIFICATE, "certificate")?;
+        }
+        if let Some((certificate, key)) = &self.client_certificate {
+            check_pem_file(certificate, CERTIFICATE, "certificate")?;
+            check_pem_file(key, PRIVATE_KEY, "private key")?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn apply_to(&self, options: async_nats::ConnectOptions) -> async_nats::ConnectOptions {
         let mut options = options.require_tls(self.is_required());
         if self.first {
             options = options.tls_first();
         }
         if let Some(file) = &self.ca_file {
-            check_pem_file(file, CERTIFICATE, "certificate")?;
             options = options.add_root_certificates(file.clone());
         }
         if let Some((certificate, key)) = &self.client_certificate {
-            check_pem_file(certificate, CERTIFICATE, "certificate")?;
-            check_pem_file(key, PRIVATE_KEY, "private key")?;
             options = options.add_client_certificate(certificate.clone(), key.clone());
         }
-        // The client cannot parse a PEM file that starts with a byte order mark.
-        if self.files().any(|file| pem::has_bom(file)) {
-            options = options.tls_client_config(self.load_client_config().map_err(ConnectError::Client)?);
-        }
-        Ok(options)
+        options
     }
 
-    fn files(&self) -> impl Iterator<Item = &PathBuf> {
+    pub(super) fn files(&self) -> impl Iterator<Item = &PathBuf> {
         let client_files = self.client_certificate.iter().flat_map(|(certificate, key)| [certificate, key]);
         self.ca_file.iter().chain(client_files)
-    }
-
-    /// Builds the TLS configuration without the NATS client: for `connect::listener`, which opens its own socket, and
-    /// for files with a byte order mark, which the client cannot parse. A client that is given this configuration keeps
-    /// it instead of rereading the files on every connect.
-    pub(crate) fn load_client_config(&self) -> Result<ClientConfig, String> {
-        let mut roots = RootCertStore::empty();
-        match &self.ca_file {
-            Some(file) => roots.add_parsable_certificates(pem::certificates(file)?),
-            None => roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
-        };
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-        let builder = builder.with_root_certificates(roots);
-        match &self.client_certificate {
-            Some((certificate, key)) => builder
-                .with_client_auth_cert(pem::certificates(certificate)?, pem::private_key(key)?)
-                .map_err(|error| format!("certificate '{}' and its key: {error}", certificate.display())),
-            None => Ok(builder.with_no_client_auth()),
-        }
     }
 }
 

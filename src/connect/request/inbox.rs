@@ -15,9 +15,10 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::bundle::{ACCEPTANCE, Bundler, FRAMES_MAX, Outbound, ReplyTo, SendMode, frames};
+use super::parts::Reassembly;
 use super::pending::{ExpectedResponder, InboxError, PendingRequest, PendingRequests};
 use super::stream_ack::acknowledging_stream;
-use crate::connect::link::{ConnectionEvents, is_connected};
+use crate::connect::link::{ConnectionEvents, PayloadLimit, is_connected};
 use crate::types::{lazy_timeout, run_catching_panic};
 
 /// Number of pending requests from which requests to one node are *bundled*: sent together in one NATS message. With
@@ -45,7 +46,13 @@ pub(crate) struct Inbox {
 }
 
 /// Routes an inbox message to the pending requests that it completes.
-fn deliver(message: Message, pending: &PendingRequests, bundler: &Bundler, events: &ConnectionEvents) {
+fn deliver(
+    message: Message,
+    pending: &PendingRequests,
+    bundler: &Bundler,
+    parts: &mut Reassembly,
+    events: &ConnectionEvents,
+) {
     let Some((_, reply_to)) = ReplyTo::parse(&message.subject) else { return };
     let no_responders = message.status == Some(StatusCode::NO_RESPONDERS);
     match reply_to {
@@ -55,6 +62,11 @@ fn deliver(message: Message, pending: &PendingRequests, bundler: &Bundler, event
                     ACCEPTANCE => bundler.accepted(&payload),
                     token => pending.complete(token, Ok(bare_message(payload))),
                 }
+            }
+        }
+        ReplyTo::Part(token) => {
+            if let Some(payload) = parts.add(&message.subject, message.payload) {
+                pending.complete(token, Ok(bare_message(payload)));
             }
         }
         ReplyTo::Bundle(first) if no_responders => {
@@ -85,20 +97,22 @@ impl Inbox {
     /// Subscribes to the inbox. The subscription precedes all later requests on this connection.
     pub(in crate::connect) async fn open(
         client: Client,
+        payload_limit: PayloadLimit,
         events: Arc<ConnectionEvents>,
     ) -> Result<Self, async_nats::SubscribeError> {
         let prefix = format!("{}.", client.new_inbox());
         let mut replies = client.subscribe(format!("{prefix}*")).await?;
         let pending = Arc::new(PendingRequests::default());
-        let bundler = Bundler::start(client.clone(), prefix.clone(), Arc::clone(&pending));
+        let bundler = Bundler::start(client.clone(), payload_limit, prefix.clone(), Arc::clone(&pending));
         let reader = tokio::spawn({
             let (pending, bundler) = (Arc::clone(&pending), bundler.clone());
             async move {
-                let on_message = |message| {
-                    deliver(message, &pending, &bundler, &events);
+                let mut parts = Reassembly::default();
+                let mut on_message = |message| {
+                    deliver(message, &pending, &bundler, &mut parts, &events);
                     std::future::ready(())
                 };
-                while run_catching_panic("response reader", replies.by_ref().for_each(on_message)).await {}
+                while run_catching_panic("response reader", replies.by_ref().for_each(&mut on_message)).await {}
             }
         });
         let (requests, responses, busy_until) = Default::default();

@@ -6,13 +6,16 @@
 //! - `inbox`: sends requests and matches their replies.
 //! - `pending`: the requests that await a response.
 //! - `bundle`: the send path, which batches small messages to one node.
+//! - `parts`: splits and joins messages that exceed the payload limit.
 //! - `stream_ack`: recognises the acknowledgement of a stream that captures a request's subject.
 
 mod bundle;
 mod inbox;
+mod parts;
 mod pending;
 mod stream_ack;
 
-pub(crate) use bundle::{Bundler, Outbound, SEND_TIMEOUT};
+pub(crate) use bundle::{Bundler, Outbound, SEND_TIMEOUT, subject_of_response_parts};
 pub(crate) use inbox::Inbox;
+pub(crate) use parts::{Reassembly, split_into_parts};
 pub(crate) use pending::{ExpectedResponder, InboxError};

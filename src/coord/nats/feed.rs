@@ -240,6 +240,11 @@ impl KvFeed {
         Ok(())
     }
 
+    /// Raises the time for which a consumer may be silent to at least `silence_max`.
+    pub(super) fn tolerate_silence(&mut self, silence_max: Duration) {
+        self.silence_max = self.silence_max.max(silence_max);
+    }
+
     /// Returns the next write or heartbeat, or an error if anything was missed. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<FeedEvent, String> {
         loop {

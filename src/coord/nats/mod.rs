@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use async_nats::HeaderMap;
 use async_nats::header::NATS_EXPECTED_LAST_SUBJECT_SEQUENCE;
-use async_nats::jetstream::context::{Context, ContextBuilder};
+use async_nats::jetstream::context::Context;
 use async_nats::jetstream::publish::PublishAck;
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::stream::LastRawMessageErrorKind;
@@ -64,7 +64,7 @@ pub(crate) async fn find_capturing_stream(
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn jetstream_context(connection: &Connection) -> Context {
-    ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone())
+    connection.jetstream(API_TIMEOUT)
 }
 
 /// [`Store`] on a JetStream KV bucket.
@@ -152,6 +152,14 @@ impl NatsStore {
         format!("{}{key}", self.bucket.prefix)
     }
 
+    /// The subject on which `key` is written. A bucket's own subjects do not cross a leaf connection.
+    fn write_subject(&self, key: &str) -> String {
+        match self.connection.configured_domain() {
+            Some(domain) => format!("$JS.{domain}.API.{}", self.subject(key)),
+            None => self.subject(key),
+        }
+    }
+
     async fn publish(
         &self,
         key: &str,
@@ -161,7 +169,7 @@ impl NatsStore {
     ) -> Result<Revision, CasError> {
         let mut headers = HeaderMap::new();
         headers.insert(NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, expected.0.to_string());
-        let (inbox, subject) = (self.connection.inbox(), self.subject(key).into());
+        let (inbox, subject) = (self.connection.inbox(), self.write_subject(key).into());
         match inbox.request(ExpectedResponder::Server, subject, Some(headers), value, timeout).await {
             Ok(message) => {
                 let response = decode_ack(&message.payload)?;

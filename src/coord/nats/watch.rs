@@ -33,11 +33,13 @@ const ROLLBACK_CONFIRMATIONS: u32 = 4;
 const HEARTBEATS_BEHIND_MAX: u32 = 3;
 /// The key whose revision and timestamp show whether the bucket is still the same one or was recreated.
 const META: &str = "meta";
+const MEMBER_PREFIX: &str = "member.";
 /// The time between relists is one `relist_every` for each this many keys in the scope, rounded up.
 const KEYS_PER_RELIST_INTERVAL: usize = 256;
 /// From this many members, relists and the heartbeats of the `WatchScope::Ring` watch slow down by
 /// `LARGE_RING_SLOWDOWN`, since they are most of an idle ring's server load. Feeds of other scopes, and feeds that
-/// replace a lost one, keep the normal heartbeat.
+/// replace a lost one, keep the normal heartbeat. The watch tolerates the longer silence with either heartbeat: a busy
+/// node that wrongly gives up its feed makes the server send it every claim again.
 const LARGE_RING_MEMBERS: usize = 64;
 const LARGE_RING_SLOWDOWN: u32 = 3;
 /// Delay before rechecking a suspected rollback.
@@ -134,10 +136,13 @@ impl KvWatch {
     async fn run(mut self, first: OpenedFeed) {
         let mut connected = self.source.connection.connected();
         connected.mark_unchanged();
-        let mut feed = None;
+        let mut feed: Option<KvFeed> = None;
         let mut opening: Option<PendingOpen> = Some(futures::future::ready(Ok(first)).boxed());
         let mut relist_at = self.next_relist();
         loop {
+            if let Some(feed) = feed.as_mut().filter(|_| self.is_large_ring_watch()) {
+                feed.tolerate_silence(self.backoff.silence_max() * LARGE_RING_SLOWDOWN);
+            }
             tokio::select! {
                 () = self.items.closed() => return,
                 event = next_event(&mut feed) => match self.handle_event(event).await {
@@ -166,20 +171,27 @@ impl KvWatch {
                     }
                 }
                 () = tokio::time::sleep_until(relist_at), if opening.is_none() => {
-                    let slowdown = if self.source.scope == WatchScope::Ring { self.slowdown() } else { 1 };
+                    let slowdown = if self.is_large_ring_watch() { LARGE_RING_SLOWDOWN } else { 1 };
                     opening = Some(self.open_with(Duration::ZERO, slowdown));
                 }
             }
         }
     }
 
-    /// The factor by which relists slow down. The `WatchScope::Ring` watch, which sees the members, also updates
-    /// `is_large_ring` for the other watches.
-    fn slowdown(&self) -> u32 {
+    /// Updates `is_large_ring` for all watches, if this is the one that sees the members.
+    fn count_members(&self) {
         if self.source.scope == WatchScope::Ring {
-            let members = self.seen.keys().filter(|key| key.starts_with("member.")).count();
+            let members = self.seen.keys().filter(|key| key.starts_with(MEMBER_PREFIX)).count();
             self.source.is_large_ring.store(members >= LARGE_RING_MEMBERS, Ordering::Relaxed);
         }
+    }
+
+    fn is_large_ring_watch(&self) -> bool {
+        self.source.scope == WatchScope::Ring && self.source.is_large_ring.load(Ordering::Relaxed)
+    }
+
+    /// The factor by which relists slow down.
+    fn slowdown(&self) -> u32 {
         if self.source.is_large_ring.load(Ordering::Relaxed) { LARGE_RING_SLOWDOWN } else { 1 }
     }
 
@@ -313,6 +325,7 @@ impl KvWatch {
         // A known key that the new feed lacks was removed, unless it is newer than the feed has reached.
         self.seen.retain(|key, seen| listing.get(key).is_some() || seen.entry.revision > listing.complete_up_to(key));
         opened.listing.into_deliveries().for_each(|listed| self.record(listed));
+        self.count_members();
         let exists = |seen: &&Delivery| seen.entry.value.is_some();
         let mut entries: Vec<_> = self.seen.values().filter(exists).map(|seen| seen.entry.clone()).collect();
         entries.sort_by_key(|entry| entry.revision);
@@ -327,7 +340,11 @@ impl KvWatch {
             return Ok(());
         }
         let entry = delivery.entry.clone();
+        let is_new_member = seen.is_none() && entry.key.starts_with(MEMBER_PREFIX);
         self.record(delivery);
+        if is_new_member {
+            self.count_members();
+        }
         self.send(WatchItem::Change(entry)).await
     }
 

@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::state::AppState;
+use super::state::{AdmittedRead, AppState};
 use crate::cache::command::{CacheResponse, Command};
 use crate::cache::json::{self, RequestFields, ResponseOrigin, parse_version};
 use crate::cache::misnamed_fields::reject_options_outside_body;
@@ -23,6 +23,7 @@ use crate::cache::{self, Condition, decode_response};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{self, CACHE_TAG, IDEMPOTENCY_KEY, reject_preconditions};
 use crate::http::protocol::parameters::{KeyParam, bool_parameter, parameter, parameter_names, reject_unknown};
+use crate::http::protocol::response::with_permit;
 use crate::rpc::{Reply, with_stale};
 use crate::service::ReplicationState;
 use crate::types::{Consistency, UnknownConsistency};
@@ -36,7 +37,7 @@ pub(in crate::http) async fn set(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let body = state.body_budget.read(&headers, body).await?;
+    let body = state.body_reader.read(&headers, body).await?;
     let fields = RequestFields::read("set", &body.bytes)?;
     let (key, request) = (fields.key("set")?, fields.parse_command(find("set")?, &state.cache.limits())?);
     reject_misplaced("set", &uri, &headers, &body.bytes)?;
@@ -72,7 +73,8 @@ pub(in crate::http) async fn get(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let level = consistency_parameter(&uri)?.or(headers::consistency(&headers)?);
-    let (reply, staleness) = state.reader(&headers, level)?.read(Bytes::from(key)).await?;
+    let AdmittedRead { reply, staleness, permit } =
+        state.read(state.reader(&headers, level)?, Bytes::from(key)).await?;
     let (status, body) = match &reply.found {
         Some(entry) => (StatusCode::OK, plain::found(entry, &reply.node)),
         None => (StatusCode::NOT_FOUND, plain::not_found(&reply.node)),
@@ -80,7 +82,7 @@ pub(in crate::http) async fn get(
     let body = staleness.map_or(body.clone(), |age| with_stale(body, age));
     let mut response = (status, [(CONTENT_TYPE, "application/json")], body).into_response();
     headers::mark_stale(&mut response, staleness);
-    Ok(response)
+    Ok(with_permit(response, permit))
 }
 
 pub(in crate::http) async fn delete(
@@ -107,11 +109,12 @@ pub(in crate::http) async fn batch(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let body = state.body_budget.read(&headers, body).await?;
+    let body = state.body_reader.read(&headers, body).await?;
     reject_misplaced("batch", &uri, &headers, b"")?;
     let cache = state.writer(&headers, consistency_parameter(&uri)?.or(headers::consistency(&headers)?))?;
-    let responses = cache::batch::run(&cache, &body.bytes, BATCH_RESPONSE_MAX_BYTES).await?;
-    Ok((StatusCode::OK, [(CONTENT_TYPE, "application/json")], responses).into_response())
+    let (responses, permit) =
+        cache::batch::run_within(state.budget(), &cache, &body.bytes, BATCH_RESPONSE_MAX_BYTES).await?;
+    Ok(with_permit((StatusCode::OK, [(CONTENT_TYPE, "application/json")], responses).into_response(), Some(permit)))
 }
 
 pub(in crate::http) async fn keys(

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
 use super::actions::{actions, run_action};
-use super::state::AppState;
+use super::state::{AdmittedRead, AppState};
 use crate::cache::command::Command;
 use crate::cache::table::find;
 use crate::cache::{Condition, NewEntry, Version, decode_inspect_reply};
@@ -22,7 +22,7 @@ use crate::http::protocol::headers::{
     MERGE_PATCH, allow_downstream_caching, consistency, mark_stale, preconditions, set_entry_headers, stale_for, value,
 };
 use crate::http::protocol::parameters::{key_in_path, reject_misnamed, seconds_parameter, ttl};
-use crate::http::protocol::response::{empty_response, key_not_found, typed_response};
+use crate::http::protocol::response::{empty_response, key_not_found, typed_response, with_permit};
 use crate::types::ErrorCode;
 
 /// Path prefix of an entry.
@@ -36,13 +36,14 @@ pub(in crate::http) async fn get(State(state): State<Arc<AppState>>, request: Re
     // Destructure the request here, because extractor arguments would clone the URI and headers.
     let (Parts { uri, headers, .. }, _) = request.into_parts();
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
-    let (reply, staleness) = state.reader(&headers, consistency(&headers)?)?.read(key).await?;
+    let cache = state.reader(&headers, consistency(&headers)?)?;
+    let AdmittedRead { reply, staleness, permit } = state.read(cache, key).await?;
     let Some(entry) = reply.found else { return Ok(not_found(staleness)) };
     let modified = is_modified(condition, entry.version)?;
     let mut response =
         if modified { typed_response(Body::from(entry.value), entry.content_type) } else { not_modified() };
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    finish_read(response, &uri, entry.age, entry.remaining_ttl, staleness)
+    finish_read(with_permit(response, permit), &uri, entry.age, entry.remaining_ttl, staleness)
 }
 
 /// Like [`get`], but the value is neither fetched from the owner nor returned.
@@ -91,7 +92,7 @@ fn finish_read(
 pub(in crate::http) async fn put(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
     let (Parts { uri, headers, .. }, body) = request.into_parts();
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
-    let body = state.body_budget.read(&headers, body).await?;
+    let body = state.body_reader.read(&headers, body).await?;
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     reject_misnamed(find("set")?, &uri, &headers)?;
     let ((value, content_type), ttl) = (value(&headers, &body.bytes)?, ttl(&uri, &headers, "ttl")?);

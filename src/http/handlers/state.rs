@@ -2,27 +2,38 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::HeaderMap;
+use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
 use super::watch_hub::WatchHub;
-use crate::cache::{CacheClient, MAX_KEY_BYTES};
+use crate::cache::{CacheClient, GetReply, MAX_KEY_BYTES};
 use crate::http::introspection::NodeView;
 use crate::http::protocol::headers::{idempotency_key, read_from, tags};
-use crate::http::protocol::{ApiError, BodyBudget, RequestLimits};
-use crate::types::Consistency;
+use crate::http::protocol::{ApiError, BodyReader, RequestLimits, UNCOUNTED_BYTES};
+use crate::types::{AdmissionBudget, BudgetPermit, Consistency, Share};
 
 /// Allowance for the part of a JSON body that is not the value: the key, each byte of which may take six bytes as
 /// `\uXXXX`, and 4 KiB for other fields and white space.
 const BODY_OVERHEAD_BYTES: usize = 6 * MAX_KEY_BYTES + 4096;
+
+/// The result of [`AppState::read`].
+pub(super) struct AdmittedRead {
+    pub(super) reply: GetReply,
+    /// How far behind the owner the reply may be. `None` if the owner served it.
+    pub(super) staleness: Option<Duration>,
+    /// Memory for the response, if the value is large.
+    pub(super) permit: Option<BudgetPermit>,
+}
 
 /// State shared by the handlers. Cheap to clone. See [`app`](crate::http::app) for an example.
 #[derive(Clone)]
 pub struct AppState {
     pub(super) cache: CacheClient,
     pub(super) view: Arc<dyn NodeView>,
-    pub(super) body_budget: BodyBudget,
+    pub(super) body_reader: BodyReader,
     pub(in crate::http) limits: RequestLimits,
     /// Cancelled when the node is about to leave, which fails `/ready` and ends the streams of `/v1/watch`.
     pub(super) shutdown: CancellationToken,
@@ -37,7 +48,7 @@ impl AppState {
         Self {
             cache,
             view,
-            body_budget: BodyBudget::new(limits, body_max_bytes),
+            body_reader: BodyReader::new(limits, body_max_bytes),
             limits,
             shutdown: CancellationToken::new(),
             watch_hub: None,
@@ -72,6 +83,43 @@ impl AppState {
     #[must_use]
     pub fn leaving_once(self, shutdown: CancellationToken) -> Self {
         self.with_shutdown_token(shutdown)
+    }
+
+    /// Uses `budget` instead of the one that was sized by the request limits.
+    #[cfg(feature = "cli")]
+    pub(in crate::http) fn with_budget(mut self, budget: &Arc<AdmissionBudget>) -> Self {
+        self.body_reader.budget = Arc::clone(budget);
+        self
+    }
+
+    pub(in crate::http) fn budget(&self) -> &Arc<AdmissionBudget> {
+        &self.body_reader.budget
+    }
+
+    /// Waits for the memory for a response of this size.
+    pub(super) async fn reserve_response(&self, bytes: usize) -> Result<BudgetPermit, ApiError> {
+        let permit = self.budget().reserve(Share::Responses, bytes, self.limits.body_timeout).await;
+        permit.ok_or_else(ApiError::no_memory_for_response)
+    }
+
+    /// Reads an entry. Its size is known only afterwards, so a value that does not fit in the budget is discarded, and
+    /// read again when it does.
+    pub(super) async fn read(&self, cache: CacheClient, key: Bytes) -> Result<AdmittedRead, ApiError> {
+        let mut permit = None;
+        loop {
+            let bytes = {
+                let (reply, staleness) = cache.read(key.clone()).await?;
+                let bytes = reply.found.as_ref().map_or(0, |entry| entry.value.len());
+                if bytes > UNCOUNTED_BYTES && permit.is_none() {
+                    permit = self.budget().try_reserve(Share::Responses, bytes);
+                }
+                if bytes <= UNCOUNTED_BYTES || permit.is_some() {
+                    return Ok(AdmittedRead { reply, staleness, permit });
+                }
+                bytes
+            };
+            permit = Some(self.reserve_response(bytes).await?);
+        }
     }
 
     /// A cache client with the requested consistency level, if any.

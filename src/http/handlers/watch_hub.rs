@@ -13,9 +13,9 @@ use std::time::Duration;
 use tokio::sync::broadcast::{self, Receiver, Sender};
 
 use crate::cache::{EntryEvent, EntryWatch, NearListener};
-use crate::http::protocol::ApiError;
+use crate::http::protocol::{ACTIVE_CONNECTION_BYTES, ApiError};
 use crate::rpc::Bus;
-use crate::types::{BootClock, Clock, RandomSource, RingName, run_catching_panic};
+use crate::types::{AdmissionBudget, BootClock, Clock, RandomSource, RingName, run_catching_panic};
 
 /// Number of events retained for replay, and buffered for a slow client.
 const HISTORY_MAX: usize = 16_384;
@@ -23,6 +23,8 @@ const HISTORY_MAX: usize = 16_384;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CLIENTS_MAX: usize = 1024;
+/// A client's connection never becomes idle, so clients may take only this fraction (1/n) of the admission budget.
+const BUDGET_DIVISOR: usize = 3;
 
 type NumberedEvent = (u64, Arc<SerialisedEvent>);
 
@@ -110,9 +112,11 @@ impl WatchHub {
         let Some(sender) = &state.sender else {
             return Err(ApiError::unavailable("cannot watch for changes right now; retry"));
         };
-        if sender.receiver_count() >= CLIENTS_MAX {
+        let budget_bytes = AdmissionBudget::process().limit_bytes() / BUDGET_DIVISOR;
+        let clients_max = CLIENTS_MAX.min(budget_bytes / ACTIVE_CONNECTION_BYTES);
+        if sender.receiver_count() >= clients_max {
             return Err(ApiError::overloaded(format!(
-                "this node already has {CLIENTS_MAX} watch clients; retry later or use another node"
+                "this node already has {clients_max} watch clients; retry later or use another node"
             )));
         }
         let oldest_number = state.history.front().map_or(state.last_number + 1, |(number, _)| *number);

@@ -132,8 +132,9 @@ impl NodeView for CacheNodeView {
         sampled.extend(repair_metrics(&self.cache.repair_stats()));
         sampled.extend(database_metrics(&self.cache));
         sampled.extend(self.cache.near_stats().iter().flat_map(near_cache_metrics));
-        let gauges = node_gauges(&self.ring.status(), self.ring.dropped_messages(), self.ring.resends(), sampled);
-        self.metrics.encode_with(&gauges, &health_metrics(&self.ring.health(), self.ring.name()))
+        let status = self.ring.status();
+        let gauges = node_gauges(&status, self.ring.dropped_messages(), self.ring.resends(), sampled);
+        self.metrics.encode_with(&gauges, &health_metrics(&self.ring.health(), &status))
     }
 }
 
@@ -158,6 +159,10 @@ impl Queries for CacheQueries {
             "stats" => bodies::stats(&view),
             ALERTS => bodies::to_json(&view.ring.health()),
             "ring" => bodies::ring(&view.ring.status()),
+            other if queries().contains(&other) => {
+                let message = format!("'{other}' is served only on <ring>.{other}, without a key in the subject");
+                return Err(ServiceError::bad_request(message));
+            }
             other => return Err(ServiceError::new(ErrorCode::BadRequest, format!("unknown query '{other}'"))),
         };
         Ok(text.into())
@@ -179,6 +184,10 @@ impl Queries for CacheQueries {
             Ok(response?.to_string().into())
         };
         Some(select.boxed())
+    }
+
+    fn accepts_key(&self, query: &str) -> bool {
+        QUERIES.contains(&query) || query == ALERTS
     }
 
     fn is_for_nearest(&self, request: &Request) -> bool {

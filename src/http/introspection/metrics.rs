@@ -1,10 +1,41 @@
-//! Converts the status of a node and the statistics of its cache to metrics.
+//! Converts the status of a node and the statistics of its cache to metrics, in the text format that a scraper accepts.
+
+use axum::http::HeaderMap;
+use axum::http::header::ACCEPT;
 
 use crate::cache::{CacheService, CacheStats, EntryTotals, LoadStats, NearStats, RepairStats};
 use crate::health::{AlertKind, Health};
-use crate::metrics::{Gauges, SampledMetric};
+use crate::metrics::{CONTENT_TYPE, Gauges, SampledMetric};
 use crate::node::{LossWaitKind, PartitionState, Status};
-use crate::types::NodeName;
+
+const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// Returns the content type and body of a scrape. The body stays OpenMetrics text, unless the request accepts
+/// `text/plain` and does not mention OpenMetrics.
+pub(in crate::http) fn negotiate_format(request: &HeaderMap, open_metrics: String) -> (&'static str, String) {
+    let accepts = |media_type| {
+        let mut values = request.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+        values.any(|value| value.to_ascii_lowercase().contains(media_type))
+    };
+    if accepts("text/plain") && !accepts("application/openmetrics-text") {
+        (PROMETHEUS_CONTENT_TYPE, prometheus_text(&open_metrics))
+    } else {
+        (CONTENT_TYPE, open_metrics)
+    }
+}
+
+/// Converts OpenMetrics text to the Prometheus text format. The samples are the same, but a counter's `HELP` and `TYPE`
+/// lines name it with its `_total` suffix.
+fn prometheus_text(open_metrics: &str) -> String {
+    let counters: Vec<&str> =
+        open_metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();
+    let convert = |line: &str| match *line.splitn(4, ' ').collect::<Vec<_>>() {
+        ["#", "UNIT" | "EOF", ..] => None,
+        ["#", keyword, name, rest] if counters.contains(&name) => Some(format!("# {keyword} {name}_total {rest}\n")),
+        _ => Some(format!("{line}\n")),
+    };
+    open_metrics.lines().filter_map(convert).collect()
+}
 
 /// Builds the gauges for a scrape from the node's status, its totals of dropped messages and retries, and the cache's
 /// metrics.
@@ -56,8 +87,9 @@ pub fn cache_metrics(stats: &CacheStats) -> Vec<SampledMetric> {
     ]
 }
 
-/// Metrics for this node's load and active alerts.
-pub(super) fn health_metrics(health: &Health, node: &NodeName) -> Vec<SampledMetric> {
+/// Metrics for this node's load and active alerts, and for the number of nodes that the ring needs.
+pub(super) fn health_metrics(health: &Health, Status { node, rules, .. }: &Status) -> Vec<SampledMetric> {
+    let replicas = rules.replicas.get();
     let active_alerts = health
         .alerts
         .iter()
@@ -80,6 +112,12 @@ pub(super) fn health_metrics(health: &Health, node: &NodeName) -> Vec<SampledMet
         ),
         SampledMetric::gauge("memory_ratio", "Resident memory, as a fraction of the process's limit", memory),
         SampledMetric::gauge("utilisation_ratio", "The greater of the CPU and memory ratios", utilisation),
+        SampledMetric::gauge("configured_replicas", "Replicas per partition in the ring's settings", replicas as f64),
+        SampledMetric::gauge(
+            "required_replicas",
+            "In-sync replicas that a request needs at the ring's default consistency",
+            rules.consistency.replicas_needed(replicas) as f64,
+        ),
     ]
 }
 

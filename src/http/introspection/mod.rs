@@ -9,5 +9,6 @@ pub mod front;
 mod metrics;
 mod view;
 
+pub(in crate::http) use metrics::negotiate_format;
 pub use metrics::{cache_metrics, node_gauges};
 pub use view::{NodeView, OwnerView};

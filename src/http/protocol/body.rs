@@ -1,7 +1,7 @@
 //! Reads request bodies within limits on size, time and the total memory of all bodies.
 //!
-//! A request reserves memory from the `BodyBudget` before it reads: its `Content-Length`, or the maximum body size if
-//! that is absent. Start at `BodyBudget::read`.
+//! A request reserves memory from the admission budget before it reads: for its `Content-Length`, or for the maximum
+//! body size if that is absent. Start at `BodyReader::read`.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,41 +12,40 @@ use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_LENGTH, EXPECT};
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::error::ApiError;
-use super::limits::RequestLimits;
-use crate::types::{ErrorCode, lazy_timeout};
+use super::limits::{RequestLimits, UNCOUNTED_BYTES};
+use crate::types::{AdmissionBudget, BudgetPermit, ErrorCode, Share, lazy_timeout};
 
-/// Bytes per semaphore permit.
-const PERMIT_BYTES: usize = 1024;
+/// A body is held as received, as an encoded command, and as a message to its owner.
+const BODY_COPIES: usize = 3;
 /// Limits on draining an oversized body. Closing the connection while the client is still sending would lose the
 /// response.
 const DISCARDED_BYTES_MAX: usize = 16 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Bounds the memory held by bodies being read or processed.
+/// Reads bodies within an admission budget.
 #[derive(Debug, Clone)]
-pub(in crate::http) struct BodyBudget {
-    permits: Arc<Semaphore>,
-    limits: RequestLimits,
+pub(in crate::http) struct BodyReader {
+    pub(in crate::http) budget: Arc<AdmissionBudget>,
+    body_timeout: Duration,
     body_max_bytes: usize,
 }
 
-/// A body that holds its share of the budget until dropped.
+/// A body that holds its part of the budget until dropped.
 #[derive(Debug)]
 pub(in crate::http) struct BudgetedBody {
     pub(in crate::http) bytes: Bytes,
-    _reservation: OwnedSemaphorePermit,
+    _reservation: Option<BudgetPermit>,
 }
 
-impl BodyBudget {
+impl BodyReader {
+    /// Creates a reader with a budget of its own, in which `limits.all_bodies_bytes` of bodies fit.
     pub(in crate::http) fn new(limits: RequestLimits, body_max_bytes: usize) -> Self {
-        // The largest body must fit.
-        let budget_bytes = limits.all_bodies_bytes.max(body_max_bytes);
-        let permits = Semaphore::new(budget_bytes.div_ceil(PERMIT_BYTES).min(Semaphore::MAX_PERMITS));
-        Self { permits: Arc::new(permits), limits, body_max_bytes }
+        let budget =
+            AdmissionBudget::with_room_for(Share::Requests, limits.all_bodies_bytes.saturating_mul(BODY_COPIES));
+        Self { budget, body_timeout: limits.body_timeout, body_max_bytes }
     }
 
     /// Reads the body. An oversized body is rejected, and holds no memory once detected.
@@ -54,34 +53,31 @@ impl BodyBudget {
         let content_length =
             headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()).and_then(|value| value.parse().ok());
         if let Some(size) = content_length.filter(|size| *size > self.body_max_bytes) {
-            // A client waiting for `100 Continue` has sent nothing, and reading would prompt it to.
-            if !headers.contains_key(EXPECT) {
-                discard(&mut body).await;
-            }
+            discard_unread(headers, &mut body).await;
             return Err(self.too_large(&format!("of {size} bytes")));
         }
-        let reservation = self.reserve(content_length.unwrap_or(self.body_max_bytes)).await?;
-        let body_timeout = self.limits.body_timeout;
+        let size = content_length.or_else(|| body.is_end_stream().then_some(0)).unwrap_or(self.body_max_bytes);
+        let (body_timeout, mut reservation) = (self.body_timeout, None);
+        if size > UNCOUNTED_BYTES {
+            reservation = self.budget.reserve(Share::Requests, size * BODY_COPIES, body_timeout).await;
+            if reservation.is_none() {
+                discard_unread(headers, &mut body).await;
+                return Err(ApiError::overloaded(format!(
+                    "not executed: this node had no free memory for request bodies for {body_timeout:?}; retry later"
+                )));
+            }
+        }
         lazy_timeout(body_timeout, pin!(self.read_frames(reservation, body))).await.unwrap_or_else(|| {
             let message = format!("not executed: the request body did not arrive within {body_timeout:?}");
             Err(ApiError::new(ErrorCode::Timeout, message))
         })
     }
 
-    /// Reserves `size` bytes of the budget, waiting if other requests have exhausted it.
-    async fn reserve(&self, size: usize) -> Result<OwnedSemaphorePermit, ApiError> {
-        let permits = u32::try_from(size.div_ceil(PERMIT_BYTES)).unwrap_or(u32::MAX);
-        let body_timeout = self.limits.body_timeout;
-        match lazy_timeout(body_timeout, pin!(self.permits.clone().acquire_many_owned(permits))).await {
-            Some(reservation) => reservation
-                .map_err(|_| ApiError::unavailable("not executed: this node is shutting down; use another node")),
-            None => Err(ApiError::overloaded(format!(
-                "not executed: this node had no free memory for request bodies for {body_timeout:?}; retry later"
-            ))),
-        }
-    }
-
-    async fn read_frames(&self, reservation: OwnedSemaphorePermit, mut body: Body) -> Result<BudgetedBody, ApiError> {
+    async fn read_frames(
+        &self,
+        mut reservation: Option<BudgetPermit>,
+        mut body: Body,
+    ) -> Result<BudgetedBody, ApiError> {
         let mut buffer = BytesMut::with_capacity(self.body_max_bytes.min(body.size_hint().lower() as usize));
         while let Some(frame) = body.frame().await {
             let frame =
@@ -95,12 +91,23 @@ impl BodyBudget {
             }
             buffer.extend_from_slice(&data);
         }
+        if let Some(reservation) = &mut reservation {
+            reservation.resize(buffer.len() * BODY_COPIES);
+        }
         Ok(BudgetedBody { bytes: buffer.freeze(), _reservation: reservation })
     }
 
     fn too_large(&self, description: &str) -> ApiError {
         let message = format!("a body {description} is over the limit of {} bytes", self.body_max_bytes);
         ApiError::new(ErrorCode::TooLarge, message)
+    }
+}
+
+/// Drains a body of which nothing has been read.
+async fn discard_unread(headers: &HeaderMap, body: &mut Body) {
+    // A client waiting for `100 Continue` has sent nothing, and reading would prompt it to.
+    if !headers.contains_key(EXPECT) {
+        discard(body).await;
     }
 }
 
@@ -130,7 +137,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_exhausted_budget_returns_429_and_a_stalled_body_408() {
         let limits = RequestLimits { all_bodies_bytes: 0, ..RequestLimits::default() };
-        let budget = BodyBudget::new(limits, 1024);
+        let budget = BodyReader::new(limits, 100_000);
         let first_body = budget.read(&HeaderMap::new(), Body::from("x")).await.unwrap();
         let error = budget.read(&HeaderMap::new(), Body::from("y")).await.unwrap_err();
         assert_eq!(error.into_response().status(), StatusCode::TOO_MANY_REQUESTS);

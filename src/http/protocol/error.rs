@@ -41,6 +41,11 @@ impl ApiError {
         Self::new(ErrorCode::Overloaded, message)
     }
 
+    /// The rejection of a request whose response has no room in the admission budget.
+    pub(in crate::http) fn no_memory_for_response() -> Self {
+        Self::overloaded("not executed: this node has no free memory for large responses; retry later")
+    }
+
     /// Adds a top-level field beside `error`.
     pub(in crate::http) fn with(mut self, field: &'static str, value: Value) -> Self {
         self.extra_fields.push((field, value));

@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+/// The memory of a connection while it is not idle: hyper's buffers, a handler, and one small request and response.
+pub(in crate::http) const ACTIVE_CONNECTION_BYTES: usize = 32 * 1024;
+/// A body up to this size needs no admission of its own, because `ACTIVE_CONNECTION_BYTES` covers it.
+pub(in crate::http) const UNCOUNTED_BYTES: usize = 4 * 1024;
+
 /// Bounds on requests, for [`AppState::new`](crate::http::AppState::new).
 ///
 /// ```
@@ -19,7 +24,8 @@ pub struct RequestLimits {
     /// Overall request timeout, 20 s by default. It should exceed the cache client's timeouts, whose errors are more
     /// precise.
     pub request_timeout: Duration,
-    /// Total memory for bodies being read or processed, 32 MiB by default. Further requests wait.
+    /// Total size of the bodies being read or processed, 32 MiB by default. Further requests wait. Unsent responses and
+    /// running batches share this memory.
     pub all_bodies_bytes: usize,
 }
 

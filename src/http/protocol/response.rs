@@ -1,14 +1,17 @@
-//! Builders for the responses that several handlers share.
+//! Builders for the responses that several handlers share, and the admission of large responses.
 
-use axum::body::Body;
+use std::sync::Arc;
+
+use axum::body::{Body, HttpBody, to_bytes};
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, ETAG};
 use axum::response::{IntoResponse, Response};
 
 use super::error::ApiError;
 use super::headers::{content_type_value, etag};
+use super::limits::UNCOUNTED_BYTES;
 use crate::cache::{ContentType, Version};
-use crate::types::ErrorCode;
+use crate::types::{AdmissionBudget, BudgetPermit, ErrorCode, Share};
 
 /// A 200 response with this body and content type.
 pub(in crate::http) fn typed_response(body: Body, content_type: ContentType) -> Response {
@@ -22,6 +25,44 @@ pub(in crate::http) fn empty_response(status: StatusCode, version: Version) -> R
     let mut response = status.into_response();
     response.headers_mut().insert(ETAG, etag(version));
     response
+}
+
+/// Adds the permit that a handler has reserved for this response, for [`admit_response`].
+pub(in crate::http) fn with_permit(mut response: Response, permit: Option<BudgetPermit>) -> Response {
+    if let Some(permit) = permit {
+        response.extensions_mut().insert(Arc::new(permit));
+    }
+    response
+}
+
+/// Whether the response must pass through [`admit_response`]. A stream has no size, and buffers little.
+pub(in crate::http) fn needs_admission(response: &Response) -> bool {
+    response.body().size_hint().exact().is_some_and(|bytes| bytes > UNCOUNTED_BYTES as u64)
+}
+
+/// Counts the body against the budget until it has been written to the client. If it does not fit and `may_reject` is
+/// set, replaces the response with `overloaded`.
+pub(in crate::http) async fn admit_response(
+    response: Response,
+    budget: &Arc<AdmissionBudget>,
+    may_reject: bool,
+) -> Response {
+    let (mut head, body) = response.into_parts();
+    let bytes = match to_bytes(body, usize::MAX).await {
+        Ok(bytes) => bytes,
+        Err(error) => return ApiError::new(ErrorCode::Internal, format!("outcome unknown: {error}")).into_response(),
+    };
+    let permit = match head.extensions.remove::<Arc<BudgetPermit>>().and_then(Arc::into_inner) {
+        Some(permit) => permit,
+        None if !may_reject || budget.has_room(Share::Responses, bytes.len()) => {
+            budget.charge(Share::Responses, bytes.len())
+        }
+        None => {
+            budget.record_rejection(Share::Responses);
+            return ApiError::no_memory_for_response().into_response();
+        }
+    };
+    Response::from_parts(head, Body::from(permit.attach(bytes)))
 }
 
 pub(in crate::http) fn key_not_found() -> ApiError {

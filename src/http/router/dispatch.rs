@@ -16,6 +16,8 @@ use super::fast_path::FastPath;
 use super::routes::app;
 #[cfg(feature = "cli")]
 use crate::http::handlers::AppState;
+#[cfg(feature = "cli")]
+use crate::types::AdmissionBudget;
 
 pub(super) type AppReceiver = watch::Receiver<Option<App>>;
 
@@ -30,9 +32,10 @@ pub(crate) struct App {
 }
 
 impl App {
-    /// A node's routes, behind authentication if `access` is given.
+    /// A node's routes, behind authentication if `access` is given. They use the process's admission budget.
     #[cfg(feature = "cli")]
     pub(crate) fn new(state: AppState, access: Option<Access>) -> Self {
+        let state = state.with_budget(AdmissionBudget::process());
         let routes = access.iter().cloned().fold(app(state.clone()), require_auth);
         Self { routes, fast_path: Some(FastPath::new(state, access)) }
     }

@@ -38,9 +38,9 @@ impl FastPath {
         let guard = RequestGuard::new(&request, self.state.limits.request_timeout);
         let state = State(Arc::clone(&self.state));
         if request.method() == Method::GET {
-            guard.run(pin!(rest::get(state, request))).await
+            guard.run(pin!(rest::get(state, request)), self.state.budget()).await
         } else {
-            guard.run(pin!(rest::put(state, request))).await
+            guard.run(pin!(rest::put(state, request)), self.state.budget()).await
         }
     }
 }

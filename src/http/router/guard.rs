@@ -3,12 +3,13 @@
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::extract::{MatchedPath, Request};
-use axum::http::HeaderValue;
 use axum::http::header::CACHE_CONTROL;
+use axum::http::{HeaderValue, Method};
 use axum::response::{IntoResponse, Response};
 use axum::routing::Route;
 use futures::FutureExt;
@@ -16,21 +17,23 @@ use futures::future::BoxFuture;
 use tower::Service;
 
 use crate::http::protocol::ApiError;
+use crate::http::protocol::response::{admit_response, needs_admission};
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
-use crate::types::{ErrorCode, lazy_timeout};
+use crate::types::{AdmissionBudget, ErrorCode, lazy_timeout};
 
-/// Probes and scrapes are too frequent to trace.
-const UNTRACED_PATHS: [&str; 3] = ["/health", "/ready", "/metrics"];
+/// Probes and scrapes. They are never rejected for lack of memory, and are too frequent to trace.
+pub(in crate::http) const PROBE_PATHS: [&str; 3] = ["/health", "/ready", "/metrics"];
 const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
 
-/// Enforces the request timeout, turns a panic into an error response, and propagates `traceparent` to downstream
-/// calls.
+/// Enforces the request timeout, turns a panic into an error response, counts a large response against the admission
+/// budget, and propagates `traceparent` to downstream calls.
 ///
 /// This is a single service because each function layer would clone and box the inner layers on every request.
 #[derive(Clone)]
 pub(super) struct GuardedRoute {
     pub(super) route: Route,
     pub(super) timeout: Duration,
+    pub(super) budget: Arc<AdmissionBudget>,
 }
 
 impl Service<Request> for GuardedRoute {
@@ -44,7 +47,8 @@ impl Service<Request> for GuardedRoute {
 
     fn call(&mut self, request: Request) -> Self::Future {
         let (guard, handler) = (RequestGuard::new(&request, self.timeout), self.route.call(request));
-        Box::pin(async move { Ok(guard.run(pin!(handler)).await) })
+        let budget = Arc::clone(&self.budget);
+        Box::pin(async move { Ok(guard.run(pin!(handler), &budget).await) })
     }
 }
 
@@ -53,6 +57,8 @@ pub(super) struct RequestGuard {
     span: Span,
     traceparent: Option<String>,
     timeout: Duration,
+    /// Whether the request has no effect, so that it can be rejected after its handler has run.
+    may_reject: bool,
 }
 
 impl RequestGuard {
@@ -60,11 +66,16 @@ impl RequestGuard {
         let span = request_span(request);
         let traceparent =
             span.context().or_else(|| parse_traceparent(request.headers().get(TRACE_HEADER)?.to_str().ok()?));
-        Self { span, traceparent, timeout }
+        let may_reject = request.method() == Method::GET && !PROBE_PATHS.contains(&request.uri().path());
+        Self { span, traceparent, timeout, may_reject }
     }
 
-    pub(super) async fn run(self, handler: Pin<&mut impl Future<Output: IntoResponse>>) -> Response {
-        let Self { span, traceparent, timeout } = self;
+    pub(super) async fn run(
+        self,
+        handler: Pin<&mut impl Future<Output: IntoResponse>>,
+        budget: &Arc<AdmissionBudget>,
+    ) -> Response {
+        let Self { span, traceparent, timeout, may_reject } = self;
         let guarded = pin!(AssertUnwindSafe(with_trace_context(traceparent, handler)).catch_unwind());
         let mut response = match lazy_timeout(timeout, guarded).await {
             Some(Ok(output)) => output.into_response(),
@@ -79,6 +90,9 @@ impl RequestGuard {
                 ApiError::new(ErrorCode::Unknown, message).into_response()
             }
         };
+        if needs_admission(&response) {
+            response = Box::pin(admit_response(response, budget, may_reject)).await;
+        }
         // Without `Cache-Control`, an intermediary may cache the response heuristically (RFC 9111, 4.2.2).
         response.headers_mut().entry(CACHE_CONTROL).or_insert(NO_CACHE);
         span.set_number("http.response.status_code", response.status().as_u16().into());
@@ -93,7 +107,7 @@ impl RequestGuard {
 fn request_span(request: &Request) -> Span {
     let route =
         Span::is_recording().then(|| request.extensions().get::<MatchedPath>()).flatten().map(MatchedPath::as_str);
-    let Some(route) = route.filter(|route| !UNTRACED_PATHS.contains(route)) else { return Span::NONE };
+    let Some(route) = route.filter(|route| !PROBE_PATHS.contains(route)) else { return Span::NONE };
     let span = Span::for_request(
         || format!("{} {route}", request.method()),
         |name| request.headers().get_all(name).iter().filter_map(|line| line.to_str().ok()).collect(),

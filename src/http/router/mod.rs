@@ -16,5 +16,8 @@ mod startup;
 
 #[cfg(feature = "cli")]
 pub(crate) use auth::Access;
-pub(crate) use dispatch::{App, AppSlot};
+#[cfg(feature = "cli")]
+pub(crate) use dispatch::App;
+pub(crate) use dispatch::AppSlot;
+pub(super) use guard::PROBE_PATHS;
 pub use routes::app;

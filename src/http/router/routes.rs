@@ -64,7 +64,7 @@ fn endpoints() -> Vec<String> {
 /// # Ok(()) }
 /// ```
 pub fn app(state: AppState) -> Router {
-    let timeout = state.limits.request_timeout;
+    let (timeout, budget) = (state.limits.request_timeout, Arc::clone(state.budget()));
     Router::new()
         .route("/set", post(json_api::set))
         .route("/get", get(json_api::get))
@@ -88,7 +88,7 @@ pub fn app(state: AppState) -> Router {
         .method_not_allowed_fallback(wrong_method)
         .fallback(unknown_path)
         .with_state(Arc::new(state))
-        .layer(layer_fn(move |route| GuardedRoute { route, timeout }))
+        .layer(layer_fn(move |route| GuardedRoute { route, timeout, budget: Arc::clone(&budget) }))
 }
 
 /// The methods on a single entry.

@@ -52,6 +52,10 @@ impl<S> ErrorBodyStream<S> {
         Self { stream, enabled, expects_head: enabled, replacement: Bytes::new() }
     }
 
+    pub(super) fn into_inner(self) -> S {
+        self.stream
+    }
+
     /// Returns `true` if `written` is one of the `REJECTIONS` and has been replaced, so it must not be sent.
     fn intercept(&mut self, written: &[u8]) -> bool {
         let rewritten = std::mem::take(&mut self.expects_head).then(|| with_error_body(written)).flatten();

@@ -1,9 +1,8 @@
-//! The HTTP listener and its connections.
+//! The HTTP listener.
 //!
-//! The number of connections and the time to read a request head are bounded. Shutdown is graceful: requests in flight
-//! still get their responses. Start at `serve_with`.
+//! The number of connections is bounded. Shutdown is graceful: requests in flight still get their responses. Start at
+//! `serve_with`.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -12,36 +11,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Body;
 use futures::FutureExt;
-use hyper::Request;
-use hyper::body::Incoming;
-use hyper::header::{CONNECTION, HeaderValue};
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
-use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
-use super::error_body_stream::ErrorBodyStream;
-use super::head_timer::HeadTimer;
+use super::connection::HttpConnections;
+use super::slots::{ConnectionSlot, ConnectionSlots, slot_count};
 use super::tls::TlsFiles;
-use crate::http::router::{App, AppSlot};
+use crate::host::container::descriptor_limit;
+use crate::http::router::AppSlot;
+use crate::types::{AdmissionBudget, BootClock, Clock, Throttle};
 
 /// Delay after a failed accept, such as when file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// Timeout for the TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum interval between warnings about connections that cannot be accepted or kept.
+const LIMIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How long connections stay open after the listener closes, because a request may be in transit on one that looks
 /// idle.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
-/// How often to check, during `SHUTDOWN_GRACE`, whether all connections have closed.
-const GRACE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why the HTTP listener could not be bound.
 ///
@@ -85,7 +74,9 @@ pub enum BindError {
 /// ```
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionLimits {
-    /// Maximum number of open connections. Further ones wait to be accepted.
+    /// Maximum number of open connections, lowered to fit half of the process's file descriptors. A further connection
+    /// replaces the one that has been idle longest. If none is idle, its request gets `overloaded`, unless it is for
+    /// `/health`, `/ready` or `/metrics`.
     pub connections_max: usize,
     /// Timeout for a request head, which is also the idle timeout. It should exceed that of load balancers, typically a
     /// minute, so that they close the connection first.
@@ -156,98 +147,58 @@ pub(crate) async fn serve_with(
     closing: CancellationToken,
     shutdown: impl Future<Output = ()>,
 ) -> ServeEnd {
-    let spawn_connection = |stream, permit, watcher| {
-        // Checking a token takes its lock, so each connection gets a child token to avoid contention.
-        let (app, closing, tls) = (app_slot.current(), closing.child_token(), tls.clone());
-        tokio::spawn(async move {
-            handle_connection(stream, app, closing, tls, limits, watcher).await;
-            drop::<Option<OwnedSemaphorePermit>>(permit);
-        });
-    };
-    let graceful = GracefulShutdown::new();
-    let connections_max = limits.connections_max.clamp(1, Semaphore::MAX_PERMITS);
-    let permits = Arc::new(Semaphore::new(connections_max));
-    let mut shutdown = pin!(shutdown);
-    loop {
-        let (stream, permit) = tokio::select! {
-            () = &mut shutdown => break,
-            next = next_connection(&listener, &permits) => next,
-        };
-        spawn_connection(stream, permit, graceful.watcher());
+    let budget = Arc::clone(AdmissionBudget::process());
+    let count = slot_count(limits.connections_max, descriptor_limit(), budget.limit_bytes(), tls.is_some());
+    if count < limits.connections_max {
+        tracing::info!(limit = count, "HTTP connections are limited by the available file descriptors or memory");
     }
-    closing.cancel();
-    // Accept the backlog, which closing the listener would reset.
-    while let Some((stream, permit)) = next_connection(&listener, &permits).now_or_never() {
-        spawn_connection(stream, permit, graceful.watcher());
+    let connections = Arc::new(HttpConnections {
+        app_slot,
+        tls,
+        head_timeout: limits.head_timeout,
+        slots: ConnectionSlots::new(count),
+        budget,
+        closing,
+        stopping: CancellationToken::new(),
+        limit_log: Throttle::new(LIMIT_LOG_INTERVAL),
+    });
+    let (tasks, mut shutdown) = (TaskTracker::new(), pin!(shutdown));
+    loop {
+        let (stream, slot) = tokio::select! {
+            () = &mut shutdown => break,
+            next = next_connection(&listener, &connections) => next,
+        };
+        tasks.spawn(Arc::clone(&connections).serve(stream, slot));
+    }
+    connections.closing.cancel();
+    // Accept the backlog, which closing the listener would reset. Each connection frees its spare slot here, because
+    // its task may not run before the next one is needed.
+    while let Some((stream, mut slot)) = next_connection(&listener, &connections).now_or_never() {
+        connections.slots.promote(&mut slot).now_or_never();
+        tasks.spawn(Arc::clone(&connections).serve(stream, slot));
     }
     drop(listener);
-    let all_closed = async {
-        while permits.available_permits() < connections_max {
-            sleep(GRACE_POLL_INTERVAL).await;
-        }
-    };
-    let _ = timeout(SHUTDOWN_GRACE.min(limits.drain_timeout), all_closed).await;
-    match timeout(limits.drain_timeout, graceful.shutdown()).await {
+    tasks.close();
+    let _ = timeout(SHUTDOWN_GRACE.min(limits.drain_timeout), tasks.wait()).await;
+    connections.stopping.cancel();
+    match timeout(limits.drain_timeout, tasks.wait()).await {
         Ok(()) => ServeEnd::Drained,
         Err(_) => ServeEnd::Cut,
     }
 }
 
-/// Accepts a connection once a permit is available.
-async fn next_connection(
-    listener: &TcpListener,
-    permits: &Arc<Semaphore>,
-) -> (TcpStream, Option<OwnedSemaphorePermit>) {
-    // The semaphore is never closed.
-    let permit = permits.clone().acquire_owned().await.ok();
+/// Accepts a connection once a spare slot is available.
+async fn next_connection(listener: &TcpListener, connections: &HttpConnections) -> (TcpStream, ConnectionSlot) {
+    let slot = connections.slots.spare().await;
     loop {
         match listener.accept().await {
-            Ok((stream, _)) => return (stream, permit),
+            Ok((stream, _)) => return (stream, slot),
             Err(error) => {
-                tracing::warn!(%error, "cannot accept an HTTP connection");
+                if let Some(suppressed) = connections.limit_log.pass(BootClock.now()) {
+                    tracing::warn!(%error, held_back = suppressed, "cannot accept an HTTP connection");
+                }
                 sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
-    }
-}
-
-/// Serves one connection, after the TLS handshake if TLS is configured.
-async fn handle_connection(
-    stream: TcpStream,
-    app: App,
-    closing: CancellationToken,
-    tls: Option<Arc<TlsFiles>>,
-    limits: ConnectionLimits,
-    watcher: Watcher,
-) {
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "cannot set TCP_NODELAY on an HTTP connection");
-    }
-    let Some(tls) = tls else { return serve_stream(stream, app, closing, limits, watcher).await };
-    match timeout(HANDSHAKE_TIMEOUT, tls.acceptor().accept(stream)).await {
-        Ok(Ok(stream)) => serve_stream(stream, app, closing, limits, watcher).await,
-        Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
-        Err(_) => tracing::debug!("TLS handshake timed out"),
-    }
-}
-
-async fn serve_stream<S>(stream: S, app: App, closing: CancellationToken, limits: ConnectionLimits, watcher: Watcher)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (app, closing) = (&app, &closing);
-    let service = service_fn(move |request: Request<Incoming>| async move {
-        let mut response = app.handle(request.map(Body::new)).await;
-        if closing.is_cancelled() {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        }
-        Ok::<_, Infallible>(response)
-    });
-    let connection = http1::Builder::new()
-        .timer(HeadTimer::new())
-        .header_read_timeout(limits.head_timeout)
-        .serve_connection(TokioIo::new(ErrorBodyStream::new(stream, app.is_builtin())), service);
-    if let Err(error) = watcher.watch(connection).await {
-        tracing::debug!(%error, "HTTP connection closed with an error");
     }
 }

@@ -1,11 +1,10 @@
 //! The node's HTTPS certificate and key, reloaded when their files change.
-#![allow(clippy::disallowed_methods)] // This clock use does not affect the ring.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring::default_provider;
@@ -14,6 +13,8 @@ use crate::host::pem;
 
 /// Minimum interval between checks for changed files. A check runs only when a connection arrives.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long the connection that starts a check waits for it, before it uses the previous certificate.
+const RELOAD_WAIT: Duration = Duration::from_millis(250);
 
 /// A certificate and key, kept in sync with their files.
 pub(crate) struct TlsFiles {
@@ -26,7 +27,8 @@ struct LoadedTls {
     acceptor: TlsAcceptor,
     /// Modification times of the files from which `acceptor` was loaded.
     modified: [Option<SystemTime>; 2],
-    checked_at: Instant,
+    /// When the last check ended. `None` during a check, so that a hung file system holds only one thread.
+    checked_at: Option<Instant>,
 }
 
 impl TlsFiles {
@@ -38,27 +40,39 @@ impl TlsFiles {
     pub(crate) fn open(certificate: PathBuf, key: PathBuf) -> Result<Self, String> {
         let modified = modified_times([&certificate, &key]);
         let acceptor = load(&certificate, &key)?;
-        let current = Mutex::new(LoadedTls { acceptor, modified, checked_at: Instant::now() });
+        let current = Mutex::new(LoadedTls { acceptor, modified, checked_at: Some(Instant::now()) });
         Ok(Self { certificate, key, current })
     }
 
+    fn current(&self) -> MutexGuard<'_, LoadedTls> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns the acceptor for a new connection, reloading the files if they have changed.
-    pub(super) fn acceptor(&self) -> TlsAcceptor {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if current.checked_at.elapsed() >= RELOAD_CHECK_INTERVAL {
-            current.checked_at = Instant::now();
-            let modified = modified_times([&self.certificate, &self.key]);
-            if modified != current.modified {
-                match load(&self.certificate, &self.key) {
-                    Ok(acceptor) => (current.acceptor, current.modified) = (acceptor, modified),
-                    // Perhaps only one of the two files has been replaced so far. The next check tries again.
-                    Err(error) => {
-                        tracing::warn!(error, "cannot reload the TLS certificate; still using the previous one")
-                    }
-                }
-            }
+    pub(super) async fn acceptor(self: &Arc<Self>) -> TlsAcceptor {
+        let is_due = self.current().checked_at.take_if(|at| at.elapsed() >= RELOAD_CHECK_INTERVAL).is_some();
+        if is_due {
+            let files = Arc::clone(self);
+            let _ = timeout(RELOAD_WAIT, tokio::task::spawn_blocking(move || files.reload_if_changed())).await;
         }
-        current.acceptor.clone()
+        self.current().acceptor.clone()
+    }
+
+    /// Blocks on the file system, but never while it holds the lock.
+    fn reload_if_changed(&self) {
+        let modified = modified_times([&self.certificate, &self.key]);
+        let has_changed = modified != self.current().modified;
+        let loaded = has_changed.then(|| load(&self.certificate, &self.key));
+        let mut current = self.current();
+        current.checked_at = Some(Instant::now());
+        match loaded {
+            Some(Ok(acceptor)) => (current.acceptor, current.modified) = (acceptor, modified),
+            // Perhaps only one of the two files has been replaced so far. The next check tries again.
+            Some(Err(error)) => {
+                tracing::warn!(error, "cannot reload the TLS certificate; still using the previous one")
+            }
+            None => {}
+        }
     }
 }
 

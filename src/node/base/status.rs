@@ -215,7 +215,8 @@ pub struct Status {
     pub lease_margin: Duration,
     /// The suspension state, or `None` if this node is not suspended.
     pub suspended: Option<Suspended>,
-    /// Why this node is not ready; `None` when it is.
+    /// Why this node is not ready; `None` when it is. After joining, a node is not ready until the replicas that the
+    /// ring lacks have been synced, although it serves requests meanwhile.
     pub not_ready: Option<String>,
 }
 

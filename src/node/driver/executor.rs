@@ -17,7 +17,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::coord::{CasError, Key, Position, Record, Revision};
 use crate::node::base::{NodeParts, RingShape, Supervisor, catch_panic};
-use crate::node::handoff::{Hooks, PendingOffer, TransferSummary, TransferredState, seal_verdict, transfer};
+use crate::node::handoff::{
+    Hooks, PendingOffer, TransferActivity, TransferSummary, TransferredState, seal_verdict, transfer,
+};
 use crate::node::ingress::{Ingress, Subscriptions};
 use crate::node::membership::own_lease;
 use crate::node::replication::{
@@ -64,6 +66,7 @@ pub(super) struct Executor {
     /// State received with an accepted offer, and the epoch at which it will be claimed.
     pub(super) received_state: HashMap<PartitionId, (Epoch, TransferredState)>,
     pub(super) transfers: HashMap<PartitionId, OutgoingTransfer>,
+    pub(super) transfer_activity: TransferActivity,
     pub(super) replicas: Arc<ReplicaManager>,
     /// Cancels the tasks that are asking an owner for permission to drop a replica.
     pub(super) leave_tasks: HashMap<PartitionId, CancellationToken>,
@@ -77,7 +80,12 @@ impl Executor {
             Action::Cas { op, key, expected, record, heartbeat, subscribe, timeout } => {
                 self.cas(CasWrite { op, key, expected, record, timeout }, heartbeat, subscribe);
             }
-            Action::OpenGate(until) => self.gate.open_until(until),
+            Action::OpenGate(until) => {
+                if self.parts.timing.is_margin_low(self.gate.margin()) {
+                    self.replicas.slow_down_full_syncs();
+                }
+                self.gate.open_until(until);
+            }
             Action::CloseGate => self.gate.close(),
             Action::Route { partition, owner } => self.pending_routes.push((partition, owner)),
             Action::Park { partition, epoch } => {
@@ -236,7 +244,10 @@ impl Executor {
         let transferred = if origin == Origin::Switch { self.received_state_for(owned) } else { Ok(Vec::new()) };
         let hooks = Arc::clone(&self.hooks);
         let clock = Arc::clone(&self.parts.clock);
-        let work = async move { hooks.own(grants?, transferred?, &*clock).await };
+        let resumes = origin == Origin::Abandoned && !self.parts.service.replicates();
+        let work = async move {
+            if resumes { hooks.resume(grants?).await } else { hooks.own(grants?, transferred?, &*clock).await }
+        };
         let call = self.hooks.enqueue(&partitions, work);
         self.spawn_input(async move { Input::Hook { op, result: call.await } });
     }
@@ -244,7 +255,9 @@ impl Executor {
     /// Creates the service's grant, with a change log if the service replicates.
     fn begin_grant(&mut self, partition: PartitionId, epoch: Epoch, origin: Origin) -> Result<Grant, String> {
         if !self.parts.service.replicates() {
-            return Ok(self.new_grant(partition, epoch));
+            // A retry of `on_own` gets the same grant, so that revoking it also stops work that the first call began.
+            let issued = self.grants.get(&partition).map(|(grant, _)| grant).filter(|grant| grant.epoch() == epoch);
+            return Ok(issued.cloned().unwrap_or_else(|| self.new_grant(partition, epoch)));
         }
         // After a takeover, recovery has already created the leader for this epoch.
         let leader = match self.replicas.leader(partition, epoch) {
@@ -375,16 +388,20 @@ impl Executor {
 
     /// Streams the partition's state to a handoff target that has no in-sync replica.
     fn transfer(&mut self, partition: PartitionId, epoch: Epoch, to: &NodeId) {
-        let Some((grant, _)) = self.grants.get(&partition).cloned() else { return };
+        let Some((grant, _)) = self.grants.get(&partition).cloned() else {
+            let result = Err("this node no longer owns the partition".to_owned());
+            return self.send_input(Input::Transferred { partition, epoch, result });
+        };
         let stop = CancellationToken::new();
         let summary = Arc::new(Mutex::new(None));
         self.transfers.insert(partition, OutgoingTransfer { stop: stop.clone(), summary: Arc::clone(&summary) });
         let (bus, service) = (Arc::clone(&self.parts.bus), Arc::clone(self.hooks.service()));
         let subject = subject::node(&self.parts.ring, to);
         let stream = self.parts.chance.number();
-        let clock = Arc::clone(&self.parts.clock);
+        let (clock, timing) = (Arc::clone(&self.parts.clock), self.parts.timing.clone());
+        let activity = self.transfer_activity.clone();
         let work = async move {
-            let sending = transfer::send(&*bus, &*service, &grant, &*clock, &subject, stream);
+            let sending = transfer::send(&*bus, &*service, &grant, &*clock, &timing, &subject, stream, &activity);
             catch_panic(sending).await.map_err(|panic| format!("{SNAPSHOT_FAILED}{panic}")).and_then(|result| result)
         };
         let call = self.hooks.enqueue(&[partition], stop.run_until_cancelled_owned(work));
@@ -399,12 +416,12 @@ impl Executor {
 
     /// Invites the target to claim the partition, after a state transfer or on the strength of its in-sync replica.
     fn send_offer(&self, to: &NodeId, offer: Offer) {
-        if !offer.replicas.is_empty() {
+        if self.parts.service.replicates() && !offer.replicas.is_empty() {
             return self.send_handoff(to, offer);
         }
         let summary = self.transfers.get(&offer.partition).map(|outgoing| Arc::clone(&outgoing.summary));
         let summary = summary.and_then(|summary| *summary.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
-        let Offer { partition, epoch, revision, from, .. } = offer;
+        let Offer { partition, epoch, revision, from, replicas } = offer;
         let Some(TransferSummary { stream, chunks, created_at, .. }) = summary else {
             let reason = "this node no longer has a record of the transfer".to_owned();
             return self.send_input(Input::OfferRefused { partition, epoch, reason });
@@ -412,7 +429,8 @@ impl Executor {
         let age = self.parts.clock.now().since(created_at);
         let age_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
         let head = OfferHead { partition, epoch, revision, from, stream, chunks, age_ms };
-        self.spawn_offer(to, Intent::Offer, partition, epoch, head);
+        let payload = if replicas.is_empty() { &[] } else { transfer::KEEPS_STATE };
+        self.spawn_offer(to, Intent::Offer, partition, epoch, head, payload);
     }
 
     /// Offers the partition to an in-sync replica, which needs no state transfer.
@@ -423,7 +441,7 @@ impl Executor {
             return self.send_input(Input::OfferRefused { partition, epoch, reason });
         };
         let head = HandoffHeader { partition, epoch, revision, from, tail, replicas };
-        self.spawn_offer(to, Intent::Switch, partition, epoch, head);
+        self.spawn_offer(to, Intent::Switch, partition, epoch, head, &[]);
     }
 
     /// Sends an offer from a separate task, and reports a rejection to the state machine.
@@ -434,11 +452,12 @@ impl Executor {
         partition: PartitionId,
         epoch: Epoch,
         head: impl Serialize + Send + Sync + 'static,
+        payload: &'static [u8],
     ) {
         let (bus, inputs) = (Arc::clone(&self.parts.bus), self.ingress.inputs.clone());
         let subject = subject::node(&self.parts.ring, to);
         self.supervisor.spawn(async move {
-            if let Err(reason) = transfer::offer(&*bus, &subject, intent, &head, OFFER_TIMEOUT).await {
+            if let Err(reason) = transfer::offer(&*bus, &subject, intent, &head, payload, OFFER_TIMEOUT).await {
                 let _ = inputs.send(Input::OfferRefused { partition, epoch, reason }).await;
             }
         });

@@ -9,7 +9,6 @@ mod node_persistence;
 mod runner;
 mod session;
 
-pub(super) use node_persistence::NodePersistence;
 pub use runner::NodeError;
 pub(super) use runner::NodeRunner;
 pub(super) use session::NodeCommand;

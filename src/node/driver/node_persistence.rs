@@ -1,80 +1,208 @@
-//! Maintains the data directory (`--data-dir`): loads it before the first incarnation, updates it during each, and
-//! saves after the last.
+//! Maintains the data directory (`--data-dir`): locks and loads it before the first incarnation, updates it during
+//! each, and saves after the last. All file I/O runs on blocking threads.
 //!
 //! The *ring file* holds what this node knows of the ring's metadata and of its own membership, for its next process.
 //!
 //! With the write-ahead log enabled, the ring file and the lease renewal count are updated while the node runs, because
 //! a killed process cannot save them. Start at `NodePersistence::load`.
 
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
-use crate::coord::{Meta, WatchScope, read_leases};
+use crate::coord::{Key, Lease, LeaseState, Meta, ReadMetaError, Record, WatchScope, read_leases, read_records};
 use crate::node::base::{NodeParts, RingShape};
 use crate::node::membership::{AgreedMeta, IncarnationView};
+use crate::node::persistence::data_dir::{self, Loaded};
 use crate::node::persistence::{
-    DataDirOptions, PersistenceAlert, PreviousIncarnation, RetainedReplicas, RingFile, Wal, data_dir,
+    DataDir, DataDirOptions, LoadedFiles, PersistenceAlert, PreviousIncarnation, RetainedReplicas, RingFile, Wal,
+    last_write, report_unused,
 };
 use crate::ring::{Machine, MetadataBackup, PreviousMembership};
+use crate::types::{NodeId, PartitionId};
 
 /// Polling interval, which bounds how stale the saved claims are if the node is killed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between checks whether an operator has removed the files that were moved aside.
+const UNUSED_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long to wait for the lock if this node's name has a live lease. A killed process takes a moment to exit.
+const LOCK_WAIT_WHILE_LIVE: Duration = Duration::from_secs(5);
+/// How long to wait for the lock otherwise. A process saves its replicas after it has given up its lease.
+const LOCK_WAIT: Duration = Duration::from_secs(60);
+
+/// Why a node cannot use its data directory.
+pub(super) enum DataDirError {
+    /// The running node `0` has this node's name and directory.
+    InUse(NodeId),
+    Io(io::Error),
+}
+
+impl From<io::Error> for DataDirError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+/// The leases against which the files are checked.
+#[derive(Default)]
+pub(super) struct LeasesAtStart {
+    /// The last lease of this node's name.
+    own: Option<Lease>,
+    others: Vec<Lease>,
+}
+
+/// The state of a process that has ended, to be saved for the next.
+pub(super) struct FinalState {
+    /// The incarnation that held the replicas.
+    pub(super) incarnation: Option<Uuid>,
+    pub(super) replicas: RetainedReplicas,
+    pub(super) previous_membership: Option<PreviousMembership>,
+    pub(super) backup: MetadataBackup,
+}
 
 /// A node's persistence. Does nothing without a data directory.
 pub(in crate::node) struct NodePersistence {
     parts: Arc<NodeParts>,
     /// Checkpoint interval; also enables the write-ahead log. With `None`, replicas are saved only on drain.
     checkpoint_interval: Option<Duration>,
+    dir: Option<Arc<DataDir>>,
     wal: Option<Arc<Wal>>,
+    /// The files found at startup, if they held any entries.
+    loaded_files: Option<Arc<LoadedFiles>>,
+    /// Held until a write of the ring file returns, which may be after its incarnation has ended.
+    ring_file_lock: Arc<Mutex<()>>,
     alert: PersistenceAlert,
 }
 
+impl Drop for NodePersistence {
+    fn drop(&mut self) {
+        self.dir.iter().for_each(|dir| dir.unlock());
+    }
+}
+
+// Startup.
 impl NodePersistence {
-    pub(in crate::node) fn new(
+    /// Locks the data directory, and reads the ring file.
+    pub(super) async fn open(
         parts: Arc<NodeParts>,
         checkpoint_interval: Option<Duration>,
         alert: PersistenceAlert,
-    ) -> Self {
-        Self { parts, checkpoint_interval, wal: None, alert }
+    ) -> Result<(Self, Option<RingFile>), DataDirError> {
+        let folder = parts.returning.keep.clone().filter(|_| parts.service.replicates());
+        let mut persistence = Self {
+            parts,
+            checkpoint_interval,
+            dir: None,
+            wal: None,
+            loaded_files: None,
+            ring_file_lock: Arc::default(),
+            alert,
+        };
+        let Some(folder) = folder else { return Ok((persistence, None)) };
+        let dir = Arc::new(persistence.lock(&folder).await?);
+        persistence.dir = Some(Arc::clone(&dir));
+        let ring_file = persistence.blocking(move |parts| RingFile::read(&dir, parts)).await?;
+        Ok((persistence, ring_file))
     }
 
-    /// The write-ahead log and its checkpoint interval, if the log is enabled and open.
+    async fn lock(&self, folder: &Path) -> Result<DataDir, DataDirError> {
+        let started_at = self.parts.clock.now();
+        loop {
+            let task_folder = folder.to_owned();
+            if let Some(dir) = self.blocking(move |parts| DataDir::try_lock(parts, &task_folder)).await? {
+                return Ok(dir);
+            }
+            let waited = self.parts.clock.now().since(started_at);
+            if waited >= LOCK_WAIT_WHILE_LIVE
+                && let Ok(Some(Lease { state: LeaseState::Live, incarnation, .. })) = self.last_lease().await
+            {
+                return Err(DataDirError::InUse(NodeId { node: self.parts.node.clone(), incarnation }));
+            }
+            if waited >= LOCK_WAIT {
+                let reason = format!("another process with this node's name has locked {}", folder.display());
+                return Err(io::Error::other(reason).into());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Runs file I/O on a blocking thread.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&NodeParts) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let parts = Arc::clone(&self.parts);
+        self.parts.process.run_blocking(move || work(&parts)).await.map_err(io::Error::other)?
+    }
+
+    /// The last lease of this node's name.
+    async fn last_lease(&self) -> Result<Option<Lease>, ReadMetaError> {
+        Ok(read_leases(&*self.parts.store, WatchScope::Leases(vec![self.parts.node.clone()])).await?.pop())
+    }
+
+    /// Reads nothing without a data directory.
+    pub(super) async fn leases(&self) -> Result<LeasesAtStart, ReadMetaError> {
+        if self.dir.is_none() {
+            return Ok(LeasesAtStart::default());
+        }
+        let mut leases = LeasesAtStart::default();
+        for update in read_records(&*self.parts.store, WatchScope::AllLeases).await? {
+            match (update.key, update.record) {
+                (Key::Lease(node), Record::Lease(lease)) if node == self.parts.node => leases.own = Some(lease),
+                (_, Record::Lease(lease)) => leases.others.push(lease),
+                _ => {}
+            }
+        }
+        Ok(leases)
+    }
+
+    /// The write-ahead log and its checkpoint interval, if the log is enabled.
     pub(super) fn wal(&self) -> Option<(Arc<Wal>, Duration)> {
         self.wal.clone().zip(self.checkpoint_interval)
     }
 
-    /// Loads the replicas saved by the previous process. `previous_membership` is that process's identity in the ring.
+    /// Loads the replicas saved by the previous process. `previous_membership` and `backup` are from its ring file.
     pub(super) async fn load(
         &mut self,
-        shape: &RingShape,
+        agreed: &AgreedMeta,
+        LeasesAtStart { own: lease, others: other_leases }: LeasesAtStart,
         previous_membership: Option<&PreviousMembership>,
-    ) -> RetainedReplicas {
-        let parts = &self.parts;
-        let Some(path) = RingFile::path(parts) else { return RetainedReplicas::default() };
-        let leases = read_leases(&*parts.store, WatchScope::Leases(vec![parts.node.clone()])).await;
-        let leases = leases.inspect_err(
-            |error| tracing::warn!(%error, "cannot check the replicas on disk against this node's last lease"),
-        );
-        let previous = PreviousIncarnation {
-            lease: leases.unwrap_or_default().pop(),
-            start: previous_membership.map(|membership| membership.was.start),
+        backup: &MetadataBackup,
+    ) -> io::Result<RetainedReplicas> {
+        let Some(dir) = self.dir.clone() else { return Ok(RetainedReplicas::default()) };
+        let was = previous_membership.map(|membership| membership.was);
+        let known_incarnations = [lease.as_ref().map(|lease| lease.incarnation), was];
+        let voided = agreed.voided.iter().find(|id| id.node == self.parts.node).map(|id| id.incarnation.id);
+        let options = DataDirOptions {
+            wal_enabled: self.checkpoint_interval.is_some(),
+            previous: PreviousIncarnation { lease, start: was.map(|was| was.start), voided },
+            backup: backup.clone(),
+            other_leases,
+            alert: self.alert.clone(),
         };
-        let options =
-            DataDirOptions { wal_enabled: self.checkpoint_interval.is_some(), previous, alert: self.alert.clone() };
-        let (retained, wal) = data_dir::load(parts, shape, options).await;
-        self.wal = wal.map(Arc::new);
-        // With the log disabled, loading has removed any old logs. If some remain, they and the ring file belong to
-        // another process that is still running.
-        if self.checkpoint_interval.is_none() && !self.has_logs() {
-            // Like the snapshots, the ring file becomes stale once the node runs.
-            let _ = parts.process.run_blocking(move || std::fs::remove_file(path)).await;
+        let (shape, alert) = (agreed.shape.clone(), self.alert.clone());
+        let load = move |parts: &NodeParts| {
+            data_dir::load(&dir, parts, &shape, options).inspect(|_| report_unused(&dir, &alert))
+        };
+        let Loaded { replicas, wal, files } = self.blocking(load).await?;
+        (self.wal, self.loaded_files) = (wal.map(Arc::new), files.map(Arc::new));
+        let saved_by = known_incarnations.into_iter().flatten().find(|known| Some(known.id) == replicas.incarnation());
+        if let Some(incarnation) = saved_by {
+            let saved_by = NodeId { node: self.parts.node.clone(), incarnation };
+            last_write::rejoin_sets(&*self.parts.store, &saved_by, &replicas.versions()).await;
         }
-        retained
+        Ok(replicas)
     }
+}
 
+// While an incarnation runs.
+impl NodePersistence {
     /// Runs an incarnation while recording the state that the next process needs if this one is killed.
     pub(super) async fn run_with<T>(
         &self,
@@ -82,53 +210,46 @@ impl NodePersistence {
         agreed: &AgreedMeta,
         view: watch::Receiver<IncarnationView>,
     ) -> T {
-        let Some(wal) = &self.wal else { return incarnation.await };
+        let Some(dir) = &self.dir else { return incarnation.await };
         let poller = MachinePoller { view, ended: CancellationToken::new() };
         let incarnation = async {
             let _end_guard = poller.ended.drop_guard_ref();
             incarnation.await
         };
-        // Separate futures, so that renewals are recorded while the ring file waits for the disk.
-        let (outcome, (), ()) =
-            tokio::join!(incarnation, self.record_renewals(wal, &poller), self.update_ring_file(agreed, &poller));
+        // Separate futures, so that renewals are recorded while the others wait for the disk.
+        let (outcome, (), (), ()) = tokio::join!(
+            incarnation,
+            self.record_renewals(&poller),
+            self.update_ring_file(agreed, &poller),
+            self.follow_loaded_files(dir, &poller),
+        );
         outcome
     }
 
     /// Records the lease renewal count on disk until the incarnation ends, so that the next process can check its logs
     /// against the last lease.
-    async fn record_renewals(&self, wal: &Arc<Wal>, poller: &MachinePoller) {
+    async fn record_renewals(&self, poller: &MachinePoller) {
+        let Some(wal) = &self.wal else { return };
         while let Some((incarnation_id, heartbeat)) = poller.next(Machine::renewals).await {
             let wal = Arc::clone(wal);
-            let _ = self.parts.process.run_blocking(move || wal.record_renewal(incarnation_id, heartbeat)).await;
+            poller.finish(self.parts.process.run_blocking(move || wal.record_renewal(incarnation_id, heartbeat))).await;
         }
     }
 
     /// Rewrites the ring file whenever its content changes, until the incarnation ends.
     async fn update_ring_file(&self, agreed: &AgreedMeta, poller: &MachinePoller) {
+        let Some(interval) = self.checkpoint_interval else { return };
         let mut saved_version = None;
         loop {
             let changed = |machine: &Machine| {
                 // Rewrite periodically even without changes, in case the directory was emptied.
-                let period = self.parts.clock.now().as_nanos() / self.checkpoint_interval?.as_nanos().max(1) as u64;
+                let period = self.parts.clock.now().as_nanos() / interval.as_nanos().max(1) as u64;
                 let version = Some((machine.id()?, machine.backup_version(), period));
                 (version != saved_version).then(|| (version, machine.previous_membership(), machine.backup()))
             };
             let Some((version, previous_membership, backup)) = poller.next(changed).await else { return };
-            saved_version =
-                if self.write_ring_file(agreed, previous_membership, backup).await { version } else { None };
-        }
-    }
-
-    /// Whether the data directory holds write-ahead logs under this node's name.
-    fn has_logs(&self) -> bool {
-        self.parts.returning.keep.as_ref().is_some_and(|folder| Wal::exists(&self.parts, folder))
-    }
-
-    /// Removes the persisted state after a permanent leave, so that no later process resumes from it.
-    pub(super) fn remove_files(&self) {
-        if let Some((wal, path)) = self.wal.as_ref().zip(RingFile::path(&self.parts)) {
-            wal.remove();
-            let _ = std::fs::remove_file(path);
+            let is_written = poller.finish(self.write_ring_file(agreed, previous_membership, backup)).await;
+            saved_version = version.filter(|_| is_written == Some(true));
         }
     }
 
@@ -139,35 +260,122 @@ impl NodePersistence {
         previous_membership: Option<PreviousMembership>,
         backup: MetadataBackup,
     ) -> bool {
-        let (Some(path), alert) = (RingFile::path(&self.parts), self.alert.clone()) else { return false };
+        let (Some(dir), alert) = (self.dir.clone(), self.alert.clone()) else { return false };
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
         let (meta, highest_revision) = (Meta { nonce, generation, partitions, key_hash }, agreed.position.get());
         let file = RingFile { meta, highest_revision, previous_membership, backup };
-        let write = move || file.write(&path).inspect_err(|error| alert.set(&path, error)).is_ok();
+        let guard = Arc::clone(&self.ring_file_lock).lock_owned().await;
+        let write = move || {
+            let _guard = guard;
+            file.write(&dir, &alert)
+        };
         self.parts.process.run_blocking(write).await.unwrap_or(false)
     }
 
-    /// Saves the last incarnation's replicas and ring state for the next process.
-    pub(super) async fn save(
-        &self,
-        agreed: &AgreedMeta,
-        incarnation: Option<uuid::Uuid>,
-        retained: RetainedReplicas,
-        previous_membership: Option<PreviousMembership>,
-        backup: MetadataBackup,
-    ) {
-        match &self.wal {
-            Some(wal) if self.has_logs() => {
-                let (wal, parts, shape) = (Arc::clone(wal), Arc::clone(&self.parts), agreed.shape.clone());
-                let _ = self.parts.process.run_blocking(move || wal.finish(&parts, &shape, &retained)).await;
+    /// Decides the fate of the files found at startup, then keeps the alert about unused files current.
+    async fn follow_loaded_files(&self, dir: &Arc<DataDir>, poller: &MachinePoller) {
+        if let Some(files) = &self.loaded_files {
+            let mut is_running = true;
+            while is_running && !files.is_decided() {
+                // The last pass sees the incarnation's final state.
+                is_running = poller.sleep(POLL_INTERVAL).await.is_some();
+                let IncarnationView { machine, replicas } = poller.view.borrow().clone();
+                let state = machine.and_then(|machine| {
+                    let machine = machine.lock();
+                    Some((machine.id()?, machine.backup()))
+                });
+                let Some(((me, claims), replicas)) = state.zip(replicas) else { continue };
+                if files.observe(&me, &claims, |partition| replicas.replaced_at(partition)) {
+                    // With the log, a replica that was used is on disk already.
+                    poller.finish(self.update_loaded_files(self.wal.is_some())).await;
+                }
             }
-            // The logs belong to another process or could not be opened. Snapshots would contradict them.
-            None if self.checkpoint_interval.is_some() => return,
-            _ => data_dir::save(&self.parts, &agreed.shape, retained, incarnation.unwrap_or_default()).await,
         }
+        while self.alert.unused_files().is_some() && poller.sleep(UNUSED_CHECK_INTERVAL).await.is_some() {
+            let (dir, alert) = (Arc::clone(dir), self.alert.clone());
+            poller.finish(self.parts.process.run_blocking(move || report_unused(&dir, &alert))).await;
+        }
+    }
+
+    async fn update_loaded_files(&self, is_saved_again: bool) {
+        let Some((dir, files)) = self.dir.clone().zip(self.loaded_files.clone()) else { return };
+        let alert = self.alert.clone();
+        let update = move |_: &NodeParts| {
+            let updated = files.update(&dir, is_saved_again);
+            report_unused(&dir, &alert);
+            updated
+        };
+        if let Err(error) = self.blocking(update).await {
+            tracing::warn!(%error, "cannot tidy up the files loaded at startup; they stay in the data directory");
+        }
+    }
+}
+
+// Shutdown.
+impl NodePersistence {
+    /// Ends the background work on the files, which must not continue once the lock is released.
+    pub(super) async fn close(&self) {
+        if let Some(wal) = self.wal.clone() {
+            let _ = self.parts.process.run_blocking(move || wal.close()).await;
+        }
+        drop(self.ring_file_lock.lock().await);
+        // This follows any update that is still running.
+        self.update_loaded_files(self.wal.is_some()).await;
+    }
+
+    /// Removes the persisted state after a permanent leave, so that no later process resumes from it.
+    pub(super) async fn remove_files(&self) {
+        let Some(dir) = self.dir.clone() else { return };
+        self.close().await;
+        if let Err(error) = self.blocking(move |_| data_dir::remove_files(&dir)).await {
+            tracing::error!(%error, "cannot remove an outdated file: delete it before the next start");
+        }
+        self.conclude_loaded_files(|_| true, &BTreeSet::new()).await;
+    }
+
+    async fn conclude_loaded_files(&self, saved: impl Fn(PartitionId) -> bool, lost: &BTreeSet<PartitionId>) {
+        if let Some(files) = &self.loaded_files {
+            files.conclude(saved, lost);
+            self.update_loaded_files(true).await;
+        }
+    }
+
+    /// Saves the last incarnation's replicas and ring state for the next process. Returns `false` if no replica could
+    /// be saved, or one that no running node holds could not.
+    pub(super) async fn save(&self, agreed: &AgreedMeta, state: FinalState) -> bool {
+        let Some(dir) = self.dir.clone() else { return true };
+        let FinalState { incarnation, replicas, previous_membership, backup } = state;
+        let (held, versions) = (replicas.partitions(), replicas.versions());
+        let last_replicas: BTreeSet<PartitionId> =
+            held.iter().copied().filter(|partition| backup.depends_on(*partition, &self.parts.node)).collect();
+        let (wal, shape, task_last_replicas) = (self.wal.clone(), agreed.shape.clone(), last_replicas.clone());
+        let write = move |parts: &NodeParts| {
+            Ok(match wal {
+                Some(wal) => wal.finish(parts, &shape, &replicas),
+                None => {
+                    data_dir::save(&dir, parts, &shape, incarnation.unwrap_or_default(), &replicas, &task_last_replicas)
+                }
+            })
+        };
+        let record_last_writes = async {
+            if let Some(me) = incarnation.and_then(|incarnation| backup.releaser(incarnation)) {
+                last_write::record(&*self.parts.store, me, &versions).await;
+            }
+        };
+        let (written, ()) = tokio::join!(self.blocking(write), record_last_writes);
+        let unsaved = written.unwrap_or_else(|error| {
+            tracing::error!(%error, "saving replicas to disk did not complete");
+            held.clone()
+        });
         if incarnation.is_some() || self.wal.is_some() {
             self.write_ring_file(agreed, previous_membership, backup).await;
         }
+        let lost = if unsaved == held { unsaved.clone() } else { &unsaved & &last_replicas };
+        self.conclude_loaded_files(|partition| held.contains(&partition) && !unsaved.contains(&partition), &lost).await;
+        if !lost.is_empty() {
+            tracing::error!(copies = lost.len(), "the drain could not save replicas that the next start needs");
+        }
+        lost.is_empty()
     }
 }
 
@@ -178,10 +386,25 @@ struct MachinePoller {
 }
 
 impl MachinePoller {
+    /// Returns `None` as soon as the incarnation ends.
+    async fn sleep(&self, duration: Duration) -> Option<()> {
+        self.ended.run_until_cancelled(tokio::time::sleep(duration)).await
+    }
+
+    /// Waits for `work`, but does not let a slow disk delay the next incarnation. The work is started even if the
+    /// incarnation has ended, and its blocking part then runs on by itself.
+    async fn finish<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            output = work => Some(output),
+            () = self.ended.cancelled() => None,
+        }
+    }
+
     /// Polls until `read` returns a value. Returns `None` once the incarnation ends.
     async fn next<T>(&self, read: impl Fn(&Machine) -> Option<T>) -> Option<T> {
         loop {
-            self.ended.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await?;
+            self.sleep(POLL_INTERVAL).await?;
             let machine = self.view.borrow().machine.clone();
             if let Some(value) = machine.and_then(|machine| read(&machine.lock())) {
                 return Some(value);

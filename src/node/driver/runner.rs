@@ -9,14 +9,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::node_persistence::NodePersistence;
+use super::node_persistence::{DataDirError, FinalState, NodePersistence};
 use super::session::{NodeCommand, Session};
 use crate::node::base::{LeaveSignal, NodeParts, RingShape};
 use crate::node::events::EventSender;
 use crate::node::handoff::Hooks;
 use crate::node::ingress::LocalQueries;
 use crate::node::membership::{AgreedMeta, IncarnationView, KnownRing, MetaError, RingIdentity, meta};
-use crate::node::persistence::{RetainedCell, RetainedReplicas, RingFile};
+use crate::node::persistence::{PersistenceAlert, RetainedCell, RetainedReplicas, RingFile};
 use crate::ring::{Identity, IncarnationOutcome, MetadataBackup, PreviousMembership, Timing};
 use crate::rpc::Router;
 use crate::service::Gate;
@@ -54,18 +54,29 @@ pub enum NodeError {
         /// The incarnation that holds the name.
         holder: NodeId,
     },
-    /// The drain did not finish. Other nodes take over the remaining partitions.
+    /// The drain did not finish, or could not save replicas that the next start needs. Other nodes take over the
+    /// remaining partitions.
     #[error(
-        "the drain did not finish in time; other nodes take over the remaining partitions, and data that only this \
-         node held is lost unless it was saved with --data-dir"
+        "the drain did not finish in time, or could not save its replicas; other nodes take over the remaining \
+         partitions, and data that only this node held is lost unless it was saved with --data-dir"
     )]
     DrainIncomplete,
     /// A service hook timed out.
     #[error("a service hook timed out; the node gave up its lease")]
     HookHung,
-    /// The node stopped for the given reason, usually because a background task kept failing.
-    #[error("{0}; the node gave up its lease")]
+    /// The node stopped for the given reason, usually because a background task kept failing or the data directory
+    /// could not be read.
+    #[error("{0}; the node has stopped")]
     GaveUp(String),
+}
+
+impl From<DataDirError> for NodeError {
+    fn from(error: DataDirError) -> Self {
+        match error {
+            DataDirError::InUse(holder) => Self::NameLive { holder },
+            DataDirError::Io(error) => Self::GaveUp(format!("cannot use the data directory: {error}")),
+        }
+    }
 }
 
 /// The state of a node's main task.
@@ -99,35 +110,34 @@ struct CarriedState {
 }
 
 impl NodeRunner {
+    /// Locks the node's data directory, if it has one, and reads the ring file in it.
+    pub(in crate::node) async fn open_persistence(
+        parts: &Arc<NodeParts>,
+        checkpoint_interval: Option<Duration>,
+        alert: &PersistenceAlert,
+    ) -> Result<(NodePersistence, Option<RingFile>), NodeError> {
+        Ok(NodePersistence::open(Arc::clone(parts), checkpoint_interval, alert.clone()).await?)
+    }
+
     /// Runs incarnations until the node leaves or fails.
     pub(in crate::node) async fn run(
         mut self,
         mut agreed: AgreedMeta,
         ring_file: Option<RingFile>,
     ) -> Result<(), NodeError> {
-        let ring_file = ring_file.filter(|ring_file| ring_file.meta.nonce == agreed.shape.nonce);
-        let (previous_membership, backup) =
-            ring_file.map(|ring_file| (ring_file.previous_membership, ring_file.backup)).unwrap_or_default();
-        let loaded = self.persistence.load(&agreed.shape, previous_membership.as_ref()).await;
-        let mut carried = CarriedState {
-            incarnation_id: loaded.incarnation(),
-            previous_membership,
-            backup,
-            last_renewal: Time::ZERO,
-        };
-        *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
+        let Some(mut carried) = self.load(&agreed, ring_file).await? else { return Ok(()) };
         // The partition count is the same in every generation.
         let hooks = Hooks::new(Arc::clone(&self.parts.service), agreed.shape.partitions);
-        let result = loop {
+        let left = loop {
             let session = Box::pin(self.new_session(&agreed, &carried, &hooks).run());
             let outcome = self.persistence.run_with(session, &agreed, self.view.subscribe()).await;
             carried = self.carry_over(&agreed.shape, &carried);
             match outcome {
                 IncarnationOutcome::Left => break Ok(()),
                 IncarnationOutcome::DrainIncomplete => break Err(NodeError::DrainIncomplete),
-                IncarnationOutcome::NameLive { holder } => return Err(NodeError::NameLive { holder }),
-                IncarnationOutcome::HookHung => return Err(NodeError::HookHung),
-                IncarnationOutcome::GaveUp(reason) => return Err(NodeError::GaveUp(reason)),
+                IncarnationOutcome::NameLive { holder } => break Err(NodeError::NameLive { holder }),
+                IncarnationOutcome::HookHung => break Err(NodeError::HookHung),
+                IncarnationOutcome::GaveUp(reason) => break Err(NodeError::GaveUp(reason)),
                 IncarnationOutcome::Evicted if self.is_leaving() => break Ok(()),
                 IncarnationOutcome::Evicted => {}
                 // Even a leaving node joins the next generation, to announce that it is leaving. Otherwise the ring
@@ -138,15 +148,14 @@ impl NodeRunner {
                     // service to free its data first.
                     let freeing = RetainedReplicas::free_unusable(&self.retained, &*self.parts.service);
                     let (first_agreement, ()) = tokio::join!(self.agree_after_reset(&agreed.shape, &carried), freeing);
-                    if first_agreement?.is_none() {
-                        break Ok(());
-                    }
                     // Agree again: the store may have been replaced again while no watch was open.
-                    let Some(next) = self.agree_after_reset(&agreed.shape, &carried).await? else { break Ok(()) };
-                    if next.shape.nonce != agreed.shape.nonce {
-                        tracing::warn!(
-                            "a different ring with the same name has replaced this one; dropping this node's data"
-                        );
+                    let agreement = match first_agreement {
+                        Ok(Some(_)) => self.agree_after_reset(&agreed.shape, &carried).await,
+                        ended => ended,
+                    };
+                    let Ok(Some(next)) = agreement else { break agreement.map(drop).map_err(NodeError::from) };
+                    if let Some(reason) = self.void_reason(&agreed.shape, &next, &carried) {
+                        tracing::warn!("{reason}; dropping this node's data");
                         RetainedReplicas::drop_all(&self.retained, &*self.parts.service).await;
                         carried = CarriedState::default();
                     }
@@ -155,20 +164,66 @@ impl NodeRunner {
                 }
             }
         };
-        if self.leave.is_permanent() {
-            self.persistence.remove_files();
-        } else {
-            self.persistence
-                .save(
-                    &agreed,
-                    carried.incarnation_id,
-                    RetainedReplicas::take_all(&self.retained),
-                    carried.previous_membership,
-                    carried.backup,
-                )
-                .await;
+        let is_saved = match &left {
+            Ok(()) if self.leave.is_permanent() => {
+                self.persistence.remove_files().await;
+                true
+            }
+            Ok(()) | Err(NodeError::DrainIncomplete) => {
+                let CarriedState { incarnation_id: incarnation, previous_membership, backup, .. } = carried;
+                let replicas = RetainedReplicas::take_all(&self.retained);
+                self.persistence.save(&agreed, FinalState { incarnation, replicas, previous_membership, backup }).await
+            }
+            Err(_) => {
+                self.persistence.close().await;
+                false
+            }
+        };
+        left.and(if is_saved { Ok(()) } else { Err(NodeError::DrainIncomplete) })
+    }
+
+    /// Loads the previous process's files. They cannot be judged without its lease, so this retries for as long as the
+    /// store is unavailable. Returns `None`, with the files untouched, if the node is asked to leave meanwhile.
+    async fn load(
+        &mut self,
+        agreed: &AgreedMeta,
+        ring_file: Option<RingFile>,
+    ) -> Result<Option<CarriedState>, NodeError> {
+        let mut backoff = MIN_BACKOFF;
+        let leases = loop {
+            match self.persistence.leases().await {
+                Ok(leases) => break leases,
+                Err(error) => tracing::warn!(%error, "cannot check the files against this node's last lease; retrying"),
+            }
+            if self.is_leaving() {
+                return Ok(None);
+            }
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+        };
+        let is_voided = |ring_file: &RingFile| {
+            let was = ring_file.previous_membership.as_ref().map(|membership| membership.was);
+            agreed.voided.iter().any(|id| id.node == self.parts.node && Some(id.incarnation) == was)
+        };
+        let ring_file =
+            ring_file.filter(|ring_file| ring_file.meta.nonce == agreed.shape.nonce && !is_voided(ring_file));
+        let (previous_membership, backup) =
+            ring_file.map(|ring_file| (ring_file.previous_membership, ring_file.backup)).unwrap_or_default();
+        let loaded = self.persistence.load(agreed, leases, previous_membership.as_ref(), &backup).await;
+        let loaded = loaded.map_err(DataDirError::Io)?;
+        let incarnation_id = loaded.incarnation();
+        *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
+        RetainedReplicas::free_unusable(&self.retained, &*self.parts.service).await;
+        Ok(Some(CarriedState { incarnation_id, previous_membership, backup, last_renewal: Time::ZERO }))
+    }
+
+    /// Why the node's data and remembered records are void under `next`, if they are.
+    fn void_reason(&self, shape: &RingShape, next: &AgreedMeta, carried: &CarriedState) -> Option<&'static str> {
+        if next.shape.nonce != shape.nonce {
+            return Some("a different ring with the same name has replaced this one");
         }
-        result
+        let is_me = |id: &NodeId| id.node == self.parts.node && Some(id.incarnation.id) == carried.incarnation_id;
+        next.voided.iter().any(is_me).then_some("this node started on outdated ring metadata")
     }
 
     fn is_leaving(&self) -> bool {
@@ -239,7 +294,7 @@ impl NodeRunner {
     }
 
     fn new_session(&self, agreed: &AgreedMeta, carried: &CarriedState, hooks: &Arc<Hooks>) -> Session {
-        let AgreedMeta { shape, identity, position } = agreed;
+        let AgreedMeta { shape, identity, position, .. } = agreed;
         let parts = &self.parts;
         let random_id = parts.chance.uuid();
         Session {
@@ -258,7 +313,7 @@ impl NodeRunner {
                 zone: parts.zone.clone(),
                 weight: parts.weight,
                 http: parts.http.clone(),
-                version: env!("CARGO_PKG_VERSION").to_owned(),
+                version: crate::types::announced_version(),
                 replicates: parts.service.replicates(),
                 former: carried.previous_membership.clone(),
             },

@@ -23,10 +23,10 @@ use crate::node::ingress::{
 use crate::node::membership::{
     GcSchedule, IncarnationView, SharedMachine, StatePublisher, WatchSlot, WatchTask, gc, in_sync_lookup, stream_check,
 };
-use crate::node::persistence::{RetainedCell, RetainedReplicas, Wal, discard, sync_periodically, write_checkpoints};
+use crate::node::persistence::{RetainedCell, RetainedReplicas, Wal, discard, write_checkpoints, write_log};
 use crate::node::replication::{ReplicaManager, ReplicaReads};
 use crate::ring::{Action, Identity, IncarnationOutcome, Input, Machine, MetadataBackup, Timing};
-use crate::rpc::micro::{EndpointInfo, MicroService, ServiceInfo};
+use crate::rpc::micro::{EndpointInfo, KEY_SUBJECT, MicroService, ServiceInfo};
 use crate::rpc::server::{Notice, Notices, Server, ServerParts};
 use crate::rpc::{Router, subject};
 use crate::service::Gate;
@@ -351,7 +351,7 @@ impl SessionLoop {
             notices: Arc::clone(&self.notices),
             observer: Arc::clone(&parts.observer),
         });
-        let staging = Arc::new(Staging::new(Arc::clone(&parts.clock), parts.staging_bytes));
+        let staging = Arc::new(Staging::new(Arc::clone(&parts.clock), parts.staging_bytes, &parts.timing));
         let replicas = self.start_replication(&me);
         session.view.send_modify(|view| view.replicas = Some(Arc::clone(&replicas)));
         let reads = ReplicaReads::new(
@@ -359,6 +359,7 @@ impl SessionLoop {
             Arc::clone(&gate),
             &parts.timing,
             in_sync_lookup(session.view.subscribe()),
+            Arc::clone(&parts.observer),
         );
         session.router.set_local_replicas(Some(Arc::clone(&reads) as _));
         let ingress = Arc::new(Ingress {
@@ -389,6 +390,7 @@ impl SessionLoop {
             micro: self.micro_service(&me),
             malformed_throttle: Throttle::new(MALFORMED_LOG_INTERVAL),
         });
+        server.set_micro_service(Arc::clone(&ingress.micro));
         self.listen(&me, &ingress);
         session.router.set_server(Some(Arc::clone(&server)));
         let executor = Executor {
@@ -406,6 +408,7 @@ impl SessionLoop {
             grants: HashMap::new(),
             received_state: HashMap::new(),
             transfers: HashMap::new(),
+            transfer_activity: self.publisher.transfer_activity(),
             leave_tasks: HashMap::new(),
             replicas,
             partitions_changed: false,
@@ -439,8 +442,7 @@ impl SessionLoop {
         if let Some((wal, checkpoint_interval)) = session.wal.clone() {
             let (replicas, parts, shape) = (Arc::clone(&replicas), Arc::clone(parts), session.shape.clone());
             let (sync_wal, sync_parts) = (Arc::clone(&wal), Arc::clone(&parts));
-            self.supervisor
-                .supervise("disk", move || sync_periodically(Arc::clone(&sync_wal), Arc::clone(&sync_parts)));
+            self.supervisor.supervise("disk", move || write_log(Arc::clone(&sync_wal), Arc::clone(&sync_parts)));
             self.supervisor.supervise("snapshot writer", move || {
                 let replicas = Arc::clone(&replicas);
                 let position = move |partition| replicas.position(partition);
@@ -458,7 +460,7 @@ impl SessionLoop {
             name: name.to_owned(),
             subject: subject::entry(&parts.ring, name),
             queue_group: subject::QUEUE.to_owned(),
-            metadata: BTreeMap::from([("key_subject".to_owned(), subject::keyed_operation(&parts.ring, name))]),
+            metadata: BTreeMap::from([(KEY_SUBJECT.to_owned(), subject::keyed_operation(&parts.ring, name))]),
         };
         let metadata = BTreeMap::from([
             ("node".to_owned(), me.node.to_string()),
@@ -489,11 +491,14 @@ impl SessionLoop {
                 Ok(())
             }
         });
-        let (bus, micro) = (Arc::clone(&self.session.parts.bus), Arc::clone(&ingress.micro));
+        let described = Arc::clone(ingress);
         self.supervisor.supervise("discovery", move || {
-            let (bus, micro) = (Arc::clone(&bus), Arc::clone(&micro));
-            // The supervisor cancels this task, so its own token is unused.
-            async move { micro.run(bus, CancellationToken::new()).await.map_err(|error| error.to_string()) }
+            let ingress = Arc::clone(&described);
+            async move {
+                let accepts_key =
+                    |name: &str| !ingress.query_names.contains(&name) || ingress.queries.accepts_key(name);
+                ingress.micro.serve(&*ingress.bus, accepts_key).await.map_err(|error| error.to_string())
+            }
         });
         let server = Arc::clone(&ingress.server);
         self.supervisor.supervise("deadlines", move || {

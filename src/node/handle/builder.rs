@@ -6,10 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::journal::{JournalObserver, write_journal};
 use super::ring::{NodeJournal, Ring, WeakRing};
+use super::self_probe::SelfProbe;
 use crate::connect::{ConnectError, ConnectOptions, Connections, Nats};
 use crate::coord::StoreError;
 use crate::coord::nats::NatsStore;
@@ -19,6 +21,7 @@ use crate::journal::Journal;
 use crate::node::base::{FullSyncLimits, InitialRingSettings, NodeParts, RejoinSettings};
 use crate::node::driver::NodeError;
 use crate::node::membership::{MetaError, stream_check};
+use crate::node::persistence::check_writable;
 use crate::ring::Timing;
 use crate::rpc::nats::NatsBus;
 use crate::rpc::server::{RequestObserver, ServerLimits, Unobserved};
@@ -33,6 +36,11 @@ const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const START_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Successive delays before the node again announces its ring's identity. See `reannounce`.
 const REANNOUNCE_DELAYS: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
+/// Subscriptions for plain NATS clients other than those per operation and partition: nine for service discovery, and
+/// one for keys in subjects.
+const FIXED_SUBSCRIPTIONS: usize = 10;
+/// A node must be able to subscribe to all partitions, or to this many: larger rings have many nodes.
+const REQUIRED_PARTITION_SUBSCRIPTIONS_MAX: usize = 256;
 const DEFAULT_STAGING_BYTES: usize = 256 * 1024 * 1024;
 
 /// Why a node could not be started.
@@ -112,6 +120,9 @@ pub struct NodeBuilder {
 impl NodeBuilder {
     /// Creates a builder for `node` in `ring`. `nats` is either [`ConnectOptions`] for dedicated connections, or
     /// [`Connections`] shared with other nodes and clients of this process.
+    ///
+    /// Dedicated connections are named `<ring> <node>`, unless the options set a name. They try to reconnect once per
+    /// heartbeat interval (a sixth of the lease), or more often if the options set a shorter delay.
     pub fn new(nats: impl Into<Nats>, ring: RingName, node: NodeName) -> Self {
         Self {
             nats: nats.into(),
@@ -291,12 +302,17 @@ impl NodeBuilder {
     /// [`StartError`] if a setting is invalid, NATS or the bucket is unavailable, or the node cannot join the ring.
     pub async fn start(self, service: Arc<dyn Service>) -> Result<Ring, StartError> {
         self.check()?;
+        if let Some(folder) = self.rejoin_settings.keep.clone().filter(|_| service.replicates()) {
+            check_data_dir(folder).await?;
+        }
         let nats = self.connections().await?;
         #[allow(clippy::disallowed_methods)] // This deadline does not affect ownership.
         let deadline = Instant::now() + nats.data().startup_timeout();
         let operations: Vec<&str> = service.operations().into_iter().chain(self.queries.iter().copied()).collect();
         // A JetStream stream that captured the ring's subjects would reply to requests before the nodes do.
         stream_check::ensure_absent(nats.data(), &self.ring, &operations).await?;
+        let partitions = usize::from(self.partitions.get()).min(REQUIRED_PARTITION_SUBSCRIPTIONS_MAX);
+        nats.check_subscription_limit(FIXED_SUBSCRIPTIONS + operations.len() + partitions).await?;
         let store = NatsStore::open(nats.data(), &self.ring, self.kv_replicas).await?;
         let heartbeat_store = NatsStore::open(nats.heartbeat(), &self.ring, self.kv_replicas).await?;
         let journal = self.journal_retention.map(|retention| (retention, Arc::new(JournalBuffer::default())));
@@ -331,9 +347,14 @@ impl NodeBuilder {
         };
         let ring =
             retry_until(deadline, || Ring::start_with_checkpoints(parts.clone(), self.checkpoint_interval)).await?;
+        let self_probe =
+            Arc::clone(ring.inner.self_probe.get_or_init(|| SelfProbe::new(nats.clone(), parts.ring.clone())));
+        ring.spawn_background("self-probe", self_probe.run(ring.inner.view.clone(), ring.bus()));
         let stream = JournalStream::new(nats.data(), &parts.ring).with_replicas(self.kv_replicas);
-        let writer_finished = journal.map(|(retention, buffer)| write_journal(&ring, stream, retention, buffer));
-        let _ = ring.inner.journal.set(NodeJournal { reader: Journal::of(nats.data(), &parts.ring), writer_finished });
+        let (reader, (errors, write_error)) = (Journal::of(nats.data(), &parts.ring), watch::channel(None));
+        let writer_finished =
+            journal.map(|(retention, buffer)| write_journal(&ring, stream, retention, buffer, errors));
+        let _ = ring.inner.journal.set(NodeJournal { reader, writer_finished, write_error });
         let mut meter = Meter::new(parts.clock.now());
         ring.monitor(move |now| meter.read(now), self.degraded_above);
         ring.announce().await;
@@ -366,17 +387,24 @@ impl NodeBuilder {
         Ok(())
     }
 
+    /// Replaces the default name and reconnect delay with ones that suit this node.
+    fn own_options(&self, given: &ConnectOptions) -> ConnectOptions {
+        let (mut options, defaults) = (given.clone(), ConnectOptions::new([""]));
+        if given.name == defaults.name {
+            options.name = format!("{} {}", self.ring, self.node);
+        }
+        let heartbeat_interval = self.timing.beat();
+        if given.reconnect_delay_max == defaults.reconnect_delay_max || given.reconnect_delay_max > heartbeat_interval {
+            options.reconnect_delay_max = heartbeat_interval;
+        }
+        options
+    }
+
     async fn connections(&self) -> Result<Connections, ConnectError> {
         let heartbeat_interval = self.timing.beat();
         match &self.nats {
             Nats::Own(options) => {
-                let name = format!("{} {}", self.ring, self.node);
-                Connections::open(&ConnectOptions {
-                    name,
-                    reconnect_delay_max: heartbeat_interval,
-                    ..(**options).clone()
-                })
-                .await
+                Connections::open_with_heartbeat_interval(&self.own_options(options), heartbeat_interval).await
             }
             Nats::Shared(connections) => {
                 let delay = connections.reconnect_delay_max();
@@ -392,6 +420,17 @@ impl NodeBuilder {
             }
         }
     }
+}
+
+/// Checks now that the data directory is usable, rather than failing during the drain.
+async fn check_data_dir(folder: std::path::PathBuf) -> Result<(), StartError> {
+    let path = folder.display().to_string();
+    let checked = tokio::task::spawn_blocking(move || check_writable(&folder)).await;
+    checked.unwrap_or_else(|error| Err(error.into())).map_err(|error| StartError::Setting {
+        setting: "data directory",
+        value: format!("'{path}' ({error})"),
+        limit: "a directory in which this user can create files",
+    })
 }
 
 /// Repeats the announcement of the ring's identity, by which nodes detect and warn about another ring of the same name.
@@ -442,6 +481,25 @@ mod tests {
         let error_of = |node: NodeBuilder| node.check().unwrap_err().to_string();
         assert_eq!(error_of(node().weight(0)), "invalid weight 0: expected 1 or more");
         assert!(error_of(lease(0)).starts_with("invalid timing.lease 0ns: expected 6 ms or more"));
+    }
+
+    #[test]
+    fn a_given_connection_name_and_a_shorter_reconnect_delay_are_kept() {
+        let defaults = ConnectOptions::new(["nats://localhost:4222"]);
+        let node = NodeBuilder::new(defaults.clone(), RingName::new("r").unwrap(), NodeName::new("n").unwrap())
+            .timing(Timing::for_lease(Duration::from_secs(6)));
+        let used = |given: &ConnectOptions| {
+            let options = node.own_options(given);
+            (options.name, options.reconnect_delay_max.as_millis())
+        };
+        let custom = |ms| ConnectOptions {
+            name: "checkout".to_owned(),
+            reconnect_delay_max: Duration::from_millis(ms),
+            ..defaults.clone()
+        };
+        assert_eq!(used(&defaults), ("r n".to_owned(), 1000));
+        assert_eq!(used(&custom(50)), ("checkout".to_owned(), 50));
+        assert_eq!(used(&custom(9000)), ("checkout".to_owned(), 1000));
     }
 
     /// Returns whether startup succeeds, and how long it takes, if the bucket fails for `unreadable_for`.

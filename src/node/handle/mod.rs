@@ -9,6 +9,7 @@ mod monitor;
 mod queries;
 mod report;
 mod ring;
+mod self_probe;
 
 pub use builder::{DEFAULT_LEASE, NodeBuilder, StartError};
 pub use queries::Queries;

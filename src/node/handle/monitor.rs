@@ -16,7 +16,8 @@ use super::ring::{Ring, WeakRing};
 use crate::health::{
     AlertChange, AlertRules, AlertTracker, Degradation, Health, HealthReport, NodeLoad, RingSignals, Usage, Vitals,
 };
-use crate::node::base::Phase;
+use crate::node::base::{Phase, catch_panic_sync};
+use crate::node::handoff::HookFailures;
 use crate::ring::Event;
 use crate::rpc::{Bus, Message, subject};
 use crate::types::Time;
@@ -111,6 +112,7 @@ async fn receive_reports(ring: WeakRing, bus: Arc<dyn Bus>, subject: String) {
 struct Monitor {
     events: Receiver<Arc<Event>>,
     degradation: Degradation,
+    hook_failures: HookFailures,
     rules: AlertRules,
     alerts: AlertTracker,
     next_report_at: Time,
@@ -122,6 +124,7 @@ impl Monitor {
         Self {
             events: ring.events(),
             degradation: Degradation::new(degraded_above),
+            hook_failures: HookFailures::new(ring.inner.parts.timing.backoff_max),
             rules: AlertRules::default(),
             alerts: AlertTracker::default(),
             next_report_at: Time::ZERO,
@@ -131,7 +134,9 @@ impl Monitor {
 
     /// Runs one health check, and returns the report to publish if one is due.
     fn check(&mut self, ring: &Ring, now: Time, usage: Usage) -> Option<Message> {
-        let (signals, vitals, error) = (ring_signals(ring), ring.inner.parts.service.vitals(), self.last_error());
+        let error = self.last_error(now);
+        let signals = ring_signals(ring, self.hook_failures.describe(now));
+        let vitals = catch_panic_sync(|| ring.inner.parts.service.vitals()).unwrap_or_default();
         let load = NodeLoad::new(ring.name().clone(), usage, self.degradation.evaluate(now, usage, error.as_deref()));
         for change in self.alerts.update(now, &self.rules.conditions(&signals, &vitals, &load)) {
             // Tell the other nodes about the change at once.
@@ -166,10 +171,10 @@ impl Monitor {
 
     /// The latest error since the previous check. Only local faults count, because NATS or database failures affect all
     /// nodes alike.
-    fn last_error(&mut self) -> Option<String> {
+    fn last_error(&mut self, now: Time) -> Option<String> {
         let mut last_error = None;
         loop {
-            match self.events.try_recv().as_deref() {
+            match self.events.try_recv().inspect(|event| self.hook_failures.observe(now, event)).as_deref() {
                 // Reasons are truncated to 200 characters, to keep the report small.
                 Ok(
                     Event::HookFailed { hook: source, reason, .. } | Event::TaskRestarted { task: source, reason, .. },
@@ -186,9 +191,11 @@ impl Monitor {
 
 /// Collects the inputs for the alert rules. Avoids `Ring::status`, which takes milliseconds with thousands of
 /// partitions.
-fn ring_signals(ring: &Ring) -> RingSignals {
+fn ring_signals(ring: &Ring, hook_failures: Option<String>) -> RingSignals {
     let (view, lease_margin) = (ring.inner.view.borrow().clone(), ring.inner.gates.borrow().margin());
     let machine = view.machine.as_ref().map(|machine| machine.lock());
+    let crash_loops = machine.as_ref().and_then(|machine| machine.describe_crash_loops());
+    let lease_difference = machine.as_ref().and_then(|machine| machine.describe_lease_difference());
     let (report, under_replicated, moves_due) = machine
         .map(|machine| (machine.brief_report(), machine.under_replicated(), machine.pending_handoffs()))
         .unwrap_or_default();
@@ -203,6 +210,12 @@ fn ring_signals(ring: &Ring) -> RingSignals {
         lease_margin: (!matches!(phase(&report, lease_margin), Phase::Joining | Phase::Left)).then_some(lease_margin),
         lease: ring.inner.parts.timing.lease,
         persistence_error: ring.inner.persistence_alert.get(),
+        crash_loops,
+        lease_difference,
+        unused_files: ring.inner.persistence_alert.unused_files(),
+        journal_error: ring.inner.journal.get().and_then(|journal| journal.write_error.borrow().clone()),
+        self_probe_failure: ring.inner.self_probe.get().and_then(|self_probe| self_probe.failure()),
+        hook_failures,
     }
 }
 

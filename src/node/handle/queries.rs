@@ -54,6 +54,13 @@ pub trait Queries: Send + Sync + 'static {
         None
     }
 
+    /// Whether [`Queries::answer`] handles the query, which then also works on `<ring>.key.<query>.<key>`. Defaults to
+    /// `true`.
+    #[doc(hidden)]
+    fn accepts_key(&self, _query: &str) -> bool {
+        true
+    }
+
     /// Whether a plain NATS client's read asks to be served by the nearest replica, even if that is stale. Defaults to
     /// `false`.
     #[doc(hidden)]
@@ -94,6 +101,10 @@ impl LocalQueries for QueryContext {
 
     fn answer_later(&self, query: &str, message: &Message) -> Option<LaterAnswer> {
         self.handler.get()?.answer_later(&self.ring()?, query, message)
+    }
+
+    fn accepts_key(&self, query: &str) -> bool {
+        self.handler.get().is_some_and(|handler| handler.accepts_key(query))
     }
 
     fn is_for_nearest(&self, request: &Request) -> bool {

@@ -13,7 +13,7 @@ use crate::node::base::{
 };
 use crate::node::replication::{FullSyncProgress, MemoryShortage, ReplicaManager};
 use crate::ring::{CopiesReport, MachineReport, OwnershipStatus, ReservationReport, Wait, WaitReport};
-use crate::types::{Epoch, NodeName, PartitionId};
+use crate::types::{Epoch, NodeName, PartitionId, release_of};
 
 impl Ring {
     /// Whether the lease of `node` was ended by another node or by its supervising process. Only the coordinator knows
@@ -48,6 +48,25 @@ impl Ring {
 
     /// A snapshot of this node's current view of the ring.
     pub fn status(&self) -> Status {
+        let mut status = self.serving_status();
+        status.not_ready = status.not_ready.or_else(|| self.initial_sync_reason());
+        status
+    }
+
+    /// Describes the initial sync while it is incomplete.
+    fn initial_sync_reason(&self) -> Option<String> {
+        let view = self.inner.view.borrow().clone();
+        let (machine, replicas) = (view.machine?, view.replicas?);
+        let machine = machine.lock();
+        if replicas.facts().check_initial_sync(&machine) {
+            return None;
+        }
+        let awaited = machine.awaited_partitions().map_or(0, Iterator::count);
+        Some(format!("syncing replicas: {awaited} of {} partitions remain", self.inner.shape.partitions.get()))
+    }
+
+    /// Like `status`, but the node counts as ready as soon as it can serve requests, even during its initial sync.
+    pub(crate) fn serving_status(&self) -> Status {
         let inner = &self.inner;
         let view = inner.view.borrow().clone();
         let report = view.report();
@@ -72,7 +91,10 @@ impl Ring {
             difference_bytes: view.replicas.as_ref().map_or(0, |manager| manager.catch_up_bytes()),
             lease_margin: margin,
             suspended,
-            not_ready: not_ready(&report, phase, suspended, connected),
+            not_ready: match (not_ready(&report, phase, suspended, connected), inner.self_probe.get()) {
+                (reason, Some(self_probe)) if phase != Phase::Left => self_probe.not_ready(report.start, reason),
+                (reason, _) => reason,
+            },
         }
     }
 }
@@ -132,7 +154,7 @@ fn member_status(member: &crate::ring::MemberReport) -> MemberStatus {
         zone: member.member.zone.clone(),
         weight: member.member.weight,
         http: member.member.http.clone(),
-        version: member.member.version.clone(),
+        version: release_of(&member.member.version).to_owned(),
         owned: member.owned,
         coordinator: member.coordinator,
     }

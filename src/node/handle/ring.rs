@@ -12,12 +12,13 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::queries::{Queries, QueryContext};
+use super::self_probe::SelfProbe;
 use crate::journal::{Journal, JournalPage, JournalQuery};
 use crate::node::base::{InitialRingSettings, LeaveSignal, NodeParts, RingShape, log_panic};
-use crate::node::driver::{NodeCommand, NodeError, NodePersistence, NodeRunner};
+use crate::node::driver::{NodeCommand, NodeError, NodeRunner};
 use crate::node::events::EventSender;
 use crate::node::membership::{IncarnationView, RingIdentity, SharedMachine, in_sync_lookup, initial_config, meta};
-use crate::node::persistence::{PersistenceAlert, RetainedCell, RingFile};
+use crate::node::persistence::{PersistenceAlert, RetainedCell};
 use crate::ring::Event;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{
@@ -92,6 +93,8 @@ pub(super) struct RingInner {
     ended: watch::Receiver<NodeExit>,
     pub(super) started: Time,
     pub(super) journal: OnceLock<NodeJournal>,
+    /// Unset for an in-memory node.
+    pub(super) self_probe: OnceLock<Arc<SelfProbe>>,
     pub(super) persistence_alert: PersistenceAlert,
     queries: Arc<QueryContext>,
 }
@@ -101,6 +104,8 @@ pub(super) struct NodeJournal {
     pub(super) reader: Journal,
     /// Cancelled when the writer has finished. `None` if this node does not write to the journal.
     pub(super) writer_finished: Option<CancellationToken>,
+    /// The reason that the last write failed, until a write succeeds.
+    pub(super) write_error: watch::Receiver<Option<String>>,
 }
 
 impl Ring {
@@ -120,7 +125,9 @@ impl Ring {
         checkpoint_interval: Option<Duration>,
     ) -> Result<Self, NodeError> {
         let parts = Arc::new(parts);
-        let (ring_file, persistence_alert) = (RingFile::read(&parts), PersistenceAlert::default());
+        let persistence_alert = PersistenceAlert::default();
+        let (persistence, ring_file) =
+            NodeRunner::open_persistence(&parts, checkpoint_interval, &persistence_alert).await?;
         let agreed = meta::agree_at_startup(&parts, ring_file.as_ref()).await?;
         let shape = agreed.shape.clone();
         let table = RouteTable::new(parts.ring.clone(), shape.partitions);
@@ -153,7 +160,7 @@ impl Ring {
             queries: queries.clone(),
             leave: LeaveSignal::default(),
             retained: RetainedCell::default(),
-            persistence: NodePersistence::new(Arc::clone(&parts), checkpoint_interval, persistence_alert.clone()),
+            persistence,
         };
         let started = clock.now();
         let main_task = parts.process.spawn_main(runner.run(agreed, ring_file));
@@ -181,6 +188,7 @@ impl Ring {
             ended,
             started,
             journal: OnceLock::new(),
+            self_probe: OnceLock::new(),
             persistence_alert,
             queries,
         };
@@ -192,6 +200,9 @@ impl Ring {
     /// Waits until the node holds its lease, is in the plan, and has loaded the routing table. Calls need not wait for
     /// this, because they wait for the key's owner themselves.
     ///
+    /// The node's replicas may still be syncing. For a readiness probe that paces a rolling restart, use
+    /// [`Status::not_ready`](crate::node::Status::not_ready) instead.
+    ///
     /// # Errors
     ///
     /// [`NodeError`] if the node ended first, for example because its name is in use.
@@ -202,7 +213,7 @@ impl Ring {
             // Check `has_joined` first, because building a status is expensive.
             let machine = self.shared_machine();
             let joined = machine.is_some_and(|machine| machine.lock().has_joined());
-            if joined && self.status().not_ready.is_none() {
+            if joined && self.serving_status().not_ready.is_none() {
                 return Ok(());
             }
             tokio::select! {
@@ -492,5 +503,14 @@ impl Caller for Ring {
 
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
         self.inner.router.call_many(calls, timeout).await
+    }
+
+    async fn call_many_within(
+        &self,
+        calls: &[OneCall],
+        timeout: Duration,
+        max_bytes: usize,
+    ) -> Vec<Option<Result<Reply, CallError>>> {
+        self.inner.router.call_many_within(calls, timeout, max_bytes).await
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::offers::TransferredState;
-use crate::node::base::catch_panic;
+use crate::node::base::{catch_panic, catch_panic_sync};
 use crate::ring::RESTORE_FAILED;
 use crate::service::{BoxError, Grant, Release, Service};
 use crate::types::guard::{self, Guard};
@@ -77,7 +77,11 @@ impl Hooks {
     /// the discard. Later calls for the partition queue behind it.
     pub(in crate::node) fn discard(&self, process: &Process, partition: PartitionId) {
         let service = Arc::clone(&self.service);
-        let call = self.enqueue(&[partition], async move { service.discard(partition).await });
+        let call = self.enqueue(&[partition], async move {
+            if let Err(error) = catch_panic(service.discard(partition)).await {
+                tracing::error!(%partition, %error, "the service could not discard a partition");
+            }
+        });
         process.spawn(self.shutdown.clone().run_until_cancelled_owned(call));
     }
 
@@ -95,6 +99,13 @@ impl Hooks {
                 restored.map_err(|reason| format!("{RESTORE_FAILED}{reason}"))?;
             }
         }
+        run_hook(self.service.on_own(&grants)).await
+    }
+
+    /// Tells the service that the state it kept for these partitions is still current, then calls `on_own`. The service
+    /// may have missed an epoch that was never served, and would otherwise consider the state stale.
+    pub(in crate::node) async fn resume(&self, grants: Vec<Grant>) -> Result<(), String> {
+        catch_panic_sync(|| grants.iter().for_each(|grant| self.service.follow(grant.partition)))?;
         run_hook(self.service.on_own(&grants)).await
     }
 

@@ -12,11 +12,9 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::offers::TransferredState;
+use crate::ring::Timing;
 use crate::rpc::envelope::{ChunkHead, OfferHead, Verdict};
 use crate::types::{Clock, PartitionId, Time};
-
-/// Streams without a new chunk for this long are dropped.
-const STALE_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 struct StagedStream {
@@ -37,12 +35,16 @@ struct StagedChunk {
 pub(in crate::node) struct Staging {
     clock: Arc<dyn Clock>,
     max_bytes: usize,
+    /// Streams without a new chunk for this long are dropped.
+    stale_after: Duration,
     streams: Mutex<HashMap<PartitionId, StagedStream>>,
 }
 
 impl Staging {
-    pub(in crate::node) fn new(clock: Arc<dyn Clock>, max_bytes: usize) -> Self {
-        Self { clock, max_bytes, streams: Mutex::new(HashMap::new()) }
+    pub(in crate::node) fn new(clock: Arc<dyn Clock>, max_bytes: usize, timing: &Timing) -> Self {
+        // The sender's `snapshot` may take `hook_limit` to produce each chunk.
+        let stale_after = timing.hook_limit.saturating_add(timing.move_timeout);
+        Self { clock, max_bytes, stale_after, streams: Mutex::new(HashMap::new()) }
     }
 
     fn streams(&self) -> std::sync::MutexGuard<'_, HashMap<PartitionId, StagedStream>> {
@@ -56,7 +58,7 @@ impl Staging {
         }
         let now = self.clock.now();
         let mut streams = self.streams();
-        streams.retain(|_, stream| now.since(stream.last_chunk_at) < STALE_AFTER);
+        streams.retain(|_, stream| now.since(stream.last_chunk_at) < self.stale_after);
         // Remove a replaced stream before checking the limit.
         if streams.get(&head.partition).is_some_and(|stream| stream.id != head.stream) {
             streams.remove(&head.partition);
@@ -124,7 +126,7 @@ mod tests {
 
     fn staging(max_bytes: usize) -> (Staging, Arc<ManualClock>) {
         let clock = Arc::new(ManualClock::default());
-        (Staging::new(clock.clone(), max_bytes), clock)
+        (Staging::new(clock.clone(), max_bytes, &Timing::for_lease(Duration::from_secs(3))), clock)
     }
 
     #[test]
@@ -155,7 +157,7 @@ mod tests {
     fn replaced_or_stale_stream_frees_its_space() {
         let (staging, clock) = staging(4);
         staging.insert(&chunk(1, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
-        clock.advance(STALE_AFTER);
+        clock.advance(staging.stale_after);
         staging.insert(&chunk(2, 0, b"wxyz"), Bytes::from_static(b"wxyz")).unwrap();
         assert_eq!(staging.take_complete(&offer(2, 1)).unwrap().chunks, [Bytes::from_static(b"wxyz")]);
     }

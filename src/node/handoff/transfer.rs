@@ -11,11 +11,12 @@ use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::ring::SNAPSHOT_FAILED;
+use super::activity::TransferActivity;
+use crate::ring::{SNAPSHOT_FAILED, Timing};
 use crate::rpc::envelope::{ChunkHead, FarewellHead, Verdict, open, seal};
 use crate::rpc::subject::Intent;
 use crate::rpc::{Bus, RequestError};
-use crate::service::{Grant, Service};
+use crate::service::{BoxError, Grant, Service};
 use crate::types::{Clock, Epoch, PartitionId, Time};
 
 /// Maximum chunks in flight.
@@ -31,6 +32,10 @@ const HEADER_MAX_BYTES: usize = 1024;
 /// faster.
 const MAX_CHUNK_BYTES: usize = 1024 * 1024;
 
+/// The payload of an offer whose sender keeps its state for as long as the target's claim lists it. Releases up to 0.2
+/// send no payload, and ignore one.
+pub(in crate::node) const KEEPS_STATE: &[u8] = &[1];
+
 /// Summary of a completed transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::node) struct TransferSummary {
@@ -45,25 +50,45 @@ pub(in crate::node) struct TransferSummary {
 }
 
 /// Streams the partition's state to the node at `subject`. `stream` identifies this attempt.
+///
+/// Only a lack of progress fails the transfer: the service has `hook_limit` to return from `snapshot` and to produce
+/// each chunk, and the target has `move_timeout` to acknowledge each chunk. Progress is recorded in `activity`.
 pub(in crate::node) async fn send(
     bus: &dyn Bus,
     service: &dyn Service,
     grant: &Grant,
     clock: &dyn Clock,
+    timing: &Timing,
     subject: &str,
     stream: u64,
+    activity: &TransferActivity,
 ) -> Result<TransferSummary, String> {
+    let record_progress = || activity.record((grant.partition, grant.epoch()));
+    // `on_release` has returned.
+    record_progress();
     let max_bytes = bus.max_payload().saturating_sub(HEADER_MAX_BYTES).min(MAX_CHUNK_BYTES);
-    let chunks = service.snapshot(grant, max_bytes).await.map_err(|error| format!("{SNAPSHOT_FAILED}{error}"))?;
+    let chunks = within_hook_limit(timing.hook_limit, service.snapshot(grant, max_bytes)).await?;
     let head = ChunkHead { partition: grant.partition, epoch: grant.epoch(), stream, sequence: 0, checksum: 0 };
     let subject = Intent::Chunk.at(subject);
-    let chunks = chunks.map_err(|error| format!("{SNAPSHOT_FAILED}{error}")).boxed();
-    let numbered = chunks.zip(futures::stream::iter(0u32..));
+    let hook_limit = timing.hook_limit;
+    let chunks = futures::stream::try_unfold(chunks, move |mut chunks| async move {
+        let chunk = within_hook_limit(hook_limit, chunks.try_next()).await?;
+        Ok::<_, String>(chunk.map(|chunk| (chunk, chunks)))
+    });
+    let numbered = chunks.boxed().zip(futures::stream::iter(0u32..));
     let created_at = AtomicU64::new(clock.now().as_nanos());
     let numbered = numbered.inspect(|_| created_at.store(clock.now().as_nanos(), Ordering::Relaxed));
-    let acknowledged =
-        numbered.map(|(chunk, sequence)| send_acknowledged(bus, &subject, ChunkHead { sequence, ..head }, chunk));
-    let sizes: Vec<u64> = acknowledged.buffered(MAX_CHUNKS_IN_FLIGHT).try_collect().await?;
+    let acknowledged = numbered.map(|(chunk, sequence)| {
+        send_acknowledged(bus, &subject, ChunkHead { sequence, ..head }, chunk, timing.move_timeout)
+    });
+    // Empty chunks do not count, because the target's limit on staged bytes would never end a stream of them.
+    let sizes = acknowledged.buffered(MAX_CHUNKS_IN_FLIGHT).inspect_ok(|bytes| {
+        if *bytes > 0 {
+            record_progress();
+        }
+    });
+    let sizes: Vec<u64> = sizes.try_collect().await?;
+    record_progress();
     let count = u32::try_from(sizes.len()).map_err(|_| "too many chunks".to_owned())?;
     Ok(TransferSummary {
         stream,
@@ -73,17 +98,27 @@ pub(in crate::node) async fn send(
     })
 }
 
+/// Waits for one step of the service's `snapshot`. A step that reaches the limit is cancelled.
+async fn within_hook_limit<T>(limit: Duration, step: impl Future<Output = Result<T, BoxError>>) -> Result<T, String> {
+    match tokio::time::timeout(limit, step).await {
+        Ok(result) => result.map_err(|error| format!("{SNAPSHOT_FAILED}{error}")),
+        Err(_) => Err(format!("{SNAPSHOT_FAILED}no result within {limit:?}")),
+    }
+}
+
 /// Sends one chunk, and returns its size once it is acknowledged.
 async fn send_acknowledged(
     bus: &dyn Bus,
     subject: &str,
     head: ChunkHead,
     chunk: Result<Bytes, String>,
+    timeout: Duration,
 ) -> Result<u64, String> {
     let payload = chunk?;
     let message =
         seal(&ChunkHead { checksum: xxh3_64(&payload), ..head }, &payload).map_err(|error| error.to_string())?;
-    send_chunk(bus, subject, message).await?;
+    let sent = tokio::time::timeout(timeout, send_chunk(bus, subject, message)).await;
+    sent.map_err(|_| format!("the target did not acknowledge a chunk within {timeout:?}"))??;
     Ok(payload.len() as u64)
 }
 
@@ -106,9 +141,10 @@ pub(in crate::node) async fn offer<T: Serialize>(
     subject: &str,
     intent: Intent,
     head: &T,
+    payload: &[u8],
     timeout: Duration,
 ) -> Result<(), String> {
-    let message = seal(head, &[]).map_err(|error| error.to_string())?;
+    let message = seal(head, payload).map_err(|error| error.to_string())?;
     let subject = intent.at(subject);
     match bus.request(&subject, Vec::new(), message, timeout).await {
         Ok(response) => open_verdict(&response.payload),

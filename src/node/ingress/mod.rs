@@ -4,6 +4,7 @@
 //! never blocks a reader. Start at `plain` for *plain* clients, which use NATS directly, and at `node_subject` for
 //! other nodes and *native* clients, which use this library.
 
+mod held_calls;
 mod node_subject;
 mod plain;
 mod read_failover;
@@ -11,6 +12,6 @@ mod state;
 mod subscriptions;
 
 pub(super) use node_subject::own_subject;
-pub(super) use read_failover::ReadFailover;
+pub(super) use read_failover::{LIVENESS_PROBE, ReadFailover};
 pub(super) use state::{Ingress, LocalQueries, MALFORMED_LOG_INTERVAL, MAX_ASYNC_QUERIES};
 pub(super) use subscriptions::Subscriptions;

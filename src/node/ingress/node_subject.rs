@@ -1,8 +1,8 @@
 //! Handles the messages that other nodes and native clients (those that use this library) send to this node's own
 //! subject.
 //!
-//! A single task handles them in arrival order. Only a backlog of reads is spread over other threads. Start at
-//! `Ingress::read_own` and `Ingress::handle_node_message`.
+//! A single task handles them in arrival order. Only a backlog of reads is spread over other threads, and calls are
+//! overtaken while they wait in `held_calls`. Start at `Ingress::read_own` and `Ingress::handle_node_message`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +14,10 @@ use futures::{FutureExt, StreamExt};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
+use super::held_calls::{HeldCalls, NextMessage};
 use super::read_failover::LIVENESS_PROBE;
-use super::state::Ingress;
-use crate::node::handoff::{PendingOffer, seal_verdict};
+use super::state::{Ingress, has_response_room, is_marked_overloaded, wait_for_response_room};
+use crate::node::handoff::{PendingOffer, seal_verdict, transfer};
 use crate::node::replication::{HandoffHeader, decode_request, encode_response, replica_spans};
 use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::ring::{Input, Offer, OpId};
@@ -31,7 +32,7 @@ use crate::rpc::{
     relayed_response,
 };
 use crate::service::{Form, Request};
-use crate::types::{Epoch, NodeId, Time};
+use crate::types::{AdmissionBudget, Epoch, NodeId, Share, Time};
 
 /// Minimum number of worker threads at which a backlog of reads is spread over other tasks. With fewer, the NATS
 /// connection and the reader task already keep all threads busy.
@@ -64,24 +65,47 @@ impl Ingress {
         let threads = Handle::current().metrics().num_workers();
         let (mut messages, group_permits) = (messages.fuse(), Arc::new(Semaphore::new(threads * GROUPS_PER_THREAD)));
         Box::pin(async move {
+            let mut held = HeldCalls::new(AdmissionBudget::process());
             while let Some(message) = messages.next().await {
-                self.handle_node_message(message).await;
+                self.handle_node_message(message, &mut held).await;
                 if threads >= MIN_THREADS_TO_SPREAD {
-                    self.spread_backlog(&mut messages, &group_permits).await;
+                    self.spread_backlog(&mut messages, &group_permits, &mut held).await;
+                }
+                if !held.is_empty() {
+                    Box::pin(self.read_while_holding(&mut messages, &mut held)).await;
                 }
             }
         })
     }
 
+    /// Handles the held calls as room for their responses appears, and new messages meanwhile.
+    async fn read_while_holding(&self, messages: &mut Fuse<Subscription>, held: &mut HeldCalls<'_>) {
+        while let Some(next) = held.next(messages).await {
+            match next {
+                NextMessage::Arrived(message) => self.handle_node_message(message, held).await,
+                NextMessage::Admitted(call) => {
+                    let is_retry = subject::last_token(&call.subject) == Intent::Again.token();
+                    self.handle_call(call, if is_retry { Attempt::Retry } else { Attempt::First }).await;
+                }
+                NextMessage::TimedOut(call) => self.reject_for_memory(call).await,
+            }
+        }
+    }
+
     /// Takes the messages that are already queued. Reads are spawned in groups, and the rest are handled here in order.
-    async fn spread_backlog(self: &Arc<Self>, messages: &mut Fuse<Subscription>, group_permits: &Arc<Semaphore>) {
+    async fn spread_backlog(
+        self: &Arc<Self>,
+        messages: &mut Fuse<Subscription>,
+        group_permits: &Arc<Semaphore>,
+        held: &mut HeldCalls<'_>,
+    ) {
         let mut reads = Vec::new();
         for _ in 0..MESSAGES_PER_PASS {
             let Some(Some(message)) = messages.next().now_or_never() else { break };
             if self.is_read(&message) {
                 reads.push(message)
             } else {
-                self.handle_node_message(message).await
+                self.handle_node_message(message, held).await
             }
             if reads.len() >= READS_PER_GROUP
                 && let Ok(permit) = Arc::clone(group_permits).try_acquire_owned()
@@ -94,7 +118,12 @@ impl Ingress {
                 });
             }
         }
-        self.execute_reads(reads).await;
+        for read in reads {
+            match held.must_hold() {
+                true => Box::pin(self.hold_call(read, held)).await,
+                false => self.handle_call(read, Attempt::First).await,
+            }
+        }
     }
 
     fn is_read(&self, message: &Message) -> bool {
@@ -102,15 +131,21 @@ impl Ingress {
             && operation_of(&message.payload).is_some_and(|operation| self.service.only_reads(operation))
     }
 
+    /// Executes a group. It has its own task, and may therefore wait for room.
     async fn execute_reads(&self, reads: Vec<Message>) {
+        let budget = AdmissionBudget::process();
         for read in reads {
-            self.handle_call(read, Attempt::First).await;
+            match has_response_room(budget) || wait_for_response_room(budget).await {
+                true => self.handle_call(read, Attempt::First).await,
+                false => Box::pin(self.reject_for_memory(read)).await,
+            }
         }
     }
 
     /// Handles a message on this node's own subject.
-    async fn handle_node_message(&self, message: Message) {
+    async fn handle_node_message(&self, message: Message, held: &mut HeldCalls<'_>) {
         match Intent::parse(subject::last_token(&message.subject)) {
+            Some(Intent::Call | Intent::Again) if held.must_hold() => Box::pin(self.hold_call(message, held)).await,
             Some(Intent::Call) => self.handle_call(message, Attempt::First).await,
             Some(Intent::Again) => self.handle_call(message, Attempt::Retry).await,
             Some(Intent::Chunk) => self.handle_chunk(message).await,
@@ -134,8 +169,11 @@ impl Ingress {
             Ok(opened) => opened,
             Err(error) => return self.reject_undecodable(message.reply, &error).await,
         };
+        if is_marked_overloaded(&message) {
+            return Box::pin(self.reject_call(message.reply, head, Refusal::no_memory())).await;
+        }
         if head.operation == BATCH_OPERATION {
-            return self.handle_batch(message.reply, payload, head.trace);
+            return Box::pin(self.handle_batch(message.reply, head, payload)).await;
         }
         if let Some(operation) = head.operation.strip_prefix(REPLICA_READ_PREFIX).map(str::to_owned) {
             return self.read_replica(message.reply, operation, head, payload).await;
@@ -144,19 +182,38 @@ impl Ingress {
         if is_retry && head.once.is_none() {
             return self.reject_retry_without_id(message.reply, form).await;
         }
-        let response_target = match (message.reply, form) {
-            (Some(reply), Form::Plain) => ResponseTarget::Plain(reply),
-            (Some(reply), Form::Native) => ResponseTarget::Native(reply),
-            (None, _) => ResponseTarget::Nobody,
-        };
-        let job = Job::from_head(head, payload, self.clock.now(), is_retry, response_target);
+        let job = Job::from_head(head, payload, self.clock.now(), is_retry, response_target(message.reply, form));
         self.server.dispatch(job).await;
+    }
+
+    async fn hold_call(&self, call: Message, held: &mut HeldCalls<'_>) {
+        if let Some(call) = held.push(call) {
+            self.reject_for_memory(call).await;
+        }
+    }
+
+    async fn reject_for_memory(&self, call: Message) {
+        match open::<CallHead>(&call.payload) {
+            Ok((head, _)) => self.reject_call(call.reply, head, Refusal::no_memory()).await,
+            Err(error) => self.reject_undecodable(call.reply, &error).await,
+        }
+    }
+
+    async fn reject_call(&self, reply: Option<String>, head: CallHead, rejection: Refusal) {
+        let (target, is_retry) = (response_target(reply, head.form()), false);
+        self.server.reject(Job::from_head(head, Bytes::new(), self.clock.now(), is_retry, target), rejection).await;
     }
 
     /// Handles a batch of requests in a separate task, so that those waiting for replication do not block the
     /// subscription.
-    fn handle_batch(&self, reply: Option<String>, payload: Bytes, trace: Option<String>) {
-        let Some(subject) = reply else { return };
+    async fn handle_batch(&self, reply: Option<String>, head: CallHead, payload: Bytes) {
+        let budget = AdmissionBudget::process();
+        // The calls are held as received, and decoded.
+        let Some(memory) = budget.try_reserve(Share::Calls, 2 * payload.len()) else {
+            budget.record_rejection(Share::Calls);
+            return self.reject_call(reply, head, Refusal::no_memory()).await;
+        };
+        let (Some(subject), trace) = (reply, head.trace) else { return };
         let (server, bus, node) = (Arc::clone(&self.server), Arc::clone(&self.bus), self.me.node.clone());
         self.tasks.spawn(async move {
             let head = ReplyHead::Ok { node, epoch: Epoch::ZERO };
@@ -168,6 +225,7 @@ impl Ingress {
             if let Err(error) = bus.publish(message).await {
                 tracing::debug!(%error, "failed to send responses");
             }
+            drop(memory);
         });
     }
 
@@ -242,10 +300,18 @@ impl Ingress {
         if is_sync_start && response.response == ReplicationResponse::Accepted {
             let _ = self.inputs.send(Input::CopyBegun { partition }).await;
         }
-        match encode_response(partition, &response, now) {
-            Ok(payload) => self.send(Message { subject, payload, ..Message::default() }).await,
-            Err(error) => self.log_undecodable(&error),
-        }
+        let response = match encode_response(partition, &response, now) {
+            Ok(payload) => Message { subject, payload, ..Message::default() },
+            Err(error) => return self.log_undecodable(&error),
+        };
+        let Some(logged) = self.replica_manager.logged() else { return self.send(response).await };
+        // Wait in a separate task, so that later messages are handled meanwhile and share the write to the log.
+        let bus = Arc::clone(&self.bus);
+        self.tasks.spawn(async move {
+            logged.await;
+            // If the response is lost, the owner sends the request again.
+            let _ = bus.publish(response).await;
+        });
     }
 
     /// Buffers one chunk of a state transfer, and acknowledges it.
@@ -263,13 +329,15 @@ impl Ingress {
     async fn handle_offer(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let checked = open::<OfferHead>(&message.payload).map_err(|error| error.to_string());
-        let checked =
-            checked.and_then(|(head, _)| self.staging.take_complete(&head).map(|transferred| (head, transferred)));
+        let checked = checked.and_then(|(head, payload)| Ok((self.staging.take_complete(&head)?, head, payload)));
         match checked {
-            Ok((head, transferred)) => {
+            Ok((transferred, head, payload)) => {
                 let OfferHead { partition, epoch, revision, from, .. } = head;
                 let op: OpId = self.offers.add(PendingOffer { reply, partition, epoch, state: Some(transferred) });
-                let offer = Offer { partition, epoch, revision, from, replicas: Vec::new() };
+                // A service that replicates would mistake the listed owner for an in-sync replica.
+                let has_keeper = payload == transfer::KEEPS_STATE && !self.service.replicates();
+                let replicas = if has_keeper { vec![self.me.clone(), from.clone()] } else { Vec::new() };
+                let offer = Offer { partition, epoch, revision, from, replicas };
                 let _ = self.inputs.send(Input::Offered { op, offer }).await;
             }
             Err(reason) => {
@@ -340,6 +408,14 @@ impl Ingress {
         let (Some(subject), Some(status)) = (message.reply, self.queries.status()) else { return };
         let payload = status.answer().encode();
         self.send(Message { subject, payload, ..Message::default() }).await;
+    }
+}
+
+fn response_target(reply: Option<String>, form: Form) -> ResponseTarget {
+    match (reply, form) {
+        (Some(reply), Form::Plain) => ResponseTarget::Plain(reply),
+        (Some(reply), Form::Native) => ResponseTarget::Native(reply),
+        (None, _) => ResponseTarget::Nobody,
     }
 }
 

@@ -11,13 +11,13 @@ use bytes::Bytes;
 use futures::FutureExt;
 
 use super::read_failover::{ReadRouting, respond_to_read};
-use super::state::{Ingress, MAX_ASYNC_QUERIES};
+use super::state::{Ingress, MAX_ASYNC_QUERIES, admit};
 use crate::node::base::LaterAnswer;
 use crate::rpc::server::{Job, Refusal, ResponseTarget, plain_message};
 use crate::rpc::trace::{Span, with_trace_context};
 use crate::rpc::{Message, REQUEST_ID_HEADER, TRACE_HEADER, UNREADABLE_HEADER, parse_traceparent, subject};
 use crate::service::{Form, Request, ServiceError};
-use crate::types::{DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId};
+use crate::types::{AdmissionBudget, DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId, Share};
 
 /// Marks a no-op message. A node that is unsubscribing publishes these to reach the message count at which its
 /// subscription ends; see `subscriptions`.
@@ -42,6 +42,7 @@ impl Ingress {
             return;
         }
         if let Some(reason) = header(&message, UNREADABLE_HEADER) {
+            self.micro.record(subject::parse_plain(&message.subject).operation, Duration::ZERO, Some(reason));
             let error = ServiceError::bad_request(reason);
             return self.reject(message.reply, error).await;
         }
@@ -49,7 +50,8 @@ impl Ingress {
         let parsed = subject::parse_plain(&message.subject);
         let (operation, key) = (parsed.operation.to_owned(), parsed.key.map(str::to_owned));
         let rejection = self.plain_request(&operation, key.as_deref(), message).await;
-        // For forwarded or still running requests, only the time spent here is recorded.
+        // For forwarded or still running requests, only the time spent here is recorded. The node that responds counts
+        // their errors.
         let elapsed = self.clock.now().since(started_at);
         self.micro.record(&operation, elapsed, rejection.as_ref().map(|error| error.message.as_str()));
     }
@@ -57,6 +59,13 @@ impl Ingress {
     /// Dispatches a plain request, and returns the error if it was rejected here. `key` is the key in the subject, if
     /// any.
     async fn plain_request(&self, operation: &str, key: Option<&str>, message: Message) -> Option<ServiceError> {
+        if let Err(rejection) = admit(&message).await {
+            let error = ServiceError::new(rejection.code(), rejection.message());
+            if let Some(reply) = message.reply {
+                self.respond(plain_message(reply, Err(rejection))).await;
+            }
+            return Some(error);
+        }
         if self.query_names.contains(&operation) {
             self.handle_query(operation, key, message).await;
             return None;
@@ -97,8 +106,10 @@ impl Ingress {
                 && let Ok(permit) = Arc::clone(&failover.near_cache_permits).try_acquire_owned()
             {
                 let (bus, client) = (Arc::clone(&self.bus), client.clone());
+                let (micro, operation) = (Arc::clone(&self.micro), job.request.operation.clone());
                 return self.tasks.spawn(async move {
-                    respond_to_read(&*bus, client, cached_read.await).await;
+                    let result = cached_read.await.inspect_err(|error| micro.record_error(&operation, &error.message));
+                    respond_to_read(&*bus, client, result).await;
                     drop(permit);
                 });
             }
@@ -172,7 +183,7 @@ impl Ingress {
             let span = ingress_span(query, &message);
             let response = with_trace_context(span.context(), response)
                 .map(move |result| result.inspect_err(|error| span.fail(&error.code)));
-            return self.respond_async(reply, response.boxed()).await;
+            return self.respond_async(query, reply, message.payload.len(), response.boxed()).await;
         }
         let payload = match key {
             Some(key) => serde_json::json!({ "key": key }).to_string().into(),
@@ -182,23 +193,34 @@ impl Ingress {
             Some(result) => result.map_err(Refusal::Service),
             None => Err(Refusal::NotExecuted("the node is starting or leaving the ring".to_owned())),
         };
+        let result = result.inspect_err(|rejection| self.micro.record_error(query, rejection.message()));
         self.respond(plain_message(reply, result)).await;
     }
 
     /// Responds from a separate task when the query completes. Concurrency is limited because responses may be large.
-    async fn respond_async(&self, reply: String, response: LaterAnswer) {
+    async fn respond_async(&self, query: &str, reply: String, request_bytes: usize, response: LaterAnswer) {
         let Ok(permit) = Arc::clone(&self.query_permits).try_acquire_owned() else {
             let reason = format!("the node is already handling its limit of {MAX_ASYNC_QUERIES} requests of this kind");
+            self.micro.record_error(query, &reason);
             return self.respond(plain_message(reply, Err(Refusal::Overloaded(reason)))).await;
         };
-        let bus = Arc::clone(&self.bus);
+        let budget = AdmissionBudget::process();
+        // The request is held as received, and as encoded commands.
+        let Some(memory) = budget.try_reserve(Share::Calls, 2 * request_bytes) else {
+            budget.record_rejection(Share::Calls);
+            let rejection = Refusal::no_memory();
+            self.micro.record_error(query, rejection.message());
+            return self.respond(plain_message(reply, Err(rejection))).await;
+        };
+        let (bus, micro, query) = (Arc::clone(&self.bus), Arc::clone(&self.micro), query.to_owned());
         self.tasks.spawn(async move {
             let message = "outcome unknown: the request timed out and may have been partly executed; check its effect \
                            before retrying";
             let timed_out = || Err(ServiceError::new(ErrorCode::Unknown, message));
             let result = tokio::time::timeout(MAX_TIMEOUT, response).await.unwrap_or_else(|_| timed_out());
+            let result = result.inspect_err(|error| micro.record_error(&query, &error.message));
             let _ = bus.answer(plain_message(reply, result.map_err(Refusal::Service))).await;
-            drop(permit);
+            drop((permit, memory));
         });
     }
 

@@ -36,7 +36,7 @@ const STALE_HEADER: &str = "Nats-Ring-Stale";
 
 /// Payload of a status request that asks only for an empty reply. Nodes on the first release reply with their full
 /// status.
-pub(super) const LIVENESS_PROBE: &[u8] = b"?";
+pub(in crate::node) const LIVENESS_PROBE: &[u8] = b"?";
 
 /// A read that was forwarded to its owner, retained in case it must fail over.
 pub(super) struct ForwardedRead {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::read_failover::ReadFailover;
@@ -13,15 +14,46 @@ use crate::node::replication::{ReplicaManager, ReplicaReads};
 use crate::ring::Input;
 use crate::rpc::envelope::EnvelopeError;
 use crate::rpc::micro::MicroService;
-use crate::rpc::server::Server;
+use crate::rpc::server::{Refusal, Server};
 use crate::rpc::{Bus, Message, RouteTable};
 use crate::service::{ReadThrough, Request, Service, ServiceError};
-use crate::types::{Clock, KeyHash, NodeId, PartitionCount, Throttle};
+use crate::types::{AdmissionBudget, Clock, KeyHash, NodeId, OVERLOADED_HEADER, PartitionCount, Share, Throttle};
 
 /// Maximum number of concurrent asynchronous queries.
 pub(in crate::node) const MAX_ASYNC_QUERIES: usize = 64;
 /// Minimum interval between log lines about malformed messages.
 pub(in crate::node) const MALFORMED_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The room that unsent messages must leave before a further request is read, and how long to wait for it.
+const RESPONSE_ROOM_BYTES: usize = 64 * 1024;
+const RESPONSE_ROOM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Admits a plain client's request that has been taken from a subscription.
+///
+/// The size of a response is unknown until it exists, so the reader pauses while earlier responses fill the budget.
+/// Requests wait in the subscription meanwhile, where they take far less memory.
+pub(super) async fn admit(message: &Message) -> Result<(), Refusal> {
+    let budget = AdmissionBudget::process();
+    if !is_marked_overloaded(message) && (has_response_room(budget) || wait_for_response_room(budget).await) {
+        return Ok(());
+    }
+    Err(Refusal::no_memory())
+}
+
+/// Whether the request's content was dropped on arrival, for lack of memory.
+pub(super) fn is_marked_overloaded(message: &Message) -> bool {
+    message.headers.first().is_some_and(|(name, _)| name == OVERLOADED_HEADER)
+}
+
+/// Whether the unsent messages leave room for the response to a further request.
+pub(super) fn has_response_room(budget: &AdmissionBudget) -> bool {
+    budget.has_room(Share::Outgoing, RESPONSE_ROOM_BYTES)
+}
+
+/// Waits until [`has_response_room`] holds. Returns false on timeout.
+pub(super) fn wait_for_response_room(budget: &Arc<AdmissionBudget>) -> BoxFuture<'static, bool> {
+    let budget = Arc::clone(budget);
+    Box::pin(async move { budget.reserve(Share::Outgoing, RESPONSE_ROOM_BYTES, RESPONSE_ROOM_TIMEOUT).await.is_some() })
+}
 
 /// Produces the responses that need the node's handle. This is a trait because `Ring` is defined in a higher sub-layer,
 /// `handle`.
@@ -35,6 +67,8 @@ pub(in crate::node) trait LocalQueries: Send + Sync {
     fn answer(&self, query: &str, payload: &[u8]) -> Option<Result<Bytes, ServiceError>>;
 
     fn answer_later(&self, query: &str, message: &Message) -> Option<LaterAnswer>;
+
+    fn accepts_key(&self, query: &str) -> bool;
 
     fn is_for_nearest(&self, request: &Request) -> bool;
 

@@ -40,9 +40,11 @@ pub(in crate::node) async fn remove(store: Arc<dyn Store>, stale: Vec<StaleRecor
         match remove_one(&*store, &record).await {
             Ok(()) => tracing::debug!(node = %record.node, "removed the records of a node that stopped long ago"),
             Err(error) => {
-                let advice = "cannot remove the records of long-stopped nodes: give the NATS user permission to purge \
-                         the ring's bucket";
-                return tracing::warn!(%error, "{advice}");
+                // A missing permission looks like any other timeout here. The connection logs it by name.
+                return tracing::warn!(
+                    node = %record.node, %error,
+                    "cannot remove the records of a node that stopped long ago; retrying later"
+                );
             }
         }
     }

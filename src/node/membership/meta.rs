@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use super::{identity, initial_config, replaced_ring};
 use crate::coord::{
-    CasError, Key, Lease, LeaseState, Meta, Position, ReadMetaError, Record, Revision, RingConfig, StoreIdentity,
-    WatchScope, read_leases, read_meta, read_records,
+    CasError, Key, Lease, LeaseState, Meta, Position, ReadMetaError, Revision, RingConfig, StoreIdentity, WatchScope,
+    read_leases, read_meta_value, read_records,
 };
 use crate::node::base::{NodeParts, RingShape};
 use crate::node::persistence::{RingFile, last_ring};
 use crate::types::guard::{self, Guard};
-use crate::types::{Generation, Time};
+use crate::types::{Generation, NodeId, Time};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -26,6 +26,8 @@ pub(in crate::node) struct AgreedMeta {
     pub(in crate::node) identity: StoreIdentity,
     /// The highest revision seen. A store whose latest revision is lower was rolled back.
     pub(in crate::node) position: Position,
+    /// Incarnations that ran on a rolled-back store before this generation. Their data and records must be dropped.
+    pub(in crate::node) voided: Vec<NodeId>,
 }
 
 /// Why a node cannot join the ring: a problem with the ring's metadata.
@@ -99,14 +101,25 @@ pub(in crate::node) async fn agree_at_startup(
     if agreed.shape != known.shape {
         return Ok(agreed);
     }
-    // The store may have been rolled back while no node was running. A watch detects that from a latest revision below
-    // the saved one, but not if joining nodes have since written enough to reach it. So compare the claims too.
-    if ring_file.backup.is_ahead_of(read_records(&*parts.store, WatchScope::Ring).await?, known.shape.generation) {
+    // The store may have been rolled back while no node was running. Its latest revision is then below the saved one,
+    // unless joining nodes have since written enough to reach it. So compare the claims too.
+    let records = read_records(&*parts.store, WatchScope::Ring).await?;
+    let leases = read_records(&*parts.store, WatchScope::AllLeases).await?;
+    let mut members = Vec::new();
+    if let Some(membership) = &ring_file.previous_membership {
+        members.extend(membership.members.iter().cloned());
+        members.push(NodeId { node: parts.node.clone(), incarnation: membership.was });
+    }
+    let strangers = replaced_ring::young_strangers(&leases, &members, parts.timing.set_ends_after());
+    // Without strangers, nothing needs to be voided, and the first watch compares the revisions.
+    let is_behind = records.iter().chain(&leases).all(|update| update.revision < ring_file.highest_revision);
+    if (is_behind && !strangers.is_empty()) || ring_file.backup.is_ahead_of(records, known.shape.generation) {
         tracing::warn!(
             "the ring's metadata in NATS is older than this node's data directory; resuming under the next generation"
         );
         // With `last_renewal` set, `should_restore` replaces the stored `meta` of this same ring.
-        return agree(parts, Some(&KnownRing { last_renewal: Some(parts.clock.now()), ..known })).await;
+        let known = KnownRing { last_renewal: Some(parts.clock.now()), ..known };
+        return agree_voiding(parts, Some(&known), &strangers).await;
     }
     agreed.position.saw(ring_file.highest_revision);
     Ok(agreed)
@@ -115,18 +128,27 @@ pub(in crate::node) async fn agree_at_startup(
 /// Reads or creates `meta`, and checks it against this node's settings. `known` is the ring as it was before metadata
 /// loss; if that ring is restored, it gets a later generation.
 pub(in crate::node) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Result<AgreedMeta, MetaError> {
+    agree_voiding(parts, known, &[]).await
+}
+
+/// Like `agree`. If this node starts the next generation, it voids the records of the `voided` incarnations.
+async fn agree_voiding(
+    parts: &NodeParts,
+    known: Option<&KnownRing>,
+    voided: &[NodeId],
+) -> Result<AgreedMeta, MetaError> {
     loop {
         let store = &*parts.store;
-        let stored = read_meta(store).await?;
+        let stored = read_meta_value(store).await?;
         let proposed = match &stored {
-            Some((_, meta)) => match known {
+            Some((revision, meta, value)) => match known {
                 Some(known) if should_restore(parts, known, meta).await? => next_generation(&known.shape),
                 _ => {
                     let shape = check_settings(parts, meta)?;
                     let identity = store.identity().await.map_err(|error| MetaError::Store(error.to_string()))?;
                     let position = Position::default();
-                    stored.iter().for_each(|(revision, _)| position.saw(*revision));
-                    return Ok(AgreedMeta { shape, identity, position });
+                    position.saw(*revision);
+                    return Ok(AgreedMeta { shape, identity, position, voided: replaced_ring::voided_by(value) });
                 }
             },
             None => {
@@ -146,10 +168,13 @@ pub(in crate::node) async fn agree(parts: &NodeParts, known: Option<&KnownRing>)
                 }
             }
         };
-        let replaces_other_ring = stored.as_ref().is_some_and(|(_, meta)| meta.nonce != proposed.nonce);
-        let replaced_records = if replaces_other_ring { replaced_ring::records(store).await? } else { Vec::new() };
-        let expected = stored.map_or(Revision::NONE, |(revision, _)| revision);
-        let result = store.cas(&Key::Meta.text(), expected, Record::Meta(proposed).encode(), TIMEOUT).await;
+        let replaces_other_ring = stored.as_ref().is_some_and(|(_, meta, _)| meta.nonce != proposed.nonce);
+        let has_void_records = replaces_other_ring || !voided.is_empty();
+        let mut replaced_records = if has_void_records { replaced_ring::records(store).await? } else { Vec::new() };
+        replaced_records.retain(|update| replaces_other_ring || replaced_ring::is_of(voided, update));
+        let expected = stored.map_or(Revision::NONE, |(revision, ..)| revision);
+        let result =
+            store.cas(&Key::Meta.text(), expected, replaced_ring::encode_meta(&proposed, voided), TIMEOUT).await;
         match result {
             // Always read `meta` back, because another node may have written first.
             Ok(_) => replaced_ring::void(store, replaced_records).await,
@@ -194,7 +219,13 @@ async fn should_restore_from_files(parts: &NodeParts, known: &RingShape, meta: &
     // `held_since(0)` is the lease's age. A founder is a node in its first incarnation.
     let is_young = |lease: &Lease| lease.held_since(0) < parts.timing.set_ends_after();
     let is_founder = |lease: &Lease| lease.incarnation.start == 1 && lease.state == LeaseState::Live;
-    Ok(leases.is_empty() || (leases.iter().all(is_young) && leases.iter().any(is_founder)))
+    if leases.is_empty() || (leases.iter().all(is_young) && leases.iter().any(is_founder)) {
+        return Ok(true);
+    }
+    // The founders are gone if the store is a backup from the short life of a ring that this one replaced before.
+    let mut records = read_records(&*parts.store, WatchScope::AllLeases).await?;
+    records.extend(read_records(&*parts.store, WatchScope::Ring).await?);
+    Ok(replaced_ring::has_only_run_briefly(&records, parts.timing.set_ends_after()))
 }
 
 /// The same ring in its next generation.
@@ -212,7 +243,8 @@ async fn initial_meta(parts: &NodeParts, from_files: Option<RingShape>) -> Resul
         );
         return Ok(next_generation(&shape));
     }
-    if let Some(shape) = from_files.or_else(|| last_ring(parts)) {
+    let from_files = if from_files.is_some() { from_files } else { last_ring(parts).await };
+    if let Some(shape) = from_files {
         tracing::warn!(
             "NATS has no metadata for this ring, but this node's data directory does; resuming under the next \
              generation"

@@ -3,6 +3,7 @@
 //! The ring state machine makes the membership decisions; this module performs the store I/O around them. A ring that
 //! is restored after metadata loss always gets a later generation. Start at `meta::agree`, then `watches`.
 
+mod drain_progress;
 pub(super) mod gc;
 mod identity;
 pub(super) mod initial_config;

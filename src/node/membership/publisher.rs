@@ -1,18 +1,19 @@
 //! Periodically copies state from the ring state machine to other parts of this node.
 //!
 //! The routing table learns which partitions have lost every replica, so that requests for them fail fast with a
-//! reason. The replica manager receives the ring-wide settings.
+//! reason. The replica manager receives the ring-wide settings. In the other direction, the machine learns that a drain
+//! is making progress.
 
 use std::time::Duration;
 
+use super::drain_progress::{DrainProgress, SyncId};
 use super::view::SharedMachine;
+use crate::node::handoff::TransferActivity;
 use crate::node::replication::ReplicaManager;
 use crate::ring::{Wait, WaitReport};
 use crate::rpc::{Loss, RouteTable};
 use crate::types::{NodeName, Time};
 
-/// The first release that supports tags and invalidation, as (major, minor).
-const FIRST_RELEASE_WITH_TAGS: (u32, u32) = (0, 2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Polling state. The routing table may list losses from the previous incarnation, so the first poll always updates it.
@@ -20,11 +21,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(in crate::node) struct StatePublisher {
     next_poll_at: Time,
     table_has_losses: bool,
+    drain: DrainProgress,
+    transfers: TransferActivity,
 }
 
 impl StatePublisher {
     pub(in crate::node) fn new(now: Time) -> Self {
-        Self { next_poll_at: now, table_has_losses: true }
+        Self {
+            next_poll_at: now,
+            table_has_losses: true,
+            drain: DrainProgress::default(),
+            transfers: TransferActivity::default(),
+        }
+    }
+
+    /// Where state transfers record their progress, which extends a drain.
+    pub(in crate::node) fn transfer_activity(&self) -> TransferActivity {
+        self.transfers.clone()
     }
 
     pub(in crate::node) fn poll(
@@ -38,23 +51,36 @@ impl StatePublisher {
             return;
         }
         self.next_poll_at = now + POLL_INTERVAL;
-        let (waiting, outdated_member, (default_ttl, is_sliding), consistency) = {
+        let waiting = {
             let machine = machine.lock();
-            replicas.inspect(|replicas| replicas.prune_restored(&machine));
+            if let Some(replicas) = replicas {
+                replicas.prune_restored(&machine);
+                replicas.facts().refresh(&machine);
+            }
             table.set_read_preference(machine.read_from());
-            (
-                machine.all_waits(),
-                machine.member_older_than(FIRST_RELEASE_WITH_TAGS),
-                machine.default_ttl(),
-                machine.consistency(),
-            )
+            machine.all_waits()
         };
         if let Some(replicas) = replicas {
-            replicas.facts().set(outdated_member, default_ttl, is_sliding, consistency);
+            self.extend_drain_on_progress(now, machine, replicas);
         }
         if !waiting.is_empty() || self.table_has_losses {
             self.table_has_losses = !waiting.is_empty();
             table.set_lost(waiting.into_iter().map(|(partition, report)| (partition, loss(&report, now))).collect());
+        }
+    }
+
+    fn extend_drain_on_progress(&mut self, now: Time, machine: &SharedMachine, replicas: &ReplicaManager) {
+        // Taken first, so that transfers from before the drain are forgotten.
+        let transfers = self.transfers.take();
+        let Some(claims) = machine.lock().claims_to_drain() else { return };
+        let learners = machine.lock().learners();
+        let with_bytes = |sync: SyncId| {
+            let bytes = replicas.full_sync_progress(sync.0, &sync.1)?.bytes;
+            Some((sync, bytes))
+        };
+        let has_transferred = self.drain.advance_transfers(transfers);
+        if self.drain.advance(claims, learners.into_iter().filter_map(with_bytes)) || has_transferred {
+            machine.lock().extend_drain(now);
         }
     }
 }

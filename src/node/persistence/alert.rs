@@ -1,26 +1,46 @@
-//! Passes the latest failure to write to the data directory to the health monitor.
+//! Passes the state of the data directory to the health monitor.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The current persistence error, reported as an alert. Clones share the value.
+/// The conditions that are reported as alerts. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(in crate::node) struct PersistenceAlert(Arc<Mutex<Option<String>>>);
+pub(in crate::node) struct PersistenceAlert(Arc<Mutex<Conditions>>);
+
+#[derive(Debug, Default)]
+struct Conditions {
+    write_error: Option<String>,
+    /// The directories of files that were moved aside, oldest first.
+    unused: Vec<PathBuf>,
+}
 
 impl PersistenceAlert {
+    /// The latest failure to write.
     pub(in crate::node) fn get(&self) -> Option<String> {
-        self.reason().clone()
+        self.conditions().write_error.clone()
     }
 
     pub(in crate::node) fn set(&self, path: &Path, error: &dyn std::fmt::Display) {
-        *self.reason() = Some(format!("cannot write to {}: {error}", path.display()));
+        self.conditions().write_error = Some(format!("cannot write to {}: {error}", path.display()));
     }
 
     pub(super) fn clear(&self) {
-        *self.reason() = None;
+        self.conditions().write_error = None;
     }
 
-    fn reason(&self) -> MutexGuard<'_, Option<String>> {
+    /// Describes the files that were moved aside, if there are any.
+    pub(in crate::node) fn unused_files(&self) -> Option<String> {
+        let conditions = self.conditions();
+        let (newest, older) = conditions.unused.split_last()?;
+        let more = if older.is_empty() { String::new() } else { format!(" and {} older ones like it", older.len()) };
+        Some(format!("files that the node could not use are in the directory {}{more}", newest.display()))
+    }
+
+    pub(super) fn set_unused(&self, folders: Vec<PathBuf>) {
+        self.conditions().unused = folders;
+    }
+
+    fn conditions(&self) -> MutexGuard<'_, Conditions> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,29 +1,70 @@
-//! Writes checkpoints in the background: promptly for replicas that lack one, and periodically for all replicas.
+//! The background work of the write-ahead log: writing and syncing it, and writing checkpoints, promptly for replicas
+//! that lack one and periodically for all replicas.
 //!
 //! A *checkpoint* is a snapshot of one replica, with the log position from which later writes are replayed. A log is
 //! removed only when every replica that needs it has a newer checkpoint. Start at `write_checkpoints`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::files::numbered_files;
+use super::files::{DataFile, FileKind};
 use super::retained::RetainedReplicas;
-use super::snapshot::{SnapshotDir, SnapshotMeta};
-use super::wal::Wal;
+use super::snapshot::{FileError, SnapshotMeta, SnapshotWriter};
+use super::wal::{Wal, lock};
 use crate::node::base::{NodeParts, RingShape};
-use crate::types::{Epoch, PartitionId, Time, Version};
+use crate::types::{Epoch, PartitionId, Version};
 
 /// Interval between checks for replicas that lack a checkpoint.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between fsyncs, which bounds the writes lost in a power failure.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// How long acknowledgements wait for one write to the log. After that, the node serves without the log.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much longer they wait for the files to be marked as outdated. If that stalls too, the missing lease renewals in
+/// the stamp show that the files are behind (see `freshness`).
+const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Syncs the log periodically. Runs as its own task so that slow checkpoints do not delay it.
-pub(in crate::node) async fn sync_periodically(wal: Arc<Wal>, parts: Arc<NodeParts>) -> Result<(), String> {
+/// Writes the queued records and syncs the log periodically. Neither waits for the other, or for checkpoints.
+pub(in crate::node) async fn write_log(wal: Arc<Wal>, parts: Arc<NodeParts>) -> Result<(), String> {
+    tokio::select! {
+        biased;
+        result = flush_continuously(&wal, &parts) => result,
+        result = sync_periodically(&wal, &parts) => result,
+    }
+}
+
+async fn flush_continuously(wal: &Arc<Wal>, parts: &NodeParts) -> Result<(), String> {
+    loop {
+        let task_wal = Arc::clone(wal);
+        let mut flush = pin!(parts.process.run_blocking(move || task_wal.flush()));
+        // Two waits, so that a process that was frozen for the whole time does not blame the disk.
+        let (mut has_timed_out, mut is_marked) = (false, false);
+        let flushed = loop {
+            match tokio::time::timeout(WRITE_TIMEOUT / 2, &mut flush).await {
+                Ok(flushed) => break flushed,
+                Err(_) if has_timed_out => {
+                    let (ticket, task_wal) = (wal.abandon_stalled_write(), Arc::clone(wal));
+                    // Once is enough: the mark stays until a flush has returned.
+                    if !std::mem::replace(&mut is_marked, true) {
+                        let mark = parts.process.run_blocking(move || task_wal.write_stamp());
+                        let _ = tokio::time::timeout(MARK_TIMEOUT, mark).await;
+                    }
+                    wal.release(ticket);
+                }
+                Err(_) => has_timed_out = true,
+            }
+        };
+        flushed.map_err(|error| error.to_string())?;
+        wal.has_queued.notified().await;
+    }
+}
+
+async fn sync_periodically(wal: &Arc<Wal>, parts: &NodeParts) -> Result<(), String> {
     loop {
         tokio::time::sleep(SYNC_INTERVAL).await;
-        let wal = Arc::clone(&wal);
+        let wal = Arc::clone(wal);
         parts.process.run_blocking(move || wal.sync()).await.map_err(|error| error.to_string())?;
     }
 }
@@ -40,15 +81,13 @@ pub(in crate::node) async fn write_checkpoints(
     let mut next_full_round_at = parts.clock.now() + interval;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let now = parts.clock.now();
-        // After a reboot, entry ages are derived from the wall clock, so a clock step invalidates the recorded times.
-        let is_full_round = now >= next_full_round_at || wal.has_clock_stepped();
+        let is_full_round = parts.clock.now() >= next_full_round_at || wal.needs_full_round();
         let (wal, position, task_parts, shape) =
             (Arc::clone(&wal), position.clone(), Arc::clone(&parts), shape.clone());
         let work = move || {
-            let started_at = task_parts.clock.now();
+            let _round = lock(&wal.checkpoint_round);
             let round = CheckpointRound { wal: &wal, position: &position, parts: &task_parts, shape: &shape };
-            if is_full_round { round.checkpoint_all(started_at) } else { round.checkpoint_new() }
+            if is_full_round { _ = round.checkpoint_all() } else { _ = round.checkpoint_new() }
         };
         parts.process.run_blocking(work).await.map_err(|error| error.to_string())?;
         if is_full_round {
@@ -58,25 +97,35 @@ pub(in crate::node) async fn write_checkpoints(
 }
 
 impl Wal {
-    /// Checkpoints any replicas that still lack a checkpoint at shutdown, then syncs the log.
-    pub(in crate::node) fn finish(&self, parts: &NodeParts, shape: &RingShape, retained: &RetainedReplicas) {
-        let dir = SnapshotDir { incarnation: uuid::Uuid::nil(), folder: &self.folder, parts, shape };
-        for (partition, follower) in &retained.followers {
-            let mut log = self.log();
-            let Some(at) = follower.at().filter(|_| log.file.is_some() && !log.recoverable.contains(partition)) else {
-                continue;
-            };
-            match dir.write_checkpoint(
-                *partition,
-                SnapshotMeta { promised: follower.promised(), at, replay_from: Some(log.end) },
-            ) {
-                Ok(_) => _ = log.recoverable.insert(*partition),
-                Err(error) => tracing::warn!(
-                    %partition, %error,
-                    "failed to save the replica to disk; it will not be available after a restart"
-                ),
-            }
+    /// Brings the files up to date at shutdown, and returns the partitions that they lack. Blocks.
+    pub(in crate::node) fn finish(
+        &self,
+        parts: &NodeParts,
+        shape: &RingShape,
+        retained: &RetainedReplicas,
+    ) -> BTreeSet<PartitionId> {
+        let _round = lock(&self.checkpoint_round);
+        let position = |partition| {
+            let follower = retained.followers.get(&partition)?;
+            Some((follower.promised(), follower.at()?))
+        };
+        let round = CheckpointRound { wal: self, position: &position, parts, shape };
+        let unsaved = round.checkpoint_new();
+        let is_logging = self.sync();
+        let log = self.log();
+        let (is_outdated, log_path) = (log.is_outdated, self.dir.numbered_path(FileKind::Log, log.end.log));
+        drop(log);
+        if is_logging && !is_outdated && log_path.exists() {
+            return unsaved;
         }
+        let recoverable = self.log().recoverable.clone();
+        recoverable.difference(&retained.partitions()).for_each(|partition| self.log_dropped(*partition));
+        round.checkpoint_all().unwrap_or_else(|| retained.partitions())
+    }
+
+    /// Waits for a round of checkpoints that is still running, and syncs the log. Blocks.
+    pub(in crate::node) fn close(&self) {
+        let _round = lock(&self.checkpoint_round);
         self.sync();
     }
 }
@@ -89,95 +138,123 @@ struct CheckpointRound<'a> {
     shape: &'a RingShape,
 }
 
+/// The outcome of checkpointing several partitions.
+#[derive(Default)]
+struct Checkpoints {
+    /// The size of each new checkpoint.
+    written: BTreeMap<PartitionId, u64>,
+    failed: BTreeSet<PartitionId>,
+}
+
 impl CheckpointRound<'_> {
-    /// Checkpoints the complete replicas that are not yet recoverable from disk.
-    fn checkpoint_new(&self) {
+    /// Checkpoints the complete replicas that are not yet recoverable from disk. Returns those for which that failed.
+    fn checkpoint_new(&self) -> BTreeSet<PartitionId> {
         let recoverable = self.wal.log().recoverable.clone();
-        self.shape.partitions.ids().filter(|partition| !recoverable.contains(partition)).for_each(|partition| {
-            self.checkpoint(partition);
-        });
+        self.checkpoint_each(|partition| !recoverable.contains(&partition)).failed
     }
 
-    /// Checkpoints every replica, then removes the older logs.
-    fn checkpoint_all(&self, started_at: Time) {
+    /// Checkpoints every replica, then removes the older logs. Returns the new replicas that could not be saved, or
+    /// `None` if the older files are still needed.
+    fn checkpoint_all(&self) -> Option<BTreeSet<PartitionId>> {
+        let started_at = self.parts.clock.now();
         self.wal.alert.clear();
-        // Sync first, to shorten the sync during log rotation, which blocks writes.
-        self.wal.sync();
-        let mut log = self.wal.log();
-        self.wal.rotate(&mut log);
-        let (first_log, recoverable) = (log.end.log, log.recoverable.clone());
-        drop(log);
-        // Mark the replicas that are not recoverable from disk, as all are after a disk failure. If the node is killed
-        // before they are checkpointed, the next process then knows that its files are incomplete.
+        let first_log = self.wal.rotate().inspect_err(|error| self.report(error)).ok()?;
+        let recoverable = self.wal.log().recoverable.clone();
+        // Repeat the marks of the replicas that are not on disk yet, because the old logs are about to be removed. If
+        // the node is killed before they are checkpointed, the next process then knows that its files are incomplete.
         let complete = self.shape.partitions.ids().filter(|partition| (self.position)(*partition).is_some());
         complete
             .filter(|partition| !recoverable.contains(partition))
             .for_each(|partition| self.wal.log_full_sync_started(partition));
-        let written: BTreeMap<_, u64> =
-            self.shape.partitions.ids().filter_map(|id| Some((id, self.checkpoint(id)?))).collect();
+        self.wal.sync().then_some(())?;
+        let Checkpoints { written, failed } = self.checkpoint_each(|_| true);
         // A recoverable replica got no new checkpoint, because the disk is full or the incarnation has ended. Keep the
         // logs, which its old checkpoint needs.
         if self.wal.log().recoverable.intersection(&recoverable).any(|partition| !written.contains_key(partition)) {
-            return;
+            return None;
         }
-        self.remove_before(first_log);
+        self.remove_before(first_log)?;
         let bytes: u64 = written.values().sum();
         tracing::debug!(bytes, took = ?self.parts.clock.now().since(started_at), "checkpoint written");
+        Some(failed)
     }
 
-    /// Removes the logs numbered below `first_log`, and the checkpoints of partitions that are no longer held.
-    fn remove_before(&self, first_log: u64) {
-        let (folder, name) = (&self.wal.folder, &self.wal.prefix);
+    /// Removes the logs numbered below `first_log`, and the checkpoints of partitions that are no longer held. Files
+    /// that were outdated are then valid again.
+    fn remove_before(&self, first_log: u64) -> Option<()> {
         let recoverable = self.wal.log().recoverable.clone();
-        let is_recoverable =
-            |number: u64| u16::try_from(number).is_ok_and(|number| recoverable.contains(&PartitionId::new(number)));
-        // The new checkpoints, and the record that they supersede the old logs, must be durable before the removal.
+        // The record that the new checkpoints supersede the old logs must be durable before the removal.
         self.wal.log_checkpoint_complete();
-        self.wal.sync();
-        let _ = std::fs::File::open(folder).and_then(|folder| folder.sync_all());
-        let checkpoints =
-            numbered_files(folder, name, "base").into_iter().filter(|(partition, _)| !is_recoverable(*partition));
-        let logs = numbered_files(folder, name, "log").into_iter().filter(|(number, _)| *number < first_log);
-        for (_, path) in checkpoints.chain(logs) {
-            // A leftover file is harmless at the next start.
-            let _ = std::fs::remove_file(path);
+        self.wal.sync().then_some(())?;
+        let is_obsolete = |file: &DataFile| match file.kind {
+            FileKind::Log => file.number < first_log,
+            FileKind::Checkpoint => file.partition().is_none_or(|partition| !recoverable.contains(&partition)),
+            FileKind::Snapshot => false,
+        };
+        self.wal.dir.remove(is_obsolete).inspect_err(|error| self.report(error)).ok()?;
+        let mut log = self.wal.log();
+        log.file.as_ref()?;
+        let was_outdated = std::mem::take(&mut log.is_outdated);
+        drop(log);
+        (!was_outdated || self.wal.sync()).then_some(())
+    }
+
+    /// Checkpoints the selected partitions durably.
+    fn checkpoint_each(&self, is_selected: impl Fn(PartitionId) -> bool) -> Checkpoints {
+        let mut checkpoints = Checkpoints::default();
+        for partition in self.shape.partitions.ids().filter(|partition| is_selected(*partition)) {
+            match self.checkpoint(partition) {
+                Ok(bytes) => checkpoints.written.extend(bytes.map(|bytes| (partition, bytes))),
+                Err(error) => {
+                    self.report(&error);
+                    checkpoints.failed.insert(partition);
+                }
+            }
         }
+        if checkpoints.written.values().any(|bytes| *bytes > 0)
+            && let Err(error) = self.wal.dir.sync()
+        {
+            self.report(&error);
+            checkpoints.failed.extend(std::mem::take(&mut checkpoints.written).into_keys());
+        }
+        checkpoints
     }
 
     /// Checkpoints one partition and returns the bytes written. Returns `None` if there is no complete replica or the
-    /// attempt fails.
-    fn checkpoint(&self, partition: PartitionId) -> Option<u64> {
+    /// log is paused.
+    fn checkpoint(&self, partition: PartitionId) -> Result<Option<u64>, FileError> {
         let mut log = self.wal.log();
-        let replay_from = log.file.is_some().then_some(log.end)?;
+        let Some(replay_from) = log.file.is_some().then_some(log.end) else { return Ok(None) };
         log.checkpointing = Some(partition);
         drop(log);
         // Read the replica's version after taking `replay_from`, so that every write after that version is logged after
         // `replay_from`.
-        let (promised, at) = (self.position)(partition)?;
-        let dir = SnapshotDir {
-            incarnation: uuid::Uuid::nil(),
-            folder: &self.wal.folder,
-            parts: self.parts,
-            shape: self.shape,
-        };
-        let written = dir.write_checkpoint(partition, SnapshotMeta { promised, at, replay_from: Some(replay_from) });
+        let Some((promised, at)) = (self.position)(partition) else { return Ok(None) };
+        let (dir, parts, shape) = (&*self.wal.dir, self.parts, self.shape);
+        let writer = SnapshotWriter { incarnation: uuid::Uuid::nil(), dir, parts, shape };
+        let staged = writer.stage(partition, &SnapshotMeta { promised, at, replay_from: Some(replay_from) }, None);
+        // The file may contain parts of writes made meanwhile, so the log must have those first.
+        self.wal.flush();
+        // `checkpointing` is cleared if the replica is dropped or replaced. An error may then be due to that.
+        let is_valid = |checkpointing| checkpointing == Some(partition);
+        if !is_valid(self.wal.log().checkpointing) {
+            return Ok(None);
+        }
+        let Some(staged) = staged? else { return Ok(Some(0)) };
+        let bytes = staged.commit(dir, FileKind::Checkpoint, partition)?;
         let mut log = self.wal.log();
-        // `checkpointing` was cleared if the replica was dropped or replaced while the file was being written.
-        let still_valid = log.checkpointing.take() == Some(partition);
-        match written {
-            Ok(bytes) if still_valid && bytes > 0 => {
-                log.recoverable.insert(partition);
-                Some(bytes)
-            }
-            Ok(bytes) => still_valid.then_some(bytes),
-            Err(error) => {
-                self.wal.alert.set(&self.wal.folder, &error);
-                // Throttled: on a full disk, every checkpoint fails every second.
-                if let Some(suppressed) = self.wal.warning_throttle.pass(self.parts.clock.now()) {
-                    tracing::warn!(%partition, %error, held_back = suppressed, "failed to write a replica snapshot");
-                }
-                None
-            }
+        if !is_valid(log.checkpointing.take()) {
+            return Ok(None);
+        }
+        log.recoverable.insert(partition);
+        Ok(Some(bytes))
+    }
+
+    fn report(&self, error: &dyn std::fmt::Display) {
+        self.wal.alert.set(&self.wal.dir.folder, error);
+        // Throttled: on a full disk, every checkpoint fails every second.
+        if let Some(suppressed) = self.wal.warning_throttle.pass(self.parts.clock.now()) {
+            tracing::warn!(%error, held_back = suppressed, "failed to write a replica snapshot");
         }
     }
 }

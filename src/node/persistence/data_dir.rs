@@ -1,127 +1,223 @@
 //! Loads replicas from the data directory (`--data-dir`) at startup, and saves them at shutdown. Start at `load` and
-//! `save`.
+//! `save`. All functions block.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use uuid::Uuid;
 
 use super::alert::PersistenceAlert;
-use super::files::{file_prefix, remove_temp_files};
+use super::archive::{Archive, OpenReplicas};
+use super::files::{DataDir, DataFile, FileKind, at, if_present};
 use super::freshness::{Freshness, PreviousIncarnation, RecoveredState};
+use super::loaded::{LoadedFiles, doubtful_incarnations};
 use super::replay::replay;
-use super::retained::{RetainedReplicas, discard};
-use super::snapshot::SnapshotDir;
-use super::wal::Wal;
+use super::retained::RetainedReplicas;
+use super::ring_file::RingFile;
+use super::snapshot::{SnapshotMeta, SnapshotReader, SnapshotWriter};
+use super::stamp::{Stamp, WalPosition};
+use super::wal::{Wal, WalStart};
+use crate::coord::Lease;
 use crate::node::base::{NodeParts, RingShape, replica_bounds};
+use crate::ring::MetadataBackup;
+use crate::types::{PartitionId, Version};
 
-/// Options for opening the data directory.
+/// Options for loading the data directory.
 pub(in crate::node) struct DataDirOptions {
     /// Whether to enable the write-ahead log.
     pub(in crate::node) wal_enabled: bool,
     pub(in crate::node) previous: PreviousIncarnation,
+    /// The ring's metadata as it was saved with the files.
+    pub(in crate::node) backup: MetadataBackup,
+    /// The current leases of the other nodes.
+    pub(in crate::node) other_leases: Vec<Lease>,
     pub(in crate::node) alert: PersistenceAlert,
 }
 
-/// Recovers from the write-ahead log if there is one, and otherwise from the snapshots saved by a drain.
-fn open_data_dir(
-    dir: &SnapshotDir<'_>,
-    DataDirOptions { wal_enabled, previous, alert }: &DataDirOptions,
-) -> (RecoveredState, Option<Wal>) {
-    let SnapshotDir { parts, folder, shape, .. } = *dir;
-    let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
-    let has_log = *wal_enabled || Wal::exists(parts, folder);
-    if !has_log {
-        prepare(dir, alert);
-    }
-    // Without the lock, leave the log alone: another process may be writing to it.
-    let Some(wal) = has_log.then(|| Wal::open(parts, folder, alert)).flatten() else {
-        return (dir.read_all(bounds).check_freshness(previous, folder), None);
-    };
-    let recovered = match replay(dir, bounds, wal.stamp()).map(|recovered| recovered.check_freshness(previous, folder))
-    {
-        // A release without write-ahead logs may have run since, and saved snapshots.
-        Some(outdated) if outdated.freshness == Freshness::Outdated => {
-            wal.remove();
-            let mut recovered = dir.read_all(bounds).check_freshness(previous, folder);
-            recovered
-                .rejected
-                .extend(outdated.rejected.into_iter().filter(|partition| !recovered.followers.contains_key(partition)));
-            recovered
-        }
-        Some(recovered) => {
-            // The log supersedes any snapshots that a drain saved.
-            shape.partitions.ids().for_each(|partition| _ = std::fs::remove_file(dir.snapshot_path(partition)));
-            wal.resume_from(recovered.followers.keys().copied().collect(), recovered.log_end);
-            recovered
-        }
-        None => dir.read_all(bounds).check_freshness(previous, folder),
-    };
-    // With logging disabled, the files would be stale by the next start.
-    if !wal_enabled {
-        wal.remove();
-    }
-    (recovered, wal_enabled.then_some(wal))
+/// The result of [`load`].
+pub(in crate::node) struct Loaded {
+    pub(in crate::node) replicas: RetainedReplicas,
+    pub(in crate::node) wal: Option<Wal>,
+    /// `None` if the directory held no entries.
+    pub(in crate::node) files: Option<LoadedFiles>,
 }
 
-/// Checks that the directory is writable now, rather than failing during the drain.
-fn prepare(SnapshotDir { parts, folder, .. }: &SnapshotDir<'_>, alert: &PersistenceAlert) {
-    remove_temp_files(folder, &file_prefix(parts));
-    if let Err(error) = std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder)) {
-        tracing::error!(
-            %error, folder = %folder.display(),
-            "cannot use the data directory; replicas cannot be saved for the next start"
-        );
-        alert.set(folder, &error);
-    }
-}
-
-/// Saves the replicas for the next process, if persistence is enabled.
-pub(in crate::node) async fn save(
-    parts: &Arc<NodeParts>,
-    shape: &RingShape,
-    retained: RetainedReplicas,
-    incarnation: Uuid,
-) {
-    let Some(folder) = parts.returning.keep.clone() else { return };
-    let (parts, shape) = (Arc::clone(parts), shape.clone());
-    let process = parts.process.clone();
-    let work = move || match std::fs::create_dir_all(&folder) {
-        Ok(()) => SnapshotDir { incarnation, folder: &folder, parts: &parts, shape: &shape }.write_all(&retained),
-        Err(error) => tracing::warn!(
-            %error, folder = %folder.display(),
-            "failed to save replicas to disk; none will be available after a restart"
-        ),
-    };
-    if let Err(error) = process.run_blocking(work).await {
-        tracing::error!(%error, "saving replicas to disk did not complete");
-    }
+/// The usable content of the directory.
+struct Recovery {
+    state: RecoveredState,
+    /// Whether `state` is from checkpoints and logs, and not from the snapshots of a drain.
+    is_from_log: bool,
+    /// Why files were rejected as a whole, if they were.
+    rejection: Option<&'static str>,
 }
 
 /// Loads the replicas saved by this node's previous process, and opens the write-ahead log if it is enabled.
-pub(in crate::node) async fn load(
-    parts: &Arc<NodeParts>,
+///
+/// # Errors
+/// If a file cannot be read or written. No data has been removed then, and the node must not start: by running it would
+/// make the files outdated.
+pub(in crate::node) fn load(
+    dir: &Arc<DataDir>,
+    parts: &NodeParts,
     shape: &RingShape,
     options: DataDirOptions,
-) -> (RetainedReplicas, Option<Wal>) {
-    let Some(folder) = parts.returning.keep.clone().filter(|_| parts.service.replicates()) else {
-        return (RetainedReplicas::default(), None);
+) -> io::Result<Loaded> {
+    dir.remove_temp_files()?;
+    let files = dir.list()?;
+    let stamp = Stamp::read(&dir.lock_file()).map_err(at(&dir.path("lock")))?.unwrap_or_default();
+    let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
+    let reader = SnapshotReader { service: &*parts.service, shape: Some(shape), bounds };
+    let recovery = recover(dir, &reader, &files, stamp, &options.previous)?;
+    let archived = archive(dir, parts, &files, &recovery, &options)?;
+
+    let Recovery { state, is_from_log, .. } = recovery;
+    let wal = if options.wal_enabled {
+        let start = match is_from_log {
+            true => continue_logs(dir, &files, &state, stamp)?,
+            false => convert_snapshots(&SnapshotWriter { incarnation: Uuid::nil(), dir, parts, shape }, &state)?,
+        };
+        let recoverable = start.recoverable.clone();
+        let wal = Wal::open(Arc::clone(dir), shape, start, options.alert)?;
+        dir.remove(|file| match file.partition() {
+            Some(partition) => file.kind == FileKind::Snapshot || !recoverable.contains(&partition),
+            None => false,
+        })?;
+        Some(wal)
+    } else {
+        // Without a log, the files become stale as soon as the node runs. From now on only the archive has them.
+        remove_files(dir)?;
+        None
     };
-    let (task_parts, task_shape) = (Arc::clone(parts), shape.clone());
-    let work = move || {
-        open_data_dir(
-            &SnapshotDir { incarnation: Uuid::nil(), folder: &folder, parts: &task_parts, shape: &task_shape },
-            &options,
-        )
-    };
-    match parts.process.run_blocking(work).await {
-        Ok((RecoveredState { followers, rejected, incarnation, .. }, wal)) => {
-            discard(&*parts.service, rejected).await;
-            (RetainedReplicas::new(shape, followers).saved_by(incarnation), wal)
+
+    let RecoveredState { followers, mut rejected, incarnation, .. } = state;
+    rejected.retain(|partition| shape.partitions.contains(*partition) && !followers.contains_key(partition));
+    let replicas = RetainedReplicas::new(shape, followers).saved_by(incarnation).with_unusable(rejected);
+    Ok(Loaded { replicas, wal, files: archived })
+}
+
+/// Recovers from the write-ahead log if there is one, and otherwise from the snapshots saved by a drain. Changes no
+/// file.
+fn recover(
+    dir: &DataDir,
+    reader: &SnapshotReader<'_>,
+    files: &[DataFile],
+    stamp: Stamp,
+    previous: &PreviousIncarnation,
+) -> io::Result<Recovery> {
+    const OUTDATED: &str = "the files lack later writes, or belong to another ring";
+    let has = |kind| files.iter().any(|file| file.kind == kind);
+    let replayed = replay(reader, files, stamp, None)?.map(|state| state.check_freshness(previous, &dir.folder));
+    let (rejected, lost_log) = match replayed {
+        Some(state) if state.freshness != Freshness::Outdated => {
+            let rejection = has(FileKind::Snapshot).then_some("the write-ahead log takes precedence over snapshots");
+            return Ok(Recovery { state, is_from_log: true, rejection });
         }
-        Err(error) => {
-            tracing::error!(%error, "loading replicas from disk did not complete: they need a full sync");
-            discard(&*parts.service, shape.partitions.ids().collect()).await;
-            (RetainedReplicas::default(), None)
+        // A release without write-ahead logs may have run since, and saved snapshots.
+        Some(outdated) => (outdated.rejected, outdated.has_logged_writes || has(FileKind::Checkpoint)),
+        // Checkpoints beside snapshots are from an interrupted `convert_snapshots`.
+        None => (Vec::new(), has(FileKind::Checkpoint) && !has(FileKind::Snapshot)),
+    };
+    let mut state = reader.read_all(files)?.check_freshness(previous, &dir.folder);
+    state.rejected.extend(rejected);
+    let rejection = (lost_log || state.freshness == Freshness::Outdated).then_some(OUTDATED);
+    Ok(Recovery { state, is_from_log: false, rejection })
+}
+
+/// Preserves the files if they hold any entries, and moves them aside at once if some could not be used.
+fn archive(
+    dir: &DataDir,
+    parts: &NodeParts,
+    files: &[DataFile],
+    Recovery { state, rejection, .. }: &Recovery,
+    options: &DataDirOptions,
+) -> io::Result<Option<LoadedFiles>> {
+    let versions: BTreeMap<PartitionId, Version> =
+        state.followers.iter().filter_map(|(partition, follower)| Some((*partition, follower.at()?))).collect();
+    Archive::settle_leftover(dir, &versions)?;
+    let with_entries = versions.into_iter().filter(|(partition, _)| parts.service.held_bytes(*partition) != Some(0));
+    let mut open: OpenReplicas = with_entries.map(|(partition, version)| (partition, Some(version))).collect();
+    open.extend(state.damaged.iter().map(|partition| (*partition, None)));
+    if open.is_empty() && rejection.is_none() {
+        return Ok(None);
+    }
+    let open = rejection.is_none().then_some(open);
+    let ring_file = RingFile::path(dir);
+    let has_ring_file = ring_file.try_exists().map_err(at(&ring_file))?;
+    let paths: Vec<&Path> = files.iter().map(|file| &*file.path).chain(has_ring_file.then_some(&*ring_file)).collect();
+    let mut archive = Archive::create(dir, &paths, open.as_ref())?;
+    if let Some(reason) =
+        rejection.or((!state.damaged.is_empty()).then_some("some files are damaged or from another ring"))
+    {
+        archive.move_aside(dir, reason)?;
+    }
+    // Less one lease, for the time until this node follows the claims.
+    let loss_wait = parts.returning.delay.min(parts.timing.set_ends_after()).saturating_sub(parts.timing.lease);
+    Ok(Some(LoadedFiles::new(archive, open, &options.backup, doubtful_incarnations(&options.other_leases, loss_wait))))
+}
+
+/// Prepares to log after the logs that were replayed.
+fn continue_logs(dir: &DataDir, files: &[DataFile], state: &RecoveredState, stamp: Stamp) -> io::Result<WalStart> {
+    dir.remove(|file| file.kind == FileKind::Log && Some(file.number) == state.detached_log)?;
+    let last_log = files.iter().filter(|file| file.kind == FileKind::Log).map(|file| file.number).max();
+    Ok(WalStart {
+        log: last_log.unwrap_or(0) + 1,
+        previous_end: state.log_end,
+        incarnation: state.incarnation.unwrap_or_default(),
+        stamp: Stamp { synced: state.log_end, ..stamp },
+        recoverable: state.followers.keys().copied().collect(),
+    })
+}
+
+/// Writes a checkpoint for each replica that was loaded from a snapshot, so that a kill at any later moment loses none.
+fn convert_snapshots(writer: &SnapshotWriter<'_>, state: &RecoveredState) -> io::Result<WalStart> {
+    remove_logs(writer.dir)?;
+    let (replay_from, mut recoverable) = (WalPosition { log: 1, bytes: 0 }, BTreeSet::new());
+    for (partition, follower) in &state.followers {
+        let Some(at) = follower.at() else { continue };
+        let meta = SnapshotMeta { promised: follower.promised(), at, replay_from: Some(replay_from) };
+        if let Some(staged) = writer.stage(*partition, &meta, None).map_err(io::Error::other)? {
+            staged.commit(writer.dir, FileKind::Checkpoint, *partition)?;
+            recoverable.insert(*partition);
         }
     }
+    let incarnation = state.incarnation.unwrap_or_default();
+    Ok(WalStart { log: replay_from.log, previous_end: None, incarnation, stamp: Stamp::default(), recoverable })
+}
+
+/// Removes the logs and checkpoints.
+fn remove_logs(dir: &DataDir) -> io::Result<()> {
+    let is_logged = |file: &DataFile| file.kind != FileKind::Snapshot;
+    if dir.list()?.iter().any(is_logged) {
+        // A kill may leave some of the files, which must not pass for complete.
+        dir.set_stamp(Stamp::default().outdated())?;
+        dir.remove(is_logged)?;
+    }
+    Ok(())
+}
+
+/// Removes all files from which the next process could resume.
+pub(in crate::node) fn remove_files(dir: &DataDir) -> io::Result<()> {
+    remove_logs(dir)?;
+    dir.remove(|_| true)?;
+    let ring_file = RingFile::path(dir);
+    if_present(std::fs::remove_file(&ring_file)).map(drop).map_err(at(&ring_file))
+}
+
+/// Saves the replicas of `incarnation` for the next process, and returns the partitions for which that failed.
+/// `last_replicas` are the partitions that no running node holds.
+pub(in crate::node) fn save(
+    dir: &DataDir,
+    parts: &NodeParts,
+    shape: &RingShape,
+    incarnation: Uuid,
+    retained: &RetainedReplicas,
+    last_replicas: &BTreeSet<PartitionId>,
+) -> BTreeSet<PartitionId> {
+    if let Err(error) = dir.recreate_if_removed() {
+        tracing::warn!(%error, "failed to save replicas to disk; none will be available after a restart");
+        return retained.partitions();
+    }
+    SnapshotWriter { incarnation, dir, parts, shape }.write_all(retained, last_replicas)
 }

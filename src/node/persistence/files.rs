@@ -1,81 +1,227 @@
-//! Names, lists, locks and removes the files in the data directory. Several nodes may share a directory, so every file
-//! name contains the node's [`file_prefix`], which is the `name` parameter here.
+//! Names, lists, locks and removes one node's files in the data directory. Several nodes may share a directory, so
+//! every file name begins with `<ring>.<node>`. All functions block.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, TryLockError};
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use tempfile::NamedTempFile;
+
+use super::stamp::Stamp;
 use crate::node::base::NodeParts;
+use crate::types::PartitionId;
 
-const LOCK_RETRIES: u32 = 50;
-const LOCK_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
+/// The kinds of numbered files: `<ring>.<node>.<number>.<extension>`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum FileKind {
+    /// A replica saved by a drain. The number is the partition.
+    Snapshot,
+    /// A replica that the write-ahead log continues. The number is the partition.
+    Checkpoint,
+    Log,
+}
 
-/// The prefix of this node's file names: `<ring>.<node>`.
+impl FileKind {
+    const fn extension(self) -> &'static str {
+        match self {
+            Self::Snapshot => "copy",
+            Self::Checkpoint => "base",
+            Self::Log => "log",
+        }
+    }
+}
+
+/// A file that holds entries.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DataFile {
+    pub(super) kind: FileKind,
+    pub(super) number: u64,
+    /// `<ring>.<node>`.
+    pub(super) prefix: String,
+    pub(super) path: PathBuf,
+}
+
+impl DataFile {
+    fn parse(path: PathBuf) -> Option<Self> {
+        let (stem, extension) = path.file_name()?.to_str()?.rsplit_once('.')?;
+        let kinds = [FileKind::Snapshot, FileKind::Checkpoint, FileKind::Log];
+        let kind = kinds.into_iter().find(|kind| kind.extension() == extension)?;
+        let (prefix, number) = stem.rsplit_once('.')?;
+        let (prefix, number) = (prefix.to_owned(), number.parse().ok()?);
+        Some(Self { kind, number, prefix, path })
+    }
+
+    /// The partition of a snapshot or checkpoint.
+    pub(super) fn partition(&self) -> Option<PartitionId> {
+        u16::try_from(self.number).ok().filter(|_| self.kind != FileKind::Log).map(PartitionId::new)
+    }
+}
+
+/// The paths in a directory. An error is never reported as an empty directory, which would pass for "no data".
+pub(super) fn paths_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let paths = std::fs::read_dir(folder).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    paths.map_err(at(folder))
+}
+
+/// The data files of all nodes in a directory, sorted by kind and number.
+pub(super) fn data_files_in(folder: &Path) -> io::Result<Vec<DataFile>> {
+    let mut files: Vec<DataFile> = paths_in(folder)?.into_iter().filter_map(DataFile::parse).collect();
+    files.sort();
+    Ok(files)
+}
+
+/// Adds the path to an error's message.
+pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+/// Maps "no such file" to `None`.
+pub(super) fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Makes the names in a directory survive a power failure.
+pub(super) fn sync_folder(folder: &Path) -> io::Result<()> {
+    File::open(folder).and_then(|folder| folder.sync_all()).map_err(at(folder))
+}
+
+/// Creates a directory and its missing parents durably.
+fn create_folder(folder: &Path) -> io::Result<()> {
+    if folder.is_dir() {
+        return Ok(());
+    }
+    let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    if !parent.exists() && parent != folder {
+        create_folder(parent)?;
+    }
+    std::fs::create_dir_all(folder)?;
+    sync_folder(parent)
+}
+
+/// Creates the directory if necessary, and checks that files can be created in it.
+pub(in crate::node) fn check_writable(folder: &Path) -> io::Result<()> {
+    create_folder(folder)?;
+    tempfile::tempfile_in(folder).map(drop)
+}
+
+/// The prefix of this node's file names.
 pub(super) fn file_prefix(parts: &NodeParts) -> String {
     format!("{}.{}", parts.ring, parts.node)
 }
 
-/// Takes the file lock, retrying because the previous process may still be shutting down.
-// Runs on a blocking thread before the node joins, so the sleep affects no protocol timing.
-#[allow(clippy::disallowed_methods)]
-pub(super) fn lock_with_retry(file: &File) -> std::io::Result<()> {
-    let mut retries = 0;
-    loop {
-        match file.try_lock() {
-            Err(std::fs::TryLockError::WouldBlock) if retries < LOCK_RETRIES => {
-                retries += 1;
-                std::thread::sleep(LOCK_RETRY_DELAY);
-            }
-            locked => return locked.map_err(std::io::Error::from),
+/// One node's files in the data directory, locked against other processes.
+#[derive(Debug)]
+pub(in crate::node) struct DataDir {
+    pub(super) folder: PathBuf,
+    pub(super) prefix: String,
+    /// `<ring>.<node>.lock`, which also holds the [`Stamp`].
+    lock_file: Mutex<Arc<File>>,
+}
+
+impl DataDir {
+    /// Locks the node's files. Returns `None` if another process holds the lock.
+    pub(in crate::node) fn try_lock(parts: &NodeParts, folder: &Path) -> io::Result<Option<Self>> {
+        let prefix = file_prefix(parts);
+        let locked = open_locked(folder, &prefix)?;
+        Ok(locked.map(|file| Self { folder: folder.to_owned(), prefix, lock_file: Mutex::new(Arc::new(file)) }))
+    }
+
+    /// Lets the next process in, even if parts of this one still refer to the directory. Does not wait for the disk.
+    pub(in crate::node) fn unlock(&self) {
+        let _ = self.lock_file().unlock();
+    }
+
+    /// Creates the directory and the lock file again if they were removed.
+    pub(super) fn recreate_if_removed(&self) -> io::Result<()> {
+        let lock_file = self.lock_file();
+        if lock_file.metadata()?.nlink() == 0 {
+            let file = open_locked(&self.folder, &self.prefix)?;
+            let file = file.ok_or_else(|| io::Error::other("another process has locked the directory"))?;
+            *self.lock_slot() = Arc::new(file);
         }
+        Ok(())
+    }
+
+    fn lock_slot(&self) -> MutexGuard<'_, Arc<File>> {
+        self.lock_file.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn lock_file(&self) -> Arc<File> {
+        Arc::clone(&self.lock_slot())
+    }
+
+    /// Replaces the stamp durably.
+    pub(super) fn set_stamp(&self, stamp: Stamp) -> io::Result<()> {
+        let file = self.lock_file();
+        stamp.write(&file).and_then(|()| file.sync_data()).map_err(at(&self.path("lock")))
+    }
+
+    /// The path `<ring>.<node>.<suffix>`.
+    pub(super) fn path(&self, suffix: &str) -> PathBuf {
+        self.folder.join(format!("{}.{suffix}", self.prefix))
+    }
+
+    pub(super) fn numbered_path(&self, kind: FileKind, number: u64) -> PathBuf {
+        self.path(&format!("{number}.{}", kind.extension()))
+    }
+
+    /// This node's data files, sorted by kind and number.
+    pub(super) fn list(&self) -> io::Result<Vec<DataFile>> {
+        Ok(data_files_in(&self.folder)?.into_iter().filter(|file| file.prefix == self.prefix).collect())
+    }
+
+    /// Removes the data files that `is_obsolete` selects, durably.
+    pub(super) fn remove(&self, is_obsolete: impl Fn(&DataFile) -> bool) -> io::Result<()> {
+        let obsolete: Vec<DataFile> = self.list()?.into_iter().filter(is_obsolete).collect();
+        for file in &obsolete {
+            std::fs::remove_file(&file.path).map_err(at(&file.path))?;
+        }
+        if obsolete.is_empty() { Ok(()) } else { self.sync() }
+    }
+
+    pub(super) fn sync(&self) -> io::Result<()> {
+        sync_folder(&self.folder)
+    }
+
+    /// The name prefix of this node's temporary files and directories.
+    pub(super) fn temp_prefix(&self) -> String {
+        format!(".{}.unfinished-", self.prefix)
+    }
+
+    /// Creates a temporary file. Only this user can read it, which matters because entries are stored unencrypted.
+    pub(super) fn temp_file(&self) -> io::Result<NamedTempFile> {
+        tempfile::Builder::new().prefix(&self.temp_prefix()).tempfile_in(&self.folder)
+    }
+
+    /// Removes the temporary files and directories that a killed process left.
+    pub(super) fn remove_temp_files(&self) -> io::Result<()> {
+        let prefix = self.temp_prefix();
+        let is_temp = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix));
+        for path in paths_in(&self.folder)?.into_iter().filter(is_temp) {
+            // A leftover is harmless.
+            let _ = std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path));
+        }
+        Ok(())
     }
 }
 
-/// Removes temporary files left by a killed process.
-pub(super) fn remove_temp_files(folder: &Path, name: &str) {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let prefix = temp_file_prefix(name);
-    let leftovers = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
-    leftovers.for_each(|entry| _ = std::fs::remove_file(entry.path()));
-}
-
-/// File name prefix of this node's temporary files.
-pub(super) fn temp_file_prefix(name: &str) -> String {
-    format!(".{name}.unfinished-")
+fn open_locked(folder: &Path, prefix: &str) -> io::Result<Option<File>> {
+    create_folder(folder).map_err(at(folder))?;
+    let path = folder.join(format!("{prefix}.lock"));
+    let file = File::options().read(true).write(true).create(true).truncate(false).open(&path).map_err(at(&path))?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(at(&path)(error)),
+    }
 }
 
 /// Creates a file that only this user can read, because entries are stored unencrypted.
-pub(super) fn create_private(path: &Path) -> std::io::Result<File> {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    options.open(path)
-}
-
-/// Lists the files `<name>.<number>.<extension>`, sorted by number.
-pub(super) fn numbered_files(folder: &Path, name: &str, extension: &str) -> Vec<(u64, PathBuf)> {
-    let number = |path: &Path| {
-        let file = path.file_name()?.to_str()?;
-        file.strip_prefix(name)?.strip_prefix('.')?.strip_suffix(extension)?.strip_suffix('.')?.parse::<u64>().ok()
-    };
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut found: Vec<(u64, PathBuf)> = entries.filter_map(|path| Some((number(&path)?, path))).collect();
-    found.sort();
-    found
-}
-
-pub(super) fn log_numbers(folder: &Path, name: &str) -> Vec<u64> {
-    numbered_files(folder, name, "log").into_iter().map(|(number, _)| number).collect()
-}
-
-/// Removes every log (`.log`) and checkpoint (`.base`) of this node.
-pub(super) fn remove_all(folder: &Path, name: &str) {
-    for (_, path) in numbered_files(folder, name, "log").into_iter().chain(numbered_files(folder, name, "base")) {
-        if let Err(error) = std::fs::remove_file(&path) {
-            tracing::error!(
-                %error, file = %path.display(),
-                "cannot remove an outdated file: delete it before the next start"
-            );
-        }
-    }
+pub(super) fn create_private(path: &Path) -> io::Result<File> {
+    File::options().write(true).create(true).truncate(true).mode(0o600).open(path)
 }

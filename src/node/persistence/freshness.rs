@@ -1,7 +1,7 @@
 //! Decides whether the data recovered from the directory is the node's final state, by comparing it with the node's
 //! lease in the store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,11 +12,9 @@ use crate::coord::{Lease, LeaseState};
 use crate::replica::Follower;
 use crate::types::PartitionId;
 
-/// How long a node may have kept running after it last updated its files, for them still to count as complete. Allows
-/// for the last second before a power failure, and a slow disk.
+/// How long a node may have kept running after it last updated its files, for them still to be used. Allows for the
+/// last second before a power failure.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(2);
-/// A node that kept running for longer than this after it last updated its files has [`Freshness::Outdated`] files.
-const OUTDATED_AFTER: Duration = Duration::from_secs(15);
 /// Heartbeats that may go unrecorded: one in flight, and one that releases the lease.
 const UNRECORDED_HEARTBEATS: u64 = 2;
 
@@ -26,7 +24,7 @@ pub(super) enum Freshness {
     /// The files hold the node's final state, so the node resumes its membership of in-sync sets.
     #[default]
     Complete,
-    /// Other nodes may expect more than the files hold, so their replicas take precedence.
+    /// Some replicas are missing. Other nodes may expect them, so their replicas take precedence.
     Incomplete,
     /// Writes are missing. Using the files could resurrect deleted entries.
     Outdated,
@@ -39,26 +37,26 @@ pub(in crate::node) struct PreviousIncarnation {
     pub(in crate::node) lease: Option<Lease>,
     /// Its start number, as read from the data directory.
     pub(in crate::node) start: Option<u64>,
+    /// An incarnation of this node whose data the ring has declared void, because it ran on a rolled-back store.
+    pub(in crate::node) voided: Option<Uuid>,
 }
 
 impl PreviousIncarnation {
     /// Rates the files that `incarnation` wrote. `heartbeat` is the last lease renewal count recorded in them, if any.
     pub(super) fn freshness(&self, incarnation: Uuid, heartbeat: Option<u64>) -> Freshness {
+        if self.voided == Some(incarnation) {
+            return Freshness::Outdated;
+        }
         let Some(lease) = &self.lease else { return Freshness::Complete };
         if lease.incarnation.id != incarnation {
             // The lease belongs to another incarnation. If that is an earlier one, the store was rolled back and the
             // files stand. A later one makes them outdated, unless it never renewed its lease and so may have ended
-            // before writing anything.
-            let ran_since = self.start.is_some_and(|start| start < lease.incarnation.start) && lease.beat > 0;
+            // before writing anything. Without a start number, assume that it is a later one.
+            let ran_since = self.start.is_none_or(|start| start < lease.incarnation.start) && lease.beat > 0;
             return if ran_since { Freshness::Outdated } else { Freshness::Complete };
         }
-        match heartbeat
-            .map_or(Duration::ZERO, |heartbeat| lease.held_since(heartbeat.saturating_add(UNRECORDED_HEARTBEATS)))
-        {
-            lag if lag <= COMPLETE_WITHIN => Freshness::Complete,
-            lag if lag <= OUTDATED_AFTER => Freshness::Incomplete,
-            _ => Freshness::Outdated,
-        }
+        let lag = heartbeat.map(|heartbeat| lease.held_since(heartbeat.saturating_add(UNRECORDED_HEARTBEATS)));
+        if lag > Some(COMPLETE_WITHIN) { Freshness::Outdated } else { Freshness::Complete }
     }
 
     /// The incarnation presumed to have written files that do not record their writer. The first release wrote such
@@ -76,7 +74,13 @@ pub(super) struct RecoveredState {
     pub(super) followers: BTreeMap<PartitionId, Follower>,
     /// Partitions that may have been partly loaded and must be discarded.
     pub(super) rejected: Vec<PartitionId>,
-    /// The incarnation that wrote the files.
+    /// Partitions whose files are corrupt, incomplete or from another ring.
+    pub(super) damaged: BTreeSet<PartitionId>,
+    /// Whether the logs hold writes, or may do so in a part that cannot be decoded.
+    pub(super) has_logged_writes: bool,
+    /// A last log that was ignored, because a power failure cut off the end of the log before it.
+    pub(super) detached_log: Option<u64>,
+    /// The incarnation that wrote the files. Nil if the writer had not resumed or acquired any.
     pub(super) incarnation: Option<Uuid>,
     /// That incarnation's last recorded lease renewal count.
     pub(super) heartbeat: Option<u64>,
@@ -91,7 +95,7 @@ impl RecoveredState {
         self.freshness = self
             .freshness
             .max(incarnation.map(|incarnation| previous.freshness(incarnation, self.heartbeat)).unwrap_or_default());
-        self.incarnation = incarnation.filter(|_| self.freshness == Freshness::Complete);
+        self.incarnation = incarnation.filter(|id| self.freshness == Freshness::Complete && !id.is_nil());
         match self.freshness {
             Freshness::Complete if count == 0 => {}
             Freshness::Complete => tracing::info!(copies = count, %folder, "loaded replicas from disk"),
@@ -118,19 +122,20 @@ impl RecoveredState {
 
 #[cfg(test)]
 mod tests {
-    use super::Freshness::{Complete, Incomplete, Outdated};
+    use super::Freshness::{Complete, Outdated};
     use super::*;
     use crate::types::Incarnation;
 
     #[test]
-    fn freshness_falls_the_longer_the_node_outlived_its_files() {
+    fn files_are_outdated_if_the_node_outlived_them() {
         let freshness_for = |(start, beat), heartbeat| {
             let incarnation = Incarnation { start, id: Uuid::from_u128(start.into()) };
             let lease = Lease { incarnation, state: LeaseState::Evicted, beat, lease_ms: 3000, resumed: None };
-            PreviousIncarnation { lease: Some(lease), start: Some(5) }.freshness(Uuid::from_u128(5), heartbeat)
+            PreviousIncarnation { lease: Some(lease), start: Some(5), voided: None }
+                .freshness(Uuid::from_u128(5), heartbeat)
         };
-        let same_incarnation = [50, 106, 107, 132, 133].map(|beat| freshness_for((5, beat), Some(100)));
-        assert_eq!(same_incarnation, [Complete, Complete, Incomplete, Incomplete, Outdated]);
+        let same_incarnation = [50, 106, 107].map(|beat| freshness_for((5, beat), Some(100)));
+        assert_eq!(same_incarnation, [Complete, Complete, Outdated]);
         let after_drain = [(4, 900), (5, 900), (6, 0), (6, 1)].map(|lease| freshness_for(lease, None));
         assert_eq!(after_drain, [Complete, Complete, Complete, Outdated]);
     }

@@ -1,26 +1,37 @@
 //! Preserves replicas between incarnations in memory, and between processes in the data directory.
 //!
 //! A drain saves snapshots. With the write-ahead log enabled, every change is logged before it is acknowledged, and
-//! checkpoints let old logs be removed. Outdated files are rejected, because they could resurrect deleted entries.
-//! Start at `data_dir::load`.
+//! checkpoints let old logs be removed. Outdated files are rejected, because they could resurrect deleted entries. No
+//! file is removed until something newer has taken its place: `archive` and `loaded` move the others aside, and
+//! `salvage` reads them for an operator. Start at `data_dir::load`.
 
 mod alert;
+mod archive;
 mod checkpoint;
 pub(super) mod data_dir;
 mod files;
 mod freshness;
+pub(super) mod last_write;
+mod loaded;
 mod replay;
 mod retained;
 mod ring_file;
+#[cfg(feature = "cli")]
+mod salvage;
 mod snapshot;
 mod stamp;
 mod wal;
 
 pub(super) use alert::PersistenceAlert;
-pub(super) use checkpoint::{sync_periodically, write_checkpoints};
+pub(super) use archive::report_unused;
+pub(super) use checkpoint::{write_checkpoints, write_log};
 pub(super) use data_dir::DataDirOptions;
+pub(super) use files::{DataDir, check_writable};
 pub(super) use freshness::PreviousIncarnation;
+pub(super) use loaded::LoadedFiles;
 pub(super) use replay::last_ring;
 pub(super) use retained::{RetainedCell, RetainedReplicas, discard};
 pub(super) use ring_file::RingFile;
+#[cfg(feature = "cli")]
+pub(crate) use salvage::UnusedFiles;
 pub(super) use wal::Wal;

@@ -2,45 +2,103 @@
 //!
 //! Missing data is reported through `Freshness`. Start at `replay`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{BufReader, Read};
+use std::io::{self, BufReader, Read};
 use std::path::Path;
 use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::files::{file_prefix, numbered_files};
+use super::files::{DataFile, FileKind, at, data_files_in, file_prefix};
 use super::freshness::{Freshness, RecoveredState};
-use super::snapshot::{SnapshotDir, boot_id, wall_clock_ms};
+use super::snapshot::{SnapshotReader, boot_id, wall_clock_ms};
 use super::stamp::{Stamp, WalPosition};
 use super::wal::{MAGIC, RECORD_HEAD_BYTES, WalHeader, WalRecord};
 use crate::node::base::{NodeParts, RingShape};
-use crate::replica::{Apply, Bounds, Follower, ReplicatedChange};
+use crate::replica::{Apply, Follower, ReplicatedChange};
 use crate::types::{BootClock, Clock, PartitionId, Time};
 
 /// Hard limit on a record's size. Generous, because a write may exceed its nominal limit.
 const RECORD_BYTES_MAX: usize = 1 << 30;
 const NANOS_PER_MILLI: u64 = 1_000_000;
 
+type LoggedRecord = WalRecord<Vec<ReplicatedChange>>;
+
+/// Why a log cannot be read further.
+enum LogError {
+    /// A failure of the device, which says nothing about the content.
+    Io(io::Error),
+    Corrupt(&'static str),
+}
+
+impl From<io::Error> for LogError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+/// Reads the records of one log.
+struct LogReader(BufReader<File>);
+
+impl LogReader {
+    fn open(path: &Path) -> Result<Self, LogError> {
+        let (mut reader, mut magic) = (Self(BufReader::new(File::open(path)?)), [0; MAGIC.len()]);
+        if reader.fill(&mut magic)? && magic != MAGIC {
+            return Err(LogError::Corrupt("not a write-ahead log, or written in a newer format"));
+        }
+        Ok(reader)
+    }
+
+    /// The next record and its size in the file. Returns `None` at the end, which includes a record torn by a kill.
+    fn next_record(&mut self) -> Result<Option<(LoggedRecord, u64)>, LogError> {
+        let mut head = [0; RECORD_HEAD_BYTES];
+        if !self.fill(&mut head)? {
+            return Ok(None);
+        }
+        let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
+        if length == 0 || length > RECORD_BYTES_MAX {
+            return Err(LogError::Corrupt("invalid record length"));
+        }
+        let mut body = Vec::new();
+        if self.0.by_ref().take(length as u64).read_to_end(&mut body)? < length {
+            return Ok(None);
+        }
+        if xxh3_64(&body).to_le_bytes() != head[4..] {
+            return Err(LogError::Corrupt("record checksum mismatch"));
+        }
+        let record = postcard::from_bytes(&body).map_err(|_| LogError::Corrupt("cannot decode a record"))?;
+        Ok(Some((record, (RECORD_HEAD_BYTES + length) as u64)))
+    }
+
+    /// Fills `buffer`. Returns `false` at the end of the file.
+    fn fill(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
+        match self.0.read_exact(buffer) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+            result => result.map(|()| true),
+        }
+    }
+}
+
 /// The state of a recovery in progress.
 struct Replay<'a> {
-    dir: &'a SnapshotDir<'a>,
-    bounds: Bounds,
+    reader: &'a SnapshotReader<'a>,
+    stamp: Stamp,
+    /// If set, only these partitions are recovered, each as far as its records reach.
+    salvaged: Option<&'a BTreeSet<PartitionId>>,
     /// The replicas recovered so far, each with the position from which log records apply to it.
     replicas: BTreeMap<PartitionId, (Follower, WalPosition)>,
-    /// Partitions of which the service may hold data that must be discarded.
-    rejected: Vec<PartitionId>,
-    /// A replica could not be recovered, so other nodes may expect more than this node has.
-    is_incomplete: bool,
+    /// The result so far. If a replica is `damaged`, other nodes may expect more than this node has.
+    recovered: RecoveredState,
     /// Part of the log is missing, and it is not known which partitions the lost writes concerned.
     has_gap: bool,
-    /// Number of the oldest log present.
+    /// A log ended in a corrupt record, and no header since has shown that nothing after it is needed.
+    ends_corrupt: bool,
+    /// Numbers of the oldest and the newest log present.
     first_log: u64,
+    last_log: u64,
     /// Earlier logs existed, and no record so far says that checkpoints superseded them.
     missing_earlier_logs: bool,
-    /// Position after the last record read.
-    log_end: Option<WalPosition>,
     /// Partitions whose full sync had started, with the position of that record.
     syncing: BTreeMap<PartitionId, WalPosition>,
     /// The last header read, which describes the records that follow it.
@@ -49,159 +107,169 @@ struct Replay<'a> {
     boot: String,
 }
 
-/// Replays the checkpoints and logs in the directory. Returns `None` if there are no logs.
-pub(super) fn replay(dir: &SnapshotDir<'_>, bounds: Bounds, stamp: Stamp) -> Option<RecoveredState> {
-    let name = file_prefix(dir.parts);
-    let logs = numbered_files(dir.folder, &name, "log");
-    let (first_log, _) = *logs.first()?;
-
+/// Replays the checkpoints and logs among `files`. Returns `None` if no log has any content. `salvaged` limits the
+/// replay to some partitions, and retains a replica even if later writes to it are missing. Blocks.
+///
+/// # Errors
+/// If a file cannot be read. A corrupt file is not an error.
+pub(super) fn replay(
+    reader: &SnapshotReader<'_>,
+    files: &[DataFile],
+    stamp: Stamp,
+    salvaged: Option<&BTreeSet<PartitionId>>,
+) -> io::Result<Option<RecoveredState>> {
+    let logs: Vec<&DataFile> = files.iter().filter(|file| file.kind == FileKind::Log).collect();
     let mut replay = Replay {
-        dir,
-        bounds,
+        reader,
+        stamp,
+        salvaged,
         replicas: BTreeMap::new(),
-        rejected: Vec::new(),
-        is_incomplete: false,
+        recovered: RecoveredState::default(),
         has_gap: false,
-        first_log,
+        ends_corrupt: false,
+        first_log: logs.first().map_or(0, |log| log.number),
+        last_log: logs.last().map_or(0, |log| log.number),
         missing_earlier_logs: false,
-        log_end: None,
         syncing: BTreeMap::new(),
         header: None,
         boot: boot_id(),
     };
-    for (number, path) in numbered_files(dir.folder, &name, "base") {
-        replay.load_checkpoint(number, &path);
+    for file in files.iter().filter(|file| file.kind == FileKind::Checkpoint) {
+        replay.load_checkpoint(file)?;
     }
-    for (number, path) in &logs {
-        if let Err(reason) = replay.replay_log(*number, path) {
-            tracing::warn!(
-                what = reason, file = %path.display(),
-                "write-ahead log is corrupt; skipping the rest of the file"
-            );
-            // After a power failure, the last log is expected to end with whatever reached the disk.
-            let lost_power = replay.header.as_ref().is_some_and(|header| header.boot != replay.boot);
-            // A gap in an earlier log is detected from the next log's header.
-            replay.has_gap |= !lost_power && logs.last().is_some_and(|(last, _)| last == number);
+    for log in logs {
+        match replay.replay_log(log) {
+            Ok(()) => {}
+            Err(LogError::Io(error)) => return Err(at(&log.path)(error)),
+            Err(LogError::Corrupt(reason)) => {
+                tracing::warn!(
+                    what = reason, file = %log.path.display(),
+                    "write-ahead log is corrupt; skipping the rest of the file"
+                );
+                // After a power failure, a log is expected to end with whatever reached the disk.
+                replay.ends_corrupt |= !replay.is_from_earlier_boot();
+                replay.recovered.has_logged_writes = true;
+            }
         }
     }
-    Some(replay.finish(stamp))
+    if replay.header.is_none() && !replay.ends_corrupt && salvaged.is_none() {
+        replay.replicas.keys().chain(&replay.recovered.rejected).for_each(|partition| reader.service.clear(*partition));
+        return Ok(None);
+    }
+    Ok(Some(replay.finish()))
 }
 
 /// Reads the ring's identity from the header of the last log. Used after metadata loss when no running node can supply
 /// it.
-pub(in crate::node) fn last_ring(parts: &NodeParts) -> Option<RingShape> {
-    let folder = parts.returning.keep.as_ref()?;
-    let (_, last) = numbered_files(folder, &file_prefix(parts), "log").pop()?;
-    let mut reader = File::open(last).ok()?;
-    let mut head = [0; MAGIC.len() + RECORD_HEAD_BYTES];
-    reader.read_exact(&mut head).ok()?;
-    let length = u32::from_le_bytes(head[MAGIC.len()..][..4].try_into().ok()?);
-    let mut body = Vec::new();
-    reader.take(length.into()).read_to_end(&mut body).ok()?;
-    let WalRecord::<Vec<ReplicatedChange>>::Header(header) = postcard::from_bytes(&body).ok()? else { return None };
-    let WalHeader { ring: nonce, generation, partitions, key_hash, .. } = header;
+pub(in crate::node) async fn last_ring(parts: &NodeParts) -> Option<RingShape> {
+    let (folder, prefix) = (parts.returning.keep.clone()?, file_prefix(parts));
+    let read_header = move || {
+        let files = data_files_in(&folder).ok()?;
+        let mut logs = files.iter().rev().filter(|file| file.kind == FileKind::Log && file.prefix == prefix);
+        logs.find_map(|log| match LogReader::open(&log.path).ok()?.next_record().ok()?? {
+            (WalRecord::Header(header), _) => Some(header),
+            _ => None,
+        })
+    };
+    let WalHeader { ring: nonce, generation, partitions, key_hash, .. } =
+        parts.process.run_blocking(read_header).await.ok()??;
     let matches_settings = (partitions, key_hash) == (parts.partitions, parts.key_hash);
     matches_settings.then_some(RingShape { nonce, generation, partitions, key_hash })
 }
 
 impl Replay<'_> {
-    fn finish(self, stamp: Stamp) -> RecoveredState {
-        // The stamp, kept in the lock file, says how far the logs had been synced. It applies only if the incarnation
-        // that wrote the last log also wrote the stamp.
-        let Self { replicas, rejected, syncing, log_end, .. } = self;
-        let incarnation = self.header.map(|header| header.incarnation);
-        let stamp = Some(stamp).filter(|stamp| Some(stamp.incarnation) == incarnation);
+    fn finish(self) -> RecoveredState {
+        let (stamp, is_foreign) = (self.own_stamp(), !self.is_of_this_ring());
+        let Self { replicas, recovered, syncing, .. } = self;
         // Other nodes may also rely on a replica whose full sync was not yet checkpointed.
         let was_syncing = syncing.iter().any(|(partition, sync_position)| {
             replicas.get(partition).is_none_or(|(_, replay_from)| replay_from < sync_position)
         });
-        let freshness = if self.has_gap || stamp.is_some_and(|stamp| log_end < stamp.synced) {
+        let is_truncated = stamp.is_some_and(|stamp| recovered.log_end < stamp.synced);
+        let was_paused = self.stamp == self.stamp.outdated();
+        let freshness = if self.has_gap || self.ends_corrupt || is_truncated || was_paused || is_foreign {
             Freshness::Outdated
-        } else if self.is_incomplete || self.missing_earlier_logs || was_syncing {
+        } else if !recovered.damaged.is_empty() || self.missing_earlier_logs || was_syncing {
             Freshness::Incomplete
         } else {
             Freshness::Complete
         };
-        let followers = replicas.into_iter().map(|(partition, (follower, _))| (partition, follower)).collect();
         RecoveredState {
-            log_end,
-            followers,
-            rejected,
-            incarnation,
+            followers: replicas.into_iter().map(|(partition, (follower, _))| (partition, follower)).collect(),
+            incarnation: self.header.map(|header| header.incarnation),
             heartbeat: stamp.map(|stamp| stamp.heartbeat),
             freshness,
+            ..recovered
         }
     }
 
-    fn load_checkpoint(&mut self, number: u64, path: &Path) {
-        let Ok(partition) = u16::try_from(number).map(PartitionId::new) else { return };
-        if !self.dir.shape.partitions.contains(partition) {
-            return;
-        }
-        let loaded = File::open(path).map_err(Into::into).and_then(|file| self.dir.read(file, partition, self.bounds));
-        match loaded.map(|loaded| (loaded.follower, loaded.replay_from)) {
-            Ok((_, Some(replay_from))) if replay_from.log < self.first_log => {
+    /// The stamp, which says how far the logs had been synced, if the incarnation of the last header wrote it.
+    fn own_stamp(&self) -> Option<Stamp> {
+        self.header.as_ref().filter(|header| header.incarnation == self.stamp.incarnation).map(|_| self.stamp)
+    }
+
+    fn is_from_earlier_boot(&self) -> bool {
+        self.header.as_ref().is_some_and(|header| header.boot != self.boot)
+    }
+
+    fn is_wanted(&self, partition: PartitionId) -> bool {
+        self.salvaged.is_none_or(|partitions| partitions.contains(&partition))
+    }
+
+    fn load_checkpoint(&mut self, file: &DataFile) -> io::Result<()> {
+        let Some(partition) = file.partition().filter(|partition| self.is_wanted(*partition)) else { return Ok(()) };
+        match self.reader.load(file, partition)?.map(|loaded| (loaded.follower, loaded.replay_from)) {
+            Some((_, Some(replay_from))) if replay_from.log < self.first_log && self.salvaged.is_none() => {
                 tracing::warn!(
-                    %partition, file = %path.display(),
+                    %partition, file = %file.path.display(),
                     "snapshot ignored: the write-ahead log that follows it is missing"
                 );
-                self.is_incomplete = true;
-                self.rejected.push(partition);
+                self.reject_as_damaged(partition);
             }
-            Ok((follower, Some(replay_from))) => _ = self.replicas.insert(partition, (follower, replay_from)),
-            Ok((_, None)) => self.rejected.push(partition),
-            Err(error) => {
-                tracing::warn!(
-                    %partition, %error, file = %path.display(),
-                    "snapshot ignored: the replica needs a full sync"
-                );
-                self.is_incomplete = true;
-                self.rejected.push(partition);
-            }
-        }
-    }
-
-    /// Applies one log's records up to the first corrupt one. A torn last record is not an error.
-    fn replay_log(&mut self, number: u64, path: &Path) -> Result<(), &'static str> {
-        let mut reader = BufReader::new(File::open(path).map_err(|_| "cannot read the file")?);
-        let mut magic = [0; MAGIC.len()];
-        if read_exact_or_eof(&mut reader, &mut magic)? && magic != MAGIC {
-            return Err("not a write-ahead log, or written in a newer format");
-        }
-        let mut log_position = WalPosition { log: number, bytes: MAGIC.len() as u64 };
-        let mut head = [0; RECORD_HEAD_BYTES];
-        while read_exact_or_eof(&mut reader, &mut head)? {
-            let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
-            if length == 0 || length > RECORD_BYTES_MAX {
-                return Err("invalid record length");
-            }
-            let mut body = Vec::new();
-            let bytes_read =
-                reader.by_ref().take(length as u64).read_to_end(&mut body).map_err(|_| "cannot read the file")?;
-            if bytes_read < length {
-                return Ok(());
-            }
-            if xxh3_64(&body).to_le_bytes() != head[4..] {
-                return Err("record checksum mismatch");
-            }
-            self.apply_record(log_position, postcard::from_bytes(&body).map_err(|_| "cannot decode a record")?);
-            log_position.bytes += (RECORD_HEAD_BYTES + length) as u64;
-            self.log_end = Some(log_position);
+            Some((follower, Some(replay_from))) => _ = self.replicas.insert(partition, (follower, replay_from)),
+            _ => self.reject_as_damaged(partition),
         }
         Ok(())
     }
 
-    fn apply_record(&mut self, log_position: WalPosition, record: WalRecord<Vec<ReplicatedChange>>) {
+    /// Applies one log's records up to the first corrupt one. A torn last record is not an error.
+    fn replay_log(&mut self, log: &DataFile) -> Result<(), LogError> {
+        let mut reader = LogReader::open(&log.path)?;
+        let mut log_position = WalPosition { log: log.number, bytes: MAGIC.len() as u64 };
+        while let Some((record, bytes)) = reader.next_record()? {
+            if matches!(&record, WalRecord::Header(header) if self.is_detached(log.number, header)) {
+                self.recovered.detached_log = Some(log.number);
+                break;
+            }
+            self.apply_record(log_position, record);
+            log_position.bytes += bytes;
+            self.recovered.log_end = Some(log_position);
+        }
+        Ok(())
+    }
+
+    /// Whether the power failed after this log was begun, but before the end of the previous log was synced. The data
+    /// then ends with the previous log, as it would have without the new one.
+    fn is_detached(&self, log: u64, header: &WalHeader) -> bool {
+        let log_end = self.recovered.log_end;
+        let was_unsynced = self.own_stamp().is_some_and(|stamp| stamp.synced.is_some() && stamp.synced <= log_end);
+        let was_cut_off = header.previous_end.zip(log_end).is_some_and(|(due, end)| due.log == end.log && end < due);
+        log == self.last_log && was_cut_off && was_unsynced && self.is_from_earlier_boot()
+    }
+
+    fn apply_record(&mut self, log_position: WalPosition, record: LoggedRecord) {
+        self.recovered.has_logged_writes |= matches!(record, WalRecord::Changes { .. });
         match record {
             WalRecord::Header(header) => {
-                let is_contiguous = header.previous_end.is_none() || header.previous_end == self.log_end;
+                let is_contiguous = header.previous_end.is_none() || header.previous_end == self.recovered.log_end;
                 // A header without `previous_end` says that no earlier log is needed, which clears the flag.
-                self.missing_earlier_logs = if log_position.log == self.first_log {
+                self.missing_earlier_logs = if self.header.is_none() {
                     !is_contiguous
                 } else {
                     self.missing_earlier_logs && header.previous_end.is_some()
                 };
                 self.has_gap |= log_position.log > self.first_log && !is_contiguous;
+                self.ends_corrupt &= !is_contiguous;
                 self.header = Some(header);
             }
             _ if !self.is_of_this_ring() => {}
@@ -224,22 +292,29 @@ impl Replay<'_> {
                 }
             }
             WalRecord::Empty { partition, promised, at: version } => {
-                if self.replicas.get(&partition).is_none_or(|(_, replay_from)| *replay_from <= log_position) {
-                    self.dir.parts.service.clear(partition);
-                    self.replicas.insert(partition, (Follower::restored(promised, version, self.bounds), log_position));
+                let is_newer =
+                    self.replicas.get(&partition).is_none_or(|(_, replay_from)| *replay_from <= log_position);
+                if is_newer && self.is_wanted(partition) {
+                    self.reader.service.clear(partition);
+                    let follower = Follower::restored(promised, version, self.reader.bounds);
+                    self.replicas.insert(partition, (follower, log_position));
                 }
             }
         }
     }
 
     fn is_of_this_ring(&self) -> bool {
-        let shape = self.dir.shape;
-        self.header.as_ref().is_some_and(|header| header.ring == shape.nonce && header.generation <= shape.generation)
+        self.header.as_ref().is_some_and(|header| self.reader.accepts(header.ring, header.generation))
     }
 
     fn reject(&mut self, partition: PartitionId) {
         self.replicas.remove(&partition);
-        self.rejected.push(partition);
+        self.recovered.rejected.push(partition);
+    }
+
+    fn reject_as_damaged(&mut self, partition: PartitionId) {
+        self.recovered.damaged.insert(partition);
+        self.reject(partition);
     }
 
     fn apply_changes(&mut self, log_position: WalPosition, partition: PartitionId, mut changes: Vec<ReplicatedChange>) {
@@ -254,15 +329,14 @@ impl Replay<'_> {
         let Some(last) = changes.last().map(|change| change.version) else { return };
         follower.promise(last.epoch);
         let apply = follower.fetched(replica_version, changes);
-        let service = &self.dir.parts.service;
+        let service = self.reader.service;
         let applied = apply.into_iter().all(|apply| match apply {
             Apply::Changes(changes) => service.copy_changes(partition, &changes).is_ok(),
             Apply::Clear | Apply::Chunk { .. } => false,
         });
-        if !applied || follower.at() != Some(last) {
+        if (!applied || follower.at() != Some(last)) && self.salvaged.is_none() {
             tracing::warn!(%partition, "a write is missing from the write-ahead log: the replica needs a full sync");
-            self.is_incomplete = true;
-            self.reject(partition);
+            self.reject_as_damaged(partition);
         }
     }
 
@@ -281,14 +355,5 @@ impl Replay<'_> {
             header.wall_ms + distance_from_header_ms
         };
         BootClock.now() - Duration::from_millis(wall_clock_ms().saturating_sub(wall_ms))
-    }
-}
-
-/// Fills `buffer`. Returns `false` at end of file, which includes a record torn by a kill.
-fn read_exact_or_eof(reader: &mut impl Read, buffer: &mut [u8]) -> Result<bool, &'static str> {
-    match reader.read_exact(buffer) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),
-        Err(_) => Err("cannot read the file"),
     }
 }

@@ -15,7 +15,7 @@ use uuid::Uuid;
 use crate::node::base::RingShape;
 use crate::replica::Follower;
 use crate::service::Service;
-use crate::types::PartitionId;
+use crate::types::{PartitionId, Version};
 
 /// Replicas retained between two incarnations, or loaded from the previous process's files.
 #[derive(Default)]
@@ -55,6 +55,11 @@ impl RetainedReplicas {
     /// The partitions that have a replica.
     pub(in crate::node) fn partitions(&self) -> BTreeSet<PartitionId> {
         self.followers.keys().copied().collect()
+    }
+
+    /// The version of each replica's last write.
+    pub(in crate::node) fn versions(&self) -> BTreeMap<PartitionId, Version> {
+        self.followers.iter().filter_map(|(partition, follower)| Some((*partition, follower.at()?))).collect()
     }
 
     /// Sets the partitions whose data cannot be resumed and must be freed.

@@ -6,12 +6,13 @@
 //! `<ring>.<node>.ring`: `NRRG`, `1`; the little-endian XXH3-64 of the rest; the JSON of a [`RingFile`].
 
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::files::temp_file_prefix;
+use super::alert::PersistenceAlert;
+use super::files::{DataDir, at, if_present};
 use crate::coord::{Meta, Revision};
 use crate::node::base::NodeParts;
 use crate::ring::{MetadataBackup, PreviousMembership};
@@ -32,20 +33,19 @@ pub(in crate::node) struct RingFile {
 }
 
 impl RingFile {
-    /// Returns `None` if the node does not persist replicas.
-    pub(in crate::node) fn path(parts: &NodeParts) -> Option<PathBuf> {
-        let folder = parts.returning.keep.as_ref().filter(|_| parts.service.replicates())?;
-        Some(folder.join(format!("{}.{}.ring", parts.ring, parts.node)))
+    pub(super) fn path(dir: &DataDir) -> PathBuf {
+        dir.path("ring")
     }
 
-    /// Reads the previous process's file, if it is intact and has the same partition count and key hash.
-    pub(in crate::node) fn read(parts: &NodeParts) -> Option<Self> {
-        let path = Self::path(parts)?;
-        let file = Self::decode(&std::fs::read(&path).ok()?);
+    /// Reads the previous process's file, if it is intact and has the same partition count and key hash. Blocks.
+    pub(in crate::node) fn read(dir: &DataDir, parts: &NodeParts) -> io::Result<Option<Self>> {
+        let path = Self::path(dir);
+        let Some(bytes) = if_present(std::fs::read(&path)).map_err(at(&path))? else { return Ok(None) };
+        let file = Self::decode(&bytes);
         if file.is_none() {
             tracing::warn!(file = %path.display(), "ring metadata file ignored: it is corrupt or has a newer format");
         }
-        file.filter(|file| (file.meta.partitions, file.meta.key_hash) == (parts.partitions, parts.key_hash))
+        Ok(file.filter(|file| (file.meta.partitions, file.meta.key_hash) == (parts.partitions, parts.key_hash)))
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
@@ -58,15 +58,17 @@ impl RingFile {
         Ok([&MAGIC[..], &xxh3_64(&json).to_le_bytes(), &json].concat())
     }
 
-    /// Replaces the file atomically.
-    pub(in crate::node) fn write(&self, path: &Path) -> io::Result<()> {
-        let (folder, name) = path.parent().zip(path.file_stem()).ok_or(io::ErrorKind::InvalidInput)?;
-        let mut file =
-            tempfile::Builder::new().prefix(&temp_file_prefix(&name.to_string_lossy())).tempfile_in(folder)?;
-        file.write_all(&self.encode()?)?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        std::fs::File::open(folder)?.sync_all()
+    /// Replaces the file atomically, and returns whether that succeeded. A failure raises the alert. Blocks.
+    pub(in crate::node) fn write(&self, dir: &DataDir, alert: &PersistenceAlert) -> bool {
+        let path = Self::path(dir);
+        let write = || {
+            let mut file = dir.temp_file()?;
+            file.write_all(&self.encode()?)?;
+            file.as_file().sync_all()?;
+            file.persist(&path)?;
+            dir.sync()
+        };
+        write().inspect_err(|error| alert.set(&path, error)).is_ok()
     }
 }
 

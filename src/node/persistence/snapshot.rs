@@ -1,8 +1,8 @@
 //! Snapshot files, which carry replicas from a drained node to its next process.
 //!
-//! Each replica in [`RetainedReplicas`] is written to a temporary file, synced and renamed. The next start reads,
-//! verifies and removes the files. A file that is corrupt or belongs to another ring is rejected, and the replica needs
-//! a full sync. Start at `SnapshotDir::write_all` and `SnapshotDir::read_all`.
+//! Each replica in [`RetainedReplicas`] is written to a temporary file, synced and renamed. The next start reads
+//! and verifies the files. A file that is corrupt or belongs to another ring is rejected, and the replica needs a full
+//! sync. Start at `SnapshotWriter::write_all` and `SnapshotReader::read_all`.
 //!
 //! # Format 1
 //!
@@ -16,30 +16,33 @@
 //! A file's age is measured with this machine's clocks only: the boot clock within one boot, and otherwise the wall
 //! clock.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read as _, Write};
-use std::path::{Path, PathBuf};
+use std::io::{self, BufReader, BufWriter, Write};
+use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
 use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::files::{file_prefix, temp_file_prefix};
+use super::files::{DataDir, DataFile, FileKind, at};
 use super::freshness::RecoveredState;
 use super::retained::RetainedReplicas;
 use super::stamp::WalPosition;
 use crate::node::base::{NodeParts, RingShape};
 use crate::replica::{Bounds, Follower};
+use crate::service::Service;
 use crate::types::{BootClock, Clock, Epoch, Generation, PartitionId, Time, Version};
 
 const MAGIC: [u8; 5] = *b"NRCP\x01";
 const CHUNK_BYTES: usize = 1024 * 1024;
 /// Hard limit on a chunk's size. Generous, because a large entry can exceed the nominal chunk size.
 const CHUNK_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Limits on the total size of the snapshots and the time to write them, because shutdown must be quick.
+/// Limits on the total size of the snapshots and the time to write them, because shutdown must be quick. They do
+/// not apply to a partition's last replica.
 const SNAPSHOT_BYTES_MAX: u64 = 4_000_000_000;
 const SAVE_TIME_LIMIT: Duration = Duration::from_secs(20);
 
@@ -131,9 +134,13 @@ impl<T: Write> Hashed<T> {
 }
 
 impl<T: io::Read> Hashed<T> {
+    /// An error other than the end of the file is a failure of the device, and says nothing about the content.
     fn read_bytes(&mut self, length: usize) -> Result<Vec<u8>, FileError> {
         let mut bytes = vec![0; length];
-        self.inner.read_exact(&mut bytes).map_err(|_| FileError::Corrupt("unexpected end of file"))?;
+        self.inner.read_exact(&mut bytes).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => FileError::Corrupt("unexpected end of file"),
+            _ => FileError::Io(error),
+        })?;
         self.hash.update(&bytes);
         Ok(bytes)
     }
@@ -148,40 +155,47 @@ impl<T: io::Read> Hashed<T> {
     }
 }
 
-/// A node's data directory, with the context needed to read and write its snapshots.
-pub(super) struct SnapshotDir<'a> {
+/// Writes a node's replicas to files. All methods block.
+pub(super) struct SnapshotWriter<'a> {
     /// The incarnation recorded as the writer.
     pub(super) incarnation: Uuid,
-    pub(super) folder: &'a Path,
+    pub(super) dir: &'a DataDir,
     pub(super) parts: &'a NodeParts,
     pub(super) shape: &'a RingShape,
 }
 
-impl SnapshotDir<'_> {
-    pub(super) fn snapshot_path(&self, partition: PartitionId) -> PathBuf {
-        self.folder.join(format!("{}.{}.{partition}.copy", self.parts.ring, self.parts.node))
-    }
+/// The maximum size of a snapshot, and the time by which it must be written.
+#[derive(Clone, Copy)]
+pub(super) struct SnapshotLimits {
+    max_bytes: u64,
+    deadline: Time,
+}
 
-    /// Writes a checkpoint, without a size or time limit, and returns its size. Concurrent writes are covered by the
-    /// log.
-    pub(super) fn write_checkpoint(&self, partition: PartitionId, meta: SnapshotMeta) -> Result<u64, FileError> {
-        let path = self.folder.join(format!("{}.{}.{partition}.base", self.parts.ring, self.parts.node));
-        let no_deadline = Time::from_nanos(u64::MAX);
-        self.write(partition, &meta, &path, u64::MAX, no_deadline)
-    }
+/// A complete, synced snapshot under a temporary name. Dropping it removes the file.
+pub(super) struct StagedSnapshot {
+    file: NamedTempFile,
+    /// The size without the checksum.
+    bytes: u64,
+}
 
-    /// Writes one snapshot file atomically, and returns its size without the checksum. Writes nothing and returns zero
-    /// if the service has no data to offer for the partition.
-    fn write(
+impl StagedSnapshot {
+    /// Gives the file its name, replacing any older file, and returns its size. The caller must sync the directory.
+    pub(super) fn commit(self, dir: &DataDir, kind: FileKind, partition: PartitionId) -> io::Result<u64> {
+        self.file.persist(dir.numbered_path(kind, partition.get().into()))?;
+        Ok(self.bytes)
+    }
+}
+
+impl SnapshotWriter<'_> {
+    /// Writes one replica. Returns `None` if the service has no data to offer for the partition.
+    pub(super) fn stage(
         &self,
         partition: PartitionId,
         meta: &SnapshotMeta,
-        path: &Path,
-        max_bytes: u64,
-        deadline: Time,
-    ) -> Result<u64, FileError> {
+        limits: Option<SnapshotLimits>,
+    ) -> Result<Option<StagedSnapshot>, FileError> {
         let SnapshotMeta { promised, at, replay_from } = *meta;
-        let Some(chunks) = self.parts.service.copy_chunks(partition, CHUNK_BYTES) else { return Ok(0) };
+        let Some(chunks) = self.parts.service.copy_chunks(partition, CHUNK_BYTES) else { return Ok(None) };
         let RingShape { nonce: ring, generation, .. } = *self.shape;
         let head = SnapshotHeader { ring, generation, partition, promised, at, written_ms: wall_clock_ms() };
         let origin = SnapshotOrigin { incarnation: self.incarnation, boot: boot_id(), since_boot_ms: since_boot_ms() };
@@ -191,9 +205,7 @@ impl SnapshotDir<'_> {
             None => Ok(head),
         });
         let head = encoded.map_err(|_| FileError::Corrupt("cannot encode the header"))?;
-        // A temporary file is readable only by this user, which matters because entries are stored unencrypted.
-        let prefix = temp_file_prefix(&file_prefix(self.parts));
-        let mut file = tempfile::Builder::new().prefix(&prefix).tempfile_in(self.folder)?;
+        let mut file = self.dir.temp_file()?;
         let mut writer = Hashed::new(BufWriter::new(file.as_file_mut()));
         writer.write_bytes(&MAGIC)?;
         writer.write_sized(&head)?;
@@ -203,7 +215,8 @@ impl SnapshotDir<'_> {
             if !chunk.is_empty() {
                 writer.write_sized(&chunk)?;
             }
-            if writer.bytes > max_bytes || self.parts.clock.now() > deadline {
+            if limits.is_some_and(|limits| writer.bytes > limits.max_bytes || self.parts.clock.now() > limits.deadline)
+            {
                 return Err(FileError::LimitExceeded);
             }
         }
@@ -213,35 +226,79 @@ impl SnapshotDir<'_> {
         writer.inner.flush()?;
         drop(writer);
         file.as_file().sync_all()?;
-        file.persist(path).map_err(|error| error.error)?;
-        Ok(bytes)
+        Ok(Some(StagedSnapshot { file, bytes }))
     }
 
-    /// Saves every complete replica, within the limits on size and time. Failures are logged.
-    pub(super) fn write_all(&self, retained: &RetainedReplicas) {
+    /// Saves every complete replica, and returns the partitions for which that failed. The `last_replicas`, which no
+    /// running node holds, come first.
+    pub(super) fn write_all(
+        &self,
+        retained: &RetainedReplicas,
+        last_replicas: &BTreeSet<PartitionId>,
+    ) -> BTreeSet<PartitionId> {
         let started_at = self.parts.clock.now();
-        let (deadline, mut bytes, mut count) = (started_at + SAVE_TIME_LIMIT, 0, 0_usize);
-        for (partition, follower) in &retained.followers {
+        let (mut bytes, mut count, mut unsaved) = (0, 0_usize, BTreeSet::new());
+        let mut followers: Vec<_> = retained.followers.iter().collect();
+        followers.sort_by_key(|(partition, _)| !last_replicas.contains(partition));
+        for (&partition, follower) in followers {
             let Some(at) = follower.at() else { continue };
             let meta = SnapshotMeta { promised: follower.promised(), at, replay_from: None };
-            let max_bytes = SNAPSHOT_BYTES_MAX.saturating_sub(bytes);
-            match self.write(*partition, &meta, &self.snapshot_path(*partition), max_bytes, deadline) {
-                Ok(0) => {}
-                Ok(file_bytes) => (bytes, count) = (bytes + file_bytes, count + 1),
-                Err(error) => tracing::warn!(
-                    %partition, %error,
-                    "failed to save the replica to disk; it will not be available after a restart"
-                ),
+            let (max_bytes, deadline) = (SNAPSHOT_BYTES_MAX.saturating_sub(bytes), started_at + SAVE_TIME_LIMIT);
+            let limits = (!last_replicas.contains(&partition)).then_some(SnapshotLimits { max_bytes, deadline });
+            let commit = |staged: StagedSnapshot| staged.commit(self.dir, FileKind::Snapshot, partition);
+            match self.stage(partition, &meta, limits).and_then(|staged| Ok(staged.map(commit).transpose()?)) {
+                Ok(None) => {}
+                Ok(Some(file_bytes)) => (bytes, count) = (bytes + file_bytes, count + 1),
+                Err(error) => {
+                    tracing::warn!(
+                        %partition, %error,
+                        "failed to save the replica to disk; it will not be available after a restart"
+                    );
+                    unsaved.insert(partition);
+                }
             }
         }
-        // Sync the directory so that the file names survive a power failure. If this fails, the cost is a full sync.
-        let _ = File::open(self.folder).and_then(|folder| folder.sync_all());
+        if let Err(error) = self.dir.sync() {
+            tracing::warn!(%error, "failed to sync the data directory; the replicas may not survive a power failure");
+            return retained.partitions();
+        }
         let took = self.parts.clock.now().since(started_at);
-        tracing::info!(copies = count, bytes, ?took, folder = %self.folder.display(), "saved replicas to disk");
+        tracing::info!(copies = count, bytes, ?took, folder = %self.dir.folder.display(), "saved replicas to disk");
+        unsaved
+    }
+}
+
+/// Loads replicas from files into a service. All methods block.
+pub(super) struct SnapshotReader<'a> {
+    pub(super) service: &'a dyn Service,
+    /// The ring that the files must belong to. `None` accepts any.
+    pub(super) shape: Option<&'a RingShape>,
+    pub(super) bounds: Bounds,
+}
+
+impl SnapshotReader<'_> {
+    /// Whether data of this ring and generation may be used.
+    pub(super) fn accepts(&self, ring: Uuid, generation: Generation) -> bool {
+        self.shape.is_none_or(|shape| ring == shape.nonce && generation <= shape.generation)
     }
 
-    /// Loads one snapshot into the service. After an error the service may hold part of it, which must be discarded.
-    pub(super) fn read(&self, file: File, partition: PartitionId, bounds: Bounds) -> Result<LoadedSnapshot, FileError> {
+    /// Loads one file. Returns `None`, and logs why, if its content is unusable. After that or an error, the service
+    /// may hold part of the replica, which must be discarded.
+    pub(super) fn load(&self, file: &DataFile, partition: PartitionId) -> io::Result<Option<LoadedSnapshot>> {
+        match File::open(&file.path).map_err(FileError::Io).and_then(|opened| self.read(opened, partition)) {
+            Ok(loaded) => Ok(Some(loaded)),
+            Err(FileError::Io(error)) => Err(at(&file.path)(error)),
+            Err(error) => {
+                tracing::warn!(
+                    %partition, %error, file = %file.path.display(),
+                    "snapshot ignored: the replica needs a full sync"
+                );
+                Ok(None)
+            }
+        }
+    }
+
+    fn read(&self, file: impl io::Read, partition: PartitionId) -> Result<LoadedSnapshot, FileError> {
         let mut reader = Hashed::new(BufReader::new(file));
         match reader.read_bytes(MAGIC.len())?[..] {
             ref magic if *magic == MAGIC => {}
@@ -254,52 +311,43 @@ impl SnapshotDir<'_> {
         let origin = postcard::take_from_bytes::<SnapshotOrigin>(rest).ok();
         let replay_from = origin.as_ref().and_then(|(_, rest)| postcard::from_bytes(rest).ok());
         let origin = origin.map(|(origin, _)| origin);
-        if (head.ring, head.partition) != (self.shape.nonce, partition) || head.generation > self.shape.generation {
+        if head.partition != partition || !self.accepts(head.ring, head.generation) {
             return Err(FileError::Foreign);
         }
-        let (service, age) = (&*self.parts.service, snapshot_age(&head, origin.as_ref()));
-        service.clear(partition);
+        let age = snapshot_age(&head, origin.as_ref());
+        self.service.clear(partition);
         loop {
             let chunk = reader.read_sized()?;
             if chunk.is_empty() {
                 break;
             }
-            service.copy_chunk(partition, Bytes::from(chunk), age).map_err(FileError::Rejected)?;
+            self.service.copy_chunk(partition, Bytes::from(chunk), age).map_err(FileError::Rejected)?;
         }
-        let (computed, mut stored) = (reader.hash.digest().to_le_bytes(), [0; 8]);
-        reader.inner.read_exact(&mut stored).map_err(|_| FileError::Corrupt("unexpected end of file"))?;
-        if computed != stored {
+        let computed = reader.hash.digest().to_le_bytes();
+        if reader.read_bytes(computed.len())? != computed {
             return Err(FileError::Corrupt("checksum mismatch"));
         }
-        let follower = Follower::restored(head.promised, head.at, bounds);
+        let follower = Follower::restored(head.promised, head.at, self.bounds);
         Ok(LoadedSnapshot { follower, incarnation: origin.map(|origin| origin.incarnation), replay_from })
     }
 
-    /// Loads and removes the snapshots that a drain saved.
-    pub(super) fn read_all(&self, bounds: Bounds) -> RecoveredState {
-        let (mut followers, mut rejected, mut incarnation) = (BTreeMap::new(), Vec::new(), None);
-        for partition in self.shape.partitions.ids() {
-            let path = self.snapshot_path(partition);
-            let Ok(file) = File::open(&path) else { continue };
-            match self.read(file, partition, bounds) {
-                Ok(LoadedSnapshot { follower, incarnation: writer, .. }) => {
-                    incarnation = writer.or(incarnation);
-                    followers.insert(partition, follower);
+    /// Loads those of `files` that a drain saved.
+    pub(super) fn read_all(&self, files: &[DataFile]) -> io::Result<RecoveredState> {
+        let mut recovered = RecoveredState::default();
+        for file in files.iter().filter(|file| file.kind == FileKind::Snapshot) {
+            let Some(partition) = file.partition() else { continue };
+            match self.load(file, partition)? {
+                Some(LoadedSnapshot { follower, incarnation, .. }) => {
+                    recovered.incarnation = incarnation.or(recovered.incarnation);
+                    recovered.followers.insert(partition, follower);
                 }
-                Err(error) => {
-                    tracing::warn!(
-                        %partition, %error, file = %path.display(),
-                        "snapshot ignored: the replica needs a full sync"
-                    );
-                    rejected.push(partition);
+                None => {
+                    recovered.rejected.push(partition);
+                    recovered.damaged.insert(partition);
                 }
-            }
-            // Remove the file whether or not it loaded: it becomes stale once the node runs.
-            if let Err(error) = std::fs::remove_file(&path) {
-                tracing::warn!(%error, file = %path.display(), "cannot remove a snapshot file");
             }
         }
-        RecoveredState { followers, rejected, incarnation, ..RecoveredState::default() }
+        Ok(recovered)
     }
 }
 
@@ -313,9 +361,11 @@ fn snapshot_age(head: &SnapshotHeader, origin: Option<&SnapshotOrigin>) -> Durat
     })
 }
 
-/// The Linux boot ID, or an empty string on other platforms.
+/// The Linux boot ID, or an empty string on other platforms. Read once, because no descriptor may be free later.
 pub(super) fn boot_id() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned()).unwrap_or_default()
+    static ID: LazyLock<String> =
+        LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
+    ID.trim().to_owned()
 }
 
 /// Milliseconds on the boot clock, which is never stepped but restarts at each boot.
@@ -339,7 +389,7 @@ mod tests {
     use crate::node::base::replica_bounds;
     use crate::ring::Timing;
     use crate::rpc::mem::MemSwitch;
-    use crate::service::{BoxError, CopyChunks, Grant, Release, Request, Service, ServiceError};
+    use crate::service::{BoxError, CopyChunks, Grant, Release, Request, ServiceError};
     use crate::types::{ManualClock, NodeName, PartitionCount, Process, RandomSource, RingName};
 
     const PARTITION: PartitionId = PartitionId::new(0);
@@ -413,12 +463,12 @@ mod tests {
             partitions: parts.partitions,
             key_hash: parts.key_hash,
         });
-        let dir = |shape| SnapshotDir { incarnation: Uuid::nil(), folder: folder.path(), parts: &parts, shape };
+        let dir = DataDir::try_lock(&parts, folder.path())?.unwrap();
+        let writer = SnapshotWriter { incarnation: Uuid::nil(), dir: &dir, parts: &parts, shape: &saved };
         let meta = SnapshotMeta { promised: Epoch::new(1), at: Version::default(), replay_from: None };
-        let path = dir(&saved).snapshot_path(PARTITION);
-        dir(&saved).write(PARTITION, &meta, &path, u64::MAX, Time::from_nanos(u64::MAX))?;
+        let staged = writer.stage(PARTITION, &meta, None)?.unwrap();
         let bounds = replica_bounds(&parts.timing, Duration::ZERO, 65_536, parts.partitions);
-        dir(&current).read(File::open(path)?, PARTITION, bounds)?;
+        SnapshotReader { service: &*service, shape: Some(&current), bounds }.read(staged.file.reopen()?, PARTITION)?;
         Ok(service.0.lock().unwrap().clone())
     }
 

@@ -42,11 +42,20 @@ pub(super) struct Stamp {
 }
 
 impl Stamp {
-    pub(super) fn read(file: &File) -> Option<Self> {
+    /// Marks all logs as outdated, whichever incarnation wrote them.
+    pub(super) fn outdated(self) -> Self {
+        Self { synced: Some(WalPosition::NEVER), ..self }
+    }
+
+    /// Returns `None` if the file holds no intact stamp.
+    pub(super) fn read(file: &File) -> io::Result<Option<Self>> {
         let mut bytes = [0; CHECKSUM_BYTES + BODY_BYTES];
-        file.read_exact_at(&mut bytes, 0).ok()?;
+        match file.read_exact_at(&mut bytes, 0) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+            result => result?,
+        }
         let (checksum, body) = bytes.split_at(CHECKSUM_BYTES);
-        (xxh3_64(body).to_le_bytes() == checksum).then(|| postcard::from_bytes(body).ok())?
+        Ok(postcard::from_bytes(body).ok().filter(|_| xxh3_64(body).to_le_bytes() == checksum))
     }
 
     /// Overwrites in place, which works even if the disk is full or no new file can be created.
@@ -65,11 +74,11 @@ mod tests {
     #[test]
     fn largest_stamp_round_trips_and_empty_or_corrupt_stamp_is_ignored() {
         let file = tempfile::tempfile().unwrap();
-        assert_eq!(Stamp::read(&file), None);
+        assert_eq!(Stamp::read(&file).unwrap(), None);
         let stamp = Stamp { incarnation: Uuid::max(), heartbeat: u64::MAX, synced: Some(WalPosition::NEVER) };
         stamp.write(&file).unwrap();
-        assert_eq!(Stamp::read(&file), Some(stamp));
+        assert_eq!(Stamp::read(&file).unwrap(), Some(stamp));
         file.write_all_at(&[1], 12).unwrap();
-        assert_eq!(Stamp::read(&file), None);
+        assert_eq!(Stamp::read(&file).unwrap(), None);
     }
 }

@@ -1,8 +1,14 @@
 //! Write-ahead log (`--snapshot-interval`), from which a killed node recovers its replicas.
 //!
 //! Every change to a replica is logged before it is acknowledged. All partitions share one log. Each partition is
-//! checkpointed periodically, and logs that precede all checkpoints are removed. Start at `Wal::begin` and
-//! `Wal::log_changes`.
+//! checkpointed periodically, and logs that precede all checkpoints are removed. Start at `Wal::log_changes` and
+//! `Wal::flush`.
+//!
+//! Runtime threads only queue records. A blocking thread writes them, and an acknowledgement waits for that through
+//! `Wal::written`. The mutex that both sides take is never held during I/O.
+//!
+//! If the log cannot be written, it is *paused*: the files stay, but are marked as outdated until a round of
+//! checkpoints has replaced them all.
 //!
 //! # Format 1
 //!
@@ -15,19 +21,21 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::io::{self, Write};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::PersistenceAlert;
-use super::files::{create_private, file_prefix, lock_with_retry, log_numbers, remove_all, remove_temp_files};
+use super::files::{DataDir, FileKind, at, create_private};
 use super::snapshot::{boot_id, since_boot_ms, wall_clock_ms};
 use super::stamp::{Stamp, WalPosition};
-use crate::node::base::{NodeParts, RingShape};
+use crate::node::base::RingShape;
 use crate::replica::ReplicatedChange;
 use crate::types::{Epoch, Generation, KeyHash, PartitionCount, PartitionId, Throttle, Version};
 
@@ -38,6 +46,9 @@ pub(super) const RECORD_HEAD_BYTES: usize = 12;
 const WARNING_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 /// Drift between the wall clock and the boot clock beyond which the wall clock counts as stepped.
 const CLOCK_STEP_MS: u64 = 1000;
+/// Size of the queued records at which the log is paused. Each writer waits for its record, so the queue grows this far
+/// only if the disk stalls.
+const QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// A log record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +87,12 @@ pub(super) struct WalHeader {
 }
 
 impl WalHeader {
+    fn new(shape: &RingShape, incarnation: Uuid) -> Self {
+        let RingShape { nonce: ring, generation, partitions, key_hash } = *shape;
+        let (boot, since_boot_ms, wall_ms, previous_end) = (boot_id(), since_boot_ms(), wall_clock_ms(), None);
+        Self { ring, generation, partitions, key_hash, incarnation, boot, since_boot_ms, wall_ms, previous_end }
+    }
+
     /// Whether the offset between the wall clock and the boot clock has changed since this header.
     fn has_clock_stepped(&self, since_boot_ms: u64, wall_ms: u64) -> bool {
         (self.wall_ms + since_boot_ms).abs_diff(wall_ms + self.since_boot_ms) > CLOCK_STEP_MS
@@ -85,149 +102,105 @@ impl WalHeader {
 /// The write-ahead log of one node. See the [module](self).
 #[derive(Debug)]
 pub(in crate::node) struct Wal {
-    pub(super) folder: PathBuf,
-    /// File name prefix: `<ring>.<node>`.
-    pub(super) prefix: String,
+    pub(super) dir: Arc<DataDir>,
     log: Mutex<WalState>,
+    /// Wakes the task that calls `flush`.
+    pub(super) has_queued: Notify,
+    /// The last ticket that no longer delays an acknowledgement.
+    released: AtomicU64,
+    on_release: Notify,
+    /// Each of these serialises one kind of I/O. Only blocking threads take them.
+    flushing: Mutex<()>,
+    syncing: Mutex<()>,
+    stamping: Mutex<()>,
+    pub(super) checkpoint_round: Mutex<()>,
     pub(super) warning_throttle: Throttle,
-    /// Locked for as long as this process writes to the directory.
-    lock: File,
-    /// Contents of the lock file: how far the logs were synced, and the lease renewal count.
-    stamp: Mutex<Stamp>,
     pub(super) alert: PersistenceAlert,
 }
 
 /// The mutable state of a [`Wal`].
 #[derive(Debug)]
 pub(super) struct WalState {
-    /// `None` after a write failure. Logging resumes with the next full checkpoint round.
-    pub(super) file: Option<File>,
+    /// `None` while the log is paused. Logging resumes with the next full checkpoint round.
+    pub(super) file: Option<Arc<File>>,
+    /// The previous log, until its end has been synced.
+    unsynced_file: Option<Arc<File>>,
+    /// Encoded records that have not been written yet, with the log that they belong to.
+    queue: Vec<(Arc<File>, Vec<u8>)>,
+    /// Counts the records and pauses. An acknowledgement waits until its ticket is released.
+    ticket: u64,
     /// Where the next record will be written.
     pub(super) end: WalPosition,
-    /// The current incarnation's header. `None` until `begin` is called.
-    header: Option<WalHeader>,
-    /// End of the previous process's last log.
-    replayed_end: Option<WalPosition>,
-    /// Partitions recoverable from disk: a checkpoint or an `Empty` record, plus all later changes.
+    header: WalHeader,
+    /// The first header of the current log names an earlier generation or another ring.
+    has_old_header: bool,
+    /// How far the logs were synced, and the lease renewal count.
+    stamp: Stamp,
+    /// The files lack writes, because the log was paused.
+    pub(super) is_outdated: bool,
+    /// Partitions recoverable from disk, unless `is_outdated`: a checkpoint or an `Empty` record, plus all later
+    /// changes.
     pub(super) recoverable: BTreeSet<PartitionId>,
     /// The partition being checkpointed. Cleared if its replica is dropped or replaced meanwhile.
     pub(super) checkpointing: Option<PartitionId>,
 }
 
+/// The files that a new [`Wal`] continues.
+pub(super) struct WalStart {
+    /// The number of the log to create.
+    pub(super) log: u64,
+    /// End of the previous process's last log, if it is needed.
+    pub(super) previous_end: Option<WalPosition>,
+    /// The incarnation whose replicas the files hold, or nil.
+    pub(super) incarnation: Uuid,
+    pub(super) stamp: Stamp,
+    pub(super) recoverable: BTreeSet<PartitionId>,
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Creates an empty log durably. Blocks.
+fn create_log(dir: &DataDir, number: u64) -> io::Result<Arc<File>> {
+    let path = dir.numbered_path(FileKind::Log, number);
+    let file = create_private(&path).and_then(|mut file| file.write_all(&MAGIC).map(|()| file)).map_err(at(&path))?;
+    dir.sync()?;
+    Ok(Arc::new(file))
+}
+
+fn encode(record: &WalRecord<&[ReplicatedChange]>) -> io::Result<Vec<u8>> {
+    let mut bytes = postcard::to_io(record, vec![0; RECORD_HEAD_BYTES]).map_err(io::Error::other)?;
+    let (head, body) = bytes.split_at_mut(RECORD_HEAD_BYTES);
+    head[..4].copy_from_slice(&u32::try_from(body.len()).map_err(io::Error::other)?.to_le_bytes());
+    head[4..].copy_from_slice(&xxh3_64(body).to_le_bytes());
+    Ok(bytes)
+}
+
+// Queueing. Nothing here waits for the disk.
 impl Wal {
-    /// Whether the directory holds logs of this node.
-    pub(in crate::node) fn exists(parts: &NodeParts, folder: &Path) -> bool {
-        !log_numbers(folder, &file_prefix(parts)).is_empty()
-    }
-
-    /// Opens the directory to continue after the existing logs. Returns `None` if it is locked by another process or
-    /// not writable.
-    pub(super) fn open(parts: &NodeParts, folder: &Path, alert: &PersistenceAlert) -> Option<Self> {
-        let prefix = file_prefix(parts);
-        let opened = std::fs::create_dir_all(folder).and_then(|()| {
-            File::options()
-                .read(true)
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .open(folder.join(format!("{prefix}.lock")))
-        });
-        let lock = opened.and_then(|file| lock_with_retry(&file).map(|()| file));
-        let lock = match lock {
-            Ok(lock) => lock,
-            Err(error) => {
-                alert.set(folder, &error);
-                let folder = folder.display();
-                tracing::error!(
-                    %error, %folder,
-                    "persistence is disabled: the data directory is not usable, or another node with this name is \
-                     using it"
-                );
-                return None;
-            }
-        };
-        remove_temp_files(folder, &prefix);
-        let last = log_numbers(folder, &prefix).last().copied().unwrap_or(0);
-        let end = WalPosition { log: last, bytes: 0 };
-        let log = WalState {
-            file: None,
-            end,
-            header: None,
-            replayed_end: None,
-            recoverable: BTreeSet::new(),
-            checkpointing: None,
-        };
-        Some(Self {
-            folder: folder.to_owned(),
-            prefix,
-            log: Mutex::new(log),
-            warning_throttle: Throttle::new(WARNING_INTERVAL),
-            stamp: Mutex::new(Stamp::read(&lock).unwrap_or_default()),
-            lock,
-            alert: alert.clone(),
-        })
-    }
-
     pub(super) fn log(&self) -> MutexGuard<'_, WalState> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.log)
     }
 
-    /// The current stamp. Until `begin` is called, this is the one left by the previous process.
-    pub(super) fn stamp(&self) -> Stamp {
-        *self.stamp.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Whether the files should be rewritten before the interval has passed. After a reboot, entry ages are derived
+    /// from the wall clock, so a clock step invalidates the recorded times. And `last_ring` reads only a log's first
+    /// header.
+    pub(super) fn needs_full_round(&self) -> bool {
+        let log = self.log();
+        log.file.is_some() && (log.has_old_header || log.header.has_clock_stepped(since_boot_ms(), wall_clock_ms()))
     }
 
-    fn update_stamp(&self, change: impl FnOnce(&mut Stamp)) {
-        let mut stamp = self.stamp.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut stamp);
-        // If this write fails, the stamp falls behind the lease, so the next process does not trust the files to be
-        // complete (see `freshness`).
-        let _ = stamp.write(&self.lock);
-    }
-
-    /// Records the incarnation's lease renewal count.
-    pub(in crate::node) fn record_renewal(&self, incarnation: Uuid, heartbeat: u64) {
-        self.update_stamp(|stamp| {
-            if stamp.incarnation == incarnation {
-                stamp.heartbeat = heartbeat
-            }
-        });
-    }
-
-    /// Whether the wall clock has been stepped since the times in the files were recorded.
-    pub(super) fn has_clock_stepped(&self) -> bool {
-        self.log().header.as_ref().is_some_and(|header| header.has_clock_stepped(since_boot_ms(), wall_clock_ms()))
-    }
-
-    /// Removes all logs and checkpoints.
-    pub(in crate::node) fn remove(&self) {
-        remove_all(&self.folder, &self.prefix);
-    }
-
-    /// Marks the replayed partitions as recoverable, and records where the last log ended.
-    pub(super) fn resume_from(&self, replayed: BTreeSet<PartitionId>, replayed_end: Option<WalPosition>) {
-        let mut log = self.log();
-        (log.recoverable, log.replayed_end) = (replayed, replayed_end);
-    }
-
-    /// Starts a log for a new incarnation that holds replicas of `held_partitions`.
+    /// Continues the log for a new incarnation that holds replicas of `held_partitions`.
     pub(in crate::node) fn begin(&self, shape: &RingShape, incarnation: Uuid, held_partitions: &BTreeSet<PartitionId>) {
-        let RingShape { nonce: ring, generation, partitions, key_hash } = shape.clone();
-        let (boot, since_boot_ms, wall_ms) = (boot_id(), since_boot_ms(), wall_clock_ms());
         let mut log = self.log();
-        log.header = Some(WalHeader {
-            ring,
-            generation,
-            partitions,
-            key_hash,
-            incarnation,
-            boot,
-            since_boot_ms,
-            wall_ms,
-            previous_end: None,
-        });
-        self.update_stamp(|stamp| *stamp = Stamp { incarnation, ..Stamp::default() });
-        self.rotate(&mut log);
+        log.has_old_header |= (log.header.ring, log.header.generation) != (shape.nonce, shape.generation);
+        // The clock readings stay, so that a step since the log began is still noticed.
+        let WalHeader { since_boot_ms, wall_ms, .. } = log.header;
+        log.header = WalHeader { since_boot_ms, wall_ms, ..WalHeader::new(shape, incarnation) };
+        log.stamp = Stamp { incarnation, heartbeat: 0, ..log.stamp };
+        let end = log.end;
+        self.append_header(&mut log, Some(end));
         let dropped: Vec<PartitionId> = log.recoverable.difference(held_partitions).copied().collect();
         let unsaved: Vec<PartitionId> = held_partitions.difference(&log.recoverable).copied().collect();
         drop(log);
@@ -237,10 +210,13 @@ impl Wal {
         dropped.into_iter().for_each(|partition| self.log_dropped(partition));
     }
 
-    /// Logs writes to one partition, in order.
-    pub(in crate::node) fn log_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) {
+    /// Logs writes to one partition, in order. Returns the ticket to pass to [`Wal::written`].
+    pub(in crate::node) fn log_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) -> u64 {
         let write_times_ns = changes.iter().map(|change| change.made.as_nanos()).collect();
-        self.append_record(&mut self.log(), &WalRecord::Changes { partition, write_times_ns, changes });
+        let record = encode(&WalRecord::Changes { partition, write_times_ns, changes });
+        let mut log = self.log();
+        self.append(&mut log, record);
+        log.ticket
     }
 
     /// Logs that the replica was dropped.
@@ -257,95 +233,215 @@ impl Wal {
         let mut log = self.log();
         log.checkpointing.take_if(|current| *current == partition);
         log.recoverable.remove(&partition);
-        self.append_record(&mut log, record);
+        self.append(&mut log, encode(record));
     }
 
     /// Logs that the replica starts empty.
     pub(in crate::node) fn log_empty(&self, partition: PartitionId, promised: Epoch, at: Version) {
         let mut log = self.log();
-        self.append_record(&mut log, &WalRecord::<&[ReplicatedChange]>::Empty { partition, promised, at });
+        self.append(&mut log, encode(&WalRecord::Empty { partition, promised, at }));
         log.recoverable.insert(partition);
-    }
-
-    /// Appends a record, unless logging is disabled. A failure disables logging.
-    fn append_record(&self, log: &mut WalState, record: &WalRecord<&[ReplicatedChange]>) {
-        let Some(file) = &mut log.file else { return };
-        let written = postcard::to_io(record, vec![0; RECORD_HEAD_BYTES]).map_err(std::io::Error::other);
-        let written = written.and_then(|mut bytes| {
-            let (head, body) = bytes.split_at_mut(RECORD_HEAD_BYTES);
-            head[..4].copy_from_slice(&u32::try_from(body.len()).map_err(std::io::Error::other)?.to_le_bytes());
-            head[4..].copy_from_slice(&xxh3_64(body).to_le_bytes());
-            file.write_all(&bytes).map(|()| bytes.len() as u64)
-        });
-        match written {
-            Ok(bytes) => log.end.bytes += bytes,
-            Err(error) => self.disable(log, &error),
-        }
-    }
-
-    /// Stops logging and removes the files, because having no log is safer than having one that lacks the latest
-    /// writes.
-    fn disable(&self, log: &mut WalState, error: &std::io::Error) {
-        tracing::error!(
-            %error, folder = %self.folder.display(),
-            "failed to write the write-ahead log; persistence is paused until a retry succeeds"
-        );
-        log.file = None;
-        log.recoverable.clear();
-        self.alert.set(&self.folder, error);
-        // The removal may fail too, so mark the files as outdated first.
-        self.update_stamp(|stamp| stamp.synced = Some(WalPosition::NEVER));
-        remove_all(&self.folder, &self.prefix);
-    }
-
-    /// Syncs the current log file, if any, and starts the next.
-    pub(super) fn rotate(&self, log: &mut WalState) {
-        let Some(header) = &mut log.header else { return };
-        (header.since_boot_ms, header.wall_ms) = (since_boot_ms(), wall_clock_ms());
-        let mut header = WalHeader { previous_end: log.replayed_end.take(), ..header.clone() };
-        if let Some(file) = log.file.take() {
-            header.previous_end = Some(log.end);
-            if let Err(error) = file.sync_data() {
-                return self.disable(log, &error);
-            }
-        }
-        log.end = WalPosition { log: log.end.log + 1, bytes: 0 };
-        let path = self.folder.join(format!("{}.{}.log", self.prefix, log.end.log));
-        let opened = std::fs::create_dir_all(&self.folder).and_then(|()| create_private(&path));
-        let opened = opened.and_then(|mut file| file.write_all(&MAGIC).map(|()| file));
-        // Sync the directory so that the file name also survives a power failure.
-        let opened = opened.and_then(|file| File::open(&self.folder)?.sync_all().map(|()| file));
-        match opened {
-            Ok(file) => {
-                log.file = Some(file);
-                log.end.bytes = MAGIC.len() as u64;
-                // Logging works again, so undo the mark that `disable` left.
-                self.update_stamp(|stamp| _ = stamp.synced.take_if(|synced| *synced == WalPosition::NEVER));
-                self.append_record(log, &WalRecord::Header(header));
-            }
-            Err(error) => self.disable(log, &error),
-        }
     }
 
     /// Records that the checkpoints and the current log suffice for recovery, so earlier logs may be removed.
     pub(super) fn log_checkpoint_complete(&self) {
-        let mut log = self.log();
-        if let Some(header) = log.header.clone() {
-            self.append_record(&mut log, &WalRecord::Header(WalHeader { previous_end: None, ..header }));
-        }
+        self.append_header(&mut self.log(), None);
     }
 
-    /// Flushes the log to disk. The mutex is released during the fsync so that writes are not blocked.
-    pub(super) fn sync(&self) {
-        let log = self.log();
-        let (file, end) = (log.file.as_ref().and_then(|file| file.try_clone().ok()), log.end);
-        drop(log);
-        match file.map(|file| file.sync_data()) {
-            Some(Ok(())) => self.update_stamp(|stamp| stamp.synced = stamp.synced.max(Some(end))),
-            Some(Err(error)) => self.disable(&mut self.log(), &error),
-            None => {}
+    fn append_header(&self, log: &mut WalState, previous_end: Option<WalPosition>) {
+        let record = encode(&WalRecord::Header(WalHeader { previous_end, ..log.header.clone() }));
+        self.append(log, record);
+    }
+
+    /// Queues a record, unless the log is paused.
+    fn append(&self, log: &mut WalState, record: io::Result<Vec<u8>>) {
+        let Some(file) = log.file.clone() else { return };
+        let record = match record {
+            Ok(_) if log.queue.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > QUEUE_BYTES_MAX => {
+                return self.pause(log, &io::Error::other("the disk does not keep up with the writes"));
+            }
+            Ok(record) => record,
+            Err(error) => return self.pause(log, &error),
+        };
+        log.end.bytes += record.len() as u64;
+        log.ticket += 1;
+        match log.queue.last_mut() {
+            Some((queued_for, bytes)) if Arc::ptr_eq(queued_for, &file) => bytes.extend_from_slice(&record),
+            _ => log.queue.push((file, record)),
         }
-        let _ = self.lock.sync_data();
+        self.has_queued.notify_one();
+    }
+
+    /// Stops logging. The new ticket delays acknowledgements until `flush` has marked the files as outdated.
+    fn pause(&self, log: &mut WalState, error: &io::Error) {
+        self.alert.set(&self.dir.folder, error);
+        if log.file.take().is_none() {
+            return;
+        }
+        tracing::error!(
+            %error, folder = %self.dir.folder.display(),
+            "failed to write the write-ahead log; persistence is paused until a retry succeeds"
+        );
+        (log.queue, log.unsynced_file, log.is_outdated) = (Vec::new(), None, true);
+        log.ticket += 1;
+        self.has_queued.notify_one();
+    }
+
+    /// Pauses the log because a write does not return. Returns the ticket of the waiting acknowledgements, which the
+    /// caller must release once it has tried to mark the files as outdated with [`Wal::write_stamp`].
+    pub(super) fn abandon_stalled_write(&self) -> u64 {
+        let mut log = self.log();
+        self.pause(&mut log, &io::Error::other("a write has stalled"));
+        log.ticket
+    }
+
+    pub(super) fn release(&self, ticket: u64) {
+        self.released.fetch_max(ticket, Ordering::SeqCst);
+        self.on_release.notify_waiters();
+    }
+
+    /// The ticket that covers all records so far.
+    pub(in crate::node) fn last_ticket(&self) -> u64 {
+        self.log().ticket
+    }
+
+    /// Completes when the records up to `ticket` would survive a kill, or the log is paused. Returns `None` if that is
+    /// already so.
+    pub(in crate::node) fn written(self: &Arc<Self>, ticket: u64) -> Option<BoxFuture<'static, ()>> {
+        if self.released.load(Ordering::SeqCst) >= ticket {
+            return None;
+        }
+        let wal = Arc::clone(self);
+        Some(Box::pin(async move {
+            loop {
+                // Created before the check, so that a release just after it is not missed.
+                let on_release = wal.on_release.notified();
+                if wal.released.load(Ordering::SeqCst) >= ticket {
+                    return;
+                }
+                on_release.await;
+            }
+        }))
+    }
+}
+
+// I/O. Everything here blocks.
+impl Wal {
+    /// Creates the next log, and syncs its header.
+    pub(super) fn open(
+        dir: Arc<DataDir>,
+        shape: &RingShape,
+        start: WalStart,
+        alert: PersistenceAlert,
+    ) -> io::Result<Self> {
+        let WalStart { log: number, previous_end, incarnation, stamp, recoverable } = start;
+        if let Some(end) = previous_end {
+            // A killed process has not synced the end of its log, on which the new header depends.
+            let path = dir.numbered_path(FileKind::Log, end.log);
+            File::open(&path).and_then(|file| file.sync_data()).map_err(at(&path))?;
+        }
+        // This also allocates the stamp's space, so that it can be overwritten on a full disk.
+        dir.set_stamp(stamp)?;
+        let (file, header) = (create_log(&dir, number)?, WalHeader::new(shape, incarnation));
+        let record = encode(&WalRecord::Header(WalHeader { previous_end, ..header.clone() }))?;
+        (&*file).write_all(&record).and_then(|()| file.sync_data()).map_err(at(&dir.folder))?;
+        let log = WalState {
+            file: Some(file),
+            unsynced_file: None,
+            queue: Vec::new(),
+            ticket: 0,
+            end: WalPosition { log: number, bytes: (MAGIC.len() + record.len()) as u64 },
+            header,
+            has_old_header: false,
+            stamp,
+            is_outdated: false,
+            recoverable,
+            checkpointing: None,
+        };
+        Ok(Self {
+            dir,
+            log: Mutex::new(log),
+            has_queued: Notify::new(),
+            released: AtomicU64::new(0),
+            on_release: Notify::new(),
+            flushing: Mutex::default(),
+            syncing: Mutex::default(),
+            stamping: Mutex::default(),
+            checkpoint_round: Mutex::default(),
+            warning_throttle: Throttle::new(WARNING_INTERVAL),
+            alert,
+        })
+    }
+
+    /// Writes the queued records, without syncing them.
+    pub(super) fn flush(&self) {
+        let _flushing = lock(&self.flushing);
+        let mut log = self.log();
+        let (queue, ticket) = (std::mem::take(&mut log.queue), log.ticket);
+        drop(log);
+        if let Err(error) = queue.iter().try_for_each(|(file, bytes)| (&**file).write_all(bytes)) {
+            self.pause(&mut self.log(), &error);
+        }
+        let is_paused = self.log().file.is_none();
+        if is_paused {
+            self.write_stamp();
+        }
+        self.release(ticket);
+    }
+
+    /// Makes all records so far durable. Returns `false` if the log is paused. Writes continue meanwhile.
+    pub(super) fn sync(&self) -> bool {
+        let _syncing = lock(&self.syncing);
+        let mut log = self.log();
+        let (files, end) = ([log.unsynced_file.take(), log.file.clone()], log.end);
+        drop(log);
+        self.flush();
+        let synced = files.iter().flatten().try_for_each(|file| file.sync_data());
+        let mut log = self.log();
+        match synced {
+            Ok(()) => log.stamp.synced = Some(end),
+            Err(error) => self.pause(&mut log, &error),
+        }
+        let is_logging = files[1].is_some() && log.file.is_some();
+        drop(log);
+        self.write_stamp();
+        let _ = self.dir.lock_file().sync_data();
+        is_logging
+    }
+
+    /// Starts the next log and returns its number. On an error, the current log stays in use. The caller must sync
+    /// before it writes a checkpoint that refers to the new log.
+    pub(super) fn rotate(&self) -> io::Result<u64> {
+        self.dir.recreate_if_removed()?;
+        let number = self.log().end.log + 1;
+        let file = create_log(&self.dir, number)?;
+        let mut log = self.log();
+        log.unsynced_file = log.file.replace(file);
+        let previous_end = log.unsynced_file.is_some().then_some(log.end);
+        log.end = WalPosition { log: number, bytes: MAGIC.len() as u64 };
+        (log.header.since_boot_ms, log.header.wall_ms, log.has_old_header) = (since_boot_ms(), wall_clock_ms(), false);
+        self.append_header(&mut log, previous_end);
+        Ok(number)
+    }
+
+    /// Records the incarnation's lease renewal count.
+    pub(in crate::node) fn record_renewal(&self, incarnation: Uuid, heartbeat: u64) {
+        let mut log = self.log();
+        if log.stamp.incarnation == incarnation {
+            log.stamp.heartbeat = heartbeat;
+        }
+        drop(log);
+        self.write_stamp();
+    }
+
+    pub(super) fn write_stamp(&self) {
+        let _stamping = lock(&self.stamping);
+        let log = self.log();
+        let stamp = if log.is_outdated { log.stamp.outdated() } else { log.stamp };
+        drop(log);
+        // If this write fails, the stamp falls behind the lease, so the next process does not trust the files to be
+        // complete (see `freshness`).
+        let _ = stamp.write(&self.dir.lock_file());
     }
 }
 

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 
 use super::linger::WriteRate;
 use super::log_budget::LogBudget;
-use super::rate_limit::SyncRateLimiter;
+use super::rate_limit::{SyncPermits, SyncRateLimiter};
 use super::traces::HEADERS_MAX_BYTES;
 use super::wire::{WireResponse, decode_response, encode_request};
 use crate::node::events::EventSender;
@@ -31,7 +31,7 @@ pub(super) struct ReplicationContext {
     /// Timeout for a full-sync chunk, which queues behind earlier chunks. Retrying too early makes a slow node slower.
     pub(super) chunk_timeout: Duration,
     /// Limits the number of concurrent full syncs.
-    pub(super) full_sync_permits: Semaphore,
+    pub(super) full_sync_permits: Arc<SyncPermits>,
     pub(super) rate_limiter: SyncRateLimiter,
     /// Full-sync bytes that other nodes have acknowledged.
     pub(super) full_sync_bytes: AtomicU64,

@@ -4,12 +4,14 @@
 
 use std::sync::PoisonError;
 
+use futures::future::BoxFuture;
+
 use super::manager::{ReplicaManager, ReplicaSlot};
 use super::progress::MemoryShortage;
 use super::wire::WireResponse;
 use crate::node::base::catch_panic_sync;
 use crate::replica::{Apply, ReplicationRequest, ReplicationResponse};
-use crate::service::BoxError;
+use crate::service::{BoxError, Memory};
 use crate::types::PartitionId;
 
 impl ReplicaManager {
@@ -31,15 +33,25 @@ impl ReplicaManager {
         WireResponse { response, shortage }
     }
 
+    /// Completes when the write-ahead log has the requests handled so far. `None` if there is nothing to wait for.
+    pub(in crate::node) fn logged(&self) -> Option<BoxFuture<'static, ()>> {
+        self.wal.as_ref().and_then(|wal| wal.written(wal.last_ticket()))
+    }
+
     /// Records the eviction count at the start of a full sync. A duplicate `CopyBegin` does not reset it.
     fn record_sync_start(&self, partition: PartitionId) {
-        let Some(evicted) = self.service.memory().map(|memory| memory.evicted) else { return };
+        let Some(evicted) = self.service_memory().map(|memory| memory.evicted) else { return };
         self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).entry(partition).or_insert(evicted);
+    }
+
+    /// A panic counts as having no limit. It must not end the task that reads all messages to this node.
+    fn service_memory(&self) -> Option<Memory> {
+        catch_panic_sync(|| self.service.memory()).unwrap_or_default()
     }
 
     /// The evictions since the full sync began, if any.
     fn shortage(&self, partition: PartitionId) -> Option<MemoryShortage> {
-        let memory = self.service.memory()?;
+        let memory = self.service_memory()?;
         let evicted_at_start =
             *self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).get(&partition)?;
         let evicted = memory.evicted.saturating_sub(evicted_at_start);
@@ -96,6 +108,7 @@ impl ReplicaManager {
             match operation {
                 Apply::Clear => {
                     self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).remove(&partition);
+                    self.inherited().remove(&partition);
                     self.service.clear(partition);
                     if let Some(wal) = &self.wal {
                         wal.log_full_sync_started(partition);

@@ -16,8 +16,9 @@ use super::progress::FullSyncProgress;
 use super::wire::WireResponse;
 use crate::node::base::{catch_panic, catch_panic_sync};
 use crate::replica::{CHUNK_WINDOW, ReplicationFailure, ReplicationRequest, ReplicationResponse};
-use crate::ring::{Event, SNAPSHOT_FAILED};
-use crate::types::{NodeId, Throttle, Time, Version};
+use crate::ring::{Event, Priority, SNAPSHOT_FAILED};
+use crate::service::ServiceError;
+use crate::types::{ErrorCode, NodeId, Throttle, Time, Version};
 
 /// Upper bound on the message overhead of a chunk.
 const CHUNK_OVERHEAD_BYTES: usize = 1024;
@@ -73,7 +74,11 @@ impl FullSyncSender<'_> {
             .await
         {
             Ok(response) => Ok(Some(response)),
-            Err(ReplicationFailure::Timeout | ReplicationFailure::NoResponders) => Ok(None),
+            Err(ReplicationFailure::Timeout) => {
+                context.full_sync_permits.congested();
+                Ok(None)
+            }
+            Err(ReplicationFailure::NoResponders) => Ok(None),
             Err(failure) => Err(failure),
         }
     }
@@ -194,7 +199,9 @@ pub(super) async fn full_sync(
     to: &NodeId,
     stream: u64,
 ) -> Result<(), ReplicationFailure> {
-    let Ok(_permit) = context.full_sync_permits.acquire().await else { return Err(ReplicationFailure::Timeout) };
+    let replicas = leader.committed_replicas();
+    let priority = if replicas.in_sync < replicas.factor { Priority::Repair } else { Priority::Balance };
+    let permit = context.full_sync_permits.acquire(priority).await.ok_or(ReplicationFailure::Timeout)?;
     let since = leader.begin_full_sync(to, stream).ok_or(ReplicationFailure::Timeout)?;
     let (now, partition) = (context.clock.now(), leader.partition());
     let estimated_bytes = catch_panic_sync(|| context.service.held_bytes(partition)).unwrap_or_default();
@@ -212,6 +219,9 @@ pub(super) async fn full_sync(
     // A panic in the service's snapshot is an ordinary failure, and the full sync is retried.
     let result = catch_panic(sender.run()).await.unwrap_or_else(|panic| Err(snapshot_failure(panic.into())));
     sender.emit_result(&result);
+    if result.is_ok() {
+        permit.succeeded();
+    }
     result
 }
 
@@ -236,5 +246,10 @@ fn expect_accepted(response: ReplicationResponse) -> Result<(), ReplicationFailu
 }
 
 fn snapshot_failure(error: crate::service::BoxError) -> ReplicationFailure {
-    ReplicationFailure::Told(ReplicationResponse::Refused(format!("{SNAPSHOT_FAILED}{error}")))
+    // Replication starts before `on_own` and ends after a handoff, so a service may rightly say that it is not the
+    // owner.
+    let is_not_owner =
+        error.downcast_ref::<ServiceError>().is_some_and(|error| error.code == ErrorCode::Unavailable.as_str());
+    let reason = if is_not_owner { error.to_string() } else { format!("{SNAPSHOT_FAILED}{error}") };
+    ReplicationFailure::Told(ReplicationResponse::Refused(reason))
 }

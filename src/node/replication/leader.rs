@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ use crate::replica::{
 };
 use crate::ring::{CopySet, OpId};
 use crate::service::{ChangeLog, Grant, NotCommitted, ReplicationState};
-use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time, Version};
+use crate::types::{Capability, Epoch, NodeId, NodeName, PartitionId, Time, Version};
 
 /// The result of a message sent to a follower.
 pub(super) struct SendOutcome {
@@ -111,6 +111,8 @@ pub(in crate::node) struct LeaderHandle {
     is_far_ahead: AtomicBool,
     /// Receives each write before it is acknowledged.
     wal: OnceLock<Arc<Wal>>,
+    /// The ticket of the partition's last write in the write-ahead log.
+    wal_ticket: AtomicU64,
     /// Ring-wide settings, readable without locking the state machine.
     facts: OnceLock<Arc<RingFacts>>,
     pub(super) traces: WriteTraces,
@@ -147,6 +149,7 @@ impl LeaderHandle {
             fatal_error: OnceLock::new(),
             is_far_ahead: AtomicBool::new(false),
             wal: OnceLock::new(),
+            wal_ticket: AtomicU64::new(0),
             facts: OnceLock::new(),
             traces: WriteTraces::default(),
             waiters: ReplicaWaiters::default(),
@@ -385,7 +388,7 @@ impl LeaderHandle {
 
     /// Number of replicas that have the committed writes. Includes members that a pending change removes, since commits
     /// still wait for them.
-    fn committed_replicas(&self) -> ReplicationState {
+    pub(super) fn committed_replicas(&self) -> ReplicationState {
         let state = self.state();
         ReplicationState { in_sync: state.settled_replicas, ..state.replication }
     }
@@ -445,8 +448,12 @@ impl ChangeLog for LeaderChangeLog {
         self.0.wakeup.notify_one();
         // The service serialises writes to a partition, so the log order is correct even outside the lock.
         if let Some((wal, change)) = wal {
-            wal.log_changes(self.0.partition(), &[change]);
+            self.0.wal_ticket.store(wal.log_changes(self.0.partition(), &[change]), Ordering::SeqCst);
         }
+    }
+
+    fn logged(&self) -> Option<BoxFuture<'static, ()>> {
+        self.0.wal.get()?.written(self.0.wal_ticket.load(Ordering::SeqCst))
     }
 
     fn copies(&self) -> ReplicationState {
@@ -467,7 +474,11 @@ impl ChangeLog for LeaderChangeLog {
     }
 
     fn outdated(&self) -> Option<NodeName> {
-        self.0.facts.get()?.outdated()
+        self.member_without(Capability::Tags)
+    }
+
+    fn member_without(&self, capability: Capability) -> Option<NodeName> {
+        self.0.facts.get()?.member_without(capability)
     }
 
     fn sliding_ttl(&self) -> Option<Duration> {

@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 
 use super::context::ReplicationContext;
 use super::leader::LeaderHandle;
 use super::leader_task::drive;
 use super::log_budget::LogBudget;
 use super::progress::FullSyncProgress;
-use super::rate_limit::SyncRateLimiter;
+use super::rate_limit::{SyncPermits, SyncRateLimiter};
 use super::ring_facts::RingFacts;
 use crate::node::base::{NodeParts, Supervisor, catch_panic, catch_panic_sync, replica_bounds};
 use crate::node::events::EventSender;
@@ -72,6 +72,8 @@ pub(in crate::node) struct ReplicaManager {
     /// Replicas restored from disk that no owner has since updated or left out of its claim. They are the last resort
     /// if no other replica survives.
     pub(super) restored: Mutex<BTreeSet<PartitionId>>,
+    /// Replicas that this incarnation started with and has not cleared since.
+    pub(super) inherited: Mutex<BTreeSet<PartitionId>>,
     /// The write-ahead log, if enabled.
     pub(super) wal: Option<Arc<Wal>>,
     pub(super) facts: Arc<RingFacts>,
@@ -100,7 +102,9 @@ impl ReplicaManager {
         retained: RetainedReplicas,
         wal: Option<Arc<Wal>>,
     ) -> Arc<Self> {
-        let memory_bytes = parts.service.memory().map_or(u64::MAX, |memory| memory.bound_bytes);
+        let memory_bytes = catch_panic_sync(|| parts.service.memory())
+            .unwrap_or_default()
+            .map_or(u64::MAX, |memory| memory.bound_bytes);
         let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), partitions)
             .scaled_to_memory(memory_bytes, partitions);
         let context = Arc::new(ReplicationContext {
@@ -112,7 +116,7 @@ impl ReplicaManager {
             events,
             response_timeout: bounds.silent_after / 2,
             chunk_timeout: parts.timing.lease / 2,
-            full_sync_permits: Semaphore::new(parts.copying.parallel),
+            full_sync_permits: SyncPermits::new(parts.copying.parallel, parts.timing.beat(), Arc::clone(&parts.clock)),
             rate_limiter: SyncRateLimiter::new(parts.copying.bytes_per_second, Arc::clone(&parts.clock)),
             full_sync_bytes: AtomicU64::new(0),
             catch_up_bytes: AtomicU64::new(0),
@@ -120,6 +124,7 @@ impl ReplicaManager {
             log_budget: LogBudget::new(parts.returning.max_bytes),
         });
         let restored = if retained.is_from_files() { retained.partitions() } else { BTreeSet::new() };
+        let inherited = Mutex::new(retained.partitions());
         let mut followers = retained.followers;
         let follower = |partition| followers.remove(&partition).unwrap_or_else(|| Follower::new(Epoch::ZERO, bounds));
         let slots = partitions.ids().map(follower).map(|follower| Mutex::new(ReplicaSlot::follows(follower))).collect();
@@ -136,6 +141,7 @@ impl ReplicaManager {
             closed: AtomicBool::new(false),
             pending_sets: Mutex::default(),
             restored: Mutex::new(restored),
+            inherited,
             wal,
             facts: Arc::default(),
         })
@@ -199,6 +205,7 @@ impl ReplicaManager {
             (InitialState::None | InitialState::Transferred, previous_slot) => {
                 end_if_leading(previous_slot);
                 // Do not start from leftover data.
+                self.inherited().remove(&partition);
                 catch_panic_sync(|| self.service.clear(partition))?;
                 if let Some(wal) = &self.wal {
                     wal.log_dropped(partition);
@@ -252,6 +259,7 @@ impl ReplicaManager {
     /// Clears the partition in the service. A panic is only logged: leftover data is never read, and is cleared again
     /// before a full sync.
     pub(super) fn clear(&self, partition: PartitionId) {
+        self.inherited().remove(&partition);
         if let Err(error) = catch_panic_sync(|| self.service.clear(partition)) {
             tracing::error!(%partition, %error, "the service could not clear a partition");
         }
@@ -286,6 +294,11 @@ impl ReplicaManager {
             Some(ReplicaSlot::Leads(handle)) => handle.memory_shortages(),
             _ => Vec::new(),
         }
+    }
+
+    /// Runs fewer full syncs at once from now on, because they may be delaying this node's heartbeats.
+    pub(in crate::node) fn slow_down_full_syncs(&self) {
+        self.context.full_sync_permits.congested();
     }
 
     /// Total full-sync bytes sent to other nodes.
@@ -380,6 +393,16 @@ impl ReplicaManager {
 
     pub(super) fn restored(&self) -> MutexGuard<'_, BTreeSet<PartitionId>> {
         self.restored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn inherited(&self) -> MutexGuard<'_, BTreeSet<PartitionId>> {
+        self.inherited.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// `None` while this node holds the replica that the incarnation started with. Otherwise the epoch that it follows.
+    pub(in crate::node) fn replaced_at(&self, partition: PartitionId) -> Option<Epoch> {
+        let is_inherited = self.inherited().contains(&partition);
+        (!is_inherited).then(|| self.slot(partition).map_or(Epoch::ZERO, |slot| slot.promised()))
     }
 
     /// Whether the slot holds a consistent replica that was restored from disk and has not been superseded.

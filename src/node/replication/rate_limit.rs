@@ -1,9 +1,95 @@
-//! Limits the combined byte rate of all full syncs that this node sends.
+//! Limits the full syncs that this node sends: how many run at once, and their combined byte rate.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::sync::oneshot;
+
+use crate::ring::{CongestionWindow, Priority};
 use crate::types::{Clock, Time};
+
+/// A semaphore whose size follows a congestion window. Waiters are served by priority, then in order of arrival.
+pub(super) struct SyncPermits {
+    max: usize,
+    settling_time: Duration,
+    clock: Arc<dyn Clock>,
+    state: Mutex<PermitState>,
+}
+
+#[derive(Default)]
+struct PermitState {
+    window: CongestionWindow,
+    running: usize,
+    /// By priority and arrival number. There is one waiter per learner of an owned partition.
+    waiters: BTreeMap<(Priority, u64), oneshot::Sender<SyncPermit>>,
+    arrivals: u64,
+}
+
+/// The right to run one full sync, which ends on drop.
+pub(super) struct SyncPermit(Arc<SyncPermits>);
+
+impl SyncPermits {
+    /// Allows up to `max` full syncs at once. That number is lowered at most once per `settling_time`.
+    pub(super) fn new(max: usize, settling_time: Duration, clock: Arc<dyn Clock>) -> Arc<Self> {
+        Arc::new(Self { max, settling_time, clock, state: Mutex::default() })
+    }
+
+    fn state(&self) -> MutexGuard<'_, PermitState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for a permit. Cancel safe.
+    pub(super) async fn acquire(self: &Arc<Self>, priority: Priority) -> Option<SyncPermit> {
+        let (sender, receiver) = oneshot::channel();
+        {
+            let mut state = self.state();
+            state.arrivals += 1;
+            let key = (priority, state.arrivals);
+            state.waiters.insert(key, sender);
+        }
+        self.serve_waiters();
+        receiver.await.ok()
+    }
+
+    /// Records a sign of overload. Running full syncs continue, but fewer replace them.
+    pub(super) fn congested(&self) {
+        let state = &mut *self.state();
+        state.window.congested(self.clock.now(), state.running, self.settling_time);
+    }
+
+    fn serve_waiters(self: &Arc<Self>) {
+        // A permit that cannot be delivered is dropped, which takes the lock, so it is sent without the lock.
+        while let Some(waiter) = self.admit_next() {
+            let _ = waiter.send(SyncPermit(Arc::clone(self)));
+        }
+    }
+
+    /// Takes the first waiter that is still waiting, if there is room for it.
+    fn admit_next(&self) -> Option<oneshot::Sender<SyncPermit>> {
+        let mut state = self.state();
+        if state.running >= state.window.limit(self.max) {
+            return None;
+        }
+        let (_, waiter) = std::iter::from_fn(|| state.waiters.pop_first()).find(|(_, waiter)| !waiter.is_closed())?;
+        state.running += 1;
+        Some(waiter)
+    }
+}
+
+impl SyncPermit {
+    /// Ends the permit after a complete full sync.
+    pub(super) fn succeeded(self) {
+        self.0.state().window.succeeded(self.0.clock.now(), self.0.max);
+    }
+}
+
+impl Drop for SyncPermit {
+    fn drop(&mut self) {
+        self.0.state().running -= 1;
+        self.0.serve_waiters();
+    }
+}
 
 /// A rate limiter without burst allowance.
 pub(super) struct SyncRateLimiter {
@@ -36,8 +122,39 @@ impl SyncRateLimiter {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
     use crate::types::ManualClock;
+
+    /// Takes permits until there is none left.
+    fn take_all(permits: &Arc<SyncPermits>) -> Vec<SyncPermit> {
+        std::iter::from_fn(|| permits.acquire(Priority::Repair).now_or_never().flatten()).collect()
+    }
+
+    #[test]
+    fn concurrent_full_syncs_shrink_on_congestion_and_grow_on_success() {
+        let permits = SyncPermits::new(4, Duration::ZERO, Arc::new(ManualClock::default()));
+        let running = take_all(&permits);
+        assert_eq!(running.len(), 4);
+        permits.congested();
+        drop(running);
+        let rounds = [(); 4].map(|()| take_all(&permits).into_iter().map(SyncPermit::succeeded).count());
+        assert_eq!(rounds, [2, 3, 4, 4]);
+    }
+
+    #[test]
+    fn a_missing_replica_is_synced_before_one_that_only_moves_and_a_cancelled_waiter_holds_nothing() {
+        let permits = SyncPermits::new(1, Duration::ZERO, Arc::new(ManualClock::default()));
+        let running = take_all(&permits);
+        let [mut balance, mut repair] =
+            [Priority::Balance, Priority::Repair].map(|priority| permits.acquire(priority).boxed());
+        assert!((&mut balance).now_or_never().is_none() && (&mut repair).now_or_never().is_none());
+        drop(running);
+        assert!((&mut balance).now_or_never().is_none());
+        drop(repair);
+        assert!(balance.now_or_never().flatten().is_some());
+    }
 
     #[tokio::test(start_paused = true)]
     #[allow(clippy::disallowed_methods)] // The test measures the runtime's paused time.

@@ -16,6 +16,7 @@ use std::time::Duration;
 use super::manager::{ReplicaManager, ReplicaSlot};
 use crate::node::base::catch_panic_sync;
 use crate::ring::Timing;
+use crate::rpc::server::RequestObserver;
 use crate::rpc::{InSyncLookup, LocalReplicaReader, ReplicaResponse};
 use crate::service::{Gate, Request, ServiceError};
 use crate::types::{ErrorCode, NodeId, PartitionId};
@@ -25,6 +26,7 @@ pub(in crate::node) struct ReplicaReads {
     replicas: Arc<ReplicaManager>,
     gate: Arc<Gate>,
     in_sync: InSyncLookup,
+    observer: Arc<dyn RequestObserver>,
     lease: Duration,
     /// Time from sending a heartbeat until the gate closes, after which this node may no longer act on its lease.
     gate_open_for: Duration,
@@ -36,8 +38,9 @@ impl ReplicaReads {
         gate: Arc<Gate>,
         timing: &Timing,
         in_sync: InSyncLookup,
+        observer: Arc<dyn RequestObserver>,
     ) -> Arc<Self> {
-        Arc::new(Self { replicas, gate, in_sync, lease: timing.lease, gate_open_for: timing.act() })
+        Arc::new(Self { replicas, gate, in_sync, observer, lease: timing.lease, gate_open_for: timing.act() })
     }
 
     /// Staleness bound for a replica that lags by `lag`. `None` if the gate was closed explicitly or never opened. A
@@ -79,11 +82,14 @@ impl LocalReplicaReader for ReplicaReads {
             return Err(unavailable("this node's replica is not in sync"));
         }
         let age = self.staleness(lag).ok_or_else(|| unavailable("this node has no lease"))?;
+        let started = self.replicas.clock.now();
         let default_consistency = self.replicas.facts.consistency();
         let payload = catch_panic_sync(|| self.replicas.service.read_copy(partition, request, default_consistency))
             .map_err(|reason| unavailable(&reason))??;
         // If the replica was cleared meanwhile, the read may have seen a partial full sync.
         if self.max_lag(partition).is_some() {
+            // Failures are not reported, because the caller then tries another replica or the owner.
+            self.observer.answered(&request.operation, "ok", self.replicas.clock.now().since(started));
             Ok(ReplicaResponse { payload, staleness: age })
         } else {
             Err(no_replica())

@@ -1,47 +1,59 @@
 //! Ring-wide settings and state that owned partitions read on each write. Updated from the ring state machine.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::types::{Consistency, NodeName};
+use crate::ring::Machine;
+use crate::types::{Capability, Consistency, NodeName};
 
 /// A copy of ring-wide state that can be read without locking the state machine. `StatePublisher` refreshes it.
 #[derive(Debug, Default)]
 pub(in crate::node) struct RingFacts {
-    /// A member whose release predates tags and invalidation, if any.
-    outdated_member: Mutex<Option<NodeName>>,
+    /// For each capability that the ring cannot use, a member that lacks it.
+    lacking: Mutex<BTreeMap<Capability, NodeName>>,
     /// Zero means no default TTL.
     default_ttl_ms: AtomicU64,
     /// Whether reads renew the default TTL.
     is_sliding: AtomicBool,
     /// Default for requests that specify no consistency level.
     consistency: Mutex<Consistency>,
+    /// Whether this incarnation has completed its initial sync. Never cleared, so that the failure of a peer cannot
+    /// make the remaining nodes unready.
+    is_synced: AtomicBool,
 }
 
 impl RingFacts {
-    pub(in crate::node) fn set(
-        &self,
-        outdated_member: Option<NodeName>,
-        default_ttl: Option<Duration>,
-        is_sliding: bool,
-        default_consistency: Consistency,
-    ) {
-        // A sliding TTL is marked by a tag that members on an earlier release would reject.
-        self.is_sliding.store(is_sliding && outdated_member.is_none(), Ordering::Relaxed);
-        *self.consistency.lock().unwrap_or_else(PoisonError::into_inner) = default_consistency;
-        *self.outdated_member.lock().unwrap_or_else(PoisonError::into_inner) = outdated_member;
+    pub(in crate::node) fn refresh(&self, machine: &Machine) {
+        // Checked here too, so that readiness does not depend on when it is probed.
+        self.check_initial_sync(machine);
+        let lacking_member = |capability| Some((capability, machine.member_without(capability)?));
+        let lacking: BTreeMap<_, _> = Capability::ALL.into_iter().filter_map(lacking_member).collect();
+        let (default_ttl, is_sliding) = machine.default_ttl();
+        // A sliding TTL is marked by a tag.
+        self.is_sliding.store(is_sliding && !lacking.contains_key(&Capability::Tags), Ordering::Relaxed);
+        *self.consistency.lock().unwrap_or_else(PoisonError::into_inner) = machine.consistency();
+        *self.lacking.lock().unwrap_or_else(PoisonError::into_inner) = lacking;
         let ttl_ms = default_ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         self.default_ttl_ms.store(ttl_ms, Ordering::Relaxed);
+    }
+
+    /// Whether the initial sync is complete, or has been at any earlier call.
+    pub(in crate::node) fn check_initial_sync(&self, machine: &Machine) -> bool {
+        let is_synced = self.is_synced.load(Ordering::Relaxed)
+            || machine.awaited_partitions().is_some_and(|mut awaited| awaited.next().is_none());
+        self.is_synced.fetch_or(is_synced, Ordering::Relaxed);
+        is_synced
     }
 
     pub(super) fn consistency(&self) -> Consistency {
         *self.consistency.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A member whose release predates tags and invalidation, if any.
-    pub(super) fn outdated(&self) -> Option<NodeName> {
-        self.outdated_member.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// A member that lacks `capability`, if any.
+    pub(super) fn member_without(&self, capability: Capability) -> Option<NodeName> {
+        self.lacking.lock().unwrap_or_else(PoisonError::into_inner).get(&capability).cloned()
     }
 
     pub(super) fn sliding_ttl(&self) -> Option<Duration> {

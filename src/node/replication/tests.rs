@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::context::ReplicationContext;
 use super::leader::{LeaderChangeLog, LeaderStep, SendOutcome, SendResult};
 use super::log_budget::LogBudget;
 use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
-use super::rate_limit::SyncRateLimiter;
+use super::rate_limit::{SyncPermits, SyncRateLimiter};
 use super::takeover::recover;
 use super::unassigned::DropDecision;
 use super::wire::{WireResponse, encode_request, encode_response};
@@ -78,7 +78,7 @@ fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
         events,
         response_timeout: Duration::from_millis(10),
         chunk_timeout: Duration::from_millis(10),
-        full_sync_permits: Semaphore::new(1),
+        full_sync_permits: SyncPermits::new(1, lease, clock.clone()),
         rate_limiter: SyncRateLimiter::new(u64::MAX, clock.clone()),
         full_sync_bytes: AtomicU64::new(0),
         catch_up_bytes: AtomicU64::new(0),
@@ -98,6 +98,7 @@ fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
         closed: AtomicBool::new(false),
         pending_sets: Mutex::default(),
         restored: Mutex::default(),
+        inherited: Mutex::default(),
         wal: None,
         facts: Arc::default(),
     };

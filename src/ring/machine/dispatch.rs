@@ -4,6 +4,7 @@
 use super::coordinator::{self, failure_detector};
 use super::generation::restore;
 use super::lifecycle::{self, own_lease, records, shutdown};
+use super::pacing;
 use super::partition::{self, followers, handoff, hooks, recovery, replica_set};
 use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
 use crate::coord::{CasError, Key, Record, Revision, Update};
@@ -21,6 +22,9 @@ pub(super) fn step(state: &mut MachineState, now: Time, input: Input) -> Vec<Act
         }
         handle_input(state, input);
         advance(state);
+        while pacing::resume(state) {
+            advance(state);
+        }
     }
     std::mem::take(&mut state.actions)
 }
@@ -81,6 +85,7 @@ fn apply_update(state: &mut MachineState, update: Update) {
         if meta.generation != state.identity.generation {
             shutdown::store_reset(state, format!("the ring has moved to generation {}", meta.generation));
         }
+        state.restoring.generation_began_at.get_or_insert(revision);
         return;
     }
     let is_own_lease = matches!(&key, Key::Lease(node) if *node == state.identity.node);
@@ -118,6 +123,7 @@ fn config_changed(state: &mut MachineState) {
 
 /// Passes the result of a compare-and-set to the part of the machine that sent it.
 fn cas_done(state: &mut MachineState, op: OpId, result: Result<Revision, CasError>) {
+    pacing::note_write_result(state, &result);
     let handled = own_lease::cas_done(state, op, &result)
         || coordinator::cas_done(state, op, &result)
         || restore::cas_done(state, op, &result)
@@ -180,6 +186,7 @@ pub(super) fn next_wake(state: &MachineState) -> Option<Time> {
     lifecycle::add_wakes(state, &mut wakes);
     coordinator::add_wakes(state, &mut wakes);
     restore::add_wakes(state, &mut wakes);
+    pacing::add_wakes(state, &mut wakes);
     wakes.extend(state.slots.next_wake(&state.timing, state.now));
     wakes.next
 }

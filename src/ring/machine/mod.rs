@@ -9,9 +9,10 @@
 //! 1. `state`: the data, and shared queries on it.
 //! 2. `generation`: starting a new generation after metadata loss.
 //! 3. `coordinator`: failure detection and planning.
-//! 4. `partition`: each partition's phases on this node, and its in-sync set.
-//! 5. `lifecycle`: acquiring and renewing this node's lease, and ending the incarnation.
-//! 6. `dispatch`, `queries`: what the methods of [`Machine`] do.
+//! 4. `pacing`: congestion control for claims, new replicas and handoffs.
+//! 5. `partition`: each partition's phases on this node, and its in-sync set.
+//! 6. `lifecycle`: acquiring and renewing this node's lease, and ending the incarnation.
+//! 7. `initial_sync`, `dispatch`, `queries`: what the methods of [`Machine`] do.
 //!
 //! Throughout, the *store* is the ring's bucket, and a write *lands* when the store applies it, which can happen after
 //! it has timed out. A write is *settled* once its outcome is known. An incarnation is *gone* once it can never act
@@ -21,7 +22,9 @@
 mod coordinator;
 mod dispatch;
 mod generation;
+mod initial_sync;
 mod lifecycle;
+mod pacing;
 mod partition;
 mod queries;
 mod state;
@@ -77,6 +80,11 @@ impl Machine {
     /// Records the store's revision. Call this before passing in the records read at that revision.
     pub(crate) fn record_store_revision(&mut self, revision: Revision) {
         self.state.store_revision = self.state.store_revision.max(revision);
+    }
+
+    /// Restarts the drain timeout, because the drain has made progress.
+    pub(crate) fn extend_drain(&mut self, now: Time) {
+        self.state.drain_progress_at = now;
     }
 
     /// Sets the degraded nodes, which get no new assignments from the next step on. Ignored if they are more than half

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Machine;
-use super::coordinator::{failure_detector, reservations};
+use super::coordinator::{crash_loops, failure_detector, reservations};
 use super::generation::fencing;
+use super::initial_sync;
 use super::partition::takeover;
 use super::state::{HandoffStep, MachineState, PartitionPhase, Stage};
 use crate::coord::{ClaimState, LeaseState, Member, MemberState, Revision, RingConfig, WatchScope};
@@ -14,7 +15,7 @@ use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::report::{CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, WaitReport};
 use crate::ring::settings::PreviousMembership;
 use crate::ring::view::{Revisioned, View};
-use crate::types::{Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, Time};
+use crate::types::{Capability, Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, Time};
 
 impl Machine {
     /// The ID of this incarnation, or `None` before it has its lease.
@@ -139,6 +140,36 @@ impl Machine {
         if wanted == 0 { 0 } else { partition_count.saturating_sub(complete) }
     }
 
+    /// On the coordinator, describes the nodes that keep failing soon after they start, if there are any.
+    pub(crate) fn describe_crash_loops(&self) -> Option<String> {
+        self.state.coordination.coordinating.then(|| crash_loops::describe(&self.state))?
+    }
+
+    /// On the coordinator, lists the members by lease duration, if the durations differ.
+    pub(crate) fn describe_lease_difference(&self) -> Option<String> {
+        self.state.coordination.coordinating.then(|| failure_detector::describe_lease_difference(&self.state.view))?
+    }
+
+    /// The partitions whose syncs a node that has just joined must wait for, or `None` if this node has not joined.
+    pub(crate) fn awaited_partitions(&self) -> Option<impl Iterator<Item = PartitionId>> {
+        initial_sync::awaited_partitions(&self.state)
+    }
+
+    /// How often held claims name this node, as owner or as replica, or `None` if it is not draining.
+    pub(crate) fn claims_to_drain(&self) -> Option<usize> {
+        let me = self.id().filter(|_| self.state.is_draining())?;
+        let held = self.state.view.claims.values().map(|seen| &seen.record).filter(|claim| claim.holder().is_some());
+        Some(held.flat_map(|claim| claim.replicas.iter().chain([&claim.owner])).filter(|id| **id == me).count())
+    }
+
+    /// The learners of all partitions owned here.
+    pub(crate) fn learners(&self) -> Vec<(PartitionId, NodeName)> {
+        let learners_of = |partition| {
+            self.state.slot(partition).replication.learners().map(move |(id, _)| (partition, id.node.clone()))
+        };
+        self.state.identity.partitions.ids().flat_map(learners_of).collect()
+    }
+
     /// The ring configuration in force.
     pub(crate) fn config(&self) -> RingConfig {
         self.state.view.config_in_force()
@@ -160,15 +191,12 @@ impl Machine {
         self.state.view.config_in_force().read_from
     }
 
-    /// A member that runs a version older than `release` (major, minor), if any.
-    pub(crate) fn member_older_than(&self, release: (u32, u32)) -> Option<NodeName> {
-        let plan = self.state.view.plan.as_ref()?;
-        let is_older = |node: &NodeName| {
-            let version = self.state.view.members.get(node).map_or("", |seen| seen.record.version.as_str());
-            let mut numbers = version.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
-            (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) < release
-        };
-        plan.record.members.iter().map(|member| &member.id.node).find(|node| is_older(node)).cloned()
+    /// A member of the plan that lacks `capability`, or whose record has not been seen yet, if any.
+    pub(crate) fn member_without(&self, capability: Capability) -> Option<NodeName> {
+        let (view, plan) = (&self.state.view, self.state.view.plan.as_ref()?);
+        let lacks_it =
+            |node: &&NodeName| view.members.get(*node).is_none_or(|seen| !capability.is_in(&seen.record.version));
+        plan.record.members.iter().map(|member| &member.id.node).find(lacks_it).cloned()
     }
 
     /// The default consistency level.
@@ -207,7 +235,7 @@ fn member_reports(state: &MachineState) -> Vec<MemberReport> {
         if state.coordination.coordinating { state.id() } else { failure_detector::current_coordinator(state) };
     let report = |(node, seen): (&NodeName, &Revisioned<Member>)| MemberReport {
         node: node.clone(),
-        state: member_state(&state.view, node, &seen.record),
+        state: member_state(state, node, &seen.record),
         member: seen.record.clone(),
         owned: owned.get(node).copied().unwrap_or(0),
         coordinator: coordinator.as_ref().is_some_and(|id| id.node == *node),
@@ -223,14 +251,15 @@ fn owned_counts(view: &View) -> BTreeMap<NodeName, usize> {
     owned
 }
 
-fn member_state(view: &View, node: &NodeName, member: &Member) -> &'static str {
+fn member_state(state: &MachineState, node: &NodeName, member: &Member) -> &'static str {
+    let view = &state.view;
     let planned = view.plan_member(node).is_some_and(|id| id.incarnation == member.incarnation);
     let evicted = view
         .leases
         .get(node)
         .is_some_and(|seen| seen.record.incarnation == member.incarnation && seen.record.state == LeaseState::Evicted);
     // Members are ordered by `since`, so one that is no younger than the plan's youngest has had its turn to be
-    // planned.
+    // planned, unless it is held back.
     let was_planned = view.plan.as_ref().is_some_and(|plan| {
         plan.record.members.iter().map(|member| member.since).max().is_some_and(|youngest| member.since <= youngest)
     });
@@ -239,7 +268,7 @@ fn member_state(view: &View, node: &NodeName, member: &Member) -> &'static str {
         _ if evicted => "unreachable",
         MemberState::Draining if planned => "draining",
         MemberState::Active if planned => "active",
-        _ if was_planned => "unreachable",
+        _ if was_planned && crash_loops::held_back_until(state, node).is_none() => "unreachable",
         _ => "joining",
     }
 }

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod coordinator;
+mod crash_loops;
 mod explore;
 mod failures;
 mod generation_fencing;
@@ -13,6 +14,7 @@ mod harness;
 mod invariants;
 mod lease;
 mod operators;
+mod pacing;
 mod recovery;
 mod replica_set;
 mod report;

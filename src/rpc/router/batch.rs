@@ -23,8 +23,7 @@ use crate::rpc::wire::batch::{BATCH_OPERATION, BatchFrames, split_frames};
 use crate::rpc::wire::envelope::{CallHead, ReplyHead, open, seal};
 use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{CallError, CallOptions, Message, OneCall, Reply, RequestError, Resend};
-use crate::service::ServiceError;
-use crate::types::{Epoch, ErrorCode, PartitionId};
+use crate::types::{Epoch, PartitionId};
 
 /// Maximum number of calls in one message.
 const CALLS_MAX: usize = 1024;
@@ -42,12 +41,55 @@ struct BatchMessage {
     payload: Bytes,
 }
 
-fn add_response_size(response_bytes: &AtomicUsize, result: &Result<Reply, CallError>) {
-    response_bytes.fetch_add(result.as_ref().map_or(0, |reply| reply.payload.len()), Ordering::Relaxed);
+/// The size of a batch's responses so far.
+struct ResponseSizes {
+    max_bytes: usize,
+    total_bytes: AtomicUsize,
+    largest_bytes: AtomicUsize,
+}
+
+impl ResponseSizes {
+    fn add(&self, result: &Result<Reply, CallError>) {
+        let bytes = result.as_ref().map_or(0, |reply| reply.payload.len());
+        self.total_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.largest_bytes.fetch_max(bytes, Ordering::Relaxed);
+    }
+
+    /// `None` once the limit is exceeded.
+    fn free_bytes(&self) -> Option<usize> {
+        self.max_bytes.checked_sub(self.total_bytes.load(Ordering::Relaxed))
+    }
+
+    /// The number of calls to run at once, so that responses like the largest so far stay within the limit.
+    fn concurrency(&self) -> usize {
+        let largest_bytes = self.largest_bytes.load(Ordering::Relaxed).max(1);
+        (self.free_bytes().unwrap_or(0) / largest_bytes).clamp(1, INDIVIDUAL_CONCURRENCY)
+    }
 }
 
 impl Router {
-    pub(super) async fn call_batch(&self, requests: &[OneCall], timeout: Duration) -> Vec<Result<Reply, CallError>> {
+    /// Makes all calls, except the reads beyond `RESPONSES_MAX_BYTES`.
+    pub(super) async fn call_all(&self, requests: &[OneCall], timeout: Duration) -> Vec<Result<Reply, CallError>> {
+        let results = self.call_batch(requests, timeout, RESPONSES_MAX_BYTES).await;
+        let size = results.iter().flatten().flatten().map(|reply| reply.payload.len()).sum();
+        let is_write = |request: &OneCall| request.resend != Resend::Read;
+        let unsent = requests.iter().zip(&results).filter(|(request, result)| result.is_none() && is_write(request));
+        let writes: Vec<OneCall> = unsent.map(|(request, _)| request.clone()).collect();
+        let mut write_results = self.call_batch(&writes, timeout, usize::MAX).await.into_iter().flatten();
+        let complete = |(request, result): (&OneCall, Option<_>)| {
+            let result = result.or_else(|| is_write(request).then(|| write_results.next()).flatten());
+            result.unwrap_or(Err(CallError::TooLarge { size, limit: RESPONSES_MAX_BYTES }))
+        };
+        requests.iter().zip(results).map(complete).collect()
+    }
+
+    /// Implements [`Caller::call_many_within`](crate::rpc::Caller::call_many_within).
+    pub(super) async fn call_batch(
+        &self,
+        requests: &[OneCall],
+        timeout: Duration,
+        max_bytes: usize,
+    ) -> Vec<Option<Result<Reply, CallError>>> {
         let mut calls: Vec<CallState<'_>> =
             requests.iter().map(|request| self.begin_batched(request, timeout)).collect();
         let messages = self.build_batches(requests, &mut calls);
@@ -59,12 +101,12 @@ impl Router {
                 outcomes[*index] = Some(outcome);
             }
         }
-        let response_bytes = AtomicUsize::new(0);
+        let sizes = ResponseSizes { max_bytes, total_bytes: AtomicUsize::new(0), largest_bytes: AtomicUsize::new(0) };
         let mut results: Vec<Option<Result<Reply, CallError>>> = Vec::with_capacity(calls.len());
         for outcome in &mut outcomes {
             results.push(match outcome.take() {
                 Some(AttemptOutcome::Done(result)) => {
-                    add_response_size(&response_bytes, &result);
+                    sizes.add(&result);
                     Some(result)
                 }
                 unfinished => {
@@ -78,16 +120,13 @@ impl Router {
         let (mut not_started, mut running) = (calls.into_iter().zip(outcomes).enumerate(), FuturesUnordered::new());
         loop {
             let unfinished = not_started.by_ref().filter(|(index, _)| results[*index].is_none());
-            for (index, (call, outcome)) in unfinished.take(INDIVIDUAL_CONCURRENCY - running.len()) {
-                running
-                    .push(self.finish_individually(call, outcome, &response_bytes).map(move |result| (index, result)));
+            for (index, (call, outcome)) in unfinished.take(sizes.concurrency().saturating_sub(running.len())) {
+                running.push(self.finish_individually(call, outcome, &sizes).map(move |result| (index, result)));
             }
             let Some((index, result)) = running.next().await else { break };
-            results[index] = Some(result);
+            results[index] = result;
         }
-        let missing_result =
-            || CallError::Service(ServiceError::new(ErrorCode::Internal, "a call in the batch produced no result"));
-        results.into_iter().map(|result| result.unwrap_or_else(|| Err(missing_result()))).collect()
+        results
     }
 
     fn begin_batched<'a>(&self, request: &'a OneCall, timeout: Duration) -> CallState<'a> {
@@ -97,19 +136,19 @@ impl Router {
     }
 
     /// Completes a call that no batch completed. `outcome` is that of its attempt in a batch, if it was in one.
+    /// Returns `None` if the responses are over their limit and the call has not been executed.
     async fn finish_individually(
         &self,
         mut call: CallState<'_>,
         outcome: Option<AttemptOutcome>,
-        response_bytes: &AtomicUsize,
-    ) -> Result<Reply, CallError> {
-        let size = response_bytes.load(Ordering::Relaxed);
-        if size > RESPONSES_MAX_BYTES && call.is_read() && !matches!(outcome, Some(AttemptOutcome::Done(_))) {
-            return Err(CallError::TooLarge { size, limit: RESPONSES_MAX_BYTES });
+        sizes: &ResponseSizes,
+    ) -> Option<Result<Reply, CallError>> {
+        if sizes.free_bytes().is_none() && matches!(outcome, None | Some(AttemptOutcome::Retry(_))) {
+            return None;
         }
         let result = self.finish(&mut call, outcome).await;
-        add_response_size(response_bytes, &result);
-        result
+        sizes.add(&result);
+        Some(result)
     }
 
     /// Groups the calls into messages to remote owners. A call that must not be retried is left out, because the owner

@@ -64,11 +64,6 @@ impl CallState<'_> {
         }
     }
 
-    /// Whether the call is read-only.
-    pub(super) fn is_read(&self) -> bool {
-        self.retry.is_read()
-    }
-
     pub(super) fn record_unreachable(&mut self, epoch: Epoch) {
         let attempts = if self.unreachable.epoch == epoch { self.unreachable.attempts + 1 } else { 1 };
         self.unreachable = UnreachableCount { epoch, attempts };

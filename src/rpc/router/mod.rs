@@ -275,11 +275,14 @@ impl Router {
         }
     }
 
-    /// Builds the error for a call that cannot complete by its deadline, and records it in the journal.
+    /// Builds the error for a call that cannot complete by its deadline, and records it in the journal and the metrics.
     fn give_up(&self, call: &mut CallState<'_>, waited: Duration, reason: String) -> CallError {
         let error = call.retry.timeout_error(call.partition, waited, reason);
         if let Some(journal) = self.journal_buffer() {
             journal.record_rejection(call.operation, call.partition, error.code(), &error);
+        }
+        if let Some(server) = self.server() {
+            server.observer().answered(call.operation, error.code(), waited);
         }
         error
     }
@@ -537,6 +540,15 @@ impl Caller for Router {
     }
 
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
-        self.call_batch(&calls, timeout).await
+        self.call_all(&calls, timeout).await
+    }
+
+    async fn call_many_within(
+        &self,
+        calls: &[OneCall],
+        timeout: Duration,
+        max_bytes: usize,
+    ) -> Vec<Option<Result<Reply, CallError>>> {
+        self.call_batch(calls, timeout, max_bytes).await
     }
 }

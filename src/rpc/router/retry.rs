@@ -61,11 +61,6 @@ impl RetryState {
         }
     }
 
-    /// Whether the call is read-only.
-    pub(super) fn is_read(&self) -> bool {
-        self.is_read
-    }
-
     /// Whether an attempt without a response may be retried.
     pub(super) fn may_resend(&self) -> bool {
         self.may_resend

@@ -14,11 +14,11 @@ use bytes::Bytes;
 use futures::FutureExt;
 
 use super::confirm::{await_confirmation, premature_confirmation};
-use super::job::Job;
+use super::job::{Job, charge_waiting};
 use super::notice::Notice;
 use super::response::Refusal;
 use super::{PartitionMode, Server};
-use crate::rpc::trace::{Span, SpanRole, with_trace_context};
+use crate::rpc::trace::{Span, SpanRole, trace_context, with_trace_context};
 use crate::service::{Grant, Preparation, Request};
 use crate::types::guard::{self, Guard};
 use crate::types::{PartitionId, Time, http_status_of, lazy_timeout};
@@ -29,6 +29,7 @@ const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 impl Server {
     /// Polls the execution once inline, and spawns a task only if it has to wait.
     pub(super) fn run(self: &Arc<Self>, grant: Grant, job: Job) {
+        let waiting_bytes = job.waiting_bytes();
         let mut execution = match &job.trace {
             None => Arc::clone(self).execute(grant, job, Span::NONE).boxed(),
             Some(trace) => {
@@ -42,7 +43,11 @@ impl Server {
             }
         };
         if (&mut execution).now_or_never().is_none() {
-            self.parts.process.spawn_on(&self.tasks, execution);
+            let memory = charge_waiting(waiting_bytes);
+            self.spawn(async move {
+                execution.await;
+                drop(memory);
+            });
         }
     }
 
@@ -59,7 +64,7 @@ impl Server {
         }
         if let Some(preparation) = self.parts.service.prepare(&grant, &job.request) {
             drop(running);
-            return Box::pin(self.dispatch_after(preparation, job, remaining)).await;
+            return self.await_preparation(preparation, job, remaining, span);
         }
         let Job { request, answer: target, deadline, .. } = job;
         let operation = request.operation.clone();
@@ -71,14 +76,16 @@ impl Server {
                 (None, Box::pin(respond_after(dependency, result, remaining)).await)
             }
         };
-        let code = result.as_ref().err().map_or("ok", Refusal::code);
-        self.parts.observer.answered(&operation, code, self.parts.clock.now().since(started));
+        let elapsed = self.parts.clock.now().since(started);
         if let Err(rejection) = &result {
-            self.parts.observer.refused(&operation, partition, rejection);
+            self.observe_error(&target, &operation, partition, rejection, elapsed);
+            let code = rejection.code();
             span.set_text("nats_ring.outcome", &code);
             if http_status_of(code) >= 500 {
                 span.fail(code);
             }
+        } else {
+            self.parts.observer.answered(&operation, "ok", elapsed);
         }
         target.send(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result).await;
         drop(running);
@@ -96,7 +103,12 @@ impl Server {
         // only after the execution.
         let (test_only_confirmation, limit) = (premature_confirmation(grant), self.parts.limits.execution);
         let work = AssertUnwindSafe(self.parts.service.perform(grant, request)).catch_unwind();
-        match lazy_timeout(limit, work).await {
+        let outcome = lazy_timeout(limit, work).await;
+        // The write-ahead log bounds this wait itself.
+        if let Some(logged) = grant.log().and_then(|log| log.logged()) {
+            logged.await;
+        }
+        match outcome {
             // Respond directly only while the gate is open; otherwise this node may no longer be the owner.
             Some(Ok((result, dependency))) if grant.is_current() || !guard::holds(Guard::GateAfter) => {
                 (result.map_err(Refusal::Service), dependency)
@@ -114,12 +126,29 @@ impl Server {
         }
     }
 
+    /// Continues apart from the execution, so that the request's memory counts as parked and not as executing.
+    #[cold]
+    fn await_preparation(self: &Arc<Self>, preparation: Preparation, job: Job, remaining: Duration, span: Span) {
+        let server = Arc::clone(self);
+        let wait = async move {
+            let _span = span;
+            match job.reserve_parked() {
+                Ok(_memory) => server.dispatch_after(preparation, job, remaining).await,
+                Err(rejection) => server.reject(job, rejection).await,
+            }
+        };
+        let mut wait = with_trace_context(trace_context(), wait).boxed();
+        if (&mut wait).now_or_never().is_none() {
+            self.spawn(wait);
+        }
+    }
+
     /// Dispatches the request again once `preparation` completes, or rejects it on failure or timeout.
     async fn dispatch_after(self: &Arc<Self>, preparation: Preparation, job: Job, remaining: Duration) {
         // Time out early, so that the error reaches the caller before its deadline.
         let remaining = remaining.saturating_sub((remaining / 10).min(TIMEOUT_MARGIN));
         let rejection = match tokio::time::timeout(remaining, preparation).await {
-            Ok(Ok(())) => return self.dispatch_again(VecDeque::from([job])),
+            Ok(Ok(())) => return self.dispatch_again(VecDeque::from([(job, None)])),
             Ok(Err(error)) => Refusal::Service(error),
             Err(_) => Refusal::NotExecuted(
                 "a dependency, such as the backing database, was not ready before the deadline".to_owned(),

@@ -4,11 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::response::ResponseTarget;
+use super::response::{Refusal, ResponseTarget};
 use crate::rpc::routes::Route;
 use crate::rpc::wire::envelope::{CallHead, DedupHead, EnvelopeError, seal};
-use crate::service::{Form, Request};
-use crate::types::{Epoch, PartitionId, Time};
+use crate::service::{Form, Request, Service};
+use crate::types::{AdmissionBudget, BudgetPermit, Epoch, PartitionId, Share, Time};
+
+/// The memory of a waiting request apart from its payload: its task, timer and subjects.
+const WAITING_JOB_BYTES: usize = 2048;
+/// The room that writes must leave. Reads rarely wait, so they are served while writes that wait fill the share.
+const READ_ROOM_BYTES: usize = 16 * 1024;
 
 /// A request awaiting execution, with its routing data.
 #[derive(Debug)]
@@ -48,6 +53,37 @@ impl Job {
         Self::from_head(head, payload, now, is_retry, target)
     }
 
+    /// The memory that the request holds while it waits, with one copy of its payload for the service. `None` for a
+    /// caller in this process, which accounts for its own memory.
+    pub(super) fn waiting_bytes(&self) -> Option<usize> {
+        match self.answer {
+            ResponseTarget::Here(_) => None,
+            _ => Some(WAITING_JOB_BYTES + 2 * self.request.payload.len()),
+        }
+    }
+
+    /// Whether the admission budget would let the request wait during its execution. Counts a rejection if not.
+    pub(super) fn is_admissible(&self, service: &dyn Service) -> bool {
+        let Some(bytes) = self.waiting_bytes() else { return true };
+        let budget = AdmissionBudget::process();
+        let has_room = budget.has_room(Share::Calls, bytes + READ_ROOM_BYTES)
+            || (service.only_reads(&self.request.operation) && budget.has_room(Share::Calls, bytes));
+        if !has_room {
+            budget.record_rejection(Share::Calls);
+        }
+        has_room
+    }
+
+    /// Reserves the memory for a wait before the execution.
+    pub(super) fn reserve_parked(&self) -> Result<Option<BudgetPermit>, Refusal> {
+        let Some(bytes) = self.waiting_bytes() else { return Ok(None) };
+        let budget = AdmissionBudget::process();
+        budget.try_reserve(Share::Parked, bytes).map(Some).ok_or_else(|| {
+            budget.record_rejection(Share::Parked);
+            Refusal::no_memory()
+        })
+    }
+
     /// Encodes the request for forwarding to the owner, with one more hop and the time remaining at `now`.
     pub(super) fn encode_forwarded(&self, route: &Route, now: Time) -> Result<Bytes, EnvelopeError> {
         let Request { operation, key, payload, form, once: dedup, .. } = &self.request;
@@ -64,4 +100,9 @@ impl Job {
         };
         seal(&head, payload)
     }
+}
+
+/// Counts the [`Job::waiting_bytes`] of an execution that has begun to wait.
+pub(super) fn charge_waiting(bytes: Option<usize>) -> Option<BudgetPermit> {
+    bytes.map(|bytes| AdmissionBudget::process().charge(Share::Calls, bytes))
 }

@@ -19,7 +19,7 @@ mod response;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -27,12 +27,13 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::task::TaskTracker;
 
 use crate::rpc::routes::Route;
+use crate::rpc::transport::micro::MicroService;
 use crate::rpc::wire::envelope::MAX_HOPS;
 use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{Message, Reply, reply_relay};
 use crate::service::Grant;
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, PartitionId, Time};
+use crate::types::{BudgetPermit, Epoch, PartitionId, Time};
 
 pub use job::Job;
 pub use notice::{Notice, Notices};
@@ -53,12 +54,15 @@ enum PartitionMode {
     Serving(Grant),
 }
 
+/// A parked request, with its part of the admission budget.
+type ParkedJob = (Job, Option<BudgetPermit>);
+
 /// The request state of one partition.
 #[derive(Debug, Default)]
 struct RequestSlot {
     mode: PartitionMode,
     running: usize,
-    parked: VecDeque<Job>,
+    parked: VecDeque<ParkedJob>,
 }
 
 /// How a request is handled.
@@ -80,6 +84,8 @@ pub struct Server {
     /// Notified when a request is parked.
     request_parked: Notify,
     tasks: TaskTracker,
+    /// Counts the errors returned to plain clients.
+    micro: OnceLock<Arc<MicroService>>,
 }
 
 impl Server {
@@ -93,7 +99,39 @@ impl Server {
             closed: AtomicBool::new(false),
             request_parked: Notify::new(),
             tasks: TaskTracker::new(),
+            micro: OnceLock::new(),
         })
+    }
+
+    /// Sets the micro service whose statistics count the errors returned to plain clients.
+    pub(crate) fn set_micro_service(&self, micro: Arc<MicroService>) {
+        let _ = self.micro.set(micro);
+    }
+
+    /// Reports an error that is about to be sent to `target`.
+    fn observe_error(
+        &self,
+        target: &ResponseTarget,
+        operation: &str,
+        partition: PartitionId,
+        rejection: &Refusal,
+        elapsed: Duration,
+    ) {
+        // A router retries an unexecuted request or reads a replica, and reports the failure itself if it gives up.
+        if matches!((target, rejection), (ResponseTarget::Here(_) | ResponseTarget::Native(_), Refusal::NotExecuted(_)))
+        {
+            return;
+        }
+        self.parts.observer.answered(operation, rejection.code(), elapsed);
+        self.parts.observer.refused(operation, partition, rejection);
+        if let (ResponseTarget::Plain(_), Some(micro)) = (target, self.micro.get()) {
+            micro.record_error(operation, rejection.message());
+        }
+    }
+
+    /// The observer of this node's requests.
+    pub(crate) fn observer(&self) -> &dyn RequestObserver {
+        &*self.parts.observer
     }
 
     fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, RequestSlot>> {
@@ -137,6 +175,9 @@ impl Server {
                         Refusal::NotExecuted("the owner's lease is suspended".into()),
                     );
                 }
+                if !job.is_admissible(&*self.parts.service) {
+                    return DispatchDecision::Reject(job, Refusal::no_memory());
+                }
                 let limit = self.parts.limits.running;
                 if self.running.fetch_add(1, Ordering::Relaxed) >= limit {
                     self.running.fetch_sub(1, Ordering::Relaxed);
@@ -175,8 +216,11 @@ impl Server {
             let reason = format!("{limit} requests are already waiting for partition {}", job.partition);
             return DispatchDecision::Reject(job, Refusal::Overloaded(reason));
         }
-        let partition = job.partition;
-        slot.parked.push_back(job);
+        let (partition, memory) = match job.reserve_parked() {
+            Ok(memory) => (job.partition, memory),
+            Err(rejection) => return DispatchDecision::Reject(job, rejection),
+        };
+        slot.parked.push_back((job, memory));
         self.parts.observer.held_back(partition, slot.parked.len());
         self.request_parked.notify_one();
         // Warn the node while a quarter of the queue is still free.
@@ -190,12 +234,9 @@ impl Server {
         self.parts.notices.add(notice);
     }
 
-    async fn reject(&self, job: Job, rejection: Refusal) {
-        self.parts.observer.answered(&job.request.operation, rejection.code(), Duration::ZERO);
-        // A router retries unexecuted requests, and reports the failure itself if it gives up.
-        if matches!(job.answer, ResponseTarget::Plain(_)) || !matches!(rejection, Refusal::NotExecuted(_)) {
-            self.parts.observer.refused(&job.request.operation, job.partition, &rejection);
-        }
+    /// Responds to a request without executing it.
+    pub(crate) async fn reject(&self, job: Job, rejection: Refusal) {
+        self.observe_error(&job.answer, &job.request.operation, job.partition, &rejection, Duration::ZERO);
         job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(rejection)).await;
     }
 
@@ -282,13 +323,14 @@ impl Server {
     }
 
     /// Dispatches in a separate task, because the caller may be the node's event loop, which must not execute requests.
-    fn dispatch_again(self: &Arc<Self>, parked: VecDeque<Job>) {
+    fn dispatch_again(self: &Arc<Self>, parked: VecDeque<ParkedJob>) {
         if parked.is_empty() {
             return;
         }
         let server = Arc::clone(self);
         self.spawn(async move {
-            for job in parked {
+            for (job, memory) in parked {
+                drop(memory);
                 server.dispatch(job).await;
             }
         });
@@ -310,9 +352,10 @@ impl Server {
     pub async fn expire_parked(&self) {
         let now = self.parts.clock.now();
         for partition in self.parts.partitions.ids() {
-            let expired: VecDeque<Job> = match self.slot(partition) {
+            let expired: VecDeque<ParkedJob> = match self.slot(partition) {
                 Some(mut slot) if !slot.parked.is_empty() => {
-                    let (expired, still_parked) = slot.parked.drain(..).partition(|job: &Job| job.deadline <= now);
+                    let (expired, still_parked) =
+                        slot.parked.drain(..).partition(|(job, _): &ParkedJob| job.deadline <= now);
                     slot.parked = still_parked;
                     if !slot.parked.is_empty() {
                         self.request_parked.notify_one();
@@ -321,7 +364,7 @@ impl Server {
                 }
                 _ => continue,
             };
-            for job in expired {
+            for (job, _) in expired {
                 let reason = format!("partition {partition} had no serving owner before the deadline");
                 self.reject(job, Refusal::NotExecuted(reason)).await;
             }
@@ -368,7 +411,7 @@ impl Server {
         self.closed.store(true, Ordering::SeqCst);
         for partition in self.parts.partitions.ids() {
             let parked = self.slot(partition).map(|mut slot| std::mem::take(&mut slot.parked)).unwrap_or_default();
-            for job in parked {
+            for (job, _) in parked {
                 self.reject(job, Refusal::NotExecuted("the node is leaving the ring".into())).await;
             }
         }

@@ -22,7 +22,8 @@ use crate::types::PartitionId;
 /// }
 /// ```
 pub trait RequestObserver: Send + Sync + 'static {
-    /// This node responded to a request, with `ok` or an error code. Called on the hot path.
+    /// This node responded to a request, with `ok` or an error code. Called on the hot path. An attempt that was not
+    /// executed and that its sender retries is not reported; a node reports its own call when it stops retrying.
     fn answered(&self, operation: &str, code: &str, elapsed: Duration);
 
     /// A suspended node responded to a request after all followers confirmed its ownership.

@@ -30,6 +30,11 @@ pub enum Refusal {
 }
 
 impl Refusal {
+    /// The rejection of a request that does not fit in the admission budget.
+    pub(crate) fn no_memory() -> Self {
+        Self::Overloaded("the node has no free memory for further requests".to_owned())
+    }
+
     /// A short, stable, machine-readable error code.
     pub fn code(&self) -> &str {
         match self {
@@ -147,10 +152,14 @@ pub(crate) fn relayed_response(
 
 fn error_headers(rejection: &Refusal) -> Headers {
     let message = rejection.plain_text().replace(['\r', '\n'], " ");
-    vec![
+    let mut headers = vec![
         ("Nats-Service-Error".to_owned(), message),
         ("Nats-Service-Error-Code".to_owned(), http_status_of(rejection.code()).to_string()),
-    ]
+    ];
+    if rejection.code() == ErrorCode::Overloaded.as_str() {
+        headers.push(("Retry-After".to_owned(), "1".to_owned()));
+    }
+    headers
 }
 
 /// `{"error":{"code":…,"message":…}}`.

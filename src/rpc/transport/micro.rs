@@ -22,6 +22,8 @@ use crate::rpc::wire::{Bus, BusError, Message};
 
 /// Maximum number of queued discovery requests per subject.
 const DISCOVERY_CAPACITY: usize = 256;
+/// The endpoint metadata that names the subject on which a request carries its key.
+pub(crate) const KEY_SUBJECT: &str = "key_subject";
 
 /// One endpoint, as discovery shows it.
 #[derive(Debug, Clone, Serialize)]
@@ -93,7 +95,7 @@ struct MicroInfoResponse<'a> {
     #[serde(flatten)]
     identity: DiscoveryIdentity<'a>,
     description: &'a str,
-    endpoints: &'a [EndpointInfo],
+    endpoints: Vec<EndpointInfo>,
 }
 
 #[derive(Serialize)]
@@ -140,6 +142,13 @@ impl MicroService {
         counters.requests.fetch_add(1, Ordering::Relaxed);
         counters.processing_nanos.fetch_add(nanos, Ordering::Relaxed);
         if let Some(error) = error {
+            self.record_error(endpoint, error);
+        }
+    }
+
+    /// Counts an error response to a request that was recorded earlier, perhaps by another instance.
+    pub(crate) fn record_error(&self, endpoint: &str, error: &str) {
+        if let Some(counters) = self.counters_of(endpoint) {
             counters.errors.fetch_add(1, Ordering::Relaxed);
             error.clone_into(&mut lock(&counters.last_error));
         }
@@ -157,6 +166,12 @@ impl MicroService {
     /// # Errors
     /// [`BusError`] if subscribing to the discovery subjects fails.
     pub async fn run(self: Arc<Self>, bus: Arc<dyn Bus>, shutdown: CancellationToken) -> Result<(), BusError> {
+        shutdown.run_until_cancelled(self.serve(&*bus, |_| true)).await.unwrap_or(Ok(()))
+    }
+
+    /// Responds to discovery requests until the connection is permanently closed. An endpoint shows its [`KEY_SUBJECT`]
+    /// only if `accepts_key` is true for its name at the time of the request.
+    pub(crate) async fn serve(&self, bus: &dyn Bus, accepts_key: impl Fn(&str) -> bool) -> Result<(), BusError> {
         let mut subscriptions = Vec::new();
         for (verb, verb_token) in
             [(DiscoveryVerb::Ping, "PING"), (DiscoveryVerb::Info, "INFO"), (DiscoveryVerb::Stats, "STATS")]
@@ -172,22 +187,18 @@ impl MicroService {
             }
         }
         let mut requests = select_all(subscriptions);
-        loop {
-            let next = tokio::select! {
-                biased;
-                () = shutdown.cancelled() => return Ok(()),
-                next = requests.next() => next,
-            };
-            let Some((verb, request)) = next else { return Ok(()) };
+        while let Some((verb, request)) = requests.next().await {
             let Some(reply) = request.reply else { continue };
-            let response = Message { subject: reply, payload: self.response_for(verb), ..Message::default() };
+            let payload = self.response_for(verb, &accepts_key);
+            let response = Message { subject: reply, payload, ..Message::default() };
             if let Err(error) = bus.answer(response).await {
                 tracing::debug!(%error, "failed to respond to a discovery request");
             }
         }
+        Ok(())
     }
 
-    fn response_for(&self, verb: DiscoveryVerb) -> Bytes {
+    fn response_for(&self, verb: DiscoveryVerb, accepts_key: impl Fn(&str) -> bool) -> Bytes {
         let info = &self.info;
         let kind = match verb {
             DiscoveryVerb::Ping => "io.nats.micro.v1.ping_response",
@@ -204,7 +215,10 @@ impl MicroService {
         let json = match verb {
             DiscoveryVerb::Ping => serde_json::to_vec(&identity),
             DiscoveryVerb::Info => {
-                let (description, endpoints) = (&info.description, &info.endpoints);
+                let (description, mut endpoints) = (&info.description, info.endpoints.clone());
+                for endpoint in endpoints.iter_mut().filter(|endpoint| !accepts_key(&endpoint.name)) {
+                    endpoint.metadata.remove(KEY_SUBJECT);
+                }
                 serde_json::to_vec(&MicroInfoResponse { identity, description, endpoints })
             }
             DiscoveryVerb::Stats => {
@@ -304,7 +318,7 @@ mod tests {
     #[test]
     fn responses_match_the_protocol() {
         let service = MicroService::new(info("ring", "i1"));
-        let read = |verb| serde_json::from_slice::<Value>(&service.response_for(verb)).unwrap();
+        let read = |verb| serde_json::from_slice::<Value>(&service.response_for(verb, |_| true)).unwrap();
         let identity = json!({"name": "ring", "id": "i1", "version": "1.2.3", "metadata": {"node": "node-1"},
             "type": "io.nats.micro.v1.ping_response"});
         assert_eq!(read(DiscoveryVerb::Ping), identity);
@@ -324,7 +338,7 @@ mod tests {
         service.record("set", Duration::from_nanos(100), Some("too large"));
         service.record("no such endpoint", Duration::from_nanos(1), None);
         service.set_data("set", json!({"partitions": [1, 2]}));
-        let stats: Value = serde_json::from_slice(&service.response_for(DiscoveryVerb::Stats)).unwrap();
+        let stats: Value = serde_json::from_slice(&service.response_for(DiscoveryVerb::Stats, |_| true)).unwrap();
         let expected = json!({"name": "set", "subject": "ring.set", "queue_group": "ring", "num_requests": 2,
             "num_errors": 1, "last_error": "too large", "processing_time": 400, "average_processing_time": 200,
             "data": {"partitions": [1, 2]}});

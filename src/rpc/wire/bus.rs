@@ -124,7 +124,7 @@ pub trait Bus: Send + Sync + 'static {
         None
     }
 
-    /// The server's `max_payload`, in bytes.
+    /// The `max_payload` of the server or, if that is lower, of the account, in bytes. It can change at any time.
     fn max_payload(&self) -> usize;
 
     /// Messages dropped so far because a subscription's reader was too slow.

@@ -279,4 +279,17 @@ pub trait Caller: Send + Sync + 'static {
         });
         futures::stream::iter(requests).buffered(MAX_CONCURRENT_CALLS).collect().await
     }
+
+    /// Like `call_many`, but starts no further call once the responses exceed `max_bytes`. The result of such a call is
+    /// `None`, and it had no effect. At least one call gets a result. The default implementation makes all calls.
+    #[doc(hidden)]
+    async fn call_many_within(
+        &self,
+        calls: &[OneCall],
+        timeout: Duration,
+        max_bytes: usize,
+    ) -> Vec<Option<Result<Reply, CallError>>> {
+        let _ = max_bytes;
+        self.call_many(calls.to_vec(), timeout).await.into_iter().map(Some).collect()
+    }
 }

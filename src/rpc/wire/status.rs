@@ -13,6 +13,8 @@ use crate::types::{NodeName, PartitionId};
 /// Maximum number of learners, and of waiting partitions, that are listed individually.
 #[doc(hidden)]
 pub const LISTED_MAX: usize = 64;
+/// Starts the `not_ready` reason of a node whose self-probe fails. `nats-ring status` looks for it.
+pub(crate) const UNREACHABLE_PREFIX: &str = "unreachable over NATS: ";
 
 /// Progress of a learner: a replica that is catching up.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -39,6 +39,11 @@ pub fn partition(ring: &RingName, partition: PartitionId) -> String {
     format!("{ring}.{PARTITION_TOKEN}.{partition}.>")
 }
 
+/// The start of every [`partition`] subject.
+pub(crate) fn partition_prefix(ring: &RingName) -> String {
+    format!("{ring}.{PARTITION_TOKEN}.")
+}
+
 /// Returns a concrete subject that matches a pattern ending in `>`. The substituted token has no meaning.
 pub fn matching_subject(pattern: &str) -> String {
     pattern.replace('>', "nop")

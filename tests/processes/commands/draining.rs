@@ -1,5 +1,8 @@
-//! `drain` and `safe-to-stop`: remote drain with progress reports, and protection against stopping the last node.
+//! `drain` and `safe-to-stop`: remote drain with progress reports, and protection against stopping the last node
+//! or one that the ring's consistency level needs.
 
+use super::common::eventually::eventually;
+use super::common::http::Http;
 use super::fixture::{Ground, READY};
 
 #[tokio::test]
@@ -57,4 +60,53 @@ async fn the_last_one_is_not_safe_to_stop(ring: &Ground) {
     text.assert_says(&["not healthy", "0 of 64", "none alive"]);
     assert!(!text.out.contains("syncing"), "{text:?}");
     ring.run(&["status", "--check"]).await.assert_failed(11, &["not healthy", "64 without an owner"]);
+}
+
+#[tokio::test]
+async fn checks_and_drains_respect_the_consistency_level_unless_forced() {
+    let ring = Ground::start().await;
+    ring.json(&["consistency", "strong"]).await;
+    assert_is_needed(&ring, "b-1", "strong").await;
+
+    ring.json(&["consistency", "quorum"]).await;
+    until_exit_code(&ring, &["safe-to-stop", "b-1"], 0).await;
+    ring.run(&["drain", "b-1"]).await.assert_says(&["b-1 has left"]);
+    until_ring_health(&ring, 200, "ok").await;
+    until_exit_code(&ring, &["status", "--check"], 0).await;
+    assert_is_needed(&ring, "a-2", "quorum").await;
+
+    ring.run(&["drain", "a-2", "--force"]).await.assert_says(&["a-2 has left"]);
+    until_ring_health(&ring, 503, "64 of 64 partitions have fewer than the 2 in-sync replicas").await;
+    ring.run(&["status", "--check"]).await.assert_failed(11, &["64 with too few replicas for the consistency level"]);
+    assert_eq!(ring.json(&["status"]).await["below_consistency"], 64);
+    // The node still serves requests that ask for a lower level.
+    ring.nodes[0].wait_ready(READY).await;
+
+    ring.json(&["consistency", "eventual"]).await;
+    until_ring_health(&ring, 200, "ok").await;
+    until_exit_code(&ring, &["status", "--check"], 0).await;
+}
+
+async fn assert_is_needed(ring: &Ground, node: &str, level: &str) {
+    let check = ring.run(&["safe-to-stop", node, "--json"]).await;
+    check.assert_failed(11, &["too few replicas", &format!("consistency {level}")]);
+    assert!(check.out.contains(r#""code":"not_enough_replicas""#), "{check:?}");
+    ring.run(&["drain", node]).await.assert_failed(11, &["consistency level", "--force"]);
+}
+
+async fn until_exit_code(ring: &Ground, arguments: &[&str], code: i32) {
+    eventually(READY, &format!("{arguments:?} exits with {code}"), || async {
+        let run = ring.run(arguments).await;
+        if run.code == Some(code) { Ok(()) } else { Err(run) }
+    })
+    .await;
+}
+
+async fn until_ring_health(ring: &Ground, status: u16, text: &str) {
+    let (http, url) = (Http::new(), ring.nodes[0].url("/health?scope=ring").await);
+    eventually(READY, &format!("the ring's health is {status}: {text}"), || async {
+        let response = http.get(&url).await?;
+        if response.status == status && response.text().contains(text) { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
 }

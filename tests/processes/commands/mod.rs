@@ -11,4 +11,5 @@ mod inspection;
 mod keys;
 mod placement;
 mod replication_settings;
+mod rolling_restart;
 mod watching;

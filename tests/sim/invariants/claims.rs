@@ -15,12 +15,25 @@ const HANDS: &str = "a partition changes hands only where its owner gave it away
 const HEARD: &str = "a partition's subject is listened to while its owner is there";
 const NAMED: &str = "who executes is whom the store names";
 
+/// How often `on_own` may fail on the only node with a partition's state before the state may be lost.
+const RESUME_ATTEMPTS: u32 = 5;
+
+/// A node that holds a partition's latest state while no `on_own` has succeeded since it stopped serving.
+#[derive(Clone)]
+struct Keeper {
+    id: NodeId,
+    /// How often it has failed to start the partition itself.
+    failures: u32,
+}
+
 /// The claims currently in the store.
 pub(crate) struct Claims {
     claims: Vec<Option<Claim>>,
     offered: HashSet<(PartitionId, Epoch, NodeId, NodeName)>,
     /// Per partition, the latest epoch that had no live previous owner to transfer state from.
     forsaken: Vec<Epoch>,
+    /// Per partition. Derived from the order of claims and hooks, and not from what the claims list.
+    keepers: Vec<Option<Keeper>>,
     pub(crate) written: u64,
     /// Whether the service is replicated.
     replicates: bool,
@@ -40,7 +53,19 @@ impl Claims {
         let count = usize::from(partitions);
         let (claims, forsaken) = (vec![None; count], vec![Epoch::ZERO; count]);
         let (offered, begun_by, begun) = (HashSet::new(), vec![0; count], HashSet::new());
-        Self { claims, offered, forsaken, written: 0, replicates, begun_by, begun, generation: None, ring: None }
+        let keepers = vec![None; count];
+        Self {
+            claims,
+            offered,
+            forsaken,
+            keepers,
+            written: 0,
+            replicates,
+            begun_by,
+            begun,
+            generation: None,
+            ring: None,
+        }
     }
 
     /// Records whether a claim that is about to be applied is the first of its epoch.
@@ -59,6 +84,7 @@ impl Claims {
     pub(crate) fn forget(&mut self) {
         self.claims.fill(None);
         self.forsaken.fill(Epoch::new(u64::MAX));
+        self.keepers.fill(None);
         self.offered.clear();
         self.generation = None;
     }
@@ -112,6 +138,22 @@ impl Claims {
         self.forsaken[partition.index()] >= epoch
     }
 
+    /// Records that `on_own` succeeded, after which only that owner need have the state.
+    pub(crate) fn started(&mut self, partition: PartitionId, epoch: Epoch) {
+        if self.claim(partition).is_some_and(|claim| claim.epoch == epoch) {
+            self.keepers[partition.index()] = None;
+        }
+    }
+
+    /// Records an epoch that follows a release or a dead owner. It may begin empty unless a live node has the state.
+    fn begins_unowned(&mut self, partition: PartitionId, epoch: Epoch, leases: &Leases) {
+        let keeper = &mut self.keepers[partition.index()];
+        keeper.take_if(|keeper| keeper.failures >= RESUME_ATTEMPTS || leases.is_live(&keeper.id) != Some(true));
+        if keeper.is_none() {
+            self.forsaken[partition.index()] = epoch;
+        }
+    }
+
     /// Checks a claim write.
     pub(crate) fn wrote(&mut self, partition: PartitionId, claim: Claim, leases: &Leases) -> Held {
         self.written += 1;
@@ -123,26 +165,35 @@ impl Claims {
             return Ok(());
         };
         if claim.state == ClaimState::Released {
+            if let Some(keeper) = &mut self.keepers[partition.index()] {
+                keeper.failures += u32::from(keeper.id == claim.owner);
+            }
             let own = before.holder() == Some(&claim.owner) && before.epoch == claim.epoch;
             return ensure(own, HANDS, || format!("partition {partition}: {before:?} is released as {claim:?}"));
         }
-        // The owner is recording a new in-sync set.
+        // The owner is recording a new in-sync set, or that the previous owner's state is no longer needed.
         if claim.epoch == before.epoch && before.holder() == Some(&claim.owner) && !claim.replicas.is_empty() {
-            return ensure(self.replicates, GROW, || format!("partition {partition}: {claim:?} after {before:?}"));
+            let confirms = (before.replicas.len(), claim.replicas.len()) == (2, 1);
+            return ensure(self.replicates || confirms, GROW, || {
+                format!("partition {partition}: {claim:?} after {before:?}")
+            });
         }
         ensure(claim.epoch == before.epoch.next(), GROW, || {
             format!("partition {partition}: epoch {} after {}", claim.epoch, before.epoch)
         })?;
         let Some(holder) = before.holder() else {
-            self.forsaken[partition.index()] = claim.epoch;
+            self.begins_unowned(partition, claim.epoch, leases);
             return Ok(());
         };
+        let gone = leases.is_live(holder) != Some(true);
+        if !gone {
+            self.keepers[partition.index()] = Some(Keeper { id: holder.clone(), failures: 0 });
+        }
         if *holder == claim.owner {
             return Ok(());
         }
-        let gone = leases.is_live(holder) != Some(true);
         if gone {
-            self.forsaken[partition.index()] = claim.epoch;
+            self.begins_unowned(partition, claim.epoch, leases);
         }
         let offer = (partition, before.epoch, holder.clone(), claim.owner.node.clone());
         ensure(gone || self.offered.contains(&offer), HANDS, || {
@@ -194,6 +245,16 @@ mod tests {
         claims.finds(P, claim(3));
         assert_eq!(claims.claim(P), Some(&claim(3)));
         assert_eq!(claims.wrote(P, claim(5), &leases).map_err(|broken| broken.invariant), Err(GROW));
+    }
+
+    #[test]
+    fn an_unreplicated_owner_rewrites_its_claim_only_to_remove_the_previous_owner() {
+        let (mut claims, leases) = (Claims::new(1, false), Leases::default());
+        let mut of_two = claim(3);
+        of_two.replicas.push(NodeId { node: NodeName::new("n2").unwrap(), ..of_two.owner.clone() });
+        claims.wrote(P, of_two.clone(), &leases).unwrap();
+        claims.wrote(P, claim(3), &leases).unwrap();
+        assert_eq!(claims.wrote(P, of_two, &leases).map_err(|broken| broken.invariant), Err(GROW));
     }
 
     #[test]

@@ -95,6 +95,8 @@ struct Own {
 struct Partition {
     owned: Option<Own>,
     restored: Option<Own>,
+    /// The process that handed the partition to `owned`, while it holds its data and nothing was executed since.
+    former: Option<ProcessId>,
     /// The latest epoch that began empty.
     empty_since: Epoch,
     /// The latest term that had an owner.
@@ -153,14 +155,18 @@ impl Register {
     pub(crate) fn dropped(&mut self, process: ProcessId, partition: PartitionId) {
         let known = &mut self.partitions[partition.index()];
         known.owned = known.owned.filter(|own| own.process != process);
+        known.former = known.former.filter(|former| *former != process);
     }
 
     /// Records a new owner. Returns `true` if it starts empty after an earlier epoch.
     pub(super) fn owned(&mut self, process: ProcessId, partition: PartitionId, term: Term) -> bool {
         let known = self.partitions[partition.index()];
         let handed = known.restored.is_some_and(|own| own.process == process && own.term == term);
-        let kept = known.owned.is_some_and(|own| own.process == process);
+        let owner = known.owned.map(|own| own.process);
+        let kept = owner == Some(process) || known.former == Some(process);
         let begins_empty = !handed && !kept;
+        let former = if owner == Some(process) { known.former } else { owner };
+        self.partitions[partition.index()].former = former.filter(|_| handed);
         self.begins((process, partition), term, Beginning { empty: begins_empty, anew: begins_empty })
     }
 
@@ -211,6 +217,7 @@ impl Register {
     /// Records an execution. A rollback may have erased an owner's eviction and replacement, so it may serve its old
     /// data until it learns of the next generation. Terms of that generation are checked as usual.
     pub(super) fn executed(&mut self, partition: PartitionId, term: Term) {
+        self.partitions[partition.index()].former = None;
         let may_be_lost = self.went_back.is_some_and(|generation| term.generation.get() <= generation);
         if may_be_lost && term < self.partitions[partition.index()].latest {
             self.executed_elsewhere(partition);

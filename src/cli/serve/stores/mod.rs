@@ -60,6 +60,16 @@ pub(in crate::cli) fn resolve(store: &StoreConfig) -> Result<ResolvedStore, CliE
     Ok(ResolvedStore { database, rows: rows.with_prefix(&prefix), prefix })
 }
 
+/// Checks a store's URL and names without connecting. Returns the URL without its secrets.
+pub(super) fn check(store: &StoreConfig) -> Result<String, CliError> {
+    let resolved = resolve(store)?;
+    resolved.loader()?;
+    if store.mode != StoreMode::Read {
+        resolved.writer()?;
+    }
+    Ok(resolved.database.to_string())
+}
+
 /// Opens the backing stores. An unreachable database only logs a warning, but a wrong table or query is an error.
 pub(super) async fn open(stores: &[StoreConfig]) -> Result<Vec<BackingStore>, CliError> {
     try_join_all(stores.iter().map(open_one)).await

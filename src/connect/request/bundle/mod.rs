@@ -24,10 +24,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::pending::{ExpectedResponder, InboxError, PendingRequest, PendingRequests};
-use crate::connect::link::is_connected;
+use crate::connect::link::{PayloadLimit, is_connected};
+use crate::connect::raw::protocol::fits_control_line;
 use crate::types::{lazy_timeout, run_catching_panic};
 pub(super) use queue::FRAMES_MAX;
 use queue::{Bundle, BundleSupport, PeerSupport, Queued, SendQueue};
+pub(crate) use wire::subject_of_response_parts;
 pub(super) use wire::{ACCEPTANCE, ReplyTo, frames};
 
 /// Maximum wait for space in the NATS client's send queue, which stays full only if the server is stuck.
@@ -63,6 +65,7 @@ pub(crate) struct Bundler {
 
 struct BundleSender {
     client: Client,
+    payload_limit: PayloadLimit,
     statistics: Arc<Statistics>,
     /// Prefix of this connection's reply subjects, with its trailing dot.
     inbox: String,
@@ -78,10 +81,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Bundler {
-    pub(super) fn start(client: Client, inbox: String, pending: Arc<PendingRequests>) -> Self {
+    pub(super) fn start(
+        client: Client,
+        payload_limit: PayloadLimit,
+        inbox: String,
+        pending: Arc<PendingRequests>,
+    ) -> Self {
         let (statistics, queue, (peers, has_unsent)) =
             (client.statistics(), Mutex::new(SendQueue(Vec::new())), Default::default());
-        let sender = Arc::new(BundleSender { client, statistics, inbox, pending, peers, queue, has_unsent });
+        let sender =
+            Arc::new(BundleSender { client, payload_limit, statistics, inbox, pending, peers, queue, has_unsent });
         let (wake, wakeups) = mpsc::channel(1);
         tokio::spawn(Arc::clone(&sender).run(wakeups));
         Self { sender, wake }
@@ -142,7 +151,7 @@ impl Bundler {
         add: impl FnOnce(&mut Bundle) -> T,
     ) -> Option<T> {
         let mut queue = lock(&self.sender.queue);
-        let added = add(queue.bundle_for(destination, payload_bytes, self.sender.client.max_payload())?);
+        let added = add(queue.bundle_for(destination, payload_bytes, self.sender.payload_limit.bytes())?);
         self.wake_sender();
         Some(added)
     }
@@ -222,6 +231,9 @@ impl BundleSender {
         let (client, Outbound { subject, reply, headers, payload }) = (&self.client, message);
         if !is_connected(client) {
             return Err(InboxError::Disconnected);
+        }
+        if !fits_control_line(&subject, reply.as_deref()) {
+            return Err(InboxError::NotSent("the subject or reply subject is too long".to_owned()));
         }
         let publish = async {
             match (reply, headers) {

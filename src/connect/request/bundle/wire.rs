@@ -10,6 +10,8 @@
 use bytes::{Buf, Bytes};
 
 pub(super) const FRAME_HEAD_BYTES: usize = 12;
+/// Length of the random token that ends an inbox prefix.
+const INBOX_ID_CHARS: usize = 22;
 /// Token of a frame that accepts an offer to send bundles (`ReplyTo::Offer`). Its payload is the subject that accepts
 /// them.
 pub(in crate::connect::request) const ACCEPTANCE: u64 = u64::MAX;
@@ -26,6 +28,8 @@ pub(in crate::connect::request) enum ReplyTo {
     Bundle(u64),
     /// A request that arrived in a bundle. Its response may be bundled too.
     Bundled(u64),
+    /// Destination of the parts of a response that exceeds the payload limit.
+    Part(u64),
     /// Destination of response bundles.
     Responses,
 }
@@ -40,6 +44,7 @@ impl ReplyTo {
             ("offer-", Ok(token)) => Self::Offer(token),
             ("bundle-", Ok(token)) => Self::Bundle(token),
             ("bundled-", Ok(token)) => Self::Bundled(token),
+            ("part-", Ok(token)) => Self::Part(token),
             _ if last == "answers" => Self::Responses,
             _ => return None,
         };
@@ -53,10 +58,22 @@ impl ReplyTo {
             Self::Offer(token) => ("offer-", token),
             Self::Bundle(token) => ("bundle-", token),
             Self::Bundled(token) => ("bundled-", token),
+            Self::Part(token) => ("part-", token),
             Self::Responses => return [inbox, "answers"].concat(),
         };
         [inbox, kind, itoa::Buffer::new().format(token)].concat()
     }
+}
+
+/// The subject for the parts of a response to `reply`, or `None` if that is not a reply subject of this library.
+pub(crate) fn subject_of_response_parts(reply: &str) -> Option<String> {
+    let (inbox, ReplyTo::Single(token) | ReplyTo::Offer(token) | ReplyTo::Bundled(token)) = ReplyTo::parse(reply)?
+    else {
+        return None;
+    };
+    // Other subjects end with a number too.
+    let has_inbox_id = inbox.rsplit('.').nth(1).is_some_and(|id| id.len() == INBOX_ID_CHARS);
+    has_inbox_id.then(|| ReplyTo::Part(token).at(inbox))
 }
 
 pub(super) fn add_frame(bundle: &mut Vec<u8>, token: u64, payload: &[u8]) {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -37,13 +37,14 @@ const QUEUE_CAPACITY: usize = 8192;
 /// Maximum number of entries in flight.
 const MAX_IN_FLIGHT: usize = 64;
 
-/// Spawns the journal writer, which runs until the node ends. `retention` applies to a new stream. The returned token
-/// is cancelled when the writer finishes.
+/// Spawns the journal writer, which runs until the node ends. `retention` applies to a new stream. `write_error` holds
+/// the reason while writes fail. The returned token is cancelled when the writer finishes.
 pub(super) fn write_journal(
     ring: &Ring,
     stream: JournalStream,
     retention: Duration,
     buffer: Arc<JournalBuffer>,
+    write_error: watch::Sender<Option<String>>,
 ) -> CancellationToken {
     let parts = &ring.inner.parts;
     ring.inner.router.set_journal_buffer(Arc::clone(&buffer));
@@ -51,7 +52,7 @@ pub(super) fn write_journal(
     let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
     let (events, status, clock) = (ring.events(), ring.status(), Arc::clone(&parts.clock));
     let is_coordinator = status.members.iter().any(|member| member.node == status.node && member.coordinator);
-    let writer = StreamWriter { stream, retention, clock: Arc::clone(&clock), rng: parts.chance.clone() };
+    let writer = StreamWriter { stream, retention, write_error, clock: Arc::clone(&clock), rng: parts.chance.clone() };
     let entries = EntryBuilder::new(status.node, is_coordinator);
     let mut collector = Collector { ring: ring.downgrade(), entries, buffer, queue, clock, missed: 0 };
     // The lease may have been acquired before the subscription to events.
@@ -143,6 +144,7 @@ impl Collector {
 struct StreamWriter {
     stream: JournalStream,
     retention: Duration,
+    write_error: watch::Sender<Option<String>>,
     clock: Arc<dyn Clock>,
     rng: RandomSource,
 }
@@ -168,7 +170,9 @@ impl StreamWriter {
             let (mut pending, mut backoff) = (identified.collect(), MIN_BACKOFF);
             loop {
                 let is_last_attempt = node_ended.is_cancelled();
-                let Err(reason) = self.write(&mut pending).await else { break };
+                let failure = self.write(&mut pending).await.err().map(|error| error.0);
+                self.write_error.send_replace(failure.clone());
+                let Some(reason) = failure else { break };
                 if is_last_attempt {
                     let entries = pending.len() + queued.len();
                     return tracing::warn!(%reason, entries, "cannot write the journal's last entries");

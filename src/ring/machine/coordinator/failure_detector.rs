@@ -2,7 +2,12 @@
 //!
 //! A node that does not coordinate watches only a few leases. It declares others failed only while its own heartbeats
 //! succeed.
+//!
+//! The failure of a coordinator with a long lease is noticed late, and other failovers would wait for that. So a node
+//! whose lease is shorter than those of all older members is the *standby*: it watches all leases and evicts silent
+//! members like the coordinator, but writes a plan only to remove a member that is gone.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::coord::{CasError, Key, Lease, LeaseState, MemberState, Record, Revision, Update, WatchScope};
@@ -12,6 +17,9 @@ use crate::ring::machine::state::{Coordination, MachineState};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, NodeId, NodeName};
+
+/// Maximum number of nodes that an alert names for one lease duration.
+const NAMED_NODES_MAX: usize = 3;
 
 /// A member older than this node. Sorts oldest first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -45,19 +53,25 @@ fn older_members(state: &MachineState) -> Vec<OlderMember<'_>> {
     sorted
 }
 
-/// The older members whose leases to watch, or `None` if none seems alive and this node should coordinate.
+/// Whether no older member seems alive, so that this node should coordinate.
+pub(super) fn is_oldest(state: &MachineState) -> bool {
+    older_members(state).iter().all(|member| has_ended(&state.view, member) || !seems_alive(state, member))
+}
+
+/// The older members whose leases to watch, or `None` if this node should watch all leases, as coordinator or standby.
 ///
-/// Oldest first, these are the silent members before the first live one, that live one, and as many further members as
-/// are silent. The number watched thus doubles with each round of failures, so many simultaneous failures are detected
-/// within a few leases, rather than one per lease.
+/// Oldest first, these are the members that are passed over because they are silent or have a longer lease, the first
+/// other one, and as many further members as were passed over. The number watched thus doubles with each round of
+/// failures, so many simultaneous failures are detected within a few leases, rather than one per lease.
 pub(super) fn older_members_to_watch(state: &MachineState) -> Option<Vec<NodeName>> {
     let mut remaining = older_members(state);
     remaining.retain(|member| !has_ended(&state.view, member));
-    let silent_count = remaining.iter().take_while(|member| !seems_alive(state, member)).count();
-    (silent_count < remaining.len()).then(|| {
+    let is_passed_over = |member: &&OlderMember<'_>| !seems_alive(state, member) || has_longer_lease(state, member);
+    let passed_over = remaining.iter().take_while(is_passed_over).count();
+    (passed_over < remaining.len()).then(|| {
         // Leave room for this node's own name.
-        let mut names = Vec::with_capacity(2 * silent_count + 2);
-        names.extend(remaining.iter().take(2 * silent_count + 1).map(|member| member.node.clone()));
+        let mut names = Vec::with_capacity(2 * passed_over + 2);
+        names.extend(remaining.iter().take(2 * passed_over + 1).map(|member| member.node.clone()));
         names
     })
 }
@@ -98,6 +112,35 @@ fn has_ended(view: &View, member: &OlderMember<'_>) -> bool {
 /// Whether this older member, which has not ended, still seems alive, so that this node leaves coordination to it.
 fn seems_alive(state: &MachineState, member: &OlderMember<'_>) -> bool {
     !state.is_silent(member.node, member.incarnation) && !is_missing(state, member)
+}
+
+fn has_longer_lease(state: &MachineState, member: &OlderMember<'_>) -> bool {
+    state.view.lease_duration(member.node, member.incarnation).is_some_and(|lease| lease > state.timing.lease)
+}
+
+/// Whether the plan still has a member that will never act again.
+pub(super) fn plan_has_gone_member(state: &MachineState) -> bool {
+    state.current_plan().is_some_and(|plan| plan.members.iter().any(|member| state.view.is_gone(&member.id)))
+}
+
+/// Lists the plan's members by lease duration, if the durations differ.
+pub(crate) fn describe_lease_difference(view: &View) -> Option<String> {
+    let mut by_duration: BTreeMap<Duration, Vec<&str>> = BTreeMap::new();
+    for id in view.plan.as_ref()?.record.members.iter().map(|member| &member.id) {
+        if let Some(duration) = view.lease_duration(&id.node, id.incarnation) {
+            by_duration.entry(duration).or_default().push(id.node.as_str());
+        }
+    }
+    let describe_group = |(duration, nodes): (&Duration, &Vec<&str>)| match nodes.split_at_checked(NAMED_NODES_MAX) {
+        Some((named, rest)) if !rest.is_empty() => {
+            format!("{duration:?} on {} and {} more", named.join(", "), rest.len())
+        }
+        _ => format!("{duration:?} on {}", nodes.join(", ")),
+    };
+    (by_duration.len() > 1).then(|| {
+        let groups: Vec<String> = by_duration.iter().map(describe_group).collect();
+        format!("the lease is {}", groups.join("; "))
+    })
 }
 
 /// Whether this older member's lease has been expected but not seen for a full lease duration.

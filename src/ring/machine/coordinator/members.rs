@@ -4,7 +4,9 @@
 //! absence proves nothing, because leases and plans arrive through different watches.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use super::crash_loops;
 use crate::coord::{Member, MemberState, PlanMember};
 use crate::ring::lease::LeaseObserver;
 use crate::ring::machine::state::MachineState;
@@ -15,6 +17,8 @@ use crate::types::{NodeId, NodeName, Time};
 
 /// Further joining nodes extend the join debounce to at most this multiple of its length.
 const MAX_DEBOUNCE_FACTOR: u32 = 4;
+/// The debounce and its limit grow by their own length for each this many joining nodes.
+const JOINS_PER_DEBOUNCE: usize = 10;
 
 /// A live node's name and member record.
 #[derive(Clone, Copy)]
@@ -32,9 +36,11 @@ pub(super) fn matches_plan_member(planned: &PlanMember, LiveMember { node, membe
         && (*replicates, *return_ms) == (member.replicates, member.return_ms)
 }
 
-/// Updates the timers for joining nodes and for leases not yet seen.
+/// Updates the timers for joining nodes and for leases not yet seen, and decides which nodes are held back.
 pub(super) fn update_timers(state: &mut MachineState) {
     state.coordination.awaited = awaited_members(state);
+    state.coordination.held_back =
+        crash_loops::select(state, announced_members(state).map(|live| (live.node, live.member)));
     state.coordination.joining = joining_nodes(state);
 }
 
@@ -43,7 +49,7 @@ pub(super) fn update_timers(state: &mut MachineState) {
 pub(super) fn live_members(state: &MachineState) -> Vec<LiveMember<'_>> {
     let is_debouncing = is_debouncing_joins(state);
     let mut live: Vec<LiveMember<'_>> =
-        announced_members(state).filter(|live| !is_debouncing || is_in_plan(&state.view, *live)).collect();
+        eligible_members(state).filter(|live| !is_debouncing || is_in_plan(&state.view, *live)).collect();
     live.sort_by_key(|live| live.member.since);
     live
 }
@@ -51,6 +57,10 @@ pub(super) fn live_members(state: &MachineState) -> Vec<LiveMember<'_>> {
 fn announced_members(state: &MachineState) -> impl Iterator<Item = LiveMember<'_>> {
     let announced = state.view.members.iter().map(|(node, seen)| LiveMember { node, member: &seen.record });
     announced.filter(|live| live.member.state != MemberState::Left && is_live(state, *live))
+}
+
+fn eligible_members(state: &MachineState) -> impl Iterator<Item = LiveMember<'_>> {
+    announced_members(state).filter(|live| !state.coordination.held_back.contains(live.node))
 }
 
 fn plan_members(view: &View) -> impl Iterator<Item = &NodeId> {
@@ -87,7 +97,7 @@ fn awaited_until(timing: &Timing, observer: &LeaseObserver, since: Time) -> Time
 
 fn joining_nodes(state: &MachineState) -> BTreeMap<NodeId, Time> {
     let mut joining = BTreeMap::new();
-    for LiveMember { node, member } in announced_members(state).filter(|live| !is_in_plan(&state.view, *live)) {
+    for LiveMember { node, member } in eligible_members(state).filter(|live| !is_in_plan(&state.view, *live)) {
         let id = NodeId { node: node.clone(), incarnation: member.incarnation };
         let since = state.coordination.joining.get(&id).copied().unwrap_or(state.now);
         joining.insert(id, since);
@@ -99,17 +109,24 @@ fn joining_nodes(state: &MachineState) -> BTreeMap<NodeId, Time> {
 fn is_debouncing_joins(state: &MachineState) -> bool {
     let joining = &state.coordination.joining;
     let (first, last) = (joining.values().min().copied(), joining.values().max().copied());
+    let (debounce, limit) = debounce_and_limit(state);
+    first.zip(last).is_some_and(|(first, last)| state.now < (last + debounce).min(first + limit))
+}
+
+/// How long to wait after the last joining node, and at most after the first. Many nodes take longer to start, and a
+/// plan for only some of them would have most partitions moved again.
+fn debounce_and_limit(state: &MachineState) -> (Duration, Duration) {
+    let scale = u32::try_from(1 + state.coordination.joining.len() / JOINS_PER_DEBOUNCE).unwrap_or(1);
     let debounce = state.timing.join_debounce;
-    first
-        .zip(last)
-        .is_some_and(|(first, last)| state.now < (last + debounce).min(first + debounce * MAX_DEBOUNCE_FACTOR))
+    (debounce * scale.min(MAX_DEBOUNCE_FACTOR), debounce * MAX_DEBOUNCE_FACTOR * scale)
 }
 
 /// The deadlines at which the selection may change.
 pub(super) fn wakes(state: &MachineState) -> impl Iterator<Item = Time> + '_ {
-    let debounce = state.timing.join_debounce;
+    let (debounce, limit) = debounce_and_limit(state);
     let joining = state.coordination.joining.values();
     let awaited =
         state.coordination.awaited.values().map(|since| awaited_until(&state.timing, &state.observer, *since));
-    joining.flat_map(move |seen| [*seen + debounce, *seen + debounce * MAX_DEBOUNCE_FACTOR]).chain(awaited)
+    let held_back = state.coordination.held_back.iter().filter_map(|node| crash_loops::held_back_until(state, node));
+    joining.flat_map(move |seen| [*seen + debounce, *seen + limit]).chain(awaited).chain(held_back)
 }

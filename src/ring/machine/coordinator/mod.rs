@@ -5,10 +5,11 @@
 //! compare-and-sets at the last seen revision.
 //!
 //! - `failure_detector`: which node coordinates, which leases to watch, and evictions.
-//! - `members`, `reservations`: the inputs of the next plan.
+//! - `crash_loops`, `members`, `reservations`: the inputs of the next plan.
 //! - `planning`: computing and writing the plan.
 //! - `gc`: clean-up of departed nodes' records.
 
+pub(super) mod crash_loops;
 pub(super) mod failure_detector;
 pub(super) mod gc;
 mod members;
@@ -46,18 +47,22 @@ pub(super) fn advance(state: &mut MachineState) {
 fn check_membership(state: &mut MachineState) {
     emit_member_changes(state);
     reservations::track_absences(state);
+    crash_loops::track(state);
     let older = failure_detector::older_members_to_watch(state);
-    let coordinating = older.is_none();
+    let watches_all = older.is_none();
+    let coordinating = watches_all && failure_detector::is_oldest(state);
     let scope = older.map_or(WatchScope::AllLeases, |older| failure_detector::scope_with(state, older));
     failure_detector::set_watch_scope(state, scope);
     if std::mem::replace(&mut state.coordination.coordinating, coordinating) != coordinating {
         state.emit(Event::Coordinating(coordinating));
     }
-    if !coordinating || !failure_detector::may_detect_failures(state) {
+    if !watches_all || !failure_detector::may_detect_failures(state) {
         return;
     }
     failure_detector::evict_silent(state);
-    if state.coordination.all_leases_seen || !guard::holds(Guard::AllLeasesSeen) {
+    // If the standby planned all the time, it and the coordinator would keep replacing each other's plans.
+    let may_plan = coordinating || failure_detector::plan_has_gone_member(state);
+    if may_plan && (state.coordination.all_leases_seen || !guard::holds(Guard::AllLeasesSeen)) {
         planning::plan_if_needed(state);
     }
 }

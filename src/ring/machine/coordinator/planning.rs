@@ -161,9 +161,16 @@ fn plan_rows(
 
 /// Whether the member has not renewed its lease for half its duration, and so may be suspended. It keeps its
 /// assignments but gets no new ones.
+///
+/// While partitions await a takeover, a lease that is longer than this node's counts only as long as this node's. A
+/// takeover assigned to a dead member would wait for that member's whole lease.
 fn is_frozen(state: &MachineState, member: &PlanMember) -> bool {
-    let silent = state.observer.silent_for(&member.id.node, state.now);
-    member.id.node != state.identity.node && silent > state.timing.lease / 2
+    let (view, own_lease) = (&state.view, state.timing.lease);
+    let mut lease = view.lease_duration(&member.id.node, member.id.incarnation).unwrap_or(own_lease);
+    if lease > own_lease && view.held_by().any(|(owner, count)| count > 0 && view.is_gone(owner)) {
+        lease = own_lease;
+    }
+    member.id.node != state.identity.node && state.observer.silent_for(&member.id.node, state.now) > lease / 2
 }
 
 /// Sets the degraded nodes, which get no new assignments from the next step on. Ignored if they are more than half

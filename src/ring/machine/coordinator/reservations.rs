@@ -97,16 +97,25 @@ fn deadline(coordination: &Coordination, reservation: &PlanReservation) -> Optio
     Some(absence.since + Duration::from_millis(reservation.return_ms))
 }
 
-/// Whether the reservation has expired, or its node has returned and caught up on every partition.
+/// Whether the reservation has expired, its node will not return, or it has returned and caught up on every partition.
 fn has_reservation_ended(state: &MachineState, reservation: &PlanReservation) -> bool {
     // The node has announced itself and is about to be added to the plan.
     let is_joining = || state.coordination.joining.keys().any(|id| id.node == reservation.id.node);
     let expired = deadline(&state.coordination, reservation).is_some_and(|at| state.now >= at);
     match has_returned(&state.view, reservation) {
         None => false,
-        Some(false) => expired && !is_joining(),
+        Some(false) => (expired && !is_joining()) || has_left_for_good(&state.view, reservation),
         Some(true) => expired || has_caught_up(state, reservation),
     }
+}
+
+/// Whether the node has left without asking for a reservation, or an operator has forgotten it.
+fn has_left_for_good(view: &View, reservation: &PlanReservation) -> bool {
+    view.members.get(&reservation.id.node).map(|seen| &seen.record).is_some_and(|member| {
+        member.state == MemberState::Left
+            && member.return_ms == 0
+            && member.incarnation.start >= reservation.id.incarnation.start
+    })
 }
 
 fn has_caught_up(state: &MachineState, reservation: &PlanReservation) -> bool {

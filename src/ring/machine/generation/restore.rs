@@ -66,7 +66,7 @@ pub(crate) fn advance(state: &mut MachineState) {
         }
         state.restoring.remaining.remove(&key);
         if key == Key::Plan {
-            state.restoring.outdated_config = config_of_plan(&state.view);
+            state.restoring.outdated_config = replaceable_config(&state.view, &state.restoring);
         }
         let op = state.next_op();
         state.restoring.writes.insert(op, key.clone());
@@ -146,10 +146,16 @@ fn is_stored(view: &View, key: &Key) -> bool {
     }
 }
 
-/// The revision of the stored `config`, unless it was changed after the stored plan was made.
-fn config_of_plan(view: &View) -> Option<Revision> {
+/// The revision of the stored `config`, unless an operator changed it after the metadata loss or after the stored plan
+/// was made.
+fn replaceable_config(view: &View, restoring: &RestoreState) -> Option<Revision> {
     let config = view.config.as_ref()?;
-    view.plan.as_ref().is_none_or(|plan| plan.record.config == config.record.known()).then_some(config.revision)
+    let is_replaceable = match &view.plan {
+        Some(plan) => plan.record.config == config.record.known(),
+        // Until a plan is stored, nodes write `config` only before `meta`.
+        None => restoring.generation_began_at.is_none_or(|began_at| config.revision < began_at),
+    };
+    is_replaceable.then_some(config.revision)
 }
 
 /// Whether this is a claim of an earlier generation that may be only another node's outdated copy. An owner restores

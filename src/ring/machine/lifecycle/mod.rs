@@ -64,7 +64,7 @@ pub(super) fn add_wakes(state: &MachineState, wakes: &mut Wakes) {
         wakes.extend(lease.next_wake());
         wakes.extend([lease.act_until(&state.timing)]);
     }
-    wakes.extend(state.drain_requested_at.map(|at| at + state.timing.drain_timeout));
+    wakes.extend(shutdown::drain_deadline(state));
     wakes.extend(shutdown::leaves_without_lease_at(state));
     if state.member_op.is_none() {
         wakes.extend([state.member_retry_at]);

@@ -2,11 +2,14 @@
 //!
 //! The right to act is always measured from when a lease write was sent, never from its acknowledgement.
 
+use std::time::Duration;
+
 use super::{records, shutdown};
 use crate::coord::{CasError, LeaseState, Revision};
 use crate::ring::event::Event;
 use crate::ring::io::{Action, IncarnationOutcome, OpId};
 use crate::ring::lease::OwnLease;
+use crate::ring::machine::pacing;
 use crate::ring::machine::state::{Acquisition, MachineState, Stage};
 use crate::ring::settings::{Identity, Timing};
 use crate::ring::view::View;
@@ -245,9 +248,16 @@ fn heartbeat_done(state: &mut MachineState, sent: Time, result: &Result<Revision
     let Some(lease) = &mut state.lease else { return };
     match result {
         Ok(revision) => {
+            let margin = lease.act_until(&state.timing).since(state.now);
             let gap = lease.acked(*revision, sent, state.now);
             let until = lease.act_until(&state.timing);
-            if gap > state.timing.lease / 3 && guard::holds(Guard::ObserverGap) {
+            if state.timing.is_margin_low(margin) {
+                pacing::note_congestion(state);
+            }
+            if gap > state.timing.lease / 3
+                && gap > shortest_watched_lease(state) / 3
+                && guard::holds(Guard::ObserverGap)
+            {
                 // After an outage, nodes recover one by one and this one may be first. Allow the others extra time.
                 state.observer.restart(state.now + gap.min(state.timing.lease));
             }
@@ -259,6 +269,14 @@ fn heartbeat_done(state: &mut MachineState, sent: Time, result: &Result<Revision
         // before retrying.
         Err(_) => lease.postpone(retry_at),
     }
+}
+
+/// The shortest live lease of another node in the view, or zero if there is none. A gap in this node's heartbeats that
+/// is short compared with it cannot have kept any other node from renewing.
+fn shortest_watched_lease(state: &MachineState) -> Duration {
+    let others = state.view.leases.iter().filter(|(node, _)| **node != state.identity.node);
+    let live = others.filter(|(_, seen)| seen.record.state == LeaseState::Live);
+    Duration::from_millis(live.map(|(_, seen)| seen.record.lease_ms).min().unwrap_or(0))
 }
 
 pub(super) fn notice_suspension(state: &mut MachineState) {

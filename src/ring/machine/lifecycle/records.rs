@@ -1,5 +1,7 @@
 //! Writes this node's own records to the store: its lease, and the member record that announces it to the ring.
 
+use std::time::Duration;
+
 use crate::coord::{CasError, Key, Lease, LeaseState, Member, MemberState, Record, Revision};
 use crate::ring::io::{Action, OpId};
 use crate::ring::machine::generation::fencing;
@@ -41,19 +43,23 @@ pub(crate) fn announce(state: &mut MachineState) {
     // creating it.
     let seen_at = stored.map_or(Revision::NONE, |seen| seen.revision);
     let expected = if state.member_conflict_at == Some(seen_at) { Revision::NONE } else { seen_at };
-    write_member(state, expected, wanted);
+    write_member(state, expected, wanted, state.timing.lease / 2);
 }
 
-/// Marks the member record as left. Failure detection uses the lease instead, so the write is not retried.
-pub(super) fn announce_left(state: &mut MachineState, incarnation: Incarnation) {
-    let Some(seen) = state.view.members.get(&state.identity.node) else { return };
-    if seen.record.incarnation == incarnation {
-        let (revision, record) = (seen.revision, Member { state: MemberState::Left, ..seen.record.clone() });
-        write_member(state, revision, record);
+/// Marks the member record as left, or retries that when due. Returns whether the record still has to be marked.
+pub(super) fn announce_left(state: &mut MachineState) -> bool {
+    let (Some(lease), Some(seen)) = (&state.lease, state.view.members.get(&state.identity.node)) else { return false };
+    if seen.record.incarnation != lease.incarnation || seen.record.state == MemberState::Left {
+        return false;
     }
+    if state.member_op.is_none() && state.now >= state.member_retry_at {
+        let (revision, record) = (seen.revision, Member { state: MemberState::Left, ..seen.record.clone() });
+        write_member(state, revision, record, state.timing.beat());
+    }
+    true
 }
 
-fn write_member(state: &mut MachineState, expected: Revision, record: Member) {
+fn write_member(state: &mut MachineState, expected: Revision, record: Member, timeout: Duration) {
     let op = state.next_op();
     state.member_op = Some((op, record.clone()));
     state.actions.push(Action::Cas {
@@ -63,7 +69,7 @@ fn write_member(state: &mut MachineState, expected: Revision, record: Member) {
         record: Record::Member(record),
         heartbeat: false,
         subscribe: None,
-        timeout: state.timing.lease / 2,
+        timeout,
     });
 }
 
@@ -83,7 +89,9 @@ pub(crate) fn member_cas_done(state: &mut MachineState, op: OpId, result: &Resul
 /// Handles a failed write of the member record. After conflicts, attempts alternate between updating and creating
 /// it.
 fn member_write_failed(state: &mut MachineState, error: &CasError) {
-    state.member_retry_at = state.now + state.timing.beat();
+    // A node that is giving up its lease has only a few heartbeat intervals left.
+    let pause = if state.is_giving_up() { state.timing.beat() / 4 } else { state.timing.beat() };
+    state.member_retry_at = state.now + pause;
     if *error == CasError::Conflict {
         let seen_at = state.view.members.get(&state.identity.node).map(|seen| seen.revision);
         state.member_conflict_at = seen_at.filter(|at| state.member_conflict_at != Some(*at));

@@ -3,6 +3,8 @@
 //! The gate, which lets this node act on its lease, is closed before the lease is marked as left, because other nodes
 //! may take over as soon as they see that.
 
+use std::time::Duration;
+
 use super::records;
 use crate::coord::{CasError, LeaseState, Revision};
 use crate::ring::event::Event;
@@ -48,16 +50,21 @@ pub(crate) fn drain_permanently(state: &mut MachineState) {
     request_drain(state);
 }
 
+/// When a draining node gives up its lease, unless the drain makes progress first.
+pub(super) fn drain_deadline(state: &MachineState) -> Option<Time> {
+    Some(state.drain_requested_at?.max(state.drain_progress_at) + state.timing.drain_timeout)
+}
+
 /// Leaves once this node owns nothing and has nothing in flight.
 pub(crate) fn advance_drain(state: &mut MachineState) {
-    let Some(requested_at) = state.drain_requested_at else { return };
+    let Some(deadline) = drain_deadline(state) else { return };
     match state.stage {
         Stage::Running if is_drained(state) => {
             state.stage = Stage::Lingering { since: state.now, unsubscribed: false };
             let peers = other_members(state);
             state.actions.push(Action::LetGo { peers });
         }
-        Stage::Running if state.now.since(requested_at) >= state.timing.drain_timeout => {
+        Stage::Running if state.now >= deadline => {
             give_up(state, IncarnationOutcome::DrainIncomplete);
         }
         Stage::Lingering { since, unsubscribed } => {
@@ -104,17 +111,34 @@ pub(crate) fn give_up(state: &mut MachineState, outcome: IncarnationOutcome) {
     if guard::holds(Guard::GateShutBeforeLeft) {
         state.actions.push(Action::CloseGate);
     }
-    let Some(lease) = &state.lease else { return finish(state, outcome) };
-    let incarnation = lease.incarnation;
-    let until = state.now + state.timing.beat() * 2;
+    if state.lease.is_none() {
+        return finish(state, outcome);
+    }
+    let member_record_limit = if state.intends_to_return() { state.timing.lease / 2 } else { Duration::ZERO };
+    let until = state.now + member_record_limit + lease_release_limit(state);
     state.stage = Stage::GivingUp { op: None, tried: Revision::NONE, outcome, until };
-    records::announce_left(state, incarnation);
+    // Earlier writes of the member record no longer matter. If one still lands, the next conflicts and is retried.
+    (state.member_op, state.member_retry_at) = (None, Time::ZERO);
     advance_giving_up(state);
 }
 
-/// Marks the lease as left, trying once per revision. Waits for a heartbeat in flight, which would win the
-/// compare-and-set.
+/// Time allowed for marking the lease as left.
+fn lease_release_limit(state: &MachineState) -> Duration {
+    state.timing.beat() * 2
+}
+
+/// Marks the member record and the lease as left. The lease is tried once per revision, and not while a heartbeat is in
+/// flight, which would win the compare-and-set.
+///
+/// The incarnation ends with its lease. A node that intends to return therefore settles its member record first, for up
+/// to half a lease: that record tells the next owners that the node's replicas are worth waiting for.
 pub(super) fn advance_giving_up(state: &mut MachineState) {
+    let Stage::GivingUp { until, .. } = state.stage else { return };
+    let is_unrecorded = records::announce_left(state);
+    // The member record's timeout or retry wakes the machine at least once per heartbeat interval.
+    if is_unrecorded && state.intends_to_return() && state.now + lease_release_limit(state) < until {
+        return;
+    }
     let Stage::GivingUp { op: None, tried, .. } = &state.stage else { return };
     let Some(lease) = state.lease.as_ref().filter(|lease| !lease.is_renewing()) else { return };
     if *tried == lease.revision {

@@ -6,10 +6,11 @@
 //! [`begin_if_planned`].
 
 use super::claim::{self, ClaimRequest};
-use super::{release, replica_set};
+use super::{probation, release, replica_set};
 use crate::coord::{ClaimState, Revision};
 use crate::ring::event::{Event, Origin, SNAPSHOT_FAILED};
 use crate::ring::io::{Action, Offer, OpId};
+use crate::ring::machine::pacing;
 use crate::ring::machine::state::{Handoff, HandoffStep, MachineState, PartitionPhase, Slots};
 use crate::service::Release;
 use crate::types::guard::{self, Guard};
@@ -28,18 +29,25 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
         Some(target) if state.is_me(&target) => return,
         Some(target) if state.view.is_live_target(&target) => Some(target),
         // Release a partition without a successor only when draining and no remaining member could take it.
-        None if row_is_empty && state.is_draining() && !has_remaining_candidate(state, partition) => None,
+        None if row_is_empty && state.is_draining() && !has_remaining_candidate(state) => None,
         _ => return,
     };
     // With replication, the target must first join the in-sync set.
     if state.is_replicating() && to.as_ref().is_some_and(|target| !replica_set::is_member(state, partition, target)) {
         return;
     }
+    if to.as_ref().is_some_and(|target| probation::awaits_turn(state, partition, target)) {
+        return;
+    }
     if state.slots.moving() >= state.timing.parallel_moves {
         state.slots.wait_for_handoff_slot(partition);
         return;
     }
+    if !pacing::admit_handoff(state, partition) {
+        return;
+    }
     if let Some(target) = &to {
+        probation::take_turn(state, partition, target);
         state.emit(Event::MoveStarted { partition, to: target.node.clone() });
     }
     let (started, deadline) = (state.now, state.now + state.timing.move_timeout);
@@ -51,13 +59,11 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
 }
 
 /// Whether a non-draining member could own the partition although the plan assigns it to no node. That happens if
-/// the member was silent at planning time, as all are just after a NATS outage. It will be either planned again or
-/// evicted.
-fn has_remaining_candidate(state: &MachineState, partition: PartitionId) -> bool {
-    let members = state.view.plan.iter().flat_map(|plan| &plan.record.members);
-    members
-        .filter(|member| !member.draining && !state.is_me(&member.id) && !state.view.plan_says_gone(&member.id))
-        .any(|member| !member.excluded.contains(&partition))
+/// the member recently failed to start the partition, or was silent at planning time, as all are just after a NATS
+/// outage. It will be either planned again or evicted.
+fn has_remaining_candidate(state: &MachineState) -> bool {
+    let mut members = state.view.plan.iter().flat_map(|plan| &plan.record.members);
+    members.any(|member| !member.draining && !state.is_me(&member.id) && !state.view.plan_says_gone(&member.id))
 }
 
 /// Whether the partition arrived after a plan that leaves partitions in place (paused or cordoned). It came by a
@@ -104,10 +110,15 @@ fn begin_release(state: &mut MachineState, partition: PartitionId, epoch: Epoch)
 /// Continues the handoff after `on_release(Handoff)` returns, even with an error, which has already been reported.
 pub(super) fn release_hook_done(state: &mut MachineState, partition: PartitionId) {
     let now = state.now;
+    let is_silent = |id: &&NodeId| state.slot(partition).replication.is_silent(id);
+    let silent_member = replica_set::own_set(state, partition).iter().find(is_silent).cloned();
     let Some(handoff) = handoff_mut(&mut state.slots, partition) else { return };
-    handoff.step = HandoffStep::Transferring;
-    if handoff.to.is_some() && now >= handoff.deadline {
-        return abandon(state, partition, "the move's deadline passed before on_release finished".to_owned());
+    if let HandoffStep::Releasing { hook } = std::mem::replace(&mut handoff.step, HandoffStep::Transferring) {
+        // Time in a hook counts only against `hook_limit`.
+        handoff.deadline = handoff.deadline + now.since(hook.since);
+    }
+    if let Some(member) = silent_member.filter(|_| handoff.in_sync) {
+        return abandon_if_stalled(state, partition, &member);
     }
     let (to, epoch, revision, in_sync) = (handoff.to.clone(), handoff.epoch, handoff.revision, handoff.in_sync);
     match to {
@@ -130,7 +141,8 @@ pub(crate) fn transfer_done(
     epoch: Epoch,
     result: Result<u64, String>,
 ) {
-    let from = state.id();
+    let (from, replicates) = (state.id(), state.identity.replicates);
+    let offer_deadline = state.now + state.timing.move_timeout;
     let set = replica_set::own_set(state, partition).to_vec();
     let Some(handoff) = handoff_mut(&mut state.slots, partition) else { return };
     if handoff.epoch != epoch || !matches!(handoff.step, HandoffStep::Transferring) {
@@ -141,9 +153,19 @@ pub(crate) fn transfer_done(
     let Some(to) = handoff.to.clone() else { return release::release_claim(state, partition, epoch, revision, set) };
     match result {
         Ok(bytes) => {
+            if handoff.waits_for_service() {
+                handoff.deadline = offer_deadline;
+            }
             handoff.bytes = bytes;
             handoff.step = HandoffStep::Offering;
-            let replicas = if handoff.in_sync { set } else { Vec::new() };
+            let replicas = if handoff.in_sync {
+                set
+            } else if !replicates && bytes > 0 {
+                // There is state to lose, so this node becomes the keeper.
+                vec![to.clone(), from.clone()]
+            } else {
+                Vec::new()
+            };
             let offer = Offer { partition, epoch, revision: handoff.revision, from, replicas };
             if guard::holds(Guard::RevokeAtOffer) {
                 state.actions.push(Action::Revoke { partition });
@@ -162,31 +184,30 @@ pub(crate) fn transfer_done(
 
 /// Abandons the handoff whose offer the target rejected.
 pub(crate) fn offer_rejected(state: &mut MachineState, partition: PartitionId, epoch: Epoch, reason: String) {
-    if handoff_mut(&mut state.slots, partition)
-        .is_some_and(|handoff| handoff.epoch == epoch && matches!(handoff.step, HandoffStep::Offering))
+    if let Some(handoff) = handoff_mut(&mut state.slots, partition)
+        && handoff.epoch == epoch
+        && matches!(handoff.step, HandoffStep::Offering)
+        && let Some(target) = handoff.to.clone()
     {
+        probation::offer_rejected(state, &target, &reason);
         abandon(state, partition, reason);
     }
 }
 
-/// Abandons the handoff because parked requests are piling up. If `on_release` is running, the handoff is abandoned
-/// when it returns, because the deadline is brought forward to now.
+/// Abandons the handoff because parked requests are piling up, unless it is waiting for the service. A busy partition
+/// with a slow hook would otherwise pause at every attempt, and never move.
 pub(crate) fn abandon_under_pressure(state: &mut MachineState, partition: PartitionId) {
-    let now = state.now;
-    if let Some(handoff) = handoff_mut(&mut state.slots, partition) {
-        handoff.deadline = handoff.deadline.min(now);
+    if handoff_mut(&mut state.slots, partition).is_some_and(|handoff| !handoff.waits_for_service()) {
         abandon(state, partition, "the queue of requests waiting for the move was three quarters full".to_owned());
     }
 }
 
 /// Abandons a handoff that an unresponsive member would stall, unless the offer has already been sent.
 pub(super) fn abandon_if_stalled(state: &mut MachineState, partition: PartitionId, member: &NodeId) {
-    let now = state.now;
     if let Some(handoff) = handoff_mut(&mut state.slots, partition)
         && handoff.in_sync
         && !matches!(handoff.step, HandoffStep::Offering)
     {
-        handoff.deadline = handoff.deadline.min(now);
         abandon(state, partition, format!("replica {} is not responding", member.node));
     }
 }
@@ -206,8 +227,8 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     let target_left = handoff.to.as_ref().is_some_and(|to| !state.view.is_live_target(to));
     if target_left {
         abandon(state, partition, "the target left the ring".to_owned());
-    } else if state.now >= handoff.deadline && guard::holds(Guard::MoveDeadline) {
-        abandon(state, partition, format!("the move did not finish within {:?}", state.timing.move_timeout));
+    } else if state.now >= handoff.deadline && !handoff.waits_for_service() && guard::holds(Guard::MoveDeadline) {
+        abandon(state, partition, format!("the move made no progress for {:?}", state.timing.move_timeout));
     } else if matches!(handoff.step, HandoffStep::Parking { idle } if idle || !guard::holds(Guard::FinishRunning)) {
         begin_release(state, partition, handoff.epoch);
     }
@@ -245,11 +266,16 @@ fn abandon(state: &mut MachineState, partition: PartitionId, reason: String) {
 pub(crate) fn handle_offer(state: &mut MachineState, op: OpId, offer: &Offer) {
     let result = may_accept(state, offer);
     let accepted = result.is_ok();
+    // The offering node has served since, although the watch has yet to show it.
+    if accepted && matches!(state.slot(offer.partition).phase, PartitionPhase::Keeping) {
+        release::drop_kept_state(state, offer.partition);
+    }
     state.actions.push(Action::AnswerOffer { op, result });
     if accepted {
         // An offer may arrive before the plan that caused it. Under the older plan, the partition would be handed
         // straight back.
-        if !state.view.planned_owner_id(offer.partition).is_some_and(|planned| state.is_me(&planned)) {
+        let planned = state.view.planned_owner_id(offer.partition).filter(|_| state.plan_is_current());
+        if !planned.is_some_and(|planned| state.is_me(&planned)) {
             state.slots[offer.partition.index()].move_retry_at = state.now + state.timing.backoff;
         }
         let (expected, epoch, replicas) = (offer.revision, offer.epoch.next(), offer.replicas.clone());
@@ -264,17 +290,22 @@ fn may_accept(state: &MachineState, offer: &Offer) -> Result<(), String> {
     if !state.identity.partitions.contains(partition) {
         return Err(format!("there is no partition {partition}"));
     }
+    // After metadata loss, the offer's revision could match an unrelated claim.
+    if offer.epoch < Epoch::first_of(state.identity.generation) {
+        return Err("the offer is from an earlier generation".to_owned());
+    }
     if state.is_draining() {
         return Err("draining".to_owned());
     }
     if !state.may_claim() {
         return Err("the target has less than half of its lease left".to_owned());
     }
+    probation::check_offer(state, &offer.from)?;
     let slot = state.slot(partition);
     if slot.is_excluded(state.now) {
         return Err("the partition recently failed to start on the target".to_owned());
     }
-    if !matches!(slot.phase, PartitionPhase::NotOwned) {
+    if !matches!(slot.phase, PartitionPhase::NotOwned | PartitionPhase::Keeping) {
         return Err("the partition is busy on the target".to_owned());
     }
     if !offer.replicas.is_empty() && !offer.replicas.iter().any(|id| state.is_me(id)) {

@@ -5,8 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{handoff, release};
-use crate::coord::Revision;
+use super::{handoff, release, start};
 use crate::ring::event::{Event, Origin, RESTORE_FAILED};
 use crate::ring::io::{Action, OpId};
 use crate::ring::machine::state::{Handoff, HandoffStep, MachineState, PartitionPhase, Slots};
@@ -62,8 +61,8 @@ pub(crate) fn hook_done(state: &mut MachineState, op: OpId, result: Result<(), S
     for partition in partitions {
         match state.slot(partition).phase.clone() {
             PartitionPhase::Starting { epoch, revision, origin, .. } => match &result {
-                Ok(()) => serve(state, partition, epoch, revision, origin),
-                Err(_) => release::after_failed_start(state, partition, epoch, revision),
+                Ok(()) => start::finish(state, partition, epoch, revision, origin),
+                Err(_) => release::after_failed_start(state, partition, epoch, revision, origin),
             },
             PartitionPhase::LostWhileStarting { epoch, .. } => lost.push((partition, epoch)),
             PartitionPhase::Moving(_) => handoff::release_hook_done(state, partition),
@@ -88,13 +87,6 @@ fn retry_one_by_one(state: &mut MachineState, partitions: &[PartitionId]) -> boo
         call_on_own(state, origin, vec![(partition, epoch)]);
     }
     true
-}
-
-fn serve(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revision: Revision, origin: Origin) {
-    state.slots[partition.index()].start_failures = 0;
-    state.set_phase(partition, PartitionPhase::Serving { epoch, revision });
-    state.actions.push(Action::Serve { partition, epoch });
-    state.emit(Event::Owned { partition, epoch, origin });
 }
 
 /// Reports a slow or hung hook. Returns whether it has reached its time limit, so that the lease must be given up.

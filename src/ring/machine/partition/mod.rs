@@ -8,23 +8,30 @@
 //! Each file uses only earlier ones:
 //!
 //! - `replica_set`: the in-sync set and learners.
+//! - `keeper`: the node that holds an unreplicated partition's state until a new owner has started.
+//! - `probation`: limiting handoffs to a node whose hooks keep failing.
 //! - `release`: releasing or losing a partition.
 //! - `recovery`: collecting the survivors' state after a takeover.
 //! - `claim`: writing a claim and settling its outcome.
 //! - `takeover`: deciding whether to claim an unowned partition.
 //! - `handoff`: transferring a partition to another node.
 //! - `followers`: reports about followers' progress.
+//! - `start`: beginning to serve once `on_own` has succeeded.
 //! - `hooks`: the service's `on_own` calls, and the results and time limits of all hooks.
 
 mod claim;
 pub(super) mod followers;
 pub(super) mod handoff;
 pub(super) mod hooks;
+mod keeper;
+mod probation;
 pub(super) mod recovery;
 pub(super) mod release;
 pub(super) mod replica_set;
+mod start;
 pub(super) mod takeover;
 
+use super::pacing;
 use super::state::{MachineState, PartitionPhase};
 use crate::coord::{CasError, Revision};
 use crate::ring::io::OpId;
@@ -40,7 +47,13 @@ pub(super) fn reconcile(state: &mut MachineState, partition: PartitionId) {
                 replica_set::publish_replica_wanted(state, partition);
             }
         }
+        PartitionPhase::Keeping if keeper::is_me(state, partition) => takeover::consider_resuming(state, partition),
+        PartitionPhase::Keeping => {
+            release::drop_kept_state(state, partition);
+            takeover::consider_claiming(state, partition);
+        }
         PartitionPhase::Claiming(_) => claim::advance(state, partition),
+        PartitionPhase::Confirming { .. } => start::advance(state, partition),
         PartitionPhase::Serving { epoch, revision } => {
             let (epoch, revision) = (*epoch, *revision);
             let revision = replica_set::adopt_change(state, partition, epoch, revision);
@@ -81,7 +94,9 @@ fn reconcile_owned(state: &mut MachineState, partition: PartitionId, epoch: Epoc
         let serving = matches!(state.slot(partition).phase, PartitionPhase::Serving { .. });
         // Start only with enough lease time left to learn the outcome, because until then every write must reach
         // both sets.
-        if let Some(next) = next.filter(|_| serving && state.may_claim()) {
+        if let Some(next) = next.filter(|_| serving && state.may_claim())
+            && (must_remove_member || !pacing::defer_set_change(state, partition))
+        {
             replica_set::begin_change(state, partition, revision, next);
         }
     }
@@ -104,6 +119,7 @@ pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
         PartitionPhase::Claiming(claiming) => claiming.op,
         PartitionPhase::Releasing { op, .. } => *op,
         PartitionPhase::Recovering { held_claim, .. } => held_claim.as_ref().and_then(|held_claim| held_claim.op),
+        PartitionPhase::Confirming { change, .. } => change.op,
         PartitionPhase::Serving { .. } => slot.replication.change.as_ref().and_then(|change| change.op),
         _ => None,
     };
@@ -133,6 +149,7 @@ pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
             }
         }
         PartitionPhase::Recovering { .. } => recovery::cas_done(state, partition, result),
+        PartitionPhase::Confirming { .. } => start::cas_done(state, partition, result),
         PartitionPhase::Serving { .. } => replica_set::change_done(state, partition, result),
         _ => {}
     }

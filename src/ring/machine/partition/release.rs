@@ -2,15 +2,19 @@
 //!
 //! Each ends in [`become_non_owner`]. A lost partition is taken out of service before the service is notified.
 
-use super::replica_set;
+use super::{keeper, probation, replica_set};
 use crate::coord::{Claim, ClaimState, Key, Record, Revision};
-use crate::ring::event::Event;
+use crate::ring::event::{Event, Origin};
 use crate::ring::io::Action;
 use crate::ring::machine::state::{Handoff, HandoffStep, MachineState, PartitionPhase, ReplicaSetState};
 use crate::service::Release;
 use crate::types::{Epoch, NodeId, PartitionId};
 
-/// Becomes a non-owner: forwards requests, and retains local state only as a wanted replica.
+/// How often `on_own` may fail on the only node with a partition's state before that node gives the state up. Nothing
+/// is served meanwhile, so the wait must end.
+const MAX_RESUME_ATTEMPTS: u32 = 5;
+
+/// Becomes a non-owner: forwards requests, and retains local state only as a wanted replica or as the keeper.
 pub(super) fn become_non_owner(state: &mut MachineState, partition: PartitionId) {
     state.set_phase(partition, PartitionPhase::NotOwned);
     state.actions.push(Action::Forward { partition });
@@ -18,15 +22,35 @@ pub(super) fn become_non_owner(state: &mut MachineState, partition: PartitionId)
     state.slots[partition.index()].replication = ReplicaSetState::default();
     match state.identity.replicates {
         true => replica_set::publish_replica_wanted(state, partition),
+        false if state.is_participating() && keeper::is_me(state, partition) => {
+            state.set_phase(partition, PartitionPhase::Keeping);
+        }
         false => state.actions.push(Action::Discard { partition }),
     }
 }
 
-/// Releases a partition whose `on_own` failed, and excludes this node from it for a while.
-pub(super) fn after_failed_start(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revision: Revision) {
+/// Discards the state that this node held as the keeper, because another node may have served since.
+pub(super) fn drop_kept_state(state: &mut MachineState, partition: PartitionId) {
+    state.set_phase(partition, PartitionPhase::NotOwned);
+    state.actions.push(Action::Discard { partition });
+}
+
+/// Releases a partition whose `restore` or `on_own` failed, and excludes this node from it for a while.
+pub(super) fn after_failed_start(
+    state: &mut MachineState,
+    partition: PartitionId,
+    epoch: Epoch,
+    revision: Revision,
+    origin: Origin,
+) {
     exclude_with_backoff(state, partition);
-    // Keep the in-sync set in the claim, so that one of its members takes over.
-    let replicas = if state.identity.replicates { replica_set::own_set(state, partition).to_vec() } else { Vec::new() };
+    probation::start_failed(state, partition);
+    // The claim lists the nodes that have the state, so that one of them continues with it.
+    let keeps_own_state = origin == Origin::Abandoned && state.slot(partition).start_failures < MAX_RESUME_ATTEMPTS;
+    let replicas = match state.identity.replicates || keeps_own_state {
+        true => replica_set::own_set(state, partition).to_vec(),
+        false => keeper::of_own_claim(state, partition).into_iter().collect(),
+    };
     release_claim(state, partition, epoch, revision, replicas);
 }
 
@@ -95,6 +119,7 @@ pub(super) fn complete_handoff(state: &mut MachineState, partition: PartitionId,
     state.slots[partition.index()].move_failures = 0;
     state.emit(Event::Released { partition, epoch: handoff.epoch, why: Release::Handoff });
     if let Some(to) = handoff.to {
+        probation::offer_accepted(state, &to);
         let pause = state.now.since(handoff.started);
         state.emit(Event::MoveFinished { partition, to: to.node, pause, bytes: handoff.bytes });
     }
@@ -127,6 +152,7 @@ fn begin_loss(state: &mut MachineState, partition: PartitionId) -> Option<(Parti
     }
     match phase {
         PartitionPhase::Serving { epoch, .. } => Some((partition, epoch)),
+        PartitionPhase::Confirming { change, .. } => Some((partition, change.claim.epoch)),
         PartitionPhase::Moving(handoff) => lose_during_handoff(state, partition, handoff),
         PartitionPhase::Starting { hook, epoch, .. } => {
             state.set_phase(partition, PartitionPhase::LostWhileStarting { hook, epoch });
@@ -134,6 +160,7 @@ fn begin_loss(state: &mut MachineState, partition: PartitionId) -> Option<(Parti
         }
         // Never started, or already released, so the service needs no notification.
         PartitionPhase::Owned { .. }
+        | PartitionPhase::Keeping
         | PartitionPhase::Recovering { .. }
         | PartitionPhase::Claiming(_)
         | PartitionPhase::Releasing { .. } => {

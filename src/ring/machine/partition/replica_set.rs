@@ -12,9 +12,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::coord::{CasError, Claim, Key, Record, Revision, RingConfig};
+use crate::coord::{CasError, Claim, Key, MemberState, Record, Revision, RingConfig};
 use crate::ring::event::{Event, RemovalReason};
 use crate::ring::io::{Action, CopySet};
+use crate::ring::machine::pacing;
 use crate::ring::machine::state::{ClaimChange, Learner, MachineState, PartitionPhase};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
@@ -88,6 +89,11 @@ pub(super) fn choose_learners(state: &mut MachineState, partition: PartitionId) 
         return;
     }
     let wanted: BTreeSet<NodeId> = wanted.into_iter().cloned().collect();
+    let wanted = pacing::admit_learners(state, partition, wanted);
+    // Writing to the slot would have a queued partition reconciled in every step.
+    if state.slot(partition).replication.learners.keys().eq(&wanted) {
+        return;
+    }
     let learners = &mut state.slots[partition.index()].replication.learners;
     learners.retain(|id, _| wanted.contains(id));
     for id in wanted {
@@ -277,7 +283,27 @@ fn is_planned_replica(view: &View, partition: PartitionId, id: &NodeId) -> bool 
     row.is_some_and(|row| row.contains(&id.node)) && view.plan_member(&id.node) == Some(id)
 }
 
-/// Whether any claim lists this node as a replica. A draining node does not leave until none does.
+/// Whether the last owner released the partition on leaving, and intends to return with its replica.
+pub(super) fn owner_intends_to_return(view: &View, partition: PartitionId) -> bool {
+    let released = view.claims.get(&partition).filter(|seen| seen.record.holder().is_none());
+    let owner = released.map(|seen| &seen.record.owner);
+    let member = owner.and_then(|owner| Some((owner, &view.members.get(&owner.node)?.record)));
+    member.is_some_and(|(owner, member)| {
+        let leaves_to_return = member.state != MemberState::Active && member.return_ms > 0;
+        leaves_to_return && member.incarnation == owner.incarnation
+    })
+}
+
+/// Whether any claim relies on a replica on this node. A draining node does not leave until none does.
+///
+/// That includes a claim that another node released because it could not start the partition: this node may have to
+/// take it back.
 pub(crate) fn is_listed_anywhere(state: &MachineState) -> bool {
-    state.identity.replicates && state.id().is_some_and(|me| state.view.is_listed(&me))
+    let Some(me) = state.id().filter(|_| state.identity.replicates) else { return false };
+    let awaits_successor = |partition: PartitionId, claim: &Claim| {
+        claim.owner != me && claim.replicas.contains(&me) && !owner_intends_to_return(&state.view, partition)
+    };
+    let mut claims = state.view.claims.iter();
+    state.view.is_listed(&me)
+        || (state.is_replicating() && claims.any(|(partition, seen)| awaits_successor(*partition, &seen.record)))
 }

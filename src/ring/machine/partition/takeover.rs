@@ -7,9 +7,11 @@
 use std::time::Duration;
 
 use super::claim::{self, ClaimRequest};
+use super::{keeper, release, replica_set};
 use crate::coord::{Claim, ClaimState, Member, MemberState, OnLoss, PlanMember, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::machine::generation::{fencing, restore};
+use crate::ring::machine::pacing;
 use crate::ring::machine::state::MachineState;
 use crate::ring::report::{Wait, WaitReport};
 use crate::ring::view::View;
@@ -46,6 +48,13 @@ pub(super) fn consider_claiming(state: &mut MachineState, partition: PartitionId
         }
     };
     let already_holder = origin == Origin::Abandoned;
+    // The state that came with the offer was dropped when this claim seemed to have lost, but the keeper still has it.
+    if let Some((keeper, held_epoch)) = keeper::of_own_claim(state, partition).zip(seen.map(|seen| seen.record.epoch)) {
+        return release::release_claim(state, partition, held_epoch, expected, vec![keeper]);
+    }
+    if keeper::is_awaited(state, partition) {
+        return;
+    }
     let Some(source) = takeover_source(state, partition, &me, already_holder) else { return };
     if !state.may_claim() {
         return state.slots.wait_for_lease(partition);
@@ -55,7 +64,7 @@ pub(super) fn consider_claiming(state: &mut MachineState, partition: PartitionId
     }
     // A draining node claims only a partition whose data would otherwise be lost.
     let would_be_lost =
-        matches!(source, TakeoverSource::Survivors(_)) && !owner_intends_to_return(&state.view, partition);
+        matches!(source, TakeoverSource::Survivors(_)) && !replica_set::owner_intends_to_return(&state.view, partition);
     if state.is_draining() && !already_holder && !would_be_lost {
         return;
     }
@@ -65,7 +74,25 @@ pub(super) fn consider_claiming(state: &mut MachineState, partition: PartitionId
     {
         return;
     }
+    if !pacing::admit_claim(state, partition) {
+        return;
+    }
     let request = takeover_request(state, partition, source, expected, epoch, origin);
+    claim::begin(state, partition, request);
+}
+
+/// Claims a partition whose keeper is this node, once the claim is released or its owner is gone. The plan has no say,
+/// and a draining node does it too, because no other node has the state.
+pub(super) fn consider_resuming(state: &mut MachineState, partition: PartitionId) {
+    let Some(seen) = state.view.claims.get(&partition) else { return };
+    let is_owned = seen.record.holder().is_some_and(|owner| !may_take_over(state, owner));
+    if is_owned || !state.may_claim() || state.slot(partition).is_excluded(state.now) {
+        return;
+    }
+    let (expected, epoch) = (seen.revision, seen.record.epoch.next());
+    // The plan may still name the node that failed.
+    state.slots[partition.index()].move_retry_at = state.now + state.timing.backoff;
+    let request = takeover_request(state, partition, TakeoverSource::Nothing, expected, epoch, Origin::Abandoned);
     claim::begin(state, partition, request);
 }
 
@@ -144,17 +171,6 @@ fn takeover_request(
         }
     };
     ClaimRequest { expected, epoch, origin, replicas, state: claim_state, abandoned: None }
-}
-
-/// Whether the last owner released the partition on leaving, and intends to return with its replica.
-fn owner_intends_to_return(view: &View, partition: PartitionId) -> bool {
-    let released = view.claims.get(&partition).filter(|seen| seen.record.holder().is_none());
-    let owner = released.map(|seen| &seen.record.owner);
-    let member = owner.and_then(|owner| Some((owner, &view.members.get(&owner.node)?.record)));
-    member.is_some_and(|(owner, member)| {
-        let leaves_to_return = member.state != MemberState::Active && member.return_ms > 0;
-        leaves_to_return && member.incarnation == owner.incarnation
-    })
 }
 
 /// Whether to wait for a released partition's data: no replica holder is present, but one left with the intention

@@ -27,6 +27,8 @@ pub(crate) struct Coordination {
     pub(crate) joining: BTreeMap<NodeId, Time>,
     /// Members of the plan whose leases have not been seen yet, and since when.
     pub(crate) awaited: BTreeMap<NodeId, Time>,
+    /// Live nodes that are kept out of the plan for now, because they keep failing.
+    pub(crate) held_back: BTreeSet<NodeName>,
     /// The plan's members as last reported in events, and whether each is draining.
     pub(crate) known_members: BTreeMap<NodeName, bool>,
     /// The planner's last run failed, and that has been reported.
@@ -77,4 +79,18 @@ pub(crate) struct PlanWrite {
 pub(crate) struct Absence {
     pub(crate) since: Time,
     pub(crate) returned: bool,
+}
+
+/// The latest incarnation of a node, and how many before it failed soon after they started.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CrashHistory {
+    pub(crate) incarnation: Incarnation,
+    /// When this node first saw the incarnation's member record.
+    pub(crate) announced_at: Time,
+    /// When this node first saw the incarnation in the plan.
+    pub(crate) planned_at: Option<Time>,
+    /// The incarnation has been a member for so long that its failure would not count.
+    pub(crate) is_stable: bool,
+    /// The number of early failures in a row before this incarnation.
+    pub(crate) failures: u32,
 }

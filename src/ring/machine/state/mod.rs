@@ -4,12 +4,14 @@
 //! which they do so is the order of execution.
 
 mod coordination;
+mod pacing;
 mod partition;
 mod replica_set;
 mod restore;
 mod slots;
 mod stage;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::coord::{LeaseState, Member, PlanRecord, Revision};
@@ -21,7 +23,8 @@ use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, NodeId, NodeName, PartitionId, Time};
 
-pub(super) use coordination::{Absence, Coordination, PlanInputs, PlanWrite};
+pub(super) use coordination::{Absence, Coordination, CrashHistory, PlanInputs, PlanWrite};
+pub(super) use pacing::{Admission, Pacing};
 pub(super) use partition::{Claiming, Handoff, HandoffStep, PartitionPhase, PartitionSlot, RunningHook};
 pub(super) use replica_set::{ClaimChange, FollowerSilence, Learner, ReplicaSetState};
 pub(super) use restore::RestoreState;
@@ -44,6 +47,8 @@ pub(super) struct MachineState {
     pub(super) suspended_at: Option<Time>,
     pub(super) disconnected_at: Option<Time>,
     pub(super) drain_requested_at: Option<Time>,
+    /// When the drain last made progress.
+    pub(super) drain_progress_at: Time,
     pub(super) leaves_permanently: bool,
     /// The local failure that caused the drain, if any.
     pub(super) failure_reason: Option<String>,
@@ -56,7 +61,10 @@ pub(super) struct MachineState {
     /// The expiry timers of the leases that this node watches.
     pub(super) observer: LeaseObserver,
     pub(super) coordination: Coordination,
+    /// The recent failures of each node whose member record is active.
+    pub(super) crash_histories: BTreeMap<NodeName, CrashHistory>,
     pub(super) slots: Slots,
+    pub(super) pacing: Pacing,
     /// The node-wide state at the last reconciliation, to detect changes.
     pub(super) last_reconcile_context: Option<(ReconcileContext, LeasePermissions)>,
     /// When this incarnation started.
@@ -90,6 +98,7 @@ impl MachineState {
             suspended_at: None,
             disconnected_at: None,
             drain_requested_at: None,
+            drain_progress_at: Time::ZERO,
             leaves_permanently: false,
             failure_reason: None,
             member_op: None,
@@ -97,7 +106,9 @@ impl MachineState {
             member_conflict_at: None,
             observer: LeaseObserver::default(),
             coordination: Coordination::default(),
+            crash_histories: BTreeMap::new(),
             slots,
+            pacing: Pacing::default(),
             last_reconcile_context: None,
             started_at: now,
             restoring: RestoreState::default(),

@@ -14,6 +14,8 @@ pub(crate) enum PartitionPhase {
     /// Not the owner, with nothing in progress.
     #[default]
     NotOwned,
+    /// Not the owner, but the claim lists this node as the keeper, so the service still holds the partition's state.
+    Keeping,
     /// The claim is being written, and requests are parked.
     Claiming(Claiming),
     /// Collecting state from the survivors, then recording the set of those that have it. `held_claim` is that write,
@@ -23,6 +25,8 @@ pub(crate) enum PartitionPhase {
     Owned { epoch: Epoch, revision: Revision, origin: Origin },
     /// `on_own` is running.
     Starting { hook: RunningHook, epoch: Epoch, revision: Revision, origin: Origin },
+    /// `on_own` has succeeded, and the keeper is being removed from the claim.
+    Confirming { change: Box<ClaimChange>, origin: Origin },
     /// Requests are executed.
     Serving { epoch: Epoch, revision: Revision },
     /// A handoff is in progress.
@@ -50,10 +54,10 @@ pub(crate) struct Claiming {
 }
 
 impl Claiming {
-    /// Whether a conflict is inconclusive. An earlier attempt may have won; or, when abandoning a handoff, a store
-    /// leader change may have caused the conflict, so it does not prove that the target won.
+    /// Whether a conflict is inconclusive. An earlier attempt may have won; or, when taking a partition back, a
+    /// store leader change may have caused the conflict, so it does not prove that another node won.
     pub(crate) fn is_conflict_inconclusive(&self) -> bool {
-        self.unsettled || (self.abandoned.is_some() && guard::holds(Guard::ConflictOfAbandoned))
+        self.unsettled || (self.origin == Origin::Abandoned && guard::holds(Guard::ConflictOfAbandoned))
     }
 }
 
@@ -74,10 +78,23 @@ pub(crate) struct Handoff {
     pub(crate) revision: Revision,
     pub(crate) step: HandoffStep,
     pub(crate) started: Time,
+    /// When the handoff is abandoned, unless it [waits for the service](Self::waits_for_service).
     pub(crate) deadline: Time,
     pub(crate) bytes: u64,
     /// The target is an in-sync replica, so no state is sent.
     pub(crate) in_sync: bool,
+}
+
+impl Handoff {
+    /// Whether the current step runs `on_release` or `snapshot`. It may then take as long as the hook does. The driver
+    /// fails a transfer that stops making progress.
+    pub(crate) fn waits_for_service(&self) -> bool {
+        match self.step {
+            HandoffStep::Releasing { .. } => true,
+            HandoffStep::Transferring => self.to.is_some() && !self.in_sync,
+            HandoffStep::Parking { .. } | HandoffStep::Offering => false,
+        }
+    }
 }
 
 /// The current step of a handoff.
@@ -100,6 +117,8 @@ pub(crate) struct PartitionSlot {
     /// Earliest start of the next handoff.
     pub(crate) move_retry_at: Time,
     pub(crate) move_failures: u32,
+    /// When to check again whether a handoff may start, if its target is on probation.
+    pub(crate) next_turn_at: Option<Time>,
     /// A claim at this revision was rejected. Retry only at a later revision or after this time.
     pub(crate) rejected_at: Option<(Revision, Time)>,
     /// After a failed start or recovery, this node does not take the partition until this time.
@@ -133,15 +152,21 @@ impl PartitionSlot {
         let phase = match &self.phase {
             PartitionPhase::Claiming(claiming) if claiming.op.is_none() => Some(claiming.retry_at),
             PartitionPhase::Releasing { op: None, retry_at, .. } => Some(*retry_at),
-            PartitionPhase::Moving(handoff) => Some(handoff.deadline),
+            PartitionPhase::Confirming { change, .. } if change.op.is_none() => Some(change.retry_at),
+            PartitionPhase::Moving(handoff) if !handoff.waits_for_service() => Some(handoff.deadline),
             PartitionPhase::Serving { .. } => Some(self.move_retry_at),
-            PartitionPhase::NotOwned => self.excluded_until,
+            PartitionPhase::NotOwned | PartitionPhase::Keeping => self.excluded_until,
             PartitionPhase::Recovering { held_claim: Some(held_claim), .. } if held_claim.op.is_none() => {
                 Some(held_claim.retry_at)
             }
             _ => None,
         };
         let rejected = self.rejected_at.map(|(_, until)| until);
-        [hook, phase, rejected].into_iter().flatten().chain(self.replication.wakes()).filter(|at| *at > now).min()
+        [hook, phase, rejected, self.next_turn_at]
+            .into_iter()
+            .flatten()
+            .chain(self.replication.wakes())
+            .filter(|at| *at > now)
+            .min()
     }
 }

@@ -16,9 +16,10 @@ pub(crate) struct RestoreState {
     /// The key of each write in flight.
     pub(crate) writes: BTreeMap<OpId, Key>,
     pub(crate) retry_at: Time,
+    /// The revision of the `meta` record that started this generation.
+    pub(crate) generation_began_at: Option<Revision>,
     /// The revision of the stored `config`, recorded when the stored plan is replaced by the remembered one, unless an
-    /// operator changed the `config` after that stored plan was made. Only this revision may be overwritten, so an
-    /// operator's later change is kept.
+    /// operator wrote that `config`. Only this revision may be overwritten, so an operator's later change is kept too.
     pub(crate) outdated_config: Option<Revision>,
 }
 

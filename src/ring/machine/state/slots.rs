@@ -15,7 +15,7 @@ use std::ops::{Index, IndexMut};
 use super::partition::{PartitionPhase, PartitionSlot};
 use crate::ring::io::OpId;
 use crate::ring::settings::Timing;
-use crate::types::{PartitionCount, PartitionId, Time};
+use crate::types::{NodeId, PartitionCount, PartitionId, Time};
 
 /// One [`PartitionSlot`] per partition. A *touched* slot is reconciled in the next pass.
 #[derive(Debug, Clone)]
@@ -34,6 +34,27 @@ pub(crate) struct Slots {
     /// The same deadlines, ordered by time.
     due: BTreeSet<(Time, PartitionId)>,
     index: SlotIndex,
+    pub(crate) probation: Probation,
+}
+
+/// Failed starts, which limit the handoffs to a node across all partitions.
+#[derive(Debug, Clone, Default, Hash)]
+pub(crate) struct Probation {
+    /// The partitions that have failed to start on this node since one last started.
+    pub(crate) failed: BTreeSet<PartitionId>,
+    /// When this node accepts its next handoff, while it is on probation.
+    pub(crate) accepts_at: Time,
+    /// Other nodes that have rejected offers because they are on probation.
+    pub(crate) targets: BTreeMap<NodeId, TargetBackoff>,
+}
+
+/// The spacing of handoffs to one node.
+#[derive(Debug, Clone, Default, Hash)]
+pub(crate) struct TargetBackoff {
+    pub(crate) rejections: u32,
+    pub(crate) next_at: Time,
+    /// The number of the partition after the one that was last offered.
+    pub(crate) first_in_turn: u32,
 }
 
 /// Indexes derived from the slots.
@@ -64,6 +85,7 @@ impl Slots {
             unclaimed: BTreeSet::new(),
             due: BTreeSet::new(),
             index: SlotIndex::default(),
+            probation: Probation::default(),
         }
     }
 
@@ -161,6 +183,16 @@ impl Slots {
         self.index.moving
     }
 
+    /// Whether any partition is being claimed or has yet to finish `on_own`.
+    pub(crate) fn is_any_starting(&self) -> bool {
+        self.index.active.iter().any(|partition| {
+            matches!(
+                self.all[partition.index()].phase,
+                PartitionPhase::Claiming(_) | PartitionPhase::Owned { .. } | PartitionPhase::Starting { .. }
+            )
+        })
+    }
+
     pub(crate) fn all_not_owned(&self) -> bool {
         self.index.active.is_empty()
     }
@@ -207,8 +239,9 @@ impl Slots {
 impl Hash for Slots {
     /// Omits the derived fields.
     fn hash<H: Hasher>(&self, state: &mut H) {
-        let Self { all, partitions, touched, all_touched, waiting, unclaimed, wakes, due: _, index: _ } = self;
-        (all, partitions, touched, all_touched, waiting, unclaimed, wakes).hash(state);
+        let Self { all, partitions, touched, all_touched, waiting, unclaimed, wakes, due: _, index: _, probation } =
+            self;
+        (all, partitions, touched, all_touched, waiting, unclaimed, wakes, probation).hash(state);
     }
 }
 

@@ -417,3 +417,61 @@ fn the_records_of_a_dead_owner_stay_for_as_long_as_a_claim_names_it() {
     assert!(matches!(&stale[..], [stale] if stale.node.as_str() == "n2" && stale.member.is_some()), "{stale:?}");
     assert_eq!(harness.machine.take_stale(Duration::ZERO), [], "it is returned once");
 }
+
+/// A live lease of `node` that lasts twenty times as long as that of `n1`.
+fn long_lease(node: &str) -> (Key, Record) {
+    let (key, Record::Lease(record)) = lease(node, 1, 1, LeaseState::Live) else { panic!("a lease") };
+    (key, Record::Lease(crate::coord::Lease { lease_ms: 20 * LEASE_MS, ..record }))
+}
+
+fn pending_plan(harness: &Harness) -> &crate::coord::PlanRecord {
+    let plan = harness.pending.iter().find_map(|pending| match &pending.record {
+        Record::Plan(plan) => Some(plan),
+        _ => None,
+    });
+    plan.expect("a plan is being written")
+}
+
+#[test]
+fn failover_does_not_wait_for_a_silent_coordinator_with_a_longer_lease() {
+    let members = [(id("n2", 1), 1), (id("n1", 1), 8), (id("n3", 1), 20)];
+    let mut records = vec![long_lease("n2"), lease("n3", 1, 1, LeaseState::Live)];
+    records.extend([member("n2", 1, 1), member("n3", 1, 20), plan(1, &members, &[], "n3 n3")]);
+    records.extend([0, 1].map(|partition| claim(partition, id("n3", 1), 1, ClaimState::Held)));
+    let mut harness = Harness::joined(2, records);
+    harness.feed(all_leases(&harness));
+    let at = expiry(&harness);
+    assert_eq!(harness.heartbeat_until(at - 1), [""; 0]);
+    assert_eq!(planned_for(&harness), [""; 0], "the standby leaves other changes to the coordinator");
+    assert_eq!(harness.heartbeat_until(at), ["cas lease.n3@2 #1 beat 1 Evicted"]);
+    harness.ack("lease.n3");
+    assert_eq!(planned_for(&harness), ["n2", "n1"]);
+    assert!(pending_plan(&harness).rows.iter().all(|row| row[0].as_str() == "n1"), "n2 may be dead too");
+    let taken = harness.ack("plan");
+    assert_eq!(taken.iter().filter(|action| action.starts_with("cas own.")).count(), 2, "{taken:?}");
+    assert!(!harness.events.contains(&Event::Coordinating(true)));
+}
+
+#[test]
+fn a_member_with_a_longer_lease_gets_its_share_between_its_heartbeats_and_is_reported() {
+    let mut harness = Harness::joined(2, vec![]);
+    harness.see(long_lease("n2"));
+    harness.heartbeat_until(400);
+    harness.see(member("n2", 1, 50));
+    harness.heartbeat_until(LEASE_MS);
+    assert_eq!(pending_plan(&harness).rows.iter().filter(|row| row[0].as_str() == "n2").count(), 1);
+    assert_eq!(harness.machine.describe_lease_difference(), None, "only members of the plan count");
+    harness.ack_after_watch("plan");
+    assert_eq!(harness.machine.describe_lease_difference().as_deref(), Some("the lease is 1.2s on n1; 24s on n2"));
+}
+
+#[test]
+fn gaps_in_the_heartbeats_of_a_coordinator_with_a_short_lease_do_not_postpone_evictions() {
+    let mut harness = Harness::joined(1, vec![long_lease("n2"), member("n2", 1, 50)]);
+    let evicted_at = (1..=60).map(|round| round * LEASE_MS / 2).find(|at| {
+        let mut actions = harness.wake_at(*at);
+        actions.extend(harness.ack("lease.n1"));
+        !evictions(&actions).is_empty()
+    });
+    assert_eq!(evicted_at, Some(20 * LEASE_MS));
+}

@@ -3,9 +3,9 @@
 
 use super::handoff::{idle, moving, offered, rejected, ring_of_two, transferred};
 use super::harness::{Harness, LEASE_MS, claim, id, lease, member, no_response, plan};
-use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
-use crate::ring::io::Input;
-use crate::types::{Epoch, PartitionId};
+use crate::coord::{CasError, Claim, ClaimState, Key, LeaseState, Record, Revision};
+use crate::ring::io::{Input, Offer, OpId};
+use crate::types::{Epoch, Generation, PartitionId};
 
 const HELD: ClaimState = ClaimState::Held;
 const RELEASE_ACTIONS: [&str; 3] = ["forward 0", "unsubscribe 0", "discard 0"];
@@ -71,6 +71,94 @@ fn a_target_that_dies_after_its_claim_is_taken_over_like_any_owner() {
     let taken = harness.see(without_n2(3));
     assert_eq!(taken, ["park 0 e6".to_owned(), format!("cas own.0@{revision} n1#1 e6 Held +subscribe")]);
     assert_eq!(harness.ack("own.0"), ["on_own 0:e6 Takeover"]);
+}
+
+/// A claim on partition 0 that lists these nodes.
+fn listing(owner: &str, epoch: u64, state: ClaimState, listed: &[&str]) -> (Key, Record) {
+    let (owner, replicas) = (id(owner, 1), listed.iter().map(|node| id(node, 1)).collect());
+    let claim = Claim { generation: Generation::new(1), epoch: Epoch::new(epoch), owner, replicas, state };
+    (Key::Own(PartitionId::new(0)), Record::Own(claim))
+}
+
+/// `n1` has handed partition 0 to `n2`, which has yet to start it.
+fn keeping() -> Harness {
+    let (mut harness, _) = offered();
+    assert_eq!(harness.see(listing("n2", 5, HELD, &["n2", "n1"])), ["forward 0", "unsubscribe 0"]);
+    harness
+}
+
+/// `n1` is running `on_own` for partition 0, whose keeper is `n2`.
+fn starting_with_keeper() -> Harness {
+    let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
+    let (partition, replicas) = (PartitionId::new(0), vec![id("n1", 1), id("n2", 1)]);
+    let offer = Offer { partition, epoch: Epoch::new(3), revision: Revision(3), from: id("n2", 1), replicas };
+    let accepted = harness.feed(Input::Offered { op: OpId(1 << 62), offer });
+    assert_eq!(accepted[2], "cas own.0@3 n1#1 e4 Held [n1#1 n2#1] +subscribe");
+    assert_eq!(harness.ack("own.0"), ["on_own 0:e4 Switch"]);
+    harness
+}
+
+#[test]
+fn the_old_owner_resumes_with_its_state_if_the_target_fails_or_dies_before_serving() {
+    for failure in [listing("n2", 5, ClaimState::Released, &["n1"]), without_n2(3)] {
+        let mut harness = keeping();
+        let resumed = harness.see(failure);
+        let cas = format!("cas own.0@{} n1#1 e6 Held +subscribe", own_claim(&harness));
+        assert_eq!(resumed, ["park 0 e6".to_owned(), cas]);
+        assert!(harness.fail("own.0", CasError::Conflict).is_empty(), "the watch shows who won");
+        assert_eq!(harness.see(claim(0, id("n1", 1), 6, HELD)), ["on_own 0:e6 Abandoned"]);
+        assert_eq!(harness.hook(Ok(())), ["serve 0 e6"]);
+    }
+}
+
+#[test]
+fn the_old_owner_discards_its_state_once_the_claim_no_longer_lists_it() {
+    for later in [claim(0, id("n2", 1), 5, HELD), claim(0, id("n2", 1), 5, ClaimState::Released)] {
+        assert_eq!(keeping().see(later), ["discard 0"]);
+    }
+}
+
+#[test]
+fn the_old_owner_discards_its_state_before_it_accepts_the_partition_back() {
+    let mut harness = keeping();
+    let accepted = harness.offer(0, 5, harness.last_revision + 1, id("n2", 1));
+    assert_eq!(accepted[..2], ["discard 0", "answer Ok(())"]);
+}
+
+#[test]
+fn the_target_serves_only_once_the_old_owner_is_removed_from_the_claim() {
+    let mut harness = starting_with_keeper();
+    let cas = format!("cas own.0@{} n1#1 e4 Held", own_claim(&harness));
+    assert_eq!(harness.hook(Ok(())), [cas.as_str()]);
+    assert!(harness.fail("own.0", no_response()).is_empty());
+    assert_eq!(harness.heartbeat_until(250), [cas]);
+    assert_eq!(harness.ack("own.0"), ["serve 0 e4"]);
+}
+
+#[test]
+fn a_target_that_fails_to_start_leaves_the_partition_to_the_old_owner_until_that_is_gone() {
+    let mut harness = starting_with_keeper();
+    harness.hook(Err("no disk"));
+    assert_eq!(harness.pending[0].record, listing("n1", 4, ClaimState::Released, &["n2"]).1);
+    assert_eq!(harness.ack("own.0")[..3], RELEASE_ACTIONS);
+    let claims = |actions: Vec<String>| actions.iter().any(|action| action.starts_with("cas own.0"));
+    assert!(!claims(harness.heartbeat_until(600)), "its backoff is over, and the plan still names it");
+    assert!(claims(harness.see(without_n2(2))));
+}
+
+#[test]
+fn an_owner_whose_on_own_keeps_failing_gives_its_state_up_at_the_fifth_attempt() {
+    let mut harness = keeping();
+    harness.see(listing("n2", 5, ClaimState::Released, &["n1"]));
+    for attempt in 1..=5 {
+        while !harness.pending.iter().any(|pending| pending.key == Key::Own(PartitionId::new(0))) {
+            assert!(harness.now_ms < 10_000, "attempt {attempt} never began");
+            harness.heartbeat_until(harness.now_ms + 100);
+        }
+        harness.ack("own.0");
+        harness.hook(Err("no disk"));
+        assert_eq!(harness.ack("own.0").contains(&"discard 0".to_owned()), attempt == 5);
+    }
 }
 
 #[test]

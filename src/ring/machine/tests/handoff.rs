@@ -61,7 +61,7 @@ pub(super) fn offered() -> (Harness, u64) {
     assert_eq!(harness.hook(Ok(())), ["transfer 0 e4 to n2#1"]);
     let offer = harness.feed(transferred(4));
     let revision = harness.last_revision - 1;
-    assert_eq!(offer, ["revoke 0".to_owned(), format!("offer 0 e4 @{revision} to n2#1")]);
+    assert_eq!(offer, ["revoke 0".to_owned(), format!("offer 0 e4 @{revision} to n2#1 of n2#1 n1#1")]);
     (harness, revision)
 }
 
@@ -141,13 +141,39 @@ fn backpressure_while_parked_resumes_serving_at_the_same_epoch() {
 }
 
 #[test]
-fn backpressure_during_on_release_abandons_the_handoff_after_the_hook() {
+fn backpressure_abandons_the_handoff_only_while_no_hook_is_running() {
+    let pressure = || Input::Pressure { partition: PartitionId::new(0) };
     let mut harness = moving();
     harness.feed(idle(4));
-    assert!(harness.feed(Input::Pressure { partition: PartitionId::new(0) }).is_empty());
-    let abandoned = harness.hook(Ok(()));
+    assert!(harness.feed(pressure()).is_empty());
+    assert_eq!(harness.hook(Ok(())), ["transfer 0 e4 to n2#1"]);
+    assert!(harness.feed(pressure()).is_empty());
+    harness.feed(transferred(4));
+    let abandoned = harness.feed(pressure());
     assert_eq!(abandoned[..2], ["revoke 0", "park 0 e5"]);
     assert!(abandoned[2].starts_with("cas own.0@"), "{abandoned:?}");
+}
+
+#[test]
+fn time_in_on_release_and_snapshot_does_not_count_against_the_move_timeout() {
+    let wait = |harness: &mut Harness, ms: u64| {
+        let actions = harness.heartbeat_until(harness.now_ms + ms);
+        // Ignore the unrelated eviction of the silent coordinator.
+        assert!(actions.iter().all(|action| action.contains("lease")), "{actions:?}");
+    };
+    let mut harness = moving();
+    harness.feed(idle(4));
+    wait(&mut harness, 4000);
+    assert_eq!(harness.hook(Ok(())), ["transfer 0 e4 to n2#1"]);
+    wait(&mut harness, 4000);
+    assert!(harness.feed(transferred(4))[1].starts_with("offer 0 e4"));
+    wait(&mut harness, 2900);
+}
+
+#[test]
+fn an_offer_from_an_earlier_generation_is_rejected() {
+    let mut harness = Harness::after_reset(1);
+    assert_eq!(harness.offer(0, 3, 3, id("n2", 1))[0], "answer Err(\"the offer is from an earlier generation\")");
 }
 
 #[test]

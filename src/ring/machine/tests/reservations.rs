@@ -229,3 +229,15 @@ fn a_new_coordinator_gives_up_no_later_than_the_delay_after_it_saw_the_absence()
     live_until(&mut harness, began + DELAY_MS, &NODES);
     assert!(planned(&mut harness).kept.is_empty());
 }
+
+#[test]
+fn the_reservation_of_a_forgotten_node_ends_at_once() {
+    let mut harness = coordinating(Consistency::Eventual, DELAY_MS);
+    leaves(&mut harness, "n5");
+    assert_eq!(reservations(&planned(&mut harness)).len(), 1);
+    apply_plan(&mut harness);
+    assert_eq!(reservations(&planned(&mut harness)).len(), 1, "no claim names n5 any more");
+    harness.see(member_record("n5", 1, MemberState::Left, 0));
+    let plan = planned(&mut harness);
+    assert!(plan.kept.is_empty() && plan.rows.iter().all(|row| row.len() == 3), "{plan:?}");
+}

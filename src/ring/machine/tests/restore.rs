@@ -2,11 +2,11 @@
 //! claims later. It never overwrites a newer record.
 
 use super::harness::{Harness, LEASE_MS, claim, id, name, plan};
-use crate::coord::{ClaimState, Key, Record};
+use crate::coord::{ClaimState, Key, Meta, OnLoss, Record, RingConfig};
 use crate::ring::io::Input;
 use crate::ring::machine::generation::restore;
 use crate::ring::metadata_backup::MetadataBackup;
-use crate::types::{Generation, Incarnation, NodeId, PartitionId};
+use crate::types::{Generation, Incarnation, KeyHash, NodeId, PartitionCount, PartitionId};
 use uuid::Uuid;
 
 /// An incarnation of `n1` whose UUID has the memory ID `7`.
@@ -72,6 +72,35 @@ fn a_live_members_claim_is_restored_after_three_leases_if_still_missing() {
     assert!(!writes(&before).iter().any(|write| write.starts_with("cas own")), "{before:?}");
     let after = harness.heartbeat_until(LEASE_MS * 3);
     assert!(writes(&after).contains(&"cas own.0@0 n2#1 e5 Held"), "{after:?}");
+}
+
+/// Whether a node that remembers a plan and `on_loss: wait` overwrites `config` in a store with these records.
+fn overwrites_config(stored: Vec<(Key, Record)>) -> bool {
+    let seen = vec![config(OnLoss::Wait), plan(7, &[(id("n2", 1), 5)], &[], "n2")];
+    let (mut harness, _) = next_incarnation(seen, stored);
+    harness.ack("plan");
+    harness.pending.iter().any(|pending| pending.key == Key::Config)
+}
+
+fn config(on_loss: OnLoss) -> (Key, Record) {
+    let mut config = RingConfig::default();
+    config.on_loss = on_loss;
+    (Key::Config, Record::Config(Ok(config)))
+}
+
+fn meta() -> (Key, Record) {
+    let (generation, partitions) = (Generation::new(2), PartitionCount::new(1).unwrap());
+    (Key::Meta, Record::Meta(Meta { nonce: Uuid::nil(), generation, partitions, key_hash: KeyHash::default() }))
+}
+
+#[test]
+fn a_config_that_another_node_restored_is_replaced_with_the_newer_plan() {
+    assert!(overwrites_config(vec![config(OnLoss::Accept), meta()]));
+}
+
+#[test]
+fn a_config_that_an_operator_wrote_before_the_plan_was_restored_is_kept() {
+    assert!(!overwrites_config(vec![meta(), config(OnLoss::Accept)]));
 }
 
 #[test]

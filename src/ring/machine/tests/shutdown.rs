@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::harness::{HEARTBEAT_MS, Harness, claim, id, lease, member, plan, timing};
-use crate::coord::{ClaimState, LeaseState, Record};
+use super::harness::{HEARTBEAT_MS, Harness, LEASE_MS, claim, id, lease, member, no_response, plan, timing};
+use crate::coord::{CasError, ClaimState, LeaseState, Record};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
 use crate::types::{Epoch, PartitionId};
@@ -202,4 +202,41 @@ fn a_draining_node_keeps_unassigned_partitions_while_a_silent_member_remains() {
     assert!(harness.see(leaving_plan(2, "- -", false)).is_empty(), "n2 may be planned for again");
     assert_eq!(harness.see(leaving_plan(3, "n2 -", false)), ["park 0 e1"]);
     assert_eq!(harness.see(leaving_plan(4, "n2 -", true)), ["park 1 e1"], "nobody stays");
+}
+
+/// `n1` has drained in order to return, and has just begun to give up its lease. Returns that step's actions too.
+fn leaving_to_return() -> (Harness, Vec<String>) {
+    let mut harness = Harness::with_replicas(1, vec![lease("n2", 1, 1, LeaseState::Live), member("n2", 1, 1)]);
+    harness.machine.state.timing.returns_after_leaving = Duration::from_secs(30);
+    harness.feed(Input::Drain);
+    harness.ack("member.n1");
+    let actions = harness.give_up("tired");
+    (harness, actions)
+}
+
+fn is_left(action: &str, key: &str) -> bool {
+    action.starts_with(&format!("cas {key}@")) && action.contains("Left")
+}
+
+#[test]
+fn a_node_that_intends_to_return_retries_its_member_record_before_it_ends_its_lease() {
+    let (mut harness, actions) = leaving_to_return();
+    assert!(actions.len() == 2 && is_left(&actions[1], "member.n1"), "{actions:?}");
+    for error in [no_response(), CasError::Conflict] {
+        assert_eq!(harness.fail("member.n1", error), [""; 0]);
+        let retried = harness.wake_at(harness.now_ms + HEARTBEAT_MS / 4);
+        assert!(retried.len() == 1 && is_left(&retried[0], "member.n1"), "{retried:?}");
+    }
+    let recorded = harness.ack("member.n1");
+    assert!(recorded.len() == 1 && is_left(&recorded[0], "lease.n1"), "{recorded:?}");
+    assert_eq!(harness.ack("lease.n1").last().unwrap(), "finish GaveUp(\"tired\")");
+}
+
+#[test]
+fn a_member_record_that_cannot_be_written_delays_the_end_of_the_lease_by_half_a_lease() {
+    let (mut harness, _) = leaving_to_return();
+    let began = harness.now_ms;
+    assert_eq!(harness.wake_at(began + LEASE_MS / 2 - 1), [""; 0]);
+    let released = harness.wake_at(began + LEASE_MS / 2);
+    assert!(released.len() == 1 && is_left(&released[0], "lease.n1"), "{released:?}");
 }

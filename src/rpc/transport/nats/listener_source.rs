@@ -1,34 +1,83 @@
 //! Converts plain clients' raw messages from the listener into `Message`s, flagging malformed subjects and headers.
 //!
-//! The *listener* is a separate connection that receives the requests of plain NATS clients as raw bytes.
+//! The *listener* is a separate connection that receives the requests of plain NATS clients as raw bytes. While no
+//! server accepts that connection, a *fallback* subscription receives them on the data connection.
 
 use std::borrow::Cow;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures::Stream;
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt};
+use tokio::sync::watch;
 
+use super::renewing_source::{Interest, until_ok};
 use crate::connect::{ListenerSubscription, RawMessage};
-use crate::rpc::wire::{Headers, Message, Source, UNREADABLE_HEADER};
+use crate::rpc::wire::{BusError, Headers, Message, Source, Subscription, UNREADABLE_HEADER};
 
 /// Prefix of the first line of a header block.
 const HEADER_VERSION_PREFIX: &str = "NATS/1.0";
+/// Messages that a fallback subscription still receives once the listener is back. More than are usually in flight.
+const FALLBACK_EXTRA_MESSAGES: u64 = 256;
 
-/// Adapts a listener subscription to the bus's `Source` trait.
+/// Adapts a listener subscription to the bus's `Source` trait. Each subscription is `None` once it has ended.
 pub(super) struct ListenerSource {
-    subscription: ListenerSubscription,
+    subscription: Option<ListenerSubscription>,
+    /// The subscription on the data connection.
+    fallback: Option<Subscription>,
+    /// Yields a fallback when the listener is rejected, and `None` when it is back. Never ends.
+    changes: BoxStream<'static, Option<Subscription>>,
+    is_listener_rejected: bool,
+    is_queue_member: bool,
+    is_ending: bool,
 }
 
 impl ListenerSource {
-    pub(super) fn new(subscription: ListenerSubscription) -> Self {
-        Self { subscription }
+    /// `rejected` is [`Listener::rejected`](crate::connect::Listener::rejected).
+    pub(super) async fn open(
+        subscription: ListenerSubscription,
+        rejected: watch::Receiver<bool>,
+        interest: Interest,
+    ) -> Result<Self, BusError> {
+        let (is_listener_rejected, is_queue_member) = (*rejected.borrow(), interest.queue.is_some());
+        let fallback = if is_listener_rejected { Some(interest.subscribe().await?) } else { None };
+        let state = (rejected, is_listener_rejected, interest);
+        let changes = stream::unfold(state, |(mut rejected, was_rejected, interest)| async move {
+            rejected.wait_for(|is_rejected| *is_rejected != was_rejected).await.map(drop).ok()?;
+            let fallback = if was_rejected { None } else { Some(until_ok(|| interest.subscribe()).await) };
+            Some((fallback, (rejected, !was_rejected, interest)))
+        });
+        let (subscription, changes) = (Some(subscription), changes.chain(stream::pending()).boxed());
+        Ok(Self { subscription, fallback, changes, is_listener_rejected, is_queue_member, is_ending: false })
+    }
+
+    fn on_change(&mut self, fallback: Option<Subscription>) {
+        self.is_listener_rejected = fallback.is_some();
+        match (fallback, &mut self.fallback) {
+            // The listener's subscription would never receive its last messages.
+            (Some(_), _) if self.is_ending => self.subscription = None,
+            (Some(fallback), current) => *current = Some(fallback),
+            (None, _) if self.is_ending => {}
+            (None, Some(current)) if self.is_queue_member => current.let_go(FALLBACK_EXTRA_MESSAGES),
+            // Outside a queue group, both subscriptions would receive every message.
+            (None, current) => *current = None,
+        }
     }
 }
 
 impl Source for ListenerSource {
     fn let_go(&mut self, extra_messages: u64) {
-        self.subscription.end_after(extra_messages);
+        self.is_ending = true;
+        if self.is_listener_rejected {
+            self.subscription = None;
+        }
+        if let Some(subscription) = &self.subscription {
+            subscription.end_after(extra_messages);
+        }
+        if let Some(fallback) = &mut self.fallback {
+            fallback.let_go(extra_messages);
+        }
     }
 }
 
@@ -36,7 +85,23 @@ impl Stream for ListenerSource {
     type Item = Message;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Message>> {
-        self.subscription.poll_next(cx).map(|raw| raw.map(decode))
+        loop {
+            match self.fallback.as_mut().map(|fallback| fallback.poll_next_unpin(cx)) {
+                Some(Poll::Ready(Some(message))) => return Poll::Ready(Some(message)),
+                Some(Poll::Ready(None)) => self.fallback = None,
+                Some(Poll::Pending) | None => {}
+            }
+            match self.subscription.as_mut().map(|subscription| subscription.poll_next(cx)) {
+                Some(Poll::Ready(Some(raw))) => return Poll::Ready(Some(decode(raw))),
+                Some(Poll::Ready(None)) => self.subscription = None,
+                Some(Poll::Pending) | None => {}
+            }
+            if self.subscription.is_none() && self.fallback.is_none() {
+                return Poll::Ready(None);
+            }
+            let Some(fallback) = ready!(self.changes.poll_next_unpin(cx)) else { return Poll::Pending };
+            self.on_change(fallback);
+        }
     }
 }
 

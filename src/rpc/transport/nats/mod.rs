@@ -7,6 +7,8 @@
 //! messages, which would make the client library drop the main (*data*) connection.
 
 mod listener_source;
+mod parts;
+mod renewing_source;
 mod subscription;
 
 use std::sync::Arc;
@@ -19,14 +21,20 @@ use bytes::Bytes;
 
 use crate::connect::{
     Bundler, Connection, Connections, ExpectedResponder, InboxError, Listener, Outbound, SEND_TIMEOUT,
+    split_into_parts, subject_of_response_parts,
 };
 use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Subscription, reply_relay, subject};
+use crate::types::{AdmissionBudget, Share};
 use listener_source::ListenerSource;
+use parts::{JoiningSource, subject_of_parts};
+use renewing_source::Interest;
 
 /// How long to wait for the listener's round trip before treating the link as slow.
 const LISTENER_FLUSH_WAIT: Duration = Duration::from_millis(500);
 /// How long a round trip to the server may take.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Smaller payloads do not count against the admission budget: the length of the client's send queue bounds them.
+const COUNTED_PAYLOAD_MIN_BYTES: usize = 1024;
 
 /// [`Bus`] over a [`Connection`]. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -54,6 +62,10 @@ impl NatsBus {
         self.listener.as_ref().filter(|_| self.connection.is_clustered())
     }
 
+    fn interest(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Interest {
+        Interest { bus: self.clone(), subject: subject.to_owned(), queue: queue.map(str::to_owned), capacity }
+    }
+
     fn check_sendable(&self, headers: &Headers, payload: &Bytes) -> Result<(), BusError> {
         if !self.connection.is_connected() {
             return Err(BusError::Disconnected);
@@ -69,8 +81,29 @@ impl NatsBus {
 
     async fn publish_single(&self, message: Message) -> Result<(), BusError> {
         let Message { subject, reply, headers, payload } = message;
+        let payload = match payload.len() {
+            ..COUNTED_PAYLOAD_MIN_BYTES => payload,
+            bytes => AdmissionBudget::process().charge(Share::Outgoing, bytes).attach(payload),
+        };
         let message = Outbound { subject: subject.into(), reply, headers: header_map(&headers)?, payload };
         self.bundler().send_single(message, None).await.map_err(|error| self.to_bus_error(error))
+    }
+
+    /// Handles a message that `check_sendable` rejected with `error`. If it is only too large and its receiver takes
+    /// parts, on `subject`, sends all parts but the last and returns that one.
+    async fn send_leading_parts(
+        &self,
+        error: BusError,
+        subject: Option<String>,
+        payload: Bytes,
+    ) -> Result<Message, BusError> {
+        let (&BusError::TooLarge { limit, .. }, Some(subject)) = (&error, subject) else { return Err(error) };
+        let mut parts = split_into_parts(&payload, limit).unwrap_or_default();
+        let last = parts.pop().ok_or(error)?;
+        for payload in parts {
+            self.publish_single(Message { subject: subject.clone(), payload, ..Message::default() }).await?;
+        }
+        Ok(Message { subject, payload: last, ..Message::default() })
     }
 
     fn to_bus_error(&self, error: InboxError) -> BusError {
@@ -132,8 +165,12 @@ fn from_nats(message: async_nats::Message) -> Message {
 #[async_trait]
 impl Bus for NatsBus {
     async fn publish(&self, message: Message) -> Result<(), BusError> {
-        self.check_sendable(&message.headers, &message.payload)?;
         let is_bare = message.reply.is_none() && message.headers.is_empty();
+        if let Err(error) = self.check_sendable(&message.headers, &message.payload) {
+            let subject = subject_of_response_parts(&message.subject).filter(|_| is_bare);
+            let last = Box::pin(self.send_leading_parts(error, subject, message.payload)).await?;
+            return Box::pin(self.publish_single(last)).await;
+        }
         if is_bare && self.bundler().queue_response(&message.subject, &message.payload) {
             // Yield occasionally, so that a long run of responses is sent as it is produced.
             tokio::task::coop::consume_budget().await;
@@ -149,7 +186,13 @@ impl Bus for NatsBus {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Message, RequestError> {
-        self.check_sendable(&headers, &payload)?;
+        if let Err(error) = self.check_sendable(&headers, &payload) {
+            let subject = subject_of_parts(subject).filter(|_| headers.is_empty());
+            let last = Box::pin(self.send_leading_parts(error, subject, payload)).await?;
+            return self.request(&last.subject, headers, last.payload, timeout).await;
+        }
+        let is_replication = subject::last_token(subject) == subject::Intent::Copy.token();
+        let _memory = is_replication.then(|| AdmissionBudget::process().charge_replication(payload.len()));
         let inbox = self.connection.inbox();
         let response = match header_map(&headers)? {
             None if subject::takes_bundles(subject) => inbox.request_node(subject, payload, timeout).await,
@@ -164,43 +207,31 @@ impl Bus for NatsBus {
     }
 
     async fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
-        subscription::open(self, subject, queue, capacity).await
+        let messages = self.interest(subject, queue, capacity).subscribe().await?;
+        Ok(if subject::is_single_node_pattern(subject) { Box::new(JoiningSource::new(messages)) } else { messages })
     }
 
     async fn listen(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
-        if let Some(listener) = &self.listener {
-            let subscription = listener.subscribe(subject, queue, capacity);
-            // Do not wait out the round trip on a slow link: a message sent later on another connection is unlikely to
-            // overtake the subscription.
-            let flushed = tokio::time::timeout(LISTENER_FLUSH_WAIT, listener.flush()).await;
-            // Use the listener if it is up, or comes up within `SEND_TIMEOUT`.
-            if flushed.is_ok()
-                || listener.is_connected()
-                || !listener.is_rejected() && tokio::time::timeout(SEND_TIMEOUT, listener.flush()).await.is_ok()
-                // NATS is down: both connections will recover together.
-                || !self.connection.is_connected()
-            {
-                return Ok(Box::new(ListenerSource::new(subscription)));
-            }
-            // The listener has already logged one warning for all subjects.
-            tracing::debug!(
-                subject,
-                "subscribing on the data connection instead of the listener; a request that is not valid UTF-8 would \
-                 disconnect it"
-            );
+        let Some(listener) = &self.listener else { return self.subscribe(subject, queue, capacity).await };
+        let subscription = listener.subscribe(subject, queue, capacity);
+        // Do not wait out the round trip on a slow link: a message sent later on another connection is unlikely to
+        // overtake the subscription. Wait longer for a listener that is still connecting.
+        if !listener.flush(LISTENER_FLUSH_WAIT).await && !listener.is_connected() {
+            listener.flush(SEND_TIMEOUT).await;
         }
-        // Fall back to the data connection, for example if the server is at its connection limit.
-        self.subscribe(subject, queue, capacity).await
+        let interest = self.interest(subject, queue, capacity);
+        Ok(Box::new(ListenerSource::open(subscription, listener.rejected(), interest).await?))
     }
 
     async fn answer(&self, message: Message) -> Result<(), BusError> {
         let Message { subject, headers, payload, .. } = &message;
+        // Checked here, because `publish` might split the response, and a plain client cannot join the parts.
+        self.check_sendable(headers, payload)?;
         // A response relayed through another node must stay ordered with other messages to that node.
-        if let Some(listener) = self.response_listener().filter(|_| !reply_relay::is_relay_subject(subject)) {
-            self.check_sendable(headers, payload)?;
-            if listener.publish(subject, headers, payload) {
-                return Ok(());
-            }
+        if let Some(listener) = self.response_listener().filter(|_| !reply_relay::is_relay_subject(subject))
+            && listener.publish(subject, headers, payload)
+        {
+            return Ok(());
         }
         self.publish(message).await
     }
@@ -208,7 +239,7 @@ impl Bus for NatsBus {
     async fn flush(&self) -> Result<(), BusError> {
         if let Some(listener) = self.response_listener().filter(|listener| listener.is_connected()) {
             // If the server is down, the round trip below reports it.
-            let _ = tokio::time::timeout(LISTENER_FLUSH_WAIT, listener.flush()).await;
+            listener.flush(LISTENER_FLUSH_WAIT).await;
         }
         self.connection.inbox().round_trip(FLUSH_TIMEOUT).await.map_err(|error| self.to_bus_error(error))
     }

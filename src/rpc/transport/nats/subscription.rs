@@ -11,6 +11,7 @@ use std::task::{Context, Poll, Waker};
 
 use async_nats::connection::State;
 use async_nats::{Client, Subject, Subscriber};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream};
 use tokio::sync::watch;
@@ -18,7 +19,10 @@ use tokio::task::unconstrained;
 
 use super::{NatsBus, from_nats};
 use crate::connect::{Bundler, SEND_TIMEOUT};
+use crate::rpc::wire::envelope::{CallHead, open as open_envelope, seal};
+use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{BusError, Headers, Message, Source, Subscription, subject};
+use crate::types::{AdmissionBudget, BudgetPermit, OVERLOADED_HEADER};
 
 pub(super) async fn open(
     bus: &NatsBus,
@@ -33,7 +37,13 @@ pub(super) async fn open(
     };
     let (subscriber, connects) = spec.subscribe().await?;
     let bundler = subject::is_single_node_pattern(subject).then(|| bus.bundler().clone());
-    let unread = UnreadBuffer { messages: VecDeque::new(), capacity, dropped: Arc::clone(&bus.dropped), bundler };
+    let senders = match queue {
+        Some(subject::QUEUE) => Senders::PlainClients,
+        _ if bundler.is_some() => Senders::NodesAndRouters,
+        _ => Senders::Other,
+    };
+    let dropped = Arc::clone(&bus.dropped);
+    let unread = UnreadBuffer { messages: VecDeque::new(), capacity, dropped, bundler, senders };
     let link_changed = next_link_change(bus.connection.connected());
     Ok(Box::new(BoundedSubscription {
         subscriber,
@@ -201,8 +211,53 @@ fn drain_all_ready(subscriber: &mut Subscriber, cx: &mut Context<'_>, mut on_mes
     let _ = pin!(unconstrained(drain)).poll(cx);
 }
 
+/// The senders on a subscription's subject, which decide whether its messages need admission.
+#[derive(Clone, Copy)]
+enum Senders {
+    PlainClients,
+    /// A node's own subject. Calls need admission; replication, handoffs and probes never do.
+    NodesAndRouters,
+    Other,
+}
+
+impl Senders {
+    /// Counts a client's request against the admission budget. If it does not fit, marks it and keeps only the parts
+    /// that a rejection needs.
+    fn admit(self, mut message: Message) -> (Message, Option<BudgetPermit>) {
+        let is_call =
+            || matches!(Intent::parse(subject::last_token(&message.subject)), Some(Intent::Call | Intent::Again));
+        match self {
+            Self::PlainClients => {}
+            Self::NodesAndRouters if is_call() => {}
+            Self::NodesAndRouters => {
+                let permit = AdmissionBudget::process().charge_replication(message.payload.len());
+                return (message, permit);
+            }
+            Self::Other => return (message, None),
+        }
+        let subject_bytes = message.subject.len() + message.reply.as_ref().map_or(0, String::len);
+        let header_bytes: usize = message.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let admitted = AdmissionBudget::process().admit_message(subject_bytes, header_bytes + message.payload.len());
+        let permit = admitted.unwrap_or_else(|permit| {
+            message.headers = vec![(OVERLOADED_HEADER.to_owned(), "1".to_owned())];
+            message.payload = match self {
+                Self::NodesAndRouters => head_only(&message.payload),
+                Self::PlainClients | Self::Other => Bytes::new(),
+            };
+            permit
+        });
+        (message, Some(permit))
+    }
+}
+
+/// Copies a call without its payload. The head says in which form the caller expects the response.
+fn head_only(call: &Bytes) -> Bytes {
+    open_envelope::<CallHead>(call).and_then(|(head, _)| seal(&head, &[])).unwrap_or_default()
+}
+
 struct UnreadBuffer {
-    messages: VecDeque<Message>,
+    messages: VecDeque<(Message, Option<BudgetPermit>)>,
+    senders: Senders,
     capacity: usize,
     dropped: Arc<AtomicU64>,
     /// Set if the subject accepts *bundles*: several requests packed into one NATS message.
@@ -212,7 +267,7 @@ struct UnreadBuffer {
 impl UnreadBuffer {
     fn add(&mut self, message: async_nats::Message) {
         let mut push = |message| match self.messages.len() < self.capacity {
-            true => self.messages.push_back(message),
+            true => self.messages.push_back(self.senders.admit(message)),
             false => _ = self.dropped.fetch_add(1, Ordering::Relaxed),
         };
         if let Some(requests) = self.bundler.as_ref().and_then(|bundler| bundler.unbundle(&message)) {
@@ -241,7 +296,7 @@ impl Stream for BoundedSubscription {
         loop {
             this.advance_unsubscribe(cx);
             let ended = this.buffer_ready(cx);
-            if let Some(message) = this.unread.messages.pop_front() {
+            if let Some((message, _permit)) = this.unread.messages.pop_front() {
                 return Poll::Ready(Some(message));
             }
             if ended {

@@ -135,6 +135,8 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         suspended_at,
         disconnected_at,
         drain_requested_at,
+        // Only the driver sets this.
+        drain_progress_at: _,
         leaves_permanently,
         failure_reason,
         member_op,
@@ -143,7 +145,10 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         observer,
         coordination,
         slots,
+        pacing,
         last_reconcile_context,
+        // This only delays the third join of a node. Its times would multiply the states.
+        crash_histories: _,
         // These matter only in later generations, which the model does not have.
         started_at: _,
         restoring: _,
@@ -156,6 +161,7 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
     (view, ring_seen, leases_seen, stage, lease).hash(words);
     (suspended_at, disconnected_at, drain_requested_at, leaves_permanently, failure_reason).hash(words);
     (member_op, member_retry_at, member_conflict_at, observer, coordination, slots, last_reconcile_context).hash(words);
+    pacing.hash(words);
 }
 
 /// Hashes a pending item. All overdue times are equivalent.

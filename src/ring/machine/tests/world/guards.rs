@@ -33,30 +33,30 @@ fn lowest_failing_seed(run_seed: SeedRunner, guards: &[Guard], seeds: u64) -> Op
 /// Guards that this simulation proves necessary, each with a seed that fails without it. Guards outside the machine, or
 /// protecting properties not checked here, are covered by `tests/sim/guards.rs`.
 const FAILING_SEEDS: &[(Guard, u64)] = &[
-    (Guard::SelfFence, 24),
+    (Guard::SelfFence, 14),
     (Guard::ClaimRevision, 1),
     (Guard::LeaseRevision, 6),
     (Guard::FullLeaseSilence, 9),
     (Guard::ObserverGap, 16),
-    (Guard::TakeoverByPlan, 177),
-    (Guard::GoneByIncarnation, 1141),
+    (Guard::TakeoverByPlan, 16),
+    (Guard::GoneByIncarnation, 119),
     (Guard::AbandonByClaim, 1),
-    (Guard::OwnIncarnation, 437),
-    (Guard::NameObserved, 5),
+    (Guard::OwnIncarnation, 101),
+    (Guard::NameObserved, 1),
     (Guard::LiveNameRefused, 1),
     (Guard::StartGrows, 5),
-    (Guard::MoveDeadline, 15),
+    (Guard::MoveDeadline, 4),
 ];
 
 /// Like `FAILING_SEEDS`, with replication.
 const FAILING_SEEDS_WITH_REPLICAS: &[(Guard, u64)] = &[
-    (Guard::TakeoverByMember, 25),
-    (Guard::MemberByIncarnation, 138),
+    (Guard::TakeoverByMember, 24),
+    (Guard::MemberByIncarnation, 62),
     (Guard::PendingBeforeChange, 1),
     (Guard::JoinedBeforeChange, 1),
     (Guard::UnsettledSet, 18),
     (Guard::CaughtUpFirst, 14),
-    (Guard::CaughtUpSince, 2834),
+    (Guard::CaughtUpSince, 112),
     (Guard::SuspendLimit, 220),
     (Guard::WaitBeforeEmptyStart, 220),
 ];

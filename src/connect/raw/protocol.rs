@@ -12,10 +12,14 @@ const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 const LINE_END: &[u8] = b"\r\n";
 /// `HMSG`, subject, subscription ID, reply subject and two sizes.
 const WORDS_MAX: usize = 6;
+/// The default `max_control_line`. Servers do not announce theirs, and close a connection that exceeds it.
+const CONTROL_LINE_BYTES_MAX: usize = 4096;
+/// Upper bound on the rest of a publish's control line: two sizes of up to eight digits, and separators.
+const CONTROL_LINE_OVERHEAD_BYTES: usize = 20;
 
 /// A protocol operation sent by the server.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum ServerOp {
+pub(in crate::connect) enum ServerOp {
     /// Server information, as JSON.
     Info(Bytes),
     Ping,
@@ -37,11 +41,30 @@ pub(crate) struct RawMessage {
     pub(crate) payload: Bytes,
 }
 
+/// Why the server rejected or removed a subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::connect) enum SubscriptionError<'a> {
+    /// The user may not subscribe to this subject.
+    Denied(&'a str),
+    /// The connection has reached `max_subscriptions`. The error does not name the subscription.
+    TooMany,
+}
+
+impl<'a> SubscriptionError<'a> {
+    /// Parses the text of an `-ERR`. Returns `None` for other errors.
+    pub(in crate::connect) fn parse(error: &'a str) -> Option<Self> {
+        match error.split_once("Permissions Violation for Subscription to \"") {
+            Some((_, rest)) => rest.split_once('"').map(|(subject, _)| Self::Denied(subject)),
+            None => error.to_lowercase().ends_with("maximum subscriptions exceeded").then_some(Self::TooMany),
+        }
+    }
+}
+
 /// Consumes the next operation from `buffer`. Returns `None` if it is incomplete.
 ///
 /// # Errors
 /// Fails on a protocol violation, after which the connection is unusable.
-pub(super) fn next(buffer: &mut BytesMut) -> Result<Option<ServerOp>, String> {
+pub(in crate::connect) fn next(buffer: &mut BytesMut) -> Result<Option<ServerOp>, String> {
     let Some(line_end) = memchr::memmem::find(buffer, LINE_END) else {
         return if buffer.len() > LINE_BYTES_MAX { Err("protocol line is too long".to_owned()) } else { Ok(None) };
     };
@@ -131,11 +154,22 @@ fn parse_message(buffer: &mut BytesMut, line_end: usize, with_headers: bool) -> 
     Ok(Some(ServerOp::Message(head.subscription, message)))
 }
 
+/// Whether a server accepts a publish with these subjects. Any client can choose a reply subject that fits in its own
+/// request, but not in the response or the forwarded request.
+pub(in crate::connect) fn fits_control_line(subject: &str, reply: Option<&str>) -> bool {
+    subject.len() + reply.map_or(0, str::len) + CONTROL_LINE_OVERHEAD_BYTES <= CONTROL_LINE_BYTES_MAX
+}
+
 /// Encodes everything before the payload of a `PUB` or `HPUB`. Returns `None` if the subject or a header would break
 /// the framing.
-pub(super) fn encode_publish_head(subject: &str, headers: &[(String, String)], payload_bytes: usize) -> Option<String> {
+pub(in crate::connect) fn encode_publish_head(
+    subject: &str,
+    headers: &[(String, String)],
+    payload_bytes: usize,
+) -> Option<String> {
     let has_line_break = |text: &str| text.contains(['\r', '\n']);
     if subject.is_empty()
+        || !fits_control_line(subject, None)
         || subject.contains(char::is_whitespace)
         || headers.iter().any(|(name, value)| has_line_break(name) || has_line_break(value))
     {

@@ -1,0 +1,60 @@
+//! Forgets a dead node by rewriting its member record as if the node had left for good.
+//!
+//! The records are not deleted here: no watch would report that, and claims may still need the lease as proof that the
+//! node has ended. The coordinator removes them later, like those of any node that has left.
+
+use super::bucket::RingBucket;
+use super::bucket_view::BucketView;
+use super::config::{ATTEMPTS_MAX, ConfigUpdate, update_config};
+use super::error::AdminError;
+use super::types::ConfigChange;
+use crate::coord::{CasError, Key, Member, MemberState, Record};
+use crate::types::NodeName;
+
+/// Marks the node as left, then removes its cordon and pins. Each step can be repeated.
+pub(super) async fn forget(bucket: &RingBucket, node: &NodeName) -> Result<ConfigChange, AdminError> {
+    let marked = mark_as_left(bucket, node).await?;
+    let change = update_config(bucket, ConfigUpdate::Forget(node)).await?;
+    Ok(ConfigChange { changed: marked || change.changed, ..change })
+}
+
+/// Returns whether the member record was changed. If the node restarts meanwhile, it replaces the record again.
+async fn mark_as_left(bucket: &RingBucket, node: &NodeName) -> Result<bool, AdminError> {
+    let (key, mut maybe_applied) = (Key::Member(node.clone()).text(), false);
+    for _ in 0..ATTEMPTS_MAX {
+        let view = bucket.read().await?;
+        let Some(record) = record_to_write(&view, node)? else { return Ok(maybe_applied) };
+        let expected = view.revisions.get(&key).copied().unwrap_or_default();
+        match bucket.store.cas(&key, expected, Record::Member(record).encode(), bucket.timeout).await {
+            Ok(_) => return Ok(true),
+            Err(CasError::Conflict) => {}
+            // Read again to learn the outcome, but only once: a write that NATS does not permit is never answered.
+            Err(CasError::Unknown(_)) if !maybe_applied => maybe_applied = true,
+            Err(CasError::Unknown(_)) => {
+                let what = format!("outcome unknown: node '{node}' may have been forgotten; the write of key '{key}'");
+                return Err(AdminError::Timeout { what, limit: bucket.timeout });
+            }
+            Err(error @ (CasError::Refused(_) | CasError::NotSent(_))) => {
+                return Err(AdminError::Store(error.to_string()));
+            }
+        }
+    }
+    Err(AdminError::Contended { key, tries: ATTEMPTS_MAX })
+}
+
+/// The member record that marks the node as left for good, or `None` if there is nothing to change.
+fn record_to_write(view: &BucketView, node: &NodeName) -> Result<Option<Member>, AdminError> {
+    if view.live_incarnation(node).is_some() {
+        return Err(AdminError::AlreadyMember { node: node.clone() });
+    }
+    let (config, known) = (view.effective_config(), view.known_nodes());
+    // A cordon or pin outlives the records of its node.
+    if !known.contains(node) && !config.cordoned.contains(node) && !config.pins.values().any(|pinned| pinned == node) {
+        return Err(AdminError::UnknownNode { node: node.clone(), known });
+    }
+    let Some(stored) = view.members.get(node) else { return Ok(None) };
+    // The last incarnation may have died before it announced itself.
+    let incarnation = view.leases.get(node).map_or(stored.incarnation, |lease| lease.incarnation);
+    let left = Member { incarnation, state: MemberState::Left, return_ms: 0, ..stored.clone() };
+    Ok((left != *stored).then_some(left))
+}

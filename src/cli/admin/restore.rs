@@ -1,0 +1,129 @@
+//! `restore`: writes the entries in files that a node moved aside to the running ring.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clap::Args;
+use futures::{StreamExt, TryStreamExt};
+use serde::Serialize;
+
+use crate::cache::{
+    CacheClient, CacheConfig, CacheService, Condition, Limits, MAX_VALUE_BYTES, PRECONDITION_FAILED, export_entries,
+};
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::{CliError, Code};
+use crate::cli::common::output::CommandResult;
+use crate::client::{ClientError, RingClient};
+use crate::node::UnusedFiles;
+use crate::rpc::CallError;
+use crate::service::Service;
+use crate::types::{BootClock, NodeName, PartitionId};
+
+pub(in crate::cli) const EXAMPLES: &str = "\
+Stores each entry whose key does not exist in the ring, so newer values stay. Keys that were deleted
+after the files were written come back. If several nodes have such directories, begin with the node
+that stopped last. The files are not changed: delete the directory when you no longer need it.
+
+Examples:
+  nats-ring restore /var/lib/nats-ring/cache-platform.node-1.unused-1";
+
+/// The files are read this many times, for a share of the partitions each. The command may run beside a node, under the
+/// same memory limit.
+const PASSES: u16 = 16;
+const MAX_CONCURRENT_WRITES: usize = 32;
+
+#[derive(Args)]
+pub(in crate::cli) struct RestoreArgs {
+    /// The directory that the unused-files alert names
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+    /// Include the partitions that the ring had resumed, in case it has lost them since
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// The command's JSON output.
+#[derive(Default, Serialize)]
+struct RestoreReport {
+    restored: u64,
+    /// Entries that were skipped because their key exists.
+    existing: u64,
+    /// Partitions that were skipped because their file is damaged.
+    damaged: Vec<PartitionId>,
+    /// Partitions that were skipped because the ring had resumed them.
+    resumed: Vec<PartitionId>,
+}
+
+pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
+    let read_error = |error| CliError::new(Code::Usage, format!("cannot read the files to restore: {error}"));
+    let files = Arc::new(UnusedFiles::open(&args.directory, args.all).map_err(read_error)?);
+    let ring = RingClient::connect(args.client.connect_options()?, args.client.platform.clone()).await;
+    let ring = ring.map_err(|error| match error {
+        ClientError::Connect(error) => error.into(),
+        error => CliError::new(Code::NoRing, error.to_string()),
+    })?;
+    let (timeout, limits) = (args.client.timeout(), Limits { max_value_bytes: MAX_VALUE_BYTES });
+    let client = CacheClient::new(Arc::new(ring), limits).with_timeouts(timeout, timeout);
+    let node = NodeName::new("restore").map_err(|error| CliError::internal("cannot name the local cache", error))?;
+    let config = CacheConfig { memory_bytes: u64::MAX >> 16, max_value_bytes: MAX_VALUE_BYTES, node };
+    let cache = Arc::new(CacheService::new(config, Arc::new(BootClock)));
+
+    let mut report = RestoreReport { resumed: files.resumed().to_vec(), ..RestoreReport::default() };
+    for pass in 0..PASSES {
+        let share: BTreeSet<_> = files.partitions().iter().copied().filter(|id| id.get() % PASSES == pass).collect();
+        if share.is_empty() {
+            continue;
+        }
+        let (task_files, task_cache, task_share) = (Arc::clone(&files), Arc::clone(&cache), share.clone());
+        let salvaged = tokio::task::spawn_blocking(move || task_files.load(&*task_cache, task_share)).await;
+        let salvaged = salvaged.map_err(|error| CliError::internal("cannot load the files", error))?;
+        let salvaged = salvaged.map_err(read_error)?;
+        report.damaged.extend(salvaged.damaged);
+        for partition in salvaged.loaded {
+            write_partition(&cache, partition, &client, &mut report).await?;
+        }
+        share.into_iter().for_each(|partition| cache.clear(partition));
+    }
+
+    let mut output = args.client.output();
+    if output.json {
+        return output.document(&report);
+    }
+    let RestoreReport { restored, existing, damaged, resumed } = report;
+    output.line(&format!("restored {restored} entries; skipped {existing} whose keys exist"))?;
+    if !resumed.is_empty() {
+        let count = resumed.len();
+        output.line(&format!(
+            "skipped {count} partitions that the ring had resumed; if it has lost them since, repeat with --all"
+        ))?;
+    }
+    damaged.iter().try_for_each(|partition| output.line(&format!("skipped partition {partition}: its file is damaged")))
+}
+
+async fn write_partition(
+    cache: &CacheService,
+    partition: PartitionId,
+    client: &CacheClient,
+    report: &mut RestoreReport,
+) -> Result<(), CliError> {
+    for entries in export_entries(cache, partition) {
+        let entries = entries.map_err(|error| CliError::internal("cannot decode the entries", error))?;
+        let writes = futures::stream::iter(entries).map(|(key, entry)| async {
+            match client.put(key, entry, Condition::if_absent()).await {
+                Ok(_) => Ok(true),
+                Err(CallError::Service(error)) if error.code == PRECONDITION_FAILED => Ok(false),
+                Err(error) => Err(CliError::new(
+                    Code::Unknown,
+                    format!("only some entries were restored: {error}; it is safe to run the command again"),
+                )),
+            }
+        });
+        for was_stored in writes.buffer_unordered(MAX_CONCURRENT_WRITES).try_collect::<Vec<_>>().await? {
+            *(if was_stored { &mut report.restored } else { &mut report.existing }) += 1;
+        }
+    }
+    Ok(())
+}

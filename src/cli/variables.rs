@@ -1,0 +1,108 @@
+//! Decides which environment variables apply, and warns of those that are probably a mistake.
+
+use std::ffi::OsString;
+
+use clap::builder::Resettable;
+use clap::{Arg, ArgMatches, Command};
+
+use crate::config::is_secret_or_its_file;
+
+const VARIABLE_PREFIX: &str = "NATS_RING_";
+const USER_VARIABLE: &str = "NATS_RING_NATS_USER";
+const PASSWORD_VARIABLE: &str = "NATS_RING_NATS_PASSWORD";
+const PASSWORD_FILE_VARIABLE: &str = "NATS_RING_NATS_PASSWORD_FILE";
+/// Minimum similarity to a known variable, from 0 to 1, for a name to count as a typo. Other names may belong to
+/// another program: Kubernetes sets variables such as `NATS_RING_SERVICE_HOST` for a service named `nats-ring`.
+const TYPO_SIMILARITY_MIN: f64 = 0.75;
+/// The flags that select an authentication method, without their prefix `nats-` or `http-`.
+const LOGIN_FLAGS: [&str; 7] = ["user", "password", "password-file", "token", "token-file", "creds", "nkey"];
+
+/// Makes the program ignore empty variables, and credentials that the flags in `arguments` replace.
+pub(super) fn without_ignored(program: Command, arguments: &[OsString]) -> Command {
+    let words = arguments.iter().take_while(|word| *word != "--").filter_map(|word| word.to_str());
+    let flags: Vec<&str> = words.filter_map(|word| word.strip_prefix("--")?.split('=').next()).collect();
+    let program = program.mut_args(|argument| {
+        let is_replaced = argument.get_long().is_some_and(|setting| flags.iter().any(|flag| replaces(flag, setting)));
+        if is_replaced || variable(&argument).is_some_and(is_unset) {
+            argument.env(Resettable::Reset)
+        } else {
+            argument
+        }
+    });
+    program.mut_subcommands(|command| without_ignored(command, arguments))
+}
+
+/// Whether both are credentials for the same service and cannot be used together.
+fn replaces(flag: &str, setting: &str) -> bool {
+    let is_pair = |user: &str, password: &str| user == "user" && password.starts_with("password");
+    ["nats-", "http-"].into_iter().any(|service| {
+        let [a, b] = [flag, setting].map(|name| name.strip_prefix(service).filter(|name| LOGIN_FLAGS.contains(name)));
+        a.zip(b).is_some_and(|(a, b)| !is_pair(a, b) && !is_pair(b, a))
+    })
+}
+
+fn variable(argument: &Arg) -> Option<&str> {
+    argument.get_env()?.to_str()
+}
+
+fn is_empty(name: &str) -> bool {
+    std::env::var_os(name).is_some_and(|value| value.is_empty())
+}
+
+fn is_unset(name: &str) -> bool {
+    let has_value = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    // An empty password counts as set if a user name is set too, because a NATS user may have an empty password.
+    let is_password = name == PASSWORD_VARIABLE && has_value(USER_VARIABLE) && !has_value(PASSWORD_FILE_VARIABLE);
+    is_empty(name) && !is_password
+}
+
+/// Returns a warning for each variable that looks like a misspelt setting, and for each empty secret of the command
+/// that `matches` selects.
+pub(super) fn warnings(program: &Command, matches: &ArgMatches) -> Vec<String> {
+    let known: Vec<&str> = program.get_arguments().filter_map(variable).collect();
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    names.filter_map(|name| typo_warning(&name, &known)).chain(empty_secret_warnings(program, matches)).collect()
+}
+
+/// An empty secret is usually a template or a secret store that failed to supply the value.
+fn empty_secret_warnings(command: &Command, matches: &ArgMatches) -> Vec<String> {
+    if let Some((name, matches)) = matches.subcommand() {
+        return command.find_subcommand(name).map_or_else(Vec::new, |command| empty_secret_warnings(command, matches));
+    }
+    let secrets = command.get_arguments().filter(|argument| argument.get_long().is_some_and(is_secret_or_its_file));
+    let warning = |name| {
+        let effect = if is_unset(name) { "it is ignored" } else { "the password is empty" };
+        format!("{name} is set but empty, so {effect}: give it a value or unset it")
+    };
+    secrets.filter_map(variable).filter(|name| is_empty(name)).map(warning).collect()
+}
+
+fn typo_warning(name: &str, known: &[&str]) -> Option<String> {
+    let suffix = name.strip_prefix(VARIABLE_PREFIX).filter(|_| !known.contains(&name))?;
+    // Other programs accept `NAME_FILE` for any variable.
+    if let Some(base) = name.strip_suffix("_FILE").filter(|base| known.contains(base)) {
+        return Some(format!("ignoring unknown variable {name}: did you mean {base}?"));
+    }
+    let similarity =
+        |other: &&str| strsim::normalized_damerau_levenshtein(suffix, other.trim_start_matches(VARIABLE_PREFIX));
+    let nearest = known
+        .iter()
+        .max_by(|a, b| similarity(a).total_cmp(&similarity(b)))
+        .filter(|other| similarity(other) >= TYPO_SIMILARITY_MIN)?;
+    Some(format!("ignoring unknown variable {name}: did you mean {nearest}?"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_misspelt_variable_is_reported_with_a_suggestion() {
+        let known = ["NATS_RING_MEMORY", "NATS_RING_NATS_USER", "NATS_RING_HTTP"];
+        let warning = typo_warning("NATS_RING_MEMMORY", &known);
+        assert!(warning.is_some_and(|warning| warning.ends_with("did you mean NATS_RING_MEMORY?")));
+        for not_a_typo in ["NATS_RING_MEMORY", "NATS_RING_SERVICE_HOST", "NATS_RING_PORT_8080_TCP", "MEMMORY"] {
+            assert_eq!(typo_warning(not_a_typo, &known), None, "{not_a_typo}");
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Keeps a connection's payload limit up to date.
+//!
+//! A server announces the limit of an account only after the login, in an `INFO` that the client library discards. The
+//! limit is therefore read on a short-lived raw connection with the same credentials.
+//!
+//! A changed limit is not announced at all. A lower one shows when the server closes the connection at the first
+//! message above it, so the query is repeated after every reconnect. It is then repeated at growing intervals until the
+//! limit is back at its earlier value.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::Client;
+use tokio::sync::{Notify, watch};
+
+use crate::connect::link::PayloadLimit;
+use crate::connect::options::ResolvedOptions;
+use crate::connect::raw;
+
+/// Range of the interval between queries while the limit is unknown or lowered.
+const REPEAT_MIN: Duration = Duration::from_secs(2);
+const REPEAT_MAX: Duration = Duration::from_secs(60);
+
+pub(super) struct PayloadQuery {
+    pub(super) client: Client,
+    pub(super) resolved: Arc<ResolvedOptions>,
+    pub(super) limit: PayloadLimit,
+    /// Signalled when another connection of this process has seen a different limit.
+    pub(super) outdated: Arc<Notify>,
+}
+
+impl PayloadQuery {
+    /// Updates the limit. Returns `None` on failure, and otherwise whether the client library still applies an
+    /// outdated, lower limit of its server.
+    pub(super) async fn run_once(&self) -> Option<bool> {
+        let options = &self.resolved.options;
+        let name = format!("{} limits", options.name);
+        let dial = raw::dial_any(&self.client, &self.resolved, &name);
+        let dialled = tokio::time::timeout(options.connection_timeout.saturating_mul(2), dial).await.ok()?;
+        let dialled = dialled.inspect_err(|reason| tracing::debug!(reason, "cannot query max_payload")).ok()?;
+        self.limit.set_announced(dialled.max_payload);
+        let server = self.client.server_info();
+        Some(dialled.server_id == server.server_id && dialled.max_payload > server.max_payload)
+    }
+
+    /// Repeats the query whenever the limit may have changed. `is_known` says whether the first query succeeded.
+    pub(super) async fn follow(&self, mut connected: watch::Receiver<bool>, mut is_known: bool) {
+        let (mut current, mut interval) = (self.limit.bytes(), REPEAT_MIN);
+        let mut highest = current;
+        loop {
+            let is_repeat = tokio::select! {
+                Ok(()) = connected.changed() => false,
+                () = self.outdated.notified() => false,
+                () = tokio::time::sleep(interval), if !is_known || current < highest => true,
+            };
+            interval = if is_repeat { (interval * 2).min(REPEAT_MAX) } else { REPEAT_MIN };
+            if !*connected.borrow_and_update() {
+                continue;
+            }
+            let is_client_outdated = self.run_once().await;
+            is_known = is_client_outdated.is_some();
+            if is_repeat && is_client_outdated == Some(true) {
+                // The library reads the server's limit only when it connects.
+                let _ = tokio::time::timeout(REPEAT_MIN, self.client.force_reconnect()).await;
+            }
+            let previous = std::mem::replace(&mut current, self.limit.bytes());
+            highest = highest.max(current);
+            if current != previous {
+                tracing::warn!(connection = self.resolved.options.name, previous, current, "max_payload has changed");
+            }
+        }
+    }
+}

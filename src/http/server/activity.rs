@@ -1,0 +1,188 @@
+//! Observes what hyper is waiting for on a connection, which hyper itself does not report.
+//!
+//! hyper starts its header timer exactly when it begins to wait for a request, so `HeadSignal` poses as that timer.
+//! `ObservedStream` sees the writes that cannot complete.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use bytes::{Buf, Bytes};
+use hyper::rt::{Sleep, Timer};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::types::{AdmissionBudget, BudgetPermit, Share};
+
+/// The largest request head that the cost of an active connection covers.
+const COVERED_HEAD_BYTES: usize = 16 * 1024;
+/// The size to which hyper's buffer can grow for a larger head.
+const LARGE_HEAD_BYTES: usize = 512 * 1024;
+
+/// The event that a connection is waiting for. The counts change whenever it makes progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Awaited {
+    /// A request head, after this many requests. Everything before it has been sent.
+    Head { requests: usize },
+    /// A handler or a request body. Both have their own timeouts.
+    Handler,
+    /// Space in the socket, after this many writes.
+    Reader { writes: usize },
+}
+
+/// The state of one connection. Only the connection's task uses it; the fields are atomic because that task may move
+/// between threads.
+#[derive(Default)]
+pub(super) struct Activity {
+    awaits_head: AtomicBool,
+    is_write_blocked: AtomicBool,
+    requests: AtomicUsize,
+    writes: AtomicUsize,
+    /// Bytes read since hyper began to wait for the current head.
+    head_bytes: AtomicUsize,
+}
+
+/// Adds to a counter that has one writer, without a locked instruction. Returns the sum.
+fn add(counter: &AtomicUsize, amount: usize) -> usize {
+    let sum = counter.load(Ordering::Relaxed).wrapping_add(amount);
+    counter.store(sum, Ordering::Relaxed);
+    sum
+}
+
+impl Activity {
+    pub(super) fn record_request(&self) {
+        self.awaits_head.store(false, Ordering::Relaxed);
+        self.head_bytes.store(0, Ordering::Relaxed);
+        add(&self.requests, 1);
+    }
+
+    /// Meaningful after hyper has returned `Pending`.
+    pub(super) fn awaited(&self) -> Awaited {
+        if self.is_write_blocked.load(Ordering::Relaxed) {
+            Awaited::Reader { writes: self.writes.load(Ordering::Relaxed) }
+        } else if self.awaits_head.load(Ordering::Relaxed) {
+            Awaited::Head { requests: self.requests.load(Ordering::Relaxed) }
+        } else {
+            Awaited::Handler
+        }
+    }
+
+    fn observe_output<T>(&self, poll: Poll<T>) -> Poll<T> {
+        self.is_write_blocked.store(poll.is_pending(), Ordering::Relaxed);
+        poll
+    }
+
+    fn observe_write(&self, poll: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        add(&self.writes, usize::from(poll.is_ready()));
+        self.observe_output(poll)
+    }
+}
+
+/// A timer for hyper that never fires, and records that hyper is waiting for a request head.
+pub(super) struct HeadSignal(pub(super) Arc<Activity>);
+
+impl Timer for HeadSignal {
+    fn sleep(&self, _: Duration) -> Pin<Box<dyn Sleep>> {
+        self.0.awaits_head.store(true, Ordering::Relaxed);
+        Box::pin(NeverWakes)
+    }
+
+    fn sleep_until(&self, _: Instant) -> Pin<Box<dyn Sleep>> {
+        self.sleep(Duration::MAX)
+    }
+}
+
+/// Has no size, so boxing it allocates nothing.
+struct NeverWakes;
+
+impl Future for NeverWakes {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Pending
+    }
+}
+
+impl Sleep for NeverWakes {}
+
+/// Wraps a connection, and first replays the input that was read while the connection was idle.
+pub(super) struct ObservedStream<S> {
+    stream: S,
+    unread: Bytes,
+    activity: Arc<Activity>,
+    budget: Arc<AdmissionBudget>,
+    /// Set after a large head, because hyper keeps its enlarged buffer.
+    large_head: Option<BudgetPermit>,
+}
+
+impl<S> ObservedStream<S> {
+    pub(super) fn new(stream: S, unread: Bytes, activity: Arc<Activity>, budget: Arc<AdmissionBudget>) -> Self {
+        Self { stream, unread, activity, budget, large_head: None }
+    }
+
+    /// Returns the stream and the input that has not been replayed.
+    pub(super) fn into_parts(self) -> (S, Bytes) {
+        (self.stream, self.unread)
+    }
+
+    fn admit_head_bytes(&mut self, bytes: usize) -> io::Result<()> {
+        if add(&self.activity.head_bytes, bytes) <= COVERED_HEAD_BYTES || self.large_head.is_some() {
+            return Ok(());
+        }
+        self.large_head = self.budget.try_reserve(Share::Requests, LARGE_HEAD_BYTES);
+        if self.large_head.is_none() {
+            self.budget.record_rejection(Share::Requests);
+            return Err(io::Error::new(io::ErrorKind::OutOfMemory, "no free memory for a large request head"));
+        }
+        Ok(())
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for ObservedStream<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let filled_before = buffer.filled().len();
+        if self.unread.is_empty() {
+            ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        } else {
+            let count = self.unread.len().min(buffer.remaining());
+            buffer.put_slice(&self.unread[..count]);
+            self.unread.advance(count);
+        }
+        if self.activity.awaits_head.load(Ordering::Relaxed) {
+            self.admit_head_bytes(buffer.filled().len() - filled_before)?;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for ObservedStream<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let poll = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.activity.observe_write(poll)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let poll = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.activity.observe_write(poll)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let poll = Pin::new(&mut self.stream).poll_flush(cx);
+        self.activity.observe_output(poll)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let poll = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.activity.observe_output(poll)
+    }
+}

@@ -1,0 +1,413 @@
+//! The life of one connection, which alternates between idle and active. Start at `HttpConnections::serve`.
+//!
+//! An idle connection is only a socket. When a request begins to arrive, the connection asks the admission budget for
+//! hyper's buffers, and it releases them again after a short silence. Probes are served even if the budget has no room.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper::header::{CONNECTION, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::activity::{Activity, Awaited, HeadSignal, ObservedStream};
+use super::error_body_stream::ErrorBodyStream;
+use super::slots::{ConnectionSlot, ConnectionSlots};
+use super::tls::TlsFiles;
+use crate::http::protocol::ACTIVE_CONNECTION_BYTES;
+use crate::http::router::{AppSlot, PROBE_PATHS};
+use crate::metrics::traffic::{self, CloseReason};
+use crate::rpc::server::error_body;
+use crate::types::{AdmissionBudget, BootClock, BudgetPermit, Clock, ErrorCode, Share, Throttle};
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for each step of a connection that has only a spare slot, and for sending a rejection.
+const SPARE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a request waits for the buffers of its connection.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Silence after which a connection releases its buffers.
+const IDLE_AFTER: Duration = Duration::from_millis(250);
+/// How long a client may accept nothing of a response, normally and while other work is waiting for memory.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+const CONTENDED_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+const WRITE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Size of the first read of a request, which is enough to recognise a probe.
+const FIRST_READ_BYTES: usize = 32;
+
+/// The state that the connections of one listener share.
+pub(super) struct HttpConnections {
+    pub(super) app_slot: AppSlot,
+    pub(super) tls: Option<Arc<TlsFiles>>,
+    pub(super) head_timeout: Duration,
+    pub(super) slots: ConnectionSlots,
+    pub(super) budget: Arc<AdmissionBudget>,
+    /// Once cancelled, every response carries `Connection: close`.
+    pub(super) closing: CancellationToken,
+    /// Once cancelled, idle connections close, and busy ones close after their response.
+    pub(super) stopping: CancellationToken,
+    pub(super) limit_log: Throttle,
+}
+
+/// An idle connection.
+struct IdleStream<S> {
+    stream: S,
+    /// The start of the next request.
+    unread: Vec<u8>,
+    /// When the head of the next request must be complete.
+    deadline: Instant,
+}
+
+/// Why a connection stopped being active.
+enum ActiveEnd {
+    Closed,
+    /// No request is in progress. The connection has been waiting for the next one since this time, or since before it
+    /// became active if `None`.
+    Silent(Option<Instant>),
+}
+
+impl HttpConnections {
+    /// Serves one connection until it closes, after the TLS handshake if TLS is configured.
+    pub(super) async fn serve(self: Arc<Self>, stream: TcpStream, mut slot: ConnectionSlot) {
+        let _open = traffic::OPEN_CONNECTIONS.count();
+        if let Err(error) = stream.set_nodelay(true) {
+            tracing::debug!(%error, "cannot set TCP_NODELAY on an HTTP connection");
+        }
+        self.slots.promote(&mut slot).await;
+        match &self.tls {
+            None => self.serve_requests(stream, &mut slot).await,
+            // Large futures are boxed throughout, because this task's size is the cost of an idle connection.
+            Some(tls) => Box::pin(self.serve_tls(tls, stream, &mut slot)).await,
+        }
+    }
+
+    async fn serve_tls(&self, tls: &Arc<TlsFiles>, stream: TcpStream, slot: &mut ConnectionSlot) {
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+        if self.wait_idle(slot, deadline, pin!(stream.readable())).await.is_none() {
+            return;
+        }
+        let limit = if slot.is_spare { SPARE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
+        let handshake = async { tls.acceptor().await.accept(stream).await.map(Box::new) };
+        let outcome = Box::pin(timeout(limit, handshake)).await;
+        match outcome {
+            Ok(Ok(stream)) => self.serve_requests(stream, slot).await,
+            Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
+            Err(_) => tracing::debug!("TLS handshake timed out"),
+        }
+    }
+
+    async fn serve_requests<S>(&self, stream: S, slot: &mut ConnectionSlot)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let mut idle = IdleStream { stream, unread: Vec::new(), deadline: Instant::now() + self.head_timeout };
+        loop {
+            let Ok(partial_head) = self.admit_partial_head(idle.unread.len()) else { return };
+            idle.unread.reserve_exact(FIRST_READ_BYTES);
+            let read = self.wait_idle(slot, idle.deadline, pin!(idle.stream.read_buf(&mut idle.unread))).await;
+            if !matches!(read, Some(Ok(1..))) {
+                return;
+            }
+            let Some((_buffers, keep_alive)) = Box::pin(self.admit(slot, &idle.unread)).await else {
+                return Box::pin(reject(idle.stream)).await;
+            };
+            drop(partial_head);
+            let Some(next) = Box::pin(self.serve_active(idle, keep_alive)).await else { return };
+            // A spare slot must be free again soon.
+            if slot.is_spare {
+                return;
+            }
+            idle = next;
+        }
+    }
+
+    /// Counts the incomplete request head that an idle connection holds. Fails if there is no room for it.
+    fn admit_partial_head(&self, bytes: usize) -> Result<Option<BudgetPermit>, ()> {
+        if bytes <= FIRST_READ_BYTES {
+            return Ok(None);
+        }
+        let permit = self.budget.try_reserve(Share::Requests, bytes);
+        permit.map(Some).ok_or_else(|| self.budget.record_rejection(Share::Requests))
+    }
+
+    /// Waits for `input`. Returns `None` if the connection must close instead.
+    async fn wait_idle<F: Future>(
+        &self,
+        slot: &mut ConnectionSlot,
+        deadline: Instant,
+        mut input: Pin<&mut F>,
+    ) -> Option<F::Output> {
+        if slot.is_spare {
+            if let Ok(output) = Box::pin(timeout(SPARE_TIMEOUT, &mut input)).await {
+                return Some(output);
+            }
+            self.slots.promote(slot).await;
+            if slot.is_spare {
+                self.record_limit_reached();
+                return None;
+            }
+        }
+        tokio::select! {
+            biased;
+            output = input => return Some(output),
+            () = self.slots.replaced() => self.record_limit_reached(),
+            () = sleep_until(deadline) => traffic::record_close(CloseReason::Idle),
+            () = self.stopping.cancelled() => {}
+        }
+        None
+    }
+
+    fn record_limit_reached(&self) {
+        traffic::record_close(CloseReason::Limit);
+        if let Some(suppressed) = self.limit_log.pass(BootClock.now()) {
+            tracing::warn!(held_back = suppressed, "too many HTTP connections; closing idle and new ones");
+        }
+    }
+
+    /// Reserves the buffers for a request that starts with `start`. Also returns whether further requests may use them.
+    async fn admit(&self, slot: &mut ConnectionSlot, start: &[u8]) -> Option<(BudgetPermit, bool)> {
+        if is_probe(start) {
+            let keep_alive = !slot.is_spare && self.budget.has_room(Share::Connections, ACTIVE_CONNECTION_BYTES);
+            return Some((self.budget.charge(Share::Connections, ACTIVE_CONNECTION_BYTES), keep_alive));
+        }
+        self.slots.promote(slot).await;
+        if slot.is_spare {
+            self.record_limit_reached();
+            return None;
+        }
+        let permit = self.budget.reserve(Share::Connections, ACTIVE_CONNECTION_BYTES, ADMISSION_TIMEOUT).await;
+        permit.map(|permit| (permit, true))
+    }
+
+    /// Runs hyper on the connection. Returns the connection if it has become idle, and `None` if it has closed.
+    async fn serve_active<S>(&self, idle: IdleStream<S>, keep_alive: bool) -> Option<IdleStream<S>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let _active = traffic::ACTIVE_CONNECTIONS.count();
+        // Checking a token takes its lock, so each connection gets child tokens to avoid contention.
+        let (closing, stopping) = (self.closing.child_token(), self.stopping.child_token());
+        let (app, activity) = (self.app_slot.current(), Arc::new(Activity::default()));
+        let stream =
+            ObservedStream::new(idle.stream, Bytes::from(idle.unread), Arc::clone(&activity), Arc::clone(&self.budget));
+        let (app, closing, observed) = (&app, &closing, &*activity);
+        let service = service_fn(move |request: Request<Incoming>| {
+            observed.record_request();
+            async move {
+                let mut response = app.handle(request.map(Body::new)).await;
+                if closing.is_cancelled() {
+                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                }
+                traffic::record_response(response.status().as_u16());
+                Ok::<_, Infallible>(response)
+            }
+        });
+        let mut connection = http1::Builder::new()
+            .timer(HeadSignal(Arc::clone(&activity)))
+            .header_read_timeout(self.head_timeout)
+            .keep_alive(keep_alive)
+            .serve_connection(TokioIo::new(ErrorBodyStream::new(stream, app.is_builtin())), service);
+        let (mut stopped, mut is_stopping) = (pin!(stopping.cancelled()), false);
+        let mut watchdog = ConnectionWatchdog::new(&self.budget);
+        let end = poll_fn(|cx| {
+            if let Poll::Ready(result) = Pin::new(&mut connection).poll(cx) {
+                _ = result.inspect_err(|error| tracing::debug!(%error, "HTTP connection closed with an error"));
+                return Poll::Ready(ActiveEnd::Closed);
+            }
+            if !is_stopping && stopped.as_mut().poll(cx).is_ready() {
+                is_stopping = true;
+                Pin::new(&mut connection).graceful_shutdown();
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            watchdog.poll(cx, observed.awaited())
+        });
+        let ActiveEnd::Silent(since) = end.await else { return None };
+        let parts = connection.into_parts();
+        let (stream, not_replayed) = parts.io.into_inner().into_inner().into_parts();
+        let deadline = since.map_or(idle.deadline, |since| since + self.head_timeout);
+        // A client that trickles a head always has input ready, so the idle wait would never time out.
+        (Instant::now() < deadline).then(|| IdleStream {
+            stream,
+            unread: [parts.read_buf, not_replayed].concat(),
+            deadline,
+        })
+    }
+}
+
+/// Times the waits of an active connection, with one timer that is only ever moved, which is cheap.
+struct ConnectionWatchdog<'a> {
+    budget: &'a AdmissionBudget,
+    awaited: Awaited,
+    since: Instant,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl<'a> ConnectionWatchdog<'a> {
+    fn new(budget: &'a AdmissionBudget) -> Self {
+        Self { budget, awaited: Awaited::Handler, since: Instant::now(), timer: Box::pin(sleep(IDLE_AFTER)) }
+    }
+
+    /// Completes when the connection has waited too long for `awaited`.
+    fn poll(&mut self, cx: &mut Context<'_>, awaited: Awaited) -> Poll<ActiveEnd> {
+        if std::mem::replace(&mut self.awaited, awaited) != awaited && awaited != Awaited::Handler {
+            self.since = Instant::now();
+            self.timer.as_mut().reset(self.since + IDLE_AFTER);
+        }
+        match awaited {
+            Awaited::Handler => Poll::Pending,
+            Awaited::Head { requests } => {
+                // While other connections wait for buffers, they take turns request by request.
+                if requests == 0 || !self.budget.has_waiters(Share::Connections) {
+                    ready!(self.timer.as_mut().poll(cx));
+                }
+                Poll::Ready(ActiveEnd::Silent((requests > 0).then_some(self.since)))
+            }
+            Awaited::Reader { .. } => loop {
+                ready!(self.timer.as_mut().poll(cx));
+                let limit = if self.budget.is_contended() { CONTENDED_WRITE_TIMEOUT } else { WRITE_TIMEOUT };
+                if self.since.elapsed() >= limit {
+                    traffic::record_close(CloseReason::Stalled);
+                    tracing::debug!(?limit, "closing an HTTP connection whose client does not read");
+                    return Poll::Ready(ActiveEnd::Closed);
+                }
+                self.timer.as_mut().reset(Instant::now() + WRITE_CHECK_INTERVAL);
+            },
+        }
+    }
+}
+
+/// Whether a request that starts with these bytes is a probe or a scrape.
+fn is_probe(start: &[u8]) -> bool {
+    let target = start.strip_prefix(b"GET ").or_else(|| start.strip_prefix(b"HEAD ")).unwrap_or_default();
+    PROBE_PATHS.iter().any(|path| matches!(target.strip_prefix(path.as_bytes()), Some([b' ' | b'?', ..])))
+}
+
+/// Responds with `overloaded` and closes the connection, without the buffers that parsing the request would need.
+async fn reject(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    let message = "not executed: this node has too many busy HTTP connections; retry later or use another node";
+    let body = error_body(ErrorCode::Overloaded.as_str(), message);
+    let head = format!(
+        "HTTP/1.1 429 Too Many Requests\r\nretry-after: 1\r\nconnection: close\r\ncontent-type: application/json\r\n\
+         content-length: {}\r\n\r\n",
+        body.len()
+    );
+    traffic::record_response(429);
+    let exchange = async {
+        stream.write_all(&[head.as_bytes(), &body].concat()).await?;
+        stream.shutdown().await?;
+        // Closing with unread input would reset the connection, and the client might lose the response.
+        let mut discarded = [0; 1024];
+        while stream.read(&mut discarded).await? > 0 {}
+        Ok::<(), io::Error>(())
+    };
+    let _ = timeout(SPARE_TIMEOUT, exchange).await;
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use axum::Router;
+    use axum::routing::get;
+    use tokio::io::{DuplexStream, duplex};
+    use tokio::task::JoinHandle;
+
+    use super::*;
+
+    const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
+
+    fn connections(budget_bytes: usize) -> Arc<HttpConnections> {
+        let routes = Router::new().route("/large", get(async || vec![0_u8; 100_000])).fallback(async || "done");
+        Arc::new(HttpConnections {
+            app_slot: AppSlot::ready(routes),
+            tls: None,
+            head_timeout: HEAD_TIMEOUT,
+            slots: ConnectionSlots::new(8),
+            budget: AdmissionBudget::new(budget_bytes),
+            closing: CancellationToken::new(),
+            stopping: CancellationToken::new(),
+            limit_log: Throttle::new(Duration::ZERO),
+        })
+    }
+
+    async fn connect(connections: &Arc<HttpConnections>, request: &str) -> (DuplexStream, JoinHandle<()>) {
+        let ((mut client, server), connections) = (duplex(4096), Arc::clone(connections));
+        let serving = tokio::spawn(async move {
+            let mut slot = connections.slots.spare().await;
+            connections.slots.promote(&mut slot).await;
+            connections.serve_requests(server, &mut slot).await;
+        });
+        client.write_all(request.as_bytes()).await.unwrap();
+        (client, serving)
+    }
+
+    async fn response(client: &mut DuplexStream) -> String {
+        let mut text = Vec::with_capacity(4096);
+        client.read_buf(&mut text).await.unwrap();
+        String::from_utf8(text).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_connection_releases_its_buffers_and_keeps_a_partial_request() {
+        let connections = connections(1 << 20);
+        let (mut client, serving) = connect(&connections, "GET /a HTTP/1.1\r\n\r\nGET /b HT").await;
+        assert!(response(&mut client).await.ends_with("done"));
+        for part in ["TP/1.1\r\nhost: a-name-that-is-longer-than-the-first-read\r\n", "\r\n"] {
+            sleep(HEAD_TIMEOUT / 3).await;
+            assert_eq!(connections.budget.used_bytes(Share::Connections), 0);
+            client.write_all(part.as_bytes()).await.unwrap();
+        }
+        assert!(response(&mut client).await.ends_with("done"));
+        let answered_at = Instant::now();
+        serving.await.unwrap();
+        assert_eq!(answered_at.elapsed().as_secs(), HEAD_TIMEOUT.as_secs());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_trickled_head_does_not_extend_its_timeout() {
+        let (mut client, _serving) = connect(&connections(1 << 20), "GET /").await;
+        let started_at = Instant::now();
+        while client.write_all(b"a").await.is_ok() {
+            assert!(started_at.elapsed() < HEAD_TIMEOUT + Duration::from_secs(1));
+            sleep(Duration::from_millis(100)).await;
+        }
+        assert!(started_at.elapsed() >= HEAD_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_reader_is_served_until_it_stalls() {
+        let (mut client, serving) = connect(&connections(1 << 20), "GET /large HTTP/1.1\r\n\r\n").await;
+        for _ in 0..5 {
+            sleep(WRITE_TIMEOUT / 2).await;
+            assert!(!response(&mut client).await.is_empty() && !serving.is_finished());
+        }
+        let stalled_at = Instant::now();
+        serving.await.unwrap();
+        assert_eq!(stalled_at.elapsed().as_secs(), WRITE_TIMEOUT.as_secs());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_memory_a_probe_is_served_and_another_request_gets_429() {
+        let connections = connections(0);
+        let _taken = connections.budget.charge(Share::Connections, 1);
+        let (mut other, _serving) = connect(&connections, "GET /readyz HTTP/1.1\r\n\r\n").await;
+        let (mut probe, _serving) = connect(&connections, "GET /ready HTTP/1.1\r\n\r\n").await;
+        let served = response(&mut probe).await;
+        assert!(served.starts_with("HTTP/1.1 200") && served.contains("connection: close"), "{served}");
+        let rejected = response(&mut other).await;
+        assert!(rejected.starts_with("HTTP/1.1 429") && rejected.contains("retry-after: 1"), "{rejected}");
+    }
+}

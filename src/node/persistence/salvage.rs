@@ -1,0 +1,81 @@
+//! Reads files that were moved aside, so that an operator can restore their entries.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use super::archive::read_manifest;
+use super::files::{DataFile, FileKind, data_files_in};
+use super::replay::replay;
+use super::snapshot::SnapshotReader;
+use super::stamp::Stamp;
+use crate::node::base::replica_bounds;
+use crate::ring::Timing;
+use crate::service::Service;
+use crate::types::{PartitionCount, PartitionId};
+
+/// One node's files, of any ring and age. They are only read. All methods block.
+pub(crate) struct UnusedFiles {
+    files: Vec<DataFile>,
+    partitions: Vec<PartitionId>,
+    resumed: Vec<PartitionId>,
+}
+
+/// The result of [`UnusedFiles::load`].
+pub(crate) struct Salvaged {
+    /// The partitions that the service now holds.
+    pub(crate) loaded: Vec<PartitionId>,
+    /// The partitions whose snapshot is corrupt or has a newer format.
+    pub(crate) damaged: Vec<PartitionId>,
+}
+
+impl UnusedFiles {
+    /// Lists a directory. `all` also selects the replicas that the ring has used or superseded.
+    ///
+    /// # Errors
+    /// If it cannot be read, or does not hold the files of exactly one node.
+    pub(crate) fn open(folder: &Path, all: bool) -> io::Result<Self> {
+        let files = data_files_in(folder)?;
+        let nodes = files.iter().map(|file| &file.prefix).collect::<BTreeSet<_>>().len();
+        if nodes != 1 {
+            return Err(io::Error::other(format!("{} holds the files of {nodes} nodes, not of one", folder.display())));
+        }
+        let (partitions, resumed) = match read_manifest(folder)?.filter(|_| !all) {
+            Some(manifest) => (manifest.partitions.into_keys().collect(), manifest.resumed.into_iter().collect()),
+            None => ((0..PartitionCount::MAX).map(PartitionId::new).collect(), Vec::new()),
+        };
+        Ok(Self { files, partitions, resumed })
+    }
+
+    /// The partitions to restore. Not all of them need have files.
+    pub(crate) fn partitions(&self) -> &[PartitionId] {
+        &self.partitions
+    }
+
+    /// The partitions that are left out, because the ring had used or superseded their replicas.
+    pub(crate) fn resumed(&self) -> &[PartitionId] {
+        &self.resumed
+    }
+
+    /// Loads some partitions into `service`, each with as many of its logged writes as can be read.
+    ///
+    /// # Errors
+    /// If a file cannot be read.
+    pub(crate) fn load(&self, service: &dyn Service, mut partitions: BTreeSet<PartitionId>) -> io::Result<Salvaged> {
+        // The bounds matter only for replication, so any will do.
+        let bounds =
+            replica_bounds(&Timing::for_lease(Duration::from_secs(1)), Duration::ZERO, 0, PartitionCount::DEFAULT);
+        let reader = SnapshotReader { service, shape: None, bounds };
+        let is_wanted = |file: &&DataFile| {
+            file.kind == FileKind::Snapshot && file.partition().is_some_and(|partition| partitions.contains(&partition))
+        };
+        // A drain's snapshot is never older than a log beside it.
+        let saved = reader.read_all(&self.files.iter().filter(is_wanted).cloned().collect::<Vec<_>>())?;
+        partitions.retain(|partition| !saved.followers.contains_key(partition));
+        let logged = replay(&reader, &self.files, Stamp::default(), Some(&partitions))?.unwrap_or_default();
+        let loaded: Vec<PartitionId> = saved.followers.into_keys().chain(logged.followers.into_keys()).collect();
+        let damaged = saved.damaged.union(&logged.damaged).copied().filter(|id| !loaded.contains(id)).collect();
+        Ok(Salvaged { loaded, damaged })
+    }
+}

@@ -1,0 +1,73 @@
+//! Capabilities: the features that a member supports, and that others may use only if it does.
+//!
+//! A member announces them as the build metadata of the version in its record, as in `0.2.0+tags.db-writes`. The record
+//! has no field for them, because `coord::Member` is a released struct that cannot gain one.
+
+/// A feature that some releases lack. Add a variant for each new feature that an older member would mishandle.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Capability {
+    /// Replicates and hands off tags and invalidations. Sliding expiry is marked by a tag.
+    Tags,
+    /// Replicates and hands off writes that are pending for a database.
+    DatabaseWrites,
+}
+
+impl Capability {
+    /// The capabilities of this build.
+    pub(crate) const ALL: [Self; 2] = [Self::Tags, Self::DatabaseWrites];
+    /// The capabilities of release 0.2, which announces none. Release 0.1 has none.
+    const OF_RELEASE_0_2: [Self; 2] = [Self::Tags, Self::DatabaseWrites];
+
+    /// The announced name, of letters, digits and hyphens. It must never change.
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Tags => "tags",
+            Self::DatabaseWrites => "db-writes",
+        }
+    }
+
+    /// Whether the member that announced `version` has this capability.
+    pub(crate) fn is_in(self, version: &str) -> bool {
+        match version.split_once('+') {
+            Some((_, names)) => names.split('.').any(|name| name == self.as_str()),
+            None => version.starts_with("0.2.") && Self::OF_RELEASE_0_2.contains(&self),
+        }
+    }
+}
+
+/// The version that this build announces, with its capabilities.
+pub(crate) fn announced_version() -> String {
+    format!("{}+{}", env!("CARGO_PKG_VERSION"), Capability::ALL.map(Capability::as_str).join("."))
+}
+
+/// An announced version without its capabilities.
+pub(crate) fn release_of(version: &str) -> &str {
+    version.split_once('+').map_or(version, |(release, _)| release)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn capabilities(version: &str) -> Vec<Capability> {
+        Capability::ALL.into_iter().filter(|capability| capability.is_in(version)).collect()
+    }
+
+    #[test]
+    fn a_member_that_announces_no_capabilities_has_those_of_its_release() {
+        assert_eq!(capabilities("0.1.0"), []);
+        assert_eq!(capabilities("0.2.0"), [Capability::Tags, Capability::DatabaseWrites]);
+        assert_eq!(release_of("0.2.0"), "0.2.0");
+    }
+
+    #[test]
+    fn announced_capabilities_count_instead_of_the_release_and_unknown_ones_are_ignored() {
+        assert_eq!(capabilities("0.2.0+db-writes"), [Capability::DatabaseWrites]);
+        assert_eq!(capabilities("1.0.0-rc.1+later.tags"), [Capability::Tags]);
+        assert_eq!(capabilities("0.9.0+tags-2"), []);
+        assert_eq!(capabilities(&announced_version()), Capability::ALL);
+        assert_eq!(release_of(&announced_version()), env!("CARGO_PKG_VERSION"));
+    }
+}

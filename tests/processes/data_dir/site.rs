@@ -1,0 +1,168 @@
+//! A NATS server, and nodes whose data directories and disk faults a test controls.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
+use crate::eventually::eventually;
+use crate::http::Http;
+
+pub const LIMIT: Duration = Duration::from_secs(90);
+pub const KEYS: Range<usize> = 0..20;
+/// Enables the write-ahead log.
+pub const LOG: &[&str] = &["--snapshot-interval", "10s"];
+
+/// `NATS_RING_PROGRAM` runs the nodes on another build.
+fn program() -> PathBuf {
+    std::env::var_os("NATS_RING_PROGRAM").map_or(env!("CARGO_BIN_EXE_nats-ring").into(), PathBuf::from)
+}
+
+/// Builds `disk_faults.c` with the compiler that also links Rust programs.
+fn fault_library() -> &'static Path {
+    static LIBRARY: OnceLock<PathBuf> = OnceLock::new();
+    LIBRARY.get_or_init(|| {
+        let source = crate::cli::root().join("tests/processes/data_dir/disk_faults.c");
+        let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
+        std::fs::create_dir_all(folder).unwrap();
+        // Renamed into place, because another test process may be using the library.
+        let built = tempfile::NamedTempFile::new_in(folder).unwrap().into_temp_path();
+        let status = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&built).arg(source).status().unwrap();
+        assert!(status.success());
+        let library = folder.join("disk_faults.so");
+        built.persist(&library).unwrap();
+        library
+    })
+}
+
+pub struct Site {
+    pub server: NatsServer,
+    data: TempDir,
+    faults: TempDir,
+}
+
+impl Site {
+    pub fn new() -> Self {
+        Self { server: NatsServer::start(), data: tempfile::tempdir().unwrap(), faults: tempfile::tempdir().unwrap() }
+    }
+
+    pub fn data_dir(&self, node: &str) -> PathBuf {
+        self.data.path().join("nodes").join(node)
+    }
+
+    /// The paths in a node's data directory whose name contains `part`.
+    pub fn files(&self, node: &str, part: &str) -> Vec<PathBuf> {
+        let all = std::fs::read_dir(self.data_dir(node)).unwrap().map(|file| file.unwrap());
+        all.filter(|file| file.file_name().to_str().unwrap().contains(part)).map(|file| file.path()).collect()
+    }
+
+    pub async fn wait_for_file(&self, node: &str, part: &str) -> PathBuf {
+        eventually(LIMIT, part, || async { self.files(node, part).pop().ok_or("no such file") }).await
+    }
+
+    /// Starts a node without waiting for it.
+    pub fn spawn(&self, node: &str, more: &[&str]) -> NodeProcess {
+        let mut command = Command::new(program());
+        command.args(["--node", node, "--nats", &self.server.url(), "--http", ":0", "--partitions", "4"]).args(more);
+        command.arg("--data-dir").arg(self.data_dir(node)).env("LD_PRELOAD", fault_library());
+        command.env("DISK_FAULTS", self.faults.path());
+        command.env("DISK_FAULTS_DATA", self.data.path().canonicalize().unwrap());
+        NodeProcess::spawn_command(node, command)
+    }
+
+    pub async fn start(&self, node: &str, more: &[&str]) -> NodeProcess {
+        let node = self.spawn(node, more);
+        node.wait_ready(LIMIT).await;
+        node
+    }
+
+    /// Activates a fault of `disk_faults.c`.
+    pub fn inject(&self, fault: &str) {
+        std::fs::write(self.faults.path().join(fault), "").unwrap();
+    }
+
+    pub fn heal(&self, fault: &str) {
+        std::fs::remove_file(self.faults.path().join(fault)).unwrap();
+    }
+
+    /// Whether a file or directory of this name has been synced.
+    pub fn was_synced(&self, name: &str) -> bool {
+        self.faults.path().join(format!("synced-{name}")).exists()
+    }
+
+    /// The number of temporary files whose sync has begun.
+    pub fn temp_files_synced(&self) -> usize {
+        let all = std::fs::read_dir(self.faults.path()).unwrap().map(|file| file.unwrap().file_name());
+        all.filter(|name| name.to_str().unwrap().contains(".unfinished-")).count()
+    }
+
+    /// Runs a client command, which must succeed, and returns its JSON output.
+    pub async fn command(&self, arguments: &[&str]) -> Value {
+        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        command.args(arguments).args(["--json", "--timeout", "60s", "--nats", &self.server.url()]);
+        let Output { status, stdout, stderr } = command.kill_on_drop(true).output().await.unwrap();
+        assert!(status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&stderr));
+        serde_json::from_slice(&stdout).unwrap()
+    }
+
+    /// Waits until the node has renewed its lease three more times.
+    pub async fn assert_renews(&self, node: &str) {
+        let client = async_nats::connect(self.server.url()).await.unwrap();
+        let bucket = async_nats::jetstream::new(client).get_key_value("ring-cache-platform").await.unwrap();
+        let beat = || async {
+            let lease = bucket.get(format!("lease.{node}")).await.unwrap().unwrap();
+            serde_json::from_slice::<Value>(&lease).unwrap()["beat"].as_u64().unwrap()
+        };
+        let before = beat().await;
+        eventually(LIMIT, "three renewals", || async { (beat().await >= before + 3).then_some(()).ok_or(before) })
+            .await;
+    }
+}
+
+pub async fn stop(node: &NodeProcess) {
+    node.sigterm();
+    assert_eq!(node.wait_exit(LIMIT).await, Some(0));
+}
+
+pub async fn set_all(node: &NodeProcess, keys: Range<usize>, value: &str, consistency: &str) {
+    let (http, url) = (Http::new(), node.url("/set").await);
+    for key in keys {
+        let body = json!({"key": format!("key-{key}"), "value": value, "consistency": consistency, "tags": ["t"]});
+        eventually(LIMIT, "a write", || async {
+            let response = http.post(&url, &body).await?;
+            if response.status == 200 { Ok(()) } else { Err(response.text()) }
+        })
+        .await;
+    }
+}
+
+/// Asserts the first definite response for each key.
+pub async fn assert_all(node: &NodeProcess, keys: Range<usize>, value: Option<&str>) {
+    let http = Http::new();
+    for key in keys {
+        let url = node.url(&format!("/get?key=key-{key}")).await;
+        let found = eventually(LIMIT, "a read", || async {
+            let response = http.get(&url).await?;
+            if matches!(response.status, 200 | 404) { Ok(response.json()) } else { Err(response.text()) }
+        })
+        .await;
+        assert_eq!(found["value"].as_str(), value, "key-{key}");
+    }
+}
+
+/// Waits until the node's own alert of this name is active, or is not.
+pub async fn wait_for_alert(node: &NodeProcess, alert: &str, is_active: bool) {
+    let (http, url) = (Http::new(), node.url("/metrics").await);
+    let line = format!("alert_active{{alert=\"{alert}\"}} {}", u8::from(is_active));
+    eventually(LIMIT, &line, || async {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        http.get(&url).await?.text().contains(&line).then_some(()).ok_or_else(String::new)
+    })
+    .await;
+}

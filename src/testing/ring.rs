@@ -212,7 +212,8 @@ impl TestRing {
     }
 
     /// Waits until every partition is owned and served as planned, no handoff is in progress, and all nodes agree.
-    /// Frozen, isolated and stopped nodes count as gone, so this waits until they are replaced.
+    /// Frozen, isolated and stopped nodes count as gone, so this waits until they are replaced. It does not wait for
+    /// handoffs to a node that is backing off because its hooks keep failing.
     ///
     /// # Panics
     /// After ten leases plus one minute of simulated time, with the unmet condition. See [`TestRing::settles_within`].

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::coord::mem::MemStore;
-use crate::coord::{Claim, ClaimState, Key, PlanRecord, Record, Store};
+use crate::coord::{Claim, ClaimState, Key, PlanMember, PlanRecord, Record, Store};
 use crate::node::{PartitionState, Phase, Ring, Status};
 use crate::types::{NodeName, PartitionCount, PartitionId};
 
@@ -26,7 +26,7 @@ pub(super) struct SettleCheck<'a> {
 }
 
 impl SettleCheck<'_> {
-    /// Succeeds if every partition is owned and served as planned, the plan lists exactly these nodes, and all of them
+    /// Succeeds if every partition is served and no handoff is due, the plan lists exactly these nodes, and all of them
     /// agree. Otherwise returns the first unmet condition. The most expensive checks run last.
     pub(super) fn check(&mut self, partitions: PartitionCount, nodes: &[Ring]) -> Result<(), String> {
         self.refresh(Key::Plan);
@@ -35,12 +35,13 @@ impl SettleCheck<'_> {
             self.refresh(Key::Own(partition));
         }
         let plan = self.plan()?;
+        let backing_off: BTreeSet<_> = nodes.iter().filter(|node| node.is_backing_off()).map(Ring::name).collect();
         let mut claims = Vec::with_capacity(usize::from(partitions.get()));
         for partition in partitions.ids() {
             let Some(CachedRecord { record: Record::Own(claim), .. }) = self.records.get(&Key::Own(partition)) else {
                 return Err(format!("partition {partition} never had an owner"));
             };
-            check_claim(plan, partition, claim)?;
+            check_claim(plan, partition, claim, &backing_off)?;
             claims.push((partition, claim));
         }
         let mut statuses = Vec::with_capacity(nodes.len());
@@ -120,13 +121,21 @@ fn check_incarnations(plan: &PlanRecord, nodes: &[Status]) -> Result<(), String>
     Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&running)))
 }
 
-fn check_claim(plan: &PlanRecord, partition: PartitionId, claim: &Claim) -> Result<(), String> {
+/// Checks that the planned owner holds the claim. While that node is backing off, another member may hold it.
+fn check_claim(
+    plan: &PlanRecord,
+    partition: PartitionId,
+    claim: &Claim,
+    backing_off: &BTreeSet<&NodeName>,
+) -> Result<(), String> {
     let Some(planned_owner) = plan.rows.get(partition.index()).and_then(|row| row.first()) else {
         return Err(format!("the plan has no owner for partition {partition}"));
     };
-    let member = plan.members.iter().find(|member| member.id.node == *planned_owner).map(|member| &member.id);
+    let may_hold = |member: &PlanMember| {
+        member.id.node == *planned_owner || (backing_off.contains(planned_owner) && !member.draining)
+    };
     match claim.state {
-        ClaimState::Held if member == Some(&claim.owner) => Ok(()),
+        ClaimState::Held if plan.members.iter().any(|member| member.id == claim.owner && may_hold(member)) => Ok(()),
         state => Err(format!(
             "partition {partition} is planned for {planned_owner}, but its claim is {state:?} by {}",
             claim.owner

@@ -16,6 +16,12 @@ use crate::ring::{CopiesReport, MachineReport, OwnershipStatus, ReservationRepor
 use crate::types::{Epoch, NodeName, PartitionId, release_of};
 
 impl Ring {
+    /// Whether this node currently accepts no handoff, because its hooks keep failing.
+    #[cfg(feature = "testing")]
+    pub(crate) fn is_backing_off(&self) -> bool {
+        self.shared_machine().is_some_and(|machine| machine.lock().is_backing_off(self.inner.parts.clock.now()))
+    }
+
     /// Whether the lease of `node` was ended by another node or by its supervising process. Only the coordinator knows
     /// this for all nodes.
     pub(crate) fn was_evicted(&self, node: &NodeName) -> bool {

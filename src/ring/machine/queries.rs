@@ -150,6 +150,12 @@ impl Machine {
         self.state.coordination.coordinating.then(|| failure_detector::describe_lease_difference(&self.state.view))?
     }
 
+    /// Whether this node accepts no handoff at `now`, because its hooks keep failing.
+    #[cfg(feature = "testing")]
+    pub(crate) fn is_backing_off(&self, now: Time) -> bool {
+        super::partition::probation::is_backing_off(&self.state, now)
+    }
+
     /// The partitions whose syncs a node that has just joined must wait for, or `None` if this node has not joined.
     pub(crate) fn awaited_partitions(&self) -> Option<impl Iterator<Item = PartitionId>> {
         initial_sync::awaited_partitions(&self.state)

@@ -24,7 +24,7 @@ pub(super) mod followers;
 pub(super) mod handoff;
 pub(super) mod hooks;
 mod keeper;
-mod probation;
+pub(super) mod probation;
 pub(super) mod recovery;
 pub(super) mod release;
 pub(super) mod replica_set;

@@ -30,6 +30,13 @@ pub(super) fn start_succeeded(state: &mut MachineState) {
     state.slots.probation.failed.clear();
 }
 
+/// Whether this node is on probation and accepts no handoff at `now`, except from a draining owner.
+#[cfg(feature = "testing")]
+pub(crate) fn is_backing_off(state: &MachineState, now: crate::types::Time) -> bool {
+    let probation = &state.slots.probation;
+    probation.failed.len() >= MIN_FAILED_PARTITIONS && now < probation.accepts_at
+}
+
 /// Rejects an offer that this node must not accept yet. A draining owner has a deadline, so it skips the backoff.
 pub(super) fn check_offer(state: &MachineState, from: &NodeId) -> Result<(), String> {
     let probation = &state.slots.probation;

@@ -100,8 +100,9 @@ table: install ## benchmark against baselines and peers, into docs/reference/per
 	python3 -B benches/table/table.py $(ONLY)
 
 large: install ### start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 IDLE=30
-	NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' BUSY='$(BUSY)' IDLE='$(IDLE)' \
-		$(CARGO) bench --locked --bench large_rings
+	$(CARGO) build $(RELEASE) --bin nats-ring
+	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' \
+		BUSY='$(BUSY)' IDLE='$(IDLE)' $(TEST_CARGO) bench --profile test --locked --bench large_rings
 
 faults: install ## inject faults into real processes, servers and links, and check what clients saw; MINUTES=10 SEED=7
 	$(CARGO) build $(RELEASE) --example fenced_writer

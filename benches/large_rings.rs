@@ -5,7 +5,7 @@
 //!
 //! The ring is whole when the plan has all nodes, and the bucket shows every partition held by its planned owner with
 //! all replicas in sync. It then idles for `IDLE` seconds, and one node is killed. `BUSY` threads each occupy a core
-//! throughout. `LOGS` names an existing folder for the nodes' logs.
+//! throughout. `LOGS` names an existing folder for the nodes' logs, and `NATS_RING_PROGRAM` another binary to measure.
 #![allow(missing_docs, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
 #![allow(clippy::print_stdout, clippy::print_stderr, clippy::disallowed_methods)]
 

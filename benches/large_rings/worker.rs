@@ -19,7 +19,8 @@ impl Worker {
     pub fn start(url: &str, number: usize, partitions: u16, logs: Option<&Path>) -> Self {
         let name = format!("node-{number}");
         let log = logs.map_or_else(Stdio::null, |logs| File::create(logs.join(format!("{name}.log"))).unwrap().into());
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let program = std::env::var_os("NATS_RING_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_nats-ring").into());
+        let mut command = Command::new(program);
         command.args(["--platform", RING, "--node", &name, "--nats", url, "--http", "127.0.0.1:0"]);
         command.args(["--memory", "16MiB", "--partitions", &partitions.to_string()]);
         Self { supervisor: command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap(), name }

@@ -95,7 +95,11 @@ pub(super) fn servers(text: &str) -> Parsed<Vec<String>> {
         let location = rest.split('?').next().unwrap_or_default();
         rest.rsplit_once('@').map_or(!redact::is_location(location), |(login, _)| login.contains(['/', '?', '#']))
     };
-    if text.contains('@') && servers.iter().any(is_cut) {
+    // After a comma in a token, its first part looks like a host without a port, and the rest has no scheme.
+    let first_login = servers.iter().position(|url| url.contains('@')).filter(|at| !servers[*at].contains("://"));
+    let last_scheme = servers[..first_login.unwrap_or(0)].iter().rev().find_map(|url| url.split_once("://"));
+    let is_cut_at_comma = last_scheme.is_some_and(|(_, rest)| !rest.contains(':'));
+    if is_cut_at_comma || (text.contains('@') && servers.iter().any(is_cut)) {
         return Err("expected nats://user:password@host:port; in a password or token, write ',' as %2C, '/' as %2F, \
                     '?' as %3F and '#' as %23"
             .to_owned());

@@ -118,6 +118,7 @@ async fn errors_in_flags_do_not_quote_a_secret() {
         (&["--nats-nkey", &seed], "not its contents"),
         (&["--http-cert", "a.pem", &format!("--http-key={pem}")], "not its contents"),
         (&["config", "--nats", "nats://ann:s3cret,tail@host"], "write ',' as %2C"),
+        (&["config", "--nats", "nats://s3cret,more,tail@host"], "write ',' as %2C"),
         (&["config", "--nats", "nats://s3cret/tail@host"], "'/' as %2F"),
     ] {
         assert_refused(node(&home, &server, arguments, &[]), says).await;

@@ -257,6 +257,11 @@ impl Connection {
         self.inner.events.lost_subscriptions().reason_under(prefix)
     }
 
+    /// The node subject to which the server has rejected a publish in the last few seconds, if any.
+    pub(crate) fn denied_publish(&self) -> Option<String> {
+        self.inner.events.denied_publish()
+    }
+
     /// How often the client reported that a subscription's messages were dropped unread.
     pub(crate) fn slow_consumers(&self) -> u64 {
         self.inner.events.slow_consumers()

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::lost_subscriptions::{LostSubscriptions, Resubscribe};
 use super::resubscribe::{ResubscribeRequests, RetryCounts};
-use crate::connect::raw::protocol::SubscriptionError;
+use crate::connect::raw::protocol::{SubscriptionError, denied_publish};
 use crate::types::{BootClock, Clock, Throttle};
 
 /// Log throttle for server errors, which the server repeats for every rejected message.
@@ -22,6 +22,8 @@ const SERVER_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(5);
 const STREAM_CAPTURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Log throttle for having no other server to change to.
 const NO_OTHER_SERVER_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a rejected publish is reported. The server does not announce that a permission has returned.
+const DENIED_PUBLISH_RETENTION: Duration = Duration::from_secs(3);
 
 /// Event state of one connection.
 pub(in crate::connect) struct ConnectionEvents {
@@ -37,6 +39,8 @@ pub(in crate::connect) struct ConnectionEvents {
     notice: Notify,
     is_lame_duck: AtomicBool,
     lost_subscriptions: Mutex<LostSubscriptions>,
+    /// The node subject to which a publish was last rejected, and when.
+    denied_publish: Mutex<Option<(String, Instant)>>,
     retry_counts: watch::Sender<RetryCounts>,
     last_error: Mutex<Option<String>>,
     server_error_log: Throttle,
@@ -55,6 +59,7 @@ impl ConnectionEvents {
             notice: Notify::new(),
             is_lame_duck: AtomicBool::new(false),
             lost_subscriptions: Mutex::default(),
+            denied_publish: Mutex::default(),
             retry_counts: watch::Sender::default(),
             last_error: Mutex::default(),
             server_error_log: Throttle::new(SERVER_ERROR_LOG_INTERVAL),
@@ -93,6 +98,11 @@ impl ConnectionEvents {
                     Some(_) => self.on_lost(Resubscribe::All, error.clone()),
                     None => {}
                 }
+                // Other subjects may be reply subjects, which clients choose.
+                if let Some(subject) = denied_publish(&error).filter(|name| name.split('.').nth(1) == Some("node")) {
+                    *self.denied_publish.lock().unwrap_or_else(PoisonError::into_inner) =
+                        Some((subject.to_owned(), Instant::now()));
+                }
                 self.set_last_error(error);
             }
             Event::ClientError(error) => self.set_last_error(error.to_string()),
@@ -115,6 +125,12 @@ impl ConnectionEvents {
 
     pub(in crate::connect) fn lost_subscriptions(&self) -> MutexGuard<'_, LostSubscriptions> {
         self.lost_subscriptions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The node subject to which the server has just rejected a publish, if any.
+    pub(in crate::connect) fn denied_publish(&self) -> Option<String> {
+        let denied = self.denied_publish.lock().unwrap_or_else(PoisonError::into_inner);
+        denied.as_ref().filter(|(_, at)| at.elapsed() < DENIED_PUBLISH_RETENTION).map(|(subject, _)| subject.clone())
     }
 
     /// Asks the readers of the named subjects to subscribe again.

@@ -60,6 +60,12 @@ impl<'a> SubscriptionError<'a> {
     }
 }
 
+/// The subject that an `-ERR` names, if it rejects a publish.
+pub(in crate::connect) fn denied_publish(error: &str) -> Option<&str> {
+    let (_, rest) = error.split_once("Permissions Violation for Publish to \"")?;
+    rest.split_once('"').map(|(subject, _)| subject)
+}
+
 /// Consumes the next operation from `buffer`. Returns `None` if it is incomplete.
 ///
 /// # Errors

@@ -79,12 +79,21 @@ enum ActiveEnd {
     Silent(Option<Instant>),
 }
 
+fn set_socket_options(stream: &TcpStream) -> std::io::Result<()> {
+    stream.set_nodelay(true)?;
+    // Otherwise a write completes only once a third of a send buffer of up to 4 MB is free, so that a slow reader looks
+    // like one that has stalled.
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(stream).set_tcp_notsent_lowat(128 << 10)?;
+    Ok(())
+}
+
 impl HttpConnections {
     /// Serves one connection until it closes, after the TLS handshake if TLS is configured.
     pub(super) async fn serve(self: Arc<Self>, stream: TcpStream, mut slot: ConnectionSlot) {
         let _open = traffic::OPEN_CONNECTIONS.count();
-        if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "cannot set TCP_NODELAY on an HTTP connection");
+        if let Err(error) = set_socket_options(&stream) {
+            tracing::debug!(%error, "cannot set the socket options of an HTTP connection");
         }
         self.slots.promote(&mut slot).await;
         match &self.tls {
@@ -328,6 +337,25 @@ mod tests {
     use super::*;
 
     const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_write_completes_as_soon_as_a_slow_reader_has_taken_a_little() {
+        use tokio::io::AsyncReadExt;
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = tokio::net::TcpSocket::new_v4().unwrap();
+        client.set_recv_buffer_size(64 << 10).unwrap();
+        let mut client = client.connect(listener.local_addr().unwrap()).await.unwrap();
+        let (server, _) = listener.accept().await.unwrap();
+        set_socket_options(&server).unwrap();
+        server.writable().await.unwrap();
+        let mut written = 0;
+        while let Ok(bytes) = server.try_write(&[0; 16 << 10]) {
+            written += bytes;
+        }
+        client.read_exact(&mut vec![0; written.min(320 << 10)]).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(20), server.writable()).await.unwrap().unwrap();
+    }
 
     fn connections(budget_bytes: usize) -> Arc<HttpConnections> {
         let routes = Router::new().route("/large", get(async || vec![0_u8; 100_000])).fallback(async || "done");

@@ -1,4 +1,4 @@
-//! Checks that the node can be reached over NATS, by sending a request to its own subject every second.
+//! Checks that the node can be reached over NATS, by sending a request to one of its own subjects every second.
 //!
 //! A node may hold its lease and yet receive nothing, for example after a permission was removed. It is then not ready,
 //! and raises an alert. Only nodes on real NATS run the probe, because its messages would change simulated runs.
@@ -12,9 +12,10 @@ use tokio::sync::watch;
 use crate::connect::Connections;
 use crate::node::ingress::{LIVENESS_PROBE, own_subject};
 use crate::node::membership::IncarnationView;
+use crate::ring::MemberReport;
 use crate::rpc::status::UNREACHABLE_PREFIX;
 use crate::rpc::subject::{self, Intent};
-use crate::rpc::{Bus, BusError, RequestError};
+use crate::rpc::{Bus, BusError, Message, RequestError};
 use crate::types::{NodeId, RingName};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,6 +27,10 @@ const FAILURES_MIN: u32 = 2;
 /// they do not delay readiness, and do not count as failures if they find no subscriber.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(20);
 const STARTUP_PROBES: u32 = 50;
+/// The subjects that are probed in turn. If a permission denies only part of a wildcard subscription, the server drops
+/// the messages without an error.
+const PROBED: [Intent; 7] =
+    [Intent::Status, Intent::Call, Intent::Again, Intent::Copy, Intent::Switch, Intent::Chunk, Intent::Offer];
 
 /// The results of a node's probes.
 pub(super) struct SelfProbe {
@@ -40,6 +45,10 @@ struct ProbeResults {
     me: Option<NodeId>,
     probes: u32,
     has_succeeded: bool,
+    /// The index in `PROBED` of the next subject. A subject that fails is probed until it succeeds.
+    turn: usize,
+    /// Another member's subject to which this node may not publish.
+    denied: Option<String>,
     /// Failures since the last success.
     failures: u32,
     last_error: String,
@@ -53,7 +62,7 @@ impl ProbeResults {
     fn record(&mut self, result: Result<(), &RequestError>) {
         self.probes = self.probes.saturating_add(1);
         match result {
-            Ok(()) => (self.has_succeeded, self.failures) = (true, 0),
+            Ok(()) => (self.has_succeeded, self.failures, self.turn) = (true, 0, (self.turn + 1) % PROBED.len()),
             // A lost connection has its own report.
             Err(RequestError::NotSent(BusError::Disconnected)) => {}
             Err(RequestError::NoResponders(_)) if self.is_starting() => {}
@@ -62,7 +71,8 @@ impl ProbeResults {
     }
 
     fn failure(&self) -> Option<String> {
-        (self.failures >= FAILURES_MIN).then(|| self.last_error.clone())
+        let denied = || self.denied.as_ref().map(|subject| format!("this node may not publish to {subject}"));
+        (self.failures >= FAILURES_MIN).then(|| self.last_error.clone()).or_else(denied)
     }
 }
 
@@ -76,7 +86,7 @@ impl SelfProbe {
     }
 
     /// Why the node cannot be reached although it is connected: the server has rejected a subscription to one of the
-    /// ring's subjects, or the probe fails.
+    /// ring's subjects or a publish to another node, or the probe fails.
     pub(super) fn failure(&self) -> Option<String> {
         self.failure_except(|_| false)
     }
@@ -107,13 +117,15 @@ impl SelfProbe {
         let mut connected = self.connections.data().connected();
         loop {
             let machine = view.borrow().machine.clone();
-            let me = machine.and_then(|machine| {
+            let (me, report) = machine.map_or_else(Default::default, |machine| {
                 let machine = machine.lock();
-                machine.id().filter(|_| !machine.brief_report().over)
+                (machine.id(), machine.brief_report())
             });
+            let me = me.filter(|_| !report.over);
             if self.results().me != me {
                 *self.results() = ProbeResults { me: me.clone(), ..ProbeResults::default() };
             }
+            self.check_denied_publish(&*bus, &report.members).await;
             if let Some(me) = me {
                 connected.mark_unchanged();
                 tokio::select! {
@@ -127,8 +139,23 @@ impl SelfProbe {
         }
     }
 
+    /// Records a rejected publish to a member, and repeats it, so that it is reported until the permission returns.
+    async fn check_denied_publish(&self, bus: &dyn Bus, members: &[MemberReport]) {
+        let is_subject_of = |denied: &str, member: &MemberReport| {
+            let node = subject::node_with_token(&self.ring, &member.node, &member.member.incarnation.token());
+            matches!(member.state, "active" | "draining") && PROBED.iter().any(|intent| intent.at(&node) == denied)
+        };
+        let denied = self.connections.data().denied_publish();
+        let denied = denied.filter(|denied| members.iter().any(|member| is_subject_of(denied, member)));
+        self.results().denied.clone_from(&denied);
+        if let Some(subject) = denied {
+            let message = Message { subject, payload: Bytes::from_static(LIVENESS_PROBE), ..Message::default() };
+            let _ = tokio::time::timeout(PROBE_INTERVAL, bus.publish(message)).await;
+        }
+    }
+
     async fn probe(&self, bus: &dyn Bus, me: &NodeId) {
-        let subject = Intent::Status.at(&subject::node(&self.ring, me));
+        let subject = PROBED[self.results().turn].at(&subject::node(&self.ring, me));
         let result = bus.request(&subject, Vec::new(), Bytes::from_static(LIVENESS_PROBE), PROBE_TIMEOUT).await;
         let mut results = self.results();
         results.record(result.as_ref().map(drop));

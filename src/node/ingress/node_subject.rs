@@ -145,6 +145,7 @@ impl Ingress {
     /// Handles a message on this node's own subject.
     async fn handle_node_message(&self, message: Message, held: &mut HeldCalls<'_>) {
         match Intent::parse(subject::last_token(&message.subject)) {
+            Some(_) if message.payload == LIVENESS_PROBE => self.handle_liveness_probe(message).await,
             Some(Intent::Call | Intent::Again) if held.must_hold() => Box::pin(self.hold_call(message, held)).await,
             Some(Intent::Call) => self.handle_call(message, Attempt::First).await,
             Some(Intent::Again) => self.handle_call(message, Attempt::Retry).await,
@@ -397,14 +398,14 @@ impl Ingress {
         self.send(Message { subject: reply, payload, ..Message::default() }).await;
     }
 
-    /// Responds with this node's own status, or to a liveness probe.
-    async fn handle_status(&self, message: Message) {
-        if message.payload == LIVENESS_PROBE {
-            if let Some(subject) = message.reply {
-                self.send(Message { subject, ..Message::default() }).await;
-            }
-            return;
+    async fn handle_liveness_probe(&self, message: Message) {
+        if let Some(subject) = message.reply {
+            self.send(Message { subject, ..Message::default() }).await;
         }
+    }
+
+    /// Responds with this node's own status.
+    async fn handle_status(&self, message: Message) {
         let (Some(subject), Some(status)) = (message.reply, self.queries.status()) else { return };
         let payload = status.answer().encode();
         self.send(Message { subject, payload, ..Message::default() }).await;

@@ -34,8 +34,8 @@ const MAX_NEAR_CACHE_READS: usize = 1024;
 /// Marks a response that may be stale, and gives the bound in seconds.
 const STALE_HEADER: &str = "Nats-Ring-Stale";
 
-/// Payload of a status request that asks only for an empty reply. Nodes on the first release reply with their full
-/// status.
+/// Payload of a request to a node that asks only for an empty reply. Release 0.2 recognises it on the status subject
+/// only, where release 0.1 replies with its full status.
 pub(in crate::node) const LIVENESS_PROBE: &[u8] = b"?";
 
 /// A read that was forwarded to its owner, retained in case it must fail over.

@@ -103,6 +103,28 @@ async fn a_node_that_may_not_respond_is_unready_and_recovers() {
     is_unready_and_recovers("publish", "_INBOX.>").await;
 }
 
+/// The server reports no error for a part of a wildcard subscription.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_is_unready_without_routed_requests_and_recovers() {
+    is_unready_and_recovers("subscribe", "cache-platform.node.*.*.call").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_may_not_publish_to_another_is_unready_and_recovers() {
+    let server = ReloadableServer::start(&allow_all());
+    let nodes = [node("node-1", &server.url(), &[]), restricted_node("node-2", &server)];
+    wait_replicated(&nodes.each_ref(), 2).await;
+    server.reload(&deny("publish", "cache-platform.node.node-1.>")).await;
+    // Some of these keys belong to node-1.
+    let keys = nodes[1].url("/v1/keys/k").await;
+    let reads = (0..30).map(|number| format!("{keys}{number}"));
+    let reads = tokio::spawn(futures::future::join_all(reads.map(|url| async move { Http::new().get(&url).await })));
+    wait_unreachable(&nodes[1], &server).await;
+    reads.abort();
+    server.reload(&allow_all()).await;
+    wait_recovered(&nodes.each_ref(), &server).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_service_discovery_is_ready() {
     let server = ReloadableServer::start(&deny("subscribe", "$SRV.>"));

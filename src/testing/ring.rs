@@ -31,6 +31,8 @@ use crate::types::{Clock, Epoch, KeyHash, NodeName, PartitionId, Process, Random
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Extra time that [`TestRing::settled`] allows beyond ten leases, and [`TestRing::leave`] beyond the drain timeout.
 const EXTRA_WAIT: Duration = Duration::from_secs(60);
+/// How long [`TestRing::leave`] waits for a node that keeps extending its drain.
+const LONGEST_DRAIN: Duration = Duration::from_secs(24 * 60 * 60);
 /// Request timeout of a plain client.
 const PLAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a supervisor tries to end the lease of a crashed node.
@@ -281,15 +283,24 @@ impl TestRing {
     /// [`NodeError`] if the node stopped for another reason.
     ///
     /// # Panics
-    /// If the node is still running long after the drain timeout, because it is frozen or has a bug.
+    /// If the node is frozen or has a bug: it has neither left nor renewed its lease long after the drain timeout, or
+    /// is still draining after a simulated day.
     pub async fn leave(&self, name: &str) -> Result<(), NodeError> {
         let ring = self.with_member(name, |member| {
             member.report(ProcessChange::Leaving);
             member.ring.clone()
         });
         let limit = self.settings.timing.drain_timeout + EXTRA_WAIT;
-        let Ok(result) = tokio::time::timeout(limit, ring.shutdown()).await else {
-            panic!("node {name} has not left within {limit:?} of simulated time; is it frozen?")
+        let (began, lease_key) = (self.elapsed(), Key::Lease(node_name(name)).text());
+        // Progress extends a drain, and a node that is running ends a stalled one by itself.
+        let result = loop {
+            let lease = self.store().value(&lease_key);
+            if let Ok(result) = tokio::time::timeout(limit, ring.shutdown()).await {
+                break result;
+            }
+            let (is_running, waited) = (self.store().value(&lease_key) != lease, self.elapsed() - began);
+            assert!(is_running, "node {name} has not left within {waited:?} of simulated time; is it frozen?");
+            assert!(waited < LONGEST_DRAIN, "node {name} is still draining after {waited:?} of simulated time");
         };
         drop(ring);
         // The node has stopped, so this only ends its remaining tasks and removes it from `members`.

@@ -16,6 +16,7 @@ use nats_ring::{BoxError, Bytes, Chunks, Grant, NodeName, Release, Request, Serv
 const LIMITS: Limits = Limits { max_value_bytes: 1 << 20 };
 /// Entries of 10 KB, which take one node 200 s to send.
 const ENTRIES: u64 = 200;
+const BYTES_PER_SECOND: u64 = 10_000;
 const LONG: Duration = Duration::from_secs(600);
 
 async fn add(ring: &TestRing, node: &str) -> Ring {
@@ -25,7 +26,11 @@ async fn add(ring: &TestRing, node: &str) -> Ring {
 }
 
 async fn filled_ring(partitions: u16, nodes: &[&str]) -> TestRing {
-    let limits = FullSyncLimits { parallel: 1, bytes_per_second: 10_000 };
+    filled_ring_at_rate(partitions, nodes, BYTES_PER_SECOND).await
+}
+
+async fn filled_ring_at_rate(partitions: u16, nodes: &[&str], bytes_per_second: u64) -> TestRing {
+    let limits = FullSyncLimits { parallel: 1, bytes_per_second };
     let ring = TestRing::builder().partitions(partitions).full_sync_limits(limits).build();
     for node in nodes {
         add(&ring, node).await;
@@ -64,6 +69,44 @@ async fn a_drain_outlasts_its_timeout_while_it_sends_the_only_replica() {
     tokio::time::timeout(LONG, ring.node("node-1").shutdown()).await.unwrap().unwrap();
     assert!(ring.elapsed() - began > Duration::from_secs(120));
     assert_eq!(count(&ring.node("node-2")).await, ENTRIES);
+}
+
+/// Returns a ring with one partition, a follower of that partition, and a node that holds no replica.
+async fn ring_with_spare_node(bytes_per_second: u64) -> (TestRing, &'static str, Ring) {
+    let ring = filled_ring_at_rate(1, &["node-1", "node-2", "node-3"], bytes_per_second).await;
+    let spare = add(&ring, "node-4").await;
+    ring.advance(Duration::from_secs(5)).await;
+    let (owner, _) = ring.owners().await.into_values().next().unwrap();
+    (ring, if owner.as_str() == "node-1" { "node-2" } else { "node-1" }, spare)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_drains_for_as_long_as_the_owner_syncs_its_replacement() {
+    let (ring, follower, spare) = ring_with_spare_node(BYTES_PER_SECOND).await;
+    let began = ring.elapsed();
+    ring.leave(follower).await.unwrap();
+    assert!(ring.elapsed() - began > Duration::from_secs(120));
+    assert_eq!((spare.status().under_replicated(), count(&spare).await), (0, ENTRIES));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_gives_up_if_the_sync_of_its_replacement_stands_still() {
+    // At this rate, minutes pass between two chunks.
+    let (ring, follower, spare) = ring_with_spare_node(200).await;
+    let began = ring.elapsed();
+    assert!(matches!(ring.leave(follower).await, Err(NodeError::DrainIncomplete)));
+    assert!(ring.elapsed() - began < Duration::from_secs(90));
+    assert_eq!(count(&spare).await, ENTRIES);
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "is it frozen?")]
+async fn leave_panics_if_the_node_is_frozen() {
+    let ring = TestRing::builder().partitions(1).build();
+    add(&ring, "node-1").await;
+    ring.settled().await;
+    ring.pause("node-1");
+    let _ = ring.leave("node-1").await;
 }
 
 /// An unreplicated service that is slow to hand off its partitions.

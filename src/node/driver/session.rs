@@ -21,7 +21,8 @@ use crate::node::ingress::{
     Ingress, LocalQueries, MALFORMED_LOG_INTERVAL, MAX_ASYNC_QUERIES, ReadFailover, Subscriptions, own_subject,
 };
 use crate::node::membership::{
-    GcSchedule, IncarnationView, SharedMachine, StatePublisher, WatchSlot, WatchTask, gc, in_sync_lookup, stream_check,
+    GcSchedule, IncarnationView, SharedMachine, StatePublisher, WatchSlot, WatchTask, gc, in_sync_lookup, owner_syncs,
+    stream_check,
 };
 use crate::node::persistence::{RetainedCell, RetainedReplicas, Wal, discard, write_checkpoints, write_log};
 use crate::node::replication::{ReplicaManager, ReplicaReads};
@@ -207,7 +208,7 @@ impl SessionLoop {
         self.watch_leases(first_scope);
         let mut batch = Vec::with_capacity(MAX_INPUTS_PER_ITERATION);
         loop {
-            let sleep = self.time_to_next_wake();
+            let (sleep, was_draining) = (self.time_to_next_wake(), self.drain_requested);
             tokio::select! {
                 // Biased, to keep simulations deterministic. No branch starves another: a command arrives once, and
                 // notices stop when their moves end.
@@ -232,6 +233,9 @@ impl SessionLoop {
                 notices = self.notices.next() => batch.extend(notices.into_iter().map(notice_to_input)),
                 _ = self.receiver.recv_many(&mut batch, MAX_INPUTS_PER_ITERATION) => {}
                 () = tokio::time::sleep(sleep) => {}
+            }
+            if self.drain_requested && !was_draining {
+                self.follow_owner_syncs();
             }
             // Every step handles all due timers, so `Wake` is needed only without other input.
             if batch.is_empty() {
@@ -275,6 +279,13 @@ impl SessionLoop {
         if let Some(executor) = self.executor.as_ref().filter(|_| self.session.parts.returning.keep.is_some()) {
             executor.replicas.retain_replicas();
         }
+    }
+
+    /// Extends the drain while the owners of the followed partitions make progress with their full syncs.
+    fn follow_owner_syncs(&self) {
+        let Session { parts, shape, timing, .. } = &self.session;
+        let (parts, machine) = (Arc::clone(parts), self.machine.clone());
+        self.supervisor.spawn(owner_syncs::extend_drain(parts, machine, shape.partitions, timing.drain_timeout));
     }
 
     fn time_to_next_wake(&self) -> Duration {

@@ -9,6 +9,7 @@ mod identity;
 pub(super) mod initial_config;
 pub(super) mod meta;
 pub(super) mod own_lease;
+pub(super) mod owner_syncs;
 mod publisher;
 mod replaced_ring;
 pub(super) mod stream_check;

@@ -19,6 +19,8 @@ pub(in crate::connect) struct ResolvedOptions {
     pub(in crate::connect) domain: Option<String>,
     pub(in crate::connect) login: Arc<Login>,
     pub(in crate::connect) tls: Arc<TlsContext>,
+    /// Whether the client uses `tls` instead of its own TLS setup.
+    client_uses_tls_context: bool,
 }
 
 impl ResolvedOptions {
@@ -27,11 +29,17 @@ impl ResolvedOptions {
         // If one URL requires TLS, require it for all servers, including those discovered through that one.
         let required = options.tls.required || addresses.iter().any(ServerAddr::tls_required);
         let tls = Tls { required, ..options.tls.clone() };
-        tls.check_files()?;
         let tls = TlsContext::new(tls, &addresses);
+        let client_uses_tls_context = if tls.settings().files().next().is_some() {
+            let tls = Arc::clone(&tls);
+            let check = move || tls.settings().check_files().map(|()| client_needs_tls_context(&tls));
+            tokio::task::spawn_blocking(check).await.map_err(|error| ConnectError::Client(error.to_string()))??
+        } else {
+            client_needs_tls_context(&tls)
+        };
         tls.load().await.map_err(ConnectError::Client)?;
         let login = Arc::new(Login::new(&credentials).await?);
-        Ok(Self { options: options.clone(), addresses, credentials, domain, login, tls })
+        Ok(Self { options: options.clone(), addresses, credentials, domain, login, tls, client_uses_tls_context })
     }
 
     /// Builds the `async_nats` options, except those that need per-connection state.
@@ -52,7 +60,7 @@ impl ResolvedOptions {
             client_options = client_options.custom_inbox_prefix(prefix);
         }
         let client_options = self.tls.settings().apply_to(client_options);
-        if !self.client_needs_tls_context() {
+        if !self.client_uses_tls_context {
             return Ok(client_options);
         }
         let tls = Arc::clone(&self.tls);
@@ -67,14 +75,37 @@ impl ResolvedOptions {
         let config = self.tls.client_config().map_err(ConnectError::Client)?;
         Ok(client_options.tls_client_config(config).reconnect_to_server_callback(reload))
     }
+}
 
-    /// Whether the client's own TLS setup falls short: it checks a discovered server only against its address, and
-    /// cannot parse a PEM file that starts with a byte order mark.
-    fn client_needs_tls_context(&self) -> bool {
-        let settings = self.tls.settings();
-        // Given a configuration, the client reads the system's certificates even if it needs none, and fails if it
-        // cannot.
-        let would_fail = || settings.ca_file.is_some() && !rustls_native_certs::load_native_certs().errors.is_empty();
-        settings.files().any(|file| pem::has_bom(file)) || (self.tls.dns_names().next().is_some() && !would_fail())
+/// Whether the client's own TLS setup falls short: it checks a discovered server only against its address, and cannot
+/// parse a PEM file that starts with a byte order mark. Blocks on the file system if the settings name a file.
+fn client_needs_tls_context(tls: &TlsContext) -> bool {
+    let settings = tls.settings();
+    // Given a configuration, the client reads the system's certificates even if it needs none, and fails if it cannot.
+    let would_fail = || settings.ca_file.is_some() && !rustls_native_certs::load_native_certs().errors.is_empty();
+    settings.files().any(|file| pem::has_bom(file)) || (tls.dns_names().next().is_some() && !would_fail())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_runtime_keeps_running_while_a_tls_file_blocks() {
+        let folder = tempfile::tempdir().unwrap();
+        let pipe = folder.path().join("ca.pem");
+        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+        let (runtime_ran, wait_for_runtime) = std::sync::mpsc::sync_channel(1);
+        let mut options = ConnectOptions::new(["tls://127.0.0.1"]);
+        options.tls.ca_file = Some(pipe.clone());
+        // Reading the pipe blocks until this thread writes to it.
+        let writer = std::thread::spawn(move || {
+            let has_run = wait_for_runtime.recv_timeout(std::time::Duration::from_secs(30)).is_ok();
+            std::fs::write(pipe, "not a certificate").unwrap();
+            has_run
+        });
+        let (resolved, _) = futures::join!(ResolvedOptions::new(&options), async { runtime_ran.send(()) });
+        assert!(matches!(resolved, Err(ConnectError::TlsFile { .. })));
+        assert!(writer.join().unwrap(), "the file was read on the runtime's thread");
     }
 }

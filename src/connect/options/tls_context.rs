@@ -67,6 +67,18 @@ impl TlsContext {
         if !self.settings.is_required() && self.loaded().is_none() {
             return Ok(());
         }
+        self.read_in_background().await
+    }
+
+    /// Reads the files unless they are loaded, so that the handshake with a server that demands TLS does not block.
+    pub(in crate::connect) async fn ensure_loaded(self: &Arc<Self>) -> Result<(), String> {
+        if self.loaded().is_some() {
+            return Ok(());
+        }
+        self.read_in_background().await
+    }
+
+    async fn read_in_background(self: &Arc<Self>) -> Result<(), String> {
         let context = Arc::clone(self);
         let read = tokio::task::spawn_blocking(move || context.read_files().map(drop)).await;
         read.map_err(|error| error.to_string())?

@@ -107,6 +107,7 @@ fn connect_line(name: &str, auth: Auth, encrypted: bool) -> String {
 
 async fn start_tls(socket: Socket, address: &ServerAddr, resolved: &ResolvedOptions) -> Result<Socket, String> {
     let name = ServerName::try_from(address.host().to_owned()).map_err(|error| error.to_string())?;
+    resolved.tls.ensure_loaded().await?;
     let connector = TlsConnector::from(Arc::new(resolved.tls.client_config()?));
     let socket = connector.connect(name, socket).await.map_err(|error| error.to_string())?;
     Ok(Box::new(socket))

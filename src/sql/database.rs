@@ -53,6 +53,9 @@ impl Database {
     /// Creates a handle for `sqlite:shop.db` or `postgres://user:password@host/database`. `connections` sizes the
     /// connection pool.
     ///
+    /// Blocks while it reads the certificate authorities, if a PostgreSQL URL asks to verify the server. Call it before
+    /// the node starts, or in `spawn_blocking`.
+    ///
     /// # Errors
     /// [`DatabaseError`] if the URL is invalid. No connection is attempted until first use.
     pub fn at(url: &str, connections: usize) -> Result<Self, DatabaseError> {

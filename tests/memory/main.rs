@@ -47,6 +47,7 @@ mod http_shutdown;
 mod key_hash;
 mod loading;
 mod overload;
+mod oversized_response;
 mod planner;
 mod refused_snapshot;
 mod replica_reads;

@@ -13,7 +13,7 @@ use futures::FutureExt;
 use super::read_failover::{ReadRouting, respond_to_read};
 use super::state::{Ingress, MAX_ASYNC_QUERIES, admit};
 use crate::node::base::LaterAnswer;
-use crate::rpc::server::{Job, Refusal, ResponseTarget, plain_message};
+use crate::rpc::server::{Job, Refusal, ResponseTarget, plain_message, respond_plain};
 use crate::rpc::trace::{Span, with_trace_context};
 use crate::rpc::{Message, REQUEST_ID_HEADER, TRACE_HEADER, UNREADABLE_HEADER, parse_traceparent, subject};
 use crate::service::{Form, Request, ServiceError};
@@ -219,7 +219,7 @@ impl Ingress {
             let timed_out = || Err(ServiceError::new(ErrorCode::Unknown, message));
             let result = tokio::time::timeout(MAX_TIMEOUT, response).await.unwrap_or_else(|_| timed_out());
             let result = result.inspect_err(|error| micro.record_error(&query, &error.message));
-            let _ = bus.answer(plain_message(reply, result.map_err(Refusal::Service))).await;
+            respond_plain(&*bus, plain_message(reply, result.map_err(Refusal::Service)), || false).await;
             drop((permit, memory));
         });
     }

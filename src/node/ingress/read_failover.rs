@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use crate::rpc::server::{Job, Refusal, ResponseTarget, Server, plain_message};
+use crate::rpc::server::{Job, Refusal, ResponseTarget, Server, plain_message, respond_plain};
 use crate::rpc::subject::Intent;
 use crate::rpc::{Bus, RequestError, Route, Router, stale_seconds, with_stale};
 use crate::service::{Request, ServiceError};
@@ -196,7 +196,5 @@ pub(super) async fn respond_to_read(
         Ok((payload, None)) => plain_message(client, Ok(payload)),
         Err(error) => plain_message(client, Err(Refusal::Service(error))),
     };
-    if let Err(error) = bus.answer(message).await {
-        tracing::debug!(%error, "failed to send a response");
-    }
+    respond_plain(bus, message, || true).await;
 }

@@ -14,7 +14,7 @@ use crate::node::replication::{ReplicaManager, ReplicaReads};
 use crate::ring::Input;
 use crate::rpc::envelope::EnvelopeError;
 use crate::rpc::micro::MicroService;
-use crate::rpc::server::{Refusal, Server};
+use crate::rpc::server::{Refusal, Server, respond_plain};
 use crate::rpc::{Bus, Message, RouteTable};
 use crate::service::{ReadThrough, Request, Service, ServiceError};
 use crate::types::{AdmissionBudget, Clock, KeyHash, NodeId, OVERLOADED_HEADER, PartitionCount, Share, Throttle};
@@ -118,9 +118,7 @@ pub(in crate::node) struct Ingress {
 impl Ingress {
     /// Sends a response to a plain client.
     pub(super) async fn respond(&self, message: Message) {
-        if let Err(error) = self.bus.answer(message).await {
-            tracing::debug!(%error, "failed to send a response");
-        }
+        respond_plain(&*self.bus, message, || false).await;
     }
 
     /// Sends a response to another node or a native client.

@@ -87,7 +87,8 @@ impl Server {
         } else {
             self.parts.observer.answered(&operation, "ok", elapsed);
         }
-        target.send(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result).await;
+        let is_read = || self.parts.service.only_reads(&operation);
+        target.send(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result, is_read).await;
         drop(running);
     }
 

@@ -39,8 +39,8 @@ pub use job::Job;
 pub use notice::{Notice, Notices};
 pub use observer::{RequestObserver, Unobserved};
 pub use parts::{ServerLimits, ServerParts};
-pub(crate) use response::relayed_response;
 pub use response::{Refusal, ResponseTarget, error_body, plain_message};
+pub(crate) use response::{relayed_response, respond_plain};
 
 /// How this node handles a partition's requests.
 #[derive(Debug, Default)]
@@ -237,7 +237,7 @@ impl Server {
     /// Responds to a request without executing it.
     pub(crate) async fn reject(&self, job: Job, rejection: Refusal) {
         self.observe_error(&job.answer, &job.request.operation, job.partition, &rejection, Duration::ZERO);
-        job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(rejection)).await;
+        job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(rejection), || false).await;
     }
 
     /// Forwards a request to the owner, which responds directly to the caller. A local request is rejected as not

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::rpc::wire::envelope::{ReplyHead, seal};
-use crate::rpc::wire::{Bus, Headers, Message, Reply, reply_relay};
+use crate::rpc::wire::{Bus, BusError, Headers, Message, Reply, reply_relay};
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, NodeId, PartitionId, http_status_of};
 
@@ -81,7 +81,8 @@ pub enum ResponseTarget {
 }
 
 impl ResponseTarget {
-    /// Sends the response. A send failure is only logged; the caller sees a timeout.
+    /// Sends the response. A send failure is only logged; the caller sees a timeout. See [`respond_plain`] for
+    /// `is_read`.
     pub(super) async fn send(
         self,
         bus: &dyn Bus,
@@ -89,8 +90,9 @@ impl ResponseTarget {
         partition: PartitionId,
         epoch: Epoch,
         result: Result<Bytes, Refusal>,
+        is_read: impl FnOnce() -> bool,
     ) {
-        let send = match self {
+        let sent = match self {
             Self::Here(sender) => {
                 let reply = |payload| Reply { partition, node: me.node.clone(), epoch, payload };
                 // The requesting task may have given up.
@@ -98,12 +100,34 @@ impl ResponseTarget {
                 return;
             }
             Self::Nobody => return,
-            Self::Native(subject) => bus.publish(native_message(subject, me, epoch, result)),
-            Self::Plain(subject) => bus.answer(plain_message(subject, result)),
+            Self::Native(subject) => bus.publish(native_message(subject, me, epoch, result)).await,
+            Self::Plain(subject) => return respond_plain(bus, plain_message(subject, result), is_read).await,
         };
-        if let Err(error) = send.await {
+        if let Err(error) = sent {
             tracing::debug!(%partition, %error, "failed to send a response");
         }
+    }
+}
+
+/// Sends a response to a plain client, or an error if the response exceeds `max_payload`. Failures are only logged.
+///
+/// `is_read` tells whether the request certainly changed nothing. Only then is the error `too_large`, which clients
+/// take to mean "not executed".
+pub(crate) async fn respond_plain(bus: &dyn Bus, response: Message, is_read: impl FnOnce() -> bool) {
+    // Ordinary responses are spared the allocation. The margin leaves room for headers.
+    let subject = (response.payload.len() > bus.max_payload() / 4).then(|| response.subject.clone());
+    let mut sent = bus.answer(response).await;
+    if let (Err(BusError::TooLarge { size, limit }), Some(subject)) = (&sent, subject) {
+        let reason = format!("the response of {size} bytes exceeds the NATS max_payload of {limit} bytes");
+        let rejection = if is_read() {
+            Refusal::Service(ServiceError::new(ErrorCode::TooLarge, format!("{reason}; raise that limit")))
+        } else {
+            Refusal::Unknown(reason)
+        };
+        sent = bus.answer(plain_message(subject, Err(rejection))).await;
+    }
+    if let Err(error) = sent {
+        tracing::debug!(%error, "failed to send a response");
     }
 }
 

@@ -144,7 +144,7 @@ async fn check_address(http: &NodeHttpClient, address: &str, client: &ClientArgs
     let ring = &client.platform;
     let message = format!(
         "no node of the ring '{ring}' responds at http://{address}: pass addresses that are reachable from here with \
-         --http-at, and the token with --http-token if the nodes require one"
+         --http-at, and the token with --http-token or --http-token-file if the nodes require one"
     );
     Err(CliError::new(Code::NoRing, message))
 }

@@ -19,6 +19,7 @@ use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use crate::cli::common::signals::Signals;
+use crate::config::secret_or_file;
 use crate::types::Consistency;
 use client::{BenchClient, BenchClientKind};
 use measurements::{BenchReport, Latencies};
@@ -75,8 +76,19 @@ pub(in crate::cli) struct BenchArgs {
     /// Bearer token for --by http
     #[arg(long, env = "NATS_RING_HTTP_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     http_token: Option<String>,
+    /// File containing the bearer token
+    #[arg(long, env = "NATS_RING_HTTP_TOKEN_FILE", value_name = "FILE")]
+    http_token_file: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
+}
+
+impl BenchArgs {
+    /// The bearer token. Only `--by http` reads the file, which the environment may name for the nodes' sake.
+    fn token(&self) -> Result<Option<String>, CliError> {
+        let file = self.http_token_file.clone().filter(|_| self.by == BenchClientKind::Http);
+        Ok(secret_or_file("http-token", self.http_token.clone(), file)?)
+    }
 }
 
 fn parse_positive_duration(text: &str) -> Result<Duration, String> {
@@ -97,11 +109,10 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
     if !args.http_at.is_empty() && args.by != BenchClientKind::Http {
         return Err(CliError::new(Code::Usage, "--http-at requires --by http").into());
     }
-    let mut output = args.client.output();
+    let (token, mut output) = (args.token()?, args.client.output());
     let mut signals = Signals::listen()?;
     let workload = Workload::new(args.keys, args.value_size as usize, args.writes, args.zipf);
-    let client =
-        BenchClient::open(args.by, &args.client, args.consistency, &args.http_at, args.http_token.as_deref()).await?;
+    let client = BenchClient::open(args.by, &args.client, args.consistency, &args.http_at, token.as_deref()).await?;
     if let Some(notice) = BUILD_NOTICE {
         eprintln!("{notice}");
     }
@@ -159,4 +170,23 @@ fn report_misses_and_errors(output: &mut Output, results: &BenchReport) -> Comma
         output.line(&format!("{count} failed: {error}"))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use super::*;
+
+    #[test]
+    fn the_token_file_is_read_only_for_http() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "secret\n").unwrap();
+        let token = |client| {
+            let arguments = ["bench", "--by", client, "--http-token-file", file.path().to_str().unwrap()];
+            let command = BenchArgs::augment_args(clap::Command::new("bench")).mut_args(|arg| arg.env(None));
+            BenchArgs::from_arg_matches(&command.try_get_matches_from(arguments).unwrap()).unwrap().token().unwrap()
+        };
+        assert_eq!((token("http").as_deref(), token("library")), (Some("secret"), None));
+    }
 }

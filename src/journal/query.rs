@@ -8,6 +8,7 @@ use super::entry::JournalEntry;
 use crate::service::ServiceError;
 use crate::types::{NodeName, PartitionId};
 
+const EXPECTED_TYPE: &str = "an event type such as node.failed, or a group such as node";
 const SINCE_DEFAULT: Duration = Duration::from_secs(3600);
 const LIMIT_DEFAULT: usize = 1000;
 /// Maximum number of entries per page.
@@ -94,9 +95,7 @@ impl JournalQuery {
         match kind {
             _ if is_word(kind) => Ok(format!("{kind}.*")),
             _ if is_event_type(kind) => Ok(kind.clone()),
-            _ => Err(ServiceError::bad_request(format!(
-                "invalid type '{kind:.80}': expected an event type such as node.failed, or a group such as node"
-            ))),
+            _ => Err(ServiceError::bad_request(format!("invalid type '{kind:.80}': expected {EXPECTED_TYPE}"))),
         }
     }
 
@@ -121,6 +120,41 @@ impl JournalQuery {
     }
 }
 
+/// Why the parameters of a query were rejected.
+#[cfg(feature = "http")]
+#[derive(Debug)]
+pub(crate) enum ParameterError {
+    Unknown { name: String },
+    Invalid { name: String, text: String, expected: &'static str },
+    UntilBeforeSince,
+}
+
+#[cfg(feature = "http")]
+impl ParameterError {
+    /// The message, with `prefix` before each parameter's name, such as `--` on the command line.
+    pub(crate) fn describe(&self, prefix: &str) -> String {
+        match self {
+            Self::Unknown { name } => {
+                let known = JournalQuery::PARAMETERS.map(|known| format!("{prefix}{known}")).join(", ");
+                format!("unknown parameter \"{prefix}{name:.40}\"; expected one of: {known}")
+            }
+            Self::Invalid { name, text, expected } => {
+                format!("invalid {prefix}{name} '{text:.80}': expected {expected}")
+            }
+            Self::UntilBeforeSince => {
+                format!("{prefix}until is earlier than {prefix}since (default: 1h ago): give an earlier {prefix}since")
+            }
+        }
+    }
+}
+
+#[cfg(feature = "http")]
+impl From<ParameterError> for ServiceError {
+    fn from(error: ParameterError) -> Self {
+        Self::bad_request(error.describe(""))
+    }
+}
+
 /// Parsing, for the front ends.
 #[cfg(feature = "http")]
 impl JournalQuery {
@@ -131,14 +165,14 @@ impl JournalQuery {
     pub(crate) fn parse(
         parameters: impl IntoIterator<Item = (String, String)>,
         partition_of: impl Fn(&str) -> PartitionId,
-    ) -> Result<Self, ServiceError> {
+    ) -> Result<Self, ParameterError> {
         const EXPECTED_TIME: &str =
             "a duration before now, such as 30m or 2d, or a UTC timestamp, such as 2026-12-24T18:00:00Z";
         let query = parameters.into_iter().try_fold(Self::default(), |query, (name, text)| {
             let (query, expected) = match name.as_str() {
                 "since" => (parse_time(&text).map(|since| query.since(since)), EXPECTED_TIME),
                 "until" => (parse_time(&text).map(|until| query.until(until)), EXPECTED_TIME),
-                "type" => return Ok(query.of_type(text)),
+                "type" => (Some(query.of_type(&text)).filter(|query| query.subject_filter().is_ok()), EXPECTED_TYPE),
                 "key" => return Ok(query.about_key(&text, partition_of(&text))),
                 "node" => (NodeName::new(&text).ok().map(|node| query.about_node(node)), "a node name"),
                 "partition" => {
@@ -149,21 +183,14 @@ impl JournalQuery {
                     "1 to 10000",
                 ),
                 "cursor" => (text.parse().ok().map(|cursor| query.after(cursor)), "the cursor from the previous page"),
-                _ => {
-                    let known = Self::PARAMETERS.join(", ");
-                    return Err(ServiceError::bad_request(format!(
-                        "unknown parameter \"{name:.40}\"; expected one of: {known}"
-                    )));
-                }
+                _ => return Err(ParameterError::Unknown { name }),
             };
-            query.ok_or_else(|| ServiceError::bad_request(format!("invalid {name} '{text:.80}': expected {expected}")))
+            query.ok_or(ParameterError::Invalid { name, text, expected })
         })?;
         if query.cursor.is_none() && query.until.is_some_and(|until| until < query.since) {
-            return Err(ServiceError::bad_request(
-                "until is earlier than since (default: 1h ago): give an earlier since",
-            ));
+            return Err(ParameterError::UntilBeforeSince);
         }
-        query.subject_filter().map(|_| query)
+        Ok(query)
     }
 }
 
@@ -196,7 +223,7 @@ mod tests {
     use super::*;
 
     fn parsed(name: &str, text: &str) -> Result<JournalQuery, ServiceError> {
-        JournalQuery::parse([(name.to_owned(), text.to_owned())], |_| PartitionId::new(3))
+        Ok(JournalQuery::parse([(name.to_owned(), text.to_owned())], |_| PartitionId::new(3))?)
     }
 
     #[test]

@@ -70,7 +70,8 @@ impl JournalArgs {
             ("key", key),
         ];
         let filters = flags.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text.clone()?)));
-        JournalQuery::parse(filters, |key| key_hash.partition(key.as_bytes(), partitions)).map_err(to_cli_error)
+        JournalQuery::parse(filters, |key| key_hash.partition(key.as_bytes(), partitions))
+            .map_err(|error| CliError::new(Code::Usage, error.describe("--")))
     }
 }
 
@@ -123,11 +124,7 @@ async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Out
 
 fn to_cli_error(ServiceError { code, message }: ServiceError) -> CliError {
     match ErrorCode::named(&code) {
-        Some(ErrorCode::BadRequest) => {
-            // The parameter's name, which becomes a flag, either follows "invalid" or starts the message.
-            let (before, rest) = message.strip_prefix("invalid ").map_or(("", &*message), |rest| ("invalid ", rest));
-            CliError::new(Code::Usage, format!("{before}--{rest}"))
-        }
+        Some(ErrorCode::BadRequest) => CliError::new(Code::Usage, message),
         Some(ErrorCode::NotFound) => {
             CliError::new(Code::NotFound, format!("{message}, or check --platform and --nats"))
         }
@@ -162,6 +159,7 @@ fn field(kind: &str, name: &str, value: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use clap::FromArgMatches;
     use serde_json::json;
 
     use super::*;
@@ -184,16 +182,16 @@ mod tests {
         assert_eq!(field("key.deleted", "key", &json!("handed over")), "key handed over");
     }
 
-    #[test]
-    fn a_usage_error_names_the_flag() {
-        for (name, text, expected) in [
-            ("since", "soon", "invalid --since 'soon': "),
-            ("type", "a b", "invalid --type 'a b': "),
-            ("until", "2h", "--until is earlier than "),
+    #[tokio::test]
+    async fn a_usage_error_names_the_flag() {
+        for (flag, text, expected) in [
+            ("--since", "soon", "invalid --since 'soon': "),
+            ("--type", "a b", "invalid --type 'a b': "),
+            ("--until", "2h", "--until is earlier than --since "),
         ] {
-            let parsed =
-                JournalQuery::parse([(name.to_owned(), text.to_owned())], |_| crate::types::PartitionId::new(0));
-            let message = parsed.err().map(|error| to_cli_error(error).message).unwrap_or_default();
+            let command = JournalArgs::augment_args(clap::Command::new("journal"));
+            let matches = command.try_get_matches_from(["journal", flag, text]).unwrap();
+            let message = JournalArgs::from_arg_matches(&matches).unwrap().query().await.unwrap_err().message;
             assert!(message.starts_with(expected), "{message}");
         }
     }

@@ -16,6 +16,7 @@ use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::{KeyParam, parameter, reject_unknown};
 use crate::journal::JournalQuery;
 use crate::node::Status;
+use crate::service::ServiceError;
 use crate::types::ErrorCode;
 
 pub(in crate::http) async fn owner(State(state): State<Arc<AppState>>, KeyParam(key): KeyParam) -> Response {
@@ -41,7 +42,8 @@ pub(in crate::http) async fn journal(State(state): State<Arc<AppState>>, uri: Ur
     for name in JournalQuery::PARAMETERS {
         parameters.extend(parameter(query, name)?.map(|text| (name.to_owned(), text)));
     }
-    let query = JournalQuery::parse(parameters, |key| state.view.owner(key.as_bytes()).partition)?;
+    let query = JournalQuery::parse(parameters, |key| state.view.owner(key.as_bytes()).partition)
+        .map_err(ServiceError::from)?;
     Ok(json_text(bodies::to_json(&state.view.journal(&query).await?)))
 }
 

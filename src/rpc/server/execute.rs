@@ -4,7 +4,6 @@
 //! A request may wait for a dependency of the service, such as a backing database, before execution or before its
 //! response. It does not count as running meanwhile, so it does not delay a handoff of its partition.
 
-use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -149,7 +148,11 @@ impl Server {
         // Time out early, so that the error reaches the caller before its deadline.
         let remaining = remaining.saturating_sub((remaining / 10).min(TIMEOUT_MARGIN));
         let rejection = match tokio::time::timeout(remaining, preparation).await {
-            Ok(Ok(())) => return self.dispatch_again(VecDeque::from([(job, None)])),
+            Ok(Ok(())) => {
+                // A new task, so that the caller releases the parked request's memory.
+                let server = Arc::clone(self);
+                return self.spawn(async move { server.dispatch(job).await });
+            }
             Ok(Err(error)) => Refusal::Service(error),
             Err(_) => Refusal::NotExecuted(
                 "a dependency, such as the backing database, was not ready before the deadline".to_owned(),

@@ -63,6 +63,9 @@ struct RequestSlot {
     mode: PartitionMode,
     running: usize,
     parked: VecDeque<ParkedJob>,
+    /// The requests that were parked and wait to be dispatched again, followed by the writes that have arrived since.
+    /// `Some` while a task dispatches them.
+    resuming: Option<VecDeque<ParkedJob>>,
 }
 
 /// How a request is handled.
@@ -149,7 +152,12 @@ impl Server {
     /// Runs or parks the job, or returns a future that forwards or rejects it. Not `async`, because the job would
     /// enlarge every enclosing future.
     fn admit(self: &Arc<Self>, job: Job) -> Option<BoxFuture<'_, ()>> {
-        match self.decide(job) {
+        let decision = self.decide(job);
+        self.act(decision)
+    }
+
+    fn act(self: &Arc<Self>, decision: DispatchDecision) -> Option<BoxFuture<'_, ()>> {
+        match decision {
             DispatchDecision::Run(grant, job) => self.run(grant, job),
             DispatchDecision::Forward(job, route) => {
                 return Some(Box::pin(async move { self.forward(job, &route).await }));
@@ -165,6 +173,15 @@ impl Server {
         let Some(mut slot) = self.slot(partition) else {
             return DispatchDecision::Reject(job, Refusal::NotExecuted(format!("there is no partition {partition}")));
         };
+        match &mut slot.resuming {
+            // A write must not overtake the earlier writes of its client.
+            Some(resuming) if !self.parts.service.only_reads(&job.request.operation) => self.enqueue(resuming, job),
+            _ => self.decide_by_mode(&mut slot, job),
+        }
+    }
+
+    fn decide_by_mode(&self, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
+        let partition = job.partition;
         match &slot.mode {
             PartitionMode::Serving(grant) if job.epoch <= grant.epoch() || !guard::holds(Guard::EpochOfRequest) => {
                 let grant = grant.clone();
@@ -188,12 +205,12 @@ impl Server {
                 DispatchDecision::Run(grant, job)
             }
             // A serving node also parks a request whose sender knows a later epoch, because its own view is then stale.
-            PartitionMode::Serving(_) | PartitionMode::Parked(_) => self.park(&mut slot, job),
+            PartitionMode::Serving(_) | PartitionMode::Parked(_) => self.park(slot, job),
             PartitionMode::Remote => match self.destination(partition, job.epoch) {
                 Some(route) => DispatchDecision::Forward(job, route),
                 None => match self.parts.table.loss_reason(partition, self.parts.clock.now(), job.deadline) {
                     Some(reason) => DispatchDecision::Reject(job, Refusal::NotExecuted(reason)),
-                    None => self.park(&mut slot, job),
+                    None => self.park(slot, job),
                 },
             },
         }
@@ -208,24 +225,32 @@ impl Server {
     }
 
     fn park(&self, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
+        let partition = job.partition;
+        let decision = self.enqueue(&mut slot.parked, job);
+        if matches!(decision, DispatchDecision::Parked) {
+            self.parts.observer.held_back(partition, slot.parked.len());
+            self.request_parked.notify_one();
+            // Warn the node while a quarter of the queue is still free.
+            if slot.parked.len() == self.parts.limits.parked * 3 / 4 {
+                self.notify(Notice::Pressure(partition));
+            }
+        }
+        decision
+    }
+
+    /// Adds the job to one of a partition's queues, unless a limit forbids it.
+    fn enqueue(&self, queue: &mut VecDeque<ParkedJob>, job: Job) -> DispatchDecision {
         if self.closed.load(Ordering::SeqCst) {
             return DispatchDecision::Reject(job, Refusal::NotExecuted("the node is not in the ring".to_owned()));
         }
         let limit = self.parts.limits.parked;
-        if guard::holds(Guard::ParkedBound) && slot.parked.len() >= limit {
+        if guard::holds(Guard::ParkedBound) && queue.len() >= limit {
             let reason = format!("{limit} requests are already waiting for partition {}", job.partition);
             return DispatchDecision::Reject(job, Refusal::Overloaded(reason));
         }
-        let (partition, memory) = match job.reserve_parked() {
-            Ok(memory) => (job.partition, memory),
+        match job.reserve_parked() {
+            Ok(memory) => queue.push_back((job, memory)),
             Err(rejection) => return DispatchDecision::Reject(job, rejection),
-        };
-        slot.parked.push_back((job, memory));
-        self.parts.observer.held_back(partition, slot.parked.len());
-        self.request_parked.notify_one();
-        // Warn the node while a quarter of the queue is still free.
-        if slot.parked.len() == limit * 3 / 4 {
-            self.notify(Notice::Pressure(partition));
         }
         DispatchDecision::Parked
     }
@@ -301,39 +326,61 @@ impl Server {
     fn set_mode(self: &Arc<Self>, partition: PartitionId, mode: PartitionMode) {
         if let Some(mut slot) = self.slot(partition) {
             // Parked requests are discarded only if a test disables the guard.
-            let discard_parked = matches!(mode, PartitionMode::Remote) && !guard::holds(Guard::ForwardAfterSwitch);
+            if matches!(mode, PartitionMode::Remote) && !guard::holds(Guard::ForwardAfterSwitch) {
+                slot.parked.clear();
+            }
             slot.mode = mode;
-            let parked = std::mem::take(&mut slot.parked);
-            drop(slot);
-            self.dispatch_again(if discard_parked { VecDeque::new() } else { parked });
+            self.resume(partition, slot);
         }
     }
 
     /// Dispatches the parked requests again for partitions whose route has changed.
     pub fn routes_changed(self: &Arc<Self>, partitions: &[PartitionId]) {
         for partition in partitions {
-            if let Some(mut slot) = self.slot(*partition)
+            if let Some(slot) = self.slot(*partition)
                 && matches!(slot.mode, PartitionMode::Remote)
             {
-                let parked = std::mem::take(&mut slot.parked);
-                drop(slot);
-                self.dispatch_again(parked);
+                self.resume(*partition, slot);
             }
         }
     }
 
-    /// Dispatches in a separate task, because the caller may be the node's event loop, which must not execute requests.
-    fn dispatch_again(self: &Arc<Self>, parked: VecDeque<ParkedJob>) {
+    /// Dispatches the parked requests again, in order. Uses a separate task, because the caller may be the node's event
+    /// loop, which must not execute requests.
+    fn resume(self: &Arc<Self>, partition: PartitionId, mut slot: MutexGuard<'_, RequestSlot>) {
+        let mut parked = std::mem::take(&mut slot.parked);
         if parked.is_empty() {
+            return;
+        }
+        let has_task = slot.resuming.is_some();
+        // A write that was parked again has already left `resuming`, so it is older than those that remain.
+        parked.extend(slot.resuming.take().into_iter().flatten());
+        slot.resuming = Some(parked);
+        drop(slot);
+        if has_task {
             return;
         }
         let server = Arc::clone(self);
         self.spawn(async move {
-            for (job, memory) in parked {
-                drop(memory);
-                server.dispatch(job).await;
+            while let Some(decision) = server.decide_next_resuming(partition) {
+                if let Some(send) = server.act(decision) {
+                    send.await;
+                }
+                // New writes can keep the queue from emptying.
+                tokio::task::coop::consume_budget().await;
             }
         });
+    }
+
+    /// Takes the oldest request that waits to be dispatched again. If there is none, lets new writes pass.
+    fn decide_next_resuming(&self, partition: PartitionId) -> Option<DispatchDecision> {
+        let mut slot = self.slot(partition)?;
+        let Some((job, memory)) = slot.resuming.as_mut()?.pop_front() else {
+            slot.resuming = None;
+            return None;
+        };
+        drop(memory);
+        Some(self.decide_by_mode(&mut slot, job))
     }
 
     /// Waits until there are parked requests that [`Server::expire_parked`] has not yet seen, or has left parked.

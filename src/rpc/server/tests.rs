@@ -218,3 +218,20 @@ async fn no_request_of_a_batch_with_a_malformed_frame_is_submitted() {
     assert!(node.server.execute_batch(&frames.into_payload(), None).await.is_err());
     assert_eq!(node.server.slot(PARTITION).unwrap().parked.len(), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_write_does_not_overtake_parked_writes() {
+    let switch = MemSwitch::new(1);
+    let node = Node::start(&switch, "a").await;
+    let client = switch.bus();
+    let responses = client.subscribe("order.*", None, 64).await.unwrap();
+    // The service does not declare any operation as a read.
+    node.server.park_partition(PARTITION, Epoch::new(1));
+    node.dispatch_with_id(1, 0, None, "order.1").await;
+    node.dispatch_with_id(1, 0, None, "order.2").await;
+    node.serve(1);
+    node.dispatch_with_id(1, 0, None, "order.3").await;
+    let order = responses.take(3).map(|response| response.subject).collect::<Vec<_>>();
+    let order = tokio::time::timeout(Duration::from_secs(1), order).await.unwrap();
+    assert_eq!(order, ["order.1", "order.2", "order.3"]);
+}

@@ -463,6 +463,12 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
+    /// Reports the part of the ring's memory that it cannot give up, because running replicas need it. This can exceed
+    /// the size that [`Service::share_memory`] allows. Must not block. Ignored by default.
+    fn require_memory(&self, required_bytes: u64) {
+        let _ = required_bytes;
+    }
+
     /// Statistics for alerts and the journal. Polled once a second, and must not block. Empty by default.
     fn vitals(&self) -> Vitals {
         Vitals::default()

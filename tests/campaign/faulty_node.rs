@@ -184,6 +184,10 @@ impl Service for FaultyCache {
         self.cache.share_memory(retained_bytes)
     }
 
+    fn require_memory(&self, required_bytes: u64) {
+        self.cache.require_memory(required_bytes);
+    }
+
     fn vitals(&self) -> Vitals {
         self.cache.vitals()
     }

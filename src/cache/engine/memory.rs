@@ -4,8 +4,8 @@
 //! replication logs.
 //!
 //! Entries are evicted to make room for the deduplication records, and for ring data up to an eighth of the limit. Ring
-//! data beyond that may use only memory that no entry needs, and must shrink when entries need it. `storage::budget`
-//! does the accounting.
+//! data beyond that may use only memory that no entry needs, and must shrink when entries need it. If it cannot shrink,
+//! entries are evicted for it too. `storage::budget` does the accounting.
 //!
 //! An entry's *weight* is the number of bytes that it counts against the limit.
 
@@ -27,6 +27,8 @@ const SWEPT_BEFORE_EVICTION: usize = 32;
 
 /// Ring data is guaranteed this fraction (1/n) of the limit.
 const RING_SHARE_DIVISOR: u64 = 8;
+/// Indispensable ring data up to this size fits in the margin above the limit, so that a small cache keeps its entries.
+const RING_MARGIN_BYTES: u64 = 8 << 20;
 /// Deduplication records aim to stay within the limit divided by this.
 const DEDUP_SHARE_DIVISOR: u64 = 12;
 
@@ -131,6 +133,11 @@ impl CacheStore {
         self.limit_bytes / RING_SHARE_DIVISOR + self.reservation.unused_bytes.load(Ordering::Relaxed)
     }
 
+    /// Records the size of the ring data that cannot shrink.
+    pub(in crate::cache) fn require_for_ring(&self, required_bytes: u64) {
+        self.reservation.required_bytes.store(required_bytes, Ordering::Relaxed);
+    }
+
     /// Updates the reservation for deduplication records and ring data, evicting entries if necessary.
     pub(super) fn update_reservation(&self, now: Time) {
         let partitions = self.partitions();
@@ -143,9 +150,10 @@ impl CacheStore {
         }
         let retained_bytes =
             self.reservation.retained_bytes.load(Ordering::Relaxed).min(self.limit_bytes / RING_SHARE_DIVISOR);
+        let required_bytes = self.reservation.required_bytes.load(Ordering::Relaxed).saturating_sub(RING_MARGIN_BYTES);
         let mut budget = self.budget();
         let free_before = budget.free();
-        let shrunk = budget.reserve(dedup_bytes + retained_bytes);
+        let shrunk = budget.reserve(dedup_bytes + retained_bytes.max(required_bytes));
         self.shrink(&budget, shrunk, now);
         if budget.free() > free_before {
             self.release_count.fetch_add(1, Ordering::SeqCst);

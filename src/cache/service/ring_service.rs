@@ -213,6 +213,10 @@ impl Service for CacheService {
     fn share_memory(&self, retained_bytes: u64) -> Option<u64> {
         Some(self.store.share_with_ring(retained_bytes))
     }
+
+    fn require_memory(&self, required_bytes: u64) {
+        self.store.require_for_ring(required_bytes);
+    }
 }
 
 impl CacheService {

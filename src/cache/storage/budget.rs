@@ -138,6 +138,8 @@ impl MemoryBudget {
 pub(in crate::cache) struct RingReservation {
     /// The memory that the ring last reported using.
     pub(in crate::cache) retained_bytes: AtomicU64,
+    /// The memory that the ring last reported as indispensable.
+    pub(in crate::cache) required_bytes: AtomicU64,
     /// The unused part of the limit.
     pub(in crate::cache) unused_bytes: AtomicU64,
 }

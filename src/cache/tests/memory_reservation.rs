@@ -40,6 +40,20 @@ async fn entries_yield_up_to_an_eighth_of_the_limit_to_the_ring_and_regain_it() 
     assert!(node.cache.stats().bytes > BOUND_BYTES * 8 / 10);
 }
 
+#[tokio::test]
+async fn entries_yield_to_replication_logs_that_cannot_shrink() {
+    let (node, grant) = (node_with_memory(BOUND_BYTES), grant(0, 1));
+    node.own(&grant).await;
+    fill(&node, &grant).await;
+    for (required_mib, capacity_mib) in [(8, 8), (11, 5), (100, 4), (0, 8)] {
+        node.cache.require_memory(required_mib << 20);
+        node.sweep(10);
+        let stats = node.cache.stats();
+        assert_eq!(stats.capacity_bytes, capacity_mib << 20, "{required_mib} MiB required");
+        assert!(stats.bytes <= stats.capacity_bytes, "{required_mib} MiB required");
+    }
+}
+
 /// A log whose replicas can be made to lag too far behind.
 #[derive(Debug)]
 struct LaggingLog {

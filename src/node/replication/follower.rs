@@ -87,7 +87,7 @@ impl ReplicaManager {
         }
         let ReplicaSlot::Follows(follower) = &mut *slot else { return ReplicationResponse::Elsewhere { at: None } };
         let (operations, response) = follower.handle(self.clock.now(), request);
-        self.context.log_budget.set_follower_bytes(partition, follower.memory_bytes());
+        self.context.log_budget.set_follower_bytes(partition, follower.memory_bytes(), self.context.service.as_ref());
         match self.apply(partition, operations) {
             Ok(()) => response,
             Err(error) => {

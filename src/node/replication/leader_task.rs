@@ -64,7 +64,7 @@ pub(super) async fn drive(leader: Arc<LeaderHandle>, context: Arc<ReplicationCon
             () = tokio::time::sleep(sleep), if wake_at.is_some() => {}
         }
     }
-    context.log_budget.remove(partition);
+    context.log_budget.remove(partition, context.service.as_ref());
     if let Some(reason) = leader.fatal_error() {
         let _ = context.inputs.send(Input::GiveUp(reason.to_owned())).await;
     }

@@ -374,7 +374,7 @@ impl ReplicaManager {
     pub(super) fn reset_slot(&self, partition: PartitionId, slot: &mut ReplicaSlot, known_epoch: Epoch) {
         let emptied = match slot {
             ReplicaSlot::Follows(follower) => {
-                self.context.log_budget.set_follower_bytes(partition, 0);
+                self.context.log_budget.set_follower_bytes(partition, 0, self.context.service.as_ref());
                 follower.without_replica(known_epoch)
             }
             ReplicaSlot::Leads(handle) => Follower::new(handle.epoch().max(known_epoch), self.bounds),

@@ -2,7 +2,8 @@
 //!
 //! Log sizes are reported after each change. Under pressure, the logs retained for offline nodes are dropped first,
 //! oldest first, so that a node that never returns cannot take memory from live ones. Owners that are far ahead of
-//! their followers are also flagged, so that their writes wait. Start at `update`.
+//! their followers are also flagged, so that their writes wait. The logs that running nodes need cannot be dropped, so
+//! the service makes room for them. Start at `update`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -66,6 +67,12 @@ impl LogBudgetUsage {
     fn live_bytes(&self) -> usize {
         self.logs_bytes.saturating_sub(self.offline_bytes)
     }
+
+    /// Tells the service how much memory cannot be given up. A write that a follower lacks counts twice, because it is
+    /// also copied into messages.
+    fn report_required(&self, service: &dyn Service) {
+        service.require_memory((self.live_bytes() + self.lacking_bytes) as u64);
+    }
 }
 
 /// The node-wide memory budget for replication logs. See the [module](self).
@@ -109,6 +116,7 @@ impl LogBudget {
             usage.set_log_size(partition, log_bytes.saturating_sub(dropped.bytes), lacking_bytes);
             evicted.push((partition, dropped));
         }
+        usage.report_required(service);
         drop(usage);
         for (partition, OfflineRetention { leader, bytes, .. }) in evicted {
             tracing::info!(
@@ -123,15 +131,18 @@ impl LogBudget {
     }
 
     /// Records the memory that a follower replica uses in addition to the service's data.
-    pub(super) fn set_follower_bytes(&self, partition: PartitionId, bytes: usize) {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner).set_log_size(partition, bytes, 0);
+    pub(super) fn set_follower_bytes(&self, partition: PartitionId, bytes: usize, service: &dyn Service) {
+        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        usage.set_log_size(partition, bytes, 0);
+        usage.report_required(service);
     }
 
     /// Removes a partition that this node no longer owns.
-    pub(super) fn remove(&self, partition: PartitionId) {
+    pub(super) fn remove(&self, partition: PartitionId, service: &dyn Service) {
         let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
         usage.remove_offline(partition);
         usage.set_log_size(partition, 0, 0);
+        usage.report_required(service);
     }
 }
 
@@ -153,6 +164,11 @@ mod tests {
     const WRITE_BYTES: usize = 10_000;
     const TOTAL_BYTES: usize = WRITES as usize * WRITE_BYTES;
 
+    thread_local! {
+        /// The last report to a `FixedBudgetService`.
+        static REQUIRED_BYTES: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+    }
+
     /// A service that leaves this many bytes to the ring.
     struct FixedBudgetService(u64);
 
@@ -172,6 +188,10 @@ mod tests {
 
         fn share_memory(&self, _: u64) -> Option<u64> {
             Some(self.0)
+        }
+
+        fn require_memory(&self, required_bytes: u64) {
+            REQUIRED_BYTES.set(required_bytes);
         }
     }
 
@@ -208,6 +228,17 @@ mod tests {
     }
 
     #[test]
+    fn the_service_must_make_room_for_followers_logs_but_not_for_offline_nodes() {
+        let (budget, service) = (LogBudget::new(usize::MAX), FixedBudgetService(3 * TOTAL_BYTES as u64));
+        budget.set_follower_bytes(PartitionId::new(3), TOTAL_BYTES, &service);
+        assert_eq!(REQUIRED_BYTES.get(), TOTAL_BYTES as u64);
+        budget.update(&leader_handle(1, 0), &service);
+        assert!((TOTAL_BYTES as u64 + 1..TOTAL_BYTES as u64 * 11 / 10).contains(&REQUIRED_BYTES.get()));
+        budget.remove(PartitionId::new(1), &service);
+        assert_eq!(REQUIRED_BYTES.get(), TOTAL_BYTES as u64);
+    }
+
+    #[test]
     fn the_oldest_offline_log_is_dropped_first_and_owners_far_ahead_are_flagged() {
         let budget = LogBudget::new(usize::MAX);
         let (older, newer) = (leader_handle(1, 0), leader_handle(2, 5));
@@ -219,7 +250,7 @@ mod tests {
         budget.update(&newer, &FixedBudgetService(TOTAL_BYTES as u64 * 3 / 2));
         assert!(!retains_log(&older) && retains_log(&newer));
         // A follower replica uses up the budget.
-        budget.set_follower_bytes(PartitionId::new(3), TOTAL_BYTES);
+        budget.set_follower_bytes(PartitionId::new(3), TOTAL_BYTES, &enough);
         budget.update(&newer, &FixedBudgetService(TOTAL_BYTES as u64 * 3 / 2));
         assert!(!retains_log(&newer) && !newer.is_far_ahead());
         // Add a live member that lacks the whole log.

@@ -42,6 +42,8 @@ const FIRST_ROUND_MAX_BYTES: usize = 3 * 1024 * 1024;
 /// The results after which a first round ends: this much, and a part of each command's memory.
 const ROUND_BYTES: usize = 1024 * 1024;
 const ROUND_BYTES_PER_COMMAND: usize = 256;
+/// The calls that a round gives to the router at once. The router's state is about half the memory of a command.
+const SLICE_CALLS: usize = 2048;
 /// Once the results, including those that did not fit in the response, exceed this, no further read is executed.
 const RESULTS_MAX_BYTES: usize = 64 * 1024 * 1024;
 /// Space that must remain in the response after each result, for an error that follows and the closing brackets.
@@ -114,8 +116,17 @@ pub(crate) async fn run_within(
     let items: Vec<Result<BatchItem<'_>, ServiceError>> = items.collect();
     let only_reads = items.iter().flatten().all(|item| item.command.is_read_only());
     let round_bytes = ROUND_BYTES + items.len() * ROUND_BYTES_PER_COMMAND;
+    // The results of a batch with writes are delivered whatever their size, so it waits for their memory beforehand.
+    let has_value = |item: &BatchItem<'_>| item.command == Command::Get || is_write_with_value(&item.command);
+    let must_wait =
+        !only_reads && !budget.has_room(Share::Responses, ROUND_BYTES) && items.iter().flatten().any(has_value);
+    let first_round_memory = match must_wait {
+        true => Some(budget.reserve(Share::Responses, ROUND_BYTES, ADMISSION_TIMEOUT).await.ok_or_else(overloaded)?),
+        false => None,
+    };
     let mut batch = BatchExecution::new(client, &items, response_max_bytes);
     batch.run_round(round_bytes).await;
+    drop(first_round_memory);
     if batch.calls.is_empty() || response_max_bytes <= round_bytes {
         while !batch.calls.is_empty() {
             batch.run_round(round_bytes).await;
@@ -145,6 +156,12 @@ pub(crate) async fn run_within(
         batch.run_round(round_bytes.max(response_max_bytes.saturating_sub(batch.response_bytes))).await;
     }
     Ok((batch.into_response(), permit))
+}
+
+/// Whether the command is a write whose response may contain a stored value.
+pub(crate) fn is_write_with_value(command: &Command<'_>) -> bool {
+    use Command::{GetAndSet, GetAndTouch, GetOrLoad, GetOrSet, Take};
+    matches!(command, GetAndSet { .. } | GetAndTouch { .. } | GetOrLoad { .. } | GetOrSet { .. } | Take { .. })
 }
 
 /// The progress of one batch.
@@ -188,27 +205,39 @@ impl<'a> BatchExecution<'a> {
 
     /// Makes calls until their responses exceed `max_bytes`. The others remain for the next round.
     async fn run_round(&mut self, max_bytes: usize) {
-        let (client, calls, commands) =
-            (self.client, std::mem::take(&mut self.calls), std::mem::take(&mut self.commands));
-        let near_guards: Vec<_> = calls.iter().filter_map(|call| client.invalidate_near_on_drop(&call.key)).collect();
-        let mut replies = client.caller.call_many_within(&calls, client.write_timeout, max_bytes).await;
-        drop(near_guards);
-        replies.resize_with(calls.len(), || Some(Err(missing_result())));
-        for ((call, (index, item)), reply) in calls.into_iter().zip(commands).zip(replies) {
-            let reply = match reply {
-                // The owner runs an older release. Sent singly, the command falls back to a form that it knows.
-                Some(Err(CallError::Service(error))) if is_unknown_command(&error) => {
-                    item.client(client).run(call.key, &item.command).await
-                }
-                Some(reply) => reply,
-                None if self.fetched_bytes > RESULTS_MAX_BYTES && item.command.is_read_only() => Err(overflow().into()),
-                None => {
-                    self.calls.push(call);
-                    self.commands.push((index, item));
-                    continue;
-                }
+        let (client, all_calls) = (self.client, std::mem::take(&mut self.calls));
+        let mut commands = std::mem::take(&mut self.commands).into_iter();
+        let (mut unsent, mut slice_calls, mut received_bytes) = (&all_calls[..], SLICE_CALLS, 0);
+        while !unsent.is_empty() {
+            let calls;
+            (calls, unsent) = unsent.split_at(slice_calls.min(unsent.len()));
+            let replies = match max_bytes.checked_sub(received_bytes) {
+                Some(free_bytes) => send_slice(client, calls, free_bytes).await,
+                None => calls.iter().map(|_| None).collect(),
             };
-            self.set_result(index, render_result(&item.command, reply));
+            received_bytes += replies.iter().flatten().flatten().map(|reply| reply.payload.len()).sum::<usize>();
+            // An owner may be down. Send the rest together, so that its timeout is not awaited once per slice.
+            if replies.iter().flatten().any(|reply| !matches!(reply, Ok(_) | Err(CallError::Service(_)))) {
+                slice_calls = usize::MAX;
+            }
+            for ((call, reply), (index, item)) in calls.iter().zip(replies).zip(commands.by_ref()) {
+                let reply = match reply {
+                    // The owner runs an older release. Sent singly, the command falls back to a form that it knows.
+                    Some(Err(CallError::Service(error))) if is_unknown_command(&error) => {
+                        item.client(client).run(call.key.clone(), &item.command).await
+                    }
+                    Some(reply) => reply,
+                    None if self.fetched_bytes > RESULTS_MAX_BYTES && item.command.is_read_only() => {
+                        Err(overflow().into())
+                    }
+                    None => {
+                        self.calls.push(call.clone());
+                        self.commands.push((index, item));
+                        continue;
+                    }
+                };
+                self.set_result(index, render_result(&item.command, reply));
+            }
         }
     }
 
@@ -237,6 +266,18 @@ impl<'a> BatchExecution<'a> {
         response.extend_from_slice(b"]}");
         response.into()
     }
+}
+
+/// Returns one reply per call, which is `None` if the call was not made because the responses exceeded `max_bytes`.
+async fn send_slice(
+    client: &CacheClient,
+    calls: &[OneCall],
+    max_bytes: usize,
+) -> Vec<Option<Result<Reply, CallError>>> {
+    let _near_guards: Vec<_> = calls.iter().filter_map(|call| client.invalidate_near_on_drop(&call.key)).collect();
+    let mut replies = client.caller.call_many_within(calls, client.write_timeout, max_bytes).await;
+    replies.resize_with(calls.len(), || Some(Err(missing_result())));
+    replies
 }
 
 fn overflow() -> ServiceError {

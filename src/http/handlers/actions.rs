@@ -16,6 +16,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use super::state::AppState;
+use crate::cache::batch::is_write_with_value;
 use crate::cache::command::{CacheResponse, Command, FoundEntry};
 use crate::cache::json::parse_number;
 use crate::cache::merge::ensure_object;
@@ -23,12 +24,12 @@ use crate::cache::number::expected_number;
 use crate::cache::table::{COMMANDS, CommandInput, Spec, Takes, TakesTtl};
 use crate::cache::tags::media_type_of;
 use crate::cache::{Condition, ContentType, decode_response};
+use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{
     CACHE_TAG, MERGE_PATCH, consistency, etag, preconditions, reject_preconditions, set_entry_headers, stale_for, value,
 };
 use crate::http::protocol::parameters::{parameter, reject_misnamed, seconds_parameter, ttl};
 use crate::http::protocol::response::{empty_response, key_not_found, typed_response};
-use crate::http::protocol::{ApiError, UNCOUNTED_BYTES};
 use crate::rpc::Reply;
 use crate::types::{Decimal, ErrorCode, Version};
 
@@ -99,11 +100,10 @@ pub(super) async fn run_action(
     {
         ensure_object(value)?;
     }
-    // A write cannot be rejected once the size of its response is known, so it waits while responses are over budget.
-    if returns_value(&command) {
-        drop(state.reserve_response(UNCOUNTED_BYTES).await?);
-    }
-    let reply = cache.run(key, &command).await?;
+    let reply = match is_write_with_value(&command) {
+        true => state.write_and_read(&cache, key, &command).await?,
+        false => cache.run(key, &command).await?,
+    };
     let mut response = to_response(&command, &reply)?;
     // `Location` must name the entry, not the command URL.
     if let (StatusCode::CREATED, Some((resource, _))) = (response.status(), uri.path().rsplit_once('/'))
@@ -115,11 +115,6 @@ pub(super) async fn run_action(
             .insert(LOCATION, HeaderValue::try_from(format!("../{last_segment}")).unwrap_or(FALLBACK_LOCATION));
     }
     Ok(response)
-}
-
-fn returns_value(command: &Command<'_>) -> bool {
-    use Command::{GetAndSet, GetAndTouch, GetOrLoad, GetOrSet, Take};
-    matches!(command, GetAndSet { .. } | GetAndTouch { .. } | GetOrLoad { .. } | GetOrSet { .. } | Take { .. })
 }
 
 /// Fallback `Location`, if the key is not a valid header value.

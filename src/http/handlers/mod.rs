@@ -5,6 +5,7 @@
 //!
 //! - `rest`, `actions`: one entry at `/v1/keys/{key}`, and the commands that are posted to it.
 //! - `json_api`: the endpoints that use the JSON of the NATS API.
+//! - `read_window`: the limit on concurrent fetches of values.
 //! - `status`: probes and introspection.
 //! - `watch`, `watch_hub`: changes to entries, as server-sent events.
 //! - `openapi`: the description of the endpoints.
@@ -12,6 +13,7 @@
 pub(super) mod actions;
 pub(super) mod json_api;
 pub(super) mod openapi;
+mod read_window;
 pub(super) mod rest;
 mod state;
 pub(super) mod status;

@@ -1,6 +1,7 @@
 //! The state shared by the handlers, and the cache clients that they derive from a request's headers.
 
 use std::fmt;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,11 +9,14 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
+use super::read_window::ReadWindow;
 use super::watch_hub::WatchHub;
+use crate::cache::command::Command;
 use crate::cache::{CacheClient, GetReply, MAX_KEY_BYTES};
 use crate::http::introspection::NodeView;
 use crate::http::protocol::headers::{idempotency_key, read_from, tags};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits, UNCOUNTED_BYTES};
+use crate::rpc::Reply;
 use crate::types::{AdmissionBudget, BudgetPermit, Consistency, Share};
 
 /// Allowance for the part of a JSON body that is not the value: the key, each byte of which may take six bytes as
@@ -34,6 +38,7 @@ pub struct AppState {
     pub(super) cache: CacheClient,
     pub(super) view: Arc<dyn NodeView>,
     pub(super) body_reader: BodyReader,
+    read_window: Arc<ReadWindow>,
     pub(in crate::http) limits: RequestLimits,
     /// Cancelled when the node is about to leave, which fails `/ready` and ends the streams of `/v1/watch`.
     pub(super) shutdown: CancellationToken,
@@ -49,6 +54,7 @@ impl AppState {
             cache,
             view,
             body_reader: BodyReader::new(limits, body_max_bytes),
+            read_window: Arc::new(ReadWindow::new()),
             limits,
             shutdown: CancellationToken::new(),
             watch_hub: None,
@@ -97,7 +103,7 @@ impl AppState {
     }
 
     /// Waits for the memory for a response of this size.
-    pub(super) async fn reserve_response(&self, bytes: usize) -> Result<BudgetPermit, ApiError> {
+    async fn reserve_response(&self, bytes: usize) -> Result<BudgetPermit, ApiError> {
         let permit = self.budget().reserve(Share::Responses, bytes, self.limits.body_timeout).await;
         permit.ok_or_else(ApiError::no_memory_for_response)
     }
@@ -105,11 +111,13 @@ impl AppState {
     /// Reads an entry. Its size is known only afterwards, so a value that does not fit in the budget is discarded, and
     /// read again when it does.
     pub(super) async fn read(&self, cache: CacheClient, key: Bytes) -> Result<AdmittedRead, ApiError> {
+        let value_bytes = |reply: &GetReply| reply.found.as_ref().map_or(0, |entry| entry.value.len());
         let mut permit = None;
         loop {
             let bytes = {
-                let (reply, staleness) = cache.read(key.clone()).await?;
-                let bytes = reply.found.as_ref().map_or(0, |entry| entry.value.len());
+                let fetch = pin!(cache.read(key.clone()));
+                let (reply, staleness) = self.fetch_value(fetch, |(reply, _)| value_bytes(reply)).await?;
+                let bytes = value_bytes(&reply);
                 if bytes > UNCOUNTED_BYTES && permit.is_none() {
                     permit = self.budget().try_reserve(Share::Responses, bytes);
                 }
@@ -120,6 +128,34 @@ impl AppState {
             };
             permit = Some(self.reserve_response(bytes).await?);
         }
+    }
+
+    /// Runs a write that returns a value. It cannot be rejected once the size of its response is known. So unless the
+    /// largest value would fit, it first waits for that much memory.
+    pub(super) async fn write_and_read(
+        &self,
+        cache: &CacheClient,
+        key: Bytes,
+        command: &Command<'_>,
+    ) -> Result<Reply, ApiError> {
+        let write = pin!(async {
+            let max_bytes = cache.limits().max_value_bytes;
+            let _permit = match self.budget().has_room(Share::Responses, max_bytes) {
+                true => None,
+                false => Some(self.reserve_response(max_bytes).await?),
+            };
+            Ok(cache.run(key, command).await?)
+        });
+        self.fetch_value(write, |reply| reply.payload.len()).await
+    }
+
+    /// Runs `fetch` in the read window, which keeps the values in flight to about half of the budget.
+    fn fetch_value<T, E>(
+        &self,
+        fetch: Pin<&mut impl Future<Output = Result<T, E>>>,
+        bytes_of: impl FnOnce(&T) -> usize,
+    ) -> impl Future<Output = Result<T, E>> {
+        self.read_window.run(self.budget().limit_bytes() / 2, fetch, |result| result.as_ref().map_or(0, bytes_of))
     }
 
     /// A cache client with the requested consistency level, if any.

@@ -330,6 +330,16 @@ async fn a_small_batch_does_not_wait_for_a_slow_large_one() {
 }
 
 #[tokio::test]
+async fn a_batch_of_several_slices_executes_each_write_once_and_keeps_its_results_in_place() {
+    let server = server();
+    let node = start("node-1", &server, "true", &[]).await;
+    let commands: Value = (1..5000).map(|by| json!({ "command": "incr", "key": by.to_string(), "by": by })).collect();
+    let answer = Http::with_limit(LIMIT).post(&node.url("/v1/batch").await, &commands).await.unwrap().json();
+    let values: Vec<_> = answer["answers"].as_array().unwrap().iter().map(|result| result["value"].as_u64()).collect();
+    assert_eq!(values, (1..5000).map(Some).collect::<Vec<_>>());
+}
+
+#[tokio::test]
 async fn a_batch_of_several_rounds_executes_each_write_once_and_in_order() {
     let server = server();
     let node = start("node-1", &server, "true", &[]).await;

@@ -4,7 +4,7 @@
 //! Built from one incarnation's view. The next incarnation restores each record that is missing from the store or older
 //! there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -20,6 +20,9 @@ pub(crate) struct MetadataBackup {
     pub(super) claims: BTreeMap<PartitionId, KnownClaim>,
     pub(super) plan: Option<PlanRecord>,
     pub(crate) config: Option<RingConfig>,
+    /// The members of all in-sync sets when this node's previous process stopped. Empty unless it left files.
+    #[serde(skip)]
+    pub(super) members_in_files: BTreeSet<NodeId>,
 }
 
 /// The last seen version of a claim.
@@ -44,6 +47,11 @@ pub(super) fn plan_order(plan: &PlanRecord) -> (Generation, u64) {
 }
 
 impl MetadataBackup {
+    /// Marks the records as those of an earlier process, which cannot know what the ring did after it stopped.
+    pub(crate) fn mark_as_from_files(&mut self) {
+        self.members_in_files = self.claims.values().flat_map(|known| &known.claim.replicas).cloned().collect();
+    }
+
     /// Merges in the records of `view`, keeping the newer of each.
     pub(super) fn merge_view(mut self, view: &View) -> Self {
         for (partition, seen) in &view.claims {

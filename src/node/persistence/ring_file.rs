@@ -50,7 +50,10 @@ impl RingFile {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (checksum, json) = bytes.strip_prefix(&MAGIC)?.split_first_chunk()?;
-        (xxh3_64(json).to_le_bytes() == *checksum).then(|| serde_json::from_slice(json).ok())?
+        let mut file: Self =
+            (xxh3_64(json).to_le_bytes() == *checksum).then(|| serde_json::from_slice(json).ok())??;
+        file.backup.mark_as_from_files();
+        Some(file)
     }
 
     fn encode(&self) -> io::Result<Vec<u8>> {

@@ -16,7 +16,7 @@ use crate::ring::metadata_backup::{MetadataBackup, claim_order, plan_order};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Incarnation, Time};
+use crate::types::{Incarnation, NodeId, NodeName, Time};
 
 /// Maximum number of restore writes in flight.
 const MAX_IN_FLIGHT: usize = 256;
@@ -162,6 +162,26 @@ fn replaceable_config(view: &View, restoring: &RestoreState) -> Option<Revision>
 /// its own final version as released, so any other state is second-hand.
 pub(crate) fn is_second_hand(identity: &Identity, claim: &Claim) -> bool {
     claim.generation < identity.generation && claim.state != ClaimState::Released
+}
+
+/// Whether this node's replica is from files that the other members of the claim's set may have outlived.
+///
+/// A killed node cannot know whether the others stopped with it, and the store that knew is lost. A node that had run
+/// on would have restored a newer claim. So the files count as current only if another member of the set is back, or
+/// most of the nodes that the files name.
+pub(crate) fn may_files_be_stale(state: &MachineState, claim: &Claim) -> bool {
+    let (in_files, me) = (&state.restoring.backup.members_in_files, &state.identity.node);
+    let is_from_files = |id: &NodeId| id.node == *me && in_files.contains(id);
+    if claim.generation >= state.identity.generation || !claim.replicas.iter().any(is_from_files) {
+        return false;
+    }
+    let is_back = |node: &NodeName| state.view.plan_member(node).is_some();
+    let others = || claim.replicas.iter().map(|id| &id.node).filter(|node| *node != me);
+    if others().next().is_none() || others().any(is_back) {
+        return false;
+    }
+    let nodes: BTreeSet<&NodeName> = in_files.iter().map(|id| &id.node).collect();
+    2 * nodes.iter().filter(|node| is_back(node)).count() <= nodes.len()
 }
 
 pub(crate) fn add_wakes(state: &MachineState, wakes: &mut Wakes) {

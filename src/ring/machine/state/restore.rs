@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::coord::{Key, Record, Revision};
 use crate::ring::io::OpId;
 use crate::ring::metadata_backup::MetadataBackup;
-use crate::types::Time;
+use crate::types::{PartitionId, Time};
 
 /// The remembered records, and those still to be restored.
 #[derive(Debug, Clone, Default)]
@@ -21,6 +21,8 @@ pub(crate) struct RestoreState {
     /// The revision of the stored `config`, recorded when the stored plan is replaced by the remembered one, unless an
     /// operator wrote that `config`. Only this revision may be overwritten, so an operator's later change is kept too.
     pub(crate) outdated_config: Option<Revision>,
+    /// The partitions that must not start from this node's files, because those may be stale.
+    pub(crate) rejected_files: BTreeSet<PartitionId>,
 }
 
 impl RestoreState {

@@ -205,6 +205,42 @@ async fn stale_files_of_a_node_that_stopped_early_restore_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn after_metadata_loss_a_node_that_stopped_early_moves_its_files_aside() {
+    let cases: [(_, &[&str], &[&str]); 4] = [
+        (Ending::Killed, &THREE, &["a"]),
+        (Ending::Killed, &THREE, &["a", "new"]),
+        (Ending::Killed, &["a", "b"], &["a"]),
+        (Ending::Drained, &["a", "b"], &["a"]),
+    ];
+    for (ending, before, after) in cases {
+        println!("{ending:?}: {before:?}, then {after:?}");
+        let mut site = Site::new(1, ending, before).await;
+        site.end(&["a"]).await;
+        site.change().await;
+        site.end(&before[1..]).await;
+        site.ring.recreate_store();
+        site.start(after).await;
+        site.ring.settled().await;
+        site.ring.advance(SECOND).await;
+        assert_eq!(site.files(".a.unused-").len(), 1);
+        site.assert_holds_nothing().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_metadata_loss_the_node_that_stopped_last_recovers_alone() {
+    for ending in [Ending::Drained, Ending::Killed] {
+        let mut site = Site::new(1, ending, &["a", "b"]).await;
+        site.end(&["a"]).await;
+        site.change().await;
+        site.end(&["b"]).await;
+        site.ring.recreate_store();
+        site.start(&["b"]).await;
+        site.assert_holds_all().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn on_loss_wait_survives_metadata_loss_and_makes_a_lone_node_wait() {
     let site = Site::new(1, Ending::Killed, &THREE).await;
     site.configure(Revision::NONE, |config| config.on_loss = OnLoss::Wait).await;

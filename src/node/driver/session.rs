@@ -307,7 +307,14 @@ impl SessionLoop {
                         self.executor = me.map(|me| self.start_serving(me));
                     }
                     match &mut self.executor {
-                        Some(executor) => executor.execute(action),
+                        Some(executor) => {
+                            if let Action::Discard { partition } = action
+                                && self.machine.lock().rejects_files(partition)
+                            {
+                                executor.replicas.reject_restored(partition);
+                            }
+                            executor.execute(action);
+                        }
                         None => self.execute_without_lease(action),
                     }
                 }

@@ -417,6 +417,11 @@ impl ReplicaManager {
         self.restored().retain(|partition| !machine.claim_omits_me(*partition));
     }
 
+    /// Stops using the partition's restored replica as a fallback.
+    pub(in crate::node) fn reject_restored(&self, partition: PartitionId) {
+        self.restored().remove(&partition);
+    }
+
     /// Stops dropping replicas, because the node is leaving and will save them for its next process.
     pub(in crate::node) fn retain_replicas(&self) {
         self.retains_replicas.store(true, Ordering::SeqCst);

@@ -226,6 +226,11 @@ impl Machine {
         (self.state.view.claims_version, plan.map(|seen| seen.revision).max(config.map(|seen| seen.revision)))
     }
 
+    /// Whether the partition must not start from this node's files, because they may be stale.
+    pub(crate) fn rejects_files(&self, partition: PartitionId) -> bool {
+        self.state.restoring.rejected_files.contains(&partition)
+    }
+
     /// Whether the partition has a claim that names no incarnation of this node.
     pub(crate) fn claim_omits_me(&self, partition: PartitionId) -> bool {
         let claim = self.state.view.claims.get(&partition).map(|seen| &seen.record);

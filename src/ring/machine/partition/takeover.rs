@@ -127,6 +127,11 @@ fn takeover_source(
     let set_ended = has_set_ended(state, partition, &claim, revision);
     let survivors = surviving_members(state, &claim);
     let is_survivor = survivors.contains(me);
+    let rejects_files = restore::may_files_be_stale(state, &claim);
+    match rejects_files {
+        true => state.restoring.rejected_files.insert(partition),
+        false => state.restoring.rejected_files.remove(&partition),
+    };
     if already_holder {
         return Some(TakeoverSource::Survivors(survivors));
     }
@@ -141,7 +146,9 @@ fn takeover_source(
         return (takeover_candidate(&state.view, partition, &survivors) == Some(me))
             .then_some(TakeoverSource::Survivors(survivors));
     }
-    if !claim.replicas.iter().all(|id| state.view.plan_says_gone(id)) || !planned {
+    // The other nodes do not know that this one rejects its files, and wait for it to take over.
+    let is_awaited = rejects_files && !returned_members(state, &claim).is_empty();
+    if !claim.replicas.iter().all(|id| state.view.plan_says_gone(id)) || !(planned || is_awaited) {
         return None;
     }
     match state.view.plan.as_ref().map(|plan| plan.record.config.on_loss) {
@@ -300,9 +307,14 @@ fn was_left_without_set(state: &MachineState, claim: &Claim) -> bool {
     claim.replicas.is_empty() && surviving_members(state, claim).is_empty()
 }
 
+/// The members from which the partition can recover.
+fn surviving_members(state: &MachineState, claim: &Claim) -> Vec<NodeId> {
+    if restore::may_files_be_stale(state, claim) { Vec::new() } else { returned_members(state, claim) }
+}
+
 /// The recorded members that are alive according to the plan, as their current incarnations: the recorded one, or a
 /// successor that inherited its replicas.
-fn surviving_members(state: &MachineState, claim: &Claim) -> Vec<NodeId> {
+fn returned_members(state: &MachineState, claim: &Claim) -> Vec<NodeId> {
     if !guard::holds(Guard::MemberByIncarnation) {
         let named = claim.replicas.iter().filter_map(|id| state.view.plan_member(&id.node));
         return named.cloned().collect();

@@ -5,6 +5,7 @@
 //! there.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -20,6 +21,9 @@ pub(crate) struct MetadataBackup {
     pub(super) claims: BTreeMap<PartitionId, KnownClaim>,
     pub(super) plan: Option<PlanRecord>,
     pub(crate) config: Option<RingConfig>,
+    /// The longest lease seen among the nodes that `plan` names, and its holder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) longest_lease: Option<(Duration, NodeId)>,
     /// The members of all in-sync sets when this node's previous process stopped. Empty unless it left files.
     #[serde(skip)]
     pub(super) members_in_files: BTreeSet<NodeId>,
@@ -68,6 +72,12 @@ impl MetadataBackup {
         {
             self.plan = Some(plan.clone());
         }
+        let named = self.plan.iter().flat_map(|plan| plan.members.iter().map(|member| &member.id).chain(&plan.gone));
+        let lease_of = |id: &NodeId| {
+            let remembered = self.longest_lease.as_ref().filter(|(_, holder)| holder == id).map(|(lease, _)| *lease);
+            Some((view.lease_duration(&id.node, id.incarnation).or(remembered)?, id.clone()))
+        };
+        self.longest_lease = named.filter_map(lease_of).max();
         if let Some(config) = &view.config {
             self.config = Some(config.record.clone());
         }

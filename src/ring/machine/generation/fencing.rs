@@ -7,18 +7,19 @@
 //! A set that is isolated from the store and unaware of the metadata loss keeps serving for at most ten leases after
 //! its last renewal. Within one lease, every node has either seen the loss or stopped renewing. The first plan
 //! therefore waits twelve leases, which includes one for clock drift, unless every node that could be in such a set has
-//! rejoined.
+//! rejoined. If the nodes' leases differ, the longest one that this node knows of counts.
 //!
 //! Those nodes are the members of the newest plan that any node remembers, and the nodes that this plan lists as gone
 //! but still named by claims. Each must be back as the direct successor of its incarnation in that plan. No newer plan
 //! can have been overlooked then, because its author would be one of those members and would remember it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::coord::{Claim, Lease, LeaseState, PlanRecord, PriorKnowledge, RejoinInfo};
 use crate::ring::event::Event;
 use crate::ring::machine::state::MachineState;
-use crate::ring::settings::{Identity, PreviousMembership};
+use crate::ring::settings::{Identity, PreviousMembership, Timing};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
 use crate::types::{NodeId, NodeName, Time};
@@ -53,11 +54,27 @@ pub(crate) fn rejoin_info(identity: &Identity) -> Option<RejoinInfo> {
 /// When all sets of the previous generation have stopped serving. A node that has not seen this generation within
 /// one lease can no longer renew.
 fn previous_sets_end_at(state: &MachineState) -> Time {
-    state.started_at + state.timing.lease + state.timing.set_ends_after()
+    let remembered = state.restoring.backup.longest_lease.as_ref().map(|(lease, _)| *lease);
+    // A rolled-back store has the leases of absent nodes. Those of rejoined nodes show what the ring was using.
+    let stored = state.view.leases.values().map(|seen| &seen.record).filter(|lease| lease.state != LeaseState::Left);
+    let slowest = slowest_timing(state, stored.map(|lease| Duration::from_millis(lease.lease_ms)).chain(remembered));
+    state.started_at + slowest.lease + slowest.set_ends_after()
+}
+
+/// When the set of a claim whose owner is gone has stopped serving, by the longest lease seen among its members.
+pub(crate) fn set_ends_at(state: &MachineState, claim: &Claim) -> Time {
+    let members = claim.replicas.iter().chain([&claim.owner]);
+    let leases = members.filter_map(|id| state.view.lease_duration(&id.node, id.incarnation));
+    latest_possible_renewal(state, claim) + slowest_timing(state, leases).set_ends_after()
+}
+
+/// The timing of the node with the longest lease, among this node and the holders of `leases`.
+fn slowest_timing(state: &MachineState, leases: impl Iterator<Item = Duration>) -> Timing {
+    Timing::for_lease(leases.fold(state.timing.lease, Duration::max))
 }
 
 /// The latest time at which the departed owner of this claim can have renewed its lease.
-pub(crate) fn latest_possible_renewal(state: &MachineState, claim: &Claim) -> Time {
+fn latest_possible_renewal(state: &MachineState, claim: &Claim) -> Time {
     let previous_leases_end = state.started_at + state.timing.lease;
     if claim.generation < state.identity.generation { previous_leases_end.min(state.now) } else { state.now }
 }

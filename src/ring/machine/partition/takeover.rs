@@ -222,11 +222,11 @@ fn has_set_ended(state: &mut MachineState, partition: PartitionId, claim: &Claim
     }
     let known =
         state.slot(partition).replication.orphaned.filter(|(orphaned_revision, _)| *orphaned_revision == revision);
-    let (_, since) = known.unwrap_or_else(|| (revision, fencing::latest_possible_renewal(state, claim)));
+    let (_, ends_at) = known.unwrap_or_else(|| (revision, fencing::set_ends_at(state, claim)));
     if known.is_none() {
-        state.slots[partition.index()].replication.orphaned = Some((revision, since));
+        state.slots[partition.index()].replication.orphaned = Some((revision, ends_at));
     }
-    state.now >= since + state.timing.set_ends_after()
+    state.now >= ends_at
 }
 
 /// Reports the wait of each partition whose replicas are all lost.
@@ -259,12 +259,12 @@ pub(crate) fn wait_report(state: &MachineState, partition: PartitionId) -> Optio
     if waits_for_operators(state) {
         return Some(WaitReport { wait: Wait::Acceptance, lost });
     }
-    let (_, since) = state
+    let (_, ends_at) = state
         .slot(partition)
         .replication
         .orphaned
         .filter(|(orphaned_revision, _)| *orphaned_revision == seen.revision)?;
-    let left = (since + state.timing.set_ends_after()).since(state.now);
+    let left = ends_at.since(state.now);
     let waits = !cannot_serve_isolated(claim) && !left.is_zero();
     waits.then_some(WaitReport { wait: Wait::EmptyStart { left }, lost })
 }
@@ -279,7 +279,7 @@ fn waits_for_operators(state: &MachineState) -> bool {
 /// yet"), so that callers can chain it with `||`.
 fn report_wait(state: &mut MachineState, partition: PartitionId) -> bool {
     let replication = &state.slot(partition).replication;
-    let at = replication.orphaned.map(|(_, since)| since + state.timing.set_ends_after());
+    let at = replication.orphaned.map(|(_, ends_at)| ends_at);
     if let Some(at) = at.filter(|at| replication.empty_restart_at != Some(*at)) {
         state.slots[partition.index()].replication.empty_restart_at = Some(at);
         state.emit(Event::StartsEmptyLater { partition, after: at.since(state.now) });

@@ -19,8 +19,7 @@ pub(crate) struct ReplicaSetState {
     pub(crate) last_wanted: Option<(Epoch, bool)>,
     /// The revision of the claim whose whole set was last reported as lost.
     pub(crate) loss_reported: Option<Revision>,
-    /// The revision of a claim whose owner is gone, and the latest time at which that owner can have renewed its lease.
-    /// The wait before the partition restarts empty is timed from then.
+    /// The revision of a claim whose owner is gone, and the time at which its set can no longer be serving.
     pub(crate) orphaned: Option<(Revision, Time)>,
     /// If no member of the set remains, the last reported time at which the partition may restart empty.
     pub(crate) empty_restart_at: Option<Time>,

@@ -2,10 +2,12 @@
 //! passed. Also tests how claims from the previous generation are treated.
 
 use super::harness::{Harness, LEASE_MS, claim, id, lease, member, plan};
-use crate::coord::{ClaimState, Key, LeaseState, PriorKnowledge, Record, RejoinInfo};
+use crate::coord::{ClaimState, Key, Lease, LeaseState, PriorKnowledge, Record, RejoinInfo, Revision};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
+use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::settings::PreviousMembership;
+use crate::ring::view::View;
 use crate::types::guard::{Guard, without};
 use crate::types::{Generation, Incarnation, NodeId};
 
@@ -137,4 +139,22 @@ fn an_owner_with_a_live_lease_or_a_current_generation_claim_is_not_marked_gone()
     let (key, Record::Own(mut present)) = claim(0, id("n2", 1), 1, ClaimState::Held) else { panic!("a claim") };
     present.generation = Generation::new(2);
     assert_eq!(gone(&planned_with_claim((key, Record::Own(present)), vec![])), [], "absence proves nothing");
+}
+
+#[test]
+fn waits_by_the_longer_lease_of_a_remembered_member() {
+    let both = [id("n1", 1), id("n2", 1)];
+    let (key, Record::Lease(short)) = lease("n2", 1, 1, LeaseState::Live) else { panic!("a lease") };
+    let long = (key, Record::Lease(Lease { lease_ms: 2 * LEASE_MS, ..short }));
+    let mut view = View::default();
+    for (key, record) in [long, plan(3, &[(id("n1", 1), 1), (id("n2", 1), 2)], &[], "n2")] {
+        view.apply(key, Revision(1), record);
+    }
+    let mut harness = joined_with_replicas(remembered(3, &both), vec![]);
+    // An incarnation in between has seen no lease.
+    harness.machine.state.restoring.backup = MetadataBackup::default().merge_view(&view).merge_view(&View::default());
+    harness.heartbeat_until(LEASE_MS * 24 - 1);
+    assert!(!is_writing_plan(&harness));
+    harness.heartbeat_until(LEASE_MS * 24 + 1);
+    assert!(is_writing_plan(&harness));
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::harness::{Harness, LEASE_MS, id, lease, no_response};
 use super::replica_set::{HELD, all, claim, plan_with_row, planned, ring};
-use crate::coord::{CasError, ClaimState, LeaseState, OnLoss, Record, RingConfig};
+use crate::coord::{CasError, ClaimState, Lease, LeaseState, OnLoss, Record, RingConfig};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
 use crate::ring::report::{Wait, WaitReport};
@@ -230,4 +230,19 @@ fn without_that_wait_it_starts_beside_a_set_that_may_still_serve() {
     let _off = without(&[Guard::WaitBeforeEmptyStart]);
     let both = [id("n4", 1), id("n5", 1)];
     assert_eq!(claims(&orphaned_as(&both, &both, "n1,n2", RingConfig::default(), HELD)), 1);
+}
+
+#[test]
+fn an_empty_start_waits_by_the_longer_lease_of_the_lost_set() {
+    let set = [id("n4", 1), id("n5", 1)];
+    let mut harness = ring(claim(3, &set, HELD), plan_with_row(1, "n2"));
+    let (key, Record::Lease(evicted)) = lease("n4", 1, 1, LeaseState::Evicted) else { panic!("a lease") };
+    harness.see((key, Record::Lease(Lease { lease_ms: 3 * LEASE_MS, ..evicted })));
+    harness.events.clear();
+    harness.see(planned(2, &all(), &set, "n1,n2", RingConfig::default()));
+    assert_eq!(harness.events, [Event::StartsEmptyLater { partition: PARTITION, after: EMPTY_START_DELAY * 3 }]);
+    advance(&mut harness, 33 * LEASE_MS - 1);
+    assert_eq!(claims(&harness), 0);
+    advance(&mut harness, LEASE_MS);
+    assert_eq!(claims(&harness), 1);
 }

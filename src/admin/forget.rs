@@ -1,4 +1,7 @@
-//! Forgets a dead node by rewriting its member record as if the node had left for good.
+//! Forgets a dead node by rewriting its member record as if the node had left for good, without its replicas.
+//!
+//! A `return_ms` of zero cannot say the latter, because a node that saved its replicas may leave that value too. So the
+//! record also stops announcing `replicates`, which no member of an in-sync set does by itself in any release.
 //!
 //! The records are not deleted here: no watch would report that, and claims may still need the lease as proof that the
 //! node has ended. The coordinator removes them later, like those of any node that has left.
@@ -55,6 +58,6 @@ fn record_to_write(view: &BucketView, node: &NodeName) -> Result<Option<Member>,
     let Some(stored) = view.members.get(node) else { return Ok(None) };
     // The last incarnation may have died before it announced itself.
     let incarnation = view.leases.get(node).map_or(stored.incarnation, |lease| lease.incarnation);
-    let left = Member { incarnation, state: MemberState::Left, return_ms: 0, ..stored.clone() };
+    let left = Member { incarnation, state: MemberState::Left, return_ms: 0, replicates: false, ..stored.clone() };
     Ok((left != *stored).then_some(left))
 }

@@ -160,7 +160,8 @@ impl Admin {
     }
 
     /// Declares that a dead node will not return. The ring stops counting it as failed, reassigns the replicas reserved
-    /// for it, and removes its cordon and pins. The name can be used again at any time.
+    /// for it, and removes its cordon and pins. Partitions stop waiting for the files that the node saved when it
+    /// drained, and follow the `on_loss` policy. The name can be used again at any time.
     ///
     /// # Errors
     /// [`AdminError::AlreadyMember`] while the node holds its lease, [`AdminError::UnknownNode`], or a failure to write

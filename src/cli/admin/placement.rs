@@ -30,7 +30,8 @@ Examples:
   nats-ring unpin 17";
 pub(in crate::cli) const FORGET_EXAMPLES: &str = "\
 The ring stops counting the node as failed, reassigns the replicas reserved for it, and removes its
-cordon and pins. Exits with code 11 while the node holds its lease.
+cordon and pins. Partitions stop waiting for the files that the node saved when it drained. Exits
+with code 11 while the node holds its lease.
 
 Examples:
   nats-ring forget node-4";

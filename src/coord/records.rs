@@ -176,6 +176,13 @@ pub struct Member {
     pub return_ms: u64,
 }
 
+impl Member {
+    /// Whether the node has left and will bring back no replicas, which is how `forget` marks a dead node.
+    pub(crate) fn is_forgotten(&self) -> bool {
+        self.state == MemberState::Left && self.return_ms == 0 && !self.replicates
+    }
+}
+
 /// A member as recorded in the plan.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PlanMember {

@@ -97,12 +97,17 @@ fn apply_update(state: &mut MachineState, update: Update) {
         _ => None,
     };
     let is_config = key == Key::Config;
+    let is_forgotten = matches!(&record, Record::Member(member) if member.is_forgotten());
     let known_incarnation = own_lease::stored_holder(&state.view, &state.identity);
     if !state.view.apply(key, revision, record) {
         return;
     }
     if is_config {
         config_changed(state);
+    }
+    // Partitions may be waiting for that node's files.
+    if is_forgotten && state.identity.replicates {
+        state.slots.touch_all();
     }
     if is_own_lease {
         own_lease::record_changed(state, known_incarnation);

@@ -190,7 +190,8 @@ fn awaits_return(state: &mut MachineState, partition: PartitionId) -> bool {
         return false;
     }
     let return_deadline = |id: &NodeId| {
-        let member = &state.view.members.get(&id.node)?.record;
+        let member =
+            state.view.members.get(&id.node).map(|seen| &seen.record).filter(|member| !member.is_forgotten())?;
         let delay = Duration::from_millis(member.return_ms);
         // A later incarnation may have left again before any plan included it.
         let has_left_again = member.return_ms > 0 && member.incarnation.continues(&id.incarnation);

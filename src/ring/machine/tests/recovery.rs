@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::harness::{Harness, LEASE_MS, id, lease, no_response};
+use super::harness::{Harness, LEASE_MS, id, lease, member, no_response};
 use super::replica_set::{HELD, all, claim, plan_with_row, planned, ring};
-use crate::coord::{CasError, ClaimState, Lease, LeaseState, OnLoss, Record, RingConfig};
+use crate::coord::{CasError, ClaimState, Lease, LeaseState, Member, MemberState, OnLoss, Record, RingConfig};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
 use crate::ring::report::{Wait, WaitReport};
@@ -245,4 +245,20 @@ fn an_empty_start_waits_by_the_longer_lease_of_the_lost_set() {
     assert_eq!(claims(&harness), 0);
     advance(&mut harness, LEASE_MS);
     assert_eq!(claims(&harness), 1);
+}
+
+#[test]
+fn a_partition_waits_for_the_files_of_a_drained_node_until_the_node_is_forgotten() {
+    for return_ms in [30_000, 0] {
+        let set = [id("n4", 1)];
+        let mut harness = ring(claim(3, &set, ClaimState::Released), plan_with_row(1, "n2"));
+        harness.machine.state.timing.returns_after_leaving = Duration::from_secs(30);
+        let (key, Record::Member(active)) = member("n4", 1, 100) else { panic!("a member") };
+        let left = Member { state: MemberState::Left, replicates: true, return_ms, ..active };
+        harness.see((key.clone(), Record::Member(left.clone())));
+        harness.see(planned(2, &all(), &set, "n1,n2", RingConfig::default()));
+        assert_eq!(claims(&harness), 0);
+        harness.see((key, Record::Member(Member { replicates: false, return_ms: 0, ..left })));
+        assert_eq!(claims(&harness), 1);
+    }
 }

@@ -61,3 +61,39 @@ fn record_to_write(view: &BucketView, node: &NodeName) -> Result<Option<Member>,
     let left = Member { incarnation, state: MemberState::Left, return_ms: 0, replicates: false, ..stored.clone() };
     Ok((left != *stored).then_some(left))
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::coord::{Lease, LeaseState, Revision};
+    use crate::types::Incarnation;
+
+    #[test]
+    fn a_drained_node_counts_as_forgotten_only_after_the_command() {
+        let (node, incarnation) = (NodeName::new("a").unwrap(), Incarnation { start: 1, id: Uuid::nil() });
+        let drained = Member {
+            incarnation,
+            since: Revision(1),
+            state: MemberState::Left,
+            zone: None,
+            weight: 1,
+            http: None,
+            version: "0.1.0".to_owned(),
+            excluded: Vec::new(),
+            replicates: true,
+            return_ms: 0,
+        };
+        assert!(!drained.is_forgotten());
+        let mut view = BucketView::default();
+        let lease = Lease { incarnation, state: LeaseState::Left, beat: 1, lease_ms: 3000, resumed: None };
+        view.leases.insert(node.clone(), lease);
+        view.members.insert(node.clone(), drained);
+        let forgotten = record_to_write(&view, &node).unwrap().unwrap();
+        assert!(forgotten.is_forgotten());
+        view.members.insert(node.clone(), forgotten);
+        assert_eq!(record_to_write(&view, &node), Ok(None));
+    }
+}

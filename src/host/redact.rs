@@ -66,7 +66,8 @@ pub(crate) fn is_key_material(text: &str) -> bool {
     const ENCODED_BEGIN: &str = "LS0tLS1CRUdJT";
     const SEED_CHARS_MIN: usize = 50;
     let is_seed = |word: &str| {
-        let is_base32 = word.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
+        let is_base32 =
+            word.bytes().take(SEED_CHARS_MIN).all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
         word.starts_with('S') && word.len() >= SEED_CHARS_MIN && is_base32
     };
     ["-----BEGIN", ENCODED_BEGIN, ";base64,"].iter().any(|marker| text.contains(marker))

@@ -312,6 +312,39 @@ async fn complete_files_are_used_without_the_node_that_stopped_last_and_others_a
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_node_that_stopped_last_waits_for_the_others_if_it_has_lost_files() {
+    for lost in [".c.", ".c.3."] {
+        let site = Site::new(1, Ending::Drained, &THREE).await;
+        for name in THREE {
+            site.end(&[name]).await;
+        }
+        assert!(!site.files(lost).is_empty());
+        site.files(lost).into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
+        site.start(&["c"]).await;
+        site.ring.advance(SECOND * 20).await;
+        site.start(&["a", "b"]).await;
+        site.assert_holds_all().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_snapshot_on_every_node_costs_neither_entries_nor_a_wait() {
+    for (damaged, head_start) in (0..8).zip([0, 20].into_iter().cycle()) {
+        let site = Site::new(1, Ending::Killed, &THREE).await;
+        site.ring.advance(SECOND * 45).await;
+        site.end(&THREE).await;
+        for (name, partition) in THREE.into_iter().zip(damaged..) {
+            std::fs::write(site.files(&format!(".{name}.{}.base", partition % 8)).remove(0), "").unwrap();
+        }
+        site.start(&["a"]).await;
+        site.ring.advance(SECOND * head_start).await;
+        site.start(&["b", "c"]).await;
+        site.ring.settles_within(SECOND * 12).await.unwrap();
+        site.assert_holds_all().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn files_that_a_running_ring_has_superseded_are_removed() {
     for ending in [Ending::Drained, Ending::Killed] {
         let mut site = Site::new(1, ending, &THREE).await;

@@ -116,6 +116,7 @@ async fn errors_in_flags_do_not_quote_a_secret() {
         (&["--http-token-file", "s3cret"], "cannot use http-token-file"),
         (&[&format!("--nats-creds={pem}")], "not its contents"),
         (&["--nats-nkey", &seed], "not its contents"),
+        (&["--nats-nkey", &format!("{seed}typo")], "not its contents"),
         (&["--http-cert", "a.pem", &format!("--http-key={pem}")], "not its contents"),
         (&["config", "--nats", "nats://ann:s3cret,tail@host"], "write ',' as %2C"),
         (&["config", "--nats", "nats://s3cret,more,tail@host"], "write ',' as %2C"),

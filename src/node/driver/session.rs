@@ -87,6 +87,7 @@ impl Session {
         let machine = SharedMachine::new(
             Machine::new(self.node_identity.clone(), self.timing.clone(), now).with_backup(self.backup.clone()),
         );
+        machine.lock().set_missing_replicas(RetainedReplicas::missing_from_files(&self.retained, &self.shape));
         self.view.send_replace(IncarnationView { machine: Some(machine.clone()), replicas: None });
         let (inputs, receiver) = mpsc::channel(INPUT_CAPACITY);
         let stop = CancellationToken::new();

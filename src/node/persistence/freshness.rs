@@ -21,11 +21,9 @@ const UNRECORDED_HEARTBEATS: u64 = 2;
 /// How far the files can be trusted, ordered from best to worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Freshness {
-    /// The files hold the node's final state, so the node resumes its membership of in-sync sets.
+    /// Each replica in the files is in its final state, so the node resumes its membership of in-sync sets.
     #[default]
     Complete,
-    /// Some replicas are missing. Other nodes may expect them, so their replicas take precedence.
-    Incomplete,
     /// Writes are missing. Using the files could resurrect deleted entries.
     Outdated,
 }
@@ -99,13 +97,6 @@ impl RecoveredState {
         match self.freshness {
             Freshness::Complete if count == 0 => {}
             Freshness::Complete => tracing::info!(copies = count, %folder, "loaded replicas from disk"),
-            Freshness::Incomplete => {
-                tracing::warn!(
-                    copies = count, %folder,
-                    "loaded replicas from disk, but some replicas or recent writes are missing; replicas on other \
-                     nodes take precedence"
-                );
-            }
             Freshness::Outdated => {
                 tracing::warn!(
                     copies = count, %folder,

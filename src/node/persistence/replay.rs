@@ -1,6 +1,6 @@
 //! Recovers replicas from disk: loads each partition's checkpoint, then replays the later log records.
 //!
-//! Missing data is reported through `Freshness`. Start at `replay`.
+//! A replica with missing writes is left out, or reported through `Freshness` if it is not known which. Start at `replay`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -88,7 +88,7 @@ struct Replay<'a> {
     salvaged: Option<&'a BTreeSet<PartitionId>>,
     /// The replicas recovered so far, each with the position from which log records apply to it.
     replicas: BTreeMap<PartitionId, (Follower, WalPosition)>,
-    /// The result so far. If a replica is `damaged`, other nodes may expect more than this node has.
+    /// The result so far.
     recovered: RecoveredState,
     /// Part of the log is missing, and it is not known which partitions the lost writes concerned.
     has_gap: bool,
@@ -97,10 +97,6 @@ struct Replay<'a> {
     /// Numbers of the oldest and the newest log present.
     first_log: u64,
     last_log: u64,
-    /// Earlier logs existed, and no record so far says that checkpoints superseded them.
-    missing_earlier_logs: bool,
-    /// Partitions whose full sync had started, with the position of that record.
-    syncing: BTreeMap<PartitionId, WalPosition>,
     /// The last header read, which describes the records that follow it.
     header: Option<WalHeader>,
     /// ID of the current boot.
@@ -129,8 +125,6 @@ pub(super) fn replay(
         ends_corrupt: false,
         first_log: logs.first().map_or(0, |log| log.number),
         last_log: logs.last().map_or(0, |log| log.number),
-        missing_earlier_logs: false,
-        syncing: BTreeMap::new(),
         header: None,
         boot: boot_id(),
     };
@@ -180,17 +174,11 @@ pub(in crate::node) async fn last_ring(parts: &NodeParts) -> Option<RingShape> {
 impl Replay<'_> {
     fn finish(self) -> RecoveredState {
         let (stamp, is_foreign) = (self.own_stamp(), !self.is_of_this_ring());
-        let Self { replicas, recovered, syncing, .. } = self;
-        // Other nodes may also rely on a replica whose full sync was not yet checkpointed.
-        let was_syncing = syncing.iter().any(|(partition, sync_position)| {
-            replicas.get(partition).is_none_or(|(_, replay_from)| replay_from < sync_position)
-        });
+        let Self { replicas, recovered, .. } = self;
         let is_truncated = stamp.is_some_and(|stamp| recovered.log_end < stamp.synced);
         let was_paused = self.stamp == self.stamp.outdated();
         let freshness = if self.has_gap || self.ends_corrupt || is_truncated || was_paused || is_foreign {
             Freshness::Outdated
-        } else if !recovered.damaged.is_empty() || self.missing_earlier_logs || was_syncing {
-            Freshness::Incomplete
         } else {
             Freshness::Complete
         };
@@ -262,12 +250,6 @@ impl Replay<'_> {
         match record {
             WalRecord::Header(header) => {
                 let is_contiguous = header.previous_end.is_none() || header.previous_end == self.recovered.log_end;
-                // A header without `previous_end` says that no earlier log is needed, which clears the flag.
-                self.missing_earlier_logs = if self.header.is_none() {
-                    !is_contiguous
-                } else {
-                    self.missing_earlier_logs && header.previous_end.is_some()
-                };
                 self.has_gap |= log_position.log > self.first_log && !is_contiguous;
                 self.ends_corrupt &= !is_contiguous;
                 self.header = Some(header);
@@ -279,14 +261,7 @@ impl Replay<'_> {
                 }
                 self.apply_changes(log_position, partition, changes);
             }
-            WalRecord::FullSyncStarted { partition } => {
-                self.syncing.insert(partition, log_position);
-                if self.replicas.get(&partition).is_some_and(|(_, replay_from)| *replay_from <= log_position) {
-                    self.reject(partition);
-                }
-            }
-            WalRecord::Dropped { partition } => {
-                self.syncing.remove(&partition);
+            WalRecord::FullSyncStarted { partition } | WalRecord::Dropped { partition } => {
                 if self.replicas.get(&partition).is_some_and(|(_, replay_from)| *replay_from <= log_position) {
                     self.reject(partition);
                 }

@@ -72,6 +72,13 @@ impl RetainedReplicas {
         cell.lock().unwrap_or_else(PoisonError::into_inner).ring_nonce == Some(shape.nonce)
     }
 
+    /// The partitions without a replica, if the cell holds the files of an incarnation that this process resumes.
+    pub(in crate::node) fn missing_from_files(cell: &RetainedCell, shape: &RingShape) -> BTreeSet<PartitionId> {
+        let retained = cell.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_missing = |id: &PartitionId| retained.incarnation.is_some() && !retained.followers.contains_key(id);
+        shape.partitions.ids().filter(is_missing).collect()
+    }
+
     /// Empties the cell, and returns its replicas if they belong to this ring.
     pub(in crate::node) fn take(cell: &RetainedCell, shape: &RingShape) -> Self {
         let retained = Self::take_all(cell);

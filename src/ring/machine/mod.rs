@@ -38,7 +38,7 @@ use crate::coord::Revision;
 use crate::ring::io::{Action, Input};
 use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::settings::{Identity, Timing};
-use crate::types::{NodeName, Time};
+use crate::types::{NodeName, PartitionId, Time};
 
 use coordinator::{gc, planning};
 use generation::restore;
@@ -64,6 +64,11 @@ impl Machine {
     pub(crate) fn with_backup(mut self, remembered: MetadataBackup) -> Self {
         restore::seed(&mut self.state, remembered);
         self
+    }
+
+    /// Records the partitions of which the node's files had no replica.
+    pub(crate) fn set_missing_replicas(&mut self, missing: BTreeSet<PartitionId>) {
+        self.state.restoring.missing_replicas = missing;
     }
 
     /// Applies an input and returns the actions to execute, in order. Inputs are ignored once the incarnation has

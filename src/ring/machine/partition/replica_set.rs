@@ -275,6 +275,7 @@ pub(super) fn publish_replica_wanted(state: &mut MachineState, partition: Partit
 pub(crate) fn full_sync_begun(state: &mut MachineState, partition: PartitionId) {
     if state.identity.partitions.contains(partition) {
         state.slots[partition.index()].replication.last_wanted = None;
+        state.restoring.missing_replicas.remove(&partition);
     }
 }
 

@@ -110,12 +110,18 @@ fn takeover_source(
     already_holder: bool,
 ) -> Option<TakeoverSource> {
     let planned = state.plan_is_current() && state.view.planned_owner_id(partition).as_ref() == Some(me);
-    if planned && !already_holder && state.identity.replicates && awaits_return(state, partition) {
+    // The other nodes do not know that this one has no usable replica, and wait for it to take over.
+    let is_awaited = state.view.claims.get(&partition).is_some_and(|seen| {
+        is_sole_member_without_replica(state, partition, &seen.record)
+            || (restore::may_files_be_stale(state, &seen.record) && !returned_members(state, &seen.record).is_empty())
+    });
+    if (planned || is_awaited) && !already_holder && state.identity.replicates && awaits_return(state, partition) {
         return None;
     }
     let seen = state.view.claims.get(&partition).filter(|_| state.identity.replicates);
     // The last owner left with no successor and recorded no in-sync set, so there is no replica to recover from.
-    let left_without_set = seen.filter(|seen| was_left_without_set(state, &seen.record)).map(|seen| seen.revision);
+    let left_without_set =
+        seen.filter(|seen| was_left_without_set(state, partition, &seen.record)).map(|seen| seen.revision);
     if let Some(revision) = left_without_set.filter(|_| planned && waits_for_operators(state)) {
         report_loss(state, partition, revision);
         return None;
@@ -125,7 +131,7 @@ fn takeover_source(
     };
     let (claim, revision) = (seen.record.clone(), seen.revision);
     let set_ended = has_set_ended(state, partition, &claim, revision);
-    let survivors = surviving_members(state, &claim);
+    let survivors = surviving_members(state, partition, &claim);
     let is_survivor = survivors.contains(me);
     let rejects_files = restore::may_files_be_stale(state, &claim);
     match rejects_files {
@@ -146,8 +152,6 @@ fn takeover_source(
         return (takeover_candidate(&state.view, partition, &survivors) == Some(me))
             .then_some(TakeoverSource::Survivors(survivors));
     }
-    // The other nodes do not know that this one rejects its files, and wait for it to take over.
-    let is_awaited = rejects_files && !returned_members(state, &claim).is_empty();
     if !claim.replicas.iter().all(|id| state.view.plan_says_gone(id)) || !(planned || is_awaited) {
         return None;
     }
@@ -180,13 +184,13 @@ fn takeover_request(
     ClaimRequest { expected, epoch, origin, replicas, state: claim_state, abandoned: None }
 }
 
-/// Whether to wait for a released partition's data: no replica holder is present, but one left with the intention
-/// to return. Timed by this node's clock, from its own start.
+/// Whether to wait for a released partition's data: no replica holder is present, but a node that may have the data
+/// left with the intention to return. Timed by this node's clock, from its own start.
 fn awaits_return(state: &mut MachineState, partition: PartitionId) -> bool {
     let Some(seen) = state.view.claims.get(&partition).filter(|seen| seen.record.holder().is_none()) else {
         return false;
     };
-    if !surviving_members(state, &seen.record).is_empty() {
+    if !surviving_members(state, partition, &seen.record).is_empty() {
         return false;
     }
     let return_deadline = |id: &NodeId| {
@@ -200,7 +204,16 @@ fn awaits_return(state: &mut MachineState, partition: PartitionId) -> bool {
         let is_rejoining = member.state != MemberState::Left && member.incarnation.continues(&id.incarnation);
         (has_left || is_rejoining).then_some(state.started_at + delay.max(state.timing.returns_after_leaving))
     };
-    let until = replica_holders(&state.view, &seen.record).iter().filter_map(return_deadline).max();
+    // A node that left before the last owner adds itself to the set when it returns, if its files have every write.
+    let earlier_leavers =
+        state.view.members.values().map(|seen| &seen.record).filter(|member| {
+            !seen.record.replicas.is_empty() && member.state == MemberState::Left && member.return_ms > 0
+        });
+    let earlier_deadlines = earlier_leavers.map(|member| state.started_at + Duration::from_millis(member.return_ms));
+    let may_have_replica =
+        |id: &&NodeId| id.node != state.identity.node || !state.restoring.missing_replicas.contains(&partition);
+    let holders = replica_holders(&state.view, &seen.record).iter().filter(may_have_replica);
+    let until = holders.filter_map(return_deadline).chain(earlier_deadlines).max();
     let Some(until) = until.filter(|until| state.now < *until) else { return false };
     if state.slot(partition).replication.empty_restart_at != Some(until) {
         state.slots[partition.index()].replication.empty_restart_at = Some(until);
@@ -250,8 +263,8 @@ pub(crate) fn wait_report(state: &MachineState, partition: PartitionId) -> Optio
     let seen = state.view.claims.get(&partition)?;
     let claim = &seen.record;
     let gone = |id: &NodeId| state.view.plan_says_gone(id);
-    let left_without_set = was_left_without_set(state, claim) && claim.state == ClaimState::Released;
-    let is_lost = claim.replicas.iter().all(gone) && surviving_members(state, claim).is_empty();
+    let left_without_set = was_left_without_set(state, partition, claim) && claim.state == ClaimState::Released;
+    let is_lost = claim.replicas.iter().all(gone) && surviving_members(state, partition, claim).is_empty();
     if !left_without_set && (claim.replicas.is_empty() || !is_lost) {
         return None;
     }
@@ -304,13 +317,24 @@ fn replica_holders<'a>(view: &View, claim: &'a Claim) -> &'a [NodeId] {
 }
 
 /// Whether the claim records no set, and its last owner has not returned with a replica.
-fn was_left_without_set(state: &MachineState, claim: &Claim) -> bool {
-    claim.replicas.is_empty() && surviving_members(state, claim).is_empty()
+fn was_left_without_set(state: &MachineState, partition: PartitionId, claim: &Claim) -> bool {
+    claim.replicas.is_empty() && surviving_members(state, partition, claim).is_empty()
 }
 
 /// The members from which the partition can recover.
-fn surviving_members(state: &MachineState, claim: &Claim) -> Vec<NodeId> {
-    if restore::may_files_be_stale(state, claim) { Vec::new() } else { returned_members(state, claim) }
+fn surviving_members(state: &MachineState, partition: PartitionId, claim: &Claim) -> Vec<NodeId> {
+    if restore::may_files_be_stale(state, claim) || is_sole_member_without_replica(state, partition, claim) {
+        return Vec::new();
+    }
+    returned_members(state, claim)
+}
+
+/// Whether this node is the only member of the set that is back, but its files lacked the replica. A takeover would
+/// drop the absent members from the set, and with them the data.
+fn is_sole_member_without_replica(state: &MachineState, partition: PartitionId, claim: &Claim) -> bool {
+    state.restoring.missing_replicas.contains(&partition)
+        && !claim.replicas.iter().any(|id| state.is_me(id))
+        && matches!(&returned_members(state, claim)[..], [member] if state.is_me(member))
 }
 
 /// The recorded members that are alive according to the plan, as their current incarnations: the recorded one, or a

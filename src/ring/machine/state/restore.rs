@@ -23,6 +23,8 @@ pub(crate) struct RestoreState {
     pub(crate) outdated_config: Option<Revision>,
     /// The partitions that must not start from this node's files, because those may be stale.
     pub(crate) rejected_files: BTreeSet<PartitionId>,
+    /// The partitions of which this node's files had no replica, until a full sync of one begins.
+    pub(crate) missing_replicas: BTreeSet<PartitionId>,
 }
 
 impl RestoreState {

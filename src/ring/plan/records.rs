@@ -79,10 +79,33 @@ pub fn plan_rows<'a>(
         pins: &config.pins,
         absent: &absent,
     };
-    let assignment = plan(&input)?;
+    let mut assignment = plan(&input)?;
+    fill_with_cordoned(&input, &mut assignment);
     let kept = kept.iter().map(|reservation| still_reserved(reservation, &candidates, &assignment, partitions));
     let kept = kept.filter(|reservation| !reservation.partitions.is_empty()).collect();
     Ok(Planned { rows: assignment.rows, kept })
+}
+
+/// Gives cordoned nodes the replicas that no other node can take. Otherwise a cordoned node would restart without
+/// replicas, and the next step of a rolling restart would cost the quorum.
+fn fill_with_cordoned(input: &PlanInput<'_>, assignment: &mut Assignment) {
+    let is_spare = |candidate: &&Candidate| candidate.cordoned && !candidate.draining && !candidate.frozen;
+    let mut spare: Vec<&Candidate> = input.candidates.iter().filter(is_spare).collect();
+    if spare.is_empty() {
+        return;
+    }
+    spare.sort_by_key(|candidate| &candidate.node);
+    for (partition, row) in input.partitions.ids().zip(&mut assignment.rows) {
+        let reserved = assignment.kept.get(partition.index()).map_or(0, Vec::len);
+        for candidate in &spare {
+            let has_vacancy = !row.is_empty() && row.len() + reserved < input.replicas;
+            if has_vacancy && !row.contains(&candidate.node) && !candidate.excluded.contains(&partition) {
+                row.push(candidate.node.clone());
+            }
+        }
+        // Spreads the replicas over several cordoned nodes.
+        spare.rotate_left(1);
+    }
 }
 
 fn absent(reservation: &PlanReservation) -> Absent {

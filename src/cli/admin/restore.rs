@@ -41,6 +41,9 @@ pub(in crate::cli) struct RestoreArgs {
     /// Include the partitions that the ring had resumed, in case it has lost them since
     #[arg(long)]
     all: bool,
+    /// Restore even if the write-ahead log is damaged, so that writes and deletions may be missing
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -81,6 +84,12 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
         let salvaged = tokio::task::spawn_blocking(move || task_files.load(&*task_cache, task_share)).await;
         let salvaged = salvaged.map_err(|error| CliError::internal("cannot load the files", error))?;
         let salvaged = salvaged.map_err(read_error)?;
+        // Every pass reads all logs, so this is known before the first write.
+        if salvaged.is_log_damaged && !args.force {
+            let message = "the write-ahead log is damaged, so writes may be missing and deleted keys may come back; \
+                           to restore what can be read, repeat with --force";
+            return Err(CliError::new(Code::NotSafe, message).into());
+        }
         report.damaged.extend(salvaged.damaged);
         for partition in salvaged.loaded {
             write_partition(&cache, partition, &client, &mut report).await?;

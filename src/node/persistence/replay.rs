@@ -30,6 +30,8 @@ enum LogError {
     /// A failure of the device, which says nothing about the content.
     Io(io::Error),
     Corrupt(&'static str),
+    /// One record of this size is corrupt. The next may be readable.
+    BadChecksum(u64),
 }
 
 impl From<io::Error> for LogError {
@@ -65,7 +67,7 @@ impl LogReader {
             return Ok(None);
         }
         if xxh3_64(&body).to_le_bytes() != head[4..] {
-            return Err(LogError::Corrupt("record checksum mismatch"));
+            return Err(LogError::BadChecksum((RECORD_HEAD_BYTES + length) as u64));
         }
         let record = postcard::from_bytes(&body).map_err(|_| LogError::Corrupt("cannot decode a record"))?;
         Ok(Some((record, (RECORD_HEAD_BYTES + length) as u64)))
@@ -132,19 +134,20 @@ pub(super) fn replay(
         replay.load_checkpoint(file)?;
     }
     for log in logs {
-        match replay.replay_log(log) {
-            Ok(()) => {}
+        let reason = match replay.replay_log(log) {
+            Ok(()) => continue,
             Err(LogError::Io(error)) => return Err(at(&log.path)(error)),
-            Err(LogError::Corrupt(reason)) => {
-                tracing::warn!(
-                    what = reason, file = %log.path.display(),
-                    "write-ahead log is corrupt; skipping the rest of the file"
-                );
-                // After a power failure, a log is expected to end with whatever reached the disk.
-                replay.ends_corrupt |= !replay.is_from_earlier_boot();
-                replay.recovered.has_logged_writes = true;
-            }
-        }
+            Err(LogError::Corrupt(reason)) => reason,
+            Err(LogError::BadChecksum(_)) => "record checksum mismatch",
+        };
+        tracing::warn!(
+            what = reason, file = %log.path.display(),
+            "write-ahead log is corrupt; skipping the rest of the file"
+        );
+        // After a power failure, a log is expected to end with whatever reached the disk. Only the stamp can rule out
+        // worse damage, and a salvage has none.
+        replay.ends_corrupt |= salvaged.is_some() || !replay.is_from_earlier_boot();
+        replay.recovered.has_logged_writes = true;
     }
     if replay.header.is_none() && !replay.ends_corrupt && salvaged.is_none() {
         replay.replicas.keys().chain(&replay.recovered.rejected).for_each(|partition| reader.service.clear(*partition));
@@ -173,7 +176,7 @@ pub(in crate::node) async fn last_ring(parts: &NodeParts) -> Option<RingShape> {
 
 impl Replay<'_> {
     fn finish(self) -> RecoveredState {
-        let (stamp, is_foreign) = (self.own_stamp(), !self.is_of_this_ring());
+        let (stamp, is_foreign) = (self.own_stamp(), self.header.is_some() && !self.is_of_this_ring());
         let Self { replicas, recovered, .. } = self;
         let is_truncated = stamp.is_some_and(|stamp| recovered.log_end < stamp.synced);
         let was_paused = self.stamp == self.stamp.outdated();
@@ -220,11 +223,22 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// Applies one log's records up to the first corrupt one. A torn last record is not an error.
+    /// Applies one log's records up to the first corrupt one, or past it in a salvage. A torn last record is not an
+    /// error.
     fn replay_log(&mut self, log: &DataFile) -> Result<(), LogError> {
         let mut reader = LogReader::open(&log.path)?;
         let mut log_position = WalPosition { log: log.number, bytes: MAGIC.len() as u64 };
-        while let Some((record, bytes)) = reader.next_record()? {
+        loop {
+            let (record, bytes) = match reader.next_record() {
+                Ok(Some(record)) => record,
+                Ok(None) => break,
+                Err(LogError::BadChecksum(bytes)) if self.salvaged.is_some() => {
+                    self.has_gap = true;
+                    log_position.bytes += bytes;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
             if matches!(&record, WalRecord::Header(header) if self.is_detached(log.number, header)) {
                 self.recovered.detached_log = Some(log.number);
                 break;
@@ -302,14 +316,20 @@ impl Replay<'_> {
         // A checkpoint taken during writes already contains some of them.
         changes.retain(|change| change.version > replica_version);
         let Some(last) = changes.last().map(|change| change.version) else { return };
+        let service = self.reader.service;
+        // A follower would reject everything after a missing write.
+        if self.salvaged.is_some() {
+            *follower = Follower::restored(last.epoch, last, self.reader.bounds);
+            self.has_gap |= service.copy_changes(partition, &changes).is_err();
+            return;
+        }
         follower.promise(last.epoch);
         let apply = follower.fetched(replica_version, changes);
-        let service = self.reader.service;
         let applied = apply.into_iter().all(|apply| match apply {
             Apply::Changes(changes) => service.copy_changes(partition, &changes).is_ok(),
             Apply::Clear | Apply::Chunk { .. } => false,
         });
-        if (!applied || follower.at() != Some(last)) && self.salvaged.is_none() {
+        if !applied || follower.at() != Some(last) {
             tracing::warn!(%partition, "a write is missing from the write-ahead log: the replica needs a full sync");
             self.reject_as_damaged(partition);
         }

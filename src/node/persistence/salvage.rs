@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::archive::read_manifest;
 use super::files::{DataFile, FileKind, data_files_in};
+use super::freshness::Freshness;
 use super::replay::replay;
 use super::snapshot::SnapshotReader;
 use super::stamp::Stamp;
@@ -28,6 +29,8 @@ pub(crate) struct Salvaged {
     pub(crate) loaded: Vec<PartitionId>,
     /// The partitions whose snapshot is corrupt or has a newer format.
     pub(crate) damaged: Vec<PartitionId>,
+    /// Whether a part of the write-ahead log is corrupt or missing, so that any partition may lack writes.
+    pub(crate) is_log_damaged: bool,
 }
 
 impl UnusedFiles {
@@ -74,8 +77,9 @@ impl UnusedFiles {
         let saved = reader.read_all(&self.files.iter().filter(is_wanted).cloned().collect::<Vec<_>>())?;
         partitions.retain(|partition| !saved.followers.contains_key(partition));
         let logged = replay(&reader, &self.files, Stamp::default(), Some(&partitions))?.unwrap_or_default();
+        let is_log_damaged = logged.freshness == Freshness::Outdated;
         let loaded: Vec<PartitionId> = saved.followers.into_keys().chain(logged.followers.into_keys()).collect();
         let damaged = saved.damaged.union(&logged.damaged).copied().filter(|id| !loaded.contains(id)).collect();
-        Ok(Salvaged { loaded, damaged })
+        Ok(Salvaged { loaded, damaged, is_log_damaged })
     }
 }

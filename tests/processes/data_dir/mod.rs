@@ -151,6 +151,32 @@ async fn a_log_that_could_not_be_written_is_kept_but_restored_only_on_command() 
 }
 
 #[tokio::test]
+async fn a_damaged_log_is_restored_only_by_force_and_beyond_the_damage() {
+    let site = Site::new();
+    let flags = ["--snapshot-interval", "1h"];
+    let node = one_node(&site, &flags).await;
+    site.command(&["set", "unlucky", "to be damaged"]).await;
+    site.command(&["delete", "key-0"]).await;
+    set_all(&node, 1..KEYS.end, "second", "eventual").await;
+    node.kill9();
+    let log = site.files("a", ".log").remove(0);
+    let mut bytes = std::fs::read(&log).unwrap();
+    let at = bytes.windows(13).position(|window| window == b"to be damaged").unwrap();
+    bytes[at] ^= 1;
+    std::fs::write(log, bytes).unwrap();
+
+    let node = site.start("a", &flags).await;
+    let unused = site.wait_for_file("a", ".unused-").await;
+    let mut restore = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let rejected = restore.arg("restore").arg(&unused).args(["--nats", &site.server.url()]).output().await.unwrap();
+    assert_eq!(rejected.status.code(), Some(11), "{rejected:?}");
+    assert_all(&node, KEYS, None).await;
+    site.command(&["restore", "--force", unused.to_str().unwrap()]).await;
+    assert_all(&node, 0..1, None).await;
+    assert_all(&node, 1..KEYS.end, Some("second")).await;
+}
+
+#[tokio::test]
 async fn a_drain_rewrites_the_files_once_the_disk_has_space_again() {
     let (site, flags) = (Site::new(), ["--snapshot-interval", "1h"]);
     let node = one_node(&site, &flags).await;

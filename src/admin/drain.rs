@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::bucket::{BucketChanges, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
+use super::node_reports::mark_shutting_down;
 use super::preview::{below_consistency_without, live_node, stranded_by};
 use super::types::{DrainOptions, DrainStep, DrainSteps};
 use crate::coord::LeaseState;
@@ -31,8 +32,11 @@ pub(super) async fn start(
     options: DrainOptions,
 ) -> Result<DrainSteps, AdminError> {
     // Start watching before the request is sent, so that no change is missed.
-    let (view, changes) = bucket.read_and_watch().await?;
+    let (mut view, changes) = bucket.read_and_watch().await?;
     let id = live_node(&view, node)?;
+    if !options.force {
+        mark_shutting_down(bus, bucket, &mut view, node).await;
+    }
     let owned = view.owned_count(&id);
     let stranded = stranded_by(&view, &id)?;
     if !options.force && (!stranded.is_empty() || !below_consistency_without(&view, node)?.is_empty()) {

@@ -326,7 +326,7 @@ impl Admin {
     /// # Errors
     /// [`AdminError::UnknownNode`].
     pub async fn safe_to_stop(&self, node: &NodeName) -> Result<Safety, AdminError> {
-        safety::safe_to_stop(&self.bucket, node).await
+        safety::safe_to_stop(&self.bucket, &*self.bus, node).await
     }
 
     /// Waits until the ring has converged: the plan reflects the current configuration, no node is joining or draining,

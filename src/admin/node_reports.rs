@@ -10,10 +10,14 @@ use bytes::Bytes;
 use futures::StreamExt;
 use serde::Serialize;
 
+use super::bucket::{LeaseObservation, RingBucket};
+use super::bucket_view::BucketView;
 use super::error::AdminError;
+use super::overview::overview;
 use super::types::{NodeOverview, Overview};
+use crate::coord::MemberState;
 use crate::rpc::Bus;
-use crate::rpc::status::{CatchUpProgress, LISTED_MAX, StatusAnswer, Suspended, WaitingPartition};
+use crate::rpc::status::{CatchUpProgress, LISTED_MAX, SHUTTING_DOWN, StatusAnswer, Suspended, WaitingPartition};
 use crate::rpc::subject::{self, Intent};
 use crate::types::{NodeName, PartitionId, RingName};
 
@@ -74,9 +78,32 @@ impl NodeReports {
 
 /// Queries the live nodes of `overview` concurrently, each for the shorter of `timeout` and `STATUS_TIMEOUT`.
 pub(super) async fn collect(bus: &dyn Bus, ring: &RingName, timeout: Duration, overview: &Overview) -> NodeReports {
+    NodeReports::from_responses(query_live(bus, ring, timeout, overview).await)
+}
+
+/// Marks the members other than `node` that are waiting out their drain delay as draining, which the bucket does not
+/// show yet.
+pub(super) async fn mark_shutting_down(bus: &dyn Bus, bucket: &RingBucket, view: &mut BucketView, node: &NodeName) {
+    let mut others = overview(&bucket.ring, view, &LeaseObservation::default());
+    others.nodes.retain(|other| other.node != *node);
+    for (name, status) in query_live(bus, &bucket.ring, bucket.timeout, &others).await {
+        if status.is_some_and(|status| status.not_ready.as_deref() == Some(SHUTTING_DOWN))
+            && let Some(member) = view.members.get_mut(&name)
+        {
+            member.state = MemberState::Draining;
+        }
+    }
+}
+
+async fn query_live(
+    bus: &dyn Bus,
+    ring: &RingName,
+    timeout: Duration,
+    overview: &Overview,
+) -> Vec<(NodeName, Option<StatusAnswer>)> {
     let live: Vec<NodeOverview> = overview.nodes.iter().filter(|node| node.state.is_live()).cloned().collect();
     let queries = live.into_iter().map(|node| query_node(bus, ring, timeout, node));
-    NodeReports::from_responses(futures::stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await)
+    futures::stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await
 }
 
 async fn query_node(

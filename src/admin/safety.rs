@@ -7,24 +7,27 @@ use futures::StreamExt;
 use super::bucket::{LeaseObservation, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
+use super::node_reports::mark_shutting_down;
 use super::overview::{effective_replicas, live_replicas, overview};
 use super::preview::{below_consistency_without, other_members, stranded_by};
 use super::types::{NodeState, Overview, PartitionMove, Reason, Safety};
 use crate::coord::LeaseState;
+use crate::rpc::Bus;
 use crate::types::{NodeId, NodeName, PartitionId};
 
 /// Maximum number of partitions listed in one message.
 const MAX_LISTED: usize = 8;
 
 /// Observes the leases, then collects the reasons not to stop `node`.
-pub(super) async fn safe_to_stop(bucket: &RingBucket, node: &NodeName) -> Result<Safety, AdminError> {
+pub(super) async fn safe_to_stop(bucket: &RingBucket, bus: &dyn Bus, node: &NodeName) -> Result<Safety, AdminError> {
     let leases = bucket.read().await?.leases;
     let live = leases.values().filter(|lease| lease.state == LeaseState::Live);
     let longest_lease = live.map(|lease| Duration::from_millis(lease.lease_ms)).max().unwrap_or_default();
-    let (view, observation) = bucket.observe_leases(longest_lease).await?;
+    let (mut view, observation) = bucket.observe_leases(longest_lease).await?;
     if !view.known_nodes().contains(node) {
         return Err(AdminError::UnknownNode { node: node.clone(), known: view.known_nodes() });
     }
+    mark_shutting_down(bus, bucket, &mut view, node).await;
     let mut reasons = convergence_blockers(&overview(&bucket.ring, &view, &observation), Some(node));
     if let Some(id) = view.live_incarnation(node) {
         let stranded = stranded_by(&view, &id)?;

@@ -193,3 +193,40 @@ async fn a_long_lease_is_reported_and_does_not_delay_the_failover_of_another_nod
     assert_eq!(state_of(&overview, "long"), Some(NodeState::Active));
     assert!(survivor.is_running());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_in_its_drain_delay_does_not_count_as_a_survivor() {
+    let cluster = Cluster::new();
+    let leaving = cluster.start("leaving", &["--drain-delay", "60s"]).await;
+    let _last = cluster.start("last", &[]).await;
+    eventually(LIMIT, "either node can be stopped", || async {
+        let (code, output) = cluster.run(&["safe-to-stop", "last"]).await;
+        if code == Some(0) { Ok(()) } else { Err(output) }
+    })
+    .await;
+    leaving.sigterm();
+    eventually(LIMIT, "the node is shutting down", || async {
+        let ready = get(&leaving, "/ready").await?.to_string();
+        if ready.contains("shutting down") { Ok(()) } else { Err(ready) }
+    })
+    .await;
+    for command in ["safe-to-stop", "drain"] {
+        let (code, output) = cluster.run(&[command, "last"]).await;
+        assert_eq!(code, Some(11), "{output}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_cordoned_node_gets_the_replicas_that_no_other_node_can_take() {
+    let cluster = Cluster::new();
+    let nodes = [cluster.start("a", &[]).await, cluster.start("b", &[]).await, cluster.start("c", &[]).await];
+    assert_eq!(cluster.run(&["cordon", "a"]).await.0, Some(0));
+    nodes[0].sigterm();
+    assert_eq!(nodes[0].wait_exit(LIMIT).await, Some(0));
+    let restarted = cluster.start("a", &[]).await;
+    let ring = get(&restarted, "/ring").await.unwrap();
+    for partition in ring["partitions"].as_array().unwrap() {
+        assert!(partition["in_sync"].as_array().unwrap().contains(&"a".into()), "{partition}");
+        assert_ne!(partition["owner"], "a");
+    }
+}

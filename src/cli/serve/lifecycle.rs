@@ -235,6 +235,7 @@ async fn wait_until_left(
             ORPHAN_DRAIN_TIMEOUT
         }
     };
+    ring.announce_drain();
     leaving.cancel();
     // `drain_delay` applies only after a signal, which is the case with no drain timeout, and not after the parent's
     // exit.

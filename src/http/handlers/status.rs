@@ -16,6 +16,7 @@ use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::{KeyParam, parameter, reject_unknown};
 use crate::journal::JournalQuery;
 use crate::node::Status;
+use crate::rpc::status::SHUTTING_DOWN;
 use crate::service::ServiceError;
 use crate::types::ErrorCode;
 
@@ -65,7 +66,7 @@ const ISOLATED_MESSAGE: &str = "this node is suspended and gets no response over
 pub(in crate::http) async fn ready(State(state): State<Arc<AppState>>) -> Result<Json<Value>, ApiError> {
     let mut status = state.view.status();
     if state.shutdown.is_cancelled() {
-        status.not_ready.get_or_insert_with(|| "this node is shutting down".to_owned());
+        status.not_ready.get_or_insert_with(|| SHUTTING_DOWN.to_owned());
     }
     let needs_probe = status.suspended.is_some() && status.not_ready.is_none();
     let is_isolated = needs_probe && !state.view.reaches_itself(LOOPBACK_TIMEOUT).await;

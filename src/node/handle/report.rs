@@ -13,6 +13,7 @@ use crate::node::base::{
 };
 use crate::node::replication::{FullSyncProgress, MemoryShortage, ReplicaManager};
 use crate::ring::{CopiesReport, MachineReport, OwnershipStatus, ReservationReport, Wait, WaitReport};
+use crate::rpc::status::SHUTTING_DOWN;
 use crate::types::{Epoch, NodeName, PartitionId, release_of};
 
 impl Ring {
@@ -55,7 +56,9 @@ impl Ring {
     /// A snapshot of this node's current view of the ring.
     pub fn status(&self) -> Status {
         let mut status = self.serving_status();
-        status.not_ready = status.not_ready.or_else(|| self.initial_sync_reason());
+        let is_drain_due = self.inner.shutting_down.is_cancelled() && status.phase == Phase::Active;
+        let shutting_down = is_drain_due.then(|| SHUTTING_DOWN.to_owned());
+        status.not_ready = shutting_down.or(status.not_ready).or_else(|| self.initial_sync_reason());
         status
     }
 

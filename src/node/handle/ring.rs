@@ -96,6 +96,8 @@ pub(super) struct RingInner {
     /// Unset for an in-memory node.
     pub(super) self_probe: OnceLock<Arc<SelfProbe>>,
     pub(super) persistence_alert: PersistenceAlert,
+    /// Cancelled once a drain has been announced.
+    pub(super) shutting_down: CancellationToken,
     queries: Arc<QueryContext>,
 }
 
@@ -189,6 +191,7 @@ impl Ring {
             started,
             journal: OnceLock::new(),
             self_probe: OnceLock::new(),
+            shutting_down: CancellationToken::new(),
             persistence_alert,
             queries,
         };
@@ -230,6 +233,12 @@ impl Ring {
     /// Asks the node to hand off its partitions and leave. Returns immediately; see [`Ring::wait`].
     pub fn drain(&self) {
         self.inner.commands.send_replace(NodeCommand::Drain);
+    }
+
+    /// Reports that a drain will follow, so that operators no longer count on this node.
+    #[cfg(feature = "cli")]
+    pub(crate) fn announce_drain(&self) {
+        self.inner.shutting_down.cancel();
     }
 
     /// Waits until the node has ended.

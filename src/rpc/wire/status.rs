@@ -15,6 +15,8 @@ use crate::types::{NodeName, PartitionId};
 pub const LISTED_MAX: usize = 64;
 /// Starts the `not_ready` reason of a node whose self-probe fails. `nats-ring status` looks for it.
 pub(crate) const UNREACHABLE_PREFIX: &str = "unreachable over NATS: ";
+/// The `not_ready` reason of a node that is about to drain. `nats-ring drain` and `safe-to-stop` look for it.
+pub(crate) const SHUTTING_DOWN: &str = "this node is shutting down";
 
 /// Progress of a learner: a replica that is catching up.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -345,6 +345,33 @@ async fn a_damaged_snapshot_on_every_node_costs_neither_entries_nor_a_wait() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn two_nodes_with_damaged_snapshots_wait_for_the_third() {
+    for (ending, extension) in [(Ending::Killed, ".base"), (Ending::Drained, ".copy")] {
+        let site = Site::new(1, ending, &THREE).await;
+        site.ring.advance(SECOND * 45).await;
+        site.end(&THREE).await;
+        let of_c = site.files(".c.");
+        for file in site.files(extension).into_iter().filter(|file| !of_c.contains(file)) {
+            std::fs::write(file, "").unwrap();
+        }
+        site.start(&["a", "b"]).await;
+        site.ring.advance(SECOND * 20).await;
+        site.start(&["c"]).await;
+        site.assert_holds_all().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn partitions_whose_only_files_are_damaged_get_owners_in_a_larger_ring() {
+    let site = Site::new(1, Ending::Drained, &["a"]).await;
+    site.end(&["a"]).await;
+    site.files(".copy").into_iter().skip(1).for_each(|file| std::fs::write(file, "").unwrap());
+    site.start(&THREE).await;
+    site.ring.settled().await;
+    assert_eq!(site.ring.owners().await.len(), 8);
+}
+
+#[tokio::test(start_paused = true)]
 async fn files_that_a_running_ring_has_superseded_are_removed() {
     for ending in [Ending::Drained, Ending::Killed] {
         let mut site = Site::new(1, ending, &THREE).await;

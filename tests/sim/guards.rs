@@ -74,7 +74,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::TakeoverByPlan, By(9)),
     (Guard::GoneByIncarnation, By(20)),
     (Guard::AbsentLease, By(4239)),
-    (Guard::AllLeasesSeen, By(163)),
+    (Guard::AllLeasesSeen, By(382)),
     (Guard::AbandonByClaim, By(1)),
     (Guard::RevokeAtOffer, By(13)),
     (Guard::FinishRunning, By(102)),

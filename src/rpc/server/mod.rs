@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::TaskTracker;
@@ -363,8 +364,14 @@ impl Server {
         let server = Arc::clone(self);
         self.spawn(async move {
             while let Some(decision) = server.decide_next_resuming(partition) {
-                if let Some(send) = server.act(decision) {
-                    send.await;
+                let dispatch = async {
+                    if let Some(send) = server.act(decision) {
+                        send.await;
+                    }
+                };
+                // If this task ended, the partition's writes would queue for ever.
+                if std::panic::AssertUnwindSafe(dispatch).catch_unwind().await.is_err() {
+                    tracing::error!(%partition, "the service panicked on a request that had been parked");
                 }
                 // New writes can keep the queue from emptying.
                 tokio::task::coop::consume_budget().await;

@@ -19,7 +19,7 @@ use crate::rpc::transport::mem::MemSwitch;
 use crate::rpc::wire::batch::BatchFrames;
 use crate::rpc::wire::envelope::{CallHead, open, seal};
 use crate::rpc::wire::{Bus, Subscription, subject};
-use crate::service::{BoxError, Form, Gate, Release, Request, Service, ServiceError, Validity};
+use crate::service::{Form, Gate, Preparation, Request, Service, ServiceError, Validity};
 use crate::types::guard::without;
 use crate::types::{
     Clock, DedupInfo, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, PartitionCount, Process,
@@ -29,17 +29,18 @@ use crate::types::{
 const PARTITION: PartitionId = PartitionId::new(0);
 const REPLY: &str = "reply";
 
+thread_local! {
+    static PANICS_ONCE: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
 /// Responds with the name of its node.
 struct NameEchoService(&'static str);
 
 #[async_trait]
 impl Service for NameEchoService {
-    async fn on_own(&self, _: &[Grant]) -> Result<(), BoxError> {
-        Ok(())
-    }
-
-    async fn on_release(&self, _: &[Grant], _: Release) -> Result<(), BoxError> {
-        Ok(())
+    fn prepare(&self, _: &Grant, _: &Request) -> Option<Preparation> {
+        assert!(!PANICS_ONCE.take(), "injected");
+        None
     }
 
     async fn handle(&self, _: &Grant, _: Request) -> Result<Bytes, ServiceError> {
@@ -234,4 +235,19 @@ async fn a_new_write_does_not_overtake_parked_writes() {
     let order = responses.take(3).map(|response| response.subject).collect::<Vec<_>>();
     let order = tokio::time::timeout(Duration::from_secs(1), order).await.unwrap();
     assert_eq!(order, ["order.1", "order.2", "order.3"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_on_a_parked_request_does_not_hold_up_later_writes() {
+    let switch = MemSwitch::new(1);
+    let node = Node::start(&switch, "a").await;
+    let client = switch.bus();
+    let mut responses = client.subscribe("order.*", None, 64).await.unwrap();
+    node.server.park_partition(PARTITION, Epoch::new(1));
+    node.dispatch_with_id(1, 0, None, "order.1").await;
+    PANICS_ONCE.set(true);
+    node.serve(1);
+    node.dispatch_with_id(1, 0, None, "order.2").await;
+    let response = tokio::time::timeout(Duration::from_secs(1), responses.next()).await.unwrap();
+    assert_eq!(response.unwrap().subject, "order.2");
 }

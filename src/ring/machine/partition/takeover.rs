@@ -122,12 +122,12 @@ fn takeover_source(
     // The last owner left with no successor and recorded no in-sync set, so there is no replica to recover from.
     let left_without_set =
         seen.filter(|seen| was_left_without_set(state, partition, &seen.record)).map(|seen| seen.revision);
-    if let Some(revision) = left_without_set.filter(|_| planned && waits_for_operators(state)) {
+    if let Some(revision) = left_without_set.filter(|_| (planned || is_awaited) && waits_for_operators(state)) {
         report_loss(state, partition, revision);
         return None;
     }
     let Some(seen) = seen.filter(|_| left_without_set.is_none()) else {
-        return (planned || already_holder).then_some(TakeoverSource::Nothing);
+        return (planned || is_awaited || already_holder).then_some(TakeoverSource::Nothing);
     };
     let (claim, revision) = (seen.record.clone(), seen.revision);
     let set_ended = has_set_ended(state, partition, &claim, revision);
@@ -149,8 +149,9 @@ fn takeover_source(
         return planned.then_some(TakeoverSource::Survivors(survivors));
     }
     if !survivors.is_empty() {
-        return (takeover_candidate(&state.view, partition, &survivors) == Some(me))
-            .then_some(TakeoverSource::Survivors(survivors));
+        let may_claim = takeover_candidate(&state.view, partition, &survivors) == Some(me)
+            && (set_ended || !would_drop_absent_members(state, partition, &claim) || report_wait(state, partition));
+        return may_claim.then_some(TakeoverSource::Survivors(survivors));
     }
     if !claim.replicas.iter().all(|id| state.view.plan_says_gone(id)) || !(planned || is_awaited) {
         return None;
@@ -190,7 +191,8 @@ fn awaits_return(state: &mut MachineState, partition: PartitionId) -> bool {
     let Some(seen) = state.view.claims.get(&partition).filter(|seen| seen.record.holder().is_none()) else {
         return false;
     };
-    if !surviving_members(state, partition, &seen.record).is_empty() {
+    let has_survivor = !surviving_members(state, partition, &seen.record).is_empty();
+    if has_survivor && !would_drop_absent_members(state, partition, &seen.record) {
         return false;
     }
     let return_deadline = |id: &NodeId| {
@@ -329,12 +331,26 @@ fn surviving_members(state: &MachineState, partition: PartitionId, claim: &Claim
     returned_members(state, claim)
 }
 
-/// Whether this node is the only member of the set that is back, but its files lacked the replica. A takeover would
-/// drop the absent members from the set, and with them the data.
-fn is_sole_member_without_replica(state: &MachineState, partition: PartitionId, claim: &Claim) -> bool {
+/// Whether the claim lists this node's previous process, whose files lacked the replica.
+fn is_listed_without_replica(state: &MachineState, partition: PartitionId, claim: &Claim) -> bool {
     state.restoring.missing_replicas.contains(&partition)
         && !claim.replicas.iter().any(|id| state.is_me(id))
-        && matches!(&returned_members(state, claim)[..], [member] if state.is_me(member))
+        && returned_members(state, claim).iter().any(|id| state.is_me(id))
+}
+
+fn is_sole_member_without_replica(state: &MachineState, partition: PartitionId, claim: &Claim) -> bool {
+    is_listed_without_replica(state, partition, claim) && returned_members(state, claim).len() == 1
+}
+
+/// Whether a takeover by this node, which lacks the replica, would drop absent members from the set. They may be the
+/// only ones with the data.
+fn would_drop_absent_members(state: &MachineState, partition: PartitionId, claim: &Claim) -> bool {
+    if !is_listed_without_replica(state, partition, claim) {
+        return false;
+    }
+    // A member that has not restarted still has its replica.
+    let returned = returned_members(state, claim);
+    returned.len() < claim.replicas.len() && !returned.iter().any(|id| claim.replicas.contains(id))
 }
 
 /// The recorded members that are alive according to the plan, as their current incarnations: the recorded one, or a

@@ -91,7 +91,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::RetryOnlyUnexecuted, By(1280)),
     (Guard::TransferAge, By(6639)),
     (Guard::NoHookWhileSuspended, By(134)),
-    (Guard::GateShutBeforeLeft, By(2037)),
+    (Guard::GateShutBeforeLeft, By(71669)),
     (Guard::MoveDeadline, ByMachine),
     (Guard::HookLimit, By(68)),
     (Guard::ReplicaPrev, ByCopies),
@@ -119,7 +119,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::KeepWhileNamed, ByTest),
     (Guard::InvalidateCopies, By(512)),
     (Guard::NearSent, ByTest),
-    (Guard::NearReading, By(847)),
+    (Guard::NearReading, By(7402)),
     (Guard::NearEpoch, ByTest),
 ];
 

@@ -215,4 +215,8 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     (2174, "the read that is to show that an owner serves let a copy answer, which did not have the write yet"),
     // `ring::machine::tests::restore::a_config_that_an_operator_wrote_before_the_plan_was_restored_is_kept`
     (2_612_251_546, "after metadata loss, restoring the old settings undid an operator's `on-loss accept`"),
+    // No dedicated test: it takes a full sync that begins between the two readings of one comparison.
+    (3_200_001_227, "anti-entropy counted a repair of a replica that a full sync had replaced"),
+    // A bug in the simulation.
+    (3_200_000_672, "the final drain was skipped because the newest node was not ready yet"),
 ];

@@ -312,7 +312,13 @@ async fn change_an_owner(world: &Arc<World>) -> Result<(), Broken> {
     settle(world, "after a join at the end").await?;
     every_partition_serves(world).await?;
     if changes() == before {
+        // The newest node is ready only once it has seen the claims that list it.
+        let began = world.witness.now();
         world.drain_all_but_the_newest();
+        while !world.is_anybody_leaving() && world.witness.now() - began < AT_REST_WITHIN {
+            world.ring.advance(Duration::from_millis(50)).await;
+            world.drain_all_but_the_newest();
+        }
         settle(world, "after a drain at the end").await?;
         every_partition_serves(world).await?;
     }

@@ -33,9 +33,8 @@ use crate::types::{Consistency, ErrorCode, PartitionId, Process, Time, Version, 
 const ROUND_DURATION: Duration = Duration::from_secs(40);
 /// Pause while the node has no replicas.
 const IDLE_DELAY: Duration = Duration::from_secs(5);
-/// Time between the two sightings of a difference. One that lasts this long is assumed not to be replication lag. A
-/// replica that lags so much has usually left the in-sync set, and repairing an entry that it is about to receive is
-/// harmless.
+/// Time between the two sightings of a difference. One that lasts this long is assumed not to be replication lag,
+/// unless the versions show it. Repairing an entry that the replica is about to receive is harmless.
 const RECHECK_DELAY: Duration = Duration::from_secs(5);
 /// Extra fetches allowed when concurrent writes make a fetch unusable.
 const FETCH_RETRIES: usize = 10;
@@ -124,6 +123,12 @@ impl RepairHandler<'_> {
         }
         tokio::time::sleep(RECHECK_DELAY).await;
         let mut confirmed = self.differences(client, &partition, &groups).await?;
+        let is_replaced = self.store.partition(id).is_none_or(|current| !Arc::ptr_eq(&current, &partition));
+        let owner_version = first_seen.values().filter_map(|difference| Some(difference.remote?.version)).max();
+        if is_replaced || owner_version > Some(partition.read().last_version()) {
+            // A full sync or replication itself will bring the replica up to date.
+            return Ok(0);
+        }
         confirmed.retain(|key, difference| first_seen.get(key) == Some(difference));
         self.repair_entries(client, &partition, confirmed).await
     }

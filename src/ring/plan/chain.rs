@@ -22,7 +22,8 @@ const COST_UNIT: i64 = 1 << 16;
 const GAIN_UNIT: i64 = 1 << 46;
 
 /// Applies improving chains until the placement is optimal.
-pub(super) fn improve(rules: &Rules<'_>, placement: Placement) -> Placement {
+pub(super) fn improve(rules: &Rules<'_>, mut placement: Placement) -> Placement {
+    placement.held.iter_mut().for_each(|held| held.sort_unstable());
     let nodes = rules.nodes();
     let edges = nodes * nodes;
     let mut graph = Graph { rules, placement, cost: vec![INFINITE; edges], via: vec![NO_PARTITION; edges] };
@@ -35,6 +36,7 @@ pub(super) fn improve(rules: &Rules<'_>, placement: Placement) -> Placement {
 
 struct Graph<'a> {
     rules: &'a Rules<'a>,
+    /// Each node's `held` list is kept sorted.
     placement: Placement,
     /// Row-major edge matrices: each edge's cost, and the partition that it exchanges.
     cost: Vec<i64>,
@@ -82,13 +84,28 @@ impl Graph<'_> {
         (self.cost[edge], self.via[edge]) = best.unwrap_or((INFINITE, NO_PARTITION));
     }
 
+    /// Recomputes an edge whose partition has changed. No other partition is cheaper than the edge was, and those that
+    /// are as cheap come later in its order, so the search usually ends at the next one. A full scan for each exchange
+    /// would be quadratic when a few nodes give up thousands of slots.
+    fn advance_edge(&mut self, from: usize, to: usize) {
+        let (edge, held) = (from * self.rules.nodes() + to, &self.placement.held[from]);
+        let (cost, via, order) = (self.cost[edge], self.via[edge], self.sort_key_for(to));
+        let (before, after) = held.split_at(held.partition_point(|&partition| partition < via));
+        let later = after.iter().chain(before).take_while(|&&partition| order(cost, partition) >= order(cost, via));
+        let mut exchanges = later.filter_map(|&partition| Some((self.exchange_cost(partition, from, to)?, partition)));
+        match exchanges.find(|(other_cost, _)| *other_cost <= cost) {
+            Some(next) => (self.cost[edge], self.via[edge]) = next,
+            None => self.recompute_edge(from, to),
+        }
+    }
+
     /// Updates the edges out of `from` after the partition's holders have changed.
     fn update_edges(&mut self, from: usize, partition: usize) {
         let holds = self.placement.holders[partition].contains(&from);
         for to in 0..self.rules.nodes() {
             let edge = from * self.rules.nodes() + to;
             if self.via[edge] == partition {
-                self.recompute_edge(from, to);
+                self.advance_edge(from, to);
             } else if let Some(cost) = self.exchange_cost(partition, from, to).filter(|_| holds) {
                 let order = self.sort_key_for(to);
                 if self.cost[edge] == INFINITE || order(cost, partition) < order(self.cost[edge], self.via[edge]) {
@@ -196,8 +213,11 @@ impl Graph<'_> {
             let partition = self.via[from * self.rules.nodes() + to];
             let Placement { holders, held } = &mut self.placement;
             holders[partition].iter_mut().filter(|holder| **holder == from).for_each(|holder| *holder = to);
-            held[from].retain(|&other| other != partition);
-            held[to].push(partition);
+            if let Ok(index) = held[from].binary_search(&partition) {
+                held[from].remove(index);
+            }
+            let index = held[to].partition_point(|&other| other < partition);
+            held[to].insert(index, partition);
             stale.insert((from, partition));
             stale.extend(holders[partition].iter().map(|&holder| (holder, partition)));
         }

@@ -352,4 +352,10 @@ fn the_largest_ring_of_a_hundred_nodes_fills_a_new_node_exactly() {
     let after = timed("one node joins", &input(&candidates, &current, 1));
     assert_eq!(owned_by(&after, "node-099").len(), 40);
     assert_eq!((0..4096).filter(|&p| before.rows[p] != after.rows[p]).count(), 40);
+    let first = timed("first plan with replicas", &input(&candidates, &vec![CurrentRow::default(); 4096], 3));
+    let three = plan(&input(&candidates[..3], &vec![CurrentRow::default(); 4096], 3)).unwrap();
+    let grown = timed("97 nodes join three", &input(&candidates, &world::rows_of(&three), 3));
+    for planned in [first, grown] {
+        assert!(names.iter().all(|name| (40..=41).contains(&owned_by(&planned, name).len())));
+    }
 }

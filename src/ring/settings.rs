@@ -65,7 +65,8 @@ pub struct Timing {
     /// The lease duration. The node sends a heartbeat every sixth of it, acts for three quarters of it, and can be
     /// evicted after all of it.
     pub lease: Duration,
-    /// How long the coordinator waits for more joining nodes before it plans. It waits longer if ten or more join.
+    /// How long the coordinator waits for more joining nodes before it plans. It waits longer if ten or more join,
+    /// and before the first plan of a ring with 1,024 or more partitions.
     pub join_debounce: Duration,
     /// How long a handoff may make no progress before it is abandoned. Time in the service's hooks does not count.
     pub move_timeout: Duration,

@@ -19,6 +19,8 @@ use crate::types::{NodeId, NodeName, Time};
 const MAX_DEBOUNCE_FACTOR: u32 = 4;
 /// The debounce and its limit grow by their own length for each this many joining nodes.
 const JOINS_PER_DEBOUNCE: usize = 10;
+/// Before a ring's first plan, they also grow for each this many partitions.
+const PARTITIONS_PER_DEBOUNCE: usize = 1024;
 
 /// A live node's name and member record.
 #[derive(Clone, Copy)]
@@ -114,9 +116,12 @@ fn is_debouncing_joins(state: &MachineState) -> bool {
 }
 
 /// How long to wait after the last joining node, and at most after the first. Many nodes take longer to start, and a
-/// plan for only some of them would have most partitions moved again.
+/// plan for only some of them would have most partitions moved again. A new ring with many partitions is likely to get
+/// many nodes, even if few have joined so far.
 fn debounce_and_limit(state: &MachineState) -> (Duration, Duration) {
-    let scale = u32::try_from(1 + state.coordination.joining.len() / JOINS_PER_DEBOUNCE).unwrap_or(1);
+    let partitions = if state.view.plan.is_none() { usize::from(state.identity.partitions.get()) } else { 0 };
+    let scale = 1 + state.coordination.joining.len() / JOINS_PER_DEBOUNCE + partitions / PARTITIONS_PER_DEBOUNCE;
+    let scale = u32::try_from(scale).unwrap_or(1);
     let debounce = state.timing.join_debounce;
     (debounce * scale.min(MAX_DEBOUNCE_FACTOR), debounce * MAX_DEBOUNCE_FACTOR * scale)
 }

@@ -75,6 +75,13 @@ fn the_first_node_takes_its_lease_announces_plans_claims_everything_and_serves()
 }
 
 #[test]
+fn the_first_plan_of_a_ring_with_many_partitions_waits_longer_for_nodes() {
+    let mut harness = Harness::joined(4096, vec![]);
+    assert!(harness.heartbeat_until(1999).is_empty());
+    assert!(harness.heartbeat_until(2000)[0].starts_with("cas plan@0 v1"));
+}
+
+#[test]
 fn a_second_node_is_given_exactly_half_and_moves_run_a_few_at_a_time() {
     let mut harness = Harness::joined(64, vec![]);
     harness.heartbeat_until(500);

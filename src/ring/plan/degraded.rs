@@ -35,9 +35,14 @@ pub(crate) fn plan_around_degraded<'a>(
     }
     let Some(mut restricted) = restricted else { return Ok(best) };
     let zones = members.iter().map(|member| (&member.id.node, member.zone.as_deref())).collect();
-    for (row, wanted) in restricted.rows.iter_mut().zip(best.rows) {
+    for ((partition, row), wanted) in (0..).map(PartitionId::new).zip(&mut restricted.rows).zip(best.rows) {
+        // A replica that is added takes the place that was reserved.
+        if row.len() < wanted.len() {
+            restricted.kept.iter_mut().for_each(|kept| kept.partitions.retain(|other| *other != partition));
+        }
         restore_redundancy(row, wanted, &zones);
     }
+    restricted.kept.retain(|kept| !kept.partitions.is_empty());
     Ok(restricted)
 }
 

@@ -182,6 +182,11 @@ async fn live(world: &Arc<World>) -> Result<(), Broken> {
     world.ring.advance(world.still_untold().max(world.scenario.timing.lease / 3)).await;
     settle(world, "after everything has healed").await?;
     show_the_store(world).await;
+    if is_balanced(world).is_err() {
+        // The plan avoids members whose renewals the coordinator had not seen, until their next ones arrive.
+        world.ring.advance(world.scenario.timing.lease).await;
+        settle(world, "after the members' next renewals").await?;
+    }
     is_balanced(world)?;
     change_an_owner(world).await?;
     world.figures.must_succeed.store(true, Ordering::Relaxed);

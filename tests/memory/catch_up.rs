@@ -10,7 +10,7 @@ use std::time::Duration;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use nats_ring::coord::{Key, Record};
 use nats_ring::node::{Event, RejoinSettings, Ring};
-use nats_ring::testing::{Observed, Observer, TestRing, TestRingBuilder};
+use nats_ring::testing::{Observed, Observer, StoreFaults, TestRing, TestRingBuilder};
 use nats_ring::types::{Consistency, Generation};
 use nats_ring::{BoxError, Bytes, Grant, NodeName, PartitionId, Release, Request, Service, ServiceError, async_trait};
 use tokio::sync::broadcast::Receiver;
@@ -274,6 +274,22 @@ async fn a_rollback_is_announced_before_the_service_discards_its_partitions() {
     assert!(second.0.load(Ordering::Relaxed));
     ring.settled().await;
     assert_eq!(ring.owners().await.len(), 8);
+}
+
+/// Nodes that missed the rollback would evict this one after a lease, and start its partitions empty.
+#[tokio::test(start_paused = true)]
+async fn a_lost_announcement_of_a_rollback_is_repeated_within_a_lease() {
+    let second = Arc::new(SecondGeneration::default());
+    let ring = TestRing::builder().partitions(8).observer(second.clone()).build();
+    ring.add_node(NODES[0], Arc::new(SlowToLetGo)).await;
+    ring.settled().await;
+    ring.set_store_faults(StoreFaults { write_lost: 1.0, ..StoreFaults::default() });
+    ring.roll_back(1);
+    ring.advance(SECOND / 10).await;
+    assert!(!second.0.load(Ordering::Relaxed));
+    ring.set_store_faults(StoreFaults::default());
+    ring.advance(SECOND).await;
+    assert!(second.0.load(Ordering::Relaxed));
 }
 
 /// Regression test for seed 41529: sequential discards took 14 s, during which no node served requests.

@@ -172,9 +172,12 @@ async fn agree_voiding(
         let has_void_records = replaces_other_ring || !voided.is_empty();
         let mut replaced_records = if has_void_records { replaced_ring::records(store).await? } else { Vec::new() };
         replaced_records.retain(|update| replaces_other_ring || replaced_ring::is_of(voided, update));
+        // Nodes that missed a rollback learn of it from this write, and evict this node if it takes a whole lease. So
+        // retry early, unless records must be voided, which needs the acknowledgement.
+        let timeout = if stored.is_some() && !has_void_records { parts.timing.beat().min(TIMEOUT) } else { TIMEOUT };
         let expected = stored.map_or(Revision::NONE, |(revision, ..)| revision);
         let result =
-            store.cas(&Key::Meta.text(), expected, replaced_ring::encode_meta(&proposed, voided), TIMEOUT).await;
+            store.cas(&Key::Meta.text(), expected, replaced_ring::encode_meta(&proposed, voided), timeout).await;
         match result {
             // Always read `meta` back, because another node may have written first.
             Ok(_) => replaced_ring::void(store, replaced_records).await,

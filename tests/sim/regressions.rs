@@ -219,4 +219,13 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     (3_200_001_227, "anti-entropy counted a repair of a replica that a full sync had replaced"),
     // A bug in the simulation.
     (3_200_000_672, "the final drain was skipped because the newest node was not ready yet"),
+    // `a_lost_announcement_of_a_rollback_is_repeated_within_a_lease` of tests/memory/catch_up.rs
+    (3_200_004_643, "a node that alone saw a rollback lost its write of `meta`, and was evicted before it retried"),
+    (3_200_015_905, "the same"),
+    // A bug in the simulation: `invariants::replicas::tests::data_may_be_lost_after_metadata_loss_only_if_...`
+    (3_200_011_050, "the only replica rejoined after a rollback and was then evicted, but its data was still expected"),
+    // A bug in the simulation: `invariants::replicas::tests::a_recovery_in_a_repeated_generation_...`
+    (3_200_008_240, "a new ring repeated a generation of the lost one, and its recovery was taken for an empty start"),
+    // A bug in the simulation.
+    (3_200_013_854, "the operator accepted a loss while the bucket had no `meta`, which the command rejects"),
 ];

@@ -2,7 +2,8 @@
 //! generation has every previously committed write.
 //!
 //! The expected entries are those committed at the time of the loss, less any removed since by owners unaware of it.
-//! The expectation is dropped if a member stops.
+//! The expectation is dropped if a member stops, or if all members rejoin and are then evicted, which is an ordinary
+//! loss of all replicas.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +19,8 @@ const OUTLIVES: &str = "what the nodes hold outlives the coordination store";
 #[derive(Debug, Default)]
 struct Expected {
     members: Vec<NodeProcess>,
+    /// The members that have not been evicted after rejoining.
+    remaining: Vec<NodeProcess>,
     entries: BTreeMap<Bytes, Version>,
 }
 
@@ -38,7 +41,7 @@ impl Recalled {
         entries: BTreeMap<Bytes, Version>,
     ) {
         // An expectation from an earlier loss still applies.
-        self.expected.entry(partition).or_insert(Expected { members, entries });
+        self.expected.entry(partition).or_insert(Expected { remaining: members.clone(), members, entries });
     }
 
     /// Exempts an entry that an owner unaware of the loss may have removed.
@@ -53,9 +56,17 @@ impl Recalled {
         self.expected.retain(|_, expected| !expected.members.contains(process));
     }
 
+    /// Records that a process lost the lease that it took after the metadata loss.
+    pub(super) fn evicted(&mut self, process: &NodeProcess) {
+        self.expected.retain(|_, expected| {
+            expected.remaining.retain(|member| member != process);
+            !expected.remaining.is_empty()
+        });
+    }
+
     /// Checks the partition's owner in a later generation.
     pub(super) fn owned(&mut self, partition: PartitionId, held: impl Fn(&Bytes) -> Option<Version>) -> Held {
-        let Some(Expected { entries, members }) = self.expected.remove(&partition) else { return Ok(()) };
+        let Some(Expected { entries, members, .. }) = self.expected.remove(&partition) else { return Ok(()) };
         self.regained += 1;
         let lacking = entries.iter().find(|(key, version)| held(key).is_none_or(|held| held < **version));
         ensure(lacking.is_none(), OUTLIVES, || {

@@ -307,6 +307,9 @@ impl Judge {
                         copies.is(NodeId { node: node.clone(), incarnation: lease.incarnation }, &write.by);
                     }
                 }
+                if let (LeaseState::Evicted, Some(copies)) = (lease.state, &mut self.copies) {
+                    copies.evicted(&NodeId { node: node.clone(), incarnation: lease.incarnation });
+                }
                 self.leases.wrote(&node, lease, (write, revision), at)
             }
             (Key::Own(partition), Record::Own(claim)) => {

@@ -16,7 +16,7 @@ use nats_ring::types::{Epoch, Generation, NodeId, PartitionId};
 
 use super::leases::Leases;
 use super::metadata_loss::Recalled;
-use super::{HashMap, Held, ensure};
+use super::{HashMap, HashSet, Held, ensure};
 use crate::history::{CopyDone, Term};
 
 const HOLDS: &str = "who is in the in-sync set has everything that was committed";
@@ -74,6 +74,8 @@ pub(crate) struct Copies {
     places: Vec<Place>,
     caches: HashMap<NodeProcess, Arc<CacheService>>,
     processes: HashMap<NodeId, NodeProcess>,
+    /// The incarnations that took their lease after the last metadata loss.
+    rejoined: HashSet<NodeId>,
     /// Every accepted claim, by revision. If a revision is reused, the last write wins, as in the store.
     recorded: HashMap<(PartitionId, Revision), Claim>,
     /// Claims up to and including this generation carry no guarantees.
@@ -105,6 +107,7 @@ impl Copies {
             places: (0..partitions).map(|_| Place::default()).collect(),
             caches: HashMap::default(),
             processes: HashMap::default(),
+            rejoined: HashSet::default(),
             recorded: HashMap::default(),
             void: None,
             newest: Generation::default(),
@@ -133,12 +136,24 @@ impl Copies {
 
     /// The process holds a lease as this incarnation.
     pub(crate) fn is(&mut self, id: NodeId, process: &NodeProcess) {
-        self.processes.entry(id).or_insert_with(|| process.clone());
+        if !self.processes.contains_key(&id) {
+            self.rejoined.insert(id.clone());
+            self.processes.insert(id, process.clone());
+        }
+    }
+
+    /// Records an eviction. That of a lease from before the last metadata loss excuses nothing, because its holder
+    /// stops renewing it in order to rejoin.
+    pub(crate) fn evicted(&mut self, id: &NodeId) {
+        if let Some(process) = self.processes.get(id).filter(|_| self.rejoined.contains(id)) {
+            self.recalled.evicted(process);
+        }
     }
 
     /// Handles a rollback or recreation of the store.
     pub(crate) fn store_went_back(&mut self) {
         self.void = Some(self.newest);
+        self.rejoined.clear();
         for (n, place) in self.places.iter_mut().enumerate() {
             let place = std::mem::take(place);
             let partition = PartitionId::new(u16::try_from(n).unwrap_or(u16::MAX));
@@ -222,9 +237,11 @@ impl Copies {
     fn wrote_in_the_void(&mut self, partition: PartitionId, claim: &Claim, replaced: Option<Claim>) -> Came {
         let place = &mut self.places[partition.index()];
         let first = place.claim.replace(claim.clone()).is_none();
-        let came = replaced.map_or(Came::Empty, |before| came(&before, claim));
+        // A ring that replaced another repeats its generations, and recovers in them from the nodes' data.
+        let resumes = replaced.is_none() && claim.state == ClaimState::Recovering;
+        let came = replaced.map_or(if resumes { Came::Whole } else { Came::Empty }, |before| came(&before, claim));
         let empty_since = if came == Came::Empty { claim.epoch } else { place.empty_since };
-        let first_since = if first { Some(claim.epoch) } else { place.first_since };
+        let first_since = if first || resumes { Some(claim.epoch) } else { place.first_since };
         *place = Place { claim: place.claim.take(), empty_since, first_since, ..Place::default() };
         came
     }
@@ -451,6 +468,44 @@ mod tests {
 
     fn holds(copies: &Copies) -> Result<(), &'static str> {
         copies.has_all(P, &node("n2"), &claim(4, "n2", ClaimState::Held)).map_err(|broken| broken.invariant)
+    }
+
+    #[test]
+    fn a_recovery_in_a_repeated_generation_does_not_begin_empty() {
+        let began = |state: ClaimState| {
+            let mut copies = taken_over();
+            copies.newest = Generation::new(3);
+            copies.store_went_back();
+            wrote(&mut copies, &claim(1, "n1", ClaimState::Released));
+            wrote(&mut copies, &Claim { generation: Generation::new(2), ..claim(9, "n1", state) });
+            copies.began(P, Epoch::new(9))
+        };
+        assert_eq!(began(ClaimState::Recovering), Beginning { empty: false, anew: true });
+        assert_eq!(began(ClaimState::Held), Beginning { empty: true, anew: true });
+    }
+
+    /// `n1` and `n2` hold an entry when the metadata is lost, and rejoin with start number 2. These incarnations are
+    /// then evicted, and the partition starts empty.
+    fn starts_empty_after(evicted: &[(&str, u64)]) -> Held {
+        let id = |name: &str, start: u64| NodeId {
+            incarnation: Incarnation { start, ..node(name).incarnation },
+            ..node(name)
+        };
+        let mut copies = Copies::new(1);
+        let members = ["n1", "n2"].map(|name| NodeProcess { node: node(name).node, number: 1 });
+        members.iter().for_each(|of| copies.is(id(of.node.as_str(), 1), of));
+        copies.store_went_back();
+        copies.recalled.expect(P, members.to_vec(), [(Bytes::from_static(b"key"), version(1))].into());
+        members.iter().for_each(|of| copies.is(id(of.node.as_str(), 2), of));
+        evicted.iter().for_each(|(name, start)| copies.evicted(&id(name, *start)));
+        copies.recalled.owned(P, |_| None)
+    }
+
+    #[test]
+    fn data_may_be_lost_after_metadata_loss_only_if_all_members_rejoin_and_are_evicted() {
+        assert_eq!(starts_empty_after(&[("n1", 2), ("n2", 2)]), Ok(()));
+        assert!(starts_empty_after(&[("n1", 2)]).is_err());
+        assert!(starts_empty_after(&[("n1", 1), ("n2", 1)]).is_err());
     }
 
     #[test]

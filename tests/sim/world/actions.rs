@@ -16,6 +16,8 @@ use crate::schedule::{Action, Back, BusTrouble, CasTrouble, WatchTrouble, Wires,
 
 /// Client ID under which burst requests are recorded.
 const BURST: usize = 1000;
+/// How often the operator repeats a rejected command.
+const OPERATOR_RETRY: Duration = Duration::from_millis(100);
 
 fn set_wires(ring: &TestRing, name: &str, wires: Wires, link: Link) {
     match wires {
@@ -289,6 +291,19 @@ impl World {
         }
     }
 
+    /// The operator CLI rejects a change while the bucket has no `meta`, so the operator has to repeat it. Nodes take
+    /// a `config` from before `meta` for another node's copy, which they may replace.
+    async fn accept_loss_once_the_ring_exists(self: Arc<Self>) {
+        while !self.has_meta().await {
+            tokio::time::sleep(OPERATOR_RETRY).await;
+        }
+        self.ask_for_copies(Some(OnLoss::Accept)).await;
+    }
+
+    async fn has_meta(&self) -> bool {
+        matches!(self.ring.store().get(&Key::Meta.text()).await, Ok(Some(entry)) if entry.value.is_some())
+    }
+
     async fn write_config(&self, config: RingConfig) -> bool {
         let store = self.ring.store();
         let expected = match store.get(&Key::Config.text()).await {
@@ -416,6 +431,9 @@ impl World {
         }
         self.wish(Wish::Nothing, 0).await;
         self.ask_for_copies(Some(OnLoss::Accept)).await;
+        if self.scenario.copying.is_some() && !self.has_meta().await {
+            tokio::spawn(Arc::clone(self).accept_loss_once_the_ring_exists());
+        }
         if self.staying().is_empty() && self.starting() == 0 {
             self.join();
         }

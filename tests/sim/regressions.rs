@@ -228,4 +228,10 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     (3_200_008_240, "a new ring repeated a generation of the lost one, and its recovery was taken for an empty start"),
     // A bug in the simulation.
     (3_200_013_854, "the operator accepted a loss while the bucket had no `meta`, which the command rejects"),
+    // No dedicated test: it takes a degraded node, a reservation and a change of owner at once.
+    (3_200_010_191, "a plan reserved a place that it had also given to a degraded node"),
+    (3_200_012_936, "the same"),
+    // Bugs in the simulation.
+    (3_200_007_276, "the last plan was judged while its author still took the new members for frozen"),
+    (3_200_014_089, "a node that was frozen in `restore` and replaced was taken to have started empty"),
 ];

@@ -224,3 +224,21 @@ async fn a_failing_node_is_retried_one_partition_at_a_time_with_backoff() {
     ring.advance(Duration::from_secs(180)).await;
     assert_eq!(second.owned_partitions().len(), 32);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_replaced_during_restore_does_not_call_on_own() {
+    let ring = TestRing::builder().partitions(2).build();
+    let (old, new) = (FaultyCounters::new(), FaultyCounters::new());
+    let first = ring.add_node("first", old.clone()).await;
+    ring.settled().await;
+    for number in 0..20 {
+        first.call(format!("key-{number}"), "add", "").await.unwrap();
+    }
+    new.inject(Hook::Restore, Fault::Slow(Duration::from_secs(15)));
+    ring.add_node("second", new.clone()).await;
+    ring.advance(Duration::from_secs(3)).await;
+    ring.cut("second");
+    ring.advance(Duration::from_secs(20)).await;
+    assert_eq!((new.calls(Hook::Restore), new.calls(Hook::OnOwn)), (1, 0));
+    assert_eq!(first.owned_partitions().len(), 2);
+}

@@ -231,7 +231,8 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     // No dedicated test: it takes a degraded node, a reservation and a change of owner at once.
     (3_200_010_191, "a plan reserved a place that it had also given to a degraded node"),
     (3_200_012_936, "the same"),
-    // Bugs in the simulation.
+    // `hook_faults::a_node_that_is_replaced_during_restore_does_not_call_on_own`
+    (3_200_014_089, "a node that was frozen in `restore` and replaced went on to call `on_own`"),
+    // A bug in the simulation.
     (3_200_007_276, "the last plan was judged while its author still took the new members for frozen"),
-    (3_200_014_089, "a node that was frozen in `restore` and replaced was taken to have started empty"),
 ];

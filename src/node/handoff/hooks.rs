@@ -97,6 +97,10 @@ impl Hooks {
                 let created_at = if guard::holds(Guard::TransferAge) { created_at } else { clock.now() };
                 let restored = run_hook(self.service.restore(grant, chunks, clock.now().since(created_at))).await;
                 restored.map_err(|reason| format!("{RESTORE_FAILED}{reason}"))?;
+                // Another node may own the partition by now. If not, the old owner resumes with its state.
+                if !grant.is_current() && guard::holds(Guard::NoHookWhileSuspended) {
+                    return Err(format!("{RESTORE_FAILED}the node's lease lapsed during the call"));
+                }
             }
         }
         run_hook(self.service.on_own(&grants)).await

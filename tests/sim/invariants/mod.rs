@@ -199,9 +199,7 @@ impl Judge {
         }
         let began_empty = self.register.owned(process, partition, term);
         let forsaken = self.claims.was_forsaken(partition, term.epoch);
-        // The node was frozen during `restore`. It will never serve this term, and its successor is checked in turn.
-        let is_superseded = self.claims.claim(partition).is_some_and(|claim| claim.epoch > term.epoch);
-        ensure(!began_empty || forsaken || is_superseded, register::NO_LOSS, || {
+        ensure(!began_empty || forsaken, register::NO_LOSS, || {
             format!("partition {partition} begins empty at {term}, though whoever had it was there to hand it over")
         })
     }

@@ -54,7 +54,7 @@ pub(crate) fn hook_done(state: &mut MachineState, op: OpId, result: Result<(), S
         let hook = if reason.starts_with(RESTORE_FAILED) { "restore" } else { hook };
         state.emit(Event::HookFailed { hook, partitions: partitions.clone(), reason: reason.clone() });
     }
-    if result.is_err() && partitions.len() > 1 && retry_one_by_one(state, &partitions) {
+    if result.is_err() && partitions.len() > 1 && state.may_act() && retry_one_by_one(state, &partitions) {
         return;
     }
     let mut lost = Vec::new();

@@ -71,6 +71,12 @@ impl Machine {
         self.state.restoring.missing_replicas = missing;
     }
 
+    /// Records the ID of the incarnation whose files this one resumes from, if it does.
+    pub(crate) fn set_saved_by(&mut self, id: Option<uuid::Uuid>) {
+        let previous = self.state.identity.former.as_ref().map(|membership| membership.was);
+        self.state.restoring.saved_by = previous.filter(|previous| Some(previous.id) == id);
+    }
+
     /// Applies an input and returns the actions to execute, in order. Inputs are ignored once the incarnation has
     /// ended.
     pub fn step(&mut self, now: Time, input: Input) -> Vec<Action> {

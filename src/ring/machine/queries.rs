@@ -231,6 +231,11 @@ impl Machine {
         self.state.restoring.rejected_files.contains(&partition)
     }
 
+    /// Whether this incarnation ended because its replicas came from an old copy of the node's files.
+    pub(crate) fn has_outdated_files(&self) -> bool {
+        self.state.restoring.has_outdated_files
+    }
+
     /// Whether the partition has a claim that names no incarnation of this node.
     pub(crate) fn claim_omits_me(&self, partition: PartitionId) -> bool {
         let claim = self.state.view.claims.get(&partition).map(|seen| &seen.record);
@@ -300,6 +305,10 @@ fn partition_report(state: &MachineState, partition: PartitionId) -> (Option<Nod
         }
         // An earlier incarnation of this node.
         (_, Some(id)) if id.node == state.identity.node && !state.is_me(id) => OwnershipStatus::Orphaned,
+        // Restored after metadata loss. The plan that lists its owner may be a restored one too.
+        (_, Some(_)) if claim.is_some_and(|claim| claim.generation < state.identity.generation) => {
+            OwnershipStatus::Orphaned
+        }
         // The owner is gone according to the plan, or to its lease if no plan says so yet.
         (_, Some(id)) if !state.is_me(id) && (state.view.is_gone(id) || !state.view.is_planned(id)) => {
             OwnershipStatus::Orphaned

@@ -171,6 +171,17 @@ pub(super) fn lose_membership(state: &mut MachineState, outcome: IncarnationOutc
     finish_if_losses_notified(state);
 }
 
+/// Ends the incarnation because its replicas came from outdated files. Its ID tells the other nodes that it has the
+/// replicas of its predecessors, so only a new incarnation can withdraw from their in-sync sets.
+pub(crate) fn restart_without_replicas(state: &mut MachineState) {
+    state.restoring.has_outdated_files = true;
+    match state.stage {
+        Stage::Over | Stage::Losing { .. } | Stage::GivingUp { .. } => {}
+        _ if state.lease.is_none() => finish(state, IncarnationOutcome::Evicted),
+        _ => lose_membership(state, IncarnationOutcome::Evicted, "this node's files are outdated".to_owned()),
+    }
+}
+
 /// Ends the incarnation because the store was recreated or rolled back.
 pub(crate) fn store_reset(state: &mut MachineState, reason: String) {
     // The service is still being notified of an eviction, but the next incarnation must join a new generation.

@@ -297,6 +297,14 @@ impl NodePersistence {
         }
     }
 
+    /// Moves the files found at startup aside, unless the ring has already used or superseded all their replicas.
+    pub(super) async fn reject_loaded_files(&self) {
+        if let Some(files) = &self.loaded_files {
+            files.conclude(|_| false, &BTreeSet::new());
+            self.update_loaded_files(self.wal.is_some()).await;
+        }
+    }
+
     async fn update_loaded_files(&self, is_saved_again: bool) {
         let Some((dir, files)) = self.dir.clone().zip(self.loaded_files.clone()) else { return };
         let alert = self.alert.clone();

@@ -131,6 +131,11 @@ impl NodeRunner {
         let left = loop {
             let session = Box::pin(self.new_session(&agreed, &carried, &hooks).run());
             let outcome = self.persistence.run_with(session, &agreed, self.view.subscribe()).await;
+            if self.has_outdated_files() {
+                tracing::warn!("replicas on disk ignored: other nodes saw this node run after they were saved");
+                self.persistence.reject_loaded_files().await;
+                RetainedReplicas::drop_all(&self.retained, &*self.parts.service).await;
+            }
             carried = self.carry_over(&agreed.shape, &carried);
             match outcome {
                 IncarnationOutcome::Left => break Ok(()),
@@ -224,6 +229,11 @@ impl NodeRunner {
         }
         let is_me = |id: &NodeId| id.node == self.parts.node && Some(id.incarnation.id) == carried.incarnation_id;
         next.voided.iter().any(is_me).then_some("this node started on outdated ring metadata")
+    }
+
+    fn has_outdated_files(&self) -> bool {
+        let machine = self.view.borrow().machine.clone();
+        machine.is_some_and(|machine| machine.lock().has_outdated_files())
     }
 
     fn is_leaving(&self) -> bool {

@@ -88,6 +88,7 @@ impl Session {
             Machine::new(self.node_identity.clone(), self.timing.clone(), now).with_backup(self.backup.clone()),
         );
         machine.lock().set_missing_replicas(RetainedReplicas::missing_from_files(&self.retained, &self.shape));
+        machine.lock().set_saved_by(RetainedReplicas::saver(&self.retained));
         self.view.send_replace(IncarnationView { machine: Some(machine.clone()), replicas: None });
         let (inputs, receiver) = mpsc::channel(INPUT_CAPACITY);
         let stop = CancellationToken::new();

@@ -129,7 +129,7 @@ impl LoadedFiles {
         undecided.len() != count_before
     }
 
-    /// Decides the remaining replicas at shutdown. `saved` are those that are on disk again, as they were loaded or
+    /// Decides the remaining replicas at once. `saved` are those that are on disk again, as they were loaded or
     /// with later writes. `lost` are the partitions whose latest data could not be saved anywhere.
     pub(in crate::node) fn conclude(&self, saved: impl Fn(PartitionId) -> bool, lost: &BTreeSet<PartitionId>) {
         let mut verdicts = lock(&self.verdicts);

@@ -72,6 +72,11 @@ impl RetainedReplicas {
         cell.lock().unwrap_or_else(PoisonError::into_inner).ring_nonce == Some(shape.nonce)
     }
 
+    /// The incarnation whose files the cell holds, if this process resumes it.
+    pub(in crate::node) fn saver(cell: &RetainedCell) -> Option<Uuid> {
+        cell.lock().unwrap_or_else(PoisonError::into_inner).incarnation
+    }
+
     /// The partitions without a replica, if the cell holds the files of an incarnation that this process resumes.
     pub(in crate::node) fn missing_from_files(cell: &RetainedCell, shape: &RingShape) -> BTreeSet<PartitionId> {
         let retained = cell.lock().unwrap_or_else(PoisonError::into_inner);

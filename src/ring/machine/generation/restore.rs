@@ -16,7 +16,7 @@ use crate::ring::metadata_backup::{MetadataBackup, claim_order, plan_order};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Incarnation, NodeId, NodeName, Time};
+use crate::types::{Epoch, Incarnation, NodeId, NodeName, Time};
 
 /// Maximum number of restore writes in flight.
 const MAX_IN_FLIGHT: usize = 256;
@@ -123,7 +123,12 @@ fn revision_to_replace(view: &View, restoring: &RestoreState, record: &Record, k
     let (revision, older) = match (record, key) {
         (Record::Own(claim), Key::Own(partition)) => {
             let seen = view.claims.get(partition)?;
-            (seen.revision, claim_order(&seen.record) < claim_order(claim))
+            // Two versions with the same owner do not show which is later, except to a node that saw itself leave the
+            // set. Its files lack the writes since, so it must not be taken for a member.
+            let is_saver = |id: &NodeId| restoring.saved_by.is_some_and(|saver| saver.continues(&id.incarnation));
+            let has_left_set = seen.record.replicas.iter().any(is_saver) && !claim.replicas.iter().any(is_saver);
+            let order = claim_order(&seen.record).cmp(&claim_order(claim));
+            (seen.revision, order.is_lt() || (order.is_eq() && has_left_set))
         }
         (Record::Plan(plan), _) => {
             let seen = view.plan.as_ref()?;
@@ -164,24 +169,35 @@ pub(crate) fn is_second_hand(identity: &Identity, claim: &Claim) -> bool {
     claim.generation < identity.generation && claim.state != ClaimState::Released
 }
 
+/// Whether a restored claim names a later incarnation of this node than the one that saved its files. They are then an
+/// old copy, which the node's last lease would have shown if the store still had it.
+pub(crate) fn has_outlived_files(state: &MachineState) -> bool {
+    let Some(saved_by) = state.restoring.saved_by else { return false };
+    // The start numbers of this generation begin at its first epoch.
+    let later_starts = saved_by.start.saturating_add(1)..Epoch::first_of(state.identity.generation).get();
+    let is_later = |id: &NodeId| id.node == state.identity.node && later_starts.contains(&id.incarnation.start);
+    !later_starts.is_empty() && state.view.named().any(is_later)
+}
+
 /// Whether this node's replica is from files that the other members of the claim's set may have outlived.
 ///
 /// A killed node cannot know whether the others stopped with it, and the store that knew is lost. A node that had run
 /// on would have restored a newer claim. So the files count as current only if another member of the set is back, or
-/// most of the nodes that the files name.
+/// most of the nodes that the files name. A node that is back without its own files confirms nothing.
 pub(crate) fn may_files_be_stale(state: &MachineState, claim: &Claim) -> bool {
     let (in_files, me) = (&state.restoring.backup.members_in_files, &state.identity.node);
     let is_from_files = |id: &NodeId| id.node == *me && in_files.contains(id);
     if claim.generation >= state.identity.generation || !claim.replicas.iter().any(is_from_files) {
         return false;
     }
-    let is_back = |node: &NodeName| state.view.plan_member(node).is_some();
-    let others = || claim.replicas.iter().map(|id| &id.node).filter(|node| *node != me);
+    let is_back = |id: &NodeId| state.view.successor(id).is_some();
+    let others = || claim.replicas.iter().filter(|id| id.node != *me);
     if others().next().is_none() || others().any(is_back) {
         return false;
     }
     let nodes: BTreeSet<&NodeName> = in_files.iter().map(|id| &id.node).collect();
-    2 * nodes.iter().filter(|node| is_back(node)).count() <= nodes.len()
+    let returned: BTreeSet<&NodeName> = in_files.iter().filter(|id| is_back(id)).map(|id| &id.node).collect();
+    2 * returned.len() <= nodes.len()
 }
 
 pub(crate) fn add_wakes(state: &MachineState, wakes: &mut Wakes) {

@@ -21,6 +21,9 @@ pub(super) fn step(state: &mut MachineState, now: Time, input: Input) -> Vec<Act
             coordinator::mark_membership_dirty(&mut state.coordination);
         }
         handle_input(state, input);
+        if restore::has_outlived_files(state) {
+            shutdown::restart_without_replicas(state);
+        }
         advance(state);
         while pacing::resume(state) {
             advance(state);

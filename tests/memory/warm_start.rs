@@ -21,6 +21,7 @@ use nats_ring::{Bytes, NodeName};
 const SECOND: Duration = Duration::from_secs(1);
 const KEYS: usize = 40;
 const THREE: [&str; 3] = ["a", "b", "c"];
+const ORDERS: [&str; 6] = ["abc", "acb", "bac", "bca", "cab", "cba"];
 
 /// How nodes are stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,6 +115,36 @@ impl Site {
     /// The path and content of each file of node `a`.
     fn read_files(&self) -> Vec<(PathBuf, Vec<u8>)> {
         self.files(".a.").into_iter().map(|file| (file.clone(), std::fs::read(file).unwrap())).collect()
+    }
+
+    /// Replaces everything that node `a` has saved.
+    fn replace_files(&self, files: Vec<(PathBuf, Vec<u8>)>) {
+        for path in self.files(".a.") {
+            std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path)).unwrap();
+        }
+        files.into_iter().for_each(|(path, bytes)| std::fs::write(path, bytes).unwrap());
+    }
+
+    /// Restarts node `a`, and returns the files that it had in between.
+    async fn restart_with_backup(&self) -> Vec<(PathBuf, Vec<u8>)> {
+        self.end(&["a"]).await;
+        let backup = self.read_files();
+        self.start(&["a"]).await;
+        self.ring.settled().await;
+        backup
+    }
+
+    /// Starts the nodes whose names are the letters of `order`.
+    async fn start_in_order(&self, order: &str, gap: Duration) {
+        for index in 0..order.len() {
+            self.start(&[&order[index..=index]]).await;
+            self.ring.advance(gap).await;
+        }
+    }
+
+    fn served_according_to(&self, name: &str) -> usize {
+        let status = self.ring.node(name).status();
+        status.partitions.iter().filter(|partition| status.is_served(partition)).count()
     }
 
     /// Returns the files whose name contains `part`.
@@ -237,6 +268,87 @@ async fn after_metadata_loss_the_node_that_stopped_last_recovers_alone() {
         site.ring.recreate_store();
         site.start(&["b"]).await;
         site.assert_holds_all().await;
+    }
+}
+
+/// Drains `c`, `b` and `a`, with writes in between. The metadata is then lost, and the files of `a` are either lost too
+/// or replaced by an old copy.
+async fn without_the_last_files(on_loss: OnLoss, has_old_copy: bool) -> Site {
+    let mut site = Site::new(1, Ending::Drained, &THREE).await;
+    site.configure(Revision::NONE, |config| config.on_loss = on_loss).await;
+    let backup = if has_old_copy { site.restart_with_backup().await } else { Vec::new() };
+    for name in ["c", "b"] {
+        site.end(&[name]).await;
+        site.change().await;
+    }
+    site.end(&["a"]).await;
+    site.replace_files(backup);
+    site.ring.recreate_store();
+    site
+}
+
+async fn assert_nothing_is_restored_without_the_last_files(has_old_copy: bool) {
+    for (order, gap) in ORDERS.into_iter().flat_map(|order| [(order, 0), (order, 5)]) {
+        println!("{order}, {gap} s apart");
+        let site = without_the_last_files(OnLoss::Accept, has_old_copy).await;
+        site.start_in_order(order, SECOND * gap).await;
+        site.ring.settled().await;
+        site.ring.advance(SECOND).await;
+        let moved_aside = THREE.map(|name| site.files(&format!(".{name}.unused-")).len());
+        site.assert_holds_nothing().await;
+        assert_eq!(moved_aside, [usize::from(has_old_copy), 1, 1]);
+    }
+    let site = without_the_last_files(OnLoss::Wait, has_old_copy).await;
+    site.start_in_order("cba", SECOND * 5).await;
+    site.ring.advance(SECOND * 100).await;
+    assert_eq!(THREE.map(|name| site.served_according_to(name)), [0; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_metadata_loss_an_old_copy_of_the_last_nodes_files_restores_nothing() {
+    assert_nothing_is_restored_without_the_last_files(true).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_metadata_loss_the_nodes_that_drained_earlier_do_not_stand_in_for_the_last() {
+    assert_nothing_is_restored_without_the_last_files(false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_metadata_loss_an_old_copy_gives_way_to_the_files_of_other_members() {
+    for order in ORDERS {
+        println!("{order}");
+        let mut site = Site::new(1, Ending::Killed, &THREE).await;
+        let backup = site.restart_with_backup().await;
+        site.change().await;
+        site.end(&THREE).await;
+        site.replace_files(backup);
+        site.ring.recreate_store();
+        site.start_in_order(order, SECOND * 5).await;
+        site.assert_holds_all().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_metadata_loss_a_node_without_files_does_not_vouch_for_those_of_another() {
+    let mut site = Site::new(1, Ending::Killed, &["a", "b"]).await;
+    site.end(&["b"]).await;
+    site.change().await;
+    site.end(&["a"]).await;
+    site.replace_files(Vec::new());
+    site.ring.recreate_store();
+    site.start(&["b", "a"]).await;
+    site.assert_holds_nothing().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_claims_of_absent_nodes_do_not_count_as_served() {
+    let site = drained_under_writes().await;
+    site.ring.recreate_store();
+    site.start(&["a"]).await;
+    for _ in 0..20 {
+        site.ring.advance(SECOND).await;
+        assert_eq!(site.served_according_to("a"), 0);
     }
 }
 
@@ -437,12 +549,9 @@ async fn a_late_node_moves_its_files_aside_if_a_former_peer_has_started_empty() 
 
 #[tokio::test(start_paused = true)]
 async fn a_restart_in_time_moves_no_files_aside_in_any_order() {
-    for order in ["abc", "acb", "bac", "bca", "cab", "cba"] {
+    for order in ORDERS {
         let site = drained_under_writes().await;
-        for index in 0..3 {
-            site.start(&[&order[index..=index]]).await;
-            site.ring.advance(SECOND * 10).await;
-        }
+        site.start_in_order(order, SECOND * 10).await;
         site.assert_holds_all().await;
         site.end(&THREE).await;
         assert_eq!([site.files(".unused-"), site.files(".loaded")].concat(), [] as [PathBuf; 0], "{order}");

@@ -233,6 +233,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     (3_200_012_936, "the same"),
     // `hook_faults::a_node_that_is_replaced_during_restore_does_not_call_on_own`
     (3_200_014_089, "a node that was frozen in `restore` and replaced went on to call `on_own`"),
+    (3_200_001_478, "such a node called `on_release` without `on_own`"),
     // A bug in the simulation.
     (3_200_007_276, "the last plan was judged while its author still took the new members for frozen"),
 ];

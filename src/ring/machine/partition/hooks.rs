@@ -47,11 +47,12 @@ fn call_on_own(state: &mut MachineState, origin: Origin, grants: Vec<(PartitionI
 /// Handles the result of a hook call, for each partition that it covered.
 pub(crate) fn hook_done(state: &mut MachineState, op: OpId, result: Result<(), String>) {
     let partitions = state.slots.hook_done(op);
+    let has_restore_failed = result.as_ref().is_err_and(|reason| reason.starts_with(RESTORE_FAILED));
     if let Err(reason) = &result
         && let Some((hook, _)) = partitions.first().and_then(|partition| state.slot(*partition).hook())
     {
         // Handoff state is restored as part of the `on_own` action.
-        let hook = if reason.starts_with(RESTORE_FAILED) { "restore" } else { hook };
+        let hook = if has_restore_failed { "restore" } else { hook };
         state.emit(Event::HookFailed { hook, partitions: partitions.clone(), reason: reason.clone() });
     }
     if result.is_err() && partitions.len() > 1 && state.may_act() && retry_one_by_one(state, &partitions) {
@@ -64,6 +65,10 @@ pub(crate) fn hook_done(state: &mut MachineState, op: OpId, result: Result<(), S
                 Ok(()) => start::finish(state, partition, epoch, revision, origin),
                 Err(_) => release::after_failed_start(state, partition, epoch, revision, origin),
             },
+            // `on_own` was not called, so `on_release` must not be.
+            PartitionPhase::LostWhileStarting { .. } if has_restore_failed => {
+                release::become_non_owner(state, partition);
+            }
             PartitionPhase::LostWhileStarting { epoch, .. } => lost.push((partition, epoch)),
             PartitionPhase::Moving(_) => handoff::release_hook_done(state, partition),
             PartitionPhase::Losing { .. } => release::become_non_owner(state, partition),

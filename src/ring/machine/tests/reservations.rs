@@ -208,9 +208,10 @@ fn a_second_departure_is_replaced_if_only_one_replica_would_remain() {
     left_to_return(&mut harness);
     harness.see(member_record("n4", 1, MemberState::Draining, DELAY_MS));
     let after = planned(&mut harness);
-    let missing: Vec<usize> = after.rows.iter().map(|row| 3 - row.len()).collect();
-    // Two members remain. Each partition has a replica on both, so a reservation would withhold nothing.
-    assert_eq!(missing, [1; PARTITIONS as usize], "{after:?}");
+    // Two uncordoned members remain. Each partition has a replica on both, and its third on the cordoned node.
+    let remaining = ["n1", "n2", "n5"].map(name);
+    let has_all = |row: &Vec<_>| row.len() == 3 && remaining.iter().all(|node| row.contains(node));
+    assert!(after.rows.iter().all(|row| has_all(row) && row[0] != name("n1")), "{after:?}");
     assert!(after.kept.is_empty(), "{after:?}");
 }
 

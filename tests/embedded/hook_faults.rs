@@ -240,8 +240,8 @@ async fn a_node_that_is_replaced_during_restore_does_not_call_on_own() {
     ring.cut("second");
     ring.advance(Duration::from_secs(20)).await;
     assert_eq!((new.calls(Hook::Restore), new.calls(Hook::OnOwn)), (1, 0));
+    assert_eq!(first.owned_partitions().len(), 2);
     ring.heal("second");
     ring.advance(Duration::from_secs(5)).await;
     assert_eq!(new.calls(Hook::OnRelease), 0);
-    assert_eq!(first.owned_partitions().len(), 2);
 }

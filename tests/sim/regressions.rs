@@ -236,4 +236,5 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     (3_200_001_478, "such a node called `on_release` without `on_own`"),
     // A bug in the simulation.
     (3_200_007_276, "the last plan was judged while its author still took the new members for frozen"),
+    (661, "the slow `restore` of the simulation's service did not add its delay to the entries' age"),
 ];

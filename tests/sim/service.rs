@@ -246,11 +246,12 @@ impl Service for Recorded {
 
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
         let mut running = self.began(Hook::Restore, std::slice::from_ref(grant));
+        let called_at = self.clock.now();
         // The other partitions reach `on_own`.
         if grant.partition.get().is_multiple_of(2) {
             self.mood.suffer().await?;
         }
-        let restored = self.cache.restore(grant, chunks, waited).await;
+        let restored = self.cache.restore(grant, chunks, waited + self.clock.now().since(called_at)).await;
         running.ok = restored.is_ok();
         restored
     }

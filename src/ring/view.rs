@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::coord::{Claim, Key, Lease, LeaseState, Member, PlanRecord, Record, Revision, RingConfig, Update};
 use crate::types::guard::{self, Guard};
-use crate::types::{Incarnation, NodeId, NodeName, PartitionId};
+use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId};
 
 /// A record and the revision it was seen at.
 #[derive(Debug, Clone, PartialEq, Hash)]
@@ -38,6 +38,9 @@ pub(crate) struct View {
     pub(crate) leases: BTreeMap<NodeName, Revisioned<Lease>>,
     /// By partition.
     pub(crate) claims: BTreeMap<PartitionId, Revisioned<Claim>>,
+    /// The generation and epoch of each claim that a write of an earlier generation has replaced. Such a write was sent
+    /// before a rollback, and found the revision that it expected again.
+    pub(crate) overwritten: BTreeMap<PartitionId, (Generation, Epoch)>,
     /// Incremented whenever a claim changes.
     pub(crate) claims_version: u64,
     /// The incarnations that claims refer to.
@@ -95,7 +98,11 @@ impl View {
                     return false;
                 }
                 self.update_claim_refs(&record, |count| *count += 1);
+                let generation = record.generation;
                 if let Some(replaced) = self.claims.insert(partition, Revisioned { revision, record }) {
+                    if generation < replaced.record.generation {
+                        self.overwritten.insert(partition, (replaced.record.generation, replaced.record.epoch));
+                    }
                     self.update_claim_refs(&replaced.record, |count| *count -= 1);
                     for id in replaced.record.replicas.iter().chain(replaced.record.holder()) {
                         if self.claim_refs.get(id) == Some(&ClaimRefCounts::default()) {

@@ -234,6 +234,8 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     // `hook_faults::a_node_that_is_replaced_during_restore_does_not_call_on_own`
     (3_200_014_089, "a node that was frozen in `restore` and replaced went on to call `on_own`"),
     (3_200_001_478, "such a node called `on_release` without `on_own`"),
+    // No dedicated test: it takes a write that arrives seconds late and meets its expected revision again.
+    (3_200_015_955, "a claim from before a reset overwrote a current one, and the next owners repeated an epoch"),
     // A bug in the simulation.
     (3_200_007_276, "the last plan was judged while its author still took the new members for frozen"),
     (661, "the slow `restore` of the simulation's service did not add its delay to the entries' age"),

@@ -37,7 +37,9 @@ pub(super) fn consider_claiming(state: &mut MachineState, partition: PartitionId
     let (expected, epoch, origin) = match seen {
         None => (Revision::NONE, first, Origin::Initial),
         Some(seen) => {
-            let next = seen.record.epoch.next().max(first);
+            // An epoch must not repeat, even if its claim was overwritten.
+            let used = state.view.overwritten.get(&partition).filter(|(of, _)| *of == state.identity.generation);
+            let next = seen.record.epoch.next().max(used.map_or(first, |(_, epoch)| epoch.next()));
             match seen.record.holder() {
                 None => (seen.revision, next, Origin::Initial),
                 // An earlier write by this node landed late. Reclaim the partition at a new epoch.

@@ -40,20 +40,20 @@ pub(in crate::cli) struct ConfigArgs {
 
 /// Where a value comes from.
 #[derive(Clone)]
-struct Source {
+struct SettingSource {
     /// `flag`, `variable`, `file`, `context`, `container` or `default`.
     kind: &'static str,
     /// The name of the flag, variable, file or context.
     origin: Option<String>,
 }
 
-const DEFAULT: Source = Source { kind: "default", origin: None };
+const DEFAULT: SettingSource = SettingSource { kind: "default", origin: None };
 
 struct SettingRow {
     name: String,
     /// Without secrets. `None` if the setting is unset and has no fixed default.
     value: Option<String>,
-    source: Source,
+    source: SettingSource,
 }
 
 /// Prints the settings. `matches` are those from which `args` was parsed.
@@ -83,7 +83,7 @@ fn checked_rows(
     merged.settings = with_context(merged.settings)?;
 
     let path = matches.get_one::<PathBuf>("config").map(|path| path.display().to_string());
-    let from_file = Source { kind: "file", origin: path.clone() };
+    let from_file = SettingSource { kind: "file", origin: path.clone() };
     let command = ServeArgs::augment_args(Command::new("config"));
     let row = |(name, flag): (&str, &Arg)| {
         let given = if name == "config" { path.as_deref() } else { merged.get(name) };
@@ -92,7 +92,7 @@ fn checked_rows(
             (Some(value), Some(source)) => (Some(masked(name, value)), source),
             (Some(value), None) if file.get(name).is_some() => (Some(masked(name, value)), from_file.clone()),
             (Some(value), None) => {
-                (Some(masked(name, value)), Source { kind: "context", origin: merged.settings.context.clone() })
+                (Some(masked(name, value)), SettingSource { kind: "context", origin: merged.settings.context.clone() })
             }
         };
         SettingRow { name: name.to_owned(), value, source }
@@ -136,7 +136,7 @@ fn check_files(config: &Config, extended: &ExtendedConfig) -> Result<Vec<String>
 }
 
 /// The flag or else the variable that gives the setting, under any of its names.
-fn given_source(name: &str, command: &Command, matches: &ArgMatches) -> Option<Source> {
+fn given_source(name: &str, command: &Command, matches: &ArgMatches) -> Option<SettingSource> {
     let old_name = RENAMED.iter().find(|(new, _)| *new == name).map(|(_, old)| *old);
     let file_name = SECRETS.contains(&name).then(|| format!("{name}-file"));
     let find = |source| {
@@ -145,18 +145,18 @@ fn given_source(name: &str, command: &Command, matches: &ArgMatches) -> Option<S
         flags.find(|flag| matches.value_source(flag.get_id().as_str()) == Some(source))
     };
     if let Some(flag) = find(ValueSource::CommandLine) {
-        return Some(Source { kind: "flag", origin: flag.get_long().map(|name| format!("--{name}")) });
+        return Some(SettingSource { kind: "flag", origin: flag.get_long().map(|name| format!("--{name}")) });
     }
     let variable = find(ValueSource::EnvVariable)?.get_env()?;
-    Some(Source { kind: "variable", origin: Some(variable.display().to_string()) })
+    Some(SettingSource { kind: "variable", origin: Some(variable.display().to_string()) })
 }
 
 /// The default in the flag's help, unless that is a description such as `off` or `plain HTTP`.
-fn default(name: &str, flag: &Arg, settings: &NodeSettings) -> (Option<String>, Source) {
+fn default(name: &str, flag: &Arg, settings: &NodeSettings) -> (Option<String>, SettingSource) {
     if name == "memory"
         && let Some(memory) = settings.container_memory()
     {
-        return (Some(memory), Source { kind: "container", origin: None });
+        return (Some(memory), SettingSource { kind: "container", origin: None });
     }
     let help = flag.get_help().map(ToString::to_string).unwrap_or_default();
     let value = help.split_once("[default: ").and_then(|(_, rest)| rest.split([']', ',']).next());

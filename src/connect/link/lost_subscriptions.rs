@@ -28,7 +28,7 @@ pub(in crate::connect) enum Resubscribe {
     Subject(String),
 }
 
-struct Loss {
+struct LostSubscription {
     reason: String,
     since: Instant,
     /// Whether `deadline` ends the wait for a rejection. Otherwise it is the time of the next retry.
@@ -37,11 +37,11 @@ struct Loss {
 }
 
 #[derive(Default)]
-pub(in crate::connect) struct LostSubscriptions(BTreeMap<Resubscribe, Loss>);
+pub(in crate::connect) struct LostSubscriptions(BTreeMap<Resubscribe, LostSubscription>);
 
 impl LostSubscriptions {
     pub(super) fn add(&mut self, now: Instant, lost: Resubscribe, reason: String) {
-        let first = Loss { reason: String::new(), since: now, is_retried: true, deadline: now };
+        let first = LostSubscription { reason: String::new(), since: now, is_retried: true, deadline: now };
         let loss = self.0.entry(lost).or_insert(first);
         loss.reason = reason;
         if std::mem::take(&mut loss.is_retried) {

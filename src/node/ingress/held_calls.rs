@@ -13,7 +13,7 @@ use super::state::{has_response_room, wait_for_response_room};
 use crate::rpc::Message;
 use crate::types::{AdmissionBudget, BudgetPermit};
 
-/// What the reader must do next.
+/// The next message for the reader of the node's subject to handle.
 #[derive(Debug)]
 pub(super) enum NextMessage {
     /// Handle a message that has just arrived.

@@ -45,7 +45,7 @@ pub(in crate::node) struct Loaded {
 }
 
 /// The usable content of the directory.
-struct Recovery {
+struct RecoveredFiles {
     state: RecoveredState,
     /// Whether `state` is from checkpoints and logs, and not from the snapshots of a drain.
     is_from_log: bool,
@@ -72,7 +72,7 @@ pub(in crate::node) fn load(
     let recovery = recover(dir, &reader, &files, stamp, &options.previous)?;
     let archived = archive(dir, parts, &files, &recovery, &options)?;
 
-    let Recovery { state, is_from_log, .. } = recovery;
+    let RecoveredFiles { state, is_from_log, .. } = recovery;
     let wal = if options.wal_enabled {
         let start = match is_from_log {
             true => continue_logs(dir, &files, &state, stamp)?,
@@ -105,14 +105,14 @@ fn recover(
     files: &[DataFile],
     stamp: Stamp,
     previous: &PreviousIncarnation,
-) -> io::Result<Recovery> {
+) -> io::Result<RecoveredFiles> {
     const OUTDATED: &str = "the files lack later writes, or belong to another ring";
     let has = |kind| files.iter().any(|file| file.kind == kind);
     let replayed = replay(reader, files, stamp, None)?.map(|state| state.check_freshness(previous, &dir.folder));
     let (rejected, lost_log) = match replayed {
         Some(state) if state.freshness != Freshness::Outdated => {
             let rejection = has(FileKind::Snapshot).then_some("the write-ahead log takes precedence over snapshots");
-            return Ok(Recovery { state, is_from_log: true, rejection });
+            return Ok(RecoveredFiles { state, is_from_log: true, rejection });
         }
         // A release without write-ahead logs may have run since, and saved snapshots.
         Some(outdated) => (outdated.rejected, outdated.has_logged_writes || has(FileKind::Checkpoint)),
@@ -122,7 +122,7 @@ fn recover(
     let mut state = reader.read_all(files)?.check_freshness(previous, &dir.folder);
     state.rejected.extend(rejected);
     let rejection = (lost_log || state.freshness == Freshness::Outdated).then_some(OUTDATED);
-    Ok(Recovery { state, is_from_log: false, rejection })
+    Ok(RecoveredFiles { state, is_from_log: false, rejection })
 }
 
 /// Preserves the files if they hold any entries, and moves them aside at once if some could not be used.
@@ -130,7 +130,7 @@ fn archive(
     dir: &DataDir,
     parts: &NodeParts,
     files: &[DataFile],
-    Recovery { state, rejection, .. }: &Recovery,
+    RecoveredFiles { state, rejection, .. }: &RecoveredFiles,
     options: &DataDirOptions,
 ) -> io::Result<Option<LoadedFiles>> {
     let versions: BTreeMap<PartitionId, Version> =

@@ -89,7 +89,7 @@ pub(crate) struct CrashHistory {
     pub(crate) announced_at: Time,
     /// When this node first saw the incarnation in the plan.
     pub(crate) planned_at: Option<Time>,
-    /// The incarnation has been a member for so long that its failure would not count.
+    /// Whether the incarnation has been a member long enough that a failure is no longer early.
     pub(crate) is_stable: bool,
     /// The number of early failures in a row before this incarnation.
     pub(crate) failures: u32,

@@ -14,7 +14,8 @@ use futures::StreamExt;
 use tokio::sync::mpsc;
 
 use crate::coord::{
-    Entry, Key, Lease, LeaseState, Position, Record, Revision, Store, Update, WatchItem, WatchScope, read_entry,
+    Entry, Key, Lease, LeaseState, Position, Record, Revision, Store, StoreError, Update, WatchItem, WatchScope,
+    read_entry,
 };
 use crate::ring::Input;
 
@@ -37,7 +38,9 @@ pub(in crate::node) async fn look_up(
     position: &Position,
     inputs: &mpsc::Sender<Input>,
 ) {
-    let Ok(Ok(found)) = tokio::time::timeout(timeout, store.get_latest(&key.text())).await else { return };
+    let Ok(Ok(found)) = tokio::time::timeout(timeout, read_after_conflict(store, &key.text(), expected)).await else {
+        return;
+    };
     let input = match found {
         Some(entry @ Entry { value: Some(_), .. }) => {
             position.saw(entry.revision);
@@ -59,6 +62,18 @@ pub(in crate::node) async fn look_up(
         // The channel closes only after the incarnation has ended.
         let _ = inputs.send(input).await;
     }
+}
+
+/// Reads the record that caused the conflict.
+///
+/// While JetStream elects a metadata leader, the bucket's leader accepts writes but does not respond to reads. Any
+/// replica still does. It may lag, so its record is used only if it is newer than `expected`.
+async fn read_after_conflict(store: &dyn Store, key: &str, expected: Revision) -> Result<Option<Entry>, StoreError> {
+    let error = match store.get_latest(key).await {
+        Ok(found) => return Ok(found),
+        Err(error) => error,
+    };
+    store.get(key).await?.filter(|entry| entry.value.is_some() && entry.revision > expected).map(Some).ok_or(error)
 }
 
 /// Whether the record stays below the expected revision, which indicates a rollback.
@@ -97,30 +112,78 @@ async fn check_missing_lease(store: &dyn Store, key: &Key, renewal: &Record, pos
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use bytes::Bytes;
     use uuid::Uuid;
 
     use super::*;
     use crate::coord::mem::MemStore;
+    use crate::coord::{CasError, StoreIdentity, WatchStream};
     use crate::types::{Incarnation, NodeName};
 
-    #[tokio::test(start_paused = true)]
-    async fn older_lease_signals_a_rollback_and_newer_lease_is_forwarded() {
-        let (store, key) = (MemStore::new(1), Key::Lease(NodeName::new("n").unwrap()));
-        let lease = |heartbeat| {
-            let incarnation = Incarnation { start: 1, id: Uuid::nil() };
-            Record::Lease(Lease {
-                incarnation,
-                beat: heartbeat,
-                state: LeaseState::Live,
-                lease_ms: 3000,
-                resumed: None,
-            })
-        };
+    fn lease(heartbeat: u64) -> Record {
+        let incarnation = Incarnation { start: 1, id: Uuid::nil() };
+        Record::Lease(Lease { incarnation, beat: heartbeat, state: LeaseState::Live, lease_ms: 3000, resumed: None })
+    }
+
+    async fn renew_five_times(store: &MemStore, key: &Key) -> Revision {
         let mut revision = Revision::NONE;
         for heartbeat in 0..5 {
             revision =
                 store.cas(&key.text(), revision, lease(heartbeat).encode(), Duration::from_secs(1)).await.unwrap();
         }
+        revision
+    }
+
+    /// A store in which only reads from the leader fail.
+    struct WithoutMetadataLeader(MemStore);
+
+    #[async_trait::async_trait]
+    impl Store for WithoutMetadataLeader {
+        async fn cas(&self, key: &str, at: Revision, value: Bytes, timeout: Duration) -> Result<Revision, CasError> {
+            self.0.cas(key, at, value, timeout).await
+        }
+
+        async fn get(&self, key: &str) -> Result<Option<Entry>, StoreError> {
+            self.0.get(key).await
+        }
+
+        async fn get_latest(&self, _: &str) -> Result<Option<Entry>, StoreError> {
+            Err(StoreError("JetStream system temporarily unavailable".to_owned()))
+        }
+
+        async fn watch_from(&self, scope: WatchScope, position: Position) -> Result<WatchStream, StoreError> {
+            self.0.watch_from(scope, position).await
+        }
+
+        async fn identity(&self) -> Result<StoreIdentity, StoreError> {
+            self.0.identity().await
+        }
+
+        async fn ensure(&self) -> Result<(), StoreError> {
+            self.0.ensure().await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_a_metadata_leader_only_a_newer_lease_is_taken_from_a_replica() {
+        let (store, key) = (WithoutMetadataLeader(MemStore::new(1)), Key::Lease(NodeName::new("n").unwrap()));
+        let revision = renew_five_times(&store.0, &key).await;
+        let (inputs, mut received) = mpsc::channel(4);
+        let mut input_for = async |key, expected| {
+            look_up(&store, key, &lease(9), expected, Duration::from_secs(1), &Position::default(), &inputs).await;
+            received.try_recv().ok()
+        };
+        let newer = input_for(&key, Revision(revision.0 - 1)).await;
+        assert!(matches!(newer, Some(Input::LeaseChange(update)) if update.revision == revision));
+        assert!(input_for(&key, Revision(revision.0 + 1)).await.is_none(), "a lagging replica is no rollback");
+        let unwritten = Key::Lease(NodeName::new("m").unwrap());
+        assert!(input_for(&unwritten, revision).await.is_none(), "nor is it an eviction");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn older_lease_signals_a_rollback_and_newer_lease_is_forwarded() {
+        let (store, key) = (MemStore::new(1), Key::Lease(NodeName::new("n").unwrap()));
+        let revision = renew_five_times(&store, &key).await;
         let (inputs, mut received) = mpsc::channel(4);
         let timeout = Duration::from_secs(1);
         let mut input_for = async |expected| {

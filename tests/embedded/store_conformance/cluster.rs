@@ -87,3 +87,26 @@ async fn an_isolated_server_is_not_mistaken_for_a_rollback() {
         futures::future::join_all(stores.iter().map(|store| go_on(store, at))).await;
     }
 }
+
+/// A node relies on this to renew its lease after an acknowledgement was lost.
+#[tokio::test]
+async fn without_a_metadata_leader_writes_and_replica_reads_work_but_leader_reads_fail() {
+    let mut cluster = NatsCluster::start();
+    NatsStore::open(&cluster.connect().await, &ring(), Some(1)).await.unwrap();
+    let jetstream = async_nats::jetstream::new(async_nats::connect(cluster.server(0).url()).await.unwrap());
+    let stream = jetstream.get_stream(format!("KV_{}", bucket_name(&ring()))).await.unwrap();
+    let leader = stream.cached_info().cluster.as_ref().and_then(|cluster| cluster.leader.as_deref()).unwrap();
+    let leader: usize = leader.strip_prefix("server-").unwrap().parse().unwrap();
+    let store = NatsStore::open(&cluster.server(leader).connect().await, &ring(), Some(1)).await.unwrap();
+    let first = create(&store, "own.1").await;
+
+    (0..3).filter(|n| *n != leader).for_each(|n| cluster.server(n).kill9());
+    let leader_reads_fail = async {
+        while store.get_latest("own.1").await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), leader_reads_fail).await.expect("the leader kept responding");
+    let second = put_in_the_end(&store, "own.1", first).await;
+    assert_eq!(store.get("own.1").await.unwrap().map(|entry| entry.revision), Some(second));
+}

@@ -136,6 +136,28 @@ async fn full_sync_resumes_after_a_two_second_link_cut() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn full_sync_to_a_dead_node_does_not_delay_the_next_one() {
+    let limits = FullSyncLimits { parallel: 1, bytes_per_second: MEGABYTE };
+    let ring = TestRing::builder().partitions(1).lease(Duration::from_secs(20)).full_sync_limits(limits).build();
+    let owner = add(&ring, "node-1", 64 * MEGABYTE).await;
+    ring.settled().await;
+    fill(&ring).await;
+    add(&ring, "node-2", 64 * MEGABYTE).await;
+    copied(&ring, &owner, 2 * MEGABYTE).await;
+
+    let mut events = owner.events();
+    ring.pause("node-2");
+    ring.advance(Duration::from_secs(2)).await;
+    ring.crash_supervised("node-2").await;
+    add(&ring, "node-3", 64 * MEGABYTE).await;
+    // The unanswered chunks time out after half a lease.
+    ring.advance(Duration::from_secs(5)).await;
+    let events = about_copies(&mut events);
+    let is_next_sync = |event: &Event| matches!(event, Event::CopyStarted { to, .. } if to.as_str() == "node-3");
+    assert!(events.iter().any(is_next_sync), "{events:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn full_sync_stalled_for_half_a_minute_is_aborted_and_restarted() {
     let copying = FullSyncLimits { parallel: 1, bytes_per_second: MEGABYTE };
     let ring = TestRing::builder().partitions(1).lease(Duration::from_secs(60)).full_sync_limits(copying).build();

@@ -216,8 +216,13 @@ pub(super) async fn full_sync(
         last_ack: Mutex::new(now),
         progress_throttle: Throttle::new(PROGRESS_INTERVAL),
     };
-    // A panic in the service's snapshot is an ordinary failure, and the full sync is retried.
-    let result = catch_panic(sender.run()).await.unwrap_or_else(|panic| Err(snapshot_failure(panic.into())));
+    let result = tokio::select! {
+        biased;
+        // A panic in the service's snapshot is an ordinary failure, and the full sync is retried.
+        result = catch_panic(sender.run()) => result.unwrap_or_else(|panic| Err(snapshot_failure(panic.into()))),
+        // A request to a dead learner would hold the permit until it times out, and delay the syncs that replace it.
+        () = leader.full_sync_cancelled(to, stream) => Err(ReplicationFailure::Timeout),
+    };
     sender.emit_result(&result);
     if result.is_ok() {
         permit.succeeded();

@@ -98,6 +98,8 @@ pub(in crate::node) struct LeaderHandle {
     state: Mutex<LeaderState>,
     /// Wakes the replication task.
     pub(super) wakeup: Notify,
+    /// Notified at each change of the replica set.
+    members_changed: Notify,
     /// The committed version. Waiters must also watch `ended`.
     committed: Watermark<Version>,
     /// The latest confirmation by all members.
@@ -142,6 +144,7 @@ impl LeaderHandle {
                 writes: 0,
             }),
             wakeup: Notify::new(),
+            members_changed: Notify::new(),
             committed: Watermark::new(Version::default()),
             confirmed: Watermark::new(Confirmed::default()),
             ended: CancellationToken::new(),
@@ -220,6 +223,7 @@ impl LeaderHandle {
         }
         self.publish(state);
         drop(guard);
+        self.members_changed.notify_waiters();
         self.wakeup.notify_one();
     }
 
@@ -266,6 +270,17 @@ impl LeaderHandle {
 
     pub(super) fn full_sync_tail(&self, to: &NodeId, stream: u64) -> Option<Version> {
         self.state().leader.as_ref()?.full_sync_tail(to, stream)
+    }
+
+    /// Completes when a change of the replica set has cancelled this full sync.
+    pub(super) async fn full_sync_cancelled(&self, to: &NodeId, stream: u64) {
+        loop {
+            let changed = self.members_changed.notified();
+            if self.full_sync_tail(to, stream).is_none() && self.outpaced(to, stream).is_none() {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// If writes during this full sync exceeded the log's retention limit, returns that limit in bytes. See

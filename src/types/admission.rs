@@ -144,6 +144,15 @@ impl AdmissionBudget {
         self.shares[share as usize].used_bytes.load(Ordering::SeqCst)
     }
 
+    /// The memory for values on their way from their owners, which no share counts because their size is unknown: half
+    /// of the unused budget, and at least the guarantee of the responses that they will become.
+    #[cfg(feature = "http")]
+    pub(crate) fn in_flight_limit_bytes(&self) -> usize {
+        let used: usize = Share::ALL.into_iter().map(|share| self.used_bytes(share)).sum();
+        let limit = self.limit_bytes();
+        (limit.saturating_sub(used) / 2).max(Share::Responses.guaranteed_parts() * (limit / PARTS))
+    }
+
     /// Whether `bytes` more fit in the share's guaranteed part or in the pool. An empty share admits any amount, so
     /// that a request that is larger than the budget is served alone instead of never.
     pub(crate) fn has_room(&self, share: Share, bytes: usize) -> bool {
@@ -352,6 +361,17 @@ mod tests {
             let permits = fill(&budget, share, MIB);
             assert_eq!((permits.len(), fill(&budget, Share::Calls, MIB).len()), (held, calls), "{share:?}");
         }
+    }
+
+    #[cfg(feature = "http")]
+    #[test]
+    fn values_in_flight_get_less_memory_as_the_budget_fills() {
+        let budget = AdmissionBudget::new(32 * MIB);
+        let limits = [0, 20, 40].map(|used_mib| {
+            let _used = budget.charge(Share::BatchResponses, used_mib * MIB);
+            budget.in_flight_limit_bytes() / MIB
+        });
+        assert_eq!(limits, [16, 6, 2]);
     }
 
     #[test]

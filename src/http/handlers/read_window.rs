@@ -8,11 +8,12 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::types::lazy_timeout;
 
-const MIN_SLOTS: usize = 12;
+const INITIAL_SLOTS: usize = 12;
+const MIN_SLOTS: usize = 2;
 const MAX_SLOTS: usize = 4096;
 /// How long a fetch may occupy a slot, so that an unreachable owner or a slow database does not hold up other keys.
 const SLOT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -21,17 +22,24 @@ const SLOT_TIMEOUT: Duration = Duration::from_millis(100);
 pub(super) struct ReadWindow {
     free_slots: Semaphore,
     slots: AtomicUsize,
+    /// The size that the latest value called for.
+    target_slots: AtomicUsize,
 }
 
 impl ReadWindow {
     pub(super) fn new() -> Self {
-        Self { free_slots: Semaphore::new(MIN_SLOTS), slots: AtomicUsize::new(MIN_SLOTS) }
+        Self {
+            free_slots: Semaphore::new(INITIAL_SLOTS),
+            slots: AtomicUsize::new(INITIAL_SLOTS),
+            target_slots: AtomicUsize::new(INITIAL_SLOTS),
+        }
     }
 
-    /// Runs `fetch` once a slot is free, in order of arrival. `memory_bytes` is the memory for all values in flight.
+    /// Runs `fetch` once a slot is free, in order of arrival. `memory_bytes` returns the memory that all values in
+    /// flight may use now.
     pub(super) async fn run<T>(
         &self,
-        memory_bytes: usize,
+        memory_bytes: impl FnOnce() -> usize,
         mut fetch: Pin<&mut impl Future<Output = T>>,
         bytes_of: impl FnOnce(&T) -> usize,
     ) -> T {
@@ -39,19 +47,28 @@ impl ReadWindow {
         let fetched = match lazy_timeout(SLOT_TIMEOUT, fetch.as_mut()).await {
             Some(fetched) => fetched,
             None => {
-                slot = None;
+                self.release(slot.take());
                 fetch.await
             }
         };
-        let target = (memory_bytes / bytes_of(&fetched).max(1)).clamp(MIN_SLOTS, MAX_SLOTS);
+        let target = (memory_bytes() / bytes_of(&fetched).max(1)).clamp(MIN_SLOTS, MAX_SLOTS);
+        self.target_slots.store(target, Ordering::Relaxed);
         if self.free_slots.available_permits() == 0 && self.resize(|slots| (slots < target).then(|| slots + 1)) {
             self.free_slots.add_permits(1);
-        } else if let Some(slot) = slot
+        }
+        self.release(slot);
+        fetched
+    }
+
+    /// Frees a slot, or removes it if the window is too large. Slots that time out are removed too, because fetches
+    /// are slowest when too many large values are in flight.
+    fn release(&self, slot: Option<SemaphorePermit<'_>>) {
+        let target = self.target_slots.load(Ordering::Relaxed);
+        if let Some(slot) = slot
             && self.resize(|slots| (slots > target).then(|| slots - 1))
         {
             slot.forget();
         }
-        fetched
     }
 
     /// Returns whether `change` gave a new size.
@@ -78,7 +95,7 @@ mod tests {
             tokio::time::sleep(latency).await;
             running.set(running.get() - 1);
         };
-        let run = |_| async { window.run(MEMORY_BYTES, pin!(fetch()), |()| value_bytes).await };
+        let run = |_| async { window.run(|| MEMORY_BYTES, pin!(fetch()), |()| value_bytes).await };
         futures::future::join_all((0..300).map(run)).await;
         peak.get()
     }
@@ -90,6 +107,15 @@ mod tests {
         assert!(peak_concurrency(&window, 100, latency).await > 40);
         peak_concurrency(&window, 1_000_000, latency).await;
         assert!(peak_concurrency(&window, 1_000_000, latency).await <= 20);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_window_closes_below_its_initial_size_even_if_fetches_outlast_their_slots() {
+        for latency in [SLOT_TIMEOUT / 2, SLOT_TIMEOUT * 3 / 2] {
+            let window = ReadWindow::new();
+            peak_concurrency(&window, MEMORY_BYTES, latency).await;
+            assert_eq!(peak_concurrency(&window, MEMORY_BYTES, SLOT_TIMEOUT / 2).await, MIN_SLOTS, "{latency:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -149,13 +149,14 @@ impl AppState {
         self.fetch_value(write, |reply| reply.payload.len()).await
     }
 
-    /// Runs `fetch` in the read window, which keeps the values in flight to about half of the budget.
+    /// Runs `fetch` in the read window, which keeps the values in flight to what the budget has left.
     fn fetch_value<T, E>(
         &self,
         fetch: Pin<&mut impl Future<Output = Result<T, E>>>,
         bytes_of: impl FnOnce(&T) -> usize,
     ) -> impl Future<Output = Result<T, E>> {
-        self.read_window.run(self.budget().limit_bytes() / 2, fetch, |result| result.as_ref().map_or(0, bytes_of))
+        let memory_bytes = || self.budget().in_flight_limit_bytes();
+        self.read_window.run(memory_bytes, fetch, |result| result.as_ref().map_or(0, bytes_of))
     }
 
     /// A cache client with the requested consistency level, if any.

@@ -66,10 +66,12 @@ fix: ## format the code and apply clippy's fixes
 	$(CARGO) clippy --fix --allow-dirty --allow-staged --all-targets
 	$(CARGO) fmt
 
-memory: install ### resident memory of release nodes under write load; MEMORY_MIB=1024 FILL_SECONDS=20
+memory: install ### resident memory of release nodes under write and client load; MEMORY_MIB=1024 FILL_SECONDS=20
 	$(CARGO) build --release --locked --bin nats-ring
 	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' MEMORY_MIB='$(or $(MEMORY_MIB),1024)' FILL_SECONDS='$(or $(FILL_SECONDS),20)' \
 		$(TEST_CARGO) test --locked --test node_memory -- --nocapture
+	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' FULL_SIZE=1 \
+		$(TEST_CARGO) test --locked --test admission -- --nocapture --test-threads=1 peak::
 
 rules: ### all seeds of the ring and replication model tests, optimised; `make test` runs a tenth
 	$(CARGO) test --release --locked --lib -- ring::machine:: replica::

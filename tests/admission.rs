@@ -1,12 +1,14 @@
 //! Clients cannot exhaust a real node: under each kind of load its peak resident memory stays within the margin, excess
 //! work waits or gets `overloaded`, and probes are served.
 //!
-//! `NATS_RING_PROGRAM` selects another binary to measure.
+//! `NATS_RING_PROGRAM` selects another binary to measure. With `FULL_SIZE` set, as by `make memory`, the tests in
+//! `peak` put larger loads on three full nodes.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, clippy::print_stdout)] // The test prints its measurements.
 
 mod common;
 
+use std::iter::once;
 use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
@@ -32,8 +34,13 @@ use common::node::NodeProcess;
 
 const LIMIT: Duration = Duration::from_secs(90);
 const MIB: u64 = 1 << 20;
-/// The margin above `--memory` that the manual promises. The nodes here are nearly empty, so their growth is measured.
+const MEMORY_MIB: u64 = 128;
+/// The margin above `--memory` that the manual promises. For a nearly empty node, it bounds the growth.
 const MARGIN_MIB: u64 = 64;
+
+fn is_full_size() -> bool {
+    std::env::var_os("FULL_SIZE").is_some()
+}
 
 /// A server that never drops a slow consumer, so that every request gets a response however busy the machine is.
 fn server() -> NatsServer {
@@ -46,8 +53,8 @@ async fn start(name: &str, server: &NatsServer, setup: &str, flags: &[&str]) -> 
     let program = std::env::var("NATS_RING_PROGRAM").unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-ring").to_owned());
     let mut command = Command::new("bash");
     command.args(["-c", &format!("{setup} && exec \"$@\""), "-", &program]);
-    command.args(["--node", name, "--nats", &server.url(), "--http", ":0", "--memory", "128MiB", "--lease", "30s"]);
-    command.args(["--degraded-above", "never"]).args(flags);
+    command.args(["--node", name, "--nats", &server.url(), "--http", ":0", "--lease", "30s"]);
+    command.args(["--memory", &format!("{MEMORY_MIB}MiB"), "--degraded-above", "never"]).args(flags);
     let node = NodeProcess::spawn_command(name, command);
     node.wait_ready(LIMIT).await;
     node
@@ -56,7 +63,7 @@ async fn start(name: &str, server: &NatsServer, setup: &str, flags: &[&str]) -> 
 fn peak_mib(node: &NodeProcess) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-    line.split_whitespace().next().unwrap().parse::<u64>().unwrap() * 1024 / MIB
+    line.split_whitespace().next().unwrap().parse::<u64>().unwrap().div_ceil(1024)
 }
 
 fn assert_growth(load: &str, node: &NodeProcess, before_mib: u64, max_mib: u64) {
@@ -91,12 +98,13 @@ async fn put(node: &NodeProcess, key: &str, bytes: usize) {
     .await;
 }
 
-/// Publishes `count` requests at once. Returns the number that succeeded; the others must have got `overloaded`.
-async fn burst(server: &NatsServer, operation: &str, payload: Bytes, count: usize) -> usize {
+/// Publishes the requests at once. Returns the number that succeeded; the others must have got `overloaded`.
+async fn burst(server: &NatsServer, operation: &str, payloads: impl ExactSizeIterator<Item = Bytes>) -> usize {
+    let count = payloads.len();
     let client = async_nats::connect(server.url()).await.unwrap();
     let mut replies = client.subscribe("replies").await.unwrap();
-    for _ in 0..count {
-        client.publish_with_reply(format!("cache-platform.{operation}"), "replies", payload.clone()).await.unwrap();
+    for payload in payloads {
+        client.publish_with_reply(format!("cache-platform.{operation}"), "replies", payload).await.unwrap();
     }
     let mut succeeded = 0;
     for _ in 0..count {
@@ -105,24 +113,16 @@ async fn burst(server: &NatsServer, operation: &str, payload: Bytes, count: usiz
             None => succeeded += 1,
             Some(headers) => {
                 let error: Value = serde_json::from_slice(&reply.payload).unwrap();
+                // A request that one of three busy nodes routes to another may miss its deadline.
+                if is_full_size() && matches!(error["error"]["code"].as_str(), Some("unavailable" | "unknown")) {
+                    continue;
+                }
                 assert_eq!(error["error"]["code"], "overloaded", "{error}");
                 assert_eq!(headers.get("Retry-After").unwrap().as_str(), "1");
             }
         }
     }
     succeeded
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_burst_of_large_nats_writes_stays_within_the_margin_and_each_gets_a_response() {
-    let server = server();
-    let node = start("node-1", &server, "true", &[]).await;
-    let before = peak_mib(&node);
-    // Numbers are slow to parse, so requests arrive faster than they are executed on any machine.
-    let set = format!(r#"{{"key":"k","value":[{}0]}}"#, "1,".repeat(250_000));
-    assert!(burst(&server, "set", set.into(), 600).await > 0);
-    assert_growth("NATS sets", &node, before, MARGIN_MIB);
-    assert_budget_is_released(&node).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -178,38 +178,6 @@ async fn writes_that_wait_for_a_replica_are_bounded_and_the_rest_get_overloaded(
     );
     assert_growth("waiting writes", &owner, before, MARGIN_MIB);
     assert_budget_is_released(&owner).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrent_large_batch_reads_stay_within_the_margin_and_are_complete() {
-    const KEYS: usize = 200;
-    let server = server();
-    let nodes = two_owners(&server).await;
-    for key in 0..KEYS {
-        put(&nodes[0], &key.to_string(), 100_000 + key).await;
-    }
-    let before = nodes.each_ref().map(peak_mib);
-    let gets: Value = (0..KEYS).map(|key| json!({ "command": "get", "key": key.to_string() })).collect();
-    let (http, url) = (Http::with_limit(LIMIT), nodes[0].url("/v1/batch").await);
-    let read = async || loop {
-        let answer = http.post(&url, &gets).await.unwrap();
-        if answer.status == 200 {
-            return answer;
-        }
-        assert!(answer.status == 429 && answer.headers["retry-after"] == "1", "{}", answer.text());
-    };
-    let answers = timeout(2 * LIMIT, join_all((0..6).map(|_| read()))).await.unwrap();
-    nodes.iter().zip(before).for_each(|(node, before)| assert_growth("batches", node, before, MARGIN_MIB));
-    for answer in answers {
-        let results = answer.json()["answers"].as_array().unwrap().clone();
-        assert_eq!(results.len(), KEYS);
-        for (key, result) in results.iter().enumerate() {
-            // On a busy machine a read may miss its deadline, but it is never dropped or misplaced.
-            let length = result["value"].as_str().map(str::len);
-            assert!(length == Some(100_000 + key) || result["error"]["code"] == "unavailable", "{key}: {length:?}");
-        }
-    }
-    assert_budget_is_released(&nodes[0]).await;
 }
 
 async fn two_owners(server: &NatsServer) -> [NodeProcess; 2] {
@@ -282,8 +250,8 @@ async fn parked_requests_are_bounded_and_do_not_make_a_node_reject_others() {
     let request = async_nats::Request::new().payload(probe.payload).timeout(Some(LIMIT));
     client.send_request(probe.subject, request).await.unwrap();
     let set = json!({ "key": "k", "value": "v".repeat(100_000) }).to_string();
-    assert_eq!(burst(&server, "set", set.into(), 1).await, 1);
-    assert_eq!(burst(&server, "key.get.k", Bytes::new(), 1).await, 1);
+    assert_eq!(burst(&server, "set", once(set.into())).await, 1);
+    assert_eq!(burst(&server, "key.get.k", once(Bytes::new())).await, 1);
     assert_growth("parked requests", &node, before, MARGIN_MIB);
 }
 
@@ -353,73 +321,31 @@ async fn a_batch_of_several_rounds_executes_each_write_once_and_in_order() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stalled_readers_stay_within_the_margin_and_are_disconnected() {
-    let server = server();
-    let node = start("node-1", &server, "true", &[]).await;
-    put(&node, "large", 700_000).await;
-    put(&node, "small", 10).await;
-    let (before, address) = (peak_mib(&node), node.address().await);
-    let mut stalled = Vec::new();
-    for _ in 0..120 {
-        let socket = TcpSocket::new_v4().unwrap();
-        socket.set_recv_buffer_size(4096).unwrap();
-        let mut stream = socket.connect(address).await.unwrap();
-        // More responses than the kernel buffers.
-        stream.write_all("GET /v1/keys/large HTTP/1.1\r\n\r\n".repeat(16).as_bytes()).await.unwrap();
-        stalled.push(stream);
-    }
-    let (http, name) = (Http::with_limit(LIMIT), "http_closed_connections_total{reason=\"stalled\"}");
-    eventually(LIMIT, "a stalled reader is disconnected", || async {
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        for path in ["/ready", "/v1/keys/small"] {
-            assert_eq!(http.get(&node.url(path).await).await.unwrap().status, 200, "{path}");
-        }
-        assert!(peak_mib(&node) - before <= MARGIN_MIB, "grew from {before} to {} MiB", peak_mib(&node));
-        (metric(&node, name).await > 0.0).then_some(()).ok_or("none")
-    })
-    .await;
-    assert_growth("stalled readers", &node, before, MARGIN_MIB);
-    drop(stalled);
-    assert_budget_is_released(&node).await;
-    assert_eq!(http.get(&node.url("/v1/keys/large").await).await.unwrap().status, 200);
+async fn idle_connections(address: SocketAddr, count: usize) -> Vec<TcpStream> {
+    idle_connections_after(address, count, "GET /v1/keys/missing HTTP/1.1\r\n\r\n", "HTTP/1.1 404").await
 }
 
 /// Opens connections that make one request each and then stay open, like those of a pool.
-async fn idle_connections(address: SocketAddr, count: usize) -> Vec<TcpStream> {
+async fn idle_connections_after(
+    address: SocketAddr,
+    count: usize,
+    request: &str,
+    status_prefix: &str,
+) -> Vec<TcpStream> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let mut streams = Vec::new();
     let open = async {
         while streams.len() < count {
             let (mut stream, mut status) = (TcpStream::connect(address).await.unwrap(), [0; 12]);
-            stream.write_all(b"GET /v1/keys/missing HTTP/1.1\r\n\r\n").await.unwrap();
-            if stream.read_exact(&mut status).await.is_ok() && &status == b"HTTP/1.1 404" {
+            stream.write_all(request.as_bytes()).await.unwrap();
+            if stream.read_exact(&mut status).await.is_ok() && status.starts_with(status_prefix.as_bytes()) {
                 streams.push(stream);
             }
         }
     };
     timeout(LIMIT, open).await.unwrap();
     streams
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_connections_are_cheap_and_the_soft_descriptor_limit_is_raised() {
-    let server = server();
-    let node = start("node-1", &server, "ulimit -S -n 256", &[]).await;
-    let before = peak_mib(&node);
-    let mut idle = idle_connections(node.address().await, 2000).await;
-    assert_growth("idle connections", &node, before, 24);
-    let states = ["idle", "active"].map(|state| format!("http_connections{{state=\"{state}\"}}"));
-    eventually(LIMIT, "the connections have released their buffers", || async {
-        (metric(&node, &states[0]).await >= 2000.0).then_some(()).ok_or(metric(&node, &states[1]).await)
-    })
-    .await;
-    assert!(metric(&node, "http_responses_total{status=\"404\"}").await >= 2000.0);
-    let (mut stream, mut responses) = (idle.pop().unwrap(), String::new());
-    stream.write_all(b"GET /stats HTTP/1.1\r\nconnection: close\r\n\r\n").await.unwrap();
-    timeout(LIMIT, stream.read_to_string(&mut responses)).await.unwrap().unwrap();
-    assert!(responses.contains("HTTP/1.1 200"), "{responses}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -466,4 +392,207 @@ async fn a_node_without_room_for_some_partition_subjects_raises_an_alert_and_sta
     .await;
     node.wait_ready(LIMIT).await;
     put(&node, "k", 1).await;
+}
+
+/// The loads that also have a full size.
+mod peak {
+    use super::*;
+
+    const BATCH_KEYS: usize = 200;
+
+    /// Measures the peak resident memory of nodes from now on.
+    struct Peaks<'a> {
+        nodes: &'a [NodeProcess],
+        before_mib: Vec<u64>,
+    }
+
+    impl<'a> Peaks<'a> {
+        fn start(nodes: &'a [NodeProcess]) -> Self {
+            if is_full_size() {
+                // Resets the kernel's peak, so that each load is reported on its own.
+                for node in nodes {
+                    std::fs::write(format!("/proc/{}/clear_refs", node.pid()), "5").unwrap();
+                }
+            }
+            Self { nodes, before_mib: nodes.iter().map(peak_mib).collect() }
+        }
+
+        /// A full node must stay within `--memory` and the margin. An empty one may grow by `growth_mib`.
+        fn are_bounded(&self, growth_mib: u64) -> bool {
+            let bound_mib = |before_mib| if is_full_size() { MEMORY_MIB + MARGIN_MIB } else { before_mib + growth_mib };
+            self.nodes.iter().zip(&self.before_mib).all(|(node, before_mib)| peak_mib(node) <= bound_mib(*before_mib))
+        }
+
+        fn assert_bounded(&self, load: &str, growth_mib: u64) {
+            let peaks_mib: Vec<_> = self.nodes.iter().map(peak_mib).collect();
+            let report = format!("{load}: peaks of {peaks_mib:?} MiB, from {:?} MiB", self.before_mib);
+            println!("{report}");
+            assert!(self.are_bounded(growth_mib), "{report}");
+        }
+    }
+
+    async fn one_empty_or_three_full(server: &NatsServer, setup: &str) -> Vec<NodeProcess> {
+        if is_full_size() { three_full(server, setup).await } else { vec![start("node-1", server, setup, &[]).await] }
+    }
+
+    /// Starts three nodes that each hold every partition, and writes more than fits.
+    async fn three_full(server: &NatsServer, setup: &str) -> Vec<NodeProcess> {
+        let nodes = join_all(["node-1", "node-2", "node-3"].map(|name| start(name, server, setup, &[]))).await;
+        for node in &nodes {
+            eventually(LIMIT, "each node owns a third of the partitions", || async {
+                Some(metric(node, "owned_partitions ").await).filter(|owned| *owned < 21.0).map_or(Ok(()), Err)
+            })
+            .await;
+        }
+        let writes = futures::stream::iter(nodes.iter().cycle().take(2400).enumerate());
+        writes
+            .for_each_concurrent(4, |(key, node)| async move { put(node, &format!("fill-{key}"), 60_000).await })
+            .await;
+        for node in &nodes {
+            eventually(LIMIT, "each node is full", || async {
+                let stats = Http::with_limit(LIMIT).get(&node.url("/stats").await).await?.json();
+                if stats["cache"]["evicted"].as_u64() > Some(0) { Ok(()) } else { Err(stats.to_string()) }
+            })
+            .await;
+        }
+        nodes
+    }
+
+    /// Stores a value. On full nodes it also reads it, so that unread entries are evicted first.
+    async fn put_retained(node: &NodeProcess, key: &str, bytes: usize) {
+        put(node, key, bytes).await;
+        if is_full_size() {
+            let (http, url) = (Http::with_limit(LIMIT), node.url(&format!("/v1/keys/{key}")).await);
+            for _ in 0..2 {
+                assert_eq!(http.get(&url).await.unwrap().status, 200, "{key}");
+            }
+        }
+    }
+
+    async fn put_batch_values(node: &NodeProcess) {
+        for key in 0..BATCH_KEYS {
+            put_retained(node, &key.to_string(), 100_000 + key).await;
+        }
+    }
+
+    fn batch_of_gets(commands: usize) -> Value {
+        (0..BATCH_KEYS).cycle().take(commands).map(|key| json!({ "command": "get", "key": key.to_string() })).collect()
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_burst_of_large_nats_writes_stays_within_the_margin_and_each_gets_a_response() {
+        let server = server();
+        let nodes = one_empty_or_three_full(&server, "true").await;
+        let peaks = Peaks::start(&nodes);
+        let succeeded = if is_full_size() {
+            let value = "v".repeat(500_000);
+            burst(&server, "set", (0..1500).map(|key| format!(r#"{{"key":"{key}","value":"{value}"}}"#).into())).await
+        } else {
+            // Numbers are slow to parse, so requests arrive faster than they are executed on any machine.
+            let set = format!(r#"{{"key":"k","value":[{}0]}}"#, "1,".repeat(250_000));
+            burst(&server, "set", std::iter::repeat_n(set.into(), 600)).await
+        };
+        assert!(succeeded > 0);
+        peaks.assert_bounded("NATS sets", MARGIN_MIB);
+        assert_budget_is_released(&nodes[0]).await;
+    }
+
+    async fn read_batches(nodes: &[NodeProcess], readers: usize, commands: usize) {
+        let (peaks, gets) = (Peaks::start(nodes), batch_of_gets(commands));
+        let (http, url) = (Http::with_limit(LIMIT), nodes[0].url("/v1/batch").await);
+        let read = async || loop {
+            let answer = http.post(&url, &gets).await.unwrap();
+            if answer.status == 200 {
+                return answer;
+            }
+            assert!(answer.status == 429 && answer.headers["retry-after"] == "1", "{}", answer.text());
+        };
+        let answers = timeout(2 * LIMIT, join_all((0..readers).map(|_| read()))).await.unwrap();
+        peaks.assert_bounded(&format!("{readers} x {commands} gets in a batch"), MARGIN_MIB);
+        for answer in answers {
+            let results = answer.json()["answers"].as_array().unwrap().clone();
+            assert_eq!(results.len(), commands);
+            for (key, result) in (0..BATCH_KEYS).cycle().zip(&results) {
+                // On a busy machine a read may miss its deadline, but it is never dropped or misplaced.
+                let length = result["value"].as_str().map(str::len);
+                assert!(length == Some(100_000 + key) || result["error"]["code"] == "unavailable", "{key}: {length:?}");
+            }
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn concurrent_large_batch_reads_stay_within_the_margin_and_are_complete() {
+        let server = server();
+        let nodes = if is_full_size() { three_full(&server, "true").await } else { two_owners(&server).await.into() };
+        put_batch_values(&nodes[0]).await;
+        read_batches(&nodes, if is_full_size() { 12 } else { 6 }, BATCH_KEYS).await;
+        if is_full_size() {
+            // Just under the largest response, 32 MiB.
+            read_batches(&nodes, 1, 333).await;
+        }
+        assert_budget_is_released(&nodes[0]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn stalled_readers_stay_within_the_margin_and_are_disconnected() {
+        let server = server();
+        let nodes = one_empty_or_three_full(&server, "true").await;
+        let (node, mut requests) = (&nodes[0], Vec::new());
+        if is_full_size() {
+            put_batch_values(node).await;
+            let gets = batch_of_gets(BATCH_KEYS).to_string();
+            requests = vec![format!("POST /v1/batch HTTP/1.1\r\ncontent-length: {}\r\n\r\n{gets}", gets.len()); 4];
+        }
+        put_retained(node, "large", 700_000).await;
+        put_retained(node, "small", 10).await;
+        // More responses than the kernel buffers.
+        let gets = "GET /v1/keys/large HTTP/1.1\r\n\r\n".repeat(16);
+        requests.extend(vec![gets; if is_full_size() { 300 } else { 120 }]);
+        let (peaks, address) = (Peaks::start(&nodes), node.address().await);
+        let mut stalled = Vec::new();
+        for request in requests {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.set_recv_buffer_size(4096).unwrap();
+            let mut stream = socket.connect(address).await.unwrap();
+            stream.write_all(request.as_bytes()).await.unwrap();
+            stalled.push(stream);
+        }
+        let (http, name) = (Http::with_limit(LIMIT), "http_closed_connections_total{reason=\"stalled\"}");
+        eventually(LIMIT, "a stalled reader is disconnected", || async {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            assert_eq!(http.get(&node.url("/ready").await).await.unwrap().status, 200);
+            // At full size, the stalled readers and their batch leave no room for another connection's buffers.
+            let status = http.get(&node.url("/v1/keys/small").await).await.unwrap().status;
+            assert!(status == 200 || (is_full_size() && status == 429), "{status}");
+            assert!(peaks.are_bounded(MARGIN_MIB), "grew from {:?} to {} MiB", peaks.before_mib, peak_mib(node));
+            (metric(node, name).await > 0.0).then_some(()).ok_or("none")
+        })
+        .await;
+        peaks.assert_bounded("stalled readers", MARGIN_MIB);
+        drop(stalled);
+        assert_budget_is_released(node).await;
+        assert_eq!(http.get(&node.url("/v1/keys/large").await).await.unwrap().status, 200);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn idle_connections_are_cheap_and_the_soft_descriptor_limit_is_raised() {
+        let server = server();
+        let nodes = one_empty_or_three_full(&server, "ulimit -S -n 256").await;
+        let (node, peaks) = (&nodes[0], Peaks::start(&nodes));
+        let upload = format!("PUT /v1/keys/k HTTP/1.1\r\ncontent-length: 700000\r\n\r\n{}", "v".repeat(700_000));
+        let uploads = if is_full_size() { 250 } else { 0 };
+        let _uploaded = idle_connections_after(node.address().await, uploads, &upload, "HTTP/1.1 20").await;
+        let mut idle = idle_connections(node.address().await, 2000).await;
+        peaks.assert_bounded("idle connections", 24);
+        let states = ["idle", "active"].map(|state| format!("http_connections{{state=\"{state}\"}}"));
+        eventually(LIMIT, "the connections have released their buffers", || async {
+            (metric(node, &states[0]).await >= 2000.0).then_some(()).ok_or(metric(node, &states[1]).await)
+        })
+        .await;
+        assert!(metric(node, "http_responses_total{status=\"404\"}").await >= 2000.0);
+        let (mut stream, mut responses) = (idle.pop().unwrap(), String::new());
+        stream.write_all(b"GET /stats HTTP/1.1\r\nconnection: close\r\n\r\n").await.unwrap();
+        timeout(LIMIT, stream.read_to_string(&mut responses)).await.unwrap().unwrap();
+        assert!(responses.contains("HTTP/1.1 200"), "{responses}");
+    }
 }

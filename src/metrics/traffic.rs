@@ -8,7 +8,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 
-use crate::types::{AdmissionBudget, Share, Striped};
+use crate::types::{AdmissionBudget, BudgetShare, Striped};
 
 /// The status codes that have their own label, in ascending order. The rest count as `other`.
 const STATUSES: [u16; 17] = [200, 201, 204, 304, 400, 401, 404, 405, 408, 409, 412, 413, 415, 429, 500, 503, 504];
@@ -65,19 +65,19 @@ impl Drop for CountedConnection {
     }
 }
 
-fn share_label(share: Share) -> &'static str {
+fn share_label(share: BudgetShare) -> &'static str {
     match share {
-        Share::Connections => "connections",
-        Share::Incoming => "incoming",
-        Share::Requests => "requests",
-        Share::Calls => "calls",
-        Share::Parked => "parked",
-        Share::Responses => "responses",
-        Share::Outgoing => "outgoing",
-        Share::SmallBatches => "small_batches",
-        Share::Batches => "batches",
-        Share::BatchResponses => "batch_responses",
-        Share::Replication => "replication",
+        BudgetShare::Connections => "connections",
+        BudgetShare::Incoming => "incoming",
+        BudgetShare::Requests => "requests",
+        BudgetShare::Calls => "calls",
+        BudgetShare::Parked => "parked",
+        BudgetShare::Responses => "responses",
+        BudgetShare::Outgoing => "outgoing",
+        BudgetShare::SmallBatches => "small_batches",
+        BudgetShare::Batches => "batches",
+        BudgetShare::BatchResponses => "batch_responses",
+        BudgetShare::Replication => "replication",
     }
 }
 
@@ -101,10 +101,10 @@ impl Collector for TrafficMetrics {
         encode_counters(&mut encoder, "http_closed_connections", help, "reason", closes)?;
 
         let budget = AdmissionBudget::process();
-        let used = Share::ALL.map(|share| (share_label(share), budget.used_bytes(share) as u64));
+        let used = BudgetShare::ALL.map(|share| (share_label(share), budget.used_bytes(share) as u64));
         encode_gauges(&mut encoder, "admission_used_bytes", "Memory held for clients, by share.", "share", used)?;
         let help = "Requests rejected because a share of the admission budget was full.";
-        let rejections = Share::ALL.map(|share| (share_label(share), budget.rejections(share)));
+        let rejections = BudgetShare::ALL.map(|share| (share_label(share), budget.rejections(share)));
         encode_counters(&mut encoder, "admission_rejections", help, "share", rejections)?;
         encoder
             .encode_descriptor("admission_limit_bytes", "Size of the admission budget.", None, MetricType::Gauge)?

@@ -1,6 +1,6 @@
 //! The admission budget: one limit on the memory that clients can make a process hold.
 //!
-//! Each use of that memory is a `Share`. Shares draw on a common pool, and most are also guaranteed a part of the
+//! Each use of that memory is a `BudgetShare`. Shares draw on a common pool, and most are also guaranteed a part of the
 //! limit, so that one kind of load cannot stop the others. Heartbeats, replication and persistence never ask for
 //! admission. Start at `AdmissionBudget::has_room`.
 
@@ -27,7 +27,7 @@ pub(crate) const OVERLOADED_HEADER: &str = "Nats-Ring-Overloaded";
 
 /// A use of the budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Share {
+pub(crate) enum BudgetShare {
     /// The buffers of HTTP connections that are not idle.
     Connections,
     /// NATS requests that have arrived and wait for their reader.
@@ -52,7 +52,7 @@ pub(crate) enum Share {
     Replication,
 }
 
-impl Share {
+impl BudgetShare {
     pub(crate) const ALL: [Self; 11] = [
         Self::Connections,
         Self::Incoming,
@@ -104,7 +104,7 @@ struct ShareState {
 #[derive(Debug, Default)]
 pub(crate) struct AdmissionBudget {
     limit_bytes: AtomicUsize,
-    shares: [ShareState; Share::ALL.len()],
+    shares: [ShareState; BudgetShare::ALL.len()],
     /// The waiters of all shares.
     waiters: AtomicUsize,
     released: Notify,
@@ -117,9 +117,9 @@ impl AdmissionBudget {
 
     /// Creates a budget in which `share` can hold `share_bytes` of large amounts while the others are unused.
     #[cfg(feature = "http")]
-    pub(crate) fn with_room_for(share: Share, share_bytes: usize) -> Arc<Self> {
-        let others = Share::ALL.into_iter().filter(|other| *other != share);
-        let guaranteed_parts: usize = others.map(Share::guaranteed_parts).sum();
+    pub(crate) fn with_room_for(share: BudgetShare, share_bytes: usize) -> Arc<Self> {
+        let others = BudgetShare::ALL.into_iter().filter(|other| *other != share);
+        let guaranteed_parts: usize = others.map(BudgetShare::guaranteed_parts).sum();
         let parts = PARTS - guaranteed_parts - SMALL_RESERVE_PARTS - share.headroom_parts();
         Self::new(share_bytes.div_ceil(parts).saturating_mul(PARTS))
     }
@@ -140,7 +140,7 @@ impl AdmissionBudget {
         self.limit_bytes.store(limit_bytes, Ordering::Relaxed);
     }
 
-    pub(crate) fn used_bytes(&self, share: Share) -> usize {
+    pub(crate) fn used_bytes(&self, share: BudgetShare) -> usize {
         self.shares[share as usize].used_bytes.load(Ordering::SeqCst)
     }
 
@@ -148,37 +148,37 @@ impl AdmissionBudget {
     /// of the unused budget, and at least the guarantee of the responses that they will become.
     #[cfg(feature = "http")]
     pub(crate) fn in_flight_limit_bytes(&self) -> usize {
-        let used: usize = Share::ALL.into_iter().map(|share| self.used_bytes(share)).sum();
+        let used: usize = BudgetShare::ALL.into_iter().map(|share| self.used_bytes(share)).sum();
         let limit = self.limit_bytes();
-        (limit.saturating_sub(used) / 2).max(Share::Responses.guaranteed_parts() * (limit / PARTS))
+        (limit.saturating_sub(used) / 2).max(BudgetShare::Responses.guaranteed_parts() * (limit / PARTS))
     }
 
     /// Whether `bytes` more fit in the share's guaranteed part or in the pool. An empty share admits any amount, so
     /// that a request that is larger than the budget is served alone instead of never.
-    pub(crate) fn has_room(&self, share: Share, bytes: usize) -> bool {
+    pub(crate) fn has_room(&self, share: BudgetShare, bytes: usize) -> bool {
         let used = self.used_bytes(share);
         if used == 0 {
             return true;
         }
         let (wanted, part_bytes) = (used.saturating_add(bytes), self.limit_bytes() / PARTS);
-        let guarantee = |share: Share| share.guaranteed_parts() * part_bytes;
+        let guarantee = |share: BudgetShare| share.guaranteed_parts() * part_bytes;
         if wanted <= guarantee(share) {
             return true;
         }
-        let others = Share::ALL.into_iter().filter(|other| *other != share);
+        let others = BudgetShare::ALL.into_iter().filter(|other| *other != share);
         let claimed: usize = others.map(|other| self.used_bytes(other).max(guarantee(other))).sum();
         let closed_parts = share.headroom_parts() + if bytes > SMALL_BYTES { SMALL_RESERVE_PARTS } else { 0 };
         claimed.saturating_add(wanted) <= (PARTS - closed_parts) * part_bytes
     }
 
     /// Counts `bytes` whether or not they fit: for memory that is already in use, or for work that must not wait.
-    pub(crate) fn charge(self: &Arc<Self>, share: Share, bytes: usize) -> BudgetPermit {
+    pub(crate) fn charge(self: &Arc<Self>, share: BudgetShare, bytes: usize) -> BudgetPermit {
         self.shares[share as usize].used_bytes.fetch_add(bytes, Ordering::SeqCst);
         BudgetPermit { budget: Arc::clone(self), share, bytes }
     }
 
     /// Reserves `bytes` if they fit now, even ahead of waiters.
-    pub(crate) fn try_reserve(self: &Arc<Self>, share: Share, bytes: usize) -> Option<BudgetPermit> {
+    pub(crate) fn try_reserve(self: &Arc<Self>, share: BudgetShare, bytes: usize) -> Option<BudgetPermit> {
         self.has_room(share, bytes).then(|| self.charge(share, bytes))
     }
 
@@ -193,22 +193,22 @@ impl AdmissionBudget {
         content_bytes: usize,
     ) -> Result<BudgetPermit, BudgetPermit> {
         let bytes = QUEUED_MESSAGE_BYTES + subject_bytes;
-        self.try_reserve(Share::Incoming, bytes + content_bytes).ok_or_else(|| {
-            self.record_rejection(Share::Incoming);
-            self.charge(Share::Incoming, bytes)
+        self.try_reserve(BudgetShare::Incoming, bytes + content_bytes).ok_or_else(|| {
+            self.record_rejection(BudgetShare::Incoming);
+            self.charge(BudgetShare::Incoming, bytes)
         })
     }
 
     /// Counts a message between nodes, unless it is too small to be worth the cost.
     pub(crate) fn charge_replication(self: &Arc<Self>, bytes: usize) -> Option<BudgetPermit> {
-        (bytes > SMALL_BYTES).then(|| self.charge(Share::Replication, bytes))
+        (bytes > SMALL_BYTES).then(|| self.charge(BudgetShare::Replication, bytes))
     }
 
     /// Reserves `bytes` after the share's earlier waiters. Returns `None`, and counts a rejection, if that takes longer
     /// than `timeout`.
     pub(crate) async fn reserve(
         self: &Arc<Self>,
-        share: Share,
+        share: BudgetShare,
         bytes: usize,
         timeout: Duration,
     ) -> Option<BudgetPermit> {
@@ -225,7 +225,7 @@ impl AdmissionBudget {
         permit
     }
 
-    async fn wait_in_queue(self: &Arc<Self>, share: Share, bytes: usize) -> BudgetPermit {
+    async fn wait_in_queue(self: &Arc<Self>, share: BudgetShare, bytes: usize) -> BudgetPermit {
         let state = &self.shares[share as usize];
         let _counted = [WaiterCount::new(&state.waiters), WaiterCount::new(&self.waiters)];
         let _first = state.queue.lock().await;
@@ -240,7 +240,7 @@ impl AdmissionBudget {
     }
 
     /// Whether work is waiting for this share.
-    pub(crate) fn has_waiters(&self, share: Share) -> bool {
+    pub(crate) fn has_waiters(&self, share: BudgetShare) -> bool {
         self.shares[share as usize].waiters.load(Ordering::Relaxed) > 0
     }
 
@@ -251,16 +251,16 @@ impl AdmissionBudget {
     }
 
     /// Counts work that was turned away because this share had no room.
-    pub(crate) fn record_rejection(&self, share: Share) {
+    pub(crate) fn record_rejection(&self, share: BudgetShare) {
         self.shares[share as usize].rejections.fetch_add(1, Ordering::Relaxed);
     }
 
     #[cfg(feature = "http")]
-    pub(crate) fn rejections(&self, share: Share) -> u64 {
+    pub(crate) fn rejections(&self, share: BudgetShare) -> u64 {
         self.shares[share as usize].rejections.load(Ordering::Relaxed)
     }
 
-    fn release(&self, share: Share, bytes: usize) {
+    fn release(&self, share: BudgetShare, bytes: usize) {
         self.shares[share as usize].used_bytes.fetch_sub(bytes, Ordering::SeqCst);
         if self.waiters.load(Ordering::SeqCst) > 0 {
             self.released.notify_waiters();
@@ -289,7 +289,7 @@ impl Drop for WaiterCount<'_> {
 #[must_use]
 pub(crate) struct BudgetPermit {
     budget: Arc<AdmissionBudget>,
-    share: Share,
+    share: BudgetShare,
     bytes: usize,
 }
 
@@ -337,29 +337,35 @@ mod tests {
     const MIB: usize = 1 << 20;
     const TIMEOUT: Duration = Duration::from_secs(1);
 
-    fn fill(budget: &Arc<AdmissionBudget>, share: Share, bytes: usize) -> Vec<BudgetPermit> {
+    fn fill(budget: &Arc<AdmissionBudget>, share: BudgetShare, bytes: usize) -> Vec<BudgetPermit> {
         std::iter::from_fn(|| budget.try_reserve(share, bytes)).collect()
     }
 
     #[test]
     fn a_full_share_leaves_room_for_small_requests_and_for_the_other_shares() {
-        let budget = AdmissionBudget::with_room_for(Share::Calls, 16 * MIB);
-        let (large, small) = (fill(&budget, Share::Calls, MIB), fill(&budget, Share::Calls, 1024));
+        let budget = AdmissionBudget::with_room_for(BudgetShare::Calls, 16 * MIB);
+        let (large, small) = (fill(&budget, BudgetShare::Calls, MIB), fill(&budget, BudgetShare::Calls, 1024));
         assert_eq!((large.len(), small.len()), (16, 4096));
-        let others = [Share::Connections, Share::Incoming, Share::Responses, Share::Outgoing, Share::SmallBatches];
+        let others = [
+            BudgetShare::Connections,
+            BudgetShare::Incoming,
+            BudgetShare::Responses,
+            BudgetShare::Outgoing,
+            BudgetShare::SmallBatches,
+        ];
         let others = others.map(|share| fill(&budget, share, MIB / 4));
         assert!(others.iter().all(|permits| permits.len() == 8));
-        let others = [Share::Requests, Share::Parked].map(|share| fill(&budget, share, MIB / 4));
+        let others = [BudgetShare::Requests, BudgetShare::Parked].map(|share| fill(&budget, share, MIB / 4));
         assert!(others.iter().all(|permits| permits.len() == 4));
-        assert_eq!(Share::ALL.map(|share| budget.used_bytes(share)).iter().sum::<usize>(), 32 * MIB);
+        assert_eq!(BudgetShare::ALL.map(|share| budget.used_bytes(share)).iter().sum::<usize>(), 32 * MIB);
     }
 
     #[test]
     fn http_bodies_and_parked_requests_leave_room_for_large_calls() {
-        for (share, held, calls) in [(Share::Requests, 9, 8), (Share::Parked, 11, 6)] {
+        for (share, held, calls) in [(BudgetShare::Requests, 9, 8), (BudgetShare::Parked, 11, 6)] {
             let budget = AdmissionBudget::new(32 * MIB);
             let permits = fill(&budget, share, MIB);
-            assert_eq!((permits.len(), fill(&budget, Share::Calls, MIB).len()), (held, calls), "{share:?}");
+            assert_eq!((permits.len(), fill(&budget, BudgetShare::Calls, MIB).len()), (held, calls), "{share:?}");
         }
     }
 
@@ -368,7 +374,7 @@ mod tests {
     fn values_in_flight_get_less_memory_as_the_budget_fills() {
         let budget = AdmissionBudget::new(32 * MIB);
         let limits = [0, 20, 40].map(|used_mib| {
-            let _used = budget.charge(Share::BatchResponses, used_mib * MIB);
+            let _used = budget.charge(BudgetShare::BatchResponses, used_mib * MIB);
             budget.in_flight_limit_bytes() / MIB
         });
         assert_eq!(limits, [16, 6, 2]);
@@ -377,30 +383,30 @@ mod tests {
     #[test]
     fn a_request_larger_than_the_budget_is_admitted_alone() {
         let budget = AdmissionBudget::new(MIB);
-        assert_eq!(fill(&budget, Share::BatchResponses, 32 * MIB).len(), 1);
+        assert_eq!(fill(&budget, BudgetShare::BatchResponses, 32 * MIB).len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn waiters_are_admitted_in_order_or_time_out() {
         let budget = AdmissionBudget::new(0);
-        let holder = budget.charge(Share::Requests, 1);
-        let mut first = pin!(budget.reserve(Share::Requests, 1, TIMEOUT));
+        let holder = budget.charge(BudgetShare::Requests, 1);
+        let mut first = pin!(budget.reserve(BudgetShare::Requests, 1, TIMEOUT));
         assert!(first.as_mut().now_or_never().is_none());
         drop(holder);
-        let mut second = pin!(budget.reserve(Share::Requests, 1, TIMEOUT));
+        let mut second = pin!(budget.reserve(BudgetShare::Requests, 1, TIMEOUT));
         assert!(second.as_mut().now_or_never().is_none(), "overtook the first waiter");
         let _admitted = first.await.unwrap();
-        assert!(second.await.is_none() && !budget.has_waiters(Share::Requests));
+        assert!(second.await.is_none() && !budget.has_waiters(BudgetShare::Requests));
     }
 
     #[test]
     fn attached_data_counts_until_its_last_clone_is_dropped() {
         let budget = AdmissionBudget::new(MIB);
-        let data = budget.charge(Share::Outgoing, 100).attach(Bytes::from_static(b"value"));
+        let data = budget.charge(BudgetShare::Outgoing, 100).attach(Bytes::from_static(b"value"));
         let part = data.slice(1..);
         drop(data);
-        assert_eq!((&part[..], budget.used_bytes(Share::Outgoing)), (&b"alue"[..], 5));
+        assert_eq!((&part[..], budget.used_bytes(BudgetShare::Outgoing)), (&b"alue"[..], 5));
         drop(part);
-        assert_eq!(budget.used_bytes(Share::Outgoing), 0);
+        assert_eq!(budget.used_bytes(BudgetShare::Outgoing), 0);
     }
 }

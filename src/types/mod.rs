@@ -23,7 +23,7 @@ mod time;
 mod timeout;
 mod version;
 
-pub(crate) use admission::{AdmissionBudget, BudgetPermit, OVERLOADED_HEADER, Share};
+pub(crate) use admission::{AdmissionBudget, BudgetPermit, BudgetShare, OVERLOADED_HEADER};
 pub use capability::Capability;
 pub(crate) use capability::{announced_version, release_of};
 pub use decimal::{Decimal, InvalidDecimal};

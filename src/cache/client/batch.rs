@@ -28,7 +28,7 @@ use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
 use crate::cache::protocol::table;
 use crate::rpc::{CallError, OneCall, REQUEST_ID_HEADER, Reply};
 use crate::service::{ReplicationState, ServiceError};
-use crate::types::{AdmissionBudget, BudgetPermit, ErrorCode, RequestId, Share};
+use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, ErrorCode, RequestId};
 
 /// The memory of an executing command, about thirty times the size of its JSON.
 const COMMAND_BYTES: usize = 1200;
@@ -106,7 +106,7 @@ pub(crate) async fn run_within(
     response_max_bytes: usize,
 ) -> Result<(Bytes, BudgetPermit), ServiceError> {
     let commands = split_commands(body)?;
-    let share = if commands.len() <= SMALL_BATCH { Share::SmallBatches } else { Share::Batches };
+    let share = if commands.len() <= SMALL_BATCH { BudgetShare::SmallBatches } else { BudgetShare::Batches };
     let commands_bytes = commands.len() * COMMAND_BYTES;
     let first_round_bytes = (commands.len() * FIRST_ROUND_BYTES_PER_COMMAND).min(FIRST_ROUND_MAX_BYTES);
     let mut memory =
@@ -119,9 +119,11 @@ pub(crate) async fn run_within(
     // The results of a batch with writes are delivered whatever their size, so it waits for their memory beforehand.
     let has_value = |item: &BatchItem<'_>| item.command == Command::Get || is_write_with_value(&item.command);
     let must_wait =
-        !only_reads && !budget.has_room(Share::Responses, ROUND_BYTES) && items.iter().flatten().any(has_value);
+        !only_reads && !budget.has_room(BudgetShare::Responses, ROUND_BYTES) && items.iter().flatten().any(has_value);
     let first_round_memory = match must_wait {
-        true => Some(budget.reserve(Share::Responses, ROUND_BYTES, ADMISSION_TIMEOUT).await.ok_or_else(overloaded)?),
+        true => {
+            Some(budget.reserve(BudgetShare::Responses, ROUND_BYTES, ADMISSION_TIMEOUT).await.ok_or_else(overloaded)?)
+        }
         false => None,
     };
     let mut batch = BatchExecution::new(client, &items, response_max_bytes);
@@ -133,8 +135,8 @@ pub(crate) async fn run_within(
         }
         // Writes have been executed, so their results must be delivered.
         let must_respond = !only_reads || batch.response_bytes <= items.len() * ROUND_BYTES_PER_COMMAND;
-        if must_respond || budget.has_room(Share::Responses, batch.response_bytes) {
-            let permit = budget.charge(Share::Responses, batch.response_bytes);
+        if must_respond || budget.has_room(BudgetShare::Responses, batch.response_bytes) {
+            let permit = budget.charge(BudgetShare::Responses, batch.response_bytes);
             return Ok((batch.into_response(), permit));
         }
     }
@@ -142,9 +144,9 @@ pub(crate) async fn run_within(
     if only_reads {
         batch = BatchExecution::new(client, &items, response_max_bytes);
     }
-    let first_results = budget.charge(Share::Responses, batch.response_bytes);
+    let first_results = budget.charge(BudgetShare::Responses, batch.response_bytes);
     memory.resize(commands_bytes);
-    let Some(permit) = budget.reserve(Share::BatchResponses, response_max_bytes, ADMISSION_TIMEOUT).await else {
+    let Some(permit) = budget.reserve(BudgetShare::BatchResponses, response_max_bytes, ADMISSION_TIMEOUT).await else {
         if only_reads {
             return Err(overloaded());
         }

@@ -17,7 +17,7 @@ use crate::http::introspection::NodeView;
 use crate::http::protocol::headers::{idempotency_key, read_from, tags};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits, UNCOUNTED_BYTES};
 use crate::rpc::Reply;
-use crate::types::{AdmissionBudget, BudgetPermit, Consistency, Share};
+use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, Consistency};
 
 /// Allowance for the part of a JSON body that is not the value: the key, each byte of which may take six bytes as
 /// `\uXXXX`, and 4 KiB for other fields and white space.
@@ -104,7 +104,7 @@ impl AppState {
 
     /// Waits for the memory for a response of this size.
     async fn reserve_response(&self, bytes: usize) -> Result<BudgetPermit, ApiError> {
-        let permit = self.budget().reserve(Share::Responses, bytes, self.limits.body_timeout).await;
+        let permit = self.budget().reserve(BudgetShare::Responses, bytes, self.limits.body_timeout).await;
         permit.ok_or_else(ApiError::no_memory_for_response)
     }
 
@@ -119,7 +119,7 @@ impl AppState {
                 let (reply, staleness) = self.fetch_value(fetch, |(reply, _)| value_bytes(reply)).await?;
                 let bytes = value_bytes(&reply);
                 if bytes > UNCOUNTED_BYTES && permit.is_none() {
-                    permit = self.budget().try_reserve(Share::Responses, bytes);
+                    permit = self.budget().try_reserve(BudgetShare::Responses, bytes);
                 }
                 if bytes <= UNCOUNTED_BYTES || permit.is_some() {
                     return Ok(AdmittedRead { reply, staleness, permit });
@@ -140,7 +140,7 @@ impl AppState {
     ) -> Result<Reply, ApiError> {
         let write = pin!(async {
             let max_bytes = cache.limits().max_value_bytes;
-            let _permit = match self.budget().has_room(Share::Responses, max_bytes) {
+            let _permit = match self.budget().has_room(BudgetShare::Responses, max_bytes) {
                 true => None,
                 false => Some(self.reserve_response(max_bytes).await?),
             };

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::error::ApiError;
 use super::limits::{RequestLimits, UNCOUNTED_BYTES};
-use crate::types::{AdmissionBudget, BudgetPermit, ErrorCode, Share, lazy_timeout};
+use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, ErrorCode, lazy_timeout};
 
 /// A body is held as received, as an encoded command, and as a message to its owner.
 const BODY_COPIES: usize = 3;
@@ -44,7 +44,7 @@ impl BodyReader {
     /// Creates a reader with a budget of its own, in which `limits.all_bodies_bytes` of bodies fit.
     pub(in crate::http) fn new(limits: RequestLimits, body_max_bytes: usize) -> Self {
         let budget =
-            AdmissionBudget::with_room_for(Share::Requests, limits.all_bodies_bytes.saturating_mul(BODY_COPIES));
+            AdmissionBudget::with_room_for(BudgetShare::Requests, limits.all_bodies_bytes.saturating_mul(BODY_COPIES));
         Self { budget, body_timeout: limits.body_timeout, body_max_bytes }
     }
 
@@ -59,7 +59,7 @@ impl BodyReader {
         let size = content_length.or_else(|| body.is_end_stream().then_some(0)).unwrap_or(self.body_max_bytes);
         let (body_timeout, mut reservation) = (self.body_timeout, None);
         if size > UNCOUNTED_BYTES {
-            reservation = self.budget.reserve(Share::Requests, size * BODY_COPIES, body_timeout).await;
+            reservation = self.budget.reserve(BudgetShare::Requests, size * BODY_COPIES, body_timeout).await;
             if reservation.is_none() {
                 discard_unread(headers, &mut body).await;
                 return Err(ApiError::overloaded(format!(

@@ -11,7 +11,7 @@ use super::error::ApiError;
 use super::headers::{content_type_value, etag};
 use super::limits::UNCOUNTED_BYTES;
 use crate::cache::{ContentType, Version};
-use crate::types::{AdmissionBudget, BudgetPermit, ErrorCode, Share};
+use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, ErrorCode};
 
 /// A 200 response with this body and content type.
 pub(in crate::http) fn typed_response(body: Body, content_type: ContentType) -> Response {
@@ -54,11 +54,11 @@ pub(in crate::http) async fn admit_response(
     };
     let permit = match head.extensions.remove::<Arc<BudgetPermit>>().and_then(Arc::into_inner) {
         Some(permit) => permit,
-        None if !may_reject || budget.has_room(Share::Responses, bytes.len()) => {
-            budget.charge(Share::Responses, bytes.len())
+        None if !may_reject || budget.has_room(BudgetShare::Responses, bytes.len()) => {
+            budget.charge(BudgetShare::Responses, bytes.len())
         }
         None => {
-            budget.record_rejection(Share::Responses);
+            budget.record_rejection(BudgetShare::Responses);
             return ApiError::no_memory_for_response().into_response();
         }
     };

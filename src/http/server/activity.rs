@@ -14,7 +14,7 @@ use bytes::{Buf, Bytes};
 use hyper::rt::{Sleep, Timer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::types::{AdmissionBudget, BudgetPermit, Share};
+use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare};
 
 /// The largest request head that the cost of an active connection covers.
 const COVERED_HEAD_BYTES: usize = 16 * 1024;
@@ -131,9 +131,9 @@ impl<S> ObservedStream<S> {
         if add(&self.activity.head_bytes, bytes) <= COVERED_HEAD_BYTES || self.large_head.is_some() {
             return Ok(());
         }
-        self.large_head = self.budget.try_reserve(Share::Requests, LARGE_HEAD_BYTES);
+        self.large_head = self.budget.try_reserve(BudgetShare::Requests, LARGE_HEAD_BYTES);
         if self.large_head.is_none() {
-            self.budget.record_rejection(Share::Requests);
+            self.budget.record_rejection(BudgetShare::Requests);
             return Err(io::Error::new(io::ErrorKind::OutOfMemory, "no free memory for a large request head"));
         }
         Ok(())

@@ -32,7 +32,7 @@ use crate::http::protocol::ACTIVE_CONNECTION_BYTES;
 use crate::http::router::{AppSlot, PROBE_PATHS};
 use crate::metrics::traffic::{self, CloseReason};
 use crate::rpc::server::error_body;
-use crate::types::{AdmissionBudget, BootClock, BudgetPermit, Clock, ErrorCode, Share, Throttle};
+use crate::types::{AdmissionBudget, BootClock, BudgetPermit, BudgetShare, Clock, ErrorCode, Throttle};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for each step of a connection that has only a spare slot, and for sending a rejection.
@@ -148,8 +148,8 @@ impl HttpConnections {
         if bytes <= FIRST_READ_BYTES {
             return Ok(None);
         }
-        let permit = self.budget.try_reserve(Share::Requests, bytes);
-        permit.map(Some).ok_or_else(|| self.budget.record_rejection(Share::Requests))
+        let permit = self.budget.try_reserve(BudgetShare::Requests, bytes);
+        permit.map(Some).ok_or_else(|| self.budget.record_rejection(BudgetShare::Requests))
     }
 
     /// Waits for `input`. Returns `None` if the connection must close instead.
@@ -189,15 +189,15 @@ impl HttpConnections {
     /// Reserves the buffers for a request that starts with `start`. Also returns whether further requests may use them.
     async fn admit(&self, slot: &mut ConnectionSlot, start: &[u8]) -> Option<(BudgetPermit, bool)> {
         if is_probe(start) {
-            let keep_alive = !slot.is_spare && self.budget.has_room(Share::Connections, ACTIVE_CONNECTION_BYTES);
-            return Some((self.budget.charge(Share::Connections, ACTIVE_CONNECTION_BYTES), keep_alive));
+            let keep_alive = !slot.is_spare && self.budget.has_room(BudgetShare::Connections, ACTIVE_CONNECTION_BYTES);
+            return Some((self.budget.charge(BudgetShare::Connections, ACTIVE_CONNECTION_BYTES), keep_alive));
         }
         self.slots.promote(slot).await;
         if slot.is_spare {
             self.record_limit_reached();
             return None;
         }
-        let permit = self.budget.reserve(Share::Connections, ACTIVE_CONNECTION_BYTES, ADMISSION_TIMEOUT).await;
+        let permit = self.budget.reserve(BudgetShare::Connections, ACTIVE_CONNECTION_BYTES, ADMISSION_TIMEOUT).await;
         permit.map(|permit| (permit, true))
     }
 
@@ -280,7 +280,7 @@ impl<'a> ConnectionWatchdog<'a> {
             Awaited::Handler => Poll::Pending,
             Awaited::Head { requests } => {
                 // While other connections wait for buffers, they take turns request by request.
-                if requests == 0 || !self.budget.has_waiters(Share::Connections) {
+                if requests == 0 || !self.budget.has_waiters(BudgetShare::Connections) {
                     ready!(self.timer.as_mut().poll(cx));
                 }
                 Poll::Ready(ActiveEnd::Silent((requests > 0).then_some(self.since)))
@@ -395,7 +395,7 @@ mod tests {
         assert!(response(&mut client).await.ends_with("done"));
         for part in ["TP/1.1\r\nhost: a-name-that-is-longer-than-the-first-read\r\n", "\r\n"] {
             sleep(HEAD_TIMEOUT / 3).await;
-            assert_eq!(connections.budget.used_bytes(Share::Connections), 0);
+            assert_eq!(connections.budget.used_bytes(BudgetShare::Connections), 0);
             client.write_all(part.as_bytes()).await.unwrap();
         }
         assert!(response(&mut client).await.ends_with("done"));
@@ -430,7 +430,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn without_memory_a_probe_is_served_and_another_request_gets_429() {
         let connections = connections(0);
-        let _taken = connections.budget.charge(Share::Connections, 1);
+        let _taken = connections.budget.charge(BudgetShare::Connections, 1);
         let (mut other, _serving) = connect(&connections, "GET /readyz HTTP/1.1\r\n\r\n").await;
         let (mut probe, _serving) = connect(&connections, "GET /ready HTTP/1.1\r\n\r\n").await;
         let served = response(&mut probe).await;

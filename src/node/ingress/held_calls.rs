@@ -74,7 +74,7 @@ impl<'a> HeldCalls<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Share;
+    use crate::types::BudgetShare;
 
     fn message(subject: &str) -> Message {
         Message { subject: subject.to_owned(), ..Message::default() }
@@ -83,7 +83,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn other_messages_pass_held_calls_which_time_out_or_continue_in_order() {
         let budget = AdmissionBudget::new(1 << 20);
-        let (mut held, unsent) = (HeldCalls::new(&budget), budget.charge(Share::Outgoing, 1 << 20));
+        let (mut held, unsent) = (HeldCalls::new(&budget), budget.charge(BudgetShare::Outgoing, 1 << 20));
         assert!(held.must_hold());
         assert!(["first", "second", "third"].into_iter().all(|subject| held.push(message(subject)).is_none()));
         assert!(held.push(Message { payload: vec![0; 1 << 20].into(), ..message("large") }).is_some());
@@ -99,6 +99,6 @@ mod tests {
             assert!(matches!(next, Some(NextMessage::Admitted(next)) if next.subject == subject));
         }
         assert!(held.next(&mut messages).await.is_none() && !held.must_hold());
-        assert_eq!(budget.used_bytes(Share::Incoming), 0);
+        assert_eq!(budget.used_bytes(BudgetShare::Incoming), 0);
     }
 }

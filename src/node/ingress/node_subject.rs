@@ -32,7 +32,7 @@ use crate::rpc::{
     relayed_response,
 };
 use crate::service::{Form, Request};
-use crate::types::{AdmissionBudget, Epoch, NodeId, Share, Time};
+use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeId, Time};
 
 /// Minimum number of worker threads at which a backlog of reads is spread over other tasks. With fewer, the NATS
 /// connection and the reader task already keep all threads busy.
@@ -210,8 +210,8 @@ impl Ingress {
     async fn handle_batch(&self, reply: Option<String>, head: CallHead, payload: Bytes) {
         let budget = AdmissionBudget::process();
         // The calls are held as received, and decoded.
-        let Some(memory) = budget.try_reserve(Share::Calls, 2 * payload.len()) else {
-            budget.record_rejection(Share::Calls);
+        let Some(memory) = budget.try_reserve(BudgetShare::Calls, 2 * payload.len()) else {
+            budget.record_rejection(BudgetShare::Calls);
             return self.reject_call(reply, head, Refusal::no_memory()).await;
         };
         let (Some(subject), trace) = (reply, head.trace) else { return };

@@ -17,7 +17,7 @@ use crate::rpc::server::{Job, Refusal, ResponseTarget, plain_message, respond_pl
 use crate::rpc::trace::{Span, with_trace_context};
 use crate::rpc::{Message, REQUEST_ID_HEADER, TRACE_HEADER, UNREADABLE_HEADER, parse_traceparent, subject};
 use crate::service::{Form, Request, ServiceError};
-use crate::types::{AdmissionBudget, DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId, Share};
+use crate::types::{AdmissionBudget, BudgetShare, DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId};
 
 /// Marks a no-op message. A node that is unsubscribing publishes these to reach the message count at which its
 /// subscription ends; see `subscriptions`.
@@ -206,8 +206,8 @@ impl Ingress {
         };
         let budget = AdmissionBudget::process();
         // The request is held as received, and as encoded commands.
-        let Some(memory) = budget.try_reserve(Share::Calls, 2 * request_bytes) else {
-            budget.record_rejection(Share::Calls);
+        let Some(memory) = budget.try_reserve(BudgetShare::Calls, 2 * request_bytes) else {
+            budget.record_rejection(BudgetShare::Calls);
             let rejection = Refusal::no_memory();
             self.micro.record_error(query, rejection.message());
             return self.respond(plain_message(reply, Err(rejection))).await;

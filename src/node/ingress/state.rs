@@ -17,7 +17,7 @@ use crate::rpc::micro::MicroService;
 use crate::rpc::server::{Refusal, Server, respond_plain};
 use crate::rpc::{Bus, Message, RouteTable};
 use crate::service::{ReadThrough, Request, Service, ServiceError};
-use crate::types::{AdmissionBudget, Clock, KeyHash, NodeId, OVERLOADED_HEADER, PartitionCount, Share, Throttle};
+use crate::types::{AdmissionBudget, BudgetShare, Clock, KeyHash, NodeId, OVERLOADED_HEADER, PartitionCount, Throttle};
 
 /// Maximum number of concurrent asynchronous queries.
 pub(in crate::node) const MAX_ASYNC_QUERIES: usize = 64;
@@ -46,13 +46,15 @@ pub(super) fn is_marked_overloaded(message: &Message) -> bool {
 
 /// Whether the unsent messages leave room for the response to a further request.
 pub(super) fn has_response_room(budget: &AdmissionBudget) -> bool {
-    budget.has_room(Share::Outgoing, RESPONSE_ROOM_BYTES)
+    budget.has_room(BudgetShare::Outgoing, RESPONSE_ROOM_BYTES)
 }
 
 /// Waits until [`has_response_room`] holds. Returns false on timeout.
 pub(super) fn wait_for_response_room(budget: &Arc<AdmissionBudget>) -> BoxFuture<'static, bool> {
     let budget = Arc::clone(budget);
-    Box::pin(async move { budget.reserve(Share::Outgoing, RESPONSE_ROOM_BYTES, RESPONSE_ROOM_TIMEOUT).await.is_some() })
+    Box::pin(async move {
+        budget.reserve(BudgetShare::Outgoing, RESPONSE_ROOM_BYTES, RESPONSE_ROOM_TIMEOUT).await.is_some()
+    })
 }
 
 /// Produces the responses that need the node's handle. This is a trait because `Ring` is defined in a higher sub-layer,

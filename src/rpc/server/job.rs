@@ -8,7 +8,7 @@ use super::response::{Refusal, ResponseTarget};
 use crate::rpc::routes::Route;
 use crate::rpc::wire::envelope::{CallHead, DedupHead, EnvelopeError, seal};
 use crate::service::{Form, Request, Service};
-use crate::types::{AdmissionBudget, BudgetPermit, Epoch, PartitionId, Share, Time};
+use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, Epoch, PartitionId, Time};
 
 /// The memory of a waiting request apart from its payload: its task, timer and subjects.
 const WAITING_JOB_BYTES: usize = 2048;
@@ -66,10 +66,10 @@ impl Job {
     pub(super) fn is_admissible(&self, service: &dyn Service) -> bool {
         let Some(bytes) = self.waiting_bytes() else { return true };
         let budget = AdmissionBudget::process();
-        let has_room = budget.has_room(Share::Calls, bytes + READ_ROOM_BYTES)
-            || (service.only_reads(&self.request.operation) && budget.has_room(Share::Calls, bytes));
+        let has_room = budget.has_room(BudgetShare::Calls, bytes + READ_ROOM_BYTES)
+            || (service.only_reads(&self.request.operation) && budget.has_room(BudgetShare::Calls, bytes));
         if !has_room {
-            budget.record_rejection(Share::Calls);
+            budget.record_rejection(BudgetShare::Calls);
         }
         has_room
     }
@@ -78,8 +78,8 @@ impl Job {
     pub(super) fn reserve_parked(&self) -> Result<Option<BudgetPermit>, Refusal> {
         let Some(bytes) = self.waiting_bytes() else { return Ok(None) };
         let budget = AdmissionBudget::process();
-        budget.try_reserve(Share::Parked, bytes).map(Some).ok_or_else(|| {
-            budget.record_rejection(Share::Parked);
+        budget.try_reserve(BudgetShare::Parked, bytes).map(Some).ok_or_else(|| {
+            budget.record_rejection(BudgetShare::Parked);
             Refusal::no_memory()
         })
     }
@@ -104,5 +104,5 @@ impl Job {
 
 /// Counts the [`Job::waiting_bytes`] of an execution that has begun to wait.
 pub(super) fn charge_waiting(bytes: Option<usize>) -> Option<BudgetPermit> {
-    bytes.map(|bytes| AdmissionBudget::process().charge(Share::Calls, bytes))
+    bytes.map(|bytes| AdmissionBudget::process().charge(BudgetShare::Calls, bytes))
 }

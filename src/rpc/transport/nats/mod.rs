@@ -24,7 +24,7 @@ use crate::connect::{
     split_into_parts, subject_of_response_parts,
 };
 use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Subscription, reply_relay, subject};
-use crate::types::{AdmissionBudget, Share};
+use crate::types::{AdmissionBudget, BudgetShare};
 use listener_source::ListenerSource;
 use parts::{JoiningSource, subject_of_parts};
 use renewing_source::Interest;
@@ -83,7 +83,7 @@ impl NatsBus {
         let Message { subject, reply, headers, payload } = message;
         let payload = match payload.len() {
             ..COUNTED_PAYLOAD_MIN_BYTES => payload,
-            bytes => AdmissionBudget::process().charge(Share::Outgoing, bytes).attach(payload),
+            bytes => AdmissionBudget::process().charge(BudgetShare::Outgoing, bytes).attach(payload),
         };
         let message = Outbound { subject: subject.into(), reply, headers: header_map(&headers)?, payload };
         self.bundler().send_single(message, None).await.map_err(|error| self.to_bus_error(error))

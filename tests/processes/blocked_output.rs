@@ -2,13 +2,16 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::{Child, ChildStderr, Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::unix::pipe;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
@@ -17,10 +20,10 @@ use crate::common::node::NodeProcess;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-fn command(server: &NatsServer) -> Command {
+fn command(nats_url: &str) -> Command {
     let program = std::env::var("NATS_RING_PROGRAM").unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-ring").to_owned());
     let mut command = Command::new(program);
-    command.args(["--node", "node-1", "--http", ":0", "--lease", "10s", "--nats", &server.url()]);
+    command.args(["--node", "node-1", "--http", ":0", "--lease", "10s", "--nats", nats_url]);
     command
 }
 
@@ -40,7 +43,7 @@ impl Drop for UnreadNode {
 impl UnreadNode {
     /// Starts a node, and makes it log until it drops lines.
     async fn with_full_log(server: &NatsServer) -> Self {
-        let mut command = command(server);
+        let mut command = command(&server.url());
         command.env("NATS_RING_WATCHED", "false").env("RUST_LOG", "info,nats_ring::node::ingress=debug");
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
         let mut node = Self { stderr: BufReader::new(child.stderr.take().unwrap()), child };
@@ -110,7 +113,7 @@ async fn a_certificate_file_that_blocks_does_not_stop_https() {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     std::fs::write(&certificate, made.cert.pem()).unwrap();
     std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
-    let mut command = command(&server);
+    let mut command = command(&server.url());
     command.arg("--http-cert").arg(&certificate).arg("--http-key").arg(&key);
     let node = NodeProcess::spawn_command("node-1", command);
     let address = node.address().await;
@@ -122,4 +125,36 @@ async fn a_certificate_file_that_blocks_does_not_stop_https() {
     for _ in 0..3 {
         assert!(responds_to_handshake(address).await);
     }
+}
+
+/// Waits until `node` is blocked reading the named pipe `file`, and checks that it still acts on a signal.
+async fn assert_stops_while_reading(node: &NodeProcess, file: &Path) {
+    // Opening the writing end fails until there is a reader.
+    let open = || std::future::ready(pipe::OpenOptions::new().open_sender(file).map_err(|error| error.to_string()));
+    let _writer = eventually(LIMIT, "the node reads the file", open).await;
+    node.sigterm();
+    assert_eq!(node.wait_exit(LIMIT).await, Some(0), "{}", node.log());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_stops_while_the_nats_client_is_blocked_on_the_systems_certificates() {
+    let (listener, folder) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), tempfile::tempdir().unwrap());
+    let (certificates, fifo) = (folder.path().join("system.pem"), folder.path().join("fifo"));
+    std::fs::write(&certificates, "").unwrap();
+    assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+    let mut command = command(&format!("tls://{}", listener.local_addr().unwrap()));
+    command.args(["--supervise", "false"]).env("SSL_CERT_FILE", &certificates);
+    let node = NodeProcess::spawn_command("node-1", command);
+    // The node reads the file before it connects, and the client library reads it again after the greeting.
+    let (mut socket, _) = timeout(LIMIT, listener.accept()).await.unwrap().unwrap();
+    std::fs::rename(&fifo, &certificates).unwrap();
+    let _server = AbortOnDropHandle::new(tokio::spawn(async move {
+        let mut greeted = Vec::new();
+        loop {
+            let _ = socket.write_all(b"INFO {\"tls_required\":true}\r\n").await;
+            greeted.push(socket);
+            (socket, _) = listener.accept().await.unwrap();
+        }
+    }));
+    assert_stops_while_reading(&node, &certificates).await;
 }

@@ -3,7 +3,9 @@
 //! A `Connection` exists only after the server's version has been checked. Start at `Connection::open`. `startup` waits
 //! for the server, and `failover` later moves a pair of connections off a server that is isolated from its cluster.
 //! `payload_query` follows the account's `max_payload`, and `recovery` acts on the server's notices.
+//! `client_thread` keeps the client library's blocking reads off the caller's runtime.
 
+mod client_thread;
 mod failover;
 mod payload_query;
 mod recovery;
@@ -22,6 +24,7 @@ use crate::connect::link::{self, ConnectionEvents, LinkMonitor, PayloadLimit, Re
 use crate::connect::options::{ConnectError, ConnectOptions, ResolvedOptions, check_version, format_addresses};
 use crate::connect::request::Inbox;
 use crate::types::run_catching_panic;
+use client_thread::ClientThread;
 pub(super) use failover::spawn_failover_monitor;
 use payload_query::PayloadQuery;
 use startup::{check_jetstream, connect_with_retry, jetstream_context};
@@ -105,9 +108,17 @@ impl Connection {
     async fn connect(options: &ConnectOptions) -> Result<(Self, Arc<ResolvedOptions>), ConnectError> {
         let resolved = Arc::new(ResolvedOptions::new(options).await?);
         let events = ConnectionEvents::new(&options.name, options.inbox_prefix.as_deref());
-        let client_options = events.install(resolved.client_options()?);
-        let client =
-            connect_with_retry(options.wait, &resolved.credentials, &resolved.addresses, client_options).await?;
+        let thread =
+            if resolved.client_reads_system_certificates() { Some(ClientThread::start().await?) } else { None };
+        // The client may outlive this connection, so the client is what keeps its thread running.
+        let client_options = events.install(resolved.client_options()?, thread.clone());
+        let (max_wait, target) = (options.wait, Arc::clone(&resolved));
+        let connecting =
+            async move { connect_with_retry(max_wait, &target.credentials, &target.addresses, client_options).await };
+        let client = match thread {
+            Some(thread) => thread.run(connecting).await??,
+            None => connecting.await?,
+        };
         Ok((Self::start(client, events, Some(Arc::clone(&resolved))).await?, resolved))
     }
 

@@ -68,10 +68,16 @@ impl ConnectionEvents {
         })
     }
 
-    /// Installs the event callback that updates this state.
-    pub(in crate::connect) fn install(self: &Arc<Self>, options: ConnectOptions) -> ConnectOptions {
+    /// Installs the event callback that updates this state. The callback owns `guard`, which is therefore dropped once
+    /// the client has closed and its last event has been handled.
+    pub(in crate::connect) fn install(
+        self: &Arc<Self>,
+        options: ConnectOptions,
+        guard: impl Send + Sync + 'static,
+    ) -> ConnectOptions {
         let events = Arc::clone(self);
         options.event_callback(move |event| {
+            let _guard = &guard;
             events.handle(event);
             std::future::ready(())
         })

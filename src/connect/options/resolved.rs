@@ -42,6 +42,13 @@ impl ResolvedOptions {
         Ok(Self { options: options.clone(), addresses, credentials, domain, login, tls, client_uses_tls_context })
     }
 
+    /// Whether TLS is required, and the client library reads the system's certificates before each handshake. It skips
+    /// them only if it has a CA file and uses its own TLS setup.
+    pub(in crate::connect) fn client_reads_system_certificates(&self) -> bool {
+        let settings = self.tls.settings();
+        settings.is_required() && (self.client_uses_tls_context || settings.ca_file.is_none())
+    }
+
     /// Builds the `async_nats` options, except those that need per-connection state.
     pub(in crate::connect) fn client_options(&self) -> Result<async_nats::ConnectOptions, ConnectError> {
         let (options, login) = (&self.options, Arc::clone(&self.login));

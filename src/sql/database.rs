@@ -21,7 +21,7 @@ use crate::service::BoxError;
 /// use nats_ring::sql::{Database, Rows};
 /// use nats_ring::{CacheNode, cache::BackingStore};
 ///
-/// let database = Database::at("postgres://app@localhost/shop", 4)?;
+/// let database = Database::open("postgres://app@localhost/shop", 4).await?;
 /// let rows = Rows::of_table("carts", "id").value("contents").with_prefix("cart:");
 /// let (loader, writer) = (database.load(&rows)?, database.write(&rows)?);
 /// writer.check().await?;
@@ -53,8 +53,8 @@ impl Database {
     /// Creates a handle for `sqlite:shop.db` or `postgres://user:password@host/database`. `connections` sizes the
     /// connection pool.
     ///
-    /// Blocks while it reads the certificate authorities, if a PostgreSQL URL asks to verify the server. Call it before
-    /// the node starts, or in `spawn_blocking`.
+    /// Blocks while it reads the certificate authorities, if a PostgreSQL URL asks to verify the server. In async code,
+    /// use [`Database::open`].
     ///
     /// # Errors
     /// [`DatabaseError`] if the URL is invalid. No connection is attempted until first use.
@@ -65,6 +65,16 @@ impl Database {
             Some(("postgres" | "postgresql", _)) => Self::postgres(url, connections),
             _ => Err(DatabaseError::Address(redact::url(url))),
         }
+    }
+
+    /// Like [`Database::at`], but reads the certificate authorities on a blocking thread.
+    ///
+    /// # Errors
+    /// As [`Database::at`].
+    pub async fn open(url: &str, connections: usize) -> Result<Self, DatabaseError> {
+        let url = url.to_owned();
+        let opened = tokio::task::spawn_blocking(move || Self::at(&url, connections)).await;
+        opened.map_err(|error| DatabaseError::Invalid(error.to_string()))?
     }
 
     #[cfg(feature = "sqlite")]
@@ -160,6 +170,26 @@ mod tests {
         for url in ["postgres://app:a?b=c@db/shop", "postgres://app:a/b?c=d@db/shop", "postgres://app:1/b?c@db/shop"] {
             assert_eq!(escape_query(url), url);
         }
+    }
+
+    #[cfg(feature = "postgres")]
+    #[tokio::test]
+    async fn the_runtime_keeps_running_while_the_ca_file_blocks() {
+        let folder = tempfile::tempdir().unwrap();
+        let pipe = folder.path().join("ca.pem");
+        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+        let url = format!("postgres://127.0.0.1/shop?sslrootcert={}", pipe.display());
+        let certificate = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap().cert.pem();
+        let (runtime_ran, wait_for_runtime) = std::sync::mpsc::sync_channel(1);
+        // Reading the pipe blocks until this thread writes to it.
+        let writer = std::thread::spawn(move || {
+            let has_run = wait_for_runtime.recv_timeout(std::time::Duration::from_secs(30)).is_ok();
+            std::fs::write(pipe, certificate).unwrap();
+            has_run
+        });
+        let (database, _) = futures::join!(Database::open(&url, 1), async { runtime_ran.send(()) });
+        database.unwrap();
+        assert!(writer.join().unwrap(), "the file was read on the runtime's thread");
     }
 
     #[test]

@@ -158,3 +158,16 @@ async fn a_node_stops_while_the_nats_client_is_blocked_on_the_systems_certificat
     }));
     assert_stops_while_reading(&node, &certificates).await;
 }
+
+#[cfg(feature = "postgres")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_stops_while_the_ca_file_of_its_database_blocks() {
+    let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
+    let (ca_file, settings) = (folder.path().join("ca.pem"), folder.path().join("node.toml"));
+    assert!(Command::new("mkfifo").arg(&ca_file).status().unwrap().success());
+    let url = format!("postgres://127.0.0.1/shop?sslrootcert={}", ca_file.display());
+    std::fs::write(&settings, format!("[store]\nurl = '{url}'\ntable = 'carts'\nkey = 'id'\n")).unwrap();
+    let mut command = command(&server.url());
+    command.args(["--supervise", "false", "--config"]).arg(&settings);
+    assert_stops_while_reading(&NodeProcess::spawn_command("node-1", command), &ca_file).await;
+}

@@ -74,11 +74,12 @@ struct WarmArgs {
 }
 
 impl StoreSelectionArgs {
-    fn stores(&self, include: impl Fn(&StoreConfig) -> bool) -> Result<Vec<ResolvedStore>, CliError> {
+    async fn stores(&self, include: impl Fn(&StoreConfig) -> bool) -> Result<Vec<ResolvedStore>, CliError> {
         let configured = read_stores(&self.config)?;
         let is_selected =
             |store: &&StoreConfig| self.prefix.as_ref().is_none_or(|prefix| *prefix == store.prefix) && include(store);
-        let selected: Vec<_> = configured.iter().filter(is_selected).map(stores::resolve).collect::<Result<_, _>>()?;
+        let selected =
+            futures::future::try_join_all(configured.iter().filter(is_selected).map(stores::resolve)).await?;
         if selected.is_empty() {
             let file = self.config.display();
             return Err(CliError::new(
@@ -89,8 +90,8 @@ impl StoreSelectionArgs {
         Ok(selected)
     }
 
-    fn writable_stores(&self) -> Result<Vec<ResolvedStore>, CliError> {
-        self.stores(|store| store.mode != StoreMode::Read)
+    async fn writable_stores(&self) -> Result<Vec<ResolvedStore>, CliError> {
+        self.stores(|store| store.mode != StoreMode::Read).await
     }
 }
 
@@ -111,7 +112,7 @@ async fn list_rejected(selection: StoreSelectionArgs) -> CommandResult {
     let mut output = selection.client.output();
     let mut table = Table::titled(&["key", "value", "rejected at", "reason"]);
     let mut count = 0;
-    for store in selection.writable_stores()? {
+    for store in selection.writable_stores().await? {
         for row in store.writer()?.refused().await.map_err(database_error)? {
             count += 1;
             let RefusedRow { key, value, reason, at } = row;
@@ -138,7 +139,7 @@ async fn list_rejected(selection: StoreSelectionArgs) -> CommandResult {
 async fn retry(selection: StoreSelectionArgs) -> CommandResult {
     let mut output = selection.client.output();
     let (mut written, mut failed) = (0, 0);
-    for store in selection.writable_stores()? {
+    for store in selection.writable_stores().await? {
         let writer = store.writer()?;
         for RefusedRow { key, value, .. } in writer.refused().await.map_err(database_error)? {
             let (operation, body) = match &value {
@@ -176,7 +177,7 @@ async fn retry(selection: StoreSelectionArgs) -> CommandResult {
 
 async fn warm(WarmArgs { selection, query }: WarmArgs) -> CommandResult {
     let mut output = selection.client.output();
-    let stores = selection.stores(|_| true)?;
+    let stores = selection.stores(|_| true).await?;
     let [store] = &stores[..] else {
         return Err(CliError::new(Code::Usage, "several stores are configured: select one with --prefix").into());
     };
@@ -249,7 +250,7 @@ fn report_warm_stats(output: &mut Output, stats: &WarmStats, elapsed: Duration) 
 }
 
 async fn adopt(selection: StoreSelectionArgs) -> CommandResult {
-    let (mut output, stores) = (selection.client.output(), selection.writable_stores()?);
+    let (mut output, stores) = (selection.client.output(), selection.writable_stores().await?);
     let ring = selection.client.admin().await?.ring_id().await?;
     for store in stores {
         let adopted = store.writer()?.adopt(ring).await.map_err(database_error)?;

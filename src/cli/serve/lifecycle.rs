@@ -165,7 +165,7 @@ async fn run_until_left(
     let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
     let _backing_stores =
         AbortOnDropHandle::new(tokio::spawn(Arc::clone(&node.cache).run_backing_stores(client.clone())));
-    let _notification_listeners = stores::listen(&node.stores, &client)?;
+    let _notification_listeners = stores::listen(&node.change_channels, &client);
     let ring = node.ring.downgrade();
     // If no other node remains to take over, the cache flushes its pending database writes before releasing a
     // partition.

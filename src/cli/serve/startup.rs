@@ -36,6 +36,7 @@ pub(super) struct StartedNode {
     pub(super) metrics: Arc<Metrics>,
     /// The databases behind the cache.
     pub(super) stores: Vec<StoreConfig>,
+    pub(super) change_channels: Vec<stores::ChangeChannel>,
 }
 
 /// Binds the HTTP address. Call this first, so that an unreachable node never joins the ring.
@@ -74,7 +75,7 @@ pub(super) async fn start(
         max_value_bytes: Limits::within_payload(nats.max_payload()).max_value_bytes,
         node: config.node.clone(),
     };
-    let backing = stores::open(&extended.stores).await?;
+    let (backing, change_channels) = stores::open(&extended.stores).await?;
     let cache = Arc::new(CacheService::new(cache_config, Arc::new(BootClock)).backed_by(backing));
     let ring = NodeBuilder::new(nats, config.platform.clone(), config.node.clone())
         .zone(config.zone.clone())
@@ -107,7 +108,7 @@ pub(super) async fn start(
         .observer(Arc::new(RequestCounter(Arc::clone(&metrics))))
         .start(cache.clone())
         .await?;
-    Ok(StartedNode { ring, cache, metrics, stores: extended.stores })
+    Ok(StartedNode { ring, cache, metrics, stores: extended.stores, change_channels })
 }
 
 /// Size of the buffer for partitions that this node is receiving in handoffs.

@@ -43,9 +43,13 @@ fn store_error(prefix: &str, reason: impl std::fmt::Display) -> CliError {
 }
 
 /// Resolves a store's settings into a database handle and a row mapping.
-pub(in crate::cli) fn resolve(store: &StoreConfig) -> Result<ResolvedStore, CliError> {
+pub(in crate::cli) async fn resolve(store: &StoreConfig) -> Result<ResolvedStore, CliError> {
+    let database = Database::open(&store.url, store.connections).await;
+    map_rows(store, database.map_err(|error| store_error(&store.prefix, error))?)
+}
+
+fn map_rows(store: &StoreConfig, database: Database) -> Result<ResolvedStore, CliError> {
     let prefix = store.prefix.clone();
-    let database = Database::at(&store.url, store.connections).map_err(|error| store_error(&prefix, error))?;
     let rows = match &store.lookup {
         Lookup::Table { table, key, value: None } => Rows::of_table(table, key),
         Lookup::Table { table, key, value: Some(value) } => Rows::of_table(table, key).value(value),
@@ -60,9 +64,10 @@ pub(in crate::cli) fn resolve(store: &StoreConfig) -> Result<ResolvedStore, CliE
     Ok(ResolvedStore { database, rows: rows.with_prefix(&prefix), prefix })
 }
 
-/// Checks a store's URL and names without connecting. Returns the URL without its secrets.
+/// Checks a store's URL and names without connecting. Returns the URL without its secrets. Blocks on the file system.
 pub(super) fn check(store: &StoreConfig) -> Result<String, CliError> {
-    let resolved = resolve(store)?;
+    let database = Database::at(&store.url, store.connections);
+    let resolved = map_rows(store, database.map_err(|error| store_error(&store.prefix, error))?)?;
     resolved.loader()?;
     if store.mode != StoreMode::Read {
         resolved.writer()?;
@@ -70,13 +75,25 @@ pub(super) fn check(store: &StoreConfig) -> Result<String, CliError> {
     Ok(resolved.database.to_string())
 }
 
-/// Opens the backing stores. An unreachable database only logs a warning, but a wrong table or query is an error.
-pub(super) async fn open(stores: &[StoreConfig]) -> Result<Vec<BackingStore>, CliError> {
-    try_join_all(stores.iter().map(open_one)).await
+/// A database channel that announces changed rows.
+#[derive(Clone)]
+pub(super) struct ChangeChannel {
+    database: Database,
+    name: String,
+    prefix: String,
 }
 
-async fn open_one(store: &StoreConfig) -> Result<BackingStore, CliError> {
-    let resolved = resolve(store)?;
+/// Opens the backing stores. An unreachable database only logs a warning, but a wrong table or query is an error.
+pub(super) async fn open(stores: &[StoreConfig]) -> Result<(Vec<BackingStore>, Vec<ChangeChannel>), CliError> {
+    let resolved = try_join_all(stores.iter().map(resolve)).await?;
+    let backing = try_join_all(stores.iter().zip(&resolved).map(|(store, resolved)| open_one(store, resolved))).await?;
+    let channels = stores.iter().zip(resolved).filter_map(|(store, ResolvedStore { database, prefix, .. })| {
+        Some(ChangeChannel { database, name: store.notify.clone()?, prefix })
+    });
+    Ok((backing, channels.collect()))
+}
+
+async fn open_one(store: &StoreConfig, resolved: &ResolvedStore) -> Result<BackingStore, CliError> {
     let loader = resolved.loader()?;
     let writer = if store.mode == StoreMode::Read { None } else { Some(resolved.writer()?) };
     let check = async {
@@ -86,7 +103,7 @@ async fn open_one(store: &StoreConfig) -> Result<BackingStore, CliError> {
             None => Ok(()),
         }
     };
-    let ResolvedStore { database, prefix, .. } = &resolved;
+    let ResolvedStore { database, prefix, .. } = resolved;
     match tokio::time::timeout(CHECK_TIMEOUT, check).await {
         Ok(Ok(())) => tracing::info!(%database, prefix, "cache misses are loaded from this database"),
         Ok(Err(CheckError::Wrong(reason))) => return Err(store_error(prefix, format!("{database} reports: {reason}"))),
@@ -112,11 +129,9 @@ async fn open_one(store: &StoreConfig) -> Result<BackingStore, CliError> {
 }
 
 /// Evicts entries when their database sends a change notification, until the returned handles are dropped.
-pub(super) fn listen(stores: &[StoreConfig], cache: &CacheClient) -> Result<Vec<AbortOnDropHandle<()>>, CliError> {
-    let channels = stores.iter().filter_map(|store| Some((store, store.notify.clone()?)));
-    let listening = channels.map(|(store, channel)| {
-        let ResolvedStore { database, prefix, .. } = resolve(store)?;
-        Ok(AbortOnDropHandle::new(tokio::spawn(database.evict_on_notify(channel, prefix, cache.clone()))))
+pub(super) fn listen(channels: &[ChangeChannel], cache: &CacheClient) -> Vec<AbortOnDropHandle<()>> {
+    let listening = channels.iter().cloned().map(|ChangeChannel { database, name, prefix }| {
+        AbortOnDropHandle::new(tokio::spawn(database.evict_on_notify(name, prefix, cache.clone())))
     });
     listening.collect()
 }

@@ -114,19 +114,14 @@ impl BucketView {
         live
     }
 
-    /// Whether the plan or the leases show that this incarnation will never act again. Nodes apply the same rule.
-    pub(super) fn is_gone(&self, id: &NodeId) -> bool {
-        if self.plan.as_ref().is_some_and(|plan| plan.gone.contains(id)) {
-            return true;
-        }
-        self.leases.get(&id.node).is_some_and(|lease| {
-            if lease.incarnation == id.incarnation {
-                lease.state != LeaseState::Live
-            } else {
-                // Another incarnation holds the lease. Unless that one started earlier, it has replaced `id`.
-                lease.incarnation.start >= id.incarnation.start
-            }
-        })
+    /// The partition's owner, if it holds a live lease and can serve the partition. A claim that was restored after
+    /// metadata loss has no live owner until it is claimed again, even if the owner's lease was restored with it.
+    pub(super) fn live_owner(&self, partition: PartitionId) -> Option<&NodeId> {
+        let claim = self.claims.get(&partition)?;
+        let owner = claim.holder()?;
+        let is_restored = self.meta.as_ref().is_some_and(|meta| claim.generation < meta.generation);
+        let is_gone = self.plan.as_ref().is_some_and(|plan| plan.gone.contains(owner));
+        (!is_restored && !is_gone && self.live_incarnation(&owner.node).as_ref() == Some(owner)).then_some(owner)
     }
 
     /// The owner named by the partition's claim, unless the claim is released.

@@ -72,7 +72,7 @@ fn reservations(view: &BucketView) -> Vec<ReservationOverview> {
 pub(super) fn pending_moves(view: &BucketView) -> Vec<PartitionMove> {
     let pending_move = |partition: PartitionId| {
         let planned = view.planned_owner(partition)?;
-        let owner = view.owner(partition).filter(|id| !view.is_gone(id)).map(|id| id.node.clone());
+        let owner = view.live_owner(partition).map(|id| id.node.clone());
         let (from, to) = (owner, Some(planned.clone()));
         (from != to).then_some(PartitionMove { partition, from, to })
     };
@@ -99,7 +99,7 @@ pub(super) fn replicas_needed(view: &BucketView) -> Option<usize> {
 #[cfg(feature = "cli")]
 pub(super) fn below_consistency(view: &BucketView) -> usize {
     let Some(needed) = replicas_needed(view) else { return 0 };
-    let has_owner = |partition: &PartitionId| view.owner(*partition).is_some_and(|id| !view.is_gone(id));
+    let has_owner = |partition: &PartitionId| view.live_owner(*partition).is_some();
     view.partitions().ids().filter(has_owner).filter(|partition| live_replicas(view, *partition).len() < needed).count()
 }
 
@@ -135,7 +135,7 @@ fn partition_overview(view: &BucketView, config: &RingConfig, partition: Partiti
     let planned = view.planned_owner(partition).cloned();
     let ownership = match owner {
         None => OwnershipState::Unowned,
-        Some(id) if view.is_gone(id) => OwnershipState::Orphaned,
+        Some(_) if view.live_owner(partition).is_none() => OwnershipState::Orphaned,
         Some(_) if claim.is_some_and(|claim| claim.state == ClaimState::Recovering) => OwnershipState::Recovering,
         Some(id) if planned.as_ref().is_some_and(|to| *to != id.node) => OwnershipState::Moving,
         Some(_) => OwnershipState::Owned,
@@ -180,7 +180,12 @@ fn node_overview(
         draining: draining && lease.state == LeaseState::Live,
         cordoned: view.effective_config().cordoned.contains(name),
         coordinator: coordinator.as_ref() == Some(name),
-        owned: view.owned_count(&id),
+        owned: match lease.state {
+            LeaseState::Live => {
+                view.claims.keys().filter(|partition| view.live_owner(**partition) == Some(&id)).count()
+            }
+            LeaseState::Left | LeaseState::Evicted => view.owned_count(&id),
+        },
         planned: rows.filter(|row| row.first() == Some(name)).count(),
         copies: view.claims.values().filter(|claim| claim.replicas.contains(&id)).count(),
         zone: member.and_then(|member| member.zone.clone()),

@@ -36,7 +36,7 @@ fn preview(view: &BucketView, members: &[PlanMember]) -> Result<Preview, AdminEr
         names.map(|name| (name, NodeShare { node: name.clone(), before: 0, after: 0 })).collect();
     let (mut moves, mut stranded) = (Vec::new(), Vec::new());
     for (partition, row) in view.partitions().ids().zip(&rows) {
-        let from = view.owner(partition).filter(|id| !view.is_gone(id)).map(|id| &id.node);
+        let from = view.live_owner(partition).map(|id| &id.node);
         let to = row.first();
         from.and_then(|name| shares.get_mut(name)).into_iter().for_each(|share| share.before += 1);
         to.and_then(|name| shares.get_mut(name)).into_iter().for_each(|share| share.after += 1);

@@ -141,8 +141,8 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::coord::{Claim, ClaimState, Lease, Member, MemberState, PlanRecord, Revision, RingConfig};
-    use crate::types::{Consistency, Epoch, Generation, Incarnation, RingName};
+    use crate::coord::{Claim, ClaimState, Lease, Member, MemberState, Meta, PlanRecord, Revision, RingConfig};
+    use crate::types::{Consistency, Epoch, Generation, Incarnation, KeyHash, PartitionCount, RingName};
 
     fn id(name: &str) -> NodeId {
         NodeId { node: NodeName::new(name).unwrap(), incarnation: Incarnation { start: 1, id: Uuid::from_u128(7) } }
@@ -210,6 +210,25 @@ mod tests {
         };
         assert_eq!(Consistency::ALL.map(|level| is_blocked(true, level)), [false, true, true]);
         assert_eq!(Consistency::ALL.map(|level| is_blocked(false, level)), [false; 3]);
+    }
+
+    #[test]
+    fn restored_claims_and_owners_without_a_lease_are_orphaned() {
+        let orphaned_and_owned = |generation, has_lease: bool| {
+            let mut view = two_nodes(&["a", "b"], true);
+            let (partitions, key_hash) = (PartitionCount::new(1).unwrap(), KeyHash::default());
+            view.meta =
+                Some(Meta { nonce: Uuid::nil(), generation: Generation::new(generation), partitions, key_hash });
+            view.leases.retain(|node, _| has_lease || *node != id("a").node);
+            let snapshot = overview(&RingName::new("r").unwrap(), &view, &LeaseObservation::default());
+            let is_blocked = convergence_blockers(&snapshot, None).iter().any(|reason| reason.code == "orphaned");
+            assert_eq!(is_blocked, !snapshot.orphaned.is_empty());
+            (snapshot.orphaned.len(), snapshot.nodes.iter().map(|node| node.owned).sum::<usize>())
+        };
+        assert_eq!(orphaned_and_owned(1, true), (0, 1));
+        for (generation, has_lease) in [(1, false), (2, false), (2, true)] {
+            assert_eq!(orphaned_and_owned(generation, has_lease), (1, 0), "{generation} {has_lease}");
+        }
     }
 
     #[test]

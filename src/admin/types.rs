@@ -149,7 +149,7 @@ pub enum OwnershipState {
     Moving,
     /// The owner is recovering the partition's state.
     Recovering,
-    /// The owner has left or was evicted.
+    /// The owner has left, was evicted, or has not claimed the partition again after metadata loss.
     Orphaned,
     /// The partition has no owner.
     Unowned,
@@ -228,7 +228,7 @@ pub struct Overview {
     pub moves: Vec<PartitionMove>,
     /// Partitions without an owner.
     pub unowned: Vec<PartitionId>,
-    /// Partitions whose owner has left or was evicted.
+    /// Partitions whose owner has left, was evicted, or has not claimed them again after metadata loss.
     pub orphaned: Vec<PartitionId>,
     /// Effective replication factor: the configured one, capped at the number of live, non-draining nodes. It is 1
     /// while any live node lacks replication support.

@@ -79,6 +79,17 @@ pub enum StartError {
     Node(#[from] NodeError),
 }
 
+impl StartError {
+    /// The error for a data directory that cannot be created or written.
+    pub(crate) fn data_dir(folder: &std::path::Path, error: &std::io::Error) -> Self {
+        Self::Setting {
+            setting: "data directory",
+            value: format!("'{}' ({error})", folder.display()),
+            limit: "a directory in which this user can create files",
+        }
+    }
+}
+
 /// Configures and starts a node. Every setting but the names and the service has a default.
 ///
 /// ```no_run
@@ -424,13 +435,9 @@ impl NodeBuilder {
 
 /// Checks now that the data directory is usable, rather than failing during the drain.
 async fn check_data_dir(folder: std::path::PathBuf) -> Result<(), StartError> {
-    let path = folder.display().to_string();
+    let path = folder.clone();
     let checked = tokio::task::spawn_blocking(move || check_writable(&folder)).await;
-    checked.unwrap_or_else(|error| Err(error.into())).map_err(|error| StartError::Setting {
-        setting: "data directory",
-        value: format!("'{path}' ({error})"),
-        limit: "a directory in which this user can create files",
-    })
+    checked.unwrap_or_else(|error| Err(error.into())).map_err(|error| StartError::data_dir(&path, &error))
 }
 
 /// Repeats the announcement of the ring's identity, by which nodes detect and warn about another ring of the same name.

@@ -135,10 +135,21 @@ fn config_rejects_the_settings_and_files_that_a_node_would_reject() {
         (&["--nats-ca", "absent.pem"], "absent.pem"),
         (&["--http-cert", "absent.pem", "--http-key", "absent.key"], "absent.pem"),
         (&["--config", "store.toml"], "not a valid table or column name"),
+        (&["--data-dir", "store.toml"], "invalid data directory 'store.toml'"),
+        (&["--data-dir", "store.toml/data"], "invalid data directory 'store.toml/data'"),
     ] {
         let run = home.run(&[&["config"], arguments].concat(), &[]);
         assert!(run.code == Some(2) && run.err.contains(says) && run.out.is_empty(), "{arguments:?}: {run:?}");
     }
+}
+
+#[test]
+fn config_accepts_a_usable_data_directory_and_creates_nothing() {
+    let home = Home::new();
+    for folder in [".", "absent/data", home.0.path().join("absent/data").to_str().unwrap()] {
+        assert_eq!(home.settings(&["--data-dir", folder], &[])["data-dir"]["value"], folder);
+    }
+    assert_eq!(std::fs::read_dir(home.0.path()).unwrap().count(), 0);
 }
 
 #[test]

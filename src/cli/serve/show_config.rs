@@ -3,7 +3,7 @@
 //! The list of settings and their defaults come from the flags' definitions, so a new flag appears here by itself.
 
 use std::io::{self, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, ColorChoice, Command};
@@ -17,6 +17,7 @@ use crate::cli::common::{login, runtime};
 use crate::config::{Config, ExtendedConfig, RENAMED, SECRETS, StoreSettings, is_secret_or_its_file, with_context};
 use crate::host::{redact, text_file};
 use crate::http::TlsFiles;
+use crate::node::StartError;
 
 /// Shown in place of a secret.
 const MASK: &str = "********";
@@ -128,11 +129,26 @@ fn check_files(config: &Config, extended: &ExtendedConfig) -> Result<Vec<String>
             )
         })?;
     }
+    if let Some(folder) = &config.keep {
+        check_creatable(folder).map_err(|error| StartError::data_dir(folder, &error))?;
+    }
     #[cfg(feature = "otlp")]
     if let Some(url) = &extended.otlp {
         return super::otlp::check(url);
     }
     Ok(Vec::new())
+}
+
+/// Checks that this user can create files in `folder`, or else in the nearest directory above it that exists. The probe
+/// is a file without a name, so nothing is left behind.
+fn check_creatable(folder: &Path) -> io::Result<()> {
+    for path in folder.ancestors() {
+        match path.symlink_metadata() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            found => return found.and_then(|_| tempfile::tempfile_in(path)).map(drop),
+        }
+    }
+    tempfile::tempfile_in(".").map(drop)
 }
 
 /// The flag or else the variable that gives the setting, under any of its names.

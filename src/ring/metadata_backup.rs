@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::view::View;
-use crate::coord::{Claim, ClaimState, PlanRecord, RingConfig, Update};
+use crate::coord::{Claim, ClaimState, Member, MemberState, PlanRecord, RingConfig, Update};
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId};
 
 /// The newest records seen by any incarnation of this process, or loaded from an earlier process's files. The fields
@@ -24,6 +24,13 @@ pub(crate) struct MetadataBackup {
     /// The longest lease seen among the nodes that `plan` names, and its holder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) longest_lease: Option<(Duration, NodeId)>,
+    /// The nodes that had drained with their files and were expected to return.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) drained: BTreeSet<NodeName>,
+    /// The start number of the last incarnation that could have changed the replicas in this node's files. `None` if
+    /// the replicas do not come from files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) files_start: Option<u64>,
     /// The members of all in-sync sets when this node's previous process stopped. Empty unless it left files.
     #[serde(skip)]
     pub(super) members_in_files: BTreeSet<NodeId>,
@@ -56,6 +63,15 @@ impl MetadataBackup {
         self.members_in_files = self.claims.values().flat_map(|known| &known.claim.replicas).cloned().collect();
     }
 
+    /// Records the incarnation that saved this node's files. One that ended before its generation had a plan has served
+    /// nothing, so the files are still as old as they were before it.
+    pub(super) fn set_saved_by(&mut self, saved_by: Option<Incarnation>) {
+        let next_generation_start = self.plan.as_ref().map(|plan| Epoch::first_of(plan.generation.next()).get());
+        self.files_start = saved_by.map(|Incarnation { start, .. }| {
+            self.files_start.filter(|_| next_generation_start.is_some_and(|next| start >= next)).unwrap_or(start)
+        });
+    }
+
     /// Merges in the records of `view`, keeping the newer of each.
     pub(super) fn merge_view(mut self, view: &View) -> Self {
         for (partition, seen) in &view.claims {
@@ -67,6 +83,12 @@ impl MetadataBackup {
                 |claim: &Claim| claim.holder().is_some_and(|id| view.plan_member(&id.node) == Some(id));
             self.claims.insert(*partition, KnownClaim { claim: claim.clone(), owner_was_live: has_live_owner(claim) });
         }
+        // Until there is a newer plan, the store may merely have lost the member records.
+        if view.plan.as_ref().map(|seen| plan_order(&seen.record)) > self.plan.as_ref().map(plan_order) {
+            self.drained.clear();
+        }
+        let is_drained = |member: &Member| member.state == MemberState::Left && member.return_ms > 0;
+        self.drained.extend(view.members.iter().filter(|(_, seen)| is_drained(&seen.record)).map(|(n, _)| n.clone()));
         if let Some(plan) = view.plan.as_ref().map(|seen| &seen.record)
             && self.plan.as_ref().is_none_or(|known| plan_order(known) <= plan_order(plan))
         {

@@ -330,6 +330,42 @@ async fn after_metadata_loss_an_old_copy_gives_way_to_the_files_of_other_members
 }
 
 #[tokio::test(start_paused = true)]
+async fn after_metadata_loss_an_old_copy_from_the_last_node_to_drain_waits_for_those_that_drained_before() {
+    let mut site = Site::new(1, Ending::Drained, &THREE).await;
+    for name in ["c", "b", "a"] {
+        site.end(&[name]).await;
+    }
+    let backup = site.read_files();
+    site.start(&THREE).await;
+    site.change().await;
+    for name in ["a", "b", "c"] {
+        site.end(&[name]).await;
+    }
+    site.replace_files(backup);
+    site.ring.recreate_store();
+    site.start_in_order("abc", SECOND * 10).await;
+    site.assert_holds_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_metadata_loss_an_old_copy_is_detected_although_its_node_restarts_during_the_recovery() {
+    let mut site = Site::new(1, Ending::Killed, &THREE).await;
+    site.ending = Ending::Drained;
+    let backup = site.restart_with_backup().await;
+    site.change().await;
+    for name in ["c", "b", "a"] {
+        site.end(&[name]).await;
+    }
+    site.replace_files(backup);
+    site.ring.recreate_store();
+    site.start(&["a"]).await;
+    site.ring.advance(SECOND * 6).await;
+    site.ring.crash("a").await;
+    site.start_in_order("abc", SECOND * 5).await;
+    site.assert_holds_nothing().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn after_metadata_loss_a_node_without_files_does_not_vouch_for_those_of_another() {
     let mut site = Site::new(1, Ending::Killed, &["a", "b"]).await;
     site.end(&["b"]).await;

@@ -75,6 +75,7 @@ impl Machine {
     pub(crate) fn set_saved_by(&mut self, id: Option<uuid::Uuid>) {
         let previous = self.state.identity.former.as_ref().map(|membership| membership.was);
         self.state.restoring.saved_by = previous.filter(|previous| Some(previous.id) == id);
+        self.state.restoring.backup.set_saved_by(self.state.restoring.saved_by);
     }
 
     /// Applies an input and returns the actions to execute, in order. Inputs are ignored once the incarnation has

@@ -100,7 +100,8 @@ pub(crate) fn have_previous_sets_ended(state: &mut MachineState) -> bool {
     if !must_wait || state.now >= previous_sets_end_at(state) || !guard::holds(Guard::FormerSetsEnd) {
         return true;
     }
-    let Some(missing) = missing_previous_members(&state.view, &state.identity) else {
+    let Some(missing) = missing_previous_members(&state.view, &state.identity).or_else(|| missing_drained_nodes(state))
+    else {
         return have_all_announced(&state.view, &state.identity);
     };
     if !std::mem::replace(&mut state.generation_wait_reported, true) {
@@ -130,6 +131,18 @@ fn missing_previous_members(view: &View, identity: &Identity) -> Option<Vec<Node
     let Some((_, members)) = known.filter(|(order, _)| newest <= Some(*order)) else { return Some(Vec::new()) };
     let has_rejoined = |id: &&NodeId| rejoined.get(&id.node).is_some_and(|prior| prior.was == id.incarnation);
     let missing: Vec<NodeName> = members.iter().filter(|id| !has_rejoined(id)).map(|id| id.node.clone()).collect();
+    (!missing.is_empty()).then_some(missing)
+}
+
+/// The nodes that drained before this node saved its files and are not back, or `None` if there are none. They cannot
+/// be serving, but only their files can show that those of this node are an old copy.
+fn missing_drained_nodes(state: &MachineState) -> Option<Vec<NodeName>> {
+    state.restoring.saved_by?;
+    let is_back = |node: &NodeName| {
+        let resumed = state.view.leases.get(node).and_then(|seen| seen.record.resumed);
+        resumed.is_some_and(|resumed| resumed.generation == state.identity.generation)
+    };
+    let missing: Vec<NodeName> = state.restoring.backup.drained.iter().filter(|node| !is_back(node)).cloned().collect();
     (!missing.is_empty()).then_some(missing)
 }
 

@@ -24,9 +24,9 @@ pub(crate) struct MetadataBackup {
     /// The longest lease seen among the nodes that `plan` names, and its holder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) longest_lease: Option<(Duration, NodeId)>,
-    /// The nodes that had drained with their files and were expected to return.
+    /// The nodes that may return with files: all that have neither left for good nor been forgotten.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) drained: BTreeSet<NodeName>,
+    pub(super) expected_nodes: BTreeSet<NodeName>,
     /// The start number of the last incarnation that could have changed the replicas in this node's files. `None` if
     /// the replicas do not come from files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -85,10 +85,11 @@ impl MetadataBackup {
         }
         // Until there is a newer plan, the store may merely have lost the member records.
         if view.plan.as_ref().map(|seen| plan_order(&seen.record)) > self.plan.as_ref().map(plan_order) {
-            self.drained.clear();
+            self.expected_nodes.clear();
         }
-        let is_drained = |member: &Member| member.state == MemberState::Left && member.return_ms > 0;
-        self.drained.extend(view.members.iter().filter(|(_, seen)| is_drained(&seen.record)).map(|(n, _)| n.clone()));
+        let may_return = |member: &Member| member.state != MemberState::Left || member.return_ms > 0;
+        let expected = view.members.iter().filter(|(_, seen)| may_return(&seen.record));
+        self.expected_nodes.extend(expected.map(|(node, _)| node.clone()));
         if let Some(plan) = view.plan.as_ref().map(|seen| &seen.record)
             && self.plan.as_ref().is_none_or(|known| plan_order(known) <= plan_order(plan))
         {

@@ -330,21 +330,25 @@ async fn after_metadata_loss_an_old_copy_gives_way_to_the_files_of_other_members
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_metadata_loss_an_old_copy_from_the_last_node_to_drain_waits_for_those_that_drained_before() {
-    let mut site = Site::new(1, Ending::Drained, &THREE).await;
-    for name in ["c", "b", "a"] {
-        site.end(&[name]).await;
+async fn after_metadata_loss_an_old_copy_from_the_last_node_to_stop_waits_for_those_that_stopped_before() {
+    for ending in [Ending::Drained, Ending::Killed] {
+        let mut site = Site::new(1, ending, &THREE).await;
+        for name in ["c", "b"] {
+            site.end(&[name]).await;
+            site.ring.settled().await;
+        }
+        site.ring.leave("a").await.unwrap();
+        let backup = site.read_files();
+        site.start(&THREE).await;
+        site.change().await;
+        for name in THREE {
+            site.end(&[name]).await;
+        }
+        site.replace_files(backup);
+        site.ring.recreate_store();
+        site.start_in_order("abc", SECOND * 10).await;
+        site.assert_holds_all().await;
     }
-    let backup = site.read_files();
-    site.start(&THREE).await;
-    site.change().await;
-    for name in ["a", "b", "c"] {
-        site.end(&[name]).await;
-    }
-    site.replace_files(backup);
-    site.ring.recreate_store();
-    site.start_in_order("abc", SECOND * 10).await;
-    site.assert_holds_all().await;
 }
 
 #[tokio::test(start_paused = true)]

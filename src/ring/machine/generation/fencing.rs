@@ -100,7 +100,8 @@ pub(crate) fn have_previous_sets_ended(state: &mut MachineState) -> bool {
     if !must_wait || state.now >= previous_sets_end_at(state) || !guard::holds(Guard::FormerSetsEnd) {
         return true;
     }
-    let Some(missing) = missing_previous_members(&state.view, &state.identity).or_else(|| missing_drained_nodes(state))
+    let Some(missing) =
+        missing_previous_members(&state.view, &state.identity).or_else(|| missing_expected_nodes(state))
     else {
         return have_all_announced(&state.view, &state.identity);
     };
@@ -134,15 +135,16 @@ fn missing_previous_members(view: &View, identity: &Identity) -> Option<Vec<Node
     (!missing.is_empty()).then_some(missing)
 }
 
-/// The nodes that drained before this node saved its files and are not back, or `None` if there are none. They cannot
+/// The nodes that stopped before this node saved its files and are not back, or `None` if there are none. They cannot
 /// be serving, but only their files can show that those of this node are an old copy.
-fn missing_drained_nodes(state: &MachineState) -> Option<Vec<NodeName>> {
+fn missing_expected_nodes(state: &MachineState) -> Option<Vec<NodeName>> {
     state.restoring.saved_by?;
     let is_back = |node: &NodeName| {
         let resumed = state.view.leases.get(node).and_then(|seen| seen.record.resumed);
         resumed.is_some_and(|resumed| resumed.generation == state.identity.generation)
     };
-    let missing: Vec<NodeName> = state.restoring.backup.drained.iter().filter(|node| !is_back(node)).cloned().collect();
+    let missing: Vec<NodeName> =
+        state.restoring.backup.expected_nodes.iter().filter(|node| !is_back(node)).cloned().collect();
     (!missing.is_empty()).then_some(missing)
 }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::view::View;
-use crate::coord::{Claim, ClaimState, Member, MemberState, PlanRecord, RingConfig, Update};
+use crate::coord::{Claim, ClaimState, MemberState, PlanRecord, RingConfig, Update};
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId};
 
 /// The newest records seen by any incarnation of this process, or loaded from an earlier process's files. The fields
@@ -87,9 +87,13 @@ impl MetadataBackup {
         if view.plan.as_ref().map(|seen| plan_order(&seen.record)) > self.plan.as_ref().map(plan_order) {
             self.expected_nodes.clear();
         }
-        let may_return = |member: &Member| member.state != MemberState::Left || member.return_ms > 0;
-        let expected = view.members.iter().filter(|(_, seen)| may_return(&seen.record));
-        self.expected_nodes.extend(expected.map(|(node, _)| node.clone()));
+        for (node, seen) in &view.members {
+            if seen.record.state == MemberState::Left && seen.record.return_ms == 0 {
+                self.expected_nodes.remove(node);
+            } else {
+                self.expected_nodes.insert(node.clone());
+            }
+        }
         if let Some(plan) = view.plan.as_ref().map(|seen| &seen.record)
             && self.plan.as_ref().is_none_or(|known| plan_order(known) <= plan_order(plan))
         {

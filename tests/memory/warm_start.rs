@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits, Version};
-use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
+use nats_ring::coord::{Key, MemberState, OnLoss, Record, Revision, RingConfig, Store};
 use nats_ring::node::RejoinSettings;
 use nats_ring::rpc::Bus;
 use nats_ring::testing::TestRing;
@@ -349,6 +349,25 @@ async fn after_metadata_loss_an_old_copy_from_the_last_node_to_stop_waits_for_th
         site.start_in_order("abc", SECOND * 10).await;
         site.assert_holds_all().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_metadata_loss_a_forgotten_node_is_not_awaited() {
+    let site = Site::new(1, Ending::Killed, &THREE).await;
+    site.end(&["a"]).await;
+    site.ring.settled().await;
+    site.ring.advance(SECOND * 5).await;
+    let (store, key) = (site.ring.store(), Key::Member(NodeName::new("a").unwrap()));
+    let entry = store.get(&key.text()).await.unwrap().unwrap();
+    let Ok(Record::Member(mut member)) = Record::decode(&key, &entry.value.unwrap()) else { panic!("not a member") };
+    (member.state, member.return_ms) = (MemberState::Left, 0);
+    store.cas(&key.text(), entry.revision, Record::Member(member).encode(), SECOND).await.unwrap();
+    site.ring.advance(SECOND * 2).await;
+    site.end(&["b", "c"]).await;
+    site.ring.recreate_store();
+    site.start(&["b", "c"]).await;
+    site.ring.settles_within(SECOND * 15).await.unwrap();
+    site.assert_holds_all().await;
 }
 
 #[tokio::test(start_paused = true)]

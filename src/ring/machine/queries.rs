@@ -223,7 +223,9 @@ impl Machine {
     /// A value that changes whenever the remembered records do.
     pub(crate) fn backup_version(&self) -> (u64, Option<Revision>) {
         let (plan, config) = (self.state.view.plan.as_ref(), self.state.view.config.as_ref());
-        (self.state.view.claims_version, plan.map(|seen| seen.revision).max(config.map(|seen| seen.revision)))
+        let members = self.state.view.members.values().map(|seen| seen.revision);
+        let revisions = members.chain(plan.map(|seen| seen.revision)).chain(config.map(|seen| seen.revision));
+        (self.state.view.claims_version, revisions.max())
     }
 
     /// Whether the partition must not start from this node's files, because they may be stale.

@@ -120,11 +120,16 @@ impl CacheStore {
     pub(super) fn release_unused(&self, partition: &Arc<Partition>, now: Time) {
         let mut budget = self.budget();
         let mut data = partition.write();
-        self.counters.record_removals(data.map.shrink_tables(now));
+        data.map.shrink_table();
         if budget.release_unused(partition.id, data.map.weight()) {
             self.counters.record_removals(data.map.resize(budget.capacity(partition.id), now));
             self.release_count.fetch_add(1, Ordering::SeqCst);
         }
+    }
+
+    /// Whether more memory is free than a burst of writes would claim for ring data.
+    pub(in crate::cache) fn has_spare_memory(&self) -> bool {
+        self.budget().free() > self.limit_bytes / RING_SHARE_DIVISOR
     }
 
     /// Records the size of the ring data, and returns the size that it may have.

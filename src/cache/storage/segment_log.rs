@@ -6,7 +6,7 @@
 //!
 //! A record is *live* until it is released, and *dead* from then until its segment is freed. Start at `SegmentLog`.
 
-use crate::cache::model::item::{Item, NEVER, rewrite_expiry};
+use crate::cache::model::item::{Item, NEVER, rewrite_expiry, weight_of_record};
 use crate::types::{Time, Version};
 
 /// Approximate number of segments in a full log: few enough for large allocations, and enough that the segments being
@@ -39,8 +39,13 @@ impl RecordLocation {
         self.len_and_flag & 1 == 1
     }
 
+    /// The bytes that the entry counts against the memory limit.
+    pub(super) fn weight(self) -> u64 {
+        weight_of_record(self.len(), self.has_deadline())
+    }
+
     /// Length of the record.
-    pub(super) fn len(self) -> u64 {
+    fn len(self) -> u64 {
         u64::from(self.len_and_flag >> 1)
     }
 }

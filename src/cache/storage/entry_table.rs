@@ -1,0 +1,329 @@
+//! The index and the eviction order of a partition's entries. Start at `EntryTable::evict`.
+//!
+//! The policy is a variant of S3-FIFO with two queues. A new entry joins the *probation* queue. When it reaches the
+//! front, it is evicted unless it was used meanwhile, in which case it moves to the *protected* queue. That queue gives
+//! up entries only when it exceeds its share of the capacity. Probation has all the remaining capacity, so unused
+//! entries are evicted strictly oldest first. A key that returns soon after its eviction skips probation.
+//!
+//! The table is not a library cache, because those fill their protected queue with whatever comes first, lose their
+//! order when they shrink, and do not report which entries were read.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU8, AtomicU32};
+
+use super::segment_log::RecordLocation;
+use crate::cache::model::hashing::KeyDigest;
+
+/// New entries are guaranteed this fraction (1/n) of the capacity.
+const PROBATION_DIVISOR: u64 = 10;
+/// Uses counted per entry. Each lets it pass the front of a queue once.
+const MAX_USES: u8 = 2;
+/// The tables keep room for at least this many entries.
+const MIN_SLOTS: usize = 16;
+/// The end of a queue or hash chain. It is out of range for any table.
+const NONE: u32 = u32::MAX;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Segment {
+    Probation,
+    Protected,
+}
+
+struct Slot {
+    digest: KeyDigest,
+    location: RecordLocation,
+    /// The next slot in the same hash bucket.
+    chain: u32,
+    older: u32,
+    newer: u32,
+    /// The read period in which the entry was last read; 0 if never.
+    read_in: AtomicU32,
+    uses: AtomicU8,
+    segment: Segment,
+}
+
+/// A doubly linked list of slots.
+struct Queue {
+    oldest: u32,
+    newest: u32,
+    weight: u64,
+}
+
+impl Queue {
+    const EMPTY: Self = Self { oldest: NONE, newest: NONE, weight: 0 };
+}
+
+/// A key that was evicted from probation.
+#[derive(Clone, Copy, Default)]
+struct Ghost {
+    fingerprint: u32,
+    /// The value of `EntryTable::evictions` at the time.
+    evicted_at: u32,
+}
+
+/// Maps key digests to record locations. Reads need only a shared reference.
+pub(super) struct EntryTable {
+    /// Has no gaps: the last slot takes the place of a removed one, so that memory can be released at any time.
+    slots: Vec<Slot>,
+    /// The first slot of each hash chain. The length is a power of two.
+    buckets: Vec<u32>,
+    /// Indexed by `Segment`.
+    queues: [Queue; 2],
+    /// The most recently evicted key of each bucket. Empty until the first eviction.
+    ghosts: Vec<Ghost>,
+    /// Wrapping count of evictions from probation.
+    evictions: u32,
+    /// The current *read period*. Each query for recently read entries starts a new one.
+    period: AtomicU32,
+    /// The last period in which any entry was read.
+    last_read_in: AtomicU32,
+}
+
+impl EntryTable {
+    pub(super) fn new() -> Self {
+        Self {
+            slots: Vec::new(),
+            buckets: vec![NONE; MIN_SLOTS],
+            queues: [Queue::EMPTY; 2],
+            ghosts: Vec::new(),
+            evictions: 0,
+            period: AtomicU32::new(1),
+            last_read_in: AtomicU32::new(0),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    pub(super) fn weight(&self) -> u64 {
+        self.queues[0].weight + self.queues[1].weight
+    }
+
+    /// Finds an entry without counting a use.
+    pub(super) fn peek(&self, digest: KeyDigest) -> Option<RecordLocation> {
+        self.find(digest).map(|(_, slot)| slot.location)
+    }
+
+    /// Finds an entry and counts a read.
+    pub(super) fn get(&self, digest: KeyDigest) -> Option<RecordLocation> {
+        let (_, slot) = self.find(digest)?;
+        slot.count_use();
+        let period = self.period.load(Relaxed);
+        if slot.read_in.load(Relaxed) != period {
+            slot.read_in.store(period, Relaxed);
+            self.last_read_in.store(period, Relaxed);
+        }
+        Some(slot.location)
+    }
+
+    /// Adds an entry, or replaces it and returns its previous location. Replacing counts as a use. Evicts nothing.
+    pub(super) fn insert(&mut self, digest: KeyDigest, location: RecordLocation) -> Option<RecordLocation> {
+        if let Some((index, slot)) = self.find(digest) {
+            slot.count_use();
+            return Some(self.set_location(index, location));
+        }
+        let segment = if self.was_evicted_recently(digest) { Segment::Protected } else { Segment::Probation };
+        if self.len() == self.slots.capacity() {
+            // Doubling would exceed the overhead that an entry's weight allows for.
+            self.slots.reserve_exact(self.len() / 4 + MIN_SLOTS);
+        }
+        let (index, bucket) = (self.len() as u32, self.bucket(digest));
+        let chain = std::mem::replace(&mut self.buckets[bucket], index);
+        let (read_in, uses) = Default::default();
+        self.slots.push(Slot { digest, location, chain, older: NONE, newer: NONE, read_in, uses, segment });
+        self.enqueue(index, segment);
+        if self.len() > self.buckets.len() {
+            self.rehash();
+        }
+        None
+    }
+
+    /// Points an entry at a copy of its record, without counting a use.
+    pub(super) fn relocate(&mut self, digest: KeyDigest, location: RecordLocation) {
+        if let Some((index, _)) = self.find(digest) {
+            self.set_location(index, location);
+        }
+    }
+
+    pub(super) fn remove(&mut self, digest: KeyDigest) -> Option<RecordLocation> {
+        let (index, _) = self.find(digest)?;
+        Some(self.remove_slot(index))
+    }
+
+    /// Evicts one entry if the entries weigh more than `capacity`. `spared` is evicted only if it is the last entry.
+    pub(super) fn evict(&mut self, capacity: u64, spared: Option<KeyDigest>) -> Option<RecordLocation> {
+        if self.weight() <= capacity {
+            return None;
+        }
+        let spared = spared.filter(|_| self.len() > 1);
+        loop {
+            let [probation, protected] = &self.queues;
+            let is_over_share = protected.weight > capacity - capacity / PROBATION_DIVISOR;
+            let from_protected = probation.oldest == NONE || is_over_share && protected.oldest != protected.newest;
+            let index = if from_protected { protected.oldest } else { probation.oldest };
+            let slot = &mut self.slots[index as usize];
+            let (digest, uses) = (slot.digest, slot.uses.get_mut());
+            if *uses == 0 && Some(digest) != spared {
+                if !from_protected {
+                    self.remember_evicted(digest);
+                }
+                return Some(self.remove_slot(index));
+            }
+            *uses = uses.saturating_sub(1);
+            self.dequeue(index);
+            self.enqueue(index, Segment::Protected);
+        }
+    }
+
+    /// Releases table memory that far exceeds what the entries need.
+    pub(super) fn shrink(&mut self) {
+        let len = self.len();
+        if self.slots.capacity() > len + len / 2 + 2 * MIN_SLOTS {
+            self.slots.shrink_to(len + len / 8);
+        }
+        if self.buckets.len() > 3 * len.max(MIN_SLOTS) {
+            self.rehash();
+        }
+    }
+
+    /// All digests, in no particular order.
+    pub(super) fn digests(&self) -> Vec<KeyDigest> {
+        self.slots.iter().map(|slot| slot.digest).collect()
+    }
+
+    /// All digests, the entries most worth keeping first: by uses, then protected before probation, then newest first.
+    pub(super) fn digests_by_priority(&self) -> Vec<KeyDigest> {
+        let mut by_uses: [Vec<KeyDigest>; MAX_USES as usize + 1] = Default::default();
+        for queue in self.queues.iter().rev() {
+            let mut index = queue.newest;
+            while let Some(slot) = self.slots.get(index as usize) {
+                by_uses[usize::from(MAX_USES - slot.uses.load(Relaxed))].push(slot.digest);
+                index = slot.older;
+            }
+        }
+        by_uses.concat()
+    }
+
+    /// Starts a new read period and returns its number.
+    pub(super) fn start_read_period(&self) -> u32 {
+        self.period.fetch_add(1, Relaxed).wrapping_add(1)
+    }
+
+    /// The entries at these positions, between 0 and the length, that were read in `period` or later.
+    pub(super) fn read_since(
+        &self,
+        period: u32,
+        positions: std::ops::Range<usize>,
+    ) -> impl Iterator<Item = RecordLocation> {
+        let period = period.max(1);
+        let end = if self.last_read_in.load(Relaxed) < period { 0 } else { positions.end.min(self.len()) };
+        let slots = self.slots.get(positions.start..end).unwrap_or_default();
+        slots.iter().filter(move |slot| slot.read_in.load(Relaxed) >= period).map(|slot| slot.location)
+    }
+
+    fn bucket(&self, digest: KeyDigest) -> usize {
+        digest.bucket_bits() as usize & (self.buckets.len() - 1)
+    }
+
+    fn find(&self, digest: KeyDigest) -> Option<(u32, &Slot)> {
+        let mut index = self.buckets[self.bucket(digest)];
+        loop {
+            let slot = self.slots.get(index as usize)?;
+            if slot.digest == digest {
+                return Some((index, slot));
+            }
+            index = slot.chain;
+        }
+    }
+
+    fn set_location(&mut self, index: u32, location: RecordLocation) -> RecordLocation {
+        let slot = &mut self.slots[index as usize];
+        let queue = &mut self.queues[slot.segment as usize];
+        queue.weight = queue.weight - slot.location.weight() + location.weight();
+        std::mem::replace(&mut slot.location, location)
+    }
+
+    fn remove_slot(&mut self, index: u32) -> RecordLocation {
+        self.dequeue(index);
+        self.redirect_chain(index, self.slots[index as usize].chain);
+        let last = self.len() as u32 - 1;
+        if index != last {
+            self.redirect_chain(last, index);
+            let Slot { older, newer, segment, .. } = self.slots[last as usize];
+            self.join(segment, older, index);
+            self.join(segment, index, newer);
+        }
+        self.slots.swap_remove(index as usize).location
+    }
+
+    /// Makes the hash chain's link to slot `from` point to `to`.
+    fn redirect_chain(&mut self, from: u32, to: u32) {
+        let bucket = self.bucket(self.slots[from as usize].digest);
+        let mut link = &mut self.buckets[bucket];
+        while *link != from {
+            let next = *link as usize;
+            link = &mut self.slots[next].chain;
+        }
+        *link = to;
+    }
+
+    /// Makes two slots neighbours in a queue. `NONE` stands for the queue's end.
+    fn join(&mut self, segment: Segment, older: u32, newer: u32) {
+        let queue = &mut self.queues[segment as usize];
+        *self.slots.get_mut(older as usize).map_or(&mut queue.oldest, |slot| &mut slot.newer) = newer;
+        *self.slots.get_mut(newer as usize).map_or(&mut queue.newest, |slot| &mut slot.older) = older;
+    }
+
+    fn enqueue(&mut self, index: u32, segment: Segment) {
+        self.join(segment, self.queues[segment as usize].newest, index);
+        self.join(segment, index, NONE);
+        let slot = &mut self.slots[index as usize];
+        slot.segment = segment;
+        self.queues[segment as usize].weight += slot.location.weight();
+    }
+
+    fn dequeue(&mut self, index: u32) {
+        let Slot { older, newer, segment, location, .. } = self.slots[index as usize];
+        self.join(segment, older, newer);
+        self.queues[segment as usize].weight -= location.weight();
+    }
+
+    /// Sizes the buckets for the current entries. Forgets the evicted keys.
+    fn rehash(&mut self) {
+        self.buckets = vec![NONE; self.len().max(MIN_SLOTS).next_power_of_two()];
+        self.ghosts = Vec::new();
+        for index in 0..self.len() {
+            let bucket = self.bucket(self.slots[index].digest);
+            self.slots[index].chain = std::mem::replace(&mut self.buckets[bucket], index as u32);
+        }
+    }
+
+    fn remember_evicted(&mut self, digest: KeyDigest) {
+        self.ghosts.resize(self.buckets.len(), Ghost::default());
+        self.evictions = self.evictions.wrapping_add(1);
+        let bucket = self.bucket(digest);
+        self.ghosts[bucket] = Ghost { fingerprint: digest.fingerprint(), evicted_at: self.evictions };
+    }
+
+    /// Once the protected queue is nearly full, only a key that returns quickly may displace its entries. Otherwise a
+    /// loop over more keys than fit would keep replacing them before their next use.
+    fn was_evicted_recently(&self, digest: KeyDigest) -> bool {
+        let is_protected_full = self.queues[Segment::Probation as usize].weight < self.weight() / 8;
+        let max_evictions = if is_protected_full { self.len() / 3 } else { self.len() };
+        self.ghosts.get(self.bucket(digest)).is_some_and(|ghost| {
+            let evictions_since = self.evictions.wrapping_sub(ghost.evicted_at) as usize;
+            ghost.fingerprint == digest.fingerprint() && evictions_since <= max_evictions
+        })
+    }
+}
+
+impl Slot {
+    /// Concurrent uses may count as one. A frequently read entry is not written to, so its readers do not contend.
+    fn count_use(&self) {
+        let uses = self.uses.load(Relaxed);
+        if uses < MAX_USES {
+            self.uses.store(uses + 1, Relaxed);
+        }
+    }
+}

@@ -56,8 +56,7 @@ fn request(operation: &str, key: &str, payload: String) -> Request {
     }
 }
 
-/// Stores an entry and reads it, so that the eviction policy prefers it to older entries. Without reads, the policy
-/// would retain the first entries indefinitely and there would be no turnover.
+/// Stores an entry and reads it, so that it passes through both queues of the eviction policy.
 fn set_and_get(cache: &CacheService, grants: &[Grant], number: u64, value_len: usize, ttl: bool) {
     let key = format!("key:{number}");
     let ttl = if ttl { ",\"ttl\":3600" } else { "" };

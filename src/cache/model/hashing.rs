@@ -1,7 +1,7 @@
 //! Key hashes: one that is the same on every node, and a digest that each map seeds secretly to resist chosen-key
 //! attacks.
 
-use std::hash::{Hash, Hasher};
+use std::hash::Hasher;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
@@ -22,12 +22,15 @@ impl KeyDigest {
         let hash = xxh3_128_with_seed(key, seed);
         Self([hash as u32, (hash >> 32) as u32, (hash >> 64) as u32])
     }
-}
 
-impl Hash for KeyDigest {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        let Self([low, middle, _]) = *self;
-        hasher.write_u64(u64::from(middle) << 32 | u64::from(low));
+    /// Bits that select a hash bucket.
+    pub(in crate::cache) fn bucket_bits(self) -> u32 {
+        self.0[0]
+    }
+
+    /// Bits that tell apart the keys of one bucket, with rare collisions.
+    pub(in crate::cache) fn fingerprint(self) -> u32 {
+        self.0[1]
     }
 }
 

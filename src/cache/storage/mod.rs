@@ -3,7 +3,8 @@
 //! These structures execute no commands and do no I/O. One lock per partition protects all of its data, so its entries,
 //! deduplication records and pending writes change together. Start at `partition`.
 //!
-//! - Entries: `bounded_map`, built on `segment_log` (memory), `deadlines` (expiry) and `invalidations`.
+//! - Entries: `bounded_map`, built on `entry_table` (eviction), `segment_log` (memory), `deadlines` (expiry) and
+//!   `invalidations`.
 //! - Beside the entries: `dedup` (request IDs), `permits` (loads), `outbox` (database writes), `recent_writes` (for
 //!   near caches).
 //! - Per node: `partition_table`, `budget` (memory), `listing_cache`, `stats`.
@@ -15,6 +16,7 @@ pub(super) mod change;
 mod deadlines;
 pub(super) mod dedup;
 mod digests;
+mod entry_table;
 mod invalidations;
 pub(super) mod listing_cache;
 pub(super) mod outbox;

@@ -157,10 +157,15 @@ pub(in crate::cache) struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Starts a snapshot of the entries that the partition has now.
+    /// Starts a snapshot of the entries that the partition has now. They are written in eviction order, so that the
+    /// receiver evicts the same entries first.
     pub(in crate::cache) fn new(partition: Arc<Partition>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
+        let unwritten = partition.read().map.digests_by_priority();
+        Self::of(partition, unwritten, max_bytes, clock)
+    }
+
+    fn of(partition: Arc<Partition>, unwritten: Vec<KeyDigest>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
         let started_at = clock.now();
-        let unwritten = partition.read().map.digests();
         let (hash, chunks, entries, done) = (Xxh3::new(), 0, 0, false);
         let (for_replica, pending, dedup) = (false, None, None);
         Self {
@@ -187,7 +192,7 @@ impl SnapshotWriter {
         max_bytes: usize,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { unwritten, pending: Some(VecDeque::new()), ..Self::new(partition, max_bytes, clock) }
+        Self { pending: Some(VecDeque::new()), ..Self::of(partition, unwritten, max_bytes, clock) }
     }
 
     /// Makes this a snapshot for a replica's full sync.

@@ -37,6 +37,7 @@ mod campaign_checker;
 mod catch_up;
 mod costs;
 mod determinism;
+mod eviction;
 mod failures;
 mod full_sync;
 mod garbage_collection;

@@ -91,9 +91,11 @@ pub(in crate::cache) fn execute(
         }
         Command::Count(selector) => Ok(listing::count(store, grant, selector, encode)?),
         Command::Hot => Ok(reads::hot_keys(store, grant, encode)?),
-        Command::Digests { .. } | Command::Summaries(_) | Command::Entries { .. } => {
-            Err(bad_request("this operation is internal to replica repair").into())
-        }
+        Command::Digests { .. }
+        | Command::Summaries(_)
+        | Command::Entries { .. }
+        | Command::Reads { .. }
+        | Command::Fetch { .. } => Err(bad_request("this operation is internal to replica repair").into()),
         Command::Changes { since } => {
             let (keys, upto) = reads::changes_since(store, grant, since)?;
             let default_level = consistency::replica_status(grant).consistency;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::summary::{EntrySummary, KeyGroup};
+use super::summary::{EntrySummary, KeyGroup, ReadCursor};
 use crate::cache::model::condition::Condition;
 use crate::cache::model::content_type::{self, is_json};
 use crate::cache::model::encoding::{as_bytes, check_json};
@@ -158,6 +158,16 @@ pub(crate) enum Command<'a> {
         prefix: &'a [u8],
         upto: Version,
     },
+    // Addressed to a partition, by a replica that has evicted entries.
+    /// Lists the keys read since the response that returned this cursor, or else all keys that were ever read.
+    Reads {
+        since: Option<ReadCursor>,
+    },
+    /// Returns the entries with these keys, as many as fit in a message.
+    Fetch {
+        #[serde(borrow)]
+        keys: Vec<WireKey<'a>>,
+    },
 }
 
 /// A pagination cursor: the last key hash returned, and the ID under which the owner has cached the sorted keys.
@@ -242,6 +252,12 @@ pub(crate) enum CacheResponse<'a> {
     Entries {
         #[serde(serialize_with = "as_bytes")]
         chunk: &'a [u8],
+    },
+    /// Response to [`Command::Reads`]: as many keys as fit in a message.
+    Reads {
+        #[serde(borrow)]
+        keys: Vec<WireKey<'a>>,
+        next: ReadCursor,
     },
 }
 
@@ -331,6 +347,8 @@ impl<'a> Command<'a> {
             Self::Digests { .. } => "digests",
             Self::Summaries(_) => "summaries",
             Self::Entries { .. } => "entries",
+            Self::Reads { .. } => "reads",
+            Self::Fetch { .. } => "fetch",
         }
     }
 
@@ -356,6 +374,7 @@ impl<'a> Command<'a> {
     /// Whether a replica sends this command to compare itself with the owner.
     pub(in crate::cache) fn is_anti_entropy(&self) -> bool {
         matches!(self, Self::Digests { .. } | Self::Summaries(_) | Self::Entries { .. })
+            || matches!(self, Self::Reads { .. } | Self::Fetch { .. })
     }
 
     /// Whether a member running release 0.1 or older would lose the command's effect.

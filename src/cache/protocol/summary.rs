@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::cache::model::hashing::key_hash;
 use crate::cache::model::item::Item;
-use crate::types::Version;
+use crate::types::{Epoch, Version};
 
 /// Target number of entries per group.
 const GROUP_ENTRIES: usize = 1024;
@@ -61,6 +61,14 @@ impl KeyGroup {
     pub(in crate::cache) fn contains(self, hash: u64) -> bool {
         Self::of(self.bits, hash) == self.number
     }
+}
+
+/// A point in the history of reads at a partition's owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReadCursor {
+    /// The owner's epoch. Another owner counts its periods differently.
+    pub(in crate::cache) epoch: Epoch,
+    pub(in crate::cache) period: u32,
 }
 
 /// The number of group bits for a partition with this many entries.

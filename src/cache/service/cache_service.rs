@@ -240,8 +240,9 @@ impl CacheService {
         tokio::join!(loading, flusher.write_loop(&client));
     }
 
-    /// Compares the local replicas with their owners until the future is dropped. `replicas` returns the partitions
-    /// whose replicas are in sync. Run it alongside the node.
+    /// Compares the local replicas with their owners until the future is dropped, and makes full replicas keep the
+    /// entries that are read at their owners. `replicas` returns the partitions whose replicas are in sync. Run it
+    /// alongside the node.
     pub async fn run_repair(
         self: Arc<Self>,
         client: CacheClient,

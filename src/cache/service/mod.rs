@@ -4,8 +4,8 @@
 //! `request`.
 //!
 //! - `CacheService`: `cache_service` (public API), `request` (the request path), `ring_service` (the ring's callbacks).
-//! - Background tasks: `sweeper` (expiry), `publisher` (change feed), `repair` (anti-entropy), with `comparison` as the
-//!   owner's side.
+//! - Background tasks: `sweeper` (expiry), `publisher` (change feed), `repair` (anti-entropy) and `retention` (replicas
+//!   keep what is read), with `comparison` as the owner's side of the last two.
 //! - `export` reads a replica's entries for `nats-ring restore`.
 
 pub(super) mod cache_service;
@@ -15,5 +15,6 @@ pub(super) mod export;
 pub(super) mod publisher;
 pub(super) mod repair;
 pub(super) mod request;
+mod retention;
 mod ring_service;
 mod sweeper;

@@ -404,6 +404,7 @@ pub(crate) fn render_response(
             | CacheResponse::Hot(_)
             | CacheResponse::Digests(_)
             | CacheResponse::Summaries { .. }
+            | CacheResponse::Reads { .. }
             | CacheResponse::Entries { .. },
         ) => String::new(),
     };

@@ -16,7 +16,7 @@ use crate::cache::protocol::command::{CacheResponse, Command, Encode, entry_meta
 use crate::cache::storage::change::{ChangeDecodeError, DedupUnsupported, Effect};
 use crate::cache::storage::dedup::{DEDUP_RETENTION, DedupRecord};
 use crate::cache::storage::outbox::Outbox;
-use crate::cache::storage::partition::{Partition, PartitionRole, live_version};
+use crate::cache::storage::partition::{Partition, PartitionData, PartitionRole, live_version};
 use crate::cache::storage::snapshot::{self, SnapshotError};
 use crate::cache::storage::stats::add;
 use crate::replica::ReplicatedChange;
@@ -138,9 +138,41 @@ pub(in crate::cache) fn apply_chunk(
     // Later chunks may hold entries that an invalidation covers, so keep invalidations active until those have arrived.
     partition.write().map.defer_sweep_until(now + CHUNK_IN_FLIGHT_TIMEOUT);
     snapshot::each_entry(chunk, now, age, |item| {
+        partition.write().record_synced(item.version);
         apply_item(store, &partition, &item, now);
         Ok(())
     })
+}
+
+/// Puts back an entry that the replica had evicted and has fetched from the owner. `version_before_fetch` is the
+/// replica's last version when it sent the request.
+///
+/// Returns `false` if the replica has applied a write since then. That write may have deleted or replaced the entry,
+/// and may have left no trace, so the entry must be fetched again.
+pub(in crate::cache) fn restore_evicted(
+    store: &CacheStore,
+    partition: &Arc<Partition>,
+    item: &Item<'_>,
+    version_before_fetch: Version,
+) -> bool {
+    let now = store.now();
+    // A write that the replica has not received yet must arrive through the log, in order and with its request ID.
+    let is_wanted = |data: &PartitionData| {
+        data.is_replica() && data.has_received(item.version) && live_version(data, item.key, now).is_none()
+    };
+    let is_held = store.partition(partition.id).is_some_and(|current| Arc::ptr_eq(&current, partition));
+    let content_len = item.key.len() + item.content_type.len() + item.value.len();
+    if !is_held || !is_wanted(&partition.read()) || store.ensure_can_ever_fit(content_len, item.value.len()).is_err() {
+        return true;
+    }
+    store.ensure_capacity(partition, item.weight(), now);
+    let mut data = partition.write();
+    let is_current = data.last_version() == version_before_fetch;
+    if is_current && is_wanted(&data) {
+        // An entry that does not fit stays evicted.
+        let _ = store.insert(&mut data, item, now);
+    }
+    is_current
 }
 
 /// Serves a read-only command from a replica.
@@ -158,7 +190,7 @@ pub(in crate::cache) fn read_replica(
     if !data.is_readable() {
         return Err(owner_only());
     }
-    let item = data.map.peek_key(key, now);
+    let item = if matches!(command, Command::Get) { data.map.get(key, now) } else { data.map.peek_key(key, now) };
     let response = match command {
         Command::Get => CacheResponse::Got(item.map(|item| found_entry(&item, now))),
         Command::Inspect => CacheResponse::Inspected(item.map(|item| entry_metadata(&item, now))),

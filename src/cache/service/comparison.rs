@@ -1,21 +1,27 @@
-//! The owner's side of anti-entropy: serves digests, summaries and entries to a replica (see `repair`).
+//! The owner's side of anti-entropy: serves digests, summaries and entries to a replica (see `repair`), and
+//! the keys that were read (see `retention`).
 
 use bytes::Bytes;
 
 use crate::cache::engine::store::CacheStore;
 use crate::cache::model::limits::Limits;
-use crate::cache::protocol::command::{CacheResponse, Command};
+use crate::cache::protocol::command::{CacheResponse, Command, WireKey};
 use crate::cache::protocol::native;
-use crate::cache::protocol::summary::KeyGroup;
-use crate::cache::storage::snapshot;
+use crate::cache::protocol::summary::{KeyGroup, ReadCursor};
+use crate::cache::storage::snapshot::SnapshotWriter;
 use crate::service::{Grant, ServiceError};
 use crate::types::Process;
+
+/// Maximum bytes of keys in one report of reads.
+const READS_MAX_BYTES: usize = 64 * 1024;
 
 /// An anti-entropy command that owns its arguments, so that it can move to a blocking thread.
 enum Comparison {
     Digests { bits: u8 },
     Summaries(KeyGroup),
     Entries { key_hashes: Vec<u64> },
+    Reads { period: u32 },
+    Fetch { keys: Vec<Vec<u8>> },
 }
 
 /// Serves an anti-entropy command. Returns `None` for any other command.
@@ -26,10 +32,15 @@ pub(super) async fn serve_comparison(
     grant: &Grant,
     command: &Command<'_>,
 ) -> Option<Result<Bytes, ServiceError>> {
+    let epoch = grant.epoch();
     let comparison = match command {
         Command::Digests { bits } => Comparison::Digests { bits: *bits },
         Command::Summaries(group) => Comparison::Summaries(*group),
         Command::Entries { keys } => Comparison::Entries { key_hashes: keys.clone() },
+        Command::Reads { since } => {
+            Comparison::Reads { period: since.filter(|cursor| cursor.epoch == epoch).map_or(0, |cursor| cursor.period) }
+        }
+        Command::Fetch { keys } => Comparison::Fetch { keys: keys.iter().map(|key| key.0.to_vec()).collect() },
         _ => return None,
     };
     let partition = match store.owned(grant) {
@@ -48,11 +59,24 @@ pub(super) async fn serve_comparison(
         }
         Comparison::Entries { key_hashes } => {
             let digests = partition.with_hashes(&key_hashes, clock.now());
-            let chunk = snapshot::SnapshotWriter::for_entries(partition, digests, max_bytes, clock).next();
-            let chunk = chunk.transpose().map_err(ServiceError::internal)?.unwrap_or_default();
-            native::encode(&CacheResponse::Entries { chunk: &chunk }, chunk.len())
+            encode_entries(SnapshotWriter::for_entries(partition, digests, max_bytes, clock))
+        }
+        Comparison::Reads { period } => {
+            let (keys, period) = partition.read_since(period, READS_MAX_BYTES.min(limits.max_value_bytes), clock.now());
+            let keys = keys.iter().map(|key| WireKey(key)).collect();
+            native::encode(&CacheResponse::Reads { keys, next: ReadCursor { epoch, period } }, 0)
+        }
+        Comparison::Fetch { keys } => {
+            let digests = partition.with_keys(&keys);
+            encode_entries(SnapshotWriter::for_entries(partition, digests, max_bytes, clock))
         }
     };
     // The scan is linear in the number of entries, so keep it off the async runtime.
     Some(process.run_blocking(scan).await.unwrap_or_else(|error| Err(ServiceError::internal(error))))
+}
+
+/// Encodes the writer's first chunk as a response.
+fn encode_entries(mut writer: SnapshotWriter) -> Result<Bytes, ServiceError> {
+    let chunk = writer.next().transpose().map_err(ServiceError::internal)?.unwrap_or_default();
+    native::encode(&CacheResponse::Entries { chunk: &chunk }, chunk.len())
 }

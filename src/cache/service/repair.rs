@@ -1,7 +1,8 @@
 //! Anti-entropy: periodically compares each local replica with its owner, and fetches the entries that differ.
 //!
 //! Writes continue during a comparison and a replica may lag, so a difference counts only if it is seen twice,
-//! unchanged, some seconds apart. An entry that either side evicted is not a difference. Start at `repair_replica`.
+//! unchanged, some seconds apart. An entry that either side evicted is not a difference, but a replica with memory to
+//! spare fetches what it evicted. Start at `repair_replica`.
 //!
 //! A comparison narrows down in three steps:
 //! - *digests*: one hash for each group of keys;
@@ -9,13 +10,14 @@
 //! - the entries themselves, for the summaries that differ.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use serde::Serialize;
 
+use super::retention;
 use crate::cache::client::cache_client::CacheClient;
 use crate::cache::client::decode::{decode_response, unexpected};
 use crate::cache::engine::store::CacheStore;
@@ -40,6 +42,8 @@ const RECHECK_DELAY: Duration = Duration::from_secs(5);
 const FETCH_RETRIES: usize = 10;
 /// Maximum entries per fetch.
 const MAX_ENTRIES_PER_FETCH: usize = 256;
+/// Maximum fetches of evicted entries per replica and round. Each makes the owner scan the partition.
+const MAX_REFILL_FETCHES: usize = 64;
 
 /// Replica repair statistics since the process started, from
 /// [`CacheService::repair_stats`](crate::cache::CacheService::repair_stats).
@@ -71,9 +75,17 @@ pub(super) struct RepairHandler<'a> {
 }
 
 impl RepairHandler<'_> {
-    /// Compares the in-sync replicas with their owners, round after round. Never returns.
+    /// Keeps the in-sync replicas' entries in line with their owners'. Never returns.
     pub(super) async fn run(&self, client: CacheClient, replicas: impl Fn() -> Vec<PartitionId>) {
         let client = client.with_consistency(Consistency::Eventual);
+        // The mutex lets both loops share a callback that is not `Sync`.
+        let replicas = Mutex::new(replicas);
+        let replicas = || replicas.lock().unwrap_or_else(PoisonError::into_inner)();
+        join(self.compare_replicas(&client, replicas), retention::run(self.store, &client, replicas)).await;
+    }
+
+    /// Compares the replicas with their owners, round after round.
+    async fn compare_replicas(&self, client: &CacheClient, replicas: impl Fn() -> Vec<PartitionId>) {
         loop {
             let partitions = replicas();
             if partitions.is_empty() {
@@ -82,12 +94,9 @@ impl RepairHandler<'_> {
             }
             let spacing = ROUND_DURATION / u32::try_from(partitions.len()).unwrap_or(u32::MAX);
             // Run concurrently, so that waiting to recheck a difference does not delay other partitions.
-            let comparisons = partitions.into_iter().zip(1_u32..).map(|(partition, number)| {
-                let client = &client;
-                async move {
-                    tokio::time::sleep(spacing * number).await;
-                    run_catching_panic("replica repair", self.compare_replica(client, partition)).await;
-                }
+            let comparisons = partitions.into_iter().zip(1_u32..).map(|(partition, number)| async move {
+                tokio::time::sleep(spacing * number).await;
+                run_catching_panic("replica repair", self.compare_replica(client, partition)).await;
             });
             join_all(comparisons).await;
         }
@@ -117,6 +126,9 @@ impl RepairHandler<'_> {
         add(&self.store.repairs.compared, entry_count as u64);
         let groups = (0..).zip(local.iter().zip(&remote)).filter(|(_, (local, remote))| local != remote);
         let groups: Vec<KeyGroup> = groups.map(|(number, _)| KeyGroup { bits, number }).collect();
+        if partition.read().map.has_evicted() {
+            self.refill(client, &partition, &groups).await?;
+        }
         let first_seen = self.differences(client, &partition, &groups).await?;
         if first_seen.is_empty() {
             return Ok(0);
@@ -131,6 +143,36 @@ impl RepairHandler<'_> {
         }
         confirmed.retain(|key, difference| first_seen.get(key) == Some(difference));
         self.repair_entries(client, &partition, confirmed).await
+    }
+
+    /// While the node has memory to spare, fetches entries that the replica has evicted and the owner still has.
+    async fn refill(
+        &self,
+        client: &CacheClient,
+        partition: &Arc<Partition>,
+        groups: &[KeyGroup],
+    ) -> Result<(), CallError> {
+        let (mut groups, mut missing) = (groups.iter().copied(), Vec::new());
+        for _ in 0..MAX_REFILL_FETCHES {
+            if !self.store.has_spare_memory() {
+                break;
+            }
+            while missing.is_empty() {
+                let Some(group) = groups.next() else { return Ok(()) };
+                let differences = self.compare_group(client, partition, group, true).await?;
+                missing.extend(differences.iter().filter(|(_, sides)| sides.local.is_none()).map(|(hash, _)| *hash));
+            }
+            let keys = missing[..missing.len().min(MAX_ENTRIES_PER_FETCH)].to_vec();
+            let (requested, command) = (keys.len(), Command::Entries { keys });
+            let on_done = |key: &[u8]| {
+                let done = key_hash(key);
+                missing.retain(|hash| *hash != done);
+            };
+            if retention::fetch_evicted(self.store, client, partition, &command, on_done).await? == 0 {
+                missing.drain(..requested);
+            }
+        }
+        Ok(())
     }
 
     /// Scans a partition on a blocking thread, because the time grows with its size.
@@ -153,15 +195,26 @@ impl RepairHandler<'_> {
     ) -> Result<Differences, CallError> {
         let mut differences = Differences::new();
         for group in groups.iter().copied() {
-            let reply = client.call_partition(partition.id, &Command::Summaries(group)).await?;
-            let CacheResponse::Summaries { entries, is_complete } = decode_response(&reply)? else {
-                return Err(unexpected(&reply));
-            };
-            let (local, is_local_complete) =
-                self.scan(partition, move |partition, now| partition.summaries(group, now)).await?;
-            differences.extend(unexplained_differences(local, is_local_complete, entries, is_complete));
+            differences.extend(self.compare_group(client, partition, group, false).await?);
         }
         Ok(differences)
+    }
+
+    /// Compares the summaries of one group. `with_evicted` includes the entries that the replica may have evicted.
+    async fn compare_group(
+        &self,
+        client: &CacheClient,
+        partition: &Arc<Partition>,
+        group: KeyGroup,
+        with_evicted: bool,
+    ) -> Result<Differences, CallError> {
+        let reply = client.call_partition(partition.id, &Command::Summaries(group)).await?;
+        let CacheResponse::Summaries { entries, is_complete } = decode_response(&reply)? else {
+            return Err(unexpected(&reply));
+        };
+        let (local, is_local_complete) =
+            self.scan(partition, move |partition, now| partition.summaries(group, now)).await?;
+        Ok(unexplained_differences(local, is_local_complete || with_evicted, entries, is_complete))
     }
 
     /// Fetches the entries that the owner has, removes those that it lacks, and returns how many were repaired.

@@ -1,8 +1,10 @@
 //! Digests for anti-entropy. A replica compares one digest per group of keys with its owner, and then the individual
-//! entries of any group that differs.
+//! entries of any group that differs. The other scans that serve a replica's requests are here too.
 //!
 //! Digests cover the keys, versions and values of live entries, and do not depend on storage order. They are unrelated
 //! to a `KeyDigest`, which identifies one entry in the partition's map.
+
+use std::collections::BTreeSet;
 
 use super::partition::Partition;
 use crate::cache::model::hashing::{KeyDigest, key_hash};
@@ -14,6 +16,10 @@ use crate::types::Time;
 const SCAN_BATCH_ENTRIES: usize = 128;
 /// Approximate maximum value bytes scanned per lock acquisition.
 const SCAN_BATCH_BYTES: usize = 256 * 1024;
+/// Maximum entries checked for reads per lock acquisition. The check skips unread entries without loading them.
+const READS_BATCH_ENTRIES: usize = 2048;
+/// The bytes that encode a key's length in a message.
+const KEY_LENGTH_BYTES: usize = 2;
 
 impl Partition {
     /// Calls `visit` for each live entry, releasing the lock between small batches.
@@ -60,12 +66,41 @@ impl Partition {
 
     /// Finds the entries with these key hashes.
     pub(in crate::cache) fn with_hashes(&self, key_hashes: &[u64], now: Time) -> Vec<KeyDigest> {
-        let mut found = Vec::new();
+        let (key_hashes, mut found) = (BTreeSet::from_iter(key_hashes), Vec::new());
         self.for_each_live(now, |digest, item| {
             if key_hashes.contains(&key_hash(item.key)) {
                 found.push(digest);
             }
         });
         found
+    }
+
+    /// The digests under which these keys are stored, if they are.
+    pub(in crate::cache) fn with_keys(&self, keys: &[Vec<u8>]) -> Vec<KeyDigest> {
+        let data = self.read();
+        keys.iter().map(|key| data.map.digest(key)).collect()
+    }
+
+    /// Returns up to `max_bytes` of the keys read in `period` or later, and the period to ask for next time.
+    pub(in crate::cache) fn read_since(&self, period: u32, max_bytes: usize, now: Time) -> (Vec<Vec<u8>>, u32) {
+        let data = self.read();
+        let (next_period, len) = (data.map.start_read_period(), data.map.len());
+        drop(data);
+        // Start at a different position each time, so that the limit does not always cut off the same keys.
+        let start = (key_hash(&next_period.to_le_bytes()) % len.max(1) as u64) as usize;
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        for part in [start..len, 0..start] {
+            for from in part.clone().step_by(READS_BATCH_ENTRIES) {
+                let data = self.read();
+                for item in data.map.read_since(period, from..part.end.min(from + READS_BATCH_ENTRIES), now) {
+                    bytes += item.key.len() + KEY_LENGTH_BYTES;
+                    if bytes > max_bytes {
+                        return (keys, next_period);
+                    }
+                    keys.push(item.key.to_vec());
+                }
+            }
+        }
+        (keys, next_period)
     }
 }

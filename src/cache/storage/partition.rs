@@ -56,6 +56,8 @@ pub(in crate::cache) struct PartitionData {
     role: PartitionRole,
     /// Version of the last write applied to the map.
     last_version: Version,
+    /// The newest version among the entries of a replica's full sync.
+    newest_synced: Version,
     /// Deduplication records of writes with a request ID.
     pub(in crate::cache) dedup: DedupTable,
     pub(in crate::cache) permits: Permits,
@@ -144,6 +146,16 @@ impl PartitionData {
         self.last_version
     }
 
+    /// Records that a full sync delivered an entry with this version.
+    pub(in crate::cache) fn record_synced(&mut self, version: Version) {
+        self.newest_synced = self.newest_synced.max(version);
+    }
+
+    /// Whether this in-sync replica is known to have received the write with this version.
+    pub(in crate::cache) fn has_received(&self, version: Version) -> bool {
+        version <= self.last_version.max(self.newest_synced)
+    }
+
     /// Answers a near cache's poll. `position` is the version that its previous poll returned, if any. Returns the
     /// hashes of the keys written since then (`None` if they are unknown) and the version of the last write.
     pub(in crate::cache) fn changes_since(
@@ -183,7 +195,17 @@ impl Partition {
         let (map, last_version) = (BoundedMap::new(seed), Version::default());
         let (permits, recent) = Default::default();
         let outbox = Outbox::new(id, Arc::clone(pending_writes));
-        let data = PartitionData { map, role, last_version, dedup, permits, recent_writes: recent, outbox, log: None };
+        let data = PartitionData {
+            map,
+            role,
+            last_version,
+            newest_synced: last_version,
+            dedup,
+            permits,
+            recent_writes: recent,
+            outbox,
+            log: None,
+        };
         Self { id, data: RwLock::new(data), denied_at: Mutex::new(None) }
     }
 

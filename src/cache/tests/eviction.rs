@@ -1,8 +1,14 @@
-//! Tests that the memory limit holds, is shared between partitions, and never drops a write silently.
+//! Tests that the memory limit holds, is shared between partitions, and never drops a write silently, and
+//! that the right entries are evicted.
 
+use futures::TryStreamExt;
+
+use super::replication::FakeChangeLog;
 use super::*;
+use crate::cache::engine::replica::restore_evicted;
 use crate::cache::model::item::{Item, NEVER, WrittenAt};
 use crate::cache::storage::bounded_map::{BoundedMap, RemovalCounts};
+use crate::cache::storage::snapshot;
 use crate::types::Time;
 
 const BOUND_BYTES: u64 = 1 << 20;
@@ -126,4 +132,139 @@ async fn entries_read_again_outlive_a_scan_of_entries_written_once() {
         survivors += usize::from(node.get(&grant, format!("hot:{number}").as_bytes()).await.is_some());
     }
     assert!(survivors >= 95, "{survivors} of 100 survived");
+}
+
+/// The numbers in this range whose `key:<number>` is stored. Does not count as a use.
+fn stored(node: &Node, numbers: std::ops::Range<usize>, grants: &[Grant]) -> Vec<usize> {
+    let partition = |number: usize| grants[number % grants.len()].partition;
+    let version = |number: usize| node.cache.store.local_version(partition(number), format!("key:{number}").as_bytes());
+    numbers.filter(|number| version(*number).is_some()).collect()
+}
+
+#[tokio::test]
+async fn unread_entries_are_evicted_oldest_first_even_while_the_capacity_changes() {
+    let node = node_with_memory(BOUND_BYTES);
+    let grants: Vec<_> = (0..4).map(|partition| grant(partition, 1)).collect();
+    node.cache.on_own(&grants).await.unwrap();
+    for number in 0..2100 {
+        node.set(&grants[number % 4], format!("key:{number}").as_bytes(), &json_string(500), None).await;
+        if number == 2050 {
+            assert!(node.cache.stats().evicted > 0);
+            node.cache.share_memory(BOUND_BYTES / 8);
+            node.sweep(10);
+        }
+    }
+    assert_eq!(stored(&node, 2000..2100, &grants).len(), 100, "the last 5% are all there");
+    let all = stored(&node, 0..2100, &grants);
+    for partition in 0..4 {
+        let kept: Vec<_> = all.iter().copied().filter(|number| number % 4 == partition).collect();
+        assert!(kept[0] > 100, "{kept:?}");
+        assert_eq!(kept, Vec::from_iter((kept[0]..2100).step_by(4)));
+    }
+}
+
+#[tokio::test]
+async fn new_entries_have_room_when_all_old_ones_were_read() {
+    let (node, grants) = (node_with_memory(BOUND_BYTES), [grant(0, 1)]);
+    node.own(&grants[0]).await;
+    for number in 0..1040 {
+        let key = format!("key:{number}");
+        node.set(&grants[0], key.as_bytes(), &json_string(1000), None).await;
+        if number < 1000 {
+            node.get(&grants[0], key.as_bytes()).await;
+        }
+    }
+    node.cache.share_memory(BOUND_BYTES / 8);
+    node.sweep(10);
+    assert_eq!(stored(&node, 1000..1040, &grants).len(), 40);
+}
+
+#[tokio::test]
+async fn a_smaller_node_keeps_the_read_and_the_newest_entries_of_a_snapshot() {
+    let (owner, epoch_1) = (node(), grant(0, 1));
+    owner.own(&epoch_1).await;
+    fill(&owner, &epoch_1, 400, 1000).await;
+    for number in 200..220 {
+        owner.get(&epoch_1, format!("key:{number}").as_bytes()).await;
+    }
+    let chunks = owner.cache.snapshot(&epoch_1, 100_000).await.unwrap().try_collect().await.unwrap();
+    let (successor, epoch_2) = (node_with_memory(100_000), [grant(0, 2)]);
+    successor.cache.restore(&epoch_2[0], chunks, Duration::ZERO).await.unwrap();
+    let kept = stored(&successor, 0..400, &epoch_2);
+    assert!((60..100).contains(&kept.len()), "{kept:?}");
+    assert_eq!(kept, Vec::from_iter((200..220).chain(420 - kept.len()..400)));
+}
+
+#[tokio::test]
+async fn a_fetched_entry_neither_undoes_a_later_write_nor_overtakes_the_log() {
+    let log = FakeChangeLog::new(1, 3);
+    let (owner, replica, epoch_1) = (node(), node(), grant(0, 1).with_log(log.clone()));
+    let (id, store) = (epoch_1.partition, &replica.cache.store);
+    owner.own(&epoch_1).await;
+    let replicate = || replica.cache.copy_changes(id, &log.take()).unwrap();
+    let evict = || store.partition(id).unwrap().write().map.remove(b"k", Time::ZERO).unwrap();
+    let fetch = async || {
+        let version_before = store.partition(id).unwrap().read().last_version();
+        let command = Command::Fetch { keys: vec![crate::cache::protocol::command::WireKey(b"k")] };
+        let response = owner.native(&epoch_1, b"", &command).await.unwrap();
+        let CacheResponse::Entries { chunk } = decode(&response).unwrap() else { panic!("not a response to fetch") };
+        (response.slice_ref(chunk), version_before)
+    };
+    let restore = |(chunk, version_before): (Bytes, Version)| {
+        snapshot::each_entry(&chunk, Time::ZERO, Duration::ZERO, |item| {
+            restore_evicted(store, &store.partition(id).unwrap(), &item, version_before);
+            Ok(())
+        })
+        .unwrap();
+        store.local_version(id, b"k")
+    };
+
+    let first = owner.set(&epoch_1, b"k", b"1", None).await;
+    replicate();
+    evict();
+    assert_eq!(restore(fetch().await), Some(first));
+
+    let stale = fetch().await;
+    owner.set(&epoch_1, b"k", b"2", None).await;
+    replicate();
+    evict();
+    assert_eq!(restore(stale), None, "overwritten and evicted during the fetch");
+
+    let stale = fetch().await;
+    owner.delete(&epoch_1, b"k").await;
+    replicate();
+    assert_eq!(restore(stale), None, "deleted during the fetch");
+
+    owner.set(&epoch_1, b"k", b"3", None).await;
+    assert_eq!(restore(fetch().await), None, "not replicated yet");
+}
+
+proptest::proptest! {
+    /// Evictions and removals move slots within the table, which must not lose or mix up the others.
+    #[test]
+    fn a_full_map_finds_exactly_the_entries_that_it_counts(
+        steps in proptest::collection::vec((0_u8..8, 0_u8..120, 0_usize..400), 1..400),
+    ) {
+        let (now, mut map, mut latest) = (Time::ZERO, BoundedMap::new(1), [0; 120]);
+        map.resize(10_000, now);
+        for (operation, key, len) in steps {
+            match operation {
+                0 => _ = map.remove(&[key], now),
+                1 => _ = map.get(&[key], now),
+                2 => _ = map.resize(len as u64 * 60, now),
+                _ => {
+                    let (value, written) = (&vec![key; len], WrittenAt::before(now, Duration::ZERO));
+                    let version = version(1, 1);
+                    let item = Item { key: &[key], value, content_type: b"", version, deadline: NEVER, written };
+                    let (_, admitted) = map.insert(&item, now);
+                    assert_eq!(map.peek_key(&[key], now).is_some(), admitted);
+                    latest[usize::from(key)] = len;
+                }
+            }
+            assert!(map.weight() <= map.capacity());
+        }
+        let found: Vec<_> = (0..120).filter_map(|key| map.peek_key(&[key], now)).collect();
+        assert_eq!((found.len(), found.iter().map(Item::weight).sum::<u64>()), (map.len(), map.weight()));
+        assert!(found.iter().all(|item| item.value == vec![item.key[0]; latest[usize::from(item.key[0])]]));
+    }
 }

@@ -1,0 +1,129 @@
+//! Makes full replicas keep the entries that are read at their owners.
+//!
+//! Reads are not replicated, so a replica would take a constantly read entry for an unused one and evict it. A replica
+//! that has evicted anything therefore polls its owner for the keys that were read. It counts each as a local read, and
+//! fetches those that it lacks. Start at `poll`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use crate::cache::client::cache_client::CacheClient;
+use crate::cache::client::decode::{decode_response, unexpected};
+use crate::cache::engine::replica::restore_evicted;
+use crate::cache::engine::store::CacheStore;
+use crate::cache::protocol::command::{CacheResponse, Command};
+use crate::cache::protocol::summary::ReadCursor;
+use crate::cache::storage::partition::Partition;
+use crate::cache::storage::snapshot;
+use crate::rpc::CallError;
+use crate::service::ServiceError;
+use crate::types::{ErrorCode, PartitionId, Time, run_catching_panic};
+
+/// Period in which all replicas poll, one after another.
+const ROUND_DURATION: Duration = Duration::from_secs(1);
+/// A poll makes the owner scan its table, so a round takes one more `ROUND_DURATION` for this many local entries.
+const ENTRIES_PER_ROUND_DURATION: u64 = 1_000_000;
+/// Pause after an owner rejected a poll, as releases 0.1 and 0.2 do.
+const UNSUPPORTED_DELAY: Duration = Duration::from_secs(40);
+/// Bounds the traffic of a replica that is too small for everything that is read.
+const MAX_FETCHES_PER_POLL: usize = 8;
+const MAX_KEYS_PER_FETCH: usize = 256;
+
+/// What a replica remembers between polls.
+#[derive(Clone, Copy, Default)]
+struct PollState {
+    cursor: Option<ReadCursor>,
+    not_before: Time,
+}
+
+/// Polls for the in-sync replicas that have evicted entries, round after round. Never returns.
+pub(super) async fn run(store: &CacheStore, client: &CacheClient, replicas: impl Fn() -> Vec<PartitionId>) {
+    let mut states = BTreeMap::<PartitionId, PollState>::new();
+    loop {
+        let ids = if store.memory().evicted == 0 { Vec::new() } else { replicas() };
+        let partitions = ids.into_iter().filter_map(|id| store.partition(id));
+        let ids: Vec<_> = partitions.filter(|held| held.read().map.has_evicted()).map(|held| held.id).collect();
+        if ids.is_empty() {
+            states.clear();
+            tokio::time::sleep(ROUND_DURATION).await;
+            continue;
+        }
+        let periods = 1 + store.stats().entries / ENTRIES_PER_ROUND_DURATION;
+        let spacing = ROUND_DURATION.mul_f64(periods as f64 / ids.len() as f64);
+        let polls = ids.into_iter().zip(1_u32..).map(|(id, number)| {
+            let mut state = states.get(&id).copied().unwrap_or_default();
+            async move {
+                tokio::time::sleep(spacing * number).await;
+                run_catching_panic("replica retention", poll_if_due(store, client, id, &mut state)).await;
+                (id, state)
+            }
+        });
+        states = join_all(polls).await.into_iter().collect();
+    }
+}
+
+async fn poll_if_due(store: &CacheStore, client: &CacheClient, id: PartitionId, state: &mut PollState) {
+    let Some(partition) = store.partition(id).filter(|_| store.now() >= state.not_before) else { return };
+    match poll(store, client, &partition, state.cursor).await {
+        Ok(next) => state.cursor = Some(next),
+        Err(CallError::Service(error)) if error.code == ErrorCode::BadRequest.as_str() => {
+            state.not_before = store.now() + UNSUPPORTED_DELAY;
+        }
+        Err(error) => tracing::debug!(partition = %id, %error, "cannot ask a partition's owner for its reads"),
+    }
+}
+
+/// Repeats the owner's reads since the cursor on the replica, and returns the next cursor.
+async fn poll(
+    store: &CacheStore,
+    client: &CacheClient,
+    partition: &Arc<Partition>,
+    since: Option<ReadCursor>,
+) -> Result<ReadCursor, CallError> {
+    let reply = client.call_partition(partition.id, &Command::Reads { since }).await?;
+    let CacheResponse::Reads { mut keys, next } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+    let count_read = |key: &[u8]| partition.read().map.get(key, store.now()).is_some();
+    keys.retain(|key| !count_read(key.0));
+    for _ in 0..MAX_FETCHES_PER_POLL {
+        let requested = keys.len().min(MAX_KEYS_PER_FETCH);
+        if requested == 0 {
+            break;
+        }
+        let command = Command::Fetch { keys: keys[..requested].to_vec() };
+        let on_done = |done: &[u8]| {
+            count_read(done);
+            keys.retain(|key| key.0 != done);
+        };
+        if fetch_evicted(store, client, partition, &command, on_done).await? == 0 {
+            keys.drain(..requested);
+        }
+    }
+    Ok(next)
+}
+
+/// Sends a command that returns entries, and puts back those that the replica has evicted. Calls `on_done` with the key
+/// of each entry that need not be fetched again. Returns the number of entries received, which is zero only if the
+/// owner has none of those requested.
+pub(super) async fn fetch_evicted(
+    store: &CacheStore,
+    client: &CacheClient,
+    partition: &Arc<Partition>,
+    command: &Command<'_>,
+    mut on_done: impl FnMut(&[u8]),
+) -> Result<usize, CallError> {
+    let version_before_fetch = partition.read().last_version();
+    let reply = client.call_partition(partition.id, command).await?;
+    let CacheResponse::Entries { chunk } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+    let mut received = 0;
+    let result = snapshot::each_entry(&reply.payload.slice_ref(chunk), store.now(), Duration::ZERO, |item| {
+        received += 1;
+        if restore_evicted(store, partition, &item, version_before_fetch) {
+            on_done(item.key);
+        }
+        Ok(())
+    });
+    result.map(|()| received).map_err(|error| CallError::Service(ServiceError::internal(error)))
+}

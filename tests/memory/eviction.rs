@@ -1,0 +1,136 @@
+//! Eviction in a ring of full nodes: replicas keep what their owners need.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
+use nats_ring::testing::TestRing;
+use nats_ring::types::NodeName;
+
+const LIMITS: Limits = Limits { max_value_bytes: 64 * 1024 };
+/// Room for about 900 entries.
+const MEMORY_BYTES: u64 = 1 << 20;
+const HOT_KEYS: usize = 300;
+
+struct World {
+    ring: TestRing,
+    /// The services of `node-1`, `node-2` and so on.
+    services: Vec<Arc<CacheService>>,
+    cache: CacheClient,
+}
+
+fn key(prefix: &str, number: usize) -> Bytes {
+    Bytes::from(format!("{prefix}-{number}"))
+}
+
+impl World {
+    /// Starts three nodes with these memory limits, and waits until each holds every partition.
+    async fn new(memory_bytes: [u64; 3]) -> Self {
+        let ring = TestRing::builder().partitions(6).build();
+        let mut services = Vec::new();
+        for (name, memory_bytes) in ["node-1", "node-2", "node-3"].into_iter().zip(memory_bytes) {
+            let node = NodeName::new(name).unwrap();
+            let config = CacheConfig { memory_bytes, max_value_bytes: LIMITS.max_value_bytes, node };
+            let service = Arc::new(CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng()));
+            let node = ring.add_node(name, Arc::clone(&service) as _).await;
+            let cache = CacheClient::new(Arc::new(node.clone()), LIMITS);
+            tokio::spawn(Arc::clone(&service).run_sweeper());
+            tokio::spawn(Arc::clone(&service).run_repair(cache, move || node.copies_held()));
+            services.push(service);
+        }
+        ring.settled().await;
+        while !ring.node("node-1").status().partitions.iter().all(|partition| partition.replicas.len() == 3) {
+            assert!(ring.elapsed() < Duration::from_secs(120), "the replicas are not in sync");
+            ring.advance(Duration::from_millis(50)).await;
+        }
+        let cache = CacheClient::new(Arc::new(ring.node("node-2")), LIMITS);
+        Self { ring, services, cache }
+    }
+
+    async fn write(&self, keys: impl IntoIterator<Item = Bytes>, ttl: Option<Duration>) {
+        let value = Bytes::from(format!("\"{}\"", "v".repeat(1000)));
+        for key in keys {
+            self.cache.set(key, value.clone(), ttl).await.unwrap();
+        }
+    }
+
+    /// Reads the keys and returns the number of misses.
+    async fn misses(&self, keys: &[Bytes]) -> usize {
+        let mut misses = 0;
+        for key in keys {
+            misses += usize::from(self.cache.get(key.clone()).await.unwrap().found.is_none());
+        }
+        misses
+    }
+
+    /// Reads the hot keys again and again while other writes fill the nodes, and returns those keys.
+    async fn fill_while_reading(&self) -> Vec<Bytes> {
+        let hot: Vec<_> = (0..HOT_KEYS).map(|number| key("hot", number)).collect();
+        self.write(hot.clone(), None).await;
+        for round in 0..4 {
+            assert_eq!(self.misses(&hot).await, 0);
+            self.write((0..300).map(|number| key("cold", round * 300 + number)), None).await;
+            self.ring.advance(Duration::from_secs(2)).await;
+        }
+        assert!(self.services.iter().all(|service| service.stats().evicted > HOT_KEYS as u64));
+        hot
+    }
+
+    /// The keys `<prefix>-0`, `<prefix>-1` and so on that `node-1` owns.
+    fn owned_by_first(&self, prefix: &str, count: usize) -> Vec<Bytes> {
+        let node = self.ring.node("node-1");
+        (0..).map(|number| key(prefix, number)).filter(|key| node.owns_key(key)).take(count).collect()
+    }
+
+    /// The number of these keys that `node-2` holds.
+    fn held_by_second(&self, keys: &[Bytes]) -> usize {
+        keys.iter().filter(|key| self.services[1].local_entry(self.ring.partition_for(key), key).is_some()).count()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hot_keys_survive_the_drain_of_a_full_node() {
+    let world = World::new([MEMORY_BYTES; 3]).await;
+    let hot = world.fill_while_reading().await;
+    world.ring.leave("node-1").await.unwrap();
+    world.ring.settled().await;
+    assert_eq!(world.misses(&hot).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hot_keys_survive_the_crash_of_a_full_node() {
+    let world = World::new([MEMORY_BYTES; 3]).await;
+    let hot = world.fill_while_reading().await;
+    world.ring.crash("node-1").await;
+    world.ring.settled().await;
+    assert_eq!(world.misses(&hot).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_replica_fetches_evicted_entries_once_they_are_read() {
+    let world = World::new([16 * MEMORY_BYTES, MEMORY_BYTES, MEMORY_BYTES]).await;
+    let early = world.owned_by_first("early", 50);
+    world.write(early.clone(), None).await;
+    world.write((0..1500).map(|number| key("cold", number)), None).await;
+    world.ring.advance(Duration::from_secs(2)).await;
+    assert_eq!(world.held_by_second(&early), 0);
+    assert_eq!(world.misses(&early).await, 0);
+    world.ring.advance(Duration::from_secs(2)).await;
+    assert_eq!(world.held_by_second(&early), early.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_keeps_unread_entries_that_the_successor_has_room_for_again() {
+    let world = World::new([16 * MEMORY_BYTES, MEMORY_BYTES, MEMORY_BYTES]).await;
+    let early = world.owned_by_first("early", 50);
+    world.write(early.clone(), None).await;
+    world.write((0..1500).map(|number| key("cold", number)), Some(Duration::from_secs(30))).await;
+    world.ring.advance(Duration::from_secs(1)).await;
+    assert_eq!(world.held_by_second(&early), 0);
+    world.ring.advance(Duration::from_secs(90)).await;
+    world.ring.leave("node-1").await.unwrap();
+    world.ring.settled().await;
+    assert_eq!(world.misses(&early).await, 0);
+    assert!(world.services.iter().all(|service| service.repair_stats().repaired == 0), "an eviction is no damage");
+}

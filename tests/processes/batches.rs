@@ -112,3 +112,39 @@ async fn options_outside_the_json_command_are_never_silently_ignored() {
     }
     assert_eq!(http.get(&node.url("/v1/keys/k").await).await.unwrap().status, 404);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_on_one_key_take_effect_in_order_and_a_full_response_keeps_its_results() {
+    let server = NatsServer::start();
+    let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &[]));
+    for node in &nodes {
+        node.wait_ready(READY).await;
+    }
+    let (http, nats) = (Http::new(), async_nats::connect(server.url()).await.unwrap());
+    // More commands for each owner than fit in one message.
+    let keys = || (0..600).map(|n| format!("key-{n}"));
+    let steps = ["set", "incr", "get", "delete", "exists"];
+    let command = |name: &str, key: &str| match name {
+        "set" => json!({"command": name, "key": key, "value": 1}),
+        _ => json!({"command": name, "key": key}),
+    };
+    let commands: Vec<Value> = keys().flat_map(|key| steps.map(|name| command(name, &key))).collect();
+    let response = http.post(&nodes[0].url("/v1/batch").await, &json!(commands)).await.unwrap().json();
+    let results = response["answers"].as_array().unwrap();
+    assert_eq!(results.len(), commands.len());
+    for results in results.chunks(steps.len()) {
+        assert!(
+            results[2]["value"] == 2 && results[3]["deleted"] == true && results[4]["exists"] == false,
+            "{results:?}"
+        );
+    }
+
+    // The values fill the message, and the errors for the others must fit as well.
+    let set = http.post(&nodes[0].url("/set").await, &json!({"key": "k", "value": "v".repeat(2000)})).await;
+    assert_eq!(set.unwrap().status, 200);
+    let gets = json!(vec![command("get", "k"); 1000]).to_string();
+    let response = nats.request("cache-platform.batch", gets.into()).await.unwrap();
+    let response: Value = serde_json::from_slice(&response.payload).unwrap();
+    assert_eq!(response["answers"][0]["found"], true, "{}", response["error"]);
+    assert_eq!(response["answers"][999]["error"]["code"], "too_large");
+}

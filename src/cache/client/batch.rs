@@ -1,23 +1,26 @@
 //! JSON batches: several commands sent with one message per owner.
 //!
-//! A batch is not atomic. Each command has its own result, and results are returned in request order.
+//! A batch is not atomic. Each command has its own result, and results are returned in request order. Commands on one
+//! key take effect in that order too; see `key_order`.
 //!
 //! The size of the results is unknown in advance, so a batch runs in *rounds*, each of which ends when its results
 //! exceed a limit. Most batches need one. Before a second round, a batch waits for the memory of a full response.
 //!
-//! Start at `run_within`.
+//! Start at `run_until`.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
+use tokio::time::Instant;
 
 use super::cache_client::{CacheClient, missing_result};
 use super::decode::{decode_response, is_unknown_command};
+use super::key_order::{StoppedKeys, assign_waves};
 use crate::cache::model::consistency;
 use crate::cache::model::encoding::{json_string, strip_bom, wrong_encoding_hint};
 use crate::cache::model::limits::{MAX_BATCH, bad_request, too_large};
@@ -48,6 +51,13 @@ const SLICE_CALLS: usize = 2048;
 const RESULTS_MAX_BYTES: usize = 64 * 1024 * 1024;
 /// Space that must remain in the response after each result, for an error that follows and the closing brackets.
 const RESPONSE_RESERVE_BYTES: usize = 200;
+/// How long a batch starts commands. The last one ends before the front end's own limit, of 20 s over HTTP and 60 s
+/// over NATS, would replace all results by one unknown outcome.
+const HTTP_TIME_LIMIT: Duration = Duration::from_secs(14);
+const NATS_TIME_LIMIT: Duration = Duration::from_secs(54);
+/// The JSON around the results.
+const RESPONSE_START: &[u8] = br#"{"answers":["#;
+const RESPONSE_END: &[u8] = b"]}";
 
 /// A parsed command of a batch.
 struct BatchItem<'a> {
@@ -94,16 +104,34 @@ pub(crate) fn client_for_headers(
 /// `bad_request` if the body is malformed, `too_large` if it has too many commands, `overloaded` if the node has no
 /// memory for the batch. Nothing is changed in these cases.
 pub(crate) async fn run(client: &CacheClient, body: &[u8], response_max_bytes: usize) -> Result<Bytes, ServiceError> {
-    let (response, _permit) = run_within(AdmissionBudget::process(), client, body, response_max_bytes).await?;
+    let (response, _permit) =
+        run_until(AdmissionBudget::process(), client, body, response_max_bytes, now() + NATS_TIME_LIMIT).await?;
     Ok(response)
 }
 
-/// Like [`run`], within `budget`. Also returns the permit for the response's memory.
+/// Like [`run`], for HTTP and within `budget`. Also returns the permit for the response's memory.
 pub(crate) async fn run_within(
     budget: &Arc<AdmissionBudget>,
     client: &CacheClient,
     body: &[u8],
     response_max_bytes: usize,
+) -> Result<(Bytes, BudgetPermit), ServiceError> {
+    run_until(budget, client, body, response_max_bytes, now() + HTTP_TIME_LIMIT).await
+}
+
+// The front ends measure their limits on this clock.
+#[allow(clippy::disallowed_methods)]
+fn now() -> Instant {
+    Instant::now()
+}
+
+/// Runs a batch. Commands that have not started by `deadline` fail without being executed.
+async fn run_until(
+    budget: &Arc<AdmissionBudget>,
+    client: &CacheClient,
+    body: &[u8],
+    response_max_bytes: usize,
+    deadline: Instant,
 ) -> Result<(Bytes, BudgetPermit), ServiceError> {
     let commands = split_commands(body)?;
     let share = if commands.len() <= SMALL_BATCH { BudgetShare::SmallBatches } else { BudgetShare::Batches };
@@ -126,11 +154,11 @@ pub(crate) async fn run_within(
         }
         false => None,
     };
-    let mut batch = BatchExecution::new(client, &items, response_max_bytes);
+    let mut batch = BatchExecution::new(client, &items, response_max_bytes, deadline);
     batch.run_round(round_bytes).await;
     drop(first_round_memory);
-    if batch.calls.is_empty() || response_max_bytes <= round_bytes {
-        while !batch.calls.is_empty() {
+    if batch.unsent.is_empty() || response_max_bytes <= round_bytes {
+        while !batch.unsent.is_empty() {
             batch.run_round(round_bytes).await;
         }
         // Writes have been executed, so their results must be delivered.
@@ -142,7 +170,7 @@ pub(crate) async fn run_within(
     }
     // Reads are repeated, so that a waiting batch holds no results.
     if only_reads {
-        batch = BatchExecution::new(client, &items, response_max_bytes);
+        batch = BatchExecution::new(client, &items, response_max_bytes, deadline);
     }
     let first_results = budget.charge(BudgetShare::Responses, batch.response_bytes);
     memory.resize(commands_bytes);
@@ -154,7 +182,7 @@ pub(crate) async fn run_within(
         return Ok((batch.into_response(), first_results));
     };
     drop(first_results);
-    while !batch.calls.is_empty() {
+    while !batch.unsent.is_empty() {
         batch.run_round(round_bytes.max(response_max_bytes.saturating_sub(batch.response_bytes))).await;
     }
     Ok((batch.into_response(), permit))
@@ -166,12 +194,21 @@ pub(crate) fn is_write_with_value(command: &Command<'_>) -> bool {
     matches!(command, GetAndSet { .. } | GetAndTouch { .. } | GetOrLoad { .. } | GetOrSet { .. } | Take { .. })
 }
 
+/// A command that has no result yet.
+struct UnsentCommand<'a> {
+    wave: usize,
+    /// The position in the batch.
+    index: usize,
+    item: &'a BatchItem<'a>,
+}
+
 /// The progress of one batch.
 struct BatchExecution<'a> {
     client: &'a CacheClient,
-    /// The calls that have no result yet, and for each its index in the batch and its command.
-    calls: Vec<OneCall>,
-    commands: Vec<(usize, &'a BatchItem<'a>)>,
+    /// Sorted by wave.
+    unsent: VecDeque<UnsentCommand<'a>>,
+    stopped_keys: StoppedKeys,
+    deadline: Instant,
     /// The JSON result of each command.
     results: Vec<Bytes>,
     response_bytes: usize,
@@ -185,21 +222,26 @@ impl<'a> BatchExecution<'a> {
         client: &'a CacheClient,
         items: &'a [Result<BatchItem<'a>, ServiceError>],
         response_max_bytes: usize,
+        deadline: Instant,
     ) -> Self {
-        let (calls, commands) = (Vec::with_capacity(items.len()), Vec::with_capacity(items.len()));
-        let results = vec![Bytes::new(); items.len()];
-        let mut batch =
-            Self { client, calls, commands, results, response_bytes: 0, response_max_bytes, fetched_bytes: 0 };
+        let waves = assign_waves(items.iter().flatten().map(|item| (&item.key[..], item.command.is_read_only())));
+        let valid = items.iter().enumerate().filter_map(|(index, item)| Some((index, item.as_ref().ok()?)));
+        let mut unsent: Vec<_> =
+            valid.zip(waves).map(|((index, item), wave)| UnsentCommand { wave, index, item }).collect();
+        unsent.sort_by_key(|command| command.wave);
+        let mut batch = Self {
+            client,
+            unsent: unsent.into(),
+            stopped_keys: StoppedKeys::default(),
+            deadline,
+            results: vec![Bytes::new(); items.len()],
+            response_bytes: 0,
+            response_max_bytes,
+            fetched_bytes: 0,
+        };
         for (index, item) in items.iter().enumerate() {
-            match item {
-                Ok(item) => match item.client(client).batch_call(item.key.clone(), &item.command) {
-                    Ok(call) => {
-                        batch.calls.push(call);
-                        batch.commands.push((index, item));
-                    }
-                    Err(error) => batch.set_result(index, render_result(&item.command, Err(error))),
-                },
-                Err(error) => batch.set_result(index, render_error(&error.code, &error.message)),
+            if let Err(error) = item {
+                batch.set_result(index, render_error(&error.code, &error.message));
             }
         }
         batch
@@ -207,67 +249,116 @@ impl<'a> BatchExecution<'a> {
 
     /// Makes calls until their responses exceed `max_bytes`. The others remain for the next round.
     async fn run_round(&mut self, max_bytes: usize) {
-        let (client, all_calls) = (self.client, std::mem::take(&mut self.calls));
-        let mut commands = std::mem::take(&mut self.commands).into_iter();
-        let (mut unsent, mut slice_calls, mut received_bytes) = (&all_calls[..], SLICE_CALLS, 0);
-        while !unsent.is_empty() {
-            let calls;
-            (calls, unsent) = unsent.split_at(slice_calls.min(unsent.len()));
-            let replies = match max_bytes.checked_sub(received_bytes) {
-                Some(free_bytes) => send_slice(client, calls, free_bytes).await,
-                None => calls.iter().map(|_| None).collect(),
-            };
+        let (client, mut slice_calls, mut received_bytes) = (self.client, SLICE_CALLS, 0);
+        while let Some(free_bytes) = max_bytes.checked_sub(received_bytes).filter(|_| !self.unsent.is_empty()) {
+            if now() >= self.deadline {
+                let message = "not executed: the batch ran out of time; retry";
+                return self.fail_unsent(&ServiceError::new(ErrorCode::Unavailable, message));
+            }
+            let (commands, calls) = self.take_slice(slice_calls);
+            let replies = send_slice(client, &calls, free_bytes).await;
             received_bytes += replies.iter().flatten().flatten().map(|reply| reply.payload.len()).sum::<usize>();
             // An owner may be down. Send the rest together, so that its timeout is not awaited once per slice.
             if replies.iter().flatten().any(|reply| !matches!(reply, Ok(_) | Err(CallError::Service(_)))) {
                 slice_calls = usize::MAX;
             }
-            for ((call, reply), (index, item)) in calls.iter().zip(replies).zip(commands.by_ref()) {
-                let reply = match reply {
+            let mut deferred = Vec::new();
+            for (command, reply) in commands.into_iter().zip(replies) {
+                let item = command.item;
+                match reply {
                     // The owner runs an older release. Sent singly, the command falls back to a form that it knows.
                     Some(Err(CallError::Service(error))) if is_unknown_command(&error) => {
-                        item.client(client).run(call.key.clone(), &item.command).await
+                        let reply = item.client(client).run(item.key.clone(), &item.command).await;
+                        self.complete(&command, reply);
                     }
-                    Some(reply) => reply,
-                    None if self.fetched_bytes > RESULTS_MAX_BYTES && item.command.is_read_only() => {
-                        Err(overflow().into())
-                    }
-                    None => {
-                        self.calls.push(call.clone());
-                        self.commands.push((index, item));
-                        continue;
-                    }
-                };
-                self.set_result(index, render_result(&item.command, reply));
+                    Some(reply) => self.complete(&command, reply),
+                    None => deferred.push(command),
+                }
+            }
+            deferred.into_iter().rev().for_each(|command| self.unsent.push_front(command));
+        }
+    }
+
+    /// Takes up to `max_calls` commands of the earliest wave, with their calls. Those that must not be sent get their
+    /// error instead.
+    fn take_slice(&mut self, max_calls: usize) -> (Vec<UnsentCommand<'a>>, Vec<OneCall>) {
+        let (mut commands, mut calls) = (Vec::new(), Vec::new());
+        let wave = self.unsent.front().map(|command| command.wave);
+        while calls.len() < max_calls && self.unsent.front().map(|command| command.wave) == wave {
+            let Some(command) = self.unsent.pop_front() else { break };
+            let item = command.item;
+            let call = match self.stopped_keys.error(&item.key) {
+                Some(error) => Err(error),
+                None if self.fetched_bytes > RESULTS_MAX_BYTES && item.command.is_read_only() => Err(overflow().into()),
+                None => item.client(self.client).batch_call(item.key.clone(), &item.command),
+            };
+            match call {
+                Ok(call) => {
+                    commands.push(command);
+                    calls.push(call);
+                }
+                Err(error) => self.complete(&command, Err(error)),
             }
         }
+        (commands, calls)
+    }
+
+    fn complete(&mut self, command: &UnsentCommand<'_>, reply: Result<Reply, CallError>) {
+        let reply = reply.inspect_err(|error| self.stopped_keys.record(&command.item.key, error));
+        self.set_result(command.index, render_result(&command.item.command, reply));
     }
 
     fn set_result(&mut self, index: usize, result: Bytes) {
         self.fetched_bytes += result.len();
         let fits = self.response_bytes + result.len() + RESPONSE_RESERVE_BYTES <= self.response_max_bytes;
-        self.results[index] = if fits { result } else { render_error(&overflow().code, &overflow().message) };
+        self.results[index] = if fits { result } else { shortened(result) };
         self.response_bytes += self.results[index].len() + ",".len();
     }
 
     fn fail_unsent(&mut self, error: &ServiceError) {
         let result = render_error(&error.code, &error.message);
-        for (index, _) in std::mem::take(&mut self.commands) {
-            self.set_result(index, result.clone());
+        for command in std::mem::take(&mut self.unsent) {
+            self.set_result(command.index, result.clone());
         }
     }
 
     /// Frees each result as it is copied, so that the response is never held twice.
-    fn into_response(self) -> Bytes {
+    fn into_response(mut self) -> Bytes {
+        // The errors for the results that did not fit need room too. Results at the end give way to them.
+        for result in self.results.iter_mut().rev() {
+            if RESPONSE_START.len() + self.response_bytes + RESPONSE_END.len() <= self.response_max_bytes {
+                break;
+            }
+            self.response_bytes -= result.len();
+            *result = shortened(std::mem::take(result));
+            self.response_bytes += result.len();
+        }
         let mut response = Vec::with_capacity(self.response_bytes + RESPONSE_RESERVE_BYTES);
-        response.extend_from_slice(br#"{"answers":["#);
+        response.extend_from_slice(RESPONSE_START);
         for (index, result) in self.results.into_iter().enumerate() {
             response.extend_from_slice(if index > 0 { b"," } else { b"" });
             response.extend_from_slice(&result);
         }
-        response.extend_from_slice(b"]}");
+        response.extend_from_slice(RESPONSE_END);
         response.into()
     }
+}
+
+/// The replacement for a result that does not fit in the response, unless the result is shorter than any. A failure
+/// keeps its code, because `too_large` in place of a result says that the command was executed.
+fn shortened(result: Bytes) -> Bytes {
+    #[derive(serde::Deserialize)]
+    struct Failure {
+        error: ServiceError,
+    }
+    let failure = result.starts_with(br#"{"error""#).then(|| serde_json::from_slice::<Failure>(&result).ok());
+    let replacement = match failure.flatten() {
+        Some(Failure { error }) if error.code != overflow().code => {
+            render_error(&error.code, "no room for the message")
+        }
+        _ => render_error(&overflow().code, &overflow().message),
+    };
+    if replacement.len() < result.len() { replacement } else { result }
 }
 
 /// Returns one reply per call, which is `None` if the call was not made because the responses exceeded `max_bytes`.
@@ -283,7 +374,8 @@ async fn send_slice(
 }
 
 fn overflow() -> ServiceError {
-    too_large("the result does not fit in the batch response; send this command separately")
+    // Short enough that one for each command of the largest batch fits in a NATS message.
+    too_large("no room for the result; send this command separately")
 }
 
 fn overloaded() -> ServiceError {

@@ -2,7 +2,7 @@
 //!
 //! The operations are in `operations` (on keys) and `selection` (on the whole cache).
 //!
-//! Sending has two levels. `run`, `run_with_read_preference`, `call` and `call_all` invalidate their keys in the near
+//! Sending has two levels. `run`, `head`, `call` and `call_all` invalidate their keys in the near
 //! cache. The `request_*` and `send*` methods, `call_many` and `call_partition` do not. A caller of these that reads or
 //! writes an entry must hold a `NearRequestGuard`, which caches the response or invalidates the key.
 
@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::decode::is_unknown_command;
+use super::key_order::{StoppedKeys, assign_waves};
 #[cfg(feature = "http")]
 use super::near::NearListener;
 use super::near::entries::NearEntries;
@@ -206,15 +207,19 @@ impl CacheClient {
         }
     }
 
-    /// Like `request_anywhere`, and invalidates the key in the near cache, whose entry may be older than the response.
+    /// Runs `inspect` with the read preference, as a use of the entry, and invalidates the key in the near cache, whose
+    /// entry may be older than the response.
     #[cfg(feature = "http")]
-    pub(crate) async fn run_with_read_preference(
-        &self,
-        key: Bytes,
-        command: &Command<'_>,
-    ) -> Result<(Reply, Option<Duration>), CallError> {
+    pub(crate) async fn head(&self, key: Bytes) -> Result<(Reply, Option<Duration>), CallError> {
+        use crate::cache::protocol::command::CacheResponse::Inspected;
         let _near_guard = self.invalidate_near_on_drop(&key);
-        self.request_anywhere(key, command).await
+        let (reply, staleness) = self.request_anywhere(key.clone(), &Command::Inspect).await?;
+        let response = super::decode::decode_response(&reply);
+        if matches!(response, Ok(Inspected(Some(entry))) if entry.remaining_ttl_ms.is_some()) {
+            // The TTL may be sliding, and `inspect` does not renew it. The response is valid even if this fails.
+            let _ = self.request_anywhere(key, &Command::Exists).await;
+        }
+        Ok((reply, staleness))
     }
 
     /// Sends a command to the owner, then invalidates the key in the near cache.
@@ -322,16 +327,28 @@ impl CacheClient {
         self.send_all(calls).await
     }
 
-    /// Sends the valid calls. Invalid calls keep their error at their index.
+    /// Sends the valid calls, in order on each key. Invalid calls keep their error at their index.
     pub(super) async fn send_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
-        let (count, mut rejected) = (calls.len(), BTreeMap::new());
-        // Collecting reuses the allocation of `calls`, which is megabytes for a large batch.
-        let valid = calls.into_iter().enumerate();
-        let valid =
-            valid.filter_map(|(index, call)| call.map_err(|error| rejected.insert(index, error)).ok()).collect();
-        let mut replies = self.call_many(valid).await.into_iter();
-        let outcome = |index| rejected.remove(&index).map(Err).or_else(|| replies.next());
-        (0..count).map(outcome).map(|outcome| outcome.unwrap_or_else(|| Err(missing_result()))).collect()
+        let waves = assign_waves(calls.iter().flatten().map(|call| (&call.key[..], call.resend == Resend::Read)));
+        let mut results: Vec<_> = calls.iter().map(|call| call.as_ref().err().cloned().map(Err)).collect();
+        let valid = calls.into_iter().enumerate().filter_map(|(index, call)| Some((index, call.ok()?)));
+        let mut calls_by_wave = BTreeMap::<usize, Vec<_>>::new();
+        for (wave, indexed_call) in waves.into_iter().zip(valid) {
+            calls_by_wave.entry(wave).or_default().push(indexed_call);
+        }
+        let mut stopped_keys = StoppedKeys::default();
+        for mut wave in calls_by_wave.into_values() {
+            wave.retain(|(index, call)| {
+                results[*index] = stopped_keys.error(&call.key).map(Err);
+                results[*index].is_none()
+            });
+            let (sent, calls): (Vec<_>, Vec<_>) =
+                wave.into_iter().map(|(index, call)| ((index, call.key.clone()), call)).unzip();
+            for ((index, key), reply) in sent.into_iter().zip(self.call_many(calls).await) {
+                results[index] = Some(reply.inspect_err(|error| stopped_keys.record(&key, error)));
+            }
+        }
+        results.into_iter().map(|result| result.unwrap_or_else(|| Err(missing_result()))).collect()
     }
 
     /// Sends a command to the owner of a partition.

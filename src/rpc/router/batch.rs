@@ -22,7 +22,7 @@ use crate::rpc::trace::trace_context;
 use crate::rpc::wire::batch::{BATCH_OPERATION, BatchFrames, split_frames};
 use crate::rpc::wire::envelope::{CallHead, ReplyHead, open, seal};
 use crate::rpc::wire::subject::Intent;
-use crate::rpc::wire::{CallError, CallOptions, Message, OneCall, Reply, RequestError, Resend};
+use crate::rpc::wire::{CallError, CallOptions, Message, OneCall, RESPONSES_MAX_BYTES, Reply, RequestError, Resend};
 use crate::types::{Epoch, PartitionId};
 
 /// Maximum number of calls in one message.
@@ -31,8 +31,6 @@ const CALLS_MAX: usize = 1024;
 const ENVELOPE_BYTES: usize = 2048;
 /// Maximum number of concurrent individual calls.
 const INDIVIDUAL_CONCURRENCY: usize = 64;
-/// Limit on the total size of the responses. Once it is exceeded, the remaining reads fail without being sent.
-const RESPONSES_MAX_BYTES: usize = 64 * 1024 * 1024;
 
 /// An encoded batch, with the index and partition of each call in it.
 struct BatchMessage {
@@ -146,6 +144,12 @@ impl Router {
         if sizes.free_bytes().is_none() && matches!(outcome, None | Some(AttemptOutcome::Retry(_))) {
             return None;
         }
+        // The usual cause is a response that did not fit in the batch's reply, so retry at once. A backoff for each
+        // such call would use up the time of a large batch.
+        let outcome = outcome.map(|outcome| match outcome {
+            AttemptOutcome::Unknown(reason) => AttemptOutcome::NoResponse(reason),
+            outcome => outcome,
+        });
         let result = self.finish(&mut call, outcome).await;
         sizes.add(&result);
         Some(result)

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::context::CommandContext;
+use super::final_rejection;
 use super::listing;
 use super::load;
 use super::modify::{self, Modification};
@@ -35,6 +36,32 @@ pub(in crate::cache) fn execute(
     limits: &Limits,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
+    // The other writes that use an entry renew it as they store it. With refresh-ahead (a reload shortly before
+    // expiry), a renewal would keep the entry from ever becoming due for a reload.
+    let renews = matches!(
+        command,
+        Command::Get | Command::Exists | Command::GetOrSet { .. } | Command::GetOrLoad { refresh_ms: None, .. }
+    );
+    let renewal = if renews { ttl::slide(store, context) } else { None };
+    match dispatch(store, context, command, limits, encode) {
+        Ok((response, version)) => Ok((response, version.max(renewal.unwrap_or(version)))),
+        // These commands do not look up deduplication records, so a record would not stop another attempt.
+        Err(rejected)
+            if matches!(command, Command::GetOrLoad { .. } | Command::GiveUp { .. } | Command::Missing { .. }) =>
+        {
+            Err(rejected)
+        }
+        Err(rejected) => Err(final_rejection::finalize(store, context, &rejected.error).unwrap_or(rejected)),
+    }
+}
+
+fn dispatch(
+    store: &CacheStore,
+    context: &CommandContext<'_>,
+    command: &Command<'_>,
+    limits: &Limits,
+    encode: &Encode<'_>,
+) -> Result<(Bytes, Version), RejectedRequest> {
     let CommandContext { grant, .. } = *context;
     let stored = |Stored { version, created }| Ok((encode(&CacheResponse::Stored { version, created })?, version));
     let modify = |modification: Modification<'_>| {
@@ -42,7 +69,6 @@ pub(in crate::cache) fn execute(
     };
     match *command {
         Command::Get => {
-            ttl::slide(store, context);
             let respond =
                 |item: Option<Item<'_>>, now| encode(&CacheResponse::Got(item.map(|item| found_entry(&item, now))));
             let (response, version) = reads::get(store, context, respond)?;
@@ -106,11 +132,6 @@ pub(in crate::cache) fn execute(
             listing::invalidate(store, context, selector, encode).inspect(|_| store.journal.invalidated(selector))
         }
         Command::GetOrLoad { lasts_ms, refresh_ms } => {
-            // With refresh-ahead (a reload shortly before expiry), renewing a sliding TTL on each read would keep the
-            // entry from ever becoming due for a reload.
-            if refresh_ms.is_none() {
-                ttl::slide(store, context);
-            }
             load::get_or_permit(store, context, Duration::from_millis(lasts_ms), ttl_duration(refresh_ms), encode)
         }
         Command::GiveUp { ref condition } => load::release_permit(store, context, condition, None, encode),

@@ -15,9 +15,11 @@ use super::state::{Ingress, MAX_ASYNC_QUERIES, admit};
 use crate::node::base::LaterAnswer;
 use crate::rpc::server::{Job, Refusal, ResponseTarget, plain_message, respond_plain};
 use crate::rpc::trace::{Span, with_trace_context};
-use crate::rpc::{Message, REQUEST_ID_HEADER, TRACE_HEADER, UNREADABLE_HEADER, parse_traceparent, subject};
+use crate::rpc::{
+    Message, REQUEST_ID_HEADER, RETRY_AGE_HEADER, TRACE_HEADER, UNREADABLE_HEADER, parse_traceparent, subject,
+};
 use crate::service::{Form, Request, ServiceError};
-use crate::types::{AdmissionBudget, BudgetShare, DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId};
+use crate::types::{AdmissionBudget, BudgetShare, DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId, Time};
 
 /// Marks a no-op message. A node that is unsubscribing publishes these to reach the message count at which its
 /// subscription ends; see `subscriptions`.
@@ -32,6 +34,8 @@ struct PlainRequest {
     key: Bytes,
     payload: Bytes,
     id: Option<RequestId>,
+    /// The time since the first attempt, if the client retries one that has no response.
+    retry_age: Option<Duration>,
     /// The client's timeout.
     remaining: Duration,
 }
@@ -73,7 +77,9 @@ impl Ingress {
         let request = catch_service_panic(|| {
             let (key, payload) = self.key_and_payload(operation, key, &message)?;
             let id = request_id(operation, &key, &message)?;
-            Ok(PlainRequest { key, payload, id, remaining: client_timeout(&message)? })
+            let retry_age = milliseconds_header(&message, RETRY_AGE_HEADER)?;
+            let remaining = milliseconds_header(&message, TIMEOUT_HEADER)?.unwrap_or(DEFAULT_TIMEOUT).min(MAX_TIMEOUT);
+            Ok(PlainRequest { key, payload, id, retry_age, remaining })
         });
         match request {
             Ok(request) => {
@@ -225,9 +231,10 @@ impl Ingress {
     }
 
     fn plain_job(&self, operation: String, request: PlainRequest, message: Message) -> Job {
-        let PlainRequest { key, payload, id, remaining } = request;
+        let PlainRequest { key, payload, id, retry_age, remaining } = request;
         let now = self.clock.now();
-        let dedup = id.map(|id| DedupInfo { id, first_sent: now, again: false });
+        let first_sent = Time::ZERO + now.since(Time::ZERO).saturating_sub(retry_age.unwrap_or_default());
+        let dedup = id.map(|id| DedupInfo { id, first_sent, again: retry_age.is_some() });
         Job {
             partition: self.key_hash.partition(&key, self.partitions),
             epoch: Epoch::ZERO,
@@ -267,16 +274,14 @@ fn catch_service_panic<T>(work: impl FnOnce() -> Result<T, ServiceError>) -> Res
     })
 }
 
-/// The plain client's timeout, capped at `MAX_TIMEOUT`.
-fn client_timeout(message: &Message) -> Result<Duration, ServiceError> {
-    let Some(text) = header(message, TIMEOUT_HEADER) else { return Ok(DEFAULT_TIMEOUT) };
+/// The value of a header that gives a duration in milliseconds.
+fn milliseconds_header(message: &Message, name: &str) -> Result<Option<Duration>, ServiceError> {
+    let Some(text) = header(message, name) else { return Ok(None) };
     let invalid = |_| {
         let escaped = text.escape_debug();
-        ServiceError::bad_request(format!(
-            "header \"{TIMEOUT_HEADER}\": expected a number of milliseconds, got '{escaped}'"
-        ))
+        ServiceError::bad_request(format!("header \"{name}\": expected a number of milliseconds, got '{escaped}'"))
     };
-    text.trim().parse().map(Duration::from_millis).map(|requested| requested.min(MAX_TIMEOUT)).map_err(invalid)
+    text.trim().parse().map(Duration::from_millis).map(Some).map_err(invalid)
 }
 
 /// The request ID, if the client supplied one.

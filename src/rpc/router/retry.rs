@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::rpc::wire::{CallError, Resend};
+use crate::rpc::wire::{CallError, FINAL_REJECTION_SUFFIX, Resend};
 use crate::service::{REQUEST_ID_REUSED, ServiceError};
 use crate::types::{DedupInfo, Epoch, ErrorCode, PartitionId, RequestId, Time};
 
@@ -113,10 +113,12 @@ impl RetryState {
     /// Whether the call's outcome is still uncertain despite this rejection, because an earlier attempt may have been
     /// executed.
     pub(super) fn is_inconclusive(&self, error: &ServiceError) -> bool {
-        // These two rejections hold for the earlier attempts too. A request ID that belongs to another request was just
+        // These rejections hold for the earlier attempts too. A request ID that belongs to another request was just
         // as invalid for them. `Loading` comes only from the cache's get-or-load, and means that another caller holds
         // the permit to load the key: if an earlier attempt held it, the retry would have received that permit.
-        let conclusive = error.code == REQUEST_ID_REUSED || error.code == ErrorCode::Loading.as_str();
+        let conclusive = error.code == REQUEST_ID_REUSED
+            || error.code == ErrorCode::Loading.as_str()
+            || error.message.ends_with(FINAL_REJECTION_SUFFIX);
         self.may_have_executed() && !self.is_read && !conclusive
     }
 

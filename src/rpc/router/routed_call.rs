@@ -20,7 +20,7 @@ use crate::types::RequestId;
 /// // A write that the service deduplicates, so that it is safe to retry.
 /// client.call("user:1", "add", "1").once().await?;
 ///
-/// // `read` resets the timeout, so call it first.
+/// // A read with its own time limit.
 /// let reply = client.call("user:1", "get", "").read().timeout(Duration::from_secs(1)).await?;
 /// # Ok(()) }
 /// ```
@@ -30,34 +30,35 @@ pub struct RoutedCall<'a> {
     key: Bytes,
     operation: &'a str,
     payload: Bytes,
-    options: CallOptions,
+    resend: Resend,
+    /// `None` for the default of the kind of call.
+    timeout: Option<Duration>,
 }
 
 impl<'a> RoutedCall<'a> {
     pub(crate) fn new(caller: &'a dyn Caller, key: &[u8], operation: &'a str, payload: Bytes) -> Self {
-        let options = CallOptions { timeout: WRITE_TIMEOUT, resend: Resend::Never };
-        Self { caller, key: Bytes::copy_from_slice(key), operation, payload, options }
+        Self { caller, key: Bytes::copy_from_slice(key), operation, payload, resend: Resend::Never, timeout: None }
     }
 
-    /// Marks the call as read-only: it uses [`READ_TIMEOUT`] and is retried if no response arrives.
+    /// Marks the call as read-only: its default timeout is [`READ_TIMEOUT`], and it is retried if no response arrives.
     pub fn read(self) -> Self {
-        Self { options: CallOptions { timeout: READ_TIMEOUT, resend: Resend::Read }, ..self }
+        Self { resend: Resend::Read, ..self }
     }
 
     /// Makes the call idempotent: gives it a generated request ID and retries it if no response arrives. The service
     /// must deduplicate by [`Request::once`](crate::service::Request::once).
     pub fn once(self) -> Self {
-        Self { options: CallOptions { resend: Resend::Once(None), ..self.options }, ..self }
+        Self { resend: Resend::Once(None), ..self }
     }
 
     /// Like `once`, with the caller's own request ID, which it can reuse to retry the call.
     pub fn once_as(self, id: RequestId) -> Self {
-        Self { options: CallOptions { resend: Resend::Once(Some(id)), ..self.options }, ..self }
+        Self { resend: Resend::Once(Some(id)), ..self }
     }
 
     /// Sets the time limit for the whole call.
     pub fn timeout(self, timeout: Duration) -> Self {
-        Self { options: CallOptions { timeout, ..self.options }, ..self }
+        Self { timeout: Some(timeout), ..self }
     }
 }
 
@@ -66,7 +67,9 @@ impl<'a> IntoFuture for RoutedCall<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        self.caller.call_with(self.key, self.operation, self.payload, self.options)
+        let default_timeout = if self.resend == Resend::Read { READ_TIMEOUT } else { WRITE_TIMEOUT };
+        let options = CallOptions { timeout: self.timeout.unwrap_or(default_timeout), resend: self.resend };
+        self.caller.call_with(self.key, self.operation, self.payload, options)
     }
 }
 
@@ -102,5 +105,6 @@ mod tests {
         assert_eq!(call().await.unwrap().payload, "b\"k\" op b\"p\" 5s");
         assert_eq!(call().read().await.unwrap().payload, "b\"k\" op b\"p\" 5s");
         assert_eq!(call().timeout(Duration::from_millis(7)).await.unwrap().payload, "b\"k\" op b\"p\" 7ms");
+        assert_eq!(call().timeout(Duration::from_millis(7)).read().await.unwrap().payload, "b\"k\" op b\"p\" 7ms");
     }
 }

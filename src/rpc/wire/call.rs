@@ -13,6 +13,15 @@ use crate::types::{Epoch, ErrorCode, Executed, NodeName, PartitionCount, Partiti
 
 /// Header with a plain client's request ID. Retries with the same ID are executed only once.
 pub(crate) const REQUEST_ID_HEADER: &str = "Nats-Ring-Request-Id";
+/// Ends the message of a rejection that holds for every attempt of the request, so that the sender need not wait for
+/// its unanswered attempts. Nodes of different releases match on this text, so it must not change.
+pub(crate) const FINAL_REJECTION_SUFFIX: &str = "; no other attempt was or will be executed";
+/// Limit on the total size of the responses to a batch. Once it is exceeded, the remaining reads fail without being
+/// sent.
+pub(crate) const RESPONSES_MAX_BYTES: usize = 64 * 1024 * 1024;
+/// Header that marks a plain client's request as a retry of an unanswered attempt, with the milliseconds since that
+/// one.
+pub(crate) const RETRY_AGE_HEADER: &str = "Nats-Ring-Retry-Age-Ms";
 /// Default timeout for a read.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default timeout for a write.
@@ -98,13 +107,10 @@ pub enum CallError {
         /// Why the outcome is unknown.
         reason: String,
     },
-    /// Not executed: the request does not fit a message.
-    #[error(
-        "not executed: request of {size} bytes exceeds the limit of {limit} bytes; send less data or raise the NATS \
-         server's max_payload"
-    )]
+    /// Not executed: the request does not fit a message, or is a read in a batch whose responses are over their limit.
+    #[error("not executed: {}", describe_too_large(*.size, *.limit))]
     TooLarge {
-        /// The request's size, including its envelope.
+        /// The request's size, including its envelope, or the size of the batch's responses.
         size: usize,
         /// The limit.
         limit: usize,
@@ -112,6 +118,20 @@ pub enum CallError {
     /// The service rejected the request or failed.
     #[error(transparent)]
     Service(#[from] ServiceError),
+}
+
+fn describe_too_large(size: usize, limit: usize) -> String {
+    // A request's limit is the server's `max_payload`, which is at most this large.
+    if limit == RESPONSES_MAX_BYTES {
+        return format!(
+            "{size} bytes exceed the limit of {limit} bytes for a message or for the responses to a batch; read fewer \
+             keys at once, or send less data"
+        );
+    }
+    format!(
+        "request of {size} bytes exceeds the limit of {limit} bytes; send less data or raise the NATS server's \
+         max_payload"
+    )
 }
 
 impl CallError {
@@ -291,5 +311,17 @@ pub trait Caller: Send + Sync + 'static {
     ) -> Vec<Option<Result<Reply, CallError>>> {
         let _ = max_bytes;
         self.call_many(calls.to_vec(), timeout).await.into_iter().map(Some).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oversized_responses_to_a_batch_are_not_blamed_on_the_request() {
+        let message = |limit| CallError::TooLarge { size: limit + 1, limit }.to_string();
+        assert!(message(RESPONSES_MAX_BYTES).contains("read fewer keys"));
+        assert!(!message(RESPONSES_MAX_BYTES).contains("max_payload") && message(1024).contains("max_payload"));
     }
 }

@@ -25,4 +25,5 @@ pub(crate) use batch::BATCH_OPERATION;
 pub use bus::{Bus, BusError, Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
 pub(crate) use call::REQUEST_ID_HEADER;
 pub use call::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
+pub(crate) use call::{FINAL_REJECTION_SUFFIX, RESPONSES_MAX_BYTES, RETRY_AGE_HEADER};
 pub(crate) use replica_read::{REPLICA_READ_PREFIX, ReplicaResponse, stale_seconds, with_stale};

@@ -44,6 +44,13 @@ pub(super) struct PreparedChange {
     backing_write: Option<Option<(Bytes, Bytes)>>,
 }
 
+impl PreparedChange {
+    /// A change that is only replicated: it has no request ID and does not reach a database.
+    pub(super) fn replicating(body: Bytes) -> Self {
+        Self { executed: None, body: Some(body), backing_write: None }
+    }
+}
+
 impl CommandContext<'_> {
     /// Checks that this node is the owner and, for a backed key, has the entry or knows that it is absent. The entry
     /// was loaded earlier, but may have been evicted since.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::context::CommandContext;
 use super::store::CacheStore;
+use super::ttl::is_sliding;
 use super::writes::{self, NewValue, check_condition, check_condition_or_permit, rejection_based_on};
 use crate::cache::model::condition::Condition;
 use crate::cache::model::content_type;
@@ -19,7 +20,7 @@ use crate::cache::model::limits::{Limits, bad_request};
 use crate::cache::model::merge::{concat_json, merge_patch};
 use crate::cache::model::number::expected_number;
 use crate::cache::model::rejection::RejectedRequest;
-use crate::cache::model::tags::{SLIDING, media_type_of, without_tag};
+use crate::cache::model::tags::media_type_of;
 use crate::cache::protocol::command::{CacheResponse, Encode, found_entry};
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::DedupOutcome;
@@ -80,19 +81,19 @@ impl<'a> Modification<'a> {
         now: Time,
     ) -> Result<ModifiedEntry<'a>, ServiceError> {
         let effective_ttl = |ttl: Option<Duration>| match item {
-            Some(item) => ttl.or_else(|| item.remaining(now)),
+            Some(item) => ttl.or_else(|| context.sliding_ttl().filter(|_| is_sliding(item))).or(item.remaining(now)),
             None => context.ttl_or_default(ttl),
         };
         let current_type = || Cow::Owned(item.map_or(Vec::new(), |item| item.content_type.to_vec()));
         let mut modified = match *self {
             Self::Increment { by, ttl } => {
                 let sum = sum(item, Decimal::from(by), NumberKind::Integer)?;
-                ModifiedEntry { value: encode_number(sum), content_type: current_type(), ttl: effective_ttl(ttl) }
+                ModifiedEntry { value: encode_number(sum, item), content_type: current_type(), ttl: effective_ttl(ttl) }
             }
             Self::Add { by, ttl, new_ttl } => {
                 let ttl = effective_ttl(if item.is_none() { ttl.or(new_ttl) } else { ttl });
                 ModifiedEntry {
-                    value: encode_number(sum(item, by, NumberKind::Decimal)?),
+                    value: encode_number(sum(item, by, NumberKind::Decimal)?, item),
                     content_type: current_type(),
                     ttl,
                 }
@@ -126,16 +127,19 @@ impl<'a> Modification<'a> {
                 }
             }
         };
-        // An explicit TTL stops the entry from sliding, that is, from having its TTL renewed by reads.
-        if let Some(non_sliding_type) = self.ttl().and_then(|_| without_tag(&modified.content_type, SLIDING)) {
-            modified.content_type = non_sliding_type.into();
+        // A new entry slides like one that `set` stores. An explicit TTL stops an entry from sliding.
+        let explicit_ttl = self.explicit_ttl(item.is_none());
+        if item.is_none() || explicit_ttl.is_some() {
+            let ttl_ms = explicit_ttl.map(|ttl| ttl.as_millis() as u64);
+            modified.content_type = context.stored_type(&modified.content_type, ttl_ms)?.into_owned().into();
         }
         Ok(modified)
     }
 
     /// The explicit TTL of the operation, if any.
-    fn ttl(&self) -> Option<Duration> {
+    fn explicit_ttl(&self, is_new_entry: bool) -> Option<Duration> {
         match *self {
+            Self::Add { ttl, new_ttl, .. } if is_new_entry => ttl.or(new_ttl),
             Self::Increment { ttl, .. } | Self::Add { ttl, .. } => ttl,
             Self::Append(operand) | Self::Merge(operand) | Self::Replace(operand) => operand.ttl,
         }
@@ -154,7 +158,7 @@ impl<'a> Modification<'a> {
             }
             Self::Add { .. } => {
                 let value = parse_stored_number(&modified.value).unwrap_or(Decimal::from(0));
-                CacheResponse::Sum { value, version }
+                sum_response(value, version, modified.ttl)
             }
             Self::Append(_) | Self::Merge(_) => CacheResponse::Stored { version, created: previous.is_none() },
             Self::Replace(_) => CacheResponse::Replaced { old: previous.map(|item| found_entry(item, now)), version },
@@ -187,10 +191,11 @@ impl<'a> Modification<'a> {
         now: Time,
     ) -> Result<Option<(CacheResponse<'static>, Version)>, ServiceError> {
         let Some((version, outcome)) = context.recorded_outcome(data)? else { return Ok(None) };
+        let remaining_ttl = data.map.peek_key(context.key, now).and_then(|item| item.remaining(now));
         let response = match (self, outcome) {
             (Self::Increment { .. }, DedupOutcome::Incremented(value)) => CacheResponse::Incremented { value, version },
             (Self::Add { .. }, DedupOutcome::Incremented(value)) => {
-                CacheResponse::Sum { value: Decimal::from(value), version }
+                sum_response(Decimal::from(value), version, remaining_ttl)
             }
             (Self::Append(_) | Self::Merge(_), DedupOutcome::Stored { created }) => {
                 CacheResponse::Stored { version, created }
@@ -202,11 +207,19 @@ impl<'a> Modification<'a> {
             (Self::Add { .. }, _) => {
                 let item = data.map.peek_key(context.key, now).filter(|item| item.version == version);
                 let value = item.and_then(|item| parse_stored_number(item.value)).ok_or_else(response_unavailable)?;
-                CacheResponse::Sum { value, version }
+                sum_response(value, version, remaining_ttl)
             }
             _ => return Err(response_unavailable()),
         };
         Ok(Some((response, version)))
+    }
+}
+
+fn sum_response(value: Decimal, version: Version, remaining_ttl: Option<Duration>) -> CacheResponse<'static> {
+    // Round up, so that a live entry never reports a TTL of zero.
+    match remaining_ttl.map(|ttl| ttl.as_nanos().div_ceil(1_000_000) as u64) {
+        Some(remaining_ttl_ms) => CacheResponse::ExpiringSum { value, version, remaining_ttl_ms },
+        None => CacheResponse::Sum { value, version },
     }
 }
 
@@ -301,12 +314,16 @@ pub(super) fn take_entry(
     Ok((response, version))
 }
 
-fn encode_number(sum: Decimal) -> Cow<'static, [u8]> {
-    Cow::Owned(sum.to_string().into_bytes())
+/// A number that was stored as a JSON string stays one, because its readers expect that type.
+fn encode_number(sum: Decimal, previous: Option<&Item<'_>>) -> Cow<'static, [u8]> {
+    let is_string = previous.is_some_and(|item| item.value.trim_ascii().starts_with(b"\""));
+    Cow::Owned(if is_string { format!("\"{sum}\"") } else { sum.to_string() }.into_bytes())
 }
 
+/// Parses digits, with or without the quotes of a JSON string.
 fn parse_stored_number<N: std::str::FromStr>(value: &[u8]) -> Option<N> {
-    std::str::from_utf8(value).ok()?.trim_ascii().parse().ok()
+    let text = std::str::from_utf8(value).ok()?.trim_ascii();
+    text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text).parse().ok()
 }
 
 /// Adds `by` to the entry's number, checking the range.

@@ -1,7 +1,7 @@
 //! TTL changes: touch, persist and sliding expiry. The owner executes each as a write under the partition's lock.
 //!
-//! An entry *slides* if reads renew its TTL. That applies to entries that took the ring's default TTL while sliding was
-//! enabled, and the `SLIDING` tag marks them. Tags are stored as a suffix of the entry's content type (see
+//! An entry *slides* if each use renews its TTL. That applies to entries that took the ring's default TTL while sliding
+//! was enabled, and the `SLIDING` tag marks them. Tags are stored as a suffix of the entry's content type (see
 //! `model::tags`).
 
 use std::borrow::Cow;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::context::CommandContext;
+use super::context::{CommandContext, PreparedChange};
 use super::store::CacheStore;
 use super::writes::{check_condition, rejection_based_on};
 use crate::cache::model::condition::Condition;
@@ -23,13 +23,13 @@ use crate::cache::storage::dedup::DedupOutcome;
 use crate::cache::storage::partition::PartitionData;
 use crate::cache::storage::stats::add;
 use crate::service::ServiceError;
-use crate::types::{Time, Version};
+use crate::types::{Capability, Time, Version};
 
 /// A renewal is a write, so it happens only after this fraction (1/n) of the TTL has passed, not on every read.
 const RENEWAL_DIVISOR: u32 = 10;
 
 impl CommandContext<'_> {
-    fn sliding_ttl(&self) -> Option<Duration> {
+    pub(super) fn sliding_ttl(&self) -> Option<Duration> {
         self.grant.log()?.sliding_ttl()
     }
 
@@ -47,24 +47,55 @@ impl CommandContext<'_> {
     }
 }
 
-/// Renews a sliding entry before a read. Skipped without a valid lease, because the node must then make no writes on
-/// its own initiative.
-pub(super) fn slide(store: &CacheStore, context: &CommandContext<'_>) {
-    let Some(ttl) = context.sliding_ttl().filter(|_| context.grant.is_current()) else { return };
-    let (Some(partition), now) = (store.partition(context.grant.partition), store.now()) else { return };
-    let is_due = |data: &PartitionData| {
-        let sliding =
-            data.map.peek_key(context.key, now).filter(|item| tags_of(item.content_type).any(|tag| tag == SLIDING));
-        sliding.and_then(|item| item.remaining(now)).is_some_and(|remaining| remaining < ttl - ttl / RENEWAL_DIVISOR)
-    };
-    if !is_due(&partition.read()) {
-        return;
+pub(super) fn is_sliding(item: &Item<'_>) -> bool {
+    tags_of(item.content_type).any(|tag| tag == SLIDING)
+}
+
+/// Whether a use of the key must renew its entry, given the ring's sliding TTL.
+pub(in crate::cache) fn is_renewal_due(data: &PartitionData, key: &[u8], ttl: Duration, now: Time) -> bool {
+    let remaining = data.map.peek_key(key, now).filter(is_sliding).and_then(|item| item.remaining(now));
+    remaining.is_some_and(|remaining| remaining < ttl - ttl / RENEWAL_DIVISOR)
+}
+
+/// Renews a sliding entry before a read, and returns the version of that write. Skipped without a valid lease, because
+/// the node must then make no writes on its own initiative.
+pub(super) fn slide(store: &CacheStore, context: &CommandContext<'_>) -> Option<Version> {
+    let ttl = context.sliding_ttl().filter(|_| context.grant.is_current())?;
+    let (partition, now) = (store.partition(context.grant.partition)?, store.now());
+    if !is_renewal_due(&partition.read(), context.key, ttl, now) {
+        return None;
     }
+    // The renewal is not the write that the caller requested, so it gets no deduplication record.
+    let context = &CommandContext { dedup_key: None, ..*context };
+    // An older replica would give the entry the renewal's version, and disagree with the owner.
+    let keeps_version = context.grant.log()?.member_without(Capability::Renewals).is_none();
     let mut data = partition.write();
-    if is_due(&data) && context.ensure_serving(&data, now).is_ok() {
-        // The renewal is not the write that the caller requested, so it gets no deduplication record.
-        write_expiry(store, &mut data, &CommandContext { dedup_key: None, ..*context }, Some(ttl), None, now);
+    if !is_renewal_due(&data, context.key, ttl, now) || context.ensure_serving(&data, now).is_err() {
+        return None;
     }
+    match keeps_version {
+        true => renew(store, &mut data, context, ttl, now),
+        false => write_expiry(store, &mut data, context, Some(ttl), None, now),
+    }
+}
+
+/// Restarts an entry's TTL and keeps its version, so that a compare-and-set on it still succeeds. The write has a
+/// version of its own, which orders it in the replication log and is returned.
+fn renew(
+    store: &CacheStore,
+    data: &mut PartitionData,
+    context: &CommandContext<'_>,
+    ttl: Duration,
+    now: Time,
+) -> Option<Version> {
+    let Item { key, value, content_type, version: entry_version, written, .. } = data.map.peek_key(context.key, now)?;
+    let effect = Effect::Set { key, value, content_type, ttl_ns: Some(nanos(ttl)), age_ns: nanos(written.age(now)) };
+    let change = PreparedChange::replicating(effect.encode_renewal(entry_version));
+    let version = data.next_version(context.grant.epoch());
+    store.feed.record_change("touch", context, version, content_type);
+    store.counters.record_removals(data.map.change_expiry(context.key, entry_version, now + ttl, now));
+    context.commit(data, version, now, change);
+    Some(version)
 }
 
 /// Sets an entry's TTL from now, or removes it, if the condition holds. The value and age are unchanged. Returns

@@ -38,6 +38,11 @@ const SHARDS_MAX: u64 = 64;
 const REFETCH_AFTER: Duration = Duration::from_secs(8);
 /// The bits of a key's hash that give its jitter, in milliseconds.
 const REFETCH_JITTER_MASK_MS: u64 = 0xfff;
+/// An entry with a TTL is refetched sooner, after this fraction (1/n) of the time that it had left, because the TTL may
+/// be sliding. The owner renews such an entry after a tenth of its TTL.
+const REFETCH_TTL_DIVISOR: u32 = 8;
+/// Limits the refetches of an entry whose TTL is about to pass.
+const REFETCH_AFTER_MIN: Duration = Duration::from_millis(100);
 /// Maximum lifetime of an entry. After it, every reader misses.
 const MAX_ENTRY_LIFETIME: Duration = Duration::from_secs(20);
 /// A partition that has not been read for this long is no longer polled.
@@ -225,8 +230,8 @@ impl NearEntries {
         if now >= valid_until || cached_for >= MAX_ENTRY_LIFETIME {
             return None;
         }
-        let needs_refetch = cached_for >= REFETCH_AFTER + Duration::from_millis(hash & REFETCH_JITTER_MASK_MS)
-            && !cached.is_refetching.swap(true, Ordering::Relaxed);
+        let needs_refetch =
+            cached_for >= refetch_after(&cached.reply, hash) && !cached.is_refetching.swap(true, Ordering::Relaxed);
         let reply = with_elapsed(&cached.reply, cached_for)?;
         // Not an atomic increment, which would cost as much as the lookup. Concurrent hits may be undercounted.
         partition.hits.store(partition.hits.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
@@ -419,6 +424,14 @@ fn new_table(max_bytes: u64) -> NearTable {
     builder.shards(shards).estimated_items_capacity(estimated_entries).weight_capacity(max_bytes.max(1));
     let Ok(options) = builder.build() else { unreachable!("both capacities are set") };
     Cache::with_options(options, SizeWeighter, BuildHasherDefault::default(), DefaultLifecycle::default())
+}
+
+/// How long after this response was requested a hit starts a refetch. `hash` is that of its key.
+#[inline]
+fn refetch_after(reply: &GetReply, hash: u64) -> Duration {
+    let usual = REFETCH_AFTER + Duration::from_millis(hash & REFETCH_JITTER_MASK_MS);
+    let ttl = reply.found.as_ref().and_then(|entry| entry.remaining_ttl);
+    ttl.map_or(usual, |ttl| (ttl / REFETCH_TTL_DIVISOR).clamp(REFETCH_AFTER_MIN, usual))
 }
 
 /// Advances a response's age and TTL by `elapsed`. Returns `None` if the entry has expired.

@@ -20,7 +20,7 @@ Examples:
   nats-ring mget user:1 user:2 user:3
   nats-ring mget $(cat keys.txt) --json | jq .value";
 pub(in crate::cli) const SET_EXAMPLES: &str = "\
-Not atomic: some keys may be stored while others fail. The first failure is reported.
+Not atomic: some keys may be stored while others fail. One of the failures is reported.
 
 Examples:
   nats-ring mset user:1 Alice user:2 Bob
@@ -84,20 +84,22 @@ fn show(
     batch_failure(keys, responses)?.map_or(Ok(()), |failure| Err(failure.into()))
 }
 
-/// The error to exit with. An unknown outcome takes precedence, because scripts retry after [`Code::TryAgain`].
+/// The error to exit with. Scripts retry after [`Code::TryAgain`], so an unknown outcome takes precedence, and then a
+/// failure that a retry would repeat.
 fn batch_failure(keys: &[&str], responses: &[Box<RawValue>]) -> Result<Option<CliError>, CliError> {
-    let mut first_failure = None;
+    let (mut permanent, mut temporary) = (None, None);
     for (key, response) in keys.iter().zip(responses) {
         let Some(error) = field(response, "error")? else { continue };
         let text = |name| field(error, name).map(|value| value.map(display_text).unwrap_or_default());
         let message = format!("some keys failed, including '{}': {}", printable(key), text("message")?);
         let executed = ErrorCode::named(&text("code")?).map_or(Executed::Perhaps, ErrorCode::executed);
-        if matches!(executed, Executed::Perhaps | Executed::Before) {
-            return Ok(Some(CliError::new(Code::Unknown, message)));
-        }
-        first_failure.get_or_insert(CliError::new(Code::TryAgain, message));
+        match executed {
+            Executed::Perhaps | Executed::Before => return Ok(Some(CliError::new(Code::Unknown, message))),
+            Executed::No => permanent.get_or_insert(CliError::new(Code::Usage, message)),
+            Executed::NotNow => temporary.get_or_insert(CliError::new(Code::TryAgain, message)),
+        };
     }
-    Ok(first_failure)
+    Ok(permanent.or(temporary))
 }
 
 pub(in crate::cli) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
@@ -170,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_outcome_of_any_key_decides_the_exit_code() {
+    fn the_failure_that_is_least_safe_to_retry_decides_the_exit_code() {
         let exit_code = |codes: [Option<&str>; 2]| {
             let response = |code: Option<&str>| code.map_or(json!({}), |code| json!({"error": {"code": code}}));
             let responses = codes.map(|code| serde_json::value::to_raw_value(&response(code)).unwrap());
@@ -179,6 +181,8 @@ mod tests {
         assert_eq!(exit_code([None, None]), None);
         assert_eq!(exit_code([None, Some("unavailable")]), Some(Code::TryAgain));
         assert_eq!(exit_code([Some("unavailable"), Some("unknown")]), Some(Code::Unknown));
+        assert_eq!(exit_code([Some("unavailable"), Some("bad_request")]), Some(Code::Usage));
+        assert_eq!(exit_code([Some("too_large"), Some("unknown")]), Some(Code::Unknown));
     }
 
     #[test]

@@ -47,6 +47,7 @@ mod http_degraded_states;
 mod http_shutdown;
 mod key_hash;
 mod loading;
+mod locks;
 mod overload;
 mod oversized_response;
 mod planner;

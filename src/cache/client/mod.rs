@@ -5,7 +5,7 @@
 //! `cache_client`.
 //!
 //! - `CacheClient`: `cache_client` (settings and sending), `operations`, `selection` (whole-cache operations),
-//!   `decode`, `load` (single-flight loading), `near` (the near cache).
+//!   `decode`, `key_order` (the order within a batch), `load` (single-flight loading), `near` (the near cache).
 //! - Built on it: `batch` (JSON batches), `selection_params` (whole-cache operations as JSON), `replicated_map`.
 //! - `watch` receives the change feed.
 
@@ -13,6 +13,7 @@
 pub(crate) mod batch;
 pub(super) mod cache_client;
 pub(super) mod decode;
+mod key_order;
 pub(super) mod load;
 pub(super) mod near;
 pub(super) mod operations;

@@ -78,7 +78,7 @@ impl CacheClient {
         decode_inspect_reply(self.call(key, &Command::Inspect, self.read_timeout).await?)
     }
 
-    /// Whether the entry exists. Does not count as a read or as a use of the entry.
+    /// Whether the entry exists. Renews a sliding TTL, but does not count as a read or delay an eviction.
     ///
     /// # Errors
     /// As [`CacheClient::get`].
@@ -402,7 +402,7 @@ impl CacheClient {
     }
 
     /// Stores several values unconditionally. Results are in the order of the entries. Not atomic: some may succeed
-    /// while others fail.
+    /// while others fail. Entries with the same key are stored in the order given.
     pub async fn set_many(&self, entries: Vec<(Bytes, NewEntry)>) -> Vec<Result<SetReply, CallError>> {
         let call = |(key, new_entry): (Bytes, NewEntry)| {
             let (ttl_ms, condition) = (new_entry.ttl_ms()?, Condition::NONE);

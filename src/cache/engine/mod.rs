@@ -6,11 +6,13 @@
 //!
 //! - State: `store`, `memory` (growth and eviction), `context` (the steps that all writes share).
 //! - Commands: `reads`, `writes`, `modify`, `ttl`, `load` (permits), `listing` (whole partitions), `replica`.
+//! - Retries: `final_rejection`.
 //! - Observation: `feed` (change feed), `hot_keys`, `journal`.
 
 pub(super) mod context;
 pub(super) mod execute;
 pub(super) mod feed;
+mod final_rejection;
 mod hot_keys;
 mod journal;
 mod listing;
@@ -20,5 +22,5 @@ mod modify;
 mod reads;
 pub(super) mod replica;
 pub(super) mod store;
-mod ttl;
+pub(super) mod ttl;
 pub(super) mod writes;

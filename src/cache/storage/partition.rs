@@ -54,6 +54,8 @@ impl PartitionRole {
 pub(in crate::cache) struct PartitionData {
     pub(in crate::cache) map: BoundedMap,
     role: PartitionRole,
+    /// When the latest grant began.
+    owned_since: Time,
     /// Version of the last write applied to the map.
     last_version: Version,
     /// The newest version among the entries of a replica's full sync.
@@ -83,6 +85,11 @@ impl PartitionData {
         }
     }
 
+    /// When the latest grant began.
+    pub(in crate::cache) fn owned_since(&self) -> Time {
+        self.owned_since
+    }
+
     /// Whether another node owns the partition.
     pub(in crate::cache) fn is_replica(&self) -> bool {
         self.role == PartitionRole::Replica
@@ -103,6 +110,7 @@ impl PartitionData {
             self.permits.revoke_all();
             self.recent_writes.stop_tracking();
             self.role = PartitionRole::Owned(grant.token.clone());
+            self.owned_since = now;
             self.outbox.begin();
         }
         self.dedup.mark_ids_from(now);
@@ -200,6 +208,7 @@ impl Partition {
             role,
             last_version,
             newest_synced: last_version,
+            owned_since: now,
             dedup,
             permits,
             recent_writes: recent,

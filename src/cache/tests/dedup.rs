@@ -143,6 +143,31 @@ async fn a_reused_id_is_rejected_and_rejections_are_not_recorded() {
 }
 
 #[tokio::test]
+async fn a_late_attempt_is_rejected_like_the_retry_at_this_owner_and_the_next() {
+    let (owner, epoch_1, log) = owner(1).await;
+    let lock = Command::Set { value: b"2", content_type: b"", ttl_ms: None, condition: Condition::if_absent() };
+    let is_final = |error: ServiceError| {
+        assert_eq!(error.code, "precondition_failed");
+        error.message.ends_with(crate::rpc::FINAL_REJECTION_SUFFIX)
+    };
+    owner.set(&epoch_1, b"k", b"1", None).await;
+    assert!(is_final(owner.send_with_id(&epoch_1, &lock, retry_of(&owner, 1)).await.unwrap_err()));
+    let late = first_attempt(&owner, 1);
+    // Long after a change of owner, a request with a user's ID can be evaluated again.
+    owner.clock.advance(Duration::from_secs(10));
+    assert!(!is_final(owner.send_with_id(&epoch_1, &lock, retry_of(&owner, 2)).await.unwrap_err()));
+    owner.delete(&epoch_1, b"k").await;
+    let (replica, epoch_2) = (node(), grant(0, 2));
+    replica.cache.copy_changes(PARTITION, &log.take()).unwrap();
+    replica.own(&epoch_2).await;
+    for (node, grant) in [(&owner, &epoch_1), (&replica, &epoch_2)] {
+        assert!(is_final(node.send_with_id(grant, &lock, late).await.unwrap_err()));
+        assert_eq!(node.get(grant, b"k").await, None);
+    }
+    owner.send_with_id(&epoch_1, &lock, first_attempt(&owner, 2)).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_retry_at_another_level_is_deduplicated_and_waits_for_that_level() {
     let log = FakeChangeLog::new(2, 3);
     let (node, grant) = (node(), grant(0, 1).with_log(log.clone()));

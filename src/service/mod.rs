@@ -434,6 +434,18 @@ pub trait Service: Send + Sync + 'static {
         Err(ServiceError::new(ErrorCode::Unavailable, "only the partition's owner can serve this request"))
     }
 
+    /// Called after [`Service::read_copy`] has served `request`, if the ring's default TTL slides. Returns the
+    /// operation and native payload of a read that makes the owner renew the entry, if that is due.
+    #[doc(hidden)]
+    fn renewal_after_read(
+        &self,
+        _partition: PartitionId,
+        _request: &Request,
+        _sliding_ttl: Duration,
+    ) -> Option<(&'static str, Bytes)> {
+        None
+    }
+
     /// Exports a local replica for persistence across a restart, in chunks of about `chunk_bytes` that
     /// [`Service::copy_chunk`] accepts. The iterator is consumed on a separate thread: at shutdown, once the replica
     /// receives no more writes, and for a periodic checkpoint, while writes continue. Empty chunks are not saved.

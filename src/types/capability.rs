@@ -12,11 +12,13 @@ pub enum Capability {
     Tags,
     /// Replicates and hands off writes that are pending for a database.
     DatabaseWrites,
+    /// Keeps an entry's version when it replicates the renewal of a sliding TTL.
+    Renewals,
 }
 
 impl Capability {
     /// The capabilities of this build.
-    pub(crate) const ALL: [Self; 2] = [Self::Tags, Self::DatabaseWrites];
+    pub(crate) const ALL: [Self; 3] = [Self::Tags, Self::DatabaseWrites, Self::Renewals];
     /// The capabilities of release 0.2, which announces none. Release 0.1 has none.
     const OF_RELEASE_0_2: [Self; 2] = [Self::Tags, Self::DatabaseWrites];
 
@@ -25,6 +27,7 @@ impl Capability {
         match self {
             Self::Tags => "tags",
             Self::DatabaseWrites => "db-writes",
+            Self::Renewals => "renewals",
         }
     }
 

@@ -37,10 +37,11 @@ pub(in crate::cache) fn apply_changes(
     let partition = replica_partition(store, id);
     for ReplicatedChange { version, made: made_at, body } in changes {
         let (effect, dedup, backing_prefix_len) = Effect::decode(body)?;
-        if let Some(prefix_len) = backing_prefix_len {
+        let renewed_version = Effect::renewed_version(body, backing_prefix_len);
+        if let (Some(prefix_len), None) = (backing_prefix_len, renewed_version) {
             record_pending(&mut partition.write().outbox, &effect, usize::from(prefix_len), *version);
         }
-        apply_change(store, &partition, effect, *version, now.since(*made_at), now);
+        apply_change(store, &partition, effect, *version, renewed_version, now.since(*made_at), now);
         let records = &mut partition.write().dedup;
         match dedup {
             Ok(executed) => {
@@ -57,12 +58,13 @@ pub(in crate::cache) fn apply_changes(
     Ok(())
 }
 
-/// Applies one change that the owner made `age` ago.
+/// Applies one change that the owner made `age` ago. `renewed_version` is the version that a renewed entry keeps.
 fn apply_change(
     store: &CacheStore,
     partition: &Arc<Partition>,
     effect: Effect<'_>,
     version: Version,
+    renewed_version: Option<Version>,
     age: Duration,
     now: Time,
 ) {
@@ -74,7 +76,11 @@ fn apply_change(
         Effect::Set { key, value, content_type, ttl_ns, age_ns } => {
             let value_age = age.saturating_add(Duration::from_nanos(age_ns));
             let (deadline, written) = (expiry(ttl_ns), WrittenAt::before(now, value_age));
-            apply_item(store, partition, &Item { key, value, content_type, version, deadline, written }, now);
+            let version = renewed_version.unwrap_or(version);
+            let item = Item { key, value, content_type, version, deadline, written };
+            if renewed_version.is_none() || !extend_expiry(store, partition, &item, now) {
+                apply_item(store, partition, &item, now);
+            }
         }
         Effect::Delete { key } => {
             let mut data = partition.write();
@@ -96,6 +102,18 @@ fn apply_change(
             }
         }
     }
+}
+
+/// Applies a renewal to the stored entry. Returns `false` if the replica has no live entry with that version.
+fn extend_expiry(store: &CacheStore, partition: &Partition, item: &Item<'_>, now: Time) -> bool {
+    let mut data = partition.write();
+    let Some(stored) = data.map.peek_key(item.key, now).filter(|stored| stored.version == item.version) else {
+        return false;
+    };
+    // A snapshot may already have delivered a later renewal.
+    let deadline = stored.deadline.max(item.deadline);
+    store.counters.record_removals(data.map.change_expiry(item.key, item.version, deadline, now));
+    true
 }
 
 /// Stores a replicated entry unless a newer one exists. An entry that does not fit in memory counts as evicted.

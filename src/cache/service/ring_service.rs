@@ -13,6 +13,7 @@ use super::cache_service::CacheService;
 use super::request::DecodedRequest;
 use crate::cache::engine::replica;
 use crate::cache::engine::store::CacheStore;
+use crate::cache::engine::ttl::is_renewal_due;
 use crate::cache::model::limits::{UNAVAILABLE, check_key};
 use crate::cache::protocol::command::Command;
 use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
@@ -180,6 +181,14 @@ impl Service for CacheService {
             }
             Form::Plain => Ok(json::render_response(&command, response, &origin)),
         })
+    }
+
+    fn renewal_after_read(&self, id: PartitionId, request: &Request, ttl: Duration) -> Option<(&'static str, Bytes)> {
+        let partition = self.store.partition(id).filter(|_| request.operation != Command::Inspect.name())?;
+        if !is_renewal_due(&partition.read(), &request.key, ttl, self.now()) {
+            return None;
+        }
+        Some((Command::Exists.name(), native::encode_command(&Command::Exists, Some(Consistency::Eventual), 0).ok()?))
     }
 
     fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {

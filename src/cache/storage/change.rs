@@ -8,7 +8,8 @@
 //! 3. For a `Set`, the value's age; otherwise the dedup record of a no-op, a write that changed nothing. Omitted if it
 //!    is zero or absent and no fourth value follows.
 //! 4. If the write is pending for a backing database, the length of the key prefix that selects that database (see
-//!    `outbox`).
+//!    `outbox`). Or `RENEWAL_MARKER`, if the change is a `Set` that renews a sliding TTL.
+//! 5. For a renewal, the version that the entry keeps: its epoch and sequence number, as two little-endian `u64`s.
 //!
 //! Readers ignore trailing values that they do not know, so new values must be appended.
 //!
@@ -26,9 +27,11 @@ use super::dedup::{DedupOutcome, ExecutedWrite};
 use crate::cache::model::content_type;
 use crate::cache::model::encoding::as_bytes;
 use crate::cache::model::selector::Selector;
-use crate::types::Version;
+use crate::types::{Epoch, Version};
 
 const FORMAT: u8 = 1;
+/// Longer than any key, so release 0.2 finds no database prefix, and applies a renewal as an ordinary `Set`.
+const RENEWAL_MARKER: u16 = u16::MAX;
 
 /// The effect of a write on an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,6 +120,19 @@ impl<'a> Effect<'a> {
             None => encoded,
         };
         encoded.unwrap_or_default().into()
+    }
+
+    /// Encodes a `Set` that renews the TTL of the entry with `entry_version`, which the entry keeps.
+    pub(in crate::cache) fn encode_renewal(&self, entry_version: Version) -> Bytes {
+        let (epoch, sequence) = (entry_version.epoch.get().to_le_bytes(), entry_version.sequence.to_le_bytes());
+        [&self.encode(None, Some(RENEWAL_MARKER))[..], &epoch, &sequence].concat().into()
+    }
+
+    /// The version that the entry keeps, if the change is a renewal. `prefix_len` is as [`Effect::decode`] returned it.
+    pub(in crate::cache) fn renewed_version(body: &[u8], prefix_len: Option<u16>) -> Option<Version> {
+        let (rest, sequence) = body.split_last_chunk().filter(|_| prefix_len == Some(RENEWAL_MARKER))?;
+        let epoch = Epoch::new(u64::from_le_bytes(*rest.last_chunk()?));
+        Some(Version { epoch, sequence: u64::from_le_bytes(*sequence) })
     }
 
     /// Returns the effect, the dedup record, and the prefix length of the backing store that must receive the write.

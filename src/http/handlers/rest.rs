@@ -14,7 +14,6 @@ use bytes::Bytes;
 
 use super::actions::{actions, run_action};
 use super::state::{AdmittedRead, AppState};
-use crate::cache::command::Command;
 use crate::cache::table::find;
 use crate::cache::{Condition, NewEntry, Version, decode_inspect_reply};
 use crate::http::protocol::ApiError;
@@ -53,8 +52,7 @@ pub(in crate::http) async fn head(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
-    let (reply, staleness) =
-        state.reader(&headers, consistency(&headers)?)?.run_with_read_preference(key, &Command::Inspect).await?;
+    let (reply, staleness) = state.reader(&headers, consistency(&headers)?)?.head(key).await?;
     let Some(entry) = decode_inspect_reply(reply)?.found else { return Ok(not_found(staleness)) };
     let mut response = if is_modified(condition, entry.version)? {
         let mut response = typed_response(Body::empty(), entry.content_type);

@@ -380,6 +380,7 @@ impl SessionLoop {
             &parts.timing,
             in_sync_lookup(session.view.subscribe()),
             Arc::clone(&parts.observer),
+            Arc::downgrade(&session.router),
         );
         session.router.set_local_replicas(Some(Arc::clone(&reads) as _));
         let ingress = Arc::new(Ingress {

@@ -10,16 +10,22 @@
 //! - How far the replica may lag behind a live owner. A replica that stops responding leaves the in-sync set after
 //!   `Bounds::silent_after`. One that is only slow adds the age of the newest write that it has received.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
+
+use bytes::Bytes;
 
 use super::manager::{ReplicaManager, ReplicaSlot};
 use crate::node::base::catch_panic_sync;
 use crate::ring::Timing;
 use crate::rpc::server::RequestObserver;
-use crate::rpc::{InSyncLookup, LocalReplicaReader, ReplicaResponse};
+use crate::rpc::{CallOptions, InSyncLookup, LocalReplicaReader, READ_TIMEOUT, ReplicaResponse, Resend, Router};
 use crate::service::{Gate, Request, ServiceError};
 use crate::types::{ErrorCode, NodeId, PartitionId};
+
+/// Maximum renewals in flight. Beyond it, a later read of the key renews its entry.
+const MAX_RENEWALS: usize = 4096;
 
 /// Serves reads from this node's replicas, each with a staleness bound. See the [module](self).
 pub(in crate::node) struct ReplicaReads {
@@ -30,6 +36,10 @@ pub(in crate::node) struct ReplicaReads {
     lease: Duration,
     /// Time from sending a heartbeat until the gate closes, after which this node may no longer act on its lease.
     gate_open_for: Duration,
+    /// Weak, because the router holds this reader.
+    router: Weak<Router>,
+    /// The keys with a renewal in flight.
+    renewing: Arc<Mutex<BTreeSet<Bytes>>>,
 }
 
 impl ReplicaReads {
@@ -39,8 +49,39 @@ impl ReplicaReads {
         timing: &Timing,
         in_sync: InSyncLookup,
         observer: Arc<dyn RequestObserver>,
+        router: Weak<Router>,
     ) -> Arc<Self> {
-        Arc::new(Self { replicas, gate, in_sync, observer, lease: timing.lease, gate_open_for: timing.act() })
+        Arc::new(Self {
+            replicas,
+            gate,
+            in_sync,
+            observer,
+            lease: timing.lease,
+            gate_open_for: timing.act(),
+            router,
+            renewing: Arc::default(),
+        })
+    }
+
+    /// Makes the owner renew the entry that `request` has read, if its sliding TTL is due. The read does not wait. If
+    /// the owner is down, the router takes the renewal to the next one.
+    fn renew_at_owner(&self, partition: PartitionId, request: &Request) {
+        let Some(ttl) = self.replicas.facts.sliding_ttl() else { return };
+        let renewal = catch_panic_sync(|| self.replicas.service.renewal_after_read(partition, request, ttl));
+        let (Ok(Some((operation, payload))), Some(router)) = (renewal, self.router.upgrade()) else { return };
+        let (key, renewing) = (Bytes::copy_from_slice(&request.key), Arc::clone(&self.renewing));
+        let mut keys = self.renewing.lock().unwrap_or_else(PoisonError::into_inner);
+        if keys.len() >= MAX_RENEWALS || !keys.insert(key.clone()) {
+            return;
+        }
+        drop(keys);
+        self.replicas.supervisor.spawn(async move {
+            let options = CallOptions { timeout: READ_TIMEOUT, resend: Resend::Read };
+            if let Err(error) = router.call_owner(key.clone(), operation, payload, options).await {
+                tracing::debug!(%partition, %error, "cannot renew a sliding TTL at the owner");
+            }
+            renewing.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+        });
     }
 
     /// Staleness bound for a replica that lags by `lag`. `None` if the gate was closed explicitly or never opened. A
@@ -90,6 +131,7 @@ impl LocalReplicaReader for ReplicaReads {
         if self.max_lag(partition).is_some() {
             // Failures are not reported, because the caller then tries another replica or the owner.
             self.observer.answered(&request.operation, "ok", self.replicas.clock.now().since(started));
+            self.renew_at_owner(partition, request);
             Ok(ReplicaResponse { payload, staleness: age })
         } else {
             Err(no_replica())

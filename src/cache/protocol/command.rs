@@ -259,6 +259,12 @@ pub(crate) enum CacheResponse<'a> {
         keys: Vec<WireKey<'a>>,
         next: ReadCursor,
     },
+    /// Response to [`Command::Add`] if the entry has a TTL. Sent natively as `Sum`, which earlier clients expect.
+    ExpiringSum {
+        value: Decimal,
+        version: Version,
+        remaining_ttl_ms: u64,
+    },
 }
 
 /// A frequently requested key.
@@ -272,13 +278,14 @@ pub(crate) struct HotKeyRate<'a> {
 
 impl<'a> CacheResponse<'a> {
     /// Strips the tags from the content type in an `inspect` response. Applied to native responses, because earlier
-    /// releases and the Rust client expect a bare media type.
+    /// releases and the Rust client expect a bare media type. Likewise strips the TTL from a sum.
     pub(in crate::cache) fn without_tags(&self) -> std::borrow::Cow<'_, CacheResponse<'a>> {
         match self {
             Self::Inspected(Some(metadata)) if is_tagged(metadata.content_type) => {
                 let metadata = EntryMetadata { content_type: media_type_of(metadata.content_type), ..metadata.clone() };
                 std::borrow::Cow::Owned(Self::Inspected(Some(metadata)))
             }
+            &Self::ExpiringSum { value, version, .. } => std::borrow::Cow::Owned(Self::Sum { value, version }),
             _ => std::borrow::Cow::Borrowed(self),
         }
     }

@@ -63,7 +63,7 @@ async fn a_non_integer_or_an_overflow_is_rejected_and_the_entry_is_unchanged() {
     for (value, by, expected_text) in [
         ("1.5", 1, "needs an integer"),
         ("1e3", 1, "(1e3)"),
-        ("\"7\"", 1, "application/json"),
+        ("\"seven\"", 1, "application/json"),
         ("null", 1, "needs an integer"),
         ("[1]", 1, "needs an integer"),
         ("9223372036854775808", 1, "needs an integer"),
@@ -86,13 +86,22 @@ async fn a_non_integer_or_an_overflow_is_rejected_and_the_entry_is_unchanged() {
 }
 
 #[tokio::test]
+async fn a_number_in_a_json_string_is_incremented_and_stays_a_string() {
+    let (node, grant) = (node(), grant(0, 1));
+    node.own(&grant).await;
+    node.set(&grant, b"n", br#""5""#, None).await;
+    assert_eq!(node.increment(&grant, b"n", 1).await.unwrap().0, 6);
+    assert_eq!(node.get(&grant, b"n").await.unwrap().value, br#""6""#);
+}
+
+#[tokio::test]
 async fn fractions_add_exactly_and_a_new_counter_can_have_its_own_ttl() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
     let add = async |by: &str| node.plain(&grant, "incr", "n", &format!(r#"{{"by":{by},"new_ttl":60}}"#)).await;
     assert!(add("0.1").await.unwrap().contains(r#""value":0.1,"#));
     node.clock.advance(Duration::from_secs(20));
-    assert!(add("0.2").await.unwrap().contains(r#""value":0.3,"#));
+    assert_eq!(add("0.2").await.unwrap(), r#"{"value":0.3,"node":"node-1","version":"1.2","ttl":40}"#);
     assert_eq!(node.get(&grant, b"n").await.unwrap().remaining_ttl_ms, Some(40_000));
     assert!(
         node.increment(&grant, b"n", 1).await.unwrap_err().message.contains("needs an integer"),

@@ -395,6 +395,10 @@ pub(crate) fn render_response(
         (_, CacheResponse::Exists(exists)) => format!(r#"{{"exists":{exists},"node":"{node}"}}"#),
         (_, CacheResponse::Incremented { value, version }) => render_sum(value, node, *version),
         (_, CacheResponse::Sum { value, version }) => render_sum(value, node, *version),
+        (_, CacheResponse::ExpiringSum { value, version, remaining_ttl_ms }) => {
+            let ttl = *remaining_ttl_ms as f64 / 1000.0;
+            format!(r#"{{"value":{value},"node":"{node}","version":"{version}","ttl":{ttl}}}"#)
+        }
         // Partition-level commands exist only in the native protocol.
         (
             _,

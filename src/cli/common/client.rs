@@ -25,7 +25,7 @@ use crate::cache::table::find;
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::Suspended;
-use crate::rpc::{Bus, BusError, Message, REQUEST_ID_HEADER, RequestError, error_cause, subject};
+use crate::rpc::{Bus, BusError, Message, REQUEST_ID_HEADER, RETRY_AGE_HEADER, RequestError, error_cause, subject};
 use crate::types::{ErrorCode, Executed, NodeName, RandomSource, RequestId, RingName};
 
 /// Default for `--timeout`.
@@ -104,13 +104,15 @@ impl ClientArgs {
         ];
         let request = Message { subject: subject::entry(&self.platform, operation), headers, ..Message::default() };
         let request = Message { payload: Bytes::from(body), ..request };
-        let mut response = send_with_retries(&bus, request.clone(), timeout).await;
+        // A command on a key is cheap, and should reach the next owner soon. A query can be slow on a healthy ring.
+        let backoff_factor = if find(operation).is_ok() { 1 } else { 2 };
+        let mut response = send_with_retries(&bus, request.clone(), timeout, backoff_factor).await;
         if is_loading(&response) {
             // The owner waits only briefly for a load, so poll.
             let poll_until_loaded = async {
                 while is_loading(&response) {
                     tokio::time::sleep(LOAD_POLL_INTERVAL).await;
-                    response = send_with_retries(&bus, request.clone(), timeout).await;
+                    response = send_with_retries(&bus, request.clone(), timeout, backoff_factor).await;
                 }
             };
             let _ = tokio::time::timeout(timeout, poll_until_loaded).await;
@@ -172,13 +174,21 @@ impl ClientArgs {
     }
 }
 
-/// Sends the request, and sends it again after one second, two more seconds and so on, because NATS may deliver it to a
-/// frozen or partitioned node.
-async fn send_with_retries(bus: &dyn Bus, request: Message, timeout: Duration) -> Result<Message, RequestError> {
+/// Sends the request, and sends it again after one second, because NATS may deliver it to a frozen or partitioned node.
+/// Each further wait is `backoff_factor` times the previous one.
+async fn send_with_retries(
+    bus: &dyn Bus,
+    request: Message,
+    timeout: Duration,
+    backoff_factor: u32,
+) -> Result<Message, RequestError> {
     let (mut attempts, mut resend_after, mut remaining) = (FuturesUnordered::new(), RESEND_AFTER, timeout);
     let mut best: Option<Result<Message, RequestError>> = None;
     loop {
-        let Message { subject, headers, payload, .. } = request.clone();
+        let Message { subject, mut headers, payload, .. } = request.clone();
+        if remaining < timeout {
+            headers.push((RETRY_AGE_HEADER.to_owned(), timeout.saturating_sub(remaining).as_millis().to_string()));
+        }
         attempts.push(async move { bus.request(&subject, headers, payload, remaining).await });
         let resend_timer = tokio::time::sleep(resend_after.min(remaining));
         tokio::pin!(resend_timer);
@@ -198,7 +208,7 @@ async fn send_with_retries(bus: &dyn Bus, request: Message, timeout: Duration) -
             }
         }
         remaining = remaining.saturating_sub(resend_after);
-        resend_after *= 2;
+        resend_after *= backoff_factor;
     }
 }
 

@@ -59,3 +59,4 @@ mod slow_drain;
 mod testing_faults;
 mod testing_kit;
 mod warm_start;
+mod watching;

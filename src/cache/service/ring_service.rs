@@ -37,6 +37,7 @@ impl Service for CacheService {
         for grant in grants {
             self.store.own(grant);
         }
+        self.store.feed.own(grants).await;
         Ok(())
     }
 
@@ -48,6 +49,7 @@ impl Service for CacheService {
             let flusher = self.flusher();
             join_all(grants.iter().map(|grant| flusher.write_before_release(grant))).await;
         }
+        self.store.feed.release(grants, reason).await;
         if reason == Release::Lost {
             let unreplicated = grants.iter().filter(|grant| grant.log().is_none());
             self.drop_partitions(unreplicated.map(|grant| grant.partition).collect()).await;

@@ -38,6 +38,8 @@ pub(super) enum Awaited {
 pub(super) struct Activity {
     awaits_head: AtomicBool,
     is_write_blocked: AtomicBool,
+    /// Whether the current response is a stream of server-sent events.
+    is_event_stream: AtomicBool,
     requests: AtomicUsize,
     writes: AtomicUsize,
     /// Bytes read since hyper began to wait for the current head.
@@ -56,6 +58,10 @@ impl Activity {
         self.awaits_head.store(false, Ordering::Relaxed);
         self.head_bytes.store(0, Ordering::Relaxed);
         add(&self.requests, 1);
+    }
+
+    pub(super) fn record_event_stream(&self) {
+        self.is_event_stream.store(true, Ordering::Relaxed);
     }
 
     /// Meaningful after hyper has returned `Pending`.
@@ -86,6 +92,7 @@ pub(super) struct HeadSignal(pub(super) Arc<Activity>);
 impl Timer for HeadSignal {
     fn sleep(&self, _: Duration) -> Pin<Box<dyn Sleep>> {
         self.0.awaits_head.store(true, Ordering::Relaxed);
+        self.0.is_event_stream.store(false, Ordering::Relaxed);
         Box::pin(NeverWakes)
     }
 
@@ -140,6 +147,23 @@ impl<S> ObservedStream<S> {
     }
 }
 
+impl<S: AsyncRead + Unpin> ObservedStream<S> {
+    /// Fails at the end of input. hyper allows a half-close, so it would notice that the client of a quiet event stream
+    /// has gone only when a keep-alive fails, and the client would count against the limits until then.
+    fn check_client_is_present(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let mut byte = [0];
+        let mut input = ReadBuf::new(&mut byte);
+        if self.unread.is_empty() && Pin::new(&mut self.stream).poll_read(cx, &mut input)?.is_ready() {
+            if input.filled().is_empty() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            self.unread = Bytes::copy_from_slice(input.filled());
+            cx.waker().wake_by_ref();
+        }
+        Ok(())
+    }
+}
+
 impl<S: AsyncRead + Unpin> AsyncRead for ObservedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let filled_before = buffer.filled().len();
@@ -157,7 +181,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ObservedStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for ObservedStream<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ObservedStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.activity.observe_write(poll)
@@ -177,6 +201,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ObservedStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // hyper flushes whenever it is polled.
+        if self.activity.is_event_stream.load(Ordering::Relaxed) {
+            self.check_client_is_present(cx)?;
+        }
         let poll = Pin::new(&mut self.stream).poll_flush(cx);
         self.activity.observe_output(poll)
     }

@@ -11,11 +11,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
+use axum::response::Response;
 use bytes::Bytes;
 use hyper::Request;
 use hyper::body::Incoming;
-use hyper::header::{CONNECTION, HeaderValue};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -220,6 +221,9 @@ impl HttpConnections {
                 if closing.is_cancelled() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
+                if is_event_stream(&response) {
+                    observed.record_event_stream();
+                }
                 traffic::record_response(response.status().as_u16());
                 Ok::<_, Infallible>(response)
             }
@@ -228,6 +232,8 @@ impl HttpConnections {
             .timer(HeadSignal(Arc::clone(&activity)))
             .header_read_timeout(self.head_timeout)
             .keep_alive(keep_alive)
+            // A client that has finished sending may still be waiting for the response (RFC 9112, 9.6).
+            .half_close(true)
             .serve_connection(TokioIo::new(ErrorBodyStream::new(stream, app.is_builtin())), service);
         let (mut stopped, mut is_stopping) = (pin!(stopping.cancelled()), false);
         let mut watchdog = ConnectionWatchdog::new(&self.budget);
@@ -299,6 +305,11 @@ impl<'a> ConnectionWatchdog<'a> {
     }
 }
 
+fn is_event_stream(response: &Response) -> bool {
+    response.body().size_hint().exact().is_none()
+        && response.headers().get(CONTENT_TYPE).is_some_and(|content_type| content_type == "text/event-stream")
+}
+
 /// Whether a request that starts with these bytes is a probe or a scrape.
 fn is_probe(start: &[u8]) -> bool {
     let target = start.strip_prefix(b"GET ").or_else(|| start.strip_prefix(b"HEAD ")).unwrap_or_default();
@@ -330,6 +341,7 @@ async fn reject(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use axum::Router;
+    use axum::response::sse::{Event, Sse};
     use axum::routing::get;
     use tokio::io::{DuplexStream, duplex};
     use tokio::task::JoinHandle;
@@ -358,7 +370,12 @@ mod tests {
     }
 
     fn connections(budget_bytes: usize) -> Arc<HttpConnections> {
-        let routes = Router::new().route("/large", get(async || vec![0_u8; 100_000])).fallback(async || "done");
+        let events = || Sse::new(futures::stream::pending::<Result<Event, Infallible>>());
+        let routes = Router::new()
+            .route("/large", get(async || vec![0_u8; 100_000]))
+            .route("/slow", get(|| sleep(Duration::from_secs(1))))
+            .route("/events", get(move || std::future::ready(events())))
+            .fallback(async || "done");
         Arc::new(HttpConnections {
             app_slot: AppSlot::ready(routes),
             tls: None,
@@ -402,6 +419,22 @@ mod tests {
         let answered_at = Instant::now();
         serving.await.unwrap();
         assert_eq!(answered_at.elapsed().as_secs(), HEAD_TIMEOUT.as_secs());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_has_closed_its_sending_side_gets_the_response() {
+        let (mut client, serving) = connect(&connections(1 << 20), "GET /slow HTTP/1.1\r\n\r\n").await;
+        client.shutdown().await.unwrap();
+        assert!(response(&mut client).await.starts_with("HTTP/1.1 200"));
+        timeout(Duration::from_secs(1), serving).await.unwrap().unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_quiet_event_stream_ends_as_soon_as_its_client_closes() {
+        let (mut client, serving) = connect(&connections(1 << 20), "GET /events HTTP/1.1\r\n\r\n").await;
+        assert!(response(&mut client).await.starts_with("HTTP/1.1 200"));
+        drop(client);
+        timeout(Duration::from_secs(1), serving).await.unwrap().unwrap();
     }
 
     #[tokio::test(start_paused = true)]

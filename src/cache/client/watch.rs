@@ -18,14 +18,19 @@ use crate::cache::protocol::subjects::{changes_subject, interest_subject};
 use crate::rpc::{Bus, BusError, Message, Subscription};
 use crate::types::{RingName, Version};
 
-/// Interval at which the watcher announces itself to the nodes.
-const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which the watcher checks its connection and the nodes. It counts these ticks instead of reading a clock,
+/// so that its own stall does not look like the silence of a node.
+const TICK: Duration = Duration::from_millis(500);
+/// The watcher announces itself to the nodes every 5 s.
+const TICKS_PER_ANNOUNCEMENT: u64 = 10;
 /// Time allowed for an announcement to reach every node.
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum buffered messages, each of up to 128 KiB.
 const SUBSCRIPTION_CAPACITY: usize = 512;
-/// A node that ignores this many announcements is presumed dead, and its last changes may be lost.
-const MAX_SILENT_ROUNDS: u64 = 3;
+/// A node that sends no heartbeat for 4 s is presumed dead, and its last changes may be lost.
+const SILENT_TICKS_MAX: u64 = 8;
+/// Nodes of release 0.2 and earlier send no heartbeats, and only respond to announcements.
+const SILENT_TICKS_MAX_WITHOUT_HEARTBEATS: u64 = 3 * TICKS_PER_ANNOUNCEMENT;
 /// Changes of any other kind come from a later release, and are skipped.
 const KNOWN_EVENTS: [&str; 4] = ["set", "touch", "delete", "invalidate"];
 
@@ -64,8 +69,8 @@ pub enum EntryEvent {
     Watching,
     /// Something changed.
     Changed(EntryChange),
-    /// Some changes were missed, because a node stopped, a connection broke or the watcher was too slow. Reread the
-    /// entries that matter.
+    /// Changes may have been missed, because a node failed, a connection broke or the watcher was too slow. Reread the
+    /// entries that matter. A failure is reported within 5 s. Joins, drains and moves lose no changes.
     Missed,
 }
 
@@ -125,15 +130,18 @@ struct NodeMessage {
     /// Whether the node dropped changes before this message.
     missed: bool,
     changes: Vec<EntryChange>,
+    /// Whether the node owns no partition after these changes. Absent in release 0.2 and earlier.
+    idle: Option<bool>,
 }
 
 /// The last message seen from a node.
 struct FeedPosition {
     incarnation: String,
     sequence: u64,
-    /// The watcher's `round` when the message arrived. Every node responds to each announcement, so a node whose round
-    /// falls behind has gone silent.
-    round: u64,
+    /// The node owned no partition, so nothing is lost if it stops.
+    is_idle: bool,
+    /// The tick at which the node counts as silent.
+    silent_at: u64,
 }
 
 /// An event to deliver after a delay.
@@ -159,10 +167,9 @@ pub struct EntryWatch {
     bus: Arc<dyn Bus>,
     announce_subject: String,
     messages: Subscription,
-    announce_timer: Interval,
-    /// Number of periodic announcements so far.
-    round: u64,
-    /// The bus's connection count at the last announcement. A change means that it reconnected.
+    timer: Interval,
+    ticks: u64,
+    /// The bus's connection count at the last tick. A change means that it reconnected.
     connects: u64,
     /// A `Watching` or `Missed` event that is held back until the nodes have received the latest announcement.
     delayed: Option<DelayedEvent>,
@@ -196,8 +203,8 @@ impl EntryWatch {
         bus.flush().await?;
         let announce_subject = interest_subject(ring);
         bus.publish(Message { subject: announce_subject.clone(), ..Message::default() }).await?;
-        let mut announce_timer = tokio::time::interval(ANNOUNCE_INTERVAL);
-        announce_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut timer = tokio::time::interval(TICK);
+        timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (connects, delayed) = (bus.connects(), after_announce_delay(EntryEvent::Watching));
         let (nodes, newest_versions, ready_events) = Default::default();
         let is_established = false;
@@ -205,8 +212,8 @@ impl EntryWatch {
             bus,
             announce_subject,
             messages,
-            announce_timer,
-            round: 0,
+            timer,
+            ticks: 0,
             connects,
             delayed,
             is_established,
@@ -235,7 +242,7 @@ impl EntryWatch {
                     self.is_established = true;
                     self.ready_events.extend(self.delayed.take().map(|(_, event)| event));
                 }
-                _ = self.announce_timer.tick() => self.announce().await,
+                _ = self.timer.tick() => self.on_tick().await,
                 message = self.messages.next() => self.on_message(&message?),
             }
         }
@@ -246,34 +253,44 @@ impl EntryWatch {
         !self.nodes.is_empty()
     }
 
-    /// Announces the watcher. Schedules `Missed` if the bus has reconnected or a node has gone silent.
-    async fn announce(&mut self) {
-        let subject = self.announce_subject.clone();
-        if let Err(error) = self.bus.publish(Message { subject, ..Message::default() }).await {
-            tracing::debug!(%error, "cannot announce the watch to the nodes");
-        }
-        self.round += 1;
-        let (nodes_before, round) = (self.nodes.len(), self.round);
-        self.nodes.retain(|_, position| position.round + MAX_SILENT_ROUNDS > round);
+    /// Schedules `Missed` if the bus has reconnected or an owner has gone silent, and announces the watcher when due.
+    async fn on_tick(&mut self) {
+        let is_due = self.ticks.is_multiple_of(TICKS_PER_ANNOUNCEMENT);
+        self.ticks += 1;
         let connects = self.bus.connects();
-        let reconnected = std::mem::replace(&mut self.connects, connects) != connects;
-        if self.is_established && (reconnected || self.nodes.len() < nodes_before) {
+        let mut has_gap = std::mem::replace(&mut self.connects, connects) != connects;
+        self.nodes.retain(|_, position| {
+            let is_silent = position.silent_at <= self.ticks;
+            has_gap |= is_silent && !position.is_idle;
+            !is_silent
+        });
+        if self.is_established && has_gap {
             self.delayed = after_announce_delay(EntryEvent::Missed);
+        }
+        if is_due || has_gap {
+            let subject = self.announce_subject.clone();
+            if let Err(error) = self.bus.publish(Message { subject, ..Message::default() }).await {
+                tracing::debug!(%error, "cannot announce the watch to the nodes");
+            }
         }
     }
 
     fn on_message(&mut self, message: &Message) {
-        let Ok(NodeMessage { node, incarnation, sequence, missed, changes }) = serde_json::from_slice(&message.payload)
+        let Ok(NodeMessage { node, incarnation, sequence, missed, changes, idle }) =
+            serde_json::from_slice(&message.payload)
         else {
             tracing::debug!(subject = message.subject, "ignored a watch message that this release cannot decode");
             return;
         };
-        let position = FeedPosition { incarnation: incarnation.clone(), sequence, round: self.round };
+        let silent_at = self.ticks + idle.map_or(SILENT_TICKS_MAX_WITHOUT_HEARTBEATS, |_| SILENT_TICKS_MAX);
+        let position =
+            FeedPosition { incarnation: incarnation.clone(), sequence, is_idle: idle == Some(true), silent_at };
+        // A node of an earlier release may have made changes before its first message.
+        let is_from_start = sequence == 1 && idle.is_some();
         let is_contiguous = match self.nodes.insert(node, position) {
-            Some(previous) => previous.incarnation == incarnation && sequence == previous.sequence + 1,
-            // The first message from this node. If the watch is already established, the node joined later, and may
-            // have made changes before it learnt of the watcher.
-            None => !self.is_established,
+            Some(previous) if previous.incarnation == incarnation => sequence == previous.sequence + 1,
+            Some(previous) => previous.is_idle && is_from_start,
+            None => is_from_start || !self.is_established,
         };
         if missed || !is_contiguous {
             self.ready_events.push_back(EntryEvent::Missed);
@@ -295,5 +312,40 @@ impl EntryWatch {
                 self.ready_events.push_back(EntryEvent::Changed(change));
             }
         }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::rpc::mem::MemSwitch;
+
+    /// Whether an established watcher reports a gap within `seconds` of these messages from one node, each given as
+    /// incarnation, number and `idle`.
+    async fn reports_gap(messages: &[(&str, u64, Option<bool>)], seconds: u64) -> bool {
+        let switch = MemSwitch::new(1);
+        let mut watch = EntryWatch::open(Arc::new(switch.bus()), &RingName::new("r").unwrap()).await.unwrap();
+        assert_eq!(watch.next().await, Some(EntryEvent::Watching));
+        for (life, number, idle) in messages {
+            let body =
+                json!({"node": "n", "life": life, "number": number, "missed": false, "changes": [], "idle": idle});
+            watch.on_message(&Message { payload: body.to_string().into(), ..Message::default() });
+        }
+        tokio::time::timeout(Duration::from_secs(seconds), watch.next()).await == Ok(Some(EntryEvent::Missed))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_gap_is_reported_exactly_when_a_node_may_have_unreported_changes() {
+        let (idle, owner) = (Some(true), Some(false));
+        assert!(!reports_gap(&[("a", 1, idle), ("a", 2, owner), ("a", 3, idle)], 60).await, "join and drain");
+        assert!(!reports_gap(&[("a", 1, idle), ("b", 1, idle)], 60).await, "restart after a drain");
+        assert!(reports_gap(&[("a", 1, idle), ("a", 2, owner)], 5).await, "crash");
+        assert!(reports_gap(&[("a", 1, owner), ("b", 1, idle)], 1).await, "restart after a crash");
+        assert!(reports_gap(&[("a", 2, idle)], 1).await, "first message lost");
+        assert!(reports_gap(&[("a", 1, idle), ("a", 3, idle)], 1).await, "later message lost");
+        assert!(reports_gap(&[("a", 1, None)], 1).await, "join of an earlier release");
     }
 }

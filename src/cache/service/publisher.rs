@@ -1,7 +1,8 @@
 //! Publishes the change feed while there are watchers.
 //!
 //! Watchers announce themselves every few seconds on `<ring>.watch`. Each node then publishes on
-//! `<ring>.changes.<node>`. Messages are numbered, so a watcher can detect gaps.
+//! `<ring>.changes.<node>`. Messages are numbered, so a watcher can detect gaps, and a watched node sends
+//! at least one per second, so a watcher can detect its failure.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,10 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 
-use crate::cache::engine::feed::BufferedChanges;
+use crate::cache::engine::feed::{BufferedChanges, FLUSH_TIMEOUT};
 use crate::cache::engine::store::CacheStore;
 use crate::cache::protocol::subjects::{interest_subject, node_changes_subject};
-use crate::rpc::{Bus, BusError, Message, Subscription};
+use crate::rpc::{Bus, BusError, Message, RequestError, Subscription};
 use crate::types::{NodeName, RingName, Time, run_catching_panic};
 
 /// How long a watcher's announcement is valid.
@@ -25,7 +26,13 @@ const MAX_MESSAGE_BYTES: usize = 128 * 1024;
 /// Changes within this interval are batched.
 const LINGER: Duration = Duration::from_millis(2);
 
-/// Delay before resubscribing, and the interval at which `watched_until` is checked.
+/// Longest silence of a watched node.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a starting node waits for NATS to report that there are no watchers.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Delay before resubscribing.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const SUBSCRIPTION_CAPACITY: usize = 1024;
@@ -48,58 +55,76 @@ struct ChangePublisher<'a> {
 pub(super) async fn run(store: &CacheStore, node: &NodeName, bus: Arc<dyn Bus>, ring: RingName) {
     let subject = node_changes_subject(&ring, node);
     let incarnation = store.random_u64();
-    let mut publisher =
-        ChangePublisher { store, node, bus, subject, incarnation, sequence: 0, watched_until: Time::ZERO };
+    // A watcher may be waiting already, and the node can own partitions before that watcher's next announcement.
+    store.feed.is_watched.store(true, Ordering::Relaxed);
+    // Number 1 tells watchers that no change precedes the message.
+    let sequence = u64::from(store.feed.has_ever_owned());
+    let watched_until = store.now() + WATCH_TTL;
+    let mut publisher = ChangePublisher { store, node, bus, subject, incarnation, sequence, watched_until };
+    let mut is_starting = true;
     loop {
         match publisher.bus.subscribe(&interest_subject(&ring), None, SUBSCRIPTION_CAPACITY).await {
             Ok(announcements) => {
-                if run_catching_panic("change publisher", publisher.run(announcements)).await {
-                    // Skip a number, so that watchers see a gap.
-                    publisher.sequence += 1;
+                if std::mem::take(&mut is_starting) {
+                    publisher.discover_watchers().await;
                 }
+                run_catching_panic("change publisher", publisher.run(announcements)).await;
             }
             Err(error) => tracing::debug!(%error, "cannot subscribe to watch requests; retrying"),
         }
+        publisher.stop_collecting();
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
 impl ChangePublisher<'_> {
+    /// Sends the first message as a request. Watchers do not respond, but NATS does if there are none.
+    async fn discover_watchers(&mut self) {
+        let is_idle = !self.store.feed.has_ever_owned();
+        let payload = self.next_payload("", false, is_idle);
+        let response = self.bus.request(&self.subject, Default::default(), payload, DISCOVERY_TIMEOUT).await;
+        if matches!(response, Err(RequestError::NoResponders(_))) {
+            self.watched_until = Time::ZERO;
+        }
+    }
+
     async fn run(&mut self, mut announcements: Subscription) {
         let store = self.store;
         let feed = &store.feed;
         loop {
             let is_watched = store.now() < self.watched_until;
             if feed.is_watched.swap(is_watched, Ordering::Relaxed) && !is_watched {
-                // The last announcement has just expired, so changes are no longer collected.
-                drop(feed.take());
-                // Skip a number, so that a watcher whose announcement was merely late sees a gap.
-                self.sequence += 1;
+                self.stop_collecting();
             }
-            let published = tokio::select! {
-                message = announcements.next() => match message {
-                    Some(_) => {
-                        self.watched_until = store.now() + WATCH_TTL;
-                        feed.is_watched.store(true, Ordering::Relaxed);
-                        // Publish even without changes, so that watchers learn the current number.
-                        self.publish(feed.take()).await
+            tokio::select! {
+                biased;
+                message = announcements.next() => {
+                    if message.is_none() {
+                        return;
                     }
-                    None => return,
-                },
-                () = feed.wake.notified() => {
-                    tokio::time::sleep(LINGER).await;
-                    self.publish(feed.take()).await
+                    self.watched_until = store.now() + WATCH_TTL;
+                    feed.is_watched.store(true, Ordering::Relaxed);
                 }
-                () = tokio::time::sleep(RETRY_INTERVAL), if is_watched => Ok(()),
-            };
-            if let Err(error) = published {
+                () = feed.wake.notified(), if is_watched => tokio::time::sleep(LINGER).await,
+                () = tokio::time::sleep(HEARTBEAT_INTERVAL), if is_watched => {}
+            }
+            // Publish even without changes, so that watchers learn the current number.
+            if let Err(error) = self.publish(feed.take()).await {
                 tracing::debug!(%error, "cannot publish changes to watchers");
             }
         }
     }
 
+    /// Discards the buffer, and skips a number so that any remaining watcher sees a gap.
+    fn stop_collecting(&mut self) {
+        self.store.feed.is_watched.store(false, Ordering::Relaxed);
+        drop(self.store.feed.take());
+        self.sequence += 1;
+    }
+
     /// Publishes the changes in as many messages as they need, and at least one.
-    async fn publish(&mut self, BufferedChanges { changes, mut missed, .. }: BufferedChanges) -> Result<(), BusError> {
+    async fn publish(&mut self, buffered: BufferedChanges) -> Result<(), BusError> {
+        let BufferedChanges { changes, mut missed, is_idle, flush_waiters, .. } = buffered;
         let mut changes = changes.into_iter().peekable();
         loop {
             let mut body = String::new();
@@ -109,17 +134,23 @@ impl ChangePublisher<'_> {
                 body.push_str(if body.is_empty() { "" } else { "," });
                 body.push_str(&change);
             }
-            self.sequence += 1;
-            let (node, id, sequence) = (self.node, self.incarnation, self.sequence);
-            let payload = format!(
-                r#"{{"node":"{node}","life":"{id:016x}","number":{sequence},"missed":{missed},"changes":[{body}]}}"#
-            );
-            missed = false;
-            let subject = self.subject.clone();
-            self.bus.publish(Message { subject, payload: Bytes::from(payload), ..Message::default() }).await?;
-            if changes.peek().is_none() {
-                return Ok(());
+            let is_last = changes.peek().is_none();
+            let payload = self.next_payload(&body, std::mem::take(&mut missed), is_idle && is_last);
+            self.bus.publish(Message { subject: self.subject.clone(), payload, ..Message::default() }).await?;
+            if is_last {
+                break;
             }
         }
+        if flush_waiters.is_empty() {
+            return Ok(());
+        }
+        tokio::time::timeout(FLUSH_TIMEOUT, self.bus.flush()).await.unwrap_or(Ok(()))
+    }
+
+    fn next_payload(&mut self, changes: &str, missed: bool, is_idle: bool) -> Bytes {
+        self.sequence += 1;
+        let (node, id, sequence) = (self.node, self.incarnation, self.sequence);
+        let head = format_args!(r#""node":"{node}","life":"{id:016x}","number":{sequence},"missed":{missed}"#);
+        Bytes::from(format!(r#"{{{head},"changes":[{changes}],"idle":{is_idle}}}"#))
     }
 }

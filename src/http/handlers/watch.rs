@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
-use axum::response::sse::{Event, KeepAlive};
+use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response, Sse};
 use futures::stream::BoxStream;
-use futures::{StreamExt, stream};
+use futures::{Stream, StreamExt, stream};
 use tokio::sync::broadcast::error::RecvError;
+use tokio::time::MissedTickBehavior;
 
 use super::state::AppState;
 use super::watch_hub::{EventId, SerialisedEvent, WatchSubscription};
@@ -19,6 +20,9 @@ use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::parameter;
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// After this many events that its filter excludes, a client is sent the current ID, so that the ID with which it
+/// reconnects is still in the hub's history.
+const SKIPPED_EVENTS_MAX: u64 = 1024;
 
 type SseEvents = BoxStream<'static, Result<Event, Infallible>>;
 
@@ -30,32 +34,59 @@ pub(in crate::http) async fn watch(
     let filter = parse_filter(uri.query().unwrap_or(""))?;
     let hub = state.watch_hub.clone().ok_or_else(|| ApiError::unavailable("watching is not available on this node"))?;
     let last_id = last_event_id(&headers)?;
-    let WatchSubscription { stream_id, replay, receiver } = match hub.subscribe(last_id).await {
+    let subscription = match hub.subscribe(last_id).await {
         Ok(subscription) => subscription,
         // Browsers reconnect after a stream ends, but not after an error status.
         Err(_) if last_id.is_some() => return Ok(sse_response(stream::empty().boxed())),
         Err(error) => return Err(error),
     };
-    // A client that reads too slowly gets a `missed` event, under the number of the last event that it received.
-    let live = stream::unfold((receiver, 0), |(mut receiver, last_number)| async move {
-        match receiver.recv().await {
-            Ok((number, event)) => Some(((number, event), (receiver, number))),
-            Err(RecvError::Lagged(_)) => {
-                Some(((last_number, Arc::new(EntryEvent::Missed.into())), (receiver, last_number)))
-            }
-            Err(RecvError::Closed) => None,
-        }
-    });
-    let shutdown = state.shutdown.clone();
-    let events = stream::iter(replay)
-        .chain(live)
-        .filter_map(move |(number, event)| std::future::ready(to_sse(&filter, &event, EventId { stream_id, number })))
-        .take_until(async move { shutdown.cancelled().await });
+    let events = client_events(subscription, filter).take_until(state.shutdown.clone().cancelled_owned());
     Ok(sse_response(events.map(Ok).boxed()))
 }
 
+/// The events that match the filter, and keep-alives in between. A keep-alive is an ID without data.
+fn client_events(subscription: WatchSubscription, filter: WatchFilter) -> impl Stream<Item = Event> {
+    let WatchSubscription { stream_id, last_number, replay, receiver } = subscription;
+    let id = move |number| EventId { stream_id, number };
+    let replay_filter = filter.clone();
+    let replay = replay.into_iter().filter_map(move |(number, event)| to_sse(&replay_filter, &event, id(number)));
+    let mut keep_alive = tokio::time::interval(KEEP_ALIVE_INTERVAL);
+    keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let state = (receiver, filter, keep_alive, last_number);
+    let live = stream::unfold(state, move |(mut receiver, filter, mut keep_alive, sent_number)| async move {
+        keep_alive.reset();
+        let mut number = sent_number;
+        let event = loop {
+            let serialised = tokio::select! {
+                received = receiver.recv() => match received {
+                    Ok((received_number, serialised)) => {
+                        number = received_number;
+                        serialised
+                    }
+                    // The client reads too slowly. The gap has the number of the last event before it.
+                    Err(RecvError::Lagged(_)) => Arc::new(EntryEvent::Missed.into()),
+                    Err(RecvError::Closed) => return None,
+                },
+                _ = keep_alive.tick() => break None,
+            };
+            let event = to_sse(&filter, &serialised, id(number));
+            if event.is_some() || number - sent_number >= SKIPPED_EVENTS_MAX {
+                break event;
+            }
+        };
+        let event = event.unwrap_or_else(|| with_id(Event::default().comment(""), id(number)));
+        Some((event, (receiver, filter, keep_alive, number)))
+    });
+    stream::iter(replay).chain(live)
+}
+
 fn sse_response(events: SseEvents) -> Response {
-    Sse::new(events).keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL)).into_response()
+    // Without this header, nginx holds events back until its buffer is full.
+    ([("x-accel-buffering", "no")], Sse::new(events)).into_response()
+}
+
+fn with_id(event: Event, id: EventId) -> Event {
+    event.id(format!("{:x}-{}", id.stream_id, id.number))
 }
 
 /// Returns `None` for a change that the client's filter excludes.
@@ -66,7 +97,7 @@ fn to_sse(filter: &WatchFilter, serialised: &SerialisedEvent, id: EventId) -> Op
         EntryEvent::Changed(change) if filter.covers(change) => &change.event,
         EntryEvent::Changed(_) => return None,
     };
-    Some(Event::default().event(name).data(&serialised.json).id(format!("{:x}-{}", id.stream_id, id.number)))
+    Some(with_id(Event::default().event(name).data(&serialised.json), id))
 }
 
 /// Parses the client's filter. Unknown parameters are rejected, because ignoring them would watch everything.
@@ -93,4 +124,32 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<EventId>, ApiError> {
         Some(EventId { stream_id: u64::from_str_radix(stream_id, 16).ok()?, number: number.parse().ok()? })
     });
     Ok(Some(id.unwrap_or_default()))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_id_of_a_client_advances_past_events_that_its_filter_excludes() {
+        let (sender, receiver) = tokio::sync::broadcast::channel(2048);
+        let replay = vec![(1, Arc::new(EntryEvent::Watching.into()))];
+        let subscription = WatchSubscription { stream_id: 0xa, last_number: 1, replay, receiver };
+        let events = client_events(subscription, parse_filter("key=quiet").unwrap());
+        let mut body = sse_response(events.map(Ok).boxed()).into_body().into_data_stream();
+        let mut next = async || String::from_utf8(body.next().await.unwrap().unwrap().into()).unwrap();
+        assert_eq!(next().await, "event: watching\ndata: {\"event\":\"watching\"}\nid: a-1\n\n");
+
+        let change = serde_json::from_str(r#"{"event":"set","key":"busy","version":"1.1"}"#).unwrap();
+        let change = Arc::new(SerialisedEvent::from(EntryEvent::Changed(change)));
+        for number in 2..=1030 {
+            assert!(sender.send((number, Arc::clone(&change))).is_ok());
+        }
+        for number in [1025, 1030] {
+            let keep_alive = next().await;
+            assert!(keep_alive.ends_with(&format!("\nid: a-{number}\n\n")), "{keep_alive}");
+            assert!(!keep_alive.contains("data"), "{keep_alive}");
+        }
+    }
 }

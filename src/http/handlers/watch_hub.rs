@@ -38,7 +38,8 @@ impl From<EntryEvent> for SerialisedEvent {
     fn from(event: EntryEvent) -> Self {
         let json = match &event {
             EntryEvent::Changed(change) => serde_json::to_string(change).unwrap_or_default(),
-            _ => "{}".to_owned(),
+            EntryEvent::Watching => r#"{"event":"watching"}"#.to_owned(),
+            EntryEvent::Missed => r#"{"event":"missed"}"#.to_owned(),
         };
         Self { event, json }
     }
@@ -56,6 +57,8 @@ pub(super) struct EventId {
 pub(super) struct WatchSubscription {
     /// See [`EventId::stream_id`].
     pub(super) stream_id: u64,
+    /// Number of the event that precedes those of `receiver`.
+    pub(super) last_number: u64,
     /// The events to send first.
     pub(super) replay: Vec<NumberedEvent>,
     pub(super) receiver: Receiver<NumberedEvent>,
@@ -130,7 +133,12 @@ impl WatchHub {
             (None, None) if state.is_ready => vec![(state.last_number, Arc::new(EntryEvent::Watching.into()))],
             (None, None) => Vec::new(),
         };
-        Ok(WatchSubscription { stream_id: state.stream_id, replay, receiver: sender.subscribe() })
+        Ok(WatchSubscription {
+            stream_id: state.stream_id,
+            last_number: state.last_number,
+            replay,
+            receiver: sender.subscribe(),
+        })
     }
 
     async fn run(self: Arc<Self>, watch: EntryWatch) {

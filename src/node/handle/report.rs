@@ -29,6 +29,12 @@ impl Ring {
         self.shared_machine().is_some_and(|machine| machine.lock().was_evicted(node))
     }
 
+    /// Whether reads renew the ring's default TTL, as far as this node knows.
+    #[cfg(feature = "cli")]
+    pub(crate) fn has_sliding_ttl(&self) -> bool {
+        self.shared_machine().is_some_and(|machine| matches!(machine.lock().default_ttl(), (Some(_), true)))
+    }
+
     /// If the partition has lost all its replicas, what must happen before it restarts empty. Otherwise `None`.
     #[doc(hidden)]
     pub fn waits(&self, partition: PartitionId) -> Option<LossWait> {

@@ -43,9 +43,10 @@ test: ## run all tests, with real NATS servers; ONLY='http lib::cache' selects b
 	@scripts/previous.sh
 	$(TEST_CARGO) test --locked --test runner -- $(ONLY)
 
-test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL
+test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL and nginx
 	@$(INSTALL) --old-servers
 	@scripts/databases.sh
+	@scripts/nginx.sh
 	@scripts/promtool.sh
 	@scripts/compose.sh
 

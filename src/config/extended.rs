@@ -60,6 +60,8 @@ extended_settings! {
     http_password "http-password" "Password for HTTP basic authentication.",
     http_cert "http-cert" "Certificate file for HTTPS.",
     http_key "http-key" "Private key file for HTTPS.",
+    cors_origin "cors-origin" "Origins whose web pages may use the HTTP API, comma-separated.",
+    allowed_host "allowed-host" "Host names that the HTTP API accepts, comma-separated.",
     near_cache "near-cache" "Size of the near cache.",
     max_staleness "max-staleness" "Maximum staleness of a near cache hit.",
     journal "journal" "Retention time of the journal.",
@@ -82,6 +84,10 @@ pub(crate) struct ExtendedConfig {
     pub(crate) http_login: HttpLogin,
     /// Certificate and key files, if HTTP uses TLS.
     pub(crate) http_tls: Option<(PathBuf, PathBuf)>,
+    /// The items of `cors-origin`. The HTTP layer validates them.
+    pub(crate) cors_origins: Vec<String>,
+    /// The items of `allowed-host`. The HTTP layer validates them.
+    pub(crate) allowed_hosts: Vec<String>,
     /// Size in bytes and maximum staleness of the near cache for HTTP reads. `None` disables it.
     pub(crate) near_cache: Option<(u64, Duration)>,
     /// Backing databases.
@@ -112,6 +118,10 @@ impl fmt::Debug for HttpLogin {
             Self::UserPassword(..) => "user and password",
         })
     }
+}
+
+fn list_items(list: Option<&str>) -> Vec<String> {
+    list.into_iter().flat_map(|list| list.split(',')).map(|item| item.trim().to_owned()).collect()
 }
 
 impl ExtendedSettings {
@@ -195,6 +205,8 @@ impl ExtendedSettings {
             drain_delay: parse::or_default("drain-delay", self.drain_delay, "0s", parse::drain_delay)?,
             http_login,
             http_tls,
+            cors_origins: list_items(self.cors_origin.as_deref()),
+            allowed_hosts: list_items(self.allowed_host.as_deref()),
         })
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::document::{self, Field, Value};
 use super::error::ConfigError;
 use super::extended::ExtendedSettings;
-use super::keys::{NUMBERS, RENAMED, SECRETS, is_secret_or_its_file};
+use super::keys::{LISTS, NUMBERS, RENAMED, SECRETS, is_secret_or_its_file};
 use super::parse::is_same_value;
 use super::secret_file::secret_or_file;
 use super::settings::Settings;
@@ -110,7 +110,7 @@ fn store_tables(Field { line, value, .. }: Field) -> Result<Vec<Vec<Field>>, Str
     stores.into_iter().map(fields).collect()
 }
 
-/// Checks that each field has one of these `names`, or an old name of one, and a single value.
+/// Checks that each field has one of these `names`, or an old name of one, and a single value or a permitted list.
 fn scalars(fields: Vec<Field>, names: &[&str]) -> Result<Values, String> {
     let mut values = Values::new();
     for field in fields {
@@ -130,6 +130,14 @@ fn scalars(fields: Vec<Field>, names: &[&str]) -> Result<Values, String> {
                 ));
             }
             Value::Null => {}
+            Value::List(items) if LISTS.contains(&key.as_str()) => {
+                let text = |item| match item {
+                    Value::Text(text) => Ok(text),
+                    _ => Err(format!("line {line}: {key} must be a list of strings")),
+                };
+                let items = items.into_iter().map(text).collect::<Result<Vec<_>, _>>()?;
+                values.extend((!items.is_empty()).then(|| (key, items.join(","))));
+            }
             Value::List(_) | Value::Map(_) => {
                 return Err(format!(
                     "line {line}: {key} must be a single value, not a list or a table; put a value that starts with \

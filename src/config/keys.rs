@@ -17,6 +17,9 @@ pub(super) const NUMBERS: [&str; 10] = [
     "connections",
 ];
 
+/// Keys that take a list as well as comma-separated text.
+pub(super) const LISTS: [&str; 2] = ["cors-origin", "allowed-host"];
+
 /// Keys that were renamed: the new name and the old one. Files may use either.
 pub(crate) const RENAMED: [(&str, &str); 3] =
     [("data-dir", "keep"), ("snapshot-interval", "keep-every"), ("supervise", "watched")];

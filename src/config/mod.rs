@@ -28,7 +28,7 @@ pub(crate) use keys::{RENAMED, SECRETS, is_secret_or_its_file};
 pub use nats::{DEFAULT_NATS, NatsConfig, NatsLogin, NatsTls};
 pub(crate) use nats_context::with_context;
 pub use node::{Config, LogFormat};
-pub(crate) use parse::is_same_value;
+pub(crate) use parse::{is_same_value, quoted};
 pub(crate) use secret_file::secret_or_file;
 pub use settings::Settings;
 pub(crate) use store::{Lookup, StoreConfig, StoreMode, StoreSettings};

@@ -73,7 +73,7 @@ pub(super) fn checked<T>(
 }
 
 /// Redacts, truncates and escapes a value for a one-line error message.
-pub(super) fn quoted(text: &str) -> String {
+pub(crate) fn quoted(text: &str) -> String {
     redact::value(text).chars().take(QUOTED_MAX_CHARS).flat_map(char::escape_debug).collect()
 }
 

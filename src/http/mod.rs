@@ -12,7 +12,7 @@
 //! 1. `protocol`: parses requests, and builds responses and errors.
 //! 2. `introspection`: the node's status as JSON and as metrics, and the adapters in [`front`].
 //! 3. `handlers`: one function per endpoint.
-//! 4. `router`: the routes ([`app`]), authentication and the request timeout.
+//! 4. `router`: the routes ([`app`]), [`BrowserPolicy`], authentication and the request timeout.
 //! 5. `server`: the listener ([`bind`], [`serve`]), TLS and graceful shutdown.
 
 mod handlers;
@@ -24,9 +24,9 @@ mod server;
 pub use handlers::{AppState, WatchHub};
 pub use introspection::{NodeView, OwnerView, bodies, cache_metrics, front, node_gauges};
 pub use protocol::{ApiError, RequestLimits};
-pub use router::app;
 #[cfg(feature = "cli")]
 pub(crate) use router::{Access, App, AppSlot};
+pub use router::{BrowserPolicy, BrowserPolicyError, app};
 pub use server::{BindError, ConnectionLimits, ServeEnd, bind, serve};
 #[cfg(feature = "cli")]
 pub(crate) use server::{TlsFiles, serve_with};

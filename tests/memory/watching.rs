@@ -45,7 +45,7 @@ async fn joins_drains_and_restarts_lose_no_event_and_report_no_gap() {
         ring.leave("node-3").await.unwrap();
         drop(third);
         done.cancel();
-        restarted
+        Some(restarted)
     };
     let writing = async {
         let mut written = BTreeMap::<String, usize>::new();

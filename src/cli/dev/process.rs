@@ -111,6 +111,8 @@ fn command(launch: &LaunchConfig, node: &str, zone: &str, port: u16, log: &Path)
     let output = OpenOptions::new().create(true).append(true).open(log)?;
     let mut command = Command::new(&launch.program);
     command.args(["serve", "--node", node, "--zone", zone, "--http", &format!(":{port}")]);
+    // A development ring has no token, so a web page must not reach it by DNS rebinding.
+    command.args(["--default-allowed-host", "localhost"]);
     command.args(["--nats", &launch.nats, "--platform", &launch.ring]).args(&launch.flags);
     for variable in &launch.env_to_remove {
         command.env_remove(variable);

@@ -9,7 +9,8 @@ use super::renamed_args::RenamedArgs;
 use crate::cli::common::exit::CliError;
 use crate::cli::common::help_headings::{HTTP, MEMORY, NATS, OBSERVABILITY, RING};
 use crate::cli::common::nats_args::NatsArgs;
-use crate::config::{Config, ExtendedConfig, ExtendedSettings, Settings, secret_or_file};
+use crate::config::{Config, ConfigError, ExtendedConfig, ExtendedSettings, Settings, quoted, secret_or_file};
+use crate::http::{BrowserPolicy, BrowserPolicyError};
 
 /// Values are strings, so that flags and the settings file share their validation and error messages.
 #[derive(Args)]
@@ -50,6 +51,17 @@ pub(in crate::cli) struct ServeArgs {
     /// Private key (PEM) for --http-cert
     #[arg(long, env = "NATS_RING_HTTP_KEY", value_name = "FILE", help_heading = HTTP)]
     http_key: Option<String>,
+    /// Let web pages of these origins use the API, such as `https://shop.example`; comma-separated, or * for all
+    /// [default: none]
+    #[arg(long, env = "NATS_RING_CORS_ORIGIN", value_name = "ORIGINS", help_heading = HTTP)]
+    cors_origin: Vec<String>,
+    /// Accept only these names, and any IP address, in the Host header, against DNS rebinding; comma-separated
+    /// [default: any name]
+    #[arg(long, env = "NATS_RING_ALLOWED_HOST", value_name = "NAMES", help_heading = HTTP)]
+    allowed_host: Vec<String>,
+    /// For `dev`: the value of --allowed-host if no flag, variable or settings file gives one
+    #[arg(long, hide = true, value_name = "NAMES")]
+    default_allowed_host: Option<String>,
     /// On shutdown, fail /ready but keep serving for this long, so load balancers can remove the node [default: 0s]
     #[arg(long, env = "NATS_RING_DRAIN_DELAY", value_name = "DURATION", help_heading = HTTP)]
     drain_delay: Option<String>,
@@ -158,8 +170,29 @@ impl NodeSettings {
         self.settings.memory = self.settings.memory.take().or_else(|| self.container_memory());
         let config = Config::new(self.settings)?;
         let extended = self.extended.check(&config)?;
+        browser_policy(&extended)?;
         Ok((config, extended))
     }
+}
+
+/// The policy that `--cors-origin` and `--allowed-host` describe.
+///
+/// # Errors
+/// [`ConfigError::Invalid`] for the first invalid origin or name.
+pub(super) fn browser_policy(extended: &ExtendedConfig) -> Result<BrowserPolicy, ConfigError> {
+    let invalid = |field, given: &str, error: BrowserPolicyError| ConfigError::Invalid {
+        field,
+        given: quoted(given),
+        limit: error.to_string(),
+    };
+    let mut policy = BrowserPolicy::default();
+    for origin in &extended.cors_origins {
+        policy = policy.allow_origin(origin).map_err(|error| invalid("cors-origin", origin, error))?;
+    }
+    for name in &extended.allowed_hosts {
+        policy = policy.allow_host(name).map_err(|error| invalid("allowed-host", name, error))?;
+    }
+    Ok(policy)
 }
 
 /// The result of [`ServeArgs::merge`].
@@ -179,6 +212,7 @@ impl ServeArgs {
         let no_file = || Ok((Settings::default(), ExtendedSettings::default()));
         let (from_file, extended_from_file) = self.config.as_deref().map_or_else(no_file, Settings::read_file)?;
         let file = NodeSettings { settings: from_file.clone(), extended: extended_from_file.clone() };
+        let joined = |items: Vec<String>| (!items.is_empty()).then(|| items.join(","));
         let extended = ExtendedSettings {
             snapshot_interval: self.renamed.snapshot_interval?,
             supervise: self.renamed.supervise?,
@@ -189,6 +223,8 @@ impl ServeArgs {
             http_password: secret_or_file("http-password", self.http_password, self.http_password_file)?,
             http_cert: self.http_cert,
             http_key: self.http_key,
+            cors_origin: joined(self.cors_origin),
+            allowed_host: joined(self.allowed_host),
             near_cache: self.near_cache,
             max_staleness: self.max_staleness,
             journal: self.journal,
@@ -196,7 +232,8 @@ impl ServeArgs {
             otlp: self.otlp,
             stores: Vec::new(),
         }
-        .or(extended_from_file);
+        .or(extended_from_file)
+        .or(ExtendedSettings { allowed_host: self.default_allowed_host, ..ExtendedSettings::default() });
         let from_flags = Settings {
             node: self.node,
             http: self.http,

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::allocator;
+use super::args::browser_policy;
 use super::memory_limit;
 use super::startup::{self, StartedNode};
 use super::stores;
@@ -28,7 +29,7 @@ use crate::config::{Config, ExtendedConfig, HttpLogin};
 use crate::host::container::is_container;
 use crate::http::front::{CacheNodeView, CacheQueries, count_events};
 use crate::http::{
-    self, Access, App, AppSlot, AppState, ConnectionLimits, RequestLimits, ServeEnd, TlsFiles, WatchHub,
+    self, Access, App, AppSlot, AppState, BrowserPolicy, ConnectionLimits, RequestLimits, ServeEnd, TlsFiles, WatchHub,
 };
 use crate::node::Ring;
 use crate::ring::Event;
@@ -45,6 +46,7 @@ struct HttpFrontEnd {
     app: watch::Sender<Option<App>>,
     /// Credentials required from clients.
     login: HttpLogin,
+    browser_policy: BrowserPolicy,
     /// Cancelled when shutdown begins, to steer clients to other nodes.
     leaving: CancellationToken,
     /// Cancelled after the node has left, to stop the server.
@@ -64,7 +66,16 @@ impl HttpFrontEnd {
         let server_task =
             tokio::spawn(http::serve_with(listener, app_slot, http_tls(extended)?, limits, leaving.clone(), shutdown));
         let (login, drain_delay, near_cache) = (extended.http_login.clone(), extended.drain_delay, extended.near_cache);
-        Ok(Self { server_task, app, login, leaving, stop, drain_delay, near_cache })
+        Ok(Self {
+            server_task,
+            app,
+            login,
+            browser_policy: browser_policy(extended)?,
+            leaving,
+            stop,
+            drain_delay,
+            near_cache,
+        })
     }
 }
 
@@ -283,7 +294,7 @@ fn http_stopped_error(server_result: Result<ServeEnd, JoinError>, left_cleanly: 
 }
 
 /// Builds the HTTP application for a started node.
-fn app(HttpFrontEnd { login, leaving, near_cache, .. }: &HttpFrontEnd, node: &StartedNode) -> App {
+fn app(HttpFrontEnd { login, browser_policy, leaving, near_cache, .. }: &HttpFrontEnd, node: &StartedNode) -> App {
     let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
     let client = match *near_cache {
         Some((max_bytes, max_staleness)) => {
@@ -308,5 +319,7 @@ fn app(HttpFrontEnd { login, leaving, near_cache, .. }: &HttpFrontEnd, node: &St
         HttpLogin::Token(token) => Some(Access::Token(token)),
         HttpLogin::UserPassword(name, password) => Some(Access::User { name, password }),
     };
-    App::new(state.with_shutdown_token(leaving.clone()), access)
+    let (ring, has_databases) = (node.ring.clone(), !node.stores.is_empty());
+    let policy = browser_policy.clone().reads_change_state_if(move || has_databases || ring.has_sliding_ttl());
+    App::new(state.with_shutdown_token(leaving.clone()), access, policy)
 }

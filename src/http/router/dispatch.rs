@@ -1,6 +1,8 @@
 //! The `App` that the listener serves. It is held in an `AppSlot`, so that it can change once the node has started.
 
 use std::convert::Infallible;
+#[cfg(feature = "cli")]
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Request;
@@ -10,6 +12,8 @@ use tower::Service;
 
 #[cfg(feature = "cli")]
 use super::auth::{Access, require_auth};
+#[cfg(feature = "cli")]
+use super::browser::{BrowserPolicy, Verdict};
 #[cfg(feature = "cli")]
 use super::fast_path::FastPath;
 #[cfg(feature = "cli")]
@@ -29,15 +33,18 @@ pub(crate) struct App {
     /// `None` for an application's router, whose middleware must not be bypassed.
     #[cfg(feature = "cli")]
     fast_path: Option<FastPath>,
+    /// Applies before the fast path and the routes. `None` for an application's router.
+    #[cfg(feature = "cli")]
+    browser_policy: Option<Arc<BrowserPolicy>>,
 }
 
 impl App {
     /// A node's routes, behind authentication if `access` is given. They use the process's admission budget.
     #[cfg(feature = "cli")]
-    pub(crate) fn new(state: AppState, access: Option<Access>) -> Self {
+    pub(crate) fn new(state: AppState, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
         let state = state.with_budget(AdmissionBudget::process());
         let routes = access.iter().cloned().fold(app(state.clone()), require_auth);
-        Self { routes, fast_path: Some(FastPath::new(state, access)) }
+        Self { routes, fast_path: Some(FastPath::new(state, access)), browser_policy: Some(Arc::new(browser_policy)) }
     }
 
     fn from_router(routes: Router) -> Self {
@@ -45,6 +52,8 @@ impl App {
             routes,
             #[cfg(feature = "cli")]
             fast_path: None,
+            #[cfg(feature = "cli")]
+            browser_policy: None,
         }
     }
 
@@ -57,6 +66,20 @@ impl App {
     }
 
     pub(in crate::http) async fn handle(&self, request: Request) -> Response {
+        #[cfg(feature = "cli")]
+        if let Some(policy) = &self.browser_policy {
+            let origin = match policy.check(&request) {
+                Verdict::Handle(origin) => origin,
+                Verdict::Respond(response) => return *response,
+            };
+            let mut response = self.route(request).await;
+            policy.add_cors_headers(origin, response.headers_mut());
+            return response;
+        }
+        self.route(request).await
+    }
+
+    async fn route(&self, request: Request) -> Response {
         #[cfg(feature = "cli")]
         if let Some(fast_path) = self.fast_path.as_ref().filter(|fast_path| fast_path.accepts(&request)) {
             return fast_path.handle(request).await;

@@ -1,11 +1,12 @@
-//! Takes a request to its handler: the route table (`routes`), authentication (`auth`), and the request timeout and
-//! panic handling (`guard`).
+//! Takes a request to its handler: the route table (`routes`), the checks of origin and host (`browser`),
+//! authentication (`auth`), and the request timeout and panic handling (`guard`).
 //!
 //! Start at [`app`]. `dispatch` holds what the listener serves. The program adds `startup`, which responds while the
-//! node starts, and `fast_path`, which skips the route table, but never authentication or the guard.
+//! node starts, and `fast_path`, which skips the route table, but never the checks or the guard.
 
 #[cfg(feature = "cli")]
 mod auth;
+mod browser;
 mod dispatch;
 #[cfg(feature = "cli")]
 mod fast_path;
@@ -16,6 +17,7 @@ mod startup;
 
 #[cfg(feature = "cli")]
 pub(crate) use auth::Access;
+pub use browser::{BrowserPolicy, BrowserPolicyError};
 #[cfg(feature = "cli")]
 pub(crate) use dispatch::App;
 pub(crate) use dispatch::AppSlot;

@@ -46,8 +46,8 @@ fn endpoints() -> Vec<String> {
     ENDPOINTS.iter().map(|endpoint| (*endpoint).to_owned()).chain(actions).collect()
 }
 
-/// The routes of a node, to be served alone or nested in an application's router. They include no authentication, and
-/// `/v1/watch` responds with 503 by default.
+/// The routes of a node, to be served alone or nested in an application's router. They include no authentication and
+/// no [`BrowserPolicy`](crate::http::BrowserPolicy), and `/v1/watch` responds with 503 by default.
 ///
 /// ```no_run
 /// use std::sync::Arc;

@@ -141,6 +141,10 @@ async fn nodes_are_spread_over_zones_and_term_ends_everything_it_started() {
     assert_eq!(zones, ["a", "b", "a", "b"]);
     assert!(nodes.values().all(|node| node["state"] == "ready" && node["partitions"] == 16), "{nodes:?}");
     wait_shared(text_of(&nodes["node-2"], "http"), &["node-1", "node-2", "node-3", "node-4"]).await;
+    let (http, url) = (Http::new(), format!("{}/stats", text_of(&nodes["node-2"], "http")));
+    for (host, status) in [("localhost", 200), ("other.example", 403)] {
+        assert_eq!(http.request_with(hyper::Method::GET, &url, &[("host", host)], None).await.unwrap().status, status);
+    }
     let children = dev.children();
     assert_eq!(children.len(), 4 + 2, "nodes, server and keeper");
 

@@ -46,6 +46,7 @@ pages! {
     operating: "docs/guides/operating.md",
     own_service: "docs/guides/own-service.md",
     persistence: "docs/guides/persistence.md",
+    proxies_and_browsers: "docs/guides/proxies-and-browsers.md",
     rate_limits: "docs/guides/rate-limits.md",
     security: "docs/guides/security.md",
     sessions: "docs/guides/sessions.md",

@@ -8,6 +8,7 @@ use super::cache_client::CacheClient;
 use super::selection::{HotKey, KeysPage, MAX_HOT_KEYS, MAX_PAGE_KEYS, Selection};
 use crate::cache::model::encoding::strip_bom;
 use crate::cache::model::limits::bad_request;
+use crate::cache::model::tags::{MAX_TAGS, split_tags};
 use crate::rpc::CallError;
 use crate::service::ServiceError;
 use crate::types::Consistency;
@@ -35,6 +36,32 @@ pub(crate) struct SelectionParams {
 fn deserialize_level<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Consistency>, D::Error> {
     let text = Option::<String>::deserialize(deserializer)?;
     text.map(|text| text.parse()).transpose().map_err(D::Error::custom)
+}
+
+/// Rejects an invalidation that was meant as a pattern or as a list of tags, and would remove nothing. Keys may contain
+/// `*` and tags may contain commas, so the evidence is that only the other reading matches any entries.
+async fn reject_pattern(client: &CacheClient, selection: &Selection) -> Result<(), CallError> {
+    let (readings, advice): (Vec<_>, _) = match selection {
+        Selection::Prefix(prefix) if prefix.ends_with(b"*") => (
+            vec![Selection::Prefix(prefix.slice(..prefix.len() - 1))],
+            "a prefix is not a pattern; omit the *, or use \"all\" for every entry",
+        ),
+        Selection::Tag(tag) if tag.contains(',') => (
+            split_tags(tag).take(MAX_TAGS).map(|tag| Selection::Tag(tag.to_owned())).collect(),
+            "a tag is not a list; send one request for each tag",
+        ),
+        _ => return Ok(()),
+    };
+    // If counting fails, the invalidation itself reports the cause, and reaches the partitions that it can.
+    if !matches!(client.count(selection).await, Ok(0)) {
+        return Ok(());
+    }
+    for reading in readings {
+        if client.count(&reading).await.is_ok_and(|count| count > 0) {
+            return Err(bad_request(format!("not executed: no entry matches, because {advice}")).into());
+        }
+    }
+    Ok(())
 }
 
 /// The names of the whole-cache operations in plain (JSON over NATS) requests.
@@ -84,7 +111,9 @@ impl SelectionParams {
         let client = &self.consistency.map_or_else(|| client.clone(), |level| client.clone().with_consistency(level));
         if operation == "invalidate" {
             let missing = || bad_request("invalidate: specify \"prefix\", \"tag\" or \"all\": true");
-            client.invalidate(&selection.ok_or_else(missing)?).await?;
+            let selection = selection.ok_or_else(missing)?;
+            reject_pattern(client, &selection).await?;
+            client.invalidate(&selection).await?;
             return Ok(json!({ "invalidated": true }));
         }
         let selection = selection.unwrap_or(Selection::All);

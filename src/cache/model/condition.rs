@@ -96,6 +96,9 @@ impl Condition {
         if self.if_match.as_ref().is_some_and(|matching| !matches(matching)) {
             let reason = if self.has_permit() {
                 "the load permit is no longer valid"
+            } else if self.if_match == Some(Matching::OneOf(Vec::new())) {
+                "the condition names no version; If-Match never matches a weak tag (W/\"4.17\"), which a proxy sends \
+                 when it compresses a response"
             } else {
                 "the expected version does not match"
             };

@@ -23,7 +23,7 @@ pub(crate) fn media_type_of(stored: &[u8]) -> &[u8] {
 }
 
 /// The tags of a stored content type.
-pub(in crate::cache) fn tags_of(stored: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn tags_of(stored: &[u8]) -> impl Iterator<Item = &[u8]> {
     stored.split(|byte| *byte == SEPARATOR).skip(1)
 }
 
@@ -49,6 +49,21 @@ pub(in crate::cache) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, S
     check_count(&tagged).map(|()| tagged).map_err(|_| too_large(message()))
 }
 
+/// Adds the tags of `other` that `stored` lacks. Both are stored content types.
+///
+/// # Errors
+/// `too_large` if the result has too many tags.
+pub(in crate::cache) fn with_tags_of(stored: &[u8], other: &[u8]) -> Result<Vec<u8>, ServiceError> {
+    let mut merged = stored.to_vec();
+    for tag in tags_of(other) {
+        if !tags_of(&merged).any(|existing| existing == tag) {
+            merged.push(SEPARATOR);
+            merged.extend_from_slice(tag);
+        }
+    }
+    check_count(&merged).map(|()| merged)
+}
+
 /// Removes a tag from a stored content type; `None` if it is absent.
 pub(in crate::cache) fn without_tag(stored: &[u8], tag: &[u8]) -> Option<Vec<u8>> {
     tags_of(stored).any(|existing| existing == tag).then(|| {
@@ -64,17 +79,24 @@ pub(in crate::cache) fn is_tagged(stored: &[u8]) -> bool {
 
 /// Encodes tags as the suffix of a stored content type, which is empty if there are none.
 ///
+/// Headers trim their tags, so a tag with spaces around it is also stored trimmed. It is kept as given too, because its
+/// writer may select it that way.
+///
 /// # Errors
 /// `bad_request` or `too_large`, naming tag and limit.
 pub(crate) fn suffix<'t>(tags: impl IntoIterator<Item = &'t str>) -> Result<Vec<u8>, ServiceError> {
-    let mut suffix = Vec::new();
+    let (mut suffix, mut trimmed) = (Vec::new(), Vec::new());
     for tag in tags {
         check(tag.as_bytes())?;
         suffix.push(SEPARATOR);
         suffix.extend_from_slice(tag.as_bytes());
+        if tag.trim() != tag && !tag.trim().is_empty() {
+            trimmed.push(SEPARATOR);
+            trimmed.extend_from_slice(tag.trim().as_bytes());
+        }
     }
     check_count(&suffix)?;
-    Ok(suffix)
+    if trimmed.is_empty() { Ok(suffix) } else { with_tags_of(&suffix, &trimmed) }
 }
 
 /// Validates the tags of a stored content type.

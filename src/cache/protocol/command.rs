@@ -168,6 +168,9 @@ pub(crate) enum Command<'a> {
         #[serde(borrow)]
         keys: Vec<WireKey<'a>>,
     },
+    // Addressed to a key.
+    /// Like [`Command::Inspect`], but the content type in a native response keeps its tags.
+    InspectWithTags,
 }
 
 /// A pagination cursor: the last key hash returned, and the ID under which the owner has cached the sorted keys.
@@ -333,7 +336,7 @@ impl<'a> Command<'a> {
             Self::Delete { .. } => "delete",
             Self::Touch { .. } => "touch",
             Self::Persist { .. } => "persist",
-            Self::Inspect => "inspect",
+            Self::Inspect | Self::InspectWithTags => "inspect",
             Self::Increment { .. } | Self::Add { .. } => "incr",
             Self::GetOrSet { .. } => "get-or-set",
             Self::Exists => "exists",
@@ -360,7 +363,7 @@ impl<'a> Command<'a> {
     }
 
     pub(in crate::cache) fn is_read_only(&self) -> bool {
-        matches!(self, Self::Get | Self::Inspect | Self::Exists)
+        matches!(self, Self::Get | Self::Inspect | Self::InspectWithTags | Self::Exists)
             || self.targets_partition() && !matches!(self, Self::Invalidate(_) | Self::Arrived { .. })
     }
 
@@ -481,6 +484,7 @@ impl<'a> Command<'a> {
         match self {
             Self::Set { condition, .. } | Self::Delete { condition } => !condition.is_none() && !condition.has_permit(),
             Self::Inspect
+            | Self::InspectWithTags
             | Self::Evict { .. }
             | Self::GetOrLoad { .. }
             | Self::GiveUp { .. }

@@ -3,10 +3,11 @@
 //! For a command that stores a value, such as `set`, the payload is the value itself, and for `incr` it is the number,
 //! so that `nats req cache-platform.key.set.user:1 Alice` works. Options come from headers.
 
-use std::borrow::Cow;
-
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 
+use super::fields::{Field, is_unset};
 use super::misnamed_fields::IntendedOption;
 use super::table::{Spec, Takes, TakesTtl, find};
 use crate::cache::model::consistency;
@@ -42,7 +43,7 @@ pub(in crate::cache) fn body(
     limits: &Limits,
 ) -> Result<Bytes, ServiceError> {
     let spec = find(operation)?;
-    reject_misnamed(spec, headers)?;
+    headers.iter().try_for_each(|(name, value)| check_header(spec, name, value, headers))?;
     let Spec { takes, ttl: takes_ttl, .. } = spec;
     let takes_ttl = *takes_ttl != TakesTtl::No;
     let consistency = header(headers, CONSISTENCY_HEADER).map(consistency_field).transpose()?.unwrap_or_default();
@@ -58,9 +59,7 @@ pub(in crate::cache) fn body(
         let tags: Vec<_> = tag_headers.flat_map(|(_, line)| split_tags(line)).collect();
         let tags = if tags.is_empty() { String::new() } else { format!(r#","tags":{}"#, serde_json::json!(tags)) };
         let json_start = json_start + &tags;
-        let value = value_json(&payload, header(headers, CONTENT_TYPE))?;
-        limits.check_value(&value)?;
-        return Ok([json_start.as_bytes(), br#","value":"#, &value, b"}"].concat().into());
+        return with_value(&json_start, &payload, header(headers, CONTENT_TYPE), limits);
     }
     let trimmed = payload.trim_ascii();
     if *takes == Takes::Number && !trimmed.starts_with(b"{") {
@@ -78,21 +77,35 @@ pub(in crate::cache) fn body(
     }
 }
 
-/// The JSON text of the value: the payload where it is JSON, else the payload as a string.
-fn value_json<'a>(payload: &'a [u8], content_type: Option<&str>) -> Result<Cow<'a, [u8]>, ServiceError> {
-    let payload = strip_bom(payload);
+/// Completes a request with its value: the payload as JSON, as a string, or as bytes of another content type.
+fn with_value(
+    json_start: &str,
+    payload: &[u8],
+    content_type: Option<&str>,
+    limits: &Limits,
+) -> Result<Bytes, ServiceError> {
+    let with_json = |value: &[u8]| {
+        limits.check_value(value)?;
+        Ok([json_start.as_bytes(), br#","value":"#, value, b"}"].concat().into())
+    };
+    let json = strip_bom(payload);
     let essence = content_type.map(|text| text.split(';').next().unwrap_or(text).trim().to_ascii_lowercase());
     match essence.as_deref() {
-        Some("application/json") => check_json(payload).map(|()| Cow::Borrowed(payload)),
-        None if check_json(payload).is_ok() => Ok(Cow::Borrowed(payload)),
+        Some("application/json") => check_json(json).and_then(|()| with_json(json)),
+        None if check_json(json).is_ok() => with_json(json),
         None | Some("text/plain") => match std::str::from_utf8(payload) {
-            Ok(text) => Ok(Cow::Owned(json_string(text).into_bytes())),
-            Err(error) => Err(bad_request(format!("the payload is neither JSON nor UTF-8 text: {error}"))),
+            Ok(text) => with_json(json_string(text).as_bytes()),
+            Err(error) => Err(bad_request(format!(
+                "the payload is neither JSON nor UTF-8 text ({error}); to store bytes, set the header \
+                 \"{CONTENT_TYPE}\" to a type such as application/octet-stream"
+            ))),
         },
-        Some(other) => Err(bad_request(format!(
-            "header \"{CONTENT_TYPE}\": unsupported type '{other}'; use application/json or text/plain, or omit the \
-             header to detect the type"
-        ))),
+        Some(_) => {
+            limits.check_value(payload)?;
+            let (content_type, value) =
+                (json_string(content_type.unwrap_or_default().trim()), STANDARD.encode(payload));
+            Ok(format!(r#"{json_start},"content_type":{content_type},"value_base64":"{value}"}}"#).into())
+        }
     }
 }
 
@@ -106,20 +119,28 @@ fn parse_amount(text: &[u8]) -> Result<Decimal, ServiceError> {
     })
 }
 
-/// Rejects headers that look like misnamed options, so that they are not silently ignored.
-fn reject_misnamed(spec: &Spec, headers: &[(String, String)]) -> Result<(), ServiceError> {
-    let is_supported = |name: &str| {
-        let matches_header = |header_name: &str| name.eq_ignore_ascii_case(header_name);
-        matches_header(TTL_HEADER)
-            || matches_header(CONSISTENCY_HEADER)
-            || matches_header(TAGS_HEADER) && spec.takes == Takes::Value
-            || matches_header(NEW_TTL_HEADER) && spec.new_ttl
+/// Rejects a header that would be ignored although it is an option, or looks like one.
+fn check_header(spec: &Spec, name: &str, value: &str, headers: &[(String, String)]) -> Result<(), ServiceError> {
+    let field = Field::of_header(name).filter(|field| !field.is_always_satisfied_by(spec));
+    let is_named = |own: &str| name.eq_ignore_ascii_case(own);
+    let is_read_here = [TTL_HEADER, NEW_TTL_HEADER, TAGS_HEADER, CONSISTENCY_HEADER].into_iter().any(is_named);
+    if let Some(field) = field {
+        let is_zero = is_read_here && (value.trim().is_empty() || !is_named(TAGS_HEADER) && is_unset(value.trim()));
+        if !is_zero {
+            field.check(spec, "header", name)?;
+        }
+    }
+    if is_read_here {
+        if !is_named(TAGS_HEADER) && header(headers, name) != Some(value) {
+            return Err(bad_request(format!("header \"{name}\" is specified more than once")));
+        }
+        return Ok(());
+    }
+    let Some(intended) = IntendedOption::from_name(name).filter(|intended| intended.affects(spec)) else {
+        let Some(field) = field else { return Ok(()) };
+        let own_name = if field.name == "request_id" { "Nats-Ring-Request-Id" } else { READ_FROM_HEADER };
+        return Err(bad_request(format!("unsupported header \"{name}\"; use \"{own_name}\"")));
     };
-    let names = headers.iter().map(|(name, _)| &**name).filter(|name| !is_supported(name));
-    let misnamed = names
-        .filter_map(|name| Some((name, IntendedOption::from_name(name).filter(|intended| intended.affects(spec))?)))
-        .next();
-    let Some((name, intended)) = misnamed else { return Ok(()) };
     let advice = match intended {
         IntendedOption::Ttl => format!("set the TTL with \"{TTL_HEADER}\", in seconds"),
         IntendedOption::Tags => format!("set tags with \"{TAGS_HEADER}\", separated by commas"),
@@ -194,7 +215,6 @@ mod tests {
         assert_eq!(set_with("12", "text/plain; charset=utf-8").unwrap(), r#""12""#);
         assert_eq!(set_with("12", "application/json").unwrap(), "12");
         assert!(set_with("Alice", "application/json").unwrap_err().message.contains("not JSON"));
-        assert!(set_with("Alice", "image/png").unwrap_err().message.contains("image/png"));
     }
 
     #[test]

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
 
+use super::fields::Field;
 use super::table::{Spec, Takes, TakesTtl};
 use crate::service::ServiceError;
 
@@ -83,7 +84,7 @@ impl IntendedOption {
 }
 
 /// Rejects a parameter or header that accompanies a JSON body and names an option that only a field can set. It is
-/// tolerated if `json` has that field too.
+/// tolerated if `json` has that field too, which then takes precedence. `json` is empty for a batch.
 ///
 /// Each item of `options` is a kind, such as "header", for the error message, and a name.
 pub(crate) fn reject_options_outside_body<'n>(
@@ -92,15 +93,24 @@ pub(crate) fn reject_options_outside_body<'n>(
     options: impl IntoIterator<Item = (&'n str, &'n str)>,
 ) -> Result<(), ServiceError> {
     for (kind, name) in options {
-        let fields: &[&str] = match IntendedOption::from_name(name).filter(|intended| intended.affects(spec)) {
-            Some(IntendedOption::Ttl) => &["ttl"],
-            Some(IntendedOption::Condition) => &["if_absent", "if_version"],
-            Some(IntendedOption::Tags) => &["tags"],
-            Some(IntendedOption::Consistency) => &["consistency"],
-            None => continue,
+        let defined = if kind == "header" { Field::of_header(name) } else { Field::named(name) };
+        let intended = IntendedOption::from_name(name).filter(|intended| intended.affects(spec));
+        let fields: &[&str] = match (defined, intended) {
+            (Some(field), _) if field.is_always_satisfied_by(spec) => continue,
+            (Some(field), _) => {
+                if !json.is_empty() {
+                    field.check(spec, kind, name)?;
+                }
+                std::slice::from_ref(&field.name)
+            }
+            (None, Some(IntendedOption::Ttl)) => &["ttl"],
+            (None, Some(IntendedOption::Condition)) => &["if_absent", "if_version"],
+            (None, Some(IntendedOption::Tags)) => &["tags"],
+            (None, Some(IntendedOption::Consistency)) => &["consistency"],
+            (None, None) => continue,
         };
-        let body_fields: BTreeMap<String, IgnoredAny> = serde_json::from_slice(json).unwrap_or_default();
-        if !fields.iter().any(|field| body_fields.contains_key(*field)) {
+        let body_fields: BTreeMap<String, &RawValue> = serde_json::from_slice(json).unwrap_or_default();
+        if !fields.iter().any(|field| body_fields.get(*field).is_some_and(|raw| raw.get() != "null")) {
             let (name, fields) = (name.escape_debug(), fields.join("\" or \""));
             return Err(ServiceError::bad_request(format!(
                 "{kind} \"{name}\" is not supported here; set the field \"{fields}\" in the command instead"

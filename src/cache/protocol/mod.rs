@@ -3,11 +3,13 @@
 //! Every front end decodes into the same `Command`. Nodes of different releases exchange these formats, so they may be
 //! extended but not changed; golden tests check that. Start at `command`.
 //!
-//! - Commands: `command`, `table` (names and arguments), `misnamed_fields`, `summary` (replica comparison).
+//! - Commands: `command`, `table` (names and arguments), `summary` (replica comparison).
+//! - Arguments: `fields` (which command takes which), `misnamed_fields`.
 //! - Encodings: `native` (between nodes), `json`, `keyed` (key in the subject), `plain` (the first release's API).
 //! - The change feed: `subjects`.
 
 pub(crate) mod command;
+pub(crate) mod fields;
 pub(crate) mod json;
 pub(super) mod keyed;
 pub(crate) mod misnamed_fields;

@@ -11,6 +11,7 @@ use super::command::{CacheResponse, Command, EntryMetadata, FoundEntry};
 use super::json::{self, RequestFields, ResponseOrigin};
 use super::table::find;
 use crate::cache::model::condition::Condition;
+use crate::cache::model::content_type::is_json;
 use crate::cache::model::limits::{Limits, bad_request};
 use crate::cache::model::replies::{CacheEntry, EntryInfo};
 use crate::service::{ReplicationState, ServiceError};
@@ -78,6 +79,9 @@ fn parse_value(operation: &str, body: &[u8], limits: &Limits) -> Result<SetReque
     let fields = RequestFields::read(operation, body)?;
     let key = fields.key(operation)?;
     match fields.parse_command(find(operation)?, limits)?.command {
+        command if command.value().is_some_and(|(_, content_type)| !is_json(content_type)) => {
+            Err(bad_request(format!("{operation}: only JSON values are supported here")))
+        }
         Command::Set { value, ttl_ms, condition, .. } => {
             let ttl = ttl_ms.map(Duration::from_millis);
             Ok(SetRequest { key, value: Bytes::copy_from_slice(value), ttl, condition })

@@ -75,6 +75,8 @@ pub(crate) struct Spec {
     pub(crate) refresh: bool,
     /// Whether the command takes a condition.
     pub(crate) condition: bool,
+    /// Whether the condition must be a load permit.
+    pub(crate) needs_permit: bool,
     /// Whether the command is read-only.
     pub(crate) is_read_only: bool,
     /// Whether the command is allowed in a batch. For example, a command that returns the entry it removes is not
@@ -99,6 +101,7 @@ const READ_DEFAULTS: Spec = Spec {
     new_ttl: false,
     refresh: false,
     condition: false,
+    needs_permit: false,
     is_read_only: true,
     is_batchable: true,
     details: "",
@@ -116,7 +119,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         details: "Prints text and JSON unchanged. Binary values are printed raw, without a trailing newline.",
         examples: &[
             "user:1",
-            "logo > logo.png                   # a binary value stored over HTTP",
+            "logo > logo.png                   # a binary value",
             "user:1 --json | jq .version",
             "user:1 --consistency quorum       # never returns a write that a crash could undo",
             "user:1 || echo 'not found, or failed: see exit codes 10 to 14'",
@@ -133,6 +136,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "user:2 '{\"name\":\"Bob\",\"age\":42}' --ttl 90s",
             "text '\"42\"'                       # the string 42, not the number",
             "config - --value-json < config.json # reject invalid JSON",
+            "logo - --content-type image/png < logo.png # store the exact bytes",
             "order:7 paid --consistency strong # wait until every replica has the write",
             "job:7 done --if-version 4.17      # only if the version is still 4.17",
             "below -- -5                       # a value that starts with a dash",
@@ -314,6 +318,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     Spec {
         name: "give-up",
         about: "Release a load permit so the next caller gets one",
+        needs_permit: true,
         ttl: TakesTtl::Yes,
         is_batchable: false,
         details: "With a TTL, caches \"not found\" for that long: no permit is issued for the key until the TTL \
@@ -378,6 +383,9 @@ impl Spec {
                 "{name}: conditions are not supported; remove \"if_version\" and \"if_absent\""
             )));
         }
+        if self.needs_permit && input.condition.if_none_match.is_some() {
+            return Err(bad_request(format!("{name}: the only condition that applies is the permit")));
+        }
         Ok((self.build)(input))
     }
 }
@@ -389,7 +397,7 @@ mod tests {
 
     #[test]
     fn every_spec_builds_its_command_and_declares_its_arguments() {
-        let (ttl, condition) = (Some(Duration::from_millis(5)), Condition::if_absent());
+        let (ttl, condition) = (Some(Duration::from_millis(5)), Condition::if_version("4.17".parse().unwrap()));
         for spec in &COMMANDS {
             let condition = if spec.condition { condition.clone() } else { Condition::NONE };
             let input =

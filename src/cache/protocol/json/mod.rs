@@ -2,8 +2,8 @@
 //!
 //! A request body is split into [`RequestFields`], and [`RequestFields::parse_command`] builds the command.
 //! `render_response` renders the response. JSON values are kept verbatim, so numbers keep their precision; values of
-//! other content types are rendered as strings. Unknown fields are ignored unless they look like a misnamed option that
-//! affects the command.
+//! other content types are rendered as strings. A field that the command does not take is rejected (see `fields`).
+//! Unknown fields are ignored unless they look like a misnamed option that affects the command.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -18,11 +18,12 @@ use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use super::command::{CacheResponse, Command, EntryMetadata, FoundEntry};
+use super::fields::{Field, is_unset};
 use super::misnamed_fields::IntendedOption;
 use super::table::{CommandInput, Spec, Takes, TakesTtl};
 use crate::cache::model::condition::{Condition, Matching};
 use crate::cache::model::consistency;
-use crate::cache::model::content_type::{self, is_json, is_text};
+use crate::cache::model::content_type::{self, ContentType, is_json, is_text};
 use crate::cache::model::encoding::json_string;
 use crate::cache::model::limits::{Limits, bad_request, check_key, named_ttl_from_seconds};
 use crate::cache::model::merge::ensure_object;
@@ -57,11 +58,20 @@ pub(crate) struct RequestFields<'a> {
     request_id: Option<&'a RawValue>,
     tags: Option<&'a RawValue>,
     read_from: Option<&'a RawValue>,
-    /// The value's stored content type: the media type, which is empty for JSON, followed by the tags. Built on first
-    /// use, and kept here so that the command can borrow it.
-    stored_type: OnceLock<Vec<u8>>,
+    /// The other fields of the table. Few requests have any, and a batch holds thousands of requests.
+    rare: Vec<(&'static Field, &'a RawValue)>,
+    /// Built on first use, and kept here so that the command can borrow it.
+    stored_form: OnceLock<Box<StoredForm>>,
     /// Unknown fields that look like misnamed options.
     misnamed: Vec<(String, IntendedOption)>,
+}
+
+/// The parts of a value that cannot be borrowed from the request.
+struct StoredForm {
+    /// The bytes, unless they are the JSON text of the field `value`.
+    decoded: Option<Vec<u8>>,
+    /// The media type, which is empty for JSON, followed by the tags.
+    content_type: Vec<u8>,
 }
 
 /// A parsed and validated request.
@@ -118,38 +128,63 @@ impl<'a> RequestFields<'a> {
     /// `bad_request` or `too_large`, naming field, value and limit.
     pub(crate) fn parse_command(&self, spec: &Spec, limits: &Limits) -> Result<ParsedRequest<'_>, ServiceError> {
         self.reject_misnamed(spec)?;
+        self.reject_inapplicable(spec)?;
         // Only validates the field; the read preference is applied elsewhere.
         self.reads_from_nearest()?;
         let ttl = |field, raw: Option<&RawValue>| raw.map_or(Ok(None), |raw| parse_ttl(field, raw));
+        let form = if spec.takes == Takes::Value { self.stored_form()? } else { None };
+        let decoded = form.and_then(|form| form.decoded.as_deref());
         let command = spec.command(CommandInput {
-            value: self.value.map(|value| value.get().as_bytes()),
-            content_type: self.stored_type()?,
-            by: self.by.map_or(Ok(None), parse_amount)?,
+            value: decoded.or(self.value.map(|value| value.get().as_bytes())),
+            content_type: form.map_or(&[], |form| &form.content_type),
+            by: self.by.filter(|_| spec.takes == Takes::Number).map_or(Ok(None), parse_amount)?,
             ttl: ttl("ttl", self.ttl.filter(|_| spec.ttl != TakesTtl::No))?,
             new_ttl: ttl("new_ttl", self.new_ttl.filter(|_| spec.new_ttl))?,
             refresh: ttl("refresh", self.refresh.filter(|_| spec.refresh))?,
-            condition: if spec.is_read_only { Condition::NONE } else { self.condition()? },
+            condition: if spec.condition { self.condition_for(spec)? } else { Condition::NONE },
         })?;
-        let is_json_checked = true; // The value was parsed as part of the body.
+        let is_json_checked = decoded.is_none(); // Such a value was parsed as part of the body.
         command.check(limits, is_json_checked)?;
-        if let Command::Merge { value, .. } = command {
+        if let Command::Merge { value, content_type, .. } = command {
+            if !is_json(content_type) {
+                return Err(bad_request("merge: field \"content_type\" must be a JSON type"));
+            }
             ensure_object(value)?;
         }
         Ok(ParsedRequest { command, consistency: self.consistency()?, request_id: self.request_id()? })
     }
 
-    fn reject_misnamed(&self, spec: &Spec) -> Result<(), ServiceError> {
-        let new_ttl = self.new_ttl.filter(|_| !spec.new_ttl).map(|_| ("new_ttl", IntendedOption::Ttl));
-        let tags = self.tags.filter(|raw| raw.get() != "null").map(|_| ("tags", IntendedOption::Tags));
-        let tags = tags.filter(|_| !spec.is_read_only && spec.takes != Takes::Value);
-        if tags.is_some() {
-            return Err(bad_request(format!(
-                "{}: field \"tags\" is only allowed on commands that store a value",
-                spec.name
-            )));
+    /// Rejects the fields that the command would ignore.
+    fn reject_inapplicable(&self, spec: &Spec) -> Result<(), ServiceError> {
+        if let Some(raw) = self.command.filter(|raw| !is_unset(raw.get()))
+            && !parse_string("command", raw)?.eq_ignore_ascii_case(spec.name)
+        {
+            return Err(bad_request(format!("{}: field \"command\" names another command", spec.name)));
         }
-        let misnamed = self.misnamed.iter().map(|(name, intended)| (&**name, *intended)).chain(new_ttl);
-        let Some((name, intended)) = misnamed.into_iter().find(|(_, intended)| intended.affects(spec)) else {
+        let common = [
+            ("value", self.value),
+            ("ttl", self.ttl),
+            ("new_ttl", self.new_ttl),
+            ("refresh", self.refresh),
+            ("if_version", self.if_version),
+            ("if_absent", self.if_absent),
+            ("by", self.by),
+            ("tags", self.tags),
+        ];
+        // Without `by`, the caller may mean a `value` of 0 as the amount.
+        let is_amount =
+            |name: &str, text: &str| name == "value" && text == "0" && spec.takes == Takes::Number && self.by.is_none();
+        let common = common.into_iter().filter_map(|(name, raw)| raw.and_then(|raw| Some((Field::named(name)?, raw))));
+        common
+            .chain(self.rare.iter().copied())
+            .filter(|(field, raw)| {
+                !field.is_taken_by(spec) && (!is_unset(raw.get()) || is_amount(field.name, raw.get()))
+            })
+            .try_for_each(|(field, _)| field.check(spec, "field", field.name))
+    }
+
+    fn reject_misnamed(&self, spec: &Spec) -> Result<(), ServiceError> {
+        let Some((name, intended)) = self.misnamed.iter().find(|(_, intended)| intended.affects(spec)) else {
             return Ok(());
         };
         let advice = match intended {
@@ -162,12 +197,68 @@ impl<'a> RequestFields<'a> {
         Err(bad_request(format!("{}: unsupported field \"{name}\"; {advice}", spec.name)))
     }
 
-    fn stored_type(&self) -> Result<&[u8], ServiceError> {
-        let Some(raw) = self.tags.filter(|raw| raw.get() != "null") else { return Ok(b"") };
-        let tags: Vec<String> = serde_json::from_str(raw.get())
-            .map_err(|_| bad_request(format!("field \"tags\": expected a list of strings, got {}", describe(raw))))?;
-        let suffix = tags::suffix(tags.iter().map(String::as_str))?;
-        Ok(self.stored_type.get_or_init(|| suffix))
+    /// Parses a string among the rare fields.
+    fn rare_string(&self, name: &str) -> Result<Option<String>, ServiceError> {
+        let given = self.rare.iter().find(|(field, raw)| field.name == name && raw.get() != "null");
+        given.map(|(_, raw)| parse_string(name, raw)).transpose()
+    }
+
+    /// Decodes the value and its type and tags. Returns `None` for plain JSON without tags.
+    fn stored_form(&self) -> Result<Option<&StoredForm>, ServiceError> {
+        let raw_tags = self.tags.filter(|raw| raw.get() != "null");
+        if self.rare.is_empty() && raw_tags.is_none() {
+            return Ok(None);
+        }
+        let parse_tags = |raw: &RawValue| {
+            serde_json::from_str::<Vec<String>>(raw.get())
+                .map_err(|_| bad_request(format!("field \"tags\": expected a list of strings, got {}", describe(raw))))
+        };
+        let tags = raw_tags.map(parse_tags).transpose()?.unwrap_or_default();
+        let declared = self.rare_string("content_type")?.filter(|text| !text.is_empty());
+        let declared = declared.as_deref().map(ContentType::new).transpose()?;
+        let (decoded, media_type) = match (self.base64_value()?, declared) {
+            (Some(bytes), declared) => (Some(bytes), declared.unwrap_or(ContentType::BINARY)),
+            (None, Some(declared)) if !declared.is_json() => (self.string_value()?.map(String::into_bytes), declared),
+            (None, declared) => (None, declared.unwrap_or(ContentType::JSON)),
+        };
+        let content_type = [media_type.stored(), &tags::suffix(tags.iter().map(String::as_str))?].concat();
+        Ok(Some(self.stored_form.get_or_init(|| Box::new(StoredForm { decoded, content_type }))))
+    }
+
+    /// The field `value`, where it stands for text or bytes.
+    fn string_value(&self) -> Result<Option<String>, ServiceError> {
+        match self.value {
+            Some(raw) if !raw.get().starts_with('"') => Err(bad_request(format!(
+                "field \"value\": expected a string with this \"content_type\" or \"encoding\", got {}",
+                describe(raw)
+            ))),
+            raw => raw.map(|raw| parse_string("value", raw)).transpose(),
+        }
+    }
+
+    /// Decodes the value if it was sent in base64. `value_base64` exists beside `encoding` because an owner of an
+    /// earlier release rejects a request without `value`, whereas it would ignore `encoding` and store the text.
+    fn base64_value(&self) -> Result<Option<Vec<u8>>, ServiceError> {
+        let encoding = self.rare_string("encoding")?.unwrap_or_default().to_ascii_lowercase();
+        let text = match (self.rare_string("value_base64")?, &*encoding) {
+            (Some(_), _) if self.value.is_some_and(|raw| raw.get() != "null") => {
+                return Err(bad_request("specify either \"value\" or \"value_base64\", not both"));
+            }
+            (Some(text), "" | "base64") => Some(text),
+            (None, "base64") => self.string_value()?,
+            (None, "" | "utf-8" | "utf8") => None,
+            _ => return Err(bad_request("field \"encoding\": expected \"base64\", or omit the field")),
+        };
+        let decoded = text.map(|text| STANDARD.decode(text)).transpose();
+        decoded.map_err(|error| bad_request(format!("the value is not valid base64: {error}")))
+    }
+
+    /// The condition of a command that takes one.
+    fn condition_for(&self, spec: &Spec) -> Result<Condition, ServiceError> {
+        if !spec.needs_permit {
+            return self.condition();
+        }
+        Ok(Condition { if_match: self.if_version.map_or(Ok(None), parse_if_version)?, if_none_match: None })
     }
 
     /// Parses `if_version` (one version or a list) and `if_absent`.
@@ -239,6 +330,13 @@ impl<'de> Visitor<'de> for FieldsVisitor {
                 "read_from" => (&mut fields.read_from, "read_from"),
                 other if other.eq_ignore_ascii_case("ttl") => (&mut fields.ttl, "ttl"),
                 other => {
+                    if let Some(field) = Field::named(other) {
+                        if fields.rare.iter().any(|(earlier, _)| earlier.name == field.name) {
+                            return Err(A::Error::duplicate_field(field.name));
+                        }
+                        fields.rare.push((field, map.next_value()?));
+                        continue;
+                    }
                     if let Some(intended) =
                         IntendedOption::from_name(other).filter(|_| fields.misnamed.len() < MISNAMED_MAX)
                     {

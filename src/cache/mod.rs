@@ -76,7 +76,7 @@ pub(crate) use model::limits::MAX_PERMIT;
 #[cfg(feature = "http")]
 pub(crate) use model::{content_type, merge, number, tags};
 #[cfg(feature = "http")]
-pub(crate) use protocol::{command, json, misnamed_fields, table};
+pub(crate) use protocol::{command, fields, json, misnamed_fields, table};
 #[cfg(feature = "cli")]
 pub(crate) use service::export::export_entries;
 

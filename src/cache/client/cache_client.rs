@@ -113,7 +113,7 @@ impl CacheClient {
     }
 
     /// Sets up to 16 tags on the values that this client stores, by which they can be listed and invalidated. Modifying
-    /// an entry keeps its tags; replacing its value replaces or clears them.
+    /// an entry keeps its tags, and `append` and `merge` add these; replacing its value replaces or clears them.
     ///
     /// # Errors
     /// `bad_request` or `too_large` if the tags are invalid.

@@ -74,7 +74,7 @@ fn dispatch(
             let (response, version) = reads::get(store, context, respond)?;
             Ok((response.map_err(RejectedRequest::based_on(version))?, version))
         }
-        Command::Inspect => {
+        Command::Inspect | Command::InspectWithTags => {
             let respond = |item: Option<Item<'_>>, now| {
                 encode(&CacheResponse::Inspected(item.map(|item| entry_metadata(&item, now))))
             };

@@ -20,7 +20,7 @@ use crate::cache::model::limits::{Limits, bad_request};
 use crate::cache::model::merge::{concat_json, merge_patch};
 use crate::cache::model::number::expected_number;
 use crate::cache::model::rejection::RejectedRequest;
-use crate::cache::model::tags::media_type_of;
+use crate::cache::model::tags::{is_tagged, media_type_of, with_tags_of};
 use crate::cache::protocol::command::{CacheResponse, Encode, found_entry};
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::DedupOutcome;
@@ -127,6 +127,10 @@ impl<'a> Modification<'a> {
                 }
             }
         };
+        // An append or merge adds its tags to those of the entry.
+        if matches!(self, Self::Append(_) | Self::Merge(_)) && is_tagged(self.content_type()) {
+            modified.content_type = with_tags_of(&modified.content_type, self.content_type())?.into();
+        }
         // A new entry slides like one that `set` stores. An explicit TTL stops an entry from sliding.
         let explicit_ttl = self.explicit_ttl(item.is_none());
         if item.is_none() || explicit_ttl.is_some() {

@@ -144,6 +144,7 @@ impl CacheService {
             CommandContext { grant, key: &request.key, dedup_key: dedup_key.as_ref(), backing_prefix_len, is_backed };
         let level = self.effective_level(&context, consistency)?;
         let encode = |response: &CacheResponse<'_>| match request.form {
+            Form::Native if matches!(command, Command::InspectWithTags) => native::encode(response, 0),
             Form::Native => native::encode(&response.without_tags(), response.value_len()),
             Form::Plain => {
                 let origin = ResponseOrigin {
@@ -267,7 +268,8 @@ impl CacheService {
             return None;
         }
         // Malformed requests are left for the owner to reject.
-        let level = RequestFields::read_without_key("get", &request.payload).ok()?.consistency().ok()?;
+        let fields = RequestFields::read_without_key("get", &request.payload).ok()?;
+        let level = fields.parse_command(table::find("get").ok()?, &self.limits).ok()?.consistency;
         let client = near.reader(level, request.remaining)?;
         let (key, limits) = (request.key.clone(), self.limits());
         let read = async move {

@@ -40,7 +40,7 @@ impl Answer {
     }
 
     #[track_caller]
-    fn is(&self, status: u16, headers: &[(&str, Option<&str>)], body: &[u8]) {
+    pub(crate) fn is(&self, status: u16, headers: &[(&str, Option<&str>)], body: &[u8]) {
         assert_eq!(self.status, status, "{:?}", self.body);
         for (name, value) in headers {
             assert_eq!(self.header(name), *value, "{name}");
@@ -49,12 +49,12 @@ impl Answer {
     }
 
     #[track_caller]
-    fn status_is(&self, status: u16) {
+    pub(crate) fn status_is(&self, status: u16) {
         assert_eq!(self.status, status, "{:?}", self.body);
     }
 
     #[track_caller]
-    fn refused(&self, status: u16, code: &str, says: &str) {
+    pub(crate) fn refused(&self, status: u16, code: &str, says: &str) {
         let body: Value = serde_json::from_slice(&self.body).unwrap();
         assert_eq!((self.status, &body["error"]["code"]), (status, &json!(code)), "{body}");
         assert!(body["error"]["message"].as_str().unwrap().contains(says), "{body}");
@@ -74,7 +74,7 @@ pub(crate) async fn ask(fake: &Arc<Fake>, line: &str, headers: &[&str], body: im
     Answer::of(app.oneshot(request.body(body.into()).unwrap()).await.unwrap()).await
 }
 
-async fn fake() -> (Arc<Fake>, Arc<ManualClock>) {
+pub(crate) async fn fake() -> (Arc<Fake>, Arc<ManualClock>) {
     let clock = Arc::new(ManualClock::default());
     (Fake::on_clock(clock.clone()).await, clock)
 }
@@ -298,13 +298,14 @@ async fn bad_input_is_rejected_with_a_reason_and_stores_nothing() {
         (put, "if-none-match: \"4.1", 400, "bad_request", "if-none-match"),
         ("GET /v1/keys/k", "if-none-match: x", 400, "bad_request", "if-none-match: 'x'"),
         (put, &many, 400, "bad_request", "65 versions"),
-        (put, "cache-control: max-age=0", 400, "bad_request", "max-age is '0'"),
+        (put, "cache-control: s-maxage=0", 400, "bad_request", "at least 1 s"),
+        (put, "transfer-encoding: gzip, chunked", 400, "bad_request", "transfer-encoding"),
         (put, "cache-control: max-age=soon", 400, "bad_request", "315360000"),
         (put, "cache-control: no-store", 400, "bad_request", "no-store"),
         (put, "content-type: nonsense", 400, "bad_request", "type/subtype"),
         (put, &long_type, 413, "too_large", "255 bytes"),
         (put, "content-type: application/json", 400, "bad_request", "not JSON"),
-        (put, "content-encoding: gzip", 400, "bad_request", "content-encoding"),
+        (put, "content-encoding: gzip", 415, "unsupported_media_type", "content-encoding"),
         (put, "content-range: bytes 0-1/2", 400, "bad_request", "content-range"),
         ("POST /v1/keys/k/touch", "", 400, "bad_request", "max-age=<seconds>"),
         ("POST /v1/keys/k", "", 405, "method_not_allowed", "/touch"),

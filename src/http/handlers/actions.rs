@@ -8,33 +8,37 @@
 
 use std::time::Duration;
 
+use axum::Json;
 use axum::body::Body;
-use axum::http::header::{ETAG, LOCATION};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
+use axum::http::header::ETAG;
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::json;
 
 use super::state::AppState;
 use crate::cache::batch::is_write_with_value;
-use crate::cache::command::{CacheResponse, Command, FoundEntry};
+use crate::cache::command::{CacheResponse, Command, EntryMetadata, FoundEntry};
 use crate::cache::json::parse_number;
 use crate::cache::merge::ensure_object;
 use crate::cache::number::expected_number;
 use crate::cache::table::{COMMANDS, CommandInput, Spec, Takes, TakesTtl};
-use crate::cache::tags::media_type_of;
+use crate::cache::tags::{media_type_of, tags_of};
 use crate::cache::{Condition, ContentType, decode_response};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{
-    CACHE_TAG, MERGE_PATCH, consistency, etag, preconditions, reject_preconditions, set_entry_headers, stale_for, value,
+    MERGE_PATCH, etag, has_max_age, max_age, preconditions, reject_preconditions, set_entry_headers, stale_for, value,
+    with_stale_window,
 };
-use crate::http::protocol::parameters::{parameter, reject_misnamed, seconds_parameter, ttl};
+use crate::http::protocol::parameters::{
+    consistency, parameter, reject_options_in_body, reject_unsupported, seconds_parameter, ttl,
+};
 use crate::http::protocol::response::{empty_response, key_not_found, typed_response};
 use crate::rpc::Reply;
 use crate::types::{Decimal, ErrorCode, Version};
 
 /// Commands that GET, HEAD, PUT and DELETE already cover, and that therefore are not actions.
-const METHOD_COMMANDS: [&str; 5] = ["get", "set", "delete", "inspect", "exists"];
+const METHOD_COMMANDS: [&str; 4] = ["get", "set", "delete", "exists"];
 
 /// Non-standard response header. It asks the client to load the entry and store it with this value in `If-Match`.
 const PERMIT_HEADER: &str = "permit";
@@ -51,32 +55,22 @@ pub(super) async fn run_action(
     key: Bytes,
     uri: &Uri,
     headers: &HeaderMap,
-    body: Body,
+    body: &Bytes,
 ) -> Result<Response, ApiError> {
-    // Read the body first, because a response to a client that is still sending may be lost with the connection.
-    let body = state.body_reader.read(headers, body).await?;
     if !spec.condition {
         reject_preconditions(spec.name, headers)?;
     }
-    reject_misnamed(spec, uri, headers)?;
-    let takes_value = spec.takes == Takes::Value;
-    if !takes_value && headers.contains_key(CACHE_TAG) {
-        return Err(ApiError::bad_request(format!(
-            "{}: header cache-tag is only allowed on commands that store a value",
-            spec.name
-        )));
+    reject_unsupported(spec, uri, headers, &[])?;
+    if spec.takes == Takes::Nothing {
+        reject_options_in_body(spec, body)?;
     }
-    let (value, request_type) =
-        if takes_value { value(headers, &body.bytes)? } else { (Bytes::new(), ContentType::JSON) };
-    // The *stale window* is how long an entry is still served after `max-age`. Only `get-or-load` takes one.
+    let takes_value = spec.takes == Takes::Value;
+    let (value, request_type) = if takes_value { value(headers, body)? } else { (Bytes::new(), ContentType::JSON) };
+    // The *stale window* is how long an entry is still served after `max-age`.
     let stale_window = if spec.refresh { stale_for(headers)? } else { None };
-    let ttl = match spec.ttl {
-        TakesTtl::No => None,
-        // With a stale window, the client sends the same `Cache-Control` header here and when it stores the loaded
-        // value. Its `max-age` is then meant for the entry, so only `?ttl=` sets the lifetime of the permit.
-        _ if stale_window.is_some() => seconds_parameter(uri, "ttl")?,
-        _ => ttl(uri, headers, "ttl")?,
-    };
+    let condition = if spec.condition { preconditions(headers)? } else { Condition::NONE };
+    let ttl = action_ttl(spec, uri, headers)?;
+    let ttl = if takes_value { with_stale_window(ttl, &condition, headers)? } else { ttl };
     if spec.ttl == TakesTtl::Required && ttl.is_none() {
         return Err(ApiError::bad_request(format!(
             "{}: the TTL is missing or 0; use ?ttl=<seconds> or cache-control: max-age=<seconds>, or POST to \
@@ -84,17 +78,18 @@ pub(super) async fn run_action(
             spec.name
         )));
     }
-    let cache = state.writer(headers, consistency(headers)?)?;
+    let cache = state.writer(headers, consistency(uri, headers)?)?;
     let stored_type = if takes_value { cache.content_type_with_tags(&request_type) } else { Bytes::new() };
     let command = spec.command(CommandInput {
         value: takes_value.then_some(&value[..]),
         content_type: &stored_type,
-        by: if spec.takes == Takes::Number { increment(uri, &body.bytes)? } else { None },
+        by: if spec.takes == Takes::Number { increment(uri, body)? } else { None },
         ttl,
         new_ttl: if spec.new_ttl { seconds_parameter(uri, "new_ttl")? } else { None },
         refresh: if spec.refresh { seconds_parameter(uri, "refresh")?.or(stale_window) } else { None },
-        condition: if spec.condition { preconditions(headers)? } else { Condition::NONE },
+        condition,
     })?;
+    let command = if command == Command::Inspect { Command::InspectWithTags } else { command };
     if let Command::Merge { value, .. } = command
         && request_type.as_str() != MERGE_PATCH
     {
@@ -104,21 +99,25 @@ pub(super) async fn run_action(
         true => state.write_and_read(&cache, key, &command).await?,
         false => cache.run(key, &command).await?,
     };
-    let mut response = to_response(&command, &reply)?;
-    // `Location` must name the entry, not the command URL.
-    if let (StatusCode::CREATED, Some((resource, _))) = (response.status(), uri.path().rsplit_once('/'))
-        && uri.path().ends_with(&format!("/{}", spec.name))
-    {
-        let last_segment = resource.rsplit('/').next().unwrap_or_default();
-        response
-            .headers_mut()
-            .insert(LOCATION, HeaderValue::try_from(format!("../{last_segment}")).unwrap_or(FALLBACK_LOCATION));
-    }
-    Ok(response)
+    to_response(&command, &reply)
 }
 
-/// Fallback `Location`, if the key is not a valid header value.
-const FALLBACK_LOCATION: HeaderValue = HeaderValue::from_static(".");
+/// The `ttl` argument of an action, from `?ttl=` or `Cache-Control: max-age`.
+///
+/// A loader sends one `Cache-Control` header with all its requests, and its `max-age` is the freshness of the entry. It
+/// must not become the lifetime of the permit, or the time for which a failed load is cached as "not found".
+fn action_ttl(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
+    match spec.name {
+        "get-or-load" => max_age(headers).and_then(|_| seconds_parameter(uri, "ttl")),
+        // Existing clients send `max-age` alone to cache "not found".
+        "give-up" if stale_for(headers)?.is_some() => seconds_parameter(uri, "ttl"),
+        "persist" if has_max_age(headers) => {
+            Err(ApiError::bad_request("persist: header cache-control sets a TTL; POST to …/touch for that"))
+        }
+        _ if spec.ttl == TakesTtl::No => Ok(None),
+        _ => ttl(uri, headers, "ttl"),
+    }
+}
 
 /// The increment, from the `by` parameter or the body.
 fn increment(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
@@ -169,6 +168,7 @@ fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiErro
         (CacheResponse::Replaced { version, .. }, Command::GetAndSet { .. }) => {
             Ok(empty_response(StatusCode::CREATED, version))
         }
+        (CacheResponse::Inspected(Some(metadata)), _) => inspect_response(reply, &metadata),
         (CacheResponse::Changed(Some(version)), _) => Ok(empty_response(StatusCode::NO_CONTENT, version)),
         (CacheResponse::Deleted { existed: false, .. }, Command::GiveUp { .. } | Command::Missing { .. }) => {
             Err(ApiError::new(ErrorCode::NotFound, "the permit is no longer valid, or belongs to another key"))
@@ -182,6 +182,20 @@ fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiErro
         (CacheResponse::Sum { value, version }, _) => Ok(sum_response(value.to_string(), version)),
         _ => Err(key_not_found()),
     }
+}
+
+/// An entry's metadata, under the field names of the JSON form.
+fn inspect_response(reply: &Reply, metadata: &EntryMetadata<'_>) -> Result<Response, ApiError> {
+    let seconds = |milliseconds: u64| milliseconds as f64 / 1000.0;
+    let content_type = ContentType::from_stored(reply.payload.slice_ref(media_type_of(metadata.content_type)))?;
+    let tags: Vec<_> = tags_of(metadata.content_type).map(String::from_utf8_lossy).collect();
+    let body = json!({
+        "found": true, "partition": reply.partition.get(), "node": reply.node.as_str(),
+        "version": metadata.version.to_string(), "age": seconds(metadata.age_ms),
+        "ttl": metadata.remaining_ttl_ms.map(seconds), "bytes": metadata.bytes,
+        "content_type": content_type.as_str(), "tags": tags,
+    });
+    Ok(Json(body).into_response())
 }
 
 /// A 404 that grants a permit: the client should load the entry and store it with this ETag in `If-Match`.

@@ -12,21 +12,27 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::Value;
 
+use super::rest::is_modified;
 use super::state::{AdmittedRead, AppState};
 use crate::cache::command::{CacheResponse, Command};
-use crate::cache::json::{self, RequestFields, ResponseOrigin, parse_version};
+use crate::cache::fields::Field;
+use crate::cache::json::{self, RequestFields, ResponseOrigin, parse_version, wrong_encoding_hint};
 use crate::cache::misnamed_fields::reject_options_outside_body;
 use crate::cache::plain;
 use crate::cache::selection_params::SelectionParams;
 use crate::cache::table::find;
 use crate::cache::{self, Condition, decode_response};
 use crate::http::protocol::ApiError;
-use crate::http::protocol::headers::{self, CACHE_TAG, IDEMPOTENCY_KEY, reject_preconditions};
-use crate::http::protocol::parameters::{KeyParam, bool_parameter, parameter, parameter_names, reject_unknown};
-use crate::http::protocol::response::with_permit;
+use crate::http::protocol::headers::{
+    self, CACHE_TAG, IDEMPOTENCY_KEY, preconditions, reject_encoded, reject_preconditions,
+};
+use crate::http::protocol::parameters::{
+    KeyParam, bool_parameter, consistency, parameter, parameter_names, reject_options_in_body, reject_unknown,
+    reject_unsupported,
+};
+use crate::http::protocol::response::{empty_response, with_permit};
 use crate::rpc::{Reply, with_stale};
 use crate::service::ReplicationState;
-use crate::types::{Consistency, UnknownConsistency};
 
 /// Maximum size of a batch response.
 const BATCH_RESPONSE_MAX_BYTES: usize = 32 * 1024 * 1024;
@@ -38,17 +44,22 @@ pub(in crate::http) async fn set(
     body: Body,
 ) -> Result<Response, ApiError> {
     let body = state.body_reader.read(&headers, body).await?;
+    explain_encoded(&headers, &body.bytes)?;
     let fields = RequestFields::read("set", &body.bytes)?;
     let (key, request) = (fields.key("set")?, fields.parse_command(find("set")?, &state.cache.limits())?);
     reject_misplaced("set", &uri, &headers, &body.bytes)?;
-    let cache = state
-        .writer(&headers, request.consistency.or(consistency_parameter(&uri)?).or(headers::consistency(&headers)?))?;
+    let cache = state.writer(&headers, request.consistency.or(consistency(&uri, &headers)?))?;
     // As over NATS, the `Idempotency-Key` header takes precedence over the request ID in the body.
     let cache = match request.request_id.filter(|_| !headers.contains_key(IDEMPOTENCY_KEY)) {
         Some(request_id) => cache.with_request_id(request_id),
         None => cache,
     };
     json_response(&request.command, &cache.run(key, &request.command).await?)
+}
+
+/// Blames the encoding headers for a body that is evidently not JSON. JSON is accepted whatever they say.
+fn explain_encoded(headers: &HeaderMap, body: &[u8]) -> Result<(), ApiError> {
+    wrong_encoding_hint(body).map_or(Ok(()), |_| reject_encoded(headers))
 }
 
 /// Rejects headers and parameters for options that these endpoints take in the body. `json` is the body of a `set`, and
@@ -63,7 +74,8 @@ fn reject_misplaced(operation: &str, uri: &Uri, headers: &HeaderMap, json: &[u8]
     let parameters = parameter_names(uri.query().unwrap_or("")).map(|name| ("parameter", name));
     let max_age = headers::has_max_age(headers).then_some(("cache-control", "max-age"));
     let options = parameters.chain(headers.keys().map(|name| ("header", name.as_str()))).chain(max_age);
-    Ok(reject_options_outside_body(find("set")?, json, options.filter(|(_, name)| *name != "consistency"))?)
+    let options = options.filter(|(_, name)| !["consistency", "idempotency-key"].contains(name));
+    Ok(reject_options_outside_body(find("set")?, json, options)?)
 }
 
 pub(in crate::http) async fn get(
@@ -72,10 +84,16 @@ pub(in crate::http) async fn get(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let level = consistency_parameter(&uri)?.or(headers::consistency(&headers)?);
+    reject_unsupported(find("get")?, &uri, &headers, &["key"])?;
+    let (level, condition) = (consistency(&uri, &headers)?, preconditions(&headers)?);
     let AdmittedRead { reply, staleness, permit } =
         state.read(state.reader(&headers, level)?, Bytes::from(key)).await?;
     let (status, body) = match &reply.found {
+        Some(entry) if !is_modified(condition, entry.version)? => {
+            let mut response = empty_response(StatusCode::NOT_MODIFIED, entry.version);
+            headers::mark_stale(&mut response, staleness);
+            return Ok(response);
+        }
         Some(entry) => (StatusCode::OK, plain::found(entry, &reply.node)),
         None => (StatusCode::NOT_FOUND, plain::not_found(&reply.node)),
     };
@@ -90,15 +108,19 @@ pub(in crate::http) async fn delete(
     KeyParam(key): KeyParam,
     uri: Uri,
     headers: HeaderMap,
+    body: Body,
 ) -> Result<Response, ApiError> {
+    let spec = find("delete")?;
+    reject_options_in_body(spec, &state.body_reader.read(&headers, body).await?.bytes)?;
     reject_preconditions("delete", &headers)?;
+    reject_unsupported(spec, &uri, &headers, &["key", "if_version"])?;
     let version = parameter(uri.query().unwrap_or(""), "if_version")?;
     let condition = match version {
         Some(text) => Condition::if_version(parse_version(&text)?),
         None => Condition::NONE,
     };
     let command = Command::Delete { condition };
-    let level = consistency_parameter(&uri)?.or(headers::consistency(&headers)?);
+    let level = consistency(&uri, &headers)?;
     json_response(&command, &state.writer(&headers, level)?.run(Bytes::from(key), &command).await?)
 }
 
@@ -110,8 +132,9 @@ pub(in crate::http) async fn batch(
     body: Body,
 ) -> Result<Response, ApiError> {
     let body = state.body_reader.read(&headers, body).await?;
+    explain_encoded(&headers, &body.bytes)?;
     reject_misplaced("batch", &uri, &headers, b"")?;
-    let cache = state.writer(&headers, consistency_parameter(&uri)?.or(headers::consistency(&headers)?))?;
+    let cache = state.writer(&headers, consistency(&uri, &headers)?)?;
     let (responses, permit) =
         cache::batch::run_within(state.budget(), &cache, &body.bytes, BATCH_RESPONSE_MAX_BYTES).await?;
     Ok(with_permit((StatusCode::OK, [(CONTENT_TYPE, "application/json")], responses).into_response(), Some(permit)))
@@ -166,16 +189,15 @@ async fn select(state: &AppState, operation: &str, uri: &Uri, headers: &HeaderMa
     });
     let all = bool_parameter(query, "all")?;
     let (prefix, tag, cursor) = (parameter(query, "prefix")?, parameter(query, "tag")?, parameter(query, "cursor")?);
-    let level = consistency_parameter(uri)?.or(headers::consistency(headers)?);
+    let level = consistency(uri, headers)?;
     reject_preconditions(operation, headers)?;
+    let mut options = headers.keys().map(|name| name.as_str()).filter(|name| Field::of_header(name).is_some());
+    if let Some(name) = options.find(|name| !["consistency", "idempotency-key", "read-from"].contains(name)) {
+        return Err(ApiError::bad_request(format!("{operation}: header {name} is not supported here")));
+    }
+    let cache = if operation == "invalidate" { state.writer(headers, None)? } else { state.cache.clone() };
     let selection = SelectionParams { prefix, tag, all, limit: limit.transpose()?, cursor, consistency: level };
-    Ok(Json(selection.execute(&state.cache_with_consistency(None), operation).await?))
-}
-
-fn consistency_parameter(uri: &Uri) -> Result<Option<Consistency>, ApiError> {
-    let requested = parameter(uri.query().unwrap_or(""), "consistency")?;
-    let level = requested.map(|text| text.parse()).transpose();
-    level.map_err(|error: UnknownConsistency| ApiError::bad_request(format!("parameter \"consistency\": {error}")))
+    Ok(Json(selection.execute(&cache, operation).await?))
 }
 
 /// Responds with the same JSON that the owner sends over NATS.

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use super::actions::actions;
 use crate::cache::MAX_BATCH;
 use crate::cache::table::{Spec, Takes, TakesTtl, find};
-use crate::cache::{MAX_KEY_BYTES, MAX_PERMIT, MAX_TTL_SECONDS};
+use crate::cache::{MAX_KEY_BYTES, MAX_PERMIT, MAX_TAG_BYTES, MAX_TTL_SECONDS};
 use crate::http::protocol::headers::MERGE_PATCH;
 use crate::types::{ErrorCode, ReadFrom};
 
@@ -66,6 +66,7 @@ fn schemas() -> Value {
             "type": "number", "minimum": 0, "maximum": MAX_TTL_SECONDS,
             "description": "0 is the same as omitting the value",
         },
+        "Tag": { "type": "string", "minLength": 1, "maxLength": MAX_TAG_BYTES },
         "ReadFrom": { "type": "string", "enum": ReadFrom::ALL.map(ReadFrom::as_str) },
         "Consistency": { "type": "string", "enum": ["eventual", "quorum", "strong"] },
     })
@@ -100,7 +101,6 @@ fn entry_methods() -> Value {
         let mut operation = entry_operation(spec, method, statuses);
         if method == "patch" {
             operation["requestBody"]["content"] = json!({ MERGE_PATCH: {} });
-            operation["responses"]["415"] = errors(&[ErrorCode::UnsupportedMediaType])["415"].clone();
         }
         methods.insert(method.to_owned(), operation);
     }
@@ -114,20 +114,28 @@ fn command(spec: &Spec) -> Value {
         (_, "get-or-set") => &[(200, "The existing value"), (201, "The key was missing, and this value was stored")],
         (_, "get-and-set") => &[(200, "The previous value"), (201, "Created; there was no previous value")],
         (Takes::Value, _) => &[(201, "Created"), (204, "Updated")],
-        (_, "touch" | "persist" | "evict") => &[(204, "Success")],
+        (_, "touch" | "persist" | "evict" | "give-up") => &[(204, "Success")],
+        (_, "inspect") => &[(200, "The entry's metadata and tags")],
         _ => &[(200, "The value")],
     };
     entry_operation(spec, "post", statuses)
 }
 
-/// Describes the command `spec` as sent with `method`. `statuses` lists its successful responses, with descriptions.
-fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
-    let is_read_method = ["get", "head"].contains(&method);
+/// The parameters and headers of the command `spec`. `is_read_method` is set for `GET` and `HEAD`.
+fn entry_parameters(spec: &Spec, is_read_method: bool) -> Vec<Value> {
     let mut parameters = vec![json!({ "name": "key", "in": "path", "required": true, "schema": schema("Key") })];
-    let header = |name: &str, schema: Value| json!({ "name": name, "in": "header", "schema": schema });
     parameters.push(header("Consistency", schema("Consistency")));
     if is_read_method {
         parameters.push(header("Read-From", schema("ReadFrom")));
+        parameters.push(query("cacheable", schema("Seconds")));
+    }
+    if spec.new_ttl {
+        let mut new_ttl = query("new_ttl", schema("Seconds"));
+        new_ttl["description"] = json!("TTL in seconds if the entry is created; cannot be combined with ttl");
+        parameters.push(new_ttl);
+    }
+    if spec.refresh {
+        parameters.push(query("refresh", schema("Seconds")));
     }
     if spec.ttl != TakesTtl::No {
         let mut ttl = query("ttl", schema("Seconds"));
@@ -144,19 +152,22 @@ fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value
     }
     if spec.condition || is_read_method {
         let etag_schema = json!({ "type": "string", "minLength": 1, "pattern": ETAG_PATTERN });
-        parameters.extend(["If-Match", "If-None-Match"].map(|name| header(name, etag_schema.clone())));
-        if spec.name == "give-up" {
-            // `If-Match` carries the permit to give up: the right to load the entry, which `get-or-load` granted.
-            parameters
-                .iter_mut()
-                .filter(|parameter| parameter["name"] == "If-Match")
-                .for_each(|parameter| parameter["required"] = json!(true));
+        let mut if_match = header("If-Match", etag_schema.clone());
+        if_match["required"] = json!(spec.needs_permit);
+        parameters.push(if_match);
+        if !spec.needs_permit {
+            parameters.push(header("If-None-Match", etag_schema));
         }
     }
     if !spec.is_read_only && !is_read_method {
-        let id_schema = json!({ "type": "string", "pattern": "^[!#-~]{1,64}$" });
-        parameters.push(header("Idempotency-Key", id_schema));
+        parameters.push(idempotency_key());
     }
+    parameters
+}
+
+/// Describes the command `spec` as sent with `method`. `statuses` lists its successful responses, with descriptions.
+fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
+    let is_read_method = ["get", "head"].contains(&method);
     let mut codes = [&COMMON_ERRORS[..], &INPUT_ERRORS].concat();
     // Possible only with a backing database.
     codes.push(ErrorCode::LoadFailed);
@@ -168,6 +179,9 @@ fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value
     }
     if !spec.is_read_only {
         codes.extend([ErrorCode::RequestIdReused, ErrorCode::AnswerGone]);
+    }
+    if spec.takes == Takes::Value {
+        codes.push(ErrorCode::UnsupportedMediaType);
     }
     if spec.takes == Takes::Nothing {
         codes.push(ErrorCode::NotFound);
@@ -187,7 +201,7 @@ fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value
     let mut operation = json!({
         "operationId": format!("{}-entry", if method == "post" { spec.name } else { method }),
         "summary": spec.about,
-        "parameters": parameters,
+        "parameters": entry_parameters(spec, is_read_method),
         "responses": responses,
     });
     if !spec.details.is_empty() && method == "post" {
@@ -242,9 +256,10 @@ fn multi_key_paths() -> Map<String, Value> {
     let page_limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 10_000 }));
     let hot_limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
     let hot = json_operation("hot", "List the most requested keys", json!([hot_limit]), &INPUT_ERRORS);
-    let list_parameters = json!([prefix, page_limit, query("consistency", schema("Consistency"))]);
-    let mut required_prefix = query("prefix", schema("Key"));
-    required_prefix["required"] = json!(true);
+    let (tag, level) = (query("tag", schema("Tag")), query("consistency", schema("Consistency")));
+    let all = query("all", json!({ "type": "boolean" }));
+    let cursor = query("cursor", json!({ "type": "string", "description": "From the previous page" }));
+    let list_parameters = json!([prefix, tag, all, page_limit, cursor, level]);
     // Items are unconstrained, because an invalid command gets its own error result.
     let commands = json!({
         "type": "array", "maxItems": MAX_BATCH, "items": {},
@@ -258,11 +273,11 @@ fn multi_key_paths() -> Map<String, Value> {
         json_operation("list", "List keys page by page, optionally by prefix or tag", list_parameters, &INPUT_ERRORS);
     let invalidate = json_operation(
         "invalidate",
-        "Invalidate entries by prefix or tag, or all entries",
-        json!([required_prefix]),
-        &INPUT_ERRORS,
+        "Invalidate entries; exactly one of prefix, tag and all is required",
+        json!([query("prefix", schema("Key")), tag, all, level, idempotency_key()]),
+        &[&INPUT_ERRORS[..], &[ErrorCode::RequestIdReused]].concat(),
     );
-    let count = json_operation("count", "Count entries", json!([prefix]), &INPUT_ERRORS);
+    let count = json_operation("count", "Count entries", json!([prefix, tag, all, level]), &INPUT_ERRORS);
     let paths = [
         ("/v1/keys", json!({ "get": list, "delete": invalidate })),
         ("/v1/count", json!({ "get": count })),
@@ -320,6 +335,14 @@ fn query(name: &str, schema: Value) -> Value {
     json!({ "name": name, "in": "query", "schema": schema })
 }
 
+fn header(name: &str, schema: Value) -> Value {
+    json!({ "name": name, "in": "header", "schema": schema })
+}
+
+fn idempotency_key() -> Value {
+    header("Idempotency-Key", json!({ "type": "string", "pattern": "^[!#-~]{1,64}$" }))
+}
+
 fn journal() -> Value {
     let text = |name, description: &str| query(name, json!({ "type": "string", "description": description }));
     let number = |name, min: u64, max: u64| query(name, json!({ "type": "integer", "minimum": min, "maximum": max }));
@@ -346,6 +369,25 @@ fn journal() -> Value {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_parameter_of_a_command_or_selection_is_described() {
+        let document = document();
+        let describes = |path: &str, method: &str, name: &str| {
+            let parameters = document["paths"][path][method]["parameters"].as_array().unwrap();
+            parameters.iter().any(|parameter| parameter["name"].as_str().unwrap().eq_ignore_ascii_case(name))
+        };
+        for spec in actions() {
+            for name in crate::http::protocol::parameters::COMMAND_PARAMETERS {
+                let is_taken = crate::cache::fields::Field::named(name).unwrap().is_taken_by(spec);
+                assert_eq!(describes(&format!("/v1/keys/{{key}}/{}", spec.name), "post", name), is_taken, "{name}");
+            }
+        }
+        for (path, method) in [("/v1/keys", "get"), ("/v1/keys", "delete"), ("/v1/count", "get")] {
+            assert!(["prefix", "tag", "all"].iter().all(|name| describes(path, method, name)), "{method} {path}");
+        }
+        assert!(describes("/v1/keys", "get", "cursor"));
+    }
 
     #[test]
     fn every_command_has_a_path_and_all_references_resolve() {

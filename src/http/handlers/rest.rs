@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE};
+use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
@@ -18,9 +18,11 @@ use crate::cache::table::find;
 use crate::cache::{Condition, NewEntry, Version, decode_inspect_reply};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{
-    MERGE_PATCH, allow_downstream_caching, consistency, mark_stale, preconditions, set_entry_headers, stale_for, value,
+    MERGE_PATCH, allow_downstream_caching, mark_stale, preconditions, set_entry_headers, value, with_stale_window,
 };
-use crate::http::protocol::parameters::{key_in_path, reject_misnamed, seconds_parameter, ttl};
+use crate::http::protocol::parameters::{
+    consistency, key_in_path, reject_options_in_body, reject_unsupported, seconds_parameter, ttl,
+};
 use crate::http::protocol::response::{empty_response, key_not_found, typed_response, with_permit};
 use crate::types::ErrorCode;
 
@@ -35,14 +37,15 @@ pub(in crate::http) async fn get(State(state): State<Arc<AppState>>, request: Re
     // Destructure the request here, because extractor arguments would clone the URI and headers.
     let (Parts { uri, headers, .. }, _) = request.into_parts();
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
-    let cache = state.reader(&headers, consistency(&headers)?)?;
+    let cacheable_for = check_read(&uri, &headers)?;
+    let cache = state.reader(&headers, consistency(&uri, &headers)?)?;
     let AdmittedRead { reply, staleness, permit } = state.read(cache, key).await?;
     let Some(entry) = reply.found else { return Ok(not_found(staleness)) };
     let modified = is_modified(condition, entry.version)?;
     let mut response =
         if modified { typed_response(Body::from(entry.value), entry.content_type) } else { not_modified() };
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    finish_read(with_permit(response, permit), &uri, entry.age, entry.remaining_ttl, staleness)
+    Ok(finish_read(with_permit(response, permit), cacheable_for, entry.remaining_ttl, staleness))
 }
 
 /// Like [`get`], but the value is neither fetched from the owner nor returned.
@@ -52,39 +55,37 @@ pub(in crate::http) async fn head(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
-    let (reply, staleness) = state.reader(&headers, consistency(&headers)?)?.head(key).await?;
+    let cacheable_for = check_read(&uri, &headers)?;
+    let (reply, staleness) = state.reader(&headers, consistency(&uri, &headers)?)?.head(key).await?;
     let Some(entry) = decode_inspect_reply(reply)?.found else { return Ok(not_found(staleness)) };
-    let mut response = if is_modified(condition, entry.version)? {
-        let mut response = typed_response(Body::empty(), entry.content_type);
-        response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(entry.bytes));
-        response
-    } else {
-        not_modified()
-    };
+    let modified = is_modified(condition, entry.version)?;
+    let mut response = if modified { typed_response(Body::empty(), entry.content_type) } else { not_modified() };
+    // Also on a 304, which would otherwise report the length of its empty body (RFC 9110, 8.6).
+    response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(entry.bytes));
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    finish_read(response, &uri, entry.age, entry.remaining_ttl, staleness)
+    Ok(finish_read(response, cacheable_for, entry.remaining_ttl, staleness))
 }
 
-/// Adds the `Stale` header and, if `?cacheable=` is given, permits downstream caching.
+/// Checks the options of a `GET` or `HEAD`, and returns its `?cacheable=`.
+fn check_read(uri: &Uri, headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
+    reject_unsupported(find("get")?, uri, headers, &["cacheable"])?;
+    uri.query().map_or(Ok(None), |_| seconds_parameter(uri, "cacheable"))
+}
+
+/// Adds the `Stale` header and, with `cacheable_for`, permits downstream caching.
 ///
-/// `age` is the time since the entry was written. `staleness` is how far behind the owner the response may be, and is
-/// `None` if the owner served it.
+/// `staleness` is how far behind the owner the response may be, and is `None` if the owner served it.
 fn finish_read(
     mut response: Response,
-    uri: &Uri,
-    age: Duration,
+    cacheable_for: Option<Duration>,
     remaining_ttl: Option<Duration>,
     staleness: Option<Duration>,
-) -> Result<Response, ApiError> {
+) -> Response {
     mark_stale(&mut response, staleness);
-    if let Some(cacheable_for) = uri.query().map_or(Ok(None), |_| seconds_parameter(uri, "cacheable"))? {
-        allow_downstream_caching(
-            response.headers_mut(),
-            age,
-            remaining_ttl.map_or(cacheable_for, |remaining| remaining.min(cacheable_for)),
-        );
+    if let Some(cacheable_for) = cacheable_for {
+        allow_downstream_caching(response.headers_mut(), cacheable_for.min(remaining_ttl.unwrap_or(Duration::MAX)));
     }
-    Ok(response)
+    response
 }
 
 pub(in crate::http) async fn put(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
@@ -92,27 +93,30 @@ pub(in crate::http) async fn put(State(state): State<Arc<AppState>>, request: Re
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
     let body = state.body_reader.read(&headers, body).await?;
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
-    reject_misnamed(find("set")?, &uri, &headers)?;
-    let ((value, content_type), ttl) = (value(&headers, &body.bytes)?, ttl(&uri, &headers, "ttl")?);
-    // A client with a permit from `get-or-load` may keep the entry past its TTL, to be served while it is reloaded.
-    // Other clients may not, since only `get-or-load` distinguishes stale entries from fresh ones.
-    let stale_window = if condition.has_permit() { stale_for(&headers)?.unwrap_or_default() } else { Duration::ZERO };
-    let ttl = ttl.map(|ttl| ttl + stale_window);
+    reject_unsupported(find("set")?, &uri, &headers, &[])?;
+    let (value, content_type) = value(&headers, &body.bytes)?;
+    let ttl = with_stale_window(ttl(&uri, &headers, "ttl")?, &condition, &headers)?;
+    let is_stored_as_sent = value.len() == body.bytes.len();
     let reply = state
-        .writer(&headers, consistency(&headers)?)?
+        .writer(&headers, consistency(&uri, &headers)?)?
         .put(key, NewEntry { value, content_type, ttl }, condition)
         .await?;
     let status = if reply.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
-    Ok(empty_response(status, reply.version))
+    // JSON is stored without a byte order mark. An ETag would claim that the client has the stored bytes (RFC 9110,
+    // 9.3.4).
+    Ok(if is_stored_as_sent { empty_response(status, reply.version) } else { status.into_response() })
 }
 
 pub(in crate::http) async fn delete(
     State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
+    body: Body,
 ) -> Result<StatusCode, ApiError> {
-    reject_misnamed(find("delete")?, &uri, &headers)?;
-    let cache = state.writer(&headers, consistency(&headers)?)?;
+    let spec = find("delete")?;
+    reject_options_in_body(spec, &state.body_reader.read(&headers, body).await?.bytes)?;
+    reject_unsupported(spec, &uri, &headers, &[])?;
+    let cache = state.writer(&headers, consistency(&uri, &headers)?)?;
     let reply = cache.delete_if(key_of(&uri)?, preconditions(&headers)?).await?;
     if reply.existed { Ok(StatusCode::NO_CONTENT) } else { Err(key_not_found()) }
 }
@@ -124,6 +128,7 @@ pub(in crate::http) async fn post(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
+    let body = state.body_reader.read(&headers, body).await?;
     let path = uri.path();
     let Some((resource, action)) = path.rsplit_once('/') else { return Ok(post_not_allowed(path)) };
     // The length check excludes `/v1/keys/touch`, which names the key `touch` and no command.
@@ -131,7 +136,15 @@ pub(in crate::http) async fn post(
         return Ok(post_not_allowed(path));
     };
     let key = Bytes::from(key_in_path(&resource[KEYS_PREFIX.len()..])?);
-    run_action(&state, spec, key, &uri, &headers, body).await
+    let mut response = run_action(&state, spec, key, &uri, &headers, &body.bytes).await?;
+    // `Location` must name the entry, not the command URL.
+    let last_segment = resource.rsplit('/').next().unwrap_or_default();
+    if response.status() == StatusCode::CREATED
+        && let Ok(location) = HeaderValue::try_from(format!("../{last_segment}"))
+    {
+        response.headers_mut().insert(LOCATION, location);
+    }
+    Ok(response)
 }
 
 /// Applies a JSON merge patch.
@@ -141,14 +154,15 @@ pub(in crate::http) async fn patch(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
+    let body = state.body_reader.read(&headers, body).await?;
     let key = key_of(&uri)?;
     if let Some(content_type) = headers.get(CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok()) {
         let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         if !PATCH_CONTENT_TYPES.contains(&&*media_type) {
-            return Ok(unsupported_patch_type(&media_type));
+            return Err(unsupported_patch_type(&media_type));
         }
     }
-    run_action(&state, find("merge")?, key, &uri, &headers, body).await
+    run_action(&state, find("merge")?, key, &uri, &headers, &body.bytes).await
 }
 
 fn key_of(uri: &Uri) -> Result<Bytes, ApiError> {
@@ -156,7 +170,10 @@ fn key_of(uri: &Uri) -> Result<Bytes, ApiError> {
 }
 
 /// Checks a read's preconditions. A failed `If-Match` is an error, whereas a matching `If-None-Match` returns `false`.
-fn is_modified(Condition { if_match, if_none_match }: Condition, version: Version) -> Result<bool, ApiError> {
+pub(super) fn is_modified(
+    Condition { if_match, if_none_match }: Condition,
+    version: Version,
+) -> Result<bool, ApiError> {
     Condition { if_match, if_none_match: None }.check(Some(version))?;
     Ok(Condition { if_match: None, if_none_match }.check(Some(version)).is_ok())
 }
@@ -173,14 +190,13 @@ fn not_found(staleness: Option<Duration>) -> Response {
 }
 
 /// Rejects other patch formats, since applying one as a merge patch would corrupt the value.
-fn unsupported_patch_type(media_type: &str) -> Response {
+fn unsupported_patch_type(media_type: &str) -> ApiError {
     let message = format!(
         "not executed: PATCH requires content type {MERGE_PATCH} (RFC 7396), got '{}'",
         media_type.escape_debug()
     );
-    let mut response = ApiError::new(ErrorCode::UnsupportedMediaType, message).into_response();
-    response.headers_mut().insert("accept-patch", HeaderValue::from_static(MERGE_PATCH));
-    response
+    ApiError::new(ErrorCode::UnsupportedMediaType, message)
+        .with_header(HeaderName::from_static("accept-patch"), MERGE_PATCH)
 }
 
 fn post_not_allowed(path: &str) -> Response {

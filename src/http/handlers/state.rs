@@ -160,7 +160,7 @@ impl AppState {
     }
 
     /// A cache client with the requested consistency level, if any.
-    pub(super) fn cache_with_consistency(&self, consistency: Option<Consistency>) -> CacheClient {
+    fn cache_with_consistency(&self, consistency: Option<Consistency>) -> CacheClient {
         let cache = self.cache.clone();
         match consistency {
             Some(level) => cache.with_consistency(level),

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::http::header::RETRY_AFTER;
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
@@ -22,6 +22,7 @@ pub struct ApiError {
     message: String,
     /// Extra top-level fields beside `error`.
     extra_fields: Vec<(&'static str, Value)>,
+    headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl ApiError {
@@ -51,12 +52,18 @@ impl ApiError {
         self.extra_fields.push((field, value));
         self
     }
+
+    /// Adds a response header.
+    pub(in crate::http) fn with_header(mut self, name: HeaderName, value: &'static str) -> Self {
+        self.headers.push((name, HeaderValue::from_static(value)));
+        self
+    }
 }
 
 impl From<ServiceError> for ApiError {
     fn from(ServiceError { code, message }: ServiceError) -> Self {
         let status = StatusCode::from_u16(http_status_of(&code)).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        Self { status, code, message, extra_fields: Vec::new() }
+        Self { status, code, message, extra_fields: Vec::new(), headers: Vec::new() }
     }
 }
 
@@ -77,6 +84,7 @@ impl IntoResponse for ApiError {
             body[field] = value;
         }
         let mut response = (self.status, Json(body)).into_response();
+        response.headers_mut().extend(self.headers);
         if matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
             response.headers_mut().insert(RETRY_AFTER, RETRY_AFTER_SECONDS);
         }

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use axum::http::header::{
-    AGE, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, IF_MATCH, IF_NONE_MATCH,
+    ACCEPT_ENCODING, AGE, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, IF_MATCH,
+    IF_NONE_MATCH, TRANSFER_ENCODING, VARY,
 };
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
@@ -16,7 +17,7 @@ use crate::cache::json::strip_bom;
 use crate::cache::tags::split_tags;
 use crate::cache::{Condition, ContentType, MAX_TTL_SECONDS, Matching, Version};
 use crate::rpc::stale_seconds;
-use crate::types::{Consistency, ReadFrom, RequestId};
+use crate::types::{Consistency, ErrorCode, ReadFrom, RequestId};
 
 /// An entity tag. It is opaque to clients, and encodes a version.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,11 +31,14 @@ pub(super) const CONSISTENCY: HeaderName = HeaderName::from_static("consistency"
 
 pub(in crate::http) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
+/// The name that NATS clients use for [`IDEMPOTENCY_KEY`].
+const NATS_REQUEST_ID: HeaderName = HeaderName::from_static("nats-ring-request-id");
+
 /// Content type of a JSON merge patch.
 pub(in crate::http) const MERGE_PATCH: &str = "application/merge-patch+json";
 
 /// Parses the `Consistency` header.
-pub(in crate::http) fn consistency(headers: &HeaderMap) -> Result<Option<Consistency>, ApiError> {
+pub(super) fn consistency(headers: &HeaderMap) -> Result<Option<Consistency>, ApiError> {
     let mut lines = headers.get_all(CONSISTENCY).iter();
     let Some(line) = lines.next() else { return Ok(None) };
     let text = String::from_utf8_lossy(line.as_bytes());
@@ -46,7 +50,7 @@ pub(in crate::http) fn consistency(headers: &HeaderMap) -> Result<Option<Consist
 }
 
 /// Non-standard request header: the read preference.
-const READ_FROM: HeaderName = HeaderName::from_static("read-from");
+pub(in crate::http) const READ_FROM: HeaderName = HeaderName::from_static("read-from");
 /// Non-standard response header: the read was served by a replica, and may be this many seconds behind the owner.
 const STALE: HeaderName = HeaderName::from_static("stale");
 
@@ -75,9 +79,10 @@ pub(in crate::http) fn mark_stale(response: &mut Response, staleness: Option<Dur
 
 /// Parses the request ID (draft-ietf-httpapi-idempotency-key-header), with or without quotes.
 pub(in crate::http) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiError> {
-    let mut lines = headers.get_all(IDEMPOTENCY_KEY).iter();
+    let name = if headers.contains_key(IDEMPOTENCY_KEY) { IDEMPOTENCY_KEY } else { NATS_REQUEST_ID };
+    let mut lines = headers.get_all(&name).iter();
     let Some(line) = lines.next() else { return Ok(None) };
-    let invalid = |problem: String| ApiError::bad_request(format!("header idempotency-key: {problem}"));
+    let invalid = |problem: String| ApiError::bad_request(format!("header {name}: {problem}"));
     if lines.next().is_some() {
         return Err(invalid("specified more than once".to_owned()));
     }
@@ -174,10 +179,15 @@ pub(in crate::http) fn tags(headers: &HeaderMap) -> Result<Option<Vec<&str>>, Ap
 }
 
 /// Parses the TTL from `Cache-Control: max-age=…`. Unrelated directives are ignored, as RFC 9111 requires.
-pub(super) fn max_age(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
+///
+/// So is `max-age=0`, which browsers add to requests that bypass their cache. They add no `stale-…` directive.
+pub(in crate::http) fn max_age(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
+    let [max_age, shared_max_age] = directive_durations(headers, ["max-age", "s-maxage"])?;
+    if shared_max_age == Some(Duration::ZERO) || max_age == Some(Duration::ZERO) && stale_for(headers)?.is_some() {
+        return Err(ApiError::bad_request("header cache-control: the TTL must be at least 1 s; omit it for no TTL"));
+    }
     // `s-maxage` is meant for shared caches such as this one, but `max-age` wins, because existing clients rely on it.
-    let [max_age, shared_max_age] = directive_durations(headers, ["max-age", "s-maxage"], 1)?;
-    Ok(max_age.or(shared_max_age))
+    Ok(max_age.filter(|max_age| !max_age.is_zero()).or(shared_max_age))
 }
 
 /// Whether `Cache-Control` attempts to set a TTL, validly or not. Ignores `max-age=0`, which browsers send unprompted.
@@ -191,17 +201,23 @@ pub(in crate::http) fn has_max_age(headers: &HeaderMap) -> bool {
 
 /// How long past `max-age` an entry may be served while it is being reloaded or loading fails (RFC 5861).
 pub(in crate::http) fn stale_for(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
-    let [while_revalidating, if_error] = directive_durations(headers, ["stale-while-revalidate", "stale-if-error"], 0)?;
+    let [while_revalidating, if_error] = directive_durations(headers, ["stale-while-revalidate", "stale-if-error"])?;
     Ok(while_revalidating.max(if_error))
 }
 
-/// Parses the durations of two `Cache-Control` directives of a write. Each must be at least `min_seconds`. Also rejects
-/// `no-store`.
-fn directive_durations(
+/// Extends the TTL of a value that is stored under a load permit by its stale window, so that it can be served while it
+/// is reloaded. Other values get none, since only `get-or-load` distinguishes stale entries from fresh ones.
+pub(in crate::http) fn with_stale_window(
+    ttl: Option<Duration>,
+    condition: &Condition,
     headers: &HeaderMap,
-    names: [&str; 2],
-    min_seconds: u64,
-) -> Result<[Option<Duration>; 2], ApiError> {
+) -> Result<Option<Duration>, ApiError> {
+    let stale_window = if condition.has_permit() { stale_for(headers)?.unwrap_or_default() } else { Duration::ZERO };
+    Ok(ttl.map(|ttl| ttl + stale_window))
+}
+
+/// Parses the durations of two `Cache-Control` directives of a write. Also rejects `no-store`.
+fn directive_durations(headers: &HeaderMap, names: [&str; 2]) -> Result<[Option<Duration>; 2], ApiError> {
     let invalid = |problem: String| Err(ApiError::bad_request(format!("header cache-control: {problem}")));
     let mut durations = [None; 2];
     for line in headers.get_all(CACHE_CONTROL) {
@@ -218,12 +234,10 @@ fn directive_durations(
             let is_integer = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
             // Treat overflow as a value above the limit.
             let seconds = is_integer.then(|| digits.parse().unwrap_or(u64::MAX));
-            let Some(seconds) = seconds.filter(|seconds| (min_seconds..=MAX_TTL_SECONDS).contains(seconds)) else {
-                let (escaped, hint) =
-                    (argument.escape_debug(), if min_seconds > 0 { "; omit it for no TTL" } else { "" });
+            let Some(seconds) = seconds.filter(|seconds| *seconds <= MAX_TTL_SECONDS) else {
+                let escaped = argument.escape_debug();
                 return invalid(format!(
-                    "{name} is '{escaped}'; expected whole seconds from {min_seconds} to {MAX_TTL_SECONDS} \
-                     (10 years){hint}"
+                    "{name} is '{escaped}'; expected whole seconds, at most {MAX_TTL_SECONDS} (10 years)"
                 ));
             };
             if durations[index].replace(Duration::from_secs(seconds)).is_some() {
@@ -234,19 +248,32 @@ fn directive_durations(
     Ok(durations)
 }
 
+/// Rejects a body that is compressed or otherwise encoded. The server decodes only the transfer coding `chunked`.
+pub(in crate::http) fn reject_encoded(headers: &HeaderMap) -> Result<(), ApiError> {
+    let has_other_than = |name: HeaderName, plain: &[u8]| {
+        let codings = headers.get_all(name).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+        codings
+            .map(<[u8]>::trim_ascii)
+            .any(|coding| ![&b""[..], b"identity", plain].iter().any(|known| coding.eq_ignore_ascii_case(known)))
+    };
+    if has_other_than(TRANSFER_ENCODING, b"chunked") {
+        return Err(ApiError::bad_request("header transfer-encoding: only chunked is supported"));
+    }
+    if has_other_than(CONTENT_ENCODING, b"identity") {
+        let message = "header content-encoding is not supported; send the value unencoded, or store the encoded bytes \
+                       with their own content type";
+        return Err(ApiError::new(ErrorCode::UnsupportedMediaType, message).with_header(ACCEPT_ENCODING, "identity"));
+    }
+    Ok(())
+}
+
 /// Parses the body's content type. Partial and encoded bodies are rejected, because a read would return them as a
 /// complete, unencoded value.
 fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
     if headers.contains_key(CONTENT_RANGE) {
         return Err(ApiError::bad_request("header content-range is not supported; send the whole value"));
     }
-    let is_identity = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"identity");
-    if headers.get(CONTENT_ENCODING).is_some_and(|encoding| !is_identity(encoding)) {
-        return Err(ApiError::bad_request(
-            "header content-encoding is not supported; send the value unencoded, or store the encoded bytes with \
-             their own content type",
-        ));
-    }
+    reject_encoded(headers)?;
     match headers.get(CONTENT_TYPE) {
         None => Ok(ContentType::BINARY),
         // Non-ASCII text is rejected like any other invalid content type.
@@ -289,9 +316,20 @@ pub(in crate::http) fn set_entry_headers(
     }
 }
 
-/// Lets browsers and proxies serve an entry of this `age` for `cacheable_for` longer without revalidating.
-pub(in crate::http) fn allow_downstream_caching(headers: &mut HeaderMap, age: Duration, cacheable_for: Duration) {
-    headers.insert(CACHE_CONTROL, header_value(format!("max-age={}", age.as_secs() + cacheable_for.as_secs())));
+/// The time for which nginx caches a response. It takes precedence over `Cache-Control`, and is not passed on.
+const NGINX_EXPIRES: HeaderName = HeaderName::from_static("x-accel-expires");
+
+/// Lets browsers and proxies serve the response for `cacheable_for` without revalidating.
+///
+/// nginx needs more than RFC 9111 asks for. It ignores `Age`, so the time counts from now. It serves a response until
+/// the end of the second in which it expires, so it gets one second less. It also stores responses to authorised
+/// requests, which only `Vary` keeps from clients without the token.
+pub(in crate::http) fn allow_downstream_caching(headers: &mut HeaderMap, cacheable_for: Duration) {
+    let seconds = cacheable_for.as_secs();
+    headers.remove(AGE);
+    headers.insert(CACHE_CONTROL, header_value(format!("max-age={seconds}")));
+    headers.insert(NGINX_EXPIRES, HeaderValue::from(seconds.saturating_sub(1)));
+    headers.append(VARY, HeaderValue::from_static("Authorization, Consistency, Read-From"));
 }
 
 /// A content type as a header.
@@ -376,13 +414,15 @@ mod tests {
             ("s-maxage=5", Some(5)),
             ("s-maxage=5, max-age=60", Some(60)),
             ("", None),
+            ("max-age=0", None),
         ] {
             assert_eq!(parse(line).unwrap(), seconds.map(Duration::from_secs), "{line}");
         }
         for bad in [
             "max-age",
             "max-age=",
-            "max-age=0",
+            "s-maxage=0",
+            "max-age=0, stale-if-error=5",
             "max-age=-1",
             "max-age=1.5",
             "max-age=+1",

@@ -1,6 +1,7 @@
 //! Extracts the key, TTL and other parameters from a request's query and path. Decoding is strict and never lossy.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
@@ -8,12 +9,15 @@ use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, IF_MATCH, IF_NONE_M
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
 use percent_encoding::percent_decode;
+use serde_json::value::RawValue;
 
 use super::error::ApiError;
 use super::headers;
+use crate::cache::fields::{Field, is_unset};
 use crate::cache::misnamed_fields::IntendedOption;
 use crate::cache::table::Spec;
 use crate::cache::{check_key, named_ttl_from_seconds};
+use crate::types::{Consistency, UnknownConsistency};
 
 /// Extractor for the `key` query parameter, validated against the cache's limits.
 #[derive(Debug)]
@@ -90,25 +94,87 @@ pub(in crate::http) fn reject_unknown(query: &str, known: &[&str]) -> Result<(),
     Ok(())
 }
 
-/// Rejects a parameter or header that looks like a misnamed option of this command, so that it is not silently ignored.
-pub(in crate::http) fn reject_misnamed(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<(), ApiError> {
-    let is_known = |name: &str| name == "ttl" || name == "new_ttl" && spec.new_ttl;
-    let parameters = parameter_names(uri.query().unwrap_or(""));
-    let parameters = parameters.filter(|name| !is_known(name)).map(|name| ("parameter", name));
-    let supported =
-        [HOST, CONTENT_LENGTH, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH, headers::CACHE_TAG, headers::CONSISTENCY];
-    let header_names = headers.keys().filter(|name| !supported.contains(name)).map(|name| ("header", name.as_str()));
-    let intended_option = |name: &str| IntendedOption::from_name(name).filter(|option| option.affects(spec));
-    let misnamed =
-        parameters.chain(header_names).find_map(|(location, name)| Some((location, name, intended_option(name)?)));
-    let Some((location, name, option)) = misnamed else { return Ok(()) };
-    let hint = match option {
-        IntendedOption::Ttl => "set the TTL with ?ttl=<seconds> or the header Cache-Control: max-age=<seconds>",
-        IntendedOption::Condition => "set conditions with the headers If-Match and If-None-Match",
-        IntendedOption::Consistency => "use the header Consistency: eventual, quorum or strong",
-        IntendedOption::Tags => "set tags with the header Cache-Tag, separated by commas",
+/// The fields that a command on a key takes from the query string, if it takes them at all.
+pub(in crate::http) const COMMAND_PARAMETERS: [&str; 5] = ["ttl", "new_ttl", "refresh", "by", "consistency"];
+
+/// Rejects the parameters and headers that this command would ignore although they are options, or look like options.
+/// `own_parameters` are those that the route reads itself. Preconditions are left to the route.
+pub(in crate::http) fn reject_unsupported(
+    spec: &Spec,
+    uri: &Uri,
+    headers: &HeaderMap,
+    own_parameters: &[&str],
+) -> Result<(), ApiError> {
+    for name in parameter_names(uri.query().unwrap_or("")).filter(|name| !own_parameters.contains(name)) {
+        let field = Field::named(name);
+        if !(COMMAND_PARAMETERS.contains(&name) && field.is_some_and(|field| field.is_taken_by(spec))) {
+            reject_option(spec, "parameter", name, field)?;
+        }
+    }
+    let supported = [
+        HOST,
+        CONTENT_LENGTH,
+        CONTENT_TYPE,
+        IF_MATCH,
+        IF_NONE_MATCH,
+        headers::CONSISTENCY,
+        headers::IDEMPOTENCY_KEY,
+        headers::READ_FROM,
+    ];
+    for name in headers.keys().filter(|name| !supported.contains(name)) {
+        let field = Field::of_header(name.as_str());
+        if name != headers::CACHE_TAG || !field.is_some_and(|field| field.is_taken_by(spec)) {
+            reject_option(spec, "header", name.as_str(), field)?;
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a name that is not read where it was sent, unless it is unknown. `field` is the field that it stands for.
+fn reject_option(spec: &Spec, kind: &str, name: &str, field: Option<&Field>) -> Result<(), ApiError> {
+    let hint = match (IntendedOption::from_name(name).filter(|option| option.affects(spec)), field) {
+        (Some(IntendedOption::Ttl), _) => {
+            "set the TTL with ?ttl=<seconds> or the header Cache-Control: max-age=<seconds>"
+        }
+        (Some(IntendedOption::Condition), _) => "set conditions with the headers If-Match and If-None-Match",
+        (Some(IntendedOption::Consistency), _) => "use the header Consistency: eventual, quorum or strong",
+        (Some(IntendedOption::Tags), _) => "set tags with the header Cache-Tag, separated by commas",
+        (None, Some(field)) if !field.is_always_satisfied_by(spec) => {
+            field.check(spec, kind, name)?;
+            match field.name {
+                "key" => "the key is the rest of the path; write a ? in it as %3F",
+                "request_id" => "use the header Idempotency-Key",
+                "read_from" => "use the header Read-From",
+                _ => "send the value unencoded as the body, and its type in the header Content-Type",
+            }
+        }
+        (None, _) => return Ok(()),
     };
-    Err(ApiError::bad_request(format!("{location} \"{}\" is not supported here; {hint}", name.escape_debug())))
+    Err(ApiError::bad_request(format!("{kind} \"{}\" is not supported here; {hint}", name.escape_debug())))
+}
+
+/// Rejects options in the body of a command that reads no body.
+pub(in crate::http) fn reject_options_in_body(spec: &Spec, body: &[u8]) -> Result<(), ApiError> {
+    if body.is_empty() {
+        return Ok(());
+    }
+    let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(body).unwrap_or_default();
+    // Some clients send the entry along with the request to delete it.
+    let is_option = |name: &str| !["key", "value"].contains(&name) && Field::named(name).is_some();
+    match fields.iter().find(|(name, raw)| is_option(name) && !is_unset(raw.get())) {
+        Some((name, _)) => Err(ApiError::bad_request(format!(
+            "{}: field \"{name}\" in the body is not supported here; use parameters and headers",
+            spec.name
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// The request's consistency level, from the parameter or else from the header.
+pub(in crate::http) fn consistency(uri: &Uri, headers: &HeaderMap) -> Result<Option<Consistency>, ApiError> {
+    let level = parameter(uri.query().unwrap_or(""), "consistency")?.map(|text| text.parse()).transpose();
+    let invalid = |error: UnknownConsistency| ApiError::bad_request(format!("parameter \"consistency\": {error}"));
+    Ok(level.map_err(invalid)?.or(headers::consistency(headers)?))
 }
 
 /// The request's TTL, from the parameter `name` in seconds or from `Cache-Control: max-age`.

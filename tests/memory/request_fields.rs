@@ -1,0 +1,191 @@
+//! Every part of an HTTP request is honoured or rejected, and values are stored as given.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::http::Request;
+use nats_ring::NodeName;
+use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
+use nats_ring::http::{AppState, RequestLimits, app};
+use nats_ring::testing::TestRing;
+use serde_json::{Value, json};
+use tower::ServiceExt;
+
+use crate::one_node::Fake;
+use crate::rest::{Answer, ask, fake};
+
+fn json_of(answer: &Answer) -> Value {
+    serde_json::from_slice(&answer.body).unwrap()
+}
+
+#[tokio::test]
+async fn max_age_on_get_or_load_is_not_the_lifetime_of_the_permit() {
+    let (fake, _) = fake().await;
+    for (line, header, seconds) in [
+        ("POST /v1/keys/a/get-or-load", "cache-control: max-age=300", 10.0),
+        ("POST /v1/keys/b/get-or-load", "cache-control: max-age=3600", 10.0),
+        ("POST /v1/keys/c/get-or-load?ttl=20", "cache-control: max-age=3600", 20.0),
+    ] {
+        assert_eq!(json_of(&ask(&fake, line, &[header], "").await)["permit_seconds"], seconds, "{line}");
+    }
+}
+
+#[tokio::test]
+async fn giving_up_with_the_entrys_cache_control_does_not_cache_not_found() {
+    let (fake, _) = fake().await;
+    let load = async || ask(&fake, "POST /v1/keys/k/get-or-load", &[], "").await.header("permit").map(str::to_owned);
+    for control in ["cache-control: max-age=60, stale-if-error=600", "cache-control: max-age=60"] {
+        let permit = format!("if-match: {}", load().await.unwrap());
+        ask(&fake, "POST /v1/keys/k/give-up", &[&permit, control], "").await.status_is(204);
+    }
+    assert_eq!(load().await, None, "max-age alone caches \"not found\"");
+}
+
+#[tokio::test]
+async fn the_response_of_get_can_be_sent_to_set_to_copy_any_value() {
+    let (fake, _) = fake().await;
+    for (content_type, value) in
+        [("image/png", &b"\x89PNG\0\xff"[..]), ("text/html", b"<b>\"hi\"</b>\n"), ("text/plain", b"\xff")]
+    {
+        ask(&fake, "PUT /v1/keys/from", &[&format!("content-type: {content_type}")], value).await;
+        let mut entry = json_of(&ask(&fake, "GET /get?key=from", &[], "").await);
+        entry["key"] = json!("to");
+        ask(&fake, "POST /set", &[], entry.to_string()).await.status_is(200);
+        ask(&fake, "GET /v1/keys/to", &[], "").await.is(200, &[("content-type", Some(content_type))], value);
+    }
+    for (fields, says) in [
+        (r#""value":"?","encoding":"base64""#, "base64"),
+        (r#""value":"a","encoding":"hex""#, "encoding"),
+        (r#""value":5,"content_type":"text/plain""#, "string"),
+        (r#""value":"ew==","encoding":"base64","content_type":"application/json""#, "not JSON"),
+    ] {
+        ask(&fake, "POST /set", &[], format!(r#"{{"key":"k",{fields}}}"#)).await.refused(400, "bad_request", says);
+    }
+}
+
+/// The OpenAPI document is generated from the command table, so this covers every command.
+#[tokio::test]
+async fn a_parameter_that_an_operation_does_not_describe_is_rejected() {
+    let (fake, _) = fake().await;
+    let document = json_of(&ask(&fake, "GET /openapi.json", &[], "").await);
+    let paths = document["paths"].as_object().unwrap().iter().filter(|(path, _)| path.starts_with("/v1/keys/"));
+    for (path, methods) in paths {
+        for (method, operation) in methods.as_object().unwrap() {
+            let described = operation["parameters"].as_array().unwrap();
+            let line = format!("{} {}", method.to_uppercase(), path.replace("{key}", "k"));
+            for name in ["ttl", "new_ttl", "refresh", "by", "cacheable", "value", "if_version", "tags", "prefix"] {
+                let is_described = described.iter().any(|parameter| parameter["name"] == name);
+                // A parameter that is read has its value checked.
+                let answer =
+                    ask(&fake, &format!("{line}?{name}={}", if is_described { "x" } else { "7" }), &[], "").await;
+                let body = String::from_utf8_lossy(&answer.body);
+                assert!(answer.status == 400 && (method == "head" || body.contains(name)), "{line} {name}: {body}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn options_that_a_route_would_ignore_are_rejected() {
+    let (fake, _) = fake().await;
+    ask(&fake, "PUT /v1/keys/k?unknown=1", &["limit: 1", "cache-control: max-age=0"], "v").await.status_is(201);
+    for (line, header, body, says) in [
+        ("DELETE /v1/keys/k", "cache-tag: a", "", "cache-tag"),
+        ("DELETE /v1/keys/k", "x: y", r#"{"if_version":"9.9"}"#, "if_version"),
+        ("DELETE /delete?key=k&if_absent=true", "x: y", "", "if_absent"),
+        ("DELETE /v1/keys?all=true", "cache-tag: a", "", "cache-tag"),
+        ("POST /v1/keys/k/take", "x: y", r#"{"if_version":"9.9"}"#, "if_version"),
+        ("POST /v1/keys/k/persist", "cache-control: max-age=5", "", "cache-control"),
+        ("POST /set?encoding=base64", "x: y", r#"{"key":"k","value":"AA=="}"#, "encoding"),
+        ("GET /get?key=k&ttl=5", "x: y", "", "ttl"),
+        ("GET /v1/keys/k?consistency=most", "x: y", "", "consistency"),
+    ] {
+        ask(&fake, line, &[header], body).await.refused(400, "bad_request", says);
+    }
+    let encoded = ask(&fake, "PUT /v1/keys/k", &["content-encoding: identity", "content-encoding: gzip"], "x").await;
+    assert_eq!((encoded.status, encoded.header("accept-encoding")), (415, Some("identity")));
+    ask(&fake, "GET /v1/keys/k", &[], "").await.is(200, &[("cache-control", Some("no-cache"))], b"v");
+}
+
+#[tokio::test]
+async fn append_and_merge_add_their_tags_and_inspect_shows_them() {
+    let (fake, _) = fake().await;
+    let tags =
+        async |key: &str| json_of(&ask(&fake, &format!("POST /v1/keys/{key}/inspect"), &[], "").await)["tags"].clone();
+    ask(&fake, "POST /set", &[], r#"{"key":"object","value":{},"tags":[" a"]}"#).await.status_is(200);
+    ask(&fake, "PATCH /v1/keys/object", &["cache-tag: b"], "{}").await.status_is(204);
+    assert_eq!(tags("object").await, json!([" a", "a", "b"]));
+    for header in ["cache-tag: a", "cache-tag: a, b"] {
+        ask(&fake, "POST /v1/keys/log/append", &[header], "x").await;
+    }
+    let too_many = format!("cache-tag: {}", (0..15).map(|n| n.to_string()).collect::<Vec<_>>().join(","));
+    ask(&fake, "POST /v1/keys/log/append", &[&too_many], "x").await.refused(413, "too_large", "17 tags");
+    assert_eq!(tags("log").await, json!(["a", "b"]));
+}
+
+#[tokio::test]
+async fn a_cacheable_response_counts_from_now_and_varies_with_the_token() {
+    let (fake, clock) = fake().await;
+    ask(&fake, "PUT /v1/keys/k?ttl=30", &[], "v").await;
+    clock.advance(Duration::from_secs(20));
+    for (seconds, control, for_nginx) in [(1, "max-age=1", "0"), (60, "max-age=10", "9")] {
+        let expected = [
+            ("cache-control", Some(control)),
+            ("x-accel-expires", Some(for_nginx)),
+            ("age", None),
+            ("vary", Some("Authorization, Consistency, Read-From")),
+        ];
+        ask(&fake, &format!("GET /v1/keys/k?cacheable={seconds}"), &[], "").await.is(200, &expected, b"v");
+    }
+}
+
+#[tokio::test]
+async fn validators_and_locations_describe_the_stored_entry() {
+    let (fake, _) = fake().await;
+    let marked = ask(&fake, "PUT /v1/keys/k", &["content-type: application/json"], "\u{feff}123").await;
+    marked.is(201, &[("etag", None)], b"");
+    ask(&fake, "HEAD /v1/keys/k", &["if-none-match: *"], "").await.is(304, &[("content-length", Some("3"))], b"");
+    ask(&fake, "GET /get?key=k", &["if-match: \"3.1\""], "").await.status_is(200);
+    ask(&fake, "GET /get?key=k", &["if-match: \"9.9\""], "").await.status_is(412);
+    ask(&fake, "PUT /v1/keys/k", &["if-match: W/\"3.1\""], "").await.refused(412, "precondition_failed", "weak tag");
+    ask(&fake, "PATCH /v1/keys/pr/merge", &[], "{}").await.is(201, &[("location", None)], b"");
+}
+
+#[tokio::test]
+async fn a_rejected_request_has_its_body_read() {
+    let (fake, _) = fake().await;
+    for line in ["POST /v1/keys/k", "POST /v1/keys/%zz/append", "PATCH /v1/keys/k", "PATCH /v1/keys/%zz"] {
+        let (sender, mut was_read) = tokio::sync::oneshot::channel();
+        let body = futures::stream::once(async move { sender.send(()).map(|()| "x").map_err(|()| "dropped") });
+        let answer = ask(&fake, line, &["content-type: text/html"], Body::from_stream(body)).await;
+        assert!(answer.status >= 400 && was_read.try_recv().is_ok(), "{line}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_invalidation_runs_once_per_request_id_and_rejects_a_pattern_that_removes_nothing() {
+    let ring = TestRing::builder().partitions(2).build();
+    let config = CacheConfig { memory_bytes: 1 << 24, max_value_bytes: 1000, node: NodeName::new("node-1").unwrap() };
+    ring.add_node("node-1", Arc::new(CacheService::new(config, ring.clock()))).await;
+    ring.settled().await;
+    let cache = CacheClient::new(Arc::new(ring.node("node-1")), Limits { max_value_bytes: 1000 });
+    let routes = app(AppState::new(cache.clone(), Fake::new().await, RequestLimits::default()));
+    let invalidate = async |query: &str, id: &str| {
+        let request = Request::delete(format!("/v1/keys?{query}")).header("idempotency-key", id);
+        let response = routes.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+        (response.status().as_u16(), to_bytes(response.into_body(), 1000).await.unwrap())
+    };
+    let exists = async |key: &'static str| cache.get(key.into()).await.unwrap().found.is_some();
+
+    assert_eq!(invalidate("prefix=user:", "first").await.0, 200);
+    cache.clone().with_tags(["a"]).unwrap().set("user:1".into(), "1".into(), None).await.unwrap();
+    assert_eq!(invalidate("prefix=user:", "first").await.0, 200);
+    for query in ["prefix=user:*", "tag=a,b"] {
+        let (status, body) = invalidate(query, query).await;
+        assert_eq!(status, 400, "{query}: {body:?}");
+    }
+    cache.set("user:*".into(), "1".into(), None).await.unwrap();
+    assert_eq!(invalidate("prefix=user:*", "literal").await.0, 200);
+    assert!(exists("user:1").await && !exists("user:*").await);
+}

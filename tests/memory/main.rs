@@ -53,6 +53,7 @@ mod oversized_response;
 mod planner;
 mod refused_snapshot;
 mod replica_reads;
+mod request_fields;
 mod rest;
 mod sliding;
 mod slow_drain;

@@ -179,8 +179,9 @@ impl Queries for CacheQueries {
             return Some(async move { batch::run(&client?, &payload, limits.max_value_bytes).await }.boxed());
         }
         let operation = SELECTION_OPERATIONS.into_iter().find(|operation| *operation == query)?;
+        let client = batch::client_for_headers(client, &message.headers);
         let select = async move {
-            let response = SelectionParams::parse(operation, &payload)?.execute(&client, operation).await;
+            let response = SelectionParams::parse(operation, &payload)?.execute(&client?, operation).await;
             Ok(response?.to_string().into())
         };
         Some(select.boxed())

@@ -27,11 +27,29 @@ const DIGITS_MAX: usize = 28;
 /// # Ok(()) }
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "UncheckedDecimal")]
 pub struct Decimal {
     /// The value multiplied by 10 to the power of `fraction`.
     digits: i128,
     /// The number of decimal places, without trailing zeros.
     fraction: u8,
+}
+
+/// The serialised fields of a [`Decimal`], whose arithmetic would overflow outside its limits.
+#[derive(Deserialize)]
+#[serde(rename = "Decimal")]
+struct UncheckedDecimal {
+    digits: i128,
+    fraction: u8,
+}
+
+impl TryFrom<UncheckedDecimal> for Decimal {
+    type Error = InvalidDecimal;
+
+    fn try_from(UncheckedDecimal { digits, fraction }: UncheckedDecimal) -> Result<Self, InvalidDecimal> {
+        let number = Self::normalised(digits, fraction);
+        number.filter(|number| usize::from(number.fraction) <= FRACTION_MAX).ok_or(InvalidDecimal)
+    }
 }
 
 /// Text that is not a valid [`Decimal`].
@@ -134,6 +152,14 @@ mod tests {
 
     fn decimal(text: &str) -> Decimal {
         text.parse().unwrap_or_else(|_| panic!("{text}"))
+    }
+
+    #[test]
+    fn deserialising_enforces_the_limits_and_normalises() {
+        let read = |digits: i128, fraction: u8| {
+            postcard::from_bytes::<Decimal>(&postcard::to_allocvec(&(digits, fraction)).unwrap()).ok()
+        };
+        assert_eq!([read(150, 2), read(1, 200), read(i128::MAX, 0)], [Some(decimal("1.5")), None, None]);
     }
 
     #[test]

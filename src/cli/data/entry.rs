@@ -4,13 +4,15 @@
 
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use clap::{ArgMatches, Command, FromArgMatches, Subcommand};
 use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::entry_args::{self, Shorthand};
-use super::input::parse_value;
+use super::input::{parse_bytes, parse_value};
 use crate::cache::table::{Spec, Takes};
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
@@ -42,6 +44,8 @@ pub(in crate::cli) struct EntryCommand {
     key: String,
     value: Option<String>,
     must_be_json: bool,
+    /// If set, the value is stored byte for byte with this type.
+    content_type: Option<String>,
     /// The amount that `incr` adds; already negated for `decr`.
     by: Option<Decimal>,
     ttl: Option<Duration>,
@@ -78,6 +82,10 @@ struct EntryRequestBody<'a> {
     tags: &'a [String],
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_type: Option<&'a str>,
 }
 
 impl Subcommand for EntryCommand {
@@ -110,6 +118,7 @@ impl FromArgMatches for EntryCommand {
             key: text("key").ok_or_else(missing)?,
             value: text("value"),
             must_be_json: is_set("value-json"),
+            content_type: text("content-type"),
             by: arguments.try_get_one::<Decimal>("by").ok().flatten().copied().or(default_by),
             // `expiry` is the positional TTL of the `expire` shorthand.
             ttl: duration("ttl").or(duration("expiry")),
@@ -131,7 +140,11 @@ impl FromArgMatches for EntryCommand {
 
 pub(in crate::cli) async fn run(args: EntryCommand) -> CommandResult {
     let mut output = args.client.output();
-    let value = args.value.as_deref().map(|text| parse_value(text, std::io::stdin(), args.must_be_json)).transpose()?;
+    let (value, value_base64) = match (args.value.as_deref(), &args.content_type) {
+        (None, _) => (None, None),
+        (Some(text), None) => (Some(parse_value(text, std::io::stdin(), args.must_be_json)?), None),
+        (Some(text), Some(_)) => (None, Some(STANDARD.encode(parse_bytes(text, std::io::stdin())?))),
+    };
     let by = args.by.map(|by| RawValue::from_string(by.to_string())).transpose();
     let body = EntryRequestBody {
         key: &args.key,
@@ -144,6 +157,8 @@ pub(in crate::cli) async fn run(args: EntryCommand) -> CommandResult {
         if_absent: args.if_absent,
         tags: &args.tags,
         value,
+        value_base64,
+        content_type: args.content_type.as_deref(),
     };
     let response = args.client.request(args.spec.name, serde_json::to_string(&body).map_err(encode_failure)?).await?;
     show(&args, &response, &mut output)

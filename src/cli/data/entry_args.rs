@@ -104,6 +104,8 @@ fn operands(takes: Takes) -> Vec<Arg> {
                 .required(true)
                 .help("JSON or plain text; - reads stdin and removes one trailing newline"),
             boolean_flag("value-json", "Reject a value that is not valid JSON"),
+            flag("content-type", "TYPE", "Store the exact bytes with this type, such as image/png")
+                .conflicts_with("value-json"),
         ],
         Takes::Number => vec![
             operand("by", "N").value_parser(number).help("Amount to add; may be negative or a decimal [default: 1]"),

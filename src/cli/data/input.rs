@@ -34,9 +34,8 @@ pub(in crate::cli) fn parse_ttl(text: &str) -> Result<Duration, String> {
 /// Returns the value as JSON: unchanged if it is valid JSON, otherwise as a JSON string. `-` reads stdin.
 pub(super) fn parse_value(argument: &str, stdin: impl Read, must_be_json: bool) -> Result<Box<RawValue>, CliError> {
     let text = if argument == "-" { read_stdin(stdin)? } else { argument.to_owned() };
-    // Drop a leading byte order mark, which would make the JSON invalid.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
-    let error = match serde_json::from_str(text) {
+    // A leading byte order mark is no part of a JSON value, but it is part of a text.
+    let error = match serde_json::from_str(text.strip_prefix('\u{feff}').unwrap_or(&text)) {
         Ok(value) => return Ok(value),
         Err(error) => error,
     };
@@ -49,22 +48,34 @@ pub(super) fn parse_value(argument: &str, stdin: impl Read, must_be_json: bool) 
     if text.trim_start().starts_with(['{', '[']) {
         eprintln!("nats-ring: the value is not valid JSON ({error}); treating it as text");
     }
-    to_raw_value(text).map_err(|error| CliError::internal("cannot encode the value", error))
+    to_raw_value(&text).map_err(|error| CliError::internal("cannot encode the value", error))
 }
 
-/// Reads all of stdin and removes one trailing newline.
-fn read_stdin(stdin: impl Read) -> Result<String, CliError> {
-    let stdin_error =
-        |reason: String| CliError::new(Code::Usage, format!("cannot read the value from stdin: {reason}"));
+/// Returns the exact bytes of a value. `-` reads stdin.
+pub(super) fn parse_bytes(argument: &str, stdin: impl Read) -> Result<Vec<u8>, CliError> {
+    if argument == "-" { read_stdin_bytes(stdin) } else { Ok(argument.into()) }
+}
+
+fn stdin_error(reason: String) -> CliError {
+    CliError::new(Code::Usage, format!("cannot read the value from stdin: {reason}"))
+}
+
+fn read_stdin_bytes(stdin: impl Read) -> Result<Vec<u8>, CliError> {
     let mut bytes = Vec::new();
     let read = stdin.take(STDIN_MAX_BYTES).read_to_end(&mut bytes).map_err(|error| stdin_error(error.to_string()))?;
     if u64::try_from(read).is_ok_and(|read| read == STDIN_MAX_BYTES) {
         return Err(stdin_error(format!("the input must be smaller than {STDIN_MAX_BYTES} bytes")));
     }
-    let mut text = String::from_utf8(bytes).map_err(|error| {
+    Ok(bytes)
+}
+
+/// Reads all of stdin as text and removes one trailing newline.
+fn read_stdin(stdin: impl Read) -> Result<String, CliError> {
+    let mut text = String::from_utf8(read_stdin_bytes(stdin)?).map_err(|error| {
         let encoding = crate::cache::json::wrong_encoding_hint(error.as_bytes());
         stdin_error(
-            encoding.map_or_else(|| "the input is not UTF-8; store binary values over HTTP".to_owned(), str::to_owned),
+            encoding
+                .map_or_else(|| "the input is not UTF-8; store bytes with --content-type".to_owned(), str::to_owned),
         )
     })?;
     let newline_len = if text.ends_with("\r\n") { 2 } else { usize::from(text.ends_with('\n')) };
@@ -97,6 +108,13 @@ mod tests {
             assert_eq!(value_of(argument, ""), json);
         }
         assert!(parse_value("[1,]", &b""[..], true).unwrap_err().message.contains("column 4"));
+    }
+
+    #[test]
+    fn bytes_and_text_are_kept_as_given() {
+        assert_eq!(parse_bytes("-", &b"\xff\0\r\n"[..]).unwrap(), b"\xff\0\r\n");
+        assert_eq!(parse_bytes(" 42", &b""[..]).unwrap(), b" 42");
+        assert_eq!(value_of("\u{feff}a", ""), "\"\u{feff}a\"");
     }
 
     #[test]

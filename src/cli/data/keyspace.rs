@@ -53,6 +53,16 @@ struct SelectionArgs {
     /// Select keys with this tag
     #[arg(long, value_name = "TAG")]
     tag: Option<String>,
+    // Always rejected: it exists to tell users of Redis's `KEYS user:*` the right form.
+    #[arg(id = "pattern", value_name = "PATTERN", hide = true, value_parser = reject_pattern)]
+    _pattern: Option<String>,
+}
+
+fn reject_pattern(pattern: &str) -> Result<String, String> {
+    match pattern.split(['*', '?', '[']).next().unwrap_or_default() {
+        "" => Err("patterns are not supported; select keys with --prefix or --tag".to_owned()),
+        prefix => Err(format!("patterns are not supported; use --prefix '{}'", prefix.escape_debug())),
+    }
 }
 
 #[derive(Args)]
@@ -174,4 +184,16 @@ pub(in crate::cli) async fn invalidate(
     let body = json!({ "prefix": selection.prefix, "tag": selection.tag, "all": all });
     let response = client.request("invalidate", body.to_string()).await?;
     if output.json { output.line(response.get()) } else { output.line("invalidated") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_is_rejected_with_the_equivalent_prefix() {
+        let command = ListKeysArgs::augment_args(clap::Command::new("keys"));
+        let error = command.try_get_matches_from(["keys", "user:*"]).unwrap_err();
+        assert!(error.to_string().contains("--prefix 'user:'"), "{error}");
+    }
 }

@@ -1,7 +1,9 @@
 //! `mget`, `mset` and `mdelete`: several keys in one batch request.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
 
@@ -57,11 +59,13 @@ struct BatchResponseBody {
 }
 
 /// Sends the commands in one batch and returns their responses in order.
-pub(in crate::cli) async fn send_batch(
+pub(in crate::cli) async fn send_batch<C: Serialize>(
     client: &ClientArgs,
-    commands: Vec<serde_json::Value>,
+    commands: Vec<C>,
 ) -> Result<Vec<Box<RawValue>>, CliError> {
-    let response = client.request("batch", json!({ "commands": commands }).to_string()).await?;
+    let request = serde_json::to_string(&BTreeMap::from([("commands", commands)]))
+        .map_err(|error| CliError::internal("cannot encode the request", error))?;
+    let response = client.request("batch", request).await?;
     let body: BatchResponseBody = serde_json::from_str(response.get())
         .map_err(|error| CliError::internal("unexpected response format", error))?;
     Ok(body.responses)
@@ -129,6 +133,15 @@ fn print_entry(output: &mut Output, key: &str, response: &RawValue) -> CommandRe
     output.value(&format!("{key}\t{}", display_text(value)))
 }
 
+/// One command of `mset`. A `serde_json::Value` would round the value's numbers and reorder its fields.
+#[derive(Serialize)]
+struct SetCommand<'a> {
+    command: &'static str,
+    key: &'a str,
+    value: Box<RawValue>,
+    ttl: Option<f64>,
+}
+
 pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> CommandResult {
     let (pairs, rest) = pairs.as_chunks::<2>();
     if let [key] = rest {
@@ -140,7 +153,7 @@ pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> 
     }
     let mut commands = Vec::new();
     for ([key, _], value) in pairs.iter().zip(parse_values(pairs, std::io::stdin())?) {
-        commands.push(json!({ "command": "set", "key": key, "value": value, "ttl": ttl.map(|ttl| ttl.as_secs_f64()) }));
+        commands.push(SetCommand { command: "set", key, value, ttl: ttl.map(|ttl| ttl.as_secs_f64()) });
     }
     let responses = send_batch(&client, commands).await?;
     let keys: Vec<&str> = pairs.iter().map(|[key, _]| key.as_str()).collect();

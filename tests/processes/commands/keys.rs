@@ -58,6 +58,12 @@ async fn stdin_is_a_value(ring: &Ground) {
     let set = finish(ring.command(&["set", "piped", "-"]), "two\nlines\n").await;
     assert_eq!(set.code, Some(0), "{set:?}");
     assert_eq!(ring.json(&["get", "piped"]).await["value"], "two\nlines");
+    let typed = finish(ring.command(&["set", "piped", "-", "--content-type", "image/png"]), "1\n").await;
+    assert_eq!(typed.code, Some(0), "{typed:?}");
+    assert_eq!(ring.json(&["get", "piped"]).await["value"], "MQo=");
+    let exact = r#"{"b":12345678901234567890.10,"a":1}"#;
+    ring.run(&["mset", "piped", exact]).await.assert_says(&["stored"]);
+    ring.run(&["get", "piped"]).await.assert_says(&[exact]);
 }
 
 async fn the_owner_is_who_stored_it(ring: &Ground) {

@@ -64,7 +64,7 @@ impl RowWriter {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(_) => Ok(()),
             #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.check_statement(&self.statements.check_upsert).await,
+            Engine::Postgres(postgres) => postgres.check_writes(&self.statements).await,
         }
     }
 

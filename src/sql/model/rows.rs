@@ -116,21 +116,29 @@ impl Rows {
         !matches!(&self.source, RowSource::Table { value: Some(_), .. })
     }
 
-    /// Builds a query for the value as text, its type, and the key as stored.
+    /// Builds a query for the value as text, its type, and the spellings of the key as stored.
     #[cfg(feature = "postgres")]
     pub(in crate::sql) fn for_postgres(&self) -> Result<String, InvalidIdentifier> {
         Ok(match &self.source {
             RowSource::Table { table, key, value } => {
                 let (table, key) = (quote_identifier(table)?, quote_identifier(key)?);
                 let value = match value {
-                    Some(value) => format!("t.{0}::text, pg_typeof(t.{0})::text", quote_identifier(value)?),
-                    None => "to_jsonb(t)::text, 'jsonb'".to_owned(),
+                    // `COALESCE` converts a domain to its underlying type.
+                    Some(value) => {
+                        format!("t.{0}::text, pg_typeof(COALESCE(t.{0}, NULL))::text", quote_identifier(value)?)
+                    }
+                    // Without `.*`, a column named `t` would take the place of the row.
+                    None => "to_jsonb(t.*)::text, 'jsonb'".to_owned(),
                 };
-                format!("SELECT {value}, t.{key}::text FROM {table} t WHERE t.{key} = $1 LIMIT 1")
+                // The cast of an `inet` appends a netmask that its usual form lacks.
+                format!(
+                    "SELECT {value}, ARRAY[t.{key}::text, CASE WHEN pg_typeof(COALESCE(t.{key}, NULL)) = \
+                     'inet'::regtype THEN format('%s', t.{key}) END] FROM {table} t WHERE t.{key} = $1 LIMIT 1"
+                )
             }
             RowSource::Query(query) => {
                 format!(
-                    "SELECT to_jsonb(q)::text, 'jsonb', NULL::text FROM (\n{}\n) q LIMIT 1",
+                    "SELECT to_jsonb(q.*)::text, 'jsonb', NULL::text[] FROM (\n{}\n) q LIMIT 1",
                     strip_terminator(query)
                 )
             }
@@ -215,6 +223,6 @@ mod tests {
             rows.for_sqlite().unwrap(),
             "SELECT NULL, * FROM (\nselect name from users where id = $1\n) LIMIT 1"
         );
-        assert!(rows.for_postgres().unwrap().contains("to_jsonb(q)"));
+        assert!(rows.for_postgres().unwrap().contains("to_jsonb(q.*)"));
     }
 }

@@ -50,37 +50,27 @@ pub(in crate::sql) const DELETE_REJECTED: &str = "DELETE FROM nats_ring_refused 
 /// database changed it, for example from `07` to 7.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::sql) struct RowStatements {
-    /// For SQLite, which runs `insert` if this matches no row. Parameters, as for `insert` and `upsert`: key, value.
+    /// For SQLite, which runs `insert` if this matches no row. Parameters, as for `insert`: key, value.
     pub(in crate::sql) update: String,
     pub(in crate::sql) insert: String,
-    /// For PostgreSQL: updates or inserts. Safe against a concurrent insert of the same key.
-    pub(in crate::sql) upsert: String,
     pub(in crate::sql) delete: String,
     /// Selects no rows, but reveals the type of the value column.
     pub(in crate::sql) probe_type: String,
-    /// For PostgreSQL: an `EXPLAIN` that fails if `upsert` could never succeed, for example because the key column is
-    /// not unique. Writes nothing.
-    pub(in crate::sql) check_upsert: String,
+    /// The quoted names, from which the PostgreSQL driver builds its own statements.
+    pub(in crate::sql) table: String,
+    pub(in crate::sql) key: String,
+    pub(in crate::sql) value: String,
 }
 
 impl RowStatements {
     /// The names must already be quoted.
     pub(super) fn new(table: &str, key: &str, value: &str) -> Self {
-        // Update first, because `ON CONFLICT` alone would have to supply every other `NOT NULL` column.
-        let upsert = format!(
-            "WITH changed AS (UPDATE {table} SET {value} = $2 WHERE {key} = $1 RETURNING CAST({key} AS text) AS k), \
-             added AS (INSERT INTO {table} ({key}, {value}) OVERRIDING SYSTEM VALUE SELECT $1, $2 \
-             WHERE NOT EXISTS (SELECT 1 FROM changed) ON CONFLICT ({key}) DO UPDATE SET {value} = excluded.{value} \
-             RETURNING CAST({key} AS text) AS k) SELECT k FROM changed UNION ALL SELECT k FROM added"
-        );
         Self {
             update: format!("UPDATE {table} SET {value} = $2 WHERE {key} = $1 RETURNING CAST({key} AS text)"),
             insert: format!("INSERT INTO {table} ({key}, {value}) VALUES ($1, $2) RETURNING CAST({key} AS text)"),
-            check_upsert: format!(
-                "EXPLAIN INSERT INTO {table} ({key}, {value}) SELECT t.{key}, t.{value} FROM {table} t \
-                 ON CONFLICT ({key}) DO UPDATE SET {value} = excluded.{value}"
-            ),
-            upsert,
+            table: table.to_owned(),
+            key: key.to_owned(),
+            value: value.to_owned(),
             delete: format!("DELETE FROM {table} WHERE {key} = $1 RETURNING CAST({key} AS text)"),
             probe_type: format!("SELECT t.{value} FROM {table} t LIMIT 0"),
         }

@@ -98,6 +98,9 @@ async fn open_one(store: &StoreConfig, resolved: &ResolvedStore) -> Result<Backi
     let writer = if store.mode == StoreMode::Read { None } else { Some(resolved.writer()?) };
     let check = async {
         loader.check().await?;
+        if store.notify.is_some() {
+            resolved.database.check_notify().await?;
+        }
         match &writer {
             Some(writer) => writer.check().await,
             None => Ok(()),

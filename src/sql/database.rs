@@ -9,7 +9,7 @@ use super::driver::Engine;
 use super::driver::Postgres;
 #[cfg(feature = "sqlite")]
 use super::driver::Sqlite;
-use super::model::DatabaseError;
+use super::model::{CheckError, DatabaseError};
 use crate::cache::CacheClient;
 use crate::host::redact;
 use crate::service::BoxError;
@@ -125,6 +125,20 @@ impl Database {
             }
             #[cfg(feature = "postgres")]
             Engine::Postgres(postgres) => postgres.first_column(query).await,
+        }
+    }
+
+    /// Checks that the database can deliver the notifications that [`Self::evict_on_notify`] needs.
+    ///
+    /// # Errors
+    /// [`CheckError::Wrong`] for SQLite, a PostgreSQL standby or a configuration error, and [`CheckError::Away`] if the
+    /// database is unavailable.
+    pub async fn check_notify(&self) -> Result<(), CheckError> {
+        match &self.engine {
+            #[cfg(feature = "sqlite")]
+            Engine::Sqlite(_) => Err(CheckError::Wrong("SQLite does not support change notifications".to_owned())),
+            #[cfg(feature = "postgres")]
+            Engine::Postgres(postgres) => postgres.check_listen().await,
         }
     }
 

@@ -1,6 +1,8 @@
 //! The data that the loader and the writer exchange with the drivers.
 
+use super::statements;
 use crate::cache::{ContentType, NewEntry, WriteError, WriteFence};
+use crate::types::Version;
 
 /// A write that the database rejected, from [`RowWriter::refused`](crate::sql::RowWriter::refused).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,6 +85,14 @@ impl StoreFence<'_> {
     pub(in crate::sql) fn parameters(&self) -> [String; 4] {
         let WriteFence { ring, partition, epoch } = self.fence;
         [self.store.to_owned(), partition.to_string(), ring.to_string(), epoch.get().to_string()]
+    }
+
+    /// The statements that open a write transaction, with their parameters. Each must change a row, or the transaction
+    /// ends with [`Self::fencing_error`].
+    pub(in crate::sql) fn guards(&self, last_version: Version) -> Vec<(&'static str, Vec<String>)> {
+        let mut parameters = self.parameters().to_vec();
+        parameters.extend([last_version.epoch.get().to_string(), last_version.sequence.to_string()]);
+        vec![(statements::RECORD_WRITTEN_VERSION, parameters)]
     }
 
     /// The error for a token that is not current: `WriteError::Foreign` if `other_ring` writes to the table, and

@@ -1,7 +1,7 @@
 //! A guard for a pooled PostgreSQL connection. If it is dropped mid-query, the query is cancelled on the server and the
 //! connection is removed from the pool, because the next user would have to wait for that query.
 
-use std::ops::{Deref, DerefMut};
+use std::ops::Deref;
 use std::time::Duration;
 
 use deadpool_postgres::Object;
@@ -31,13 +31,6 @@ impl Deref for ConnectionGuard {
     #[allow(clippy::expect_used)]
     fn deref(&self) -> &Object {
         self.client.as_ref().expect("the connection is only released when the guard is consumed")
-    }
-}
-
-impl DerefMut for ConnectionGuard {
-    #[allow(clippy::expect_used)]
-    fn deref_mut(&mut self) -> &mut Object {
-        self.client.as_mut().expect("the connection is only released when the guard is consumed")
     }
 }
 

@@ -1,10 +1,15 @@
 //! The PostgreSQL driver.
 //!
-//! Start at `queries`. `tls` verifies the server's certificate, and `connection_guard` keeps a
-//! connection with an abandoned query out of the pool.
+//! Start at `queries`. `batch` is the transaction that writes rows, `session` sends parameters, and `errors` classifies
+//! failures. `url` translates libpq's connection parameters, `tls` verifies the server's certificate, and
+//! `connection_guard` keeps a connection with an abandoned query out of the pool.
 
+mod batch;
 mod connection_guard;
+mod errors;
 mod queries;
+mod session;
 mod tls;
+mod url;
 
 pub(in crate::sql) use queries::Postgres;

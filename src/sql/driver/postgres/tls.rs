@@ -1,89 +1,86 @@
-//! TLS certificate verification for PostgreSQL, modelled on libpq. With `sslmode=verify-full` or `sslrootcert` (a file
-//! or `system`), the certificate chain and host name are verified. Otherwise any certificate is accepted.
+//! The TLS configuration of PostgreSQL connections.
 
 use std::sync::Arc;
 
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use crate::host::pem;
 
+/// What is verified of the server's certificate.
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum TlsVerification {
     Unverified,
-    /// The CA certificates in this file, or the system's if `None`.
-    Authorities(Option<String>),
+    /// The chain, against the CA certificates in this file.
+    Chain(String),
+    /// The chain and the host name, against the CA certificates in this file, or the system's if `None`.
+    ChainAndName(Option<String>),
 }
 
-impl TlsVerification {
-    /// Extracts the TLS parameters that the client library does not support. Returns the rewritten URL and the
-    /// verification mode.
-    pub(super) fn extract_from(url: &str) -> Result<(String, Self), String> {
-        let Some((base, parameters)) = url.split_once('?') else { return Ok((url.to_owned(), Self::Unverified)) };
-        let (mut retained, mut mode, mut authorities) = (Vec::new(), "", None);
-        for parameter in parameters.split('&') {
-            match parameter.split_once('=') {
-                Some(("sslmode", value)) => mode = value,
-                Some(("sslrootcert", file)) => {
-                    let file = percent_encoding::percent_decode_str(file).decode_utf8_lossy().into_owned();
-                    authorities = Some(Self::Authorities(Some(file).filter(|file| file != "system")));
-                }
-                _ => retained.push(parameter.to_owned()),
-            }
-        }
-        let (client_mode, verification) = match (mode, authorities) {
-            ("verify-ca", _) => return Err("sslmode=verify-ca is not supported; use verify-full".to_owned()),
-            (_, Some(authorities)) => ("require", authorities),
-            ("verify-full", None) => ("require", Self::Authorities(None)),
-            (mode, None) => (mode, Self::Unverified),
-        };
-        if !client_mode.is_empty() {
-            retained.push(format!("sslmode={client_mode}"));
-        }
-        Ok((format!("{base}?{}", retained.join("&")), verification))
-    }
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct TlsSettings {
+    pub(super) verification: TlsVerification,
+    /// The files with the client's certificate and its private key.
+    pub(super) identity: Option<(String, String)>,
+}
 
+impl TlsSettings {
+    /// Reads the files and builds the configuration.
     pub(super) fn config(&self) -> Result<ClientConfig, String> {
         let provider = Arc::new(default_provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
         let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-        Ok(match self {
-            Self::Unverified => builder
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(NoCertVerifier(provider)))
-                .with_no_client_auth(),
-            Self::Authorities(file) => {
-                let mut roots = RootCertStore::empty();
-                match file {
-                    Some(file) => {
-                        let trusted = pem::certificates(file.as_ref())?;
-                        roots.add_parsable_certificates(trusted);
-                    }
-                    None => {
-                        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-                    }
-                }
-                builder.with_root_certificates(roots).with_no_client_auth()
+        let any_name = |roots| Arc::new(AnyNameVerifier { provider, roots });
+        let builder = match &self.verification {
+            TlsVerification::Unverified => builder.dangerous().with_custom_certificate_verifier(any_name(None)),
+            TlsVerification::Chain(file) => {
+                builder.dangerous().with_custom_certificate_verifier(any_name(Some(authorities(Some(file))?)))
             }
-        })
+            TlsVerification::ChainAndName(file) => builder.with_root_certificates(authorities(file.as_deref())?),
+        };
+        let Some((certificate, key)) = &self.identity else { return Ok(builder.with_no_client_auth()) };
+        builder
+            .with_client_auth_cert(pem::certificates(certificate.as_ref())?, pem::private_key(key.as_ref())?)
+            .map_err(|error| format!("cannot use sslcert with sslkey: {error}"))
     }
 }
 
-/// Accepts any certificate: the connection is encrypted, but the server is not authenticated.
-#[derive(Debug)]
-struct NoCertVerifier(Arc<CryptoProvider>);
+fn authorities(file: Option<&str>) -> Result<RootCertStore, String> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(match file {
+        Some(file) => pem::certificates(file.as_ref())?,
+        None => rustls_native_certs::load_native_certs().certs,
+    });
+    Ok(roots)
+}
 
-impl ServerCertVerifier for NoCertVerifier {
+/// Accepts a certificate for any host name. Without `roots` it accepts any certificate: the connection is encrypted,
+/// but the server is not authenticated.
+#[derive(Debug)]
+struct AnyNameVerifier {
+    provider: Arc<CryptoProvider>,
+    roots: Option<RootCertStore>,
+}
+
+impl ServerCertVerifier for AnyNameVerifier {
     fn verify_server_cert(
         &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
-        _: UnixTime,
+        now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if let Some(roots) = &self.roots {
+            let certificate = ParsedCertificate::try_from(certificate)?;
+            let algorithms = self.provider.signature_verification_algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(&certificate, roots, intermediates, now, algorithms)?;
+        }
         Ok(ServerCertVerified::assertion())
     }
 
@@ -93,7 +90,7 @@ impl ServerCertVerifier for NoCertVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
+        verify_tls12_signature(message, certificate, signed, &self.provider.signature_verification_algorithms)
     }
 
     fn verify_tls13_signature(
@@ -102,26 +99,10 @@ impl ServerCertVerifier for NoCertVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
+        verify_tls13_signature(message, certificate, signed, &self.provider.signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sslrootcert_system_requires_tls_and_verifies_in_every_mode() {
-        for mode in ["", "&sslmode=disable", "&sslmode=prefer", "&sslmode=require", "&sslmode=verify-full"] {
-            let url = format!("postgres://db/shop?sslrootcert=system{mode}");
-            let (url, verification) = TlsVerification::extract_from(&url).unwrap();
-            assert!(matches!(verification, TlsVerification::Authorities(None)), "{mode}");
-            assert_eq!(url, "postgres://db/shop?sslmode=require");
-        }
+        self.provider.signature_verification_algorithms.supported_schemes()
     }
 }

@@ -1,0 +1,41 @@
+//! Runs statements whose parameters the server converts from text.
+
+use std::error::Error;
+
+use bytes::{BufMut, BytesMut};
+use tokio_postgres::types::{Format, IsNull, ToSql, Type, to_sql_checked};
+use tokio_postgres::{Client, Row};
+
+/// An expression that makes the server close the connection if the node stops receiving during this transaction. A
+/// server that is blocked in sending keeps its locks and ignores `statement_timeout`. The setting needs PostgreSQL 12.
+pub(super) const LIMIT_BLOCKED_SEND: &str = "\
+    CASE WHEN current_setting('tcp_user_timeout', true) IS NOT NULL \
+    THEN set_config('tcp_user_timeout', '5s', true) END";
+
+/// Runs an unnamed statement with parameters in text format.
+pub(super) async fn query(client: &Client, sql: &str, texts: &[&str]) -> Result<Vec<Row>, tokio_postgres::Error> {
+    let texts: Vec<AsText<'_>> = texts.iter().map(|text| AsText(text)).collect();
+    let parameters: Vec<(&(dyn ToSql + Sync), Type)> = texts.iter().map(|text| (text as _, Type::UNKNOWN)).collect();
+    client.query_typed(sql, &parameters).await
+}
+
+/// A parameter of any type, sent in text format for the server to parse.
+#[derive(Debug)]
+pub(super) struct AsText<'a>(pub(super) &'a str);
+
+impl ToSql for AsText<'_> {
+    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
+        out.put_slice(self.0.as_bytes());
+        Ok(IsNull::No)
+    }
+
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    fn encode_format(&self, _: &Type) -> Format {
+        Format::Text
+    }
+
+    to_sql_checked!();
+}

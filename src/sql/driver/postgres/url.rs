@@ -1,0 +1,81 @@
+//! Translates a URL with libpq's parameters into one that the client library accepts.
+
+use super::tls::{TlsSettings, TlsVerification};
+
+/// Parameters that make no difference to this client. It always uses UTF-8 and unnamed statements, and supports neither
+/// GSSAPI nor TLS compression.
+const IGNORED: [&str; 7] = [
+    "client_encoding",
+    "fallback_application_name",
+    "gssdelegation",
+    "gsslib",
+    "krbsrvname",
+    "pgbouncer",
+    "sslcompression",
+];
+
+/// Returns the URL for the client library, and the TLS settings, which the library does not read from a URL.
+pub(super) fn translate(url: &str) -> Result<(String, TlsSettings), String> {
+    let (base, parameters) = url.split_once('?').map_or((url, None), |(base, rest)| (base, Some(rest)));
+    let (mut retained, mut mode) = (Vec::new(), "");
+    let (mut authorities, mut certificate, mut key) = (None, None, None);
+    let decode = |file| Some(percent_encoding::percent_decode_str(file).decode_utf8_lossy().into_owned());
+    for parameter in parameters.into_iter().flat_map(|parameters| parameters.split('&')) {
+        match parameter.split_once('=') {
+            Some(("sslmode", value)) => mode = value,
+            Some(("sslrootcert", file)) => authorities = decode(file),
+            Some(("sslcert", file)) => certificate = decode(file),
+            Some(("sslkey", file)) => key = decode(file),
+            Some(("gssencmode", "disable" | "prefer") | ("target_session_attrs", "prefer-standby")) => {}
+            Some(("gssencmode", _)) => return Err("GSSAPI encryption is not supported; use sslmode".to_owned()),
+            Some(("target_session_attrs", "primary")) => retained.push("target_session_attrs=read-write".to_owned()),
+            Some(("target_session_attrs", "standby")) => retained.push("target_session_attrs=read-only".to_owned()),
+            Some(("keepalives_count", count)) => retained.push(format!("keepalives_retries={count}")),
+            Some((name, _)) if IGNORED.contains(&name) => {}
+            _ => retained.push(parameter.to_owned()),
+        }
+    }
+    let (client_mode, verification) = match (mode, authorities) {
+        (_, Some(file)) if file == "system" => ("require", TlsVerification::ChainAndName(None)),
+        ("verify-ca", Some(file)) => ("require", TlsVerification::Chain(file)),
+        ("verify-ca", None) => return Err("sslmode=verify-ca requires sslrootcert=FILE".to_owned()),
+        // Earlier releases encrypted these connections, and the server may accept no others.
+        ("disable", Some(file)) => ("prefer", TlsVerification::ChainAndName(Some(file))),
+        (_, Some(file)) => ("require", TlsVerification::ChainAndName(Some(file))),
+        ("verify-full", None) => ("require", TlsVerification::ChainAndName(None)),
+        ("allow", None) => ("prefer", TlsVerification::Unverified),
+        (mode, None) => (mode, TlsVerification::Unverified),
+    };
+    if !client_mode.is_empty() {
+        retained.push(format!("sslmode={client_mode}"));
+    }
+    let identity = match (certificate, key) {
+        (Some(certificate), key) => Some((certificate.clone(), key.unwrap_or(certificate))),
+        (None, Some(_)) => return Err("sslkey requires sslcert".to_owned()),
+        (None, None) => None,
+    };
+    let url = if retained.is_empty() { base.to_owned() } else { format!("{base}?{}", retained.join("&")) };
+    Ok((url, TlsSettings { verification, identity }))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sslrootcert_system_requires_tls_and_verifies_in_every_mode() {
+        for mode in ["", "&sslmode=disable", "&sslmode=prefer", "&sslmode=require", "&sslmode=verify-full"] {
+            let (url, tls) = translate(&format!("postgres://db/shop?sslrootcert=system{mode}")).unwrap();
+            assert_eq!(tls.verification, TlsVerification::ChainAndName(None), "{mode}");
+            assert_eq!(url, "postgres://db/shop?sslmode=require");
+        }
+    }
+
+    #[test]
+    fn protection_that_cannot_be_given_is_an_error() {
+        for parameter in ["gssencmode=require", "sslmode=verify-ca", "sslkey=client.key"] {
+            assert!(translate(&format!("postgres://db/shop?{parameter}")).is_err(), "{parameter}");
+        }
+    }
+}

@@ -69,6 +69,16 @@ impl PostgresServer {
         self.folder.path().join("data")
     }
 
+    /// Writes a file that only the server can read into its data folder.
+    pub fn install(&self, name: &str, contents: &str) {
+        let file = self.data().join(name);
+        std::fs::write(&file, contents).unwrap();
+        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
+        if is_root() {
+            chown(&file, Some(NOBODY), Some(NOBODY)).unwrap();
+        }
+    }
+
     pub fn start_again(&mut self) {
         let log = std::fs::File::create(self.folder.path().join("log")).unwrap();
         let port = self.port.to_string();

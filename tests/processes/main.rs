@@ -50,6 +50,8 @@ mod nginx;
 mod openapi;
 mod permissions;
 mod plain_replies;
+#[cfg(feature = "postgres")]
+mod postgres;
 mod program;
 mod reading;
 mod rejoin;

@@ -65,6 +65,8 @@ pub use crate::types::{Version, VersionError};
 // For the HTTP front end and the command line.
 #[cfg(feature = "http")]
 pub(crate) use client::decode::{decode_inspect_reply, decode_response};
+#[cfg(feature = "cli")]
+pub(crate) use client::load::replace_loaded;
 #[cfg(feature = "http")]
 pub(crate) use client::near::NearListener;
 #[cfg(feature = "http")]

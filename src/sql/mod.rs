@@ -15,6 +15,8 @@ mod writer;
 
 pub use database::Database;
 pub use loader::RowLoader;
+#[cfg(feature = "cli")]
+pub(crate) use model::RejectedWrite;
 pub use model::{CheckError, DatabaseError, InvalidIdentifier, RefusedRow, Rows};
 pub use writer::RowWriter;
 

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use super::database::Database;
 use super::driver::Engine;
 use super::model::statements::RowStatements;
-use super::model::{CheckError, ColumnValue, DatabaseError, RefusedRow, RowChange, Rows, StoreFence};
+use super::model::{CheckError, ColumnValue, DatabaseError, RefusedRow, RejectedWrite, RowChange, Rows, StoreFence};
 use crate::cache::{ContentType, WriteError, WriteFence, Writer, Written};
 use crate::types::Version;
 
@@ -90,6 +90,11 @@ impl RowWriter {
     /// # Errors
     /// Any database error.
     pub async fn refused(&self) -> Result<Vec<RefusedRow>, WriteError> {
+        Ok(self.rejected_writes().await?.into_iter().map(|rejected| rejected.row).collect())
+    }
+
+    /// Like [`Self::refused`], with all that a retry needs.
+    pub(crate) async fn rejected_writes(&self) -> Result<Vec<RejectedWrite>, WriteError> {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
@@ -117,6 +122,76 @@ impl RowWriter {
         }
     }
 
+    /// Writes a rejected write to the table and deletes its record, in one transaction. Returns `false`, and writes
+    /// nothing, if a later write of the key has reached the database. A later write that is still pending replaces the
+    /// row when it arrives. The cache is not updated.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn retry(
+        &self,
+        ring: uuid::Uuid,
+        partition: crate::types::PartitionId,
+        rejected: &RejectedWrite,
+        write: &Written,
+    ) -> Result<bool, WriteError> {
+        // The lowest epoch fences no owner, but creates the fence that the retry locks if there is none.
+        let fence = WriteFence { ring, partition, epoch: crate::types::Epoch::new(0) };
+        match self.begin(fence).await {
+            Ok(_) | Err(WriteError::Over) => {}
+            Err(error) => return Err(error),
+        }
+        match self.write_rows(fence, std::slice::from_ref(write), Some(rejected)).await {
+            Ok(()) => Ok(true),
+            Err(WriteError::Over) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether `cached` is what a load returns for a row that was written with this value.
+    #[cfg(feature = "cli")]
+    pub(crate) fn is_loaded_form(&self, cached: &crate::cache::CacheEntry, write: &Written) -> bool {
+        let Ok(RowChange { value: Some(value), .. }) = self.to_row(write) else { return false };
+        let has_loaded_type = match self.rows.content_type() {
+            Some(configured) => cached.content_type == *configured,
+            None => [ContentType::JSON, ContentType::TEXT, ContentType::BINARY].contains(&cached.content_type),
+        };
+        let is_json = cached.content_type.is_json();
+        has_loaded_type
+            && (value.clone().into_json().is_ok_and(|json| is_json && is_same_json(json.as_bytes(), &cached.value))
+                || value.clone().into_text().is_ok_and(|text| text == cached.value)
+                || value.into_bytes() == cached.value)
+    }
+
+    /// Writes a batch in one transaction, as its owner or, with `retried`, in place of that record.
+    async fn write_rows(
+        &self,
+        fence: WriteFence,
+        writes: &[Written],
+        retried: Option<&RejectedWrite>,
+    ) -> Result<(), WriteError> {
+        let Some(last_version) = writes.last().map(|last| last.version) else { return Ok(()) };
+        let mut rows = Vec::with_capacity(writes.len());
+        for (number, write) in writes.iter().enumerate() {
+            rows.push(self.to_row(write).map_err(|reason| WriteError::Refused { number, reason })?);
+        }
+        let is_json_configured = self.is_json_configured();
+        match &self.database.engine {
+            #[cfg(feature = "sqlite")]
+            Engine::Sqlite(sqlite) => {
+                let (sqlite, writer, retried) = (Arc::clone(sqlite), self.clone(), retried.cloned());
+                blocking(move || {
+                    let fence = writer.store_fence(fence, retried.as_ref());
+                    sqlite.write(&fence, &writer.statements, is_json_configured, &rows, last_version)
+                })
+                .await
+            }
+            #[cfg(feature = "postgres")]
+            Engine::Postgres(postgres) => {
+                let fence = self.store_fence(fence, retried);
+                postgres.write(&fence, &self.statements, is_json_configured, rows, last_version).await
+            }
+        }
+    }
+
     /// Converts an entry to a row, or returns the reason why it cannot be stored.
     fn to_row(&self, Written { key, entry, .. }: &Written) -> Result<RowChange, String> {
         let key = std::str::from_utf8(key).map_err(|_| "the key is not valid UTF-8")?;
@@ -131,9 +206,9 @@ impl RowWriter {
         Ok(RowChange { key, value: value.transpose()? })
     }
 
-    #[cfg(feature = "postgres")]
-    fn store_fence(&self, fence: WriteFence) -> StoreFence<'_> {
-        StoreFence { store: &self.store, table: self.rows.table(), prefix: self.rows.prefix(), fence }
+    fn store_fence<'a>(&'a self, fence: WriteFence, retried: Option<&'a RejectedWrite>) -> StoreFence<'a> {
+        let retried = retried.map(|rejected| [rejected.row.key.as_str(), rejected.version.as_str()]);
+        StoreFence { store: &self.store, table: self.rows.table(), prefix: self.rows.prefix(), fence, retried }
     }
 
     fn is_json_configured(&self) -> bool {
@@ -147,61 +222,25 @@ impl Writer for RowWriter {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
-                let (sqlite, store) = (Arc::clone(sqlite), Arc::clone(&self.store));
-                let (table, prefix) = (self.rows.table().to_owned(), self.rows.prefix().to_owned());
-                blocking(move || sqlite.begin(&StoreFence { store: &store, table: &table, prefix: &prefix, fence }))
-                    .await
+                let (sqlite, writer) = (Arc::clone(sqlite), self.clone());
+                blocking(move || sqlite.begin(&writer.store_fence(fence, None))).await
             }
             #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.begin(&self.store_fence(fence)).await,
+            Engine::Postgres(postgres) => postgres.begin(&self.store_fence(fence, None)).await,
         }
     }
 
     async fn write(&self, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
-        let Some(last_version) = writes.last().map(|last| last.version) else { return Ok(()) };
-        let mut rows = Vec::with_capacity(writes.len());
-        for (number, write) in writes.iter().enumerate() {
-            rows.push(self.to_row(write).map_err(|reason| WriteError::Refused { number, reason })?);
-        }
-        let is_json_configured = self.is_json_configured();
-        match &self.database.engine {
-            #[cfg(feature = "sqlite")]
-            Engine::Sqlite(sqlite) => {
-                let (sqlite, store) = (Arc::clone(sqlite), Arc::clone(&self.store));
-                let statements = Arc::clone(&self.statements);
-                let (table, prefix) = (self.rows.table().to_owned(), self.rows.prefix().to_owned());
-                blocking(move || {
-                    sqlite.write(
-                        &StoreFence { store: &store, table: &table, prefix: &prefix, fence },
-                        &statements,
-                        is_json_configured,
-                        rows,
-                        last_version,
-                    )
-                })
-                .await
-            }
-            #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => {
-                postgres.write(&self.store_fence(fence), &self.statements, is_json_configured, rows, last_version).await
-            }
-        }
+        self.write_rows(fence, writes, None).await
     }
 
-    async fn keep_refused(&self, _: WriteFence, rejected: &Written, reason: &str) -> Result<(), WriteError> {
-        // Database text cannot contain NUL bytes.
-        let key = String::from_utf8_lossy(&rejected.key).replace('\0', "\u{fffd}");
-        let value = rejected.entry.as_ref().map(|(value, _)| String::from_utf8_lossy(value).replace('\0', ""));
+    async fn keep_refused(&self, fence: WriteFence, rejected: &Written, reason: &str) -> Result<(), WriteError> {
         let rejected_at = time::OffsetDateTime::now_utc();
         let rejected_at = rejected_at.format(&time::format_description::well_known::Rfc3339).unwrap_or_default();
-        let row = [
-            Some(self.store.to_string()),
-            Some(key),
-            Some(rejected.version.to_string()),
-            value,
-            Some(reason.to_owned()),
-            Some(rejected_at),
-        ];
+        let RejectedWrite { row: RefusedRow { key, value, reason, at }, version } =
+            RejectedWrite::new(rejected, reason, rejected_at);
+        let [store, partition, ring, epoch] = self.store_fence(fence, None).parameters().map(Some);
+        let row = [store, Some(key), Some(version), value, Some(reason), Some(at), partition, ring, epoch];
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
@@ -212,6 +251,18 @@ impl Writer for RowWriter {
             Engine::Postgres(postgres) => postgres.record_rejected(&row).await,
         }
     }
+}
+
+/// Whether two JSON texts differ only in spacing and in the order of fields, which a `jsonb` column does not keep.
+#[cfg(feature = "cli")]
+fn is_same_json(left: &[u8], right: &[u8]) -> bool {
+    let parse = |text: &[u8]| {
+        // Parsing rounds long numbers, so compare the characters too.
+        let mut characters: Vec<u8> = text.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
+        characters.sort_unstable();
+        serde_json::from_slice::<serde_json::Value>(text).ok().map(|value| (value, characters))
+    };
+    parse(left).is_some_and(|left| Some(left) == parse(right))
 }
 
 #[cfg(feature = "sqlite")]

@@ -6,6 +6,10 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use hyper::Method;
+use nats_ring::cache::{WriteError, WriteFence, Writer};
+use nats_ring::sql::{Database, Rows};
+use nats_ring::types::{Epoch, PartitionId};
+use uuid::Uuid;
 
 use crate::common::eventually::eventually;
 use crate::common::http::{Answer, Http};
@@ -324,4 +328,143 @@ async fn a_write_that_sqlite_rejected_is_not_executed_after_a_crash() {
         assert_eq!(count("select count(*) from stock where n = 10"), 12);
         assert_eq!(count("select count(*) from nats_ring_refused"), 12);
     }
+}
+
+const RETRY_STORES: &str = "
+[[store]]
+url = 'URL'
+prefix = 'file:'
+table = 'files'
+key = 'id'
+value = 'body'
+mode = 'write-through'
+
+[[store]]
+url = 'URL'
+prefix = 'note:'
+table = 'Übung'
+key = 'id'
+value = 'body'
+mode = 'write-through'
+
+[[store]]
+url = 'URL'
+prefix = 'slow:'
+table = 'slow'
+key = 'id'
+value = 'body'
+mode = 'write-behind'
+write-delay = '60s'";
+const PNG: &[u8] = b"\x89PNG\r\n\x1a\n\0\0\xff";
+
+/// Runs `store retry` on the database at `url`. `sql` runs statements there and returns the first column. The tables
+/// `files` and `Übung` reject all rows until `allow_all` has run.
+async fn check_retry(url: &str, sql: impl Fn(&str) -> String, allow_all: &str) {
+    let (folder, server, http) = (tempfile::tempdir().unwrap(), NatsServer::start(), Http::new());
+    let settings = folder.path().join("ring.toml");
+    std::fs::write(&settings, RETRY_STORES.replace("URL", url)).unwrap();
+    let program = |arguments: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        command.args(arguments).args(["--nats", &server.url(), "--config", settings.to_str().unwrap()]);
+        command
+    };
+    let node = NodeProcess::spawn_command("node-1", program(&["--node", "node-1", "--http", ":0"]));
+    node.wait_ready(READY).await;
+    let keys = node.url("/v1/keys").await;
+    let put = async |key: &str, content_type: &str, value: &'static [u8]| {
+        let (url, headers) = (format!("{keys}/{key}"), [("content-type", content_type)]);
+        http.request_with(Method::PUT, &url, &headers, Some(value.into())).await.unwrap().status
+    };
+    let exact: [(&str, &str, &[u8]); 3] = [
+        ("file:1", "image/png", PNG),
+        ("note:1", "text/plain", b"\"quoted\""),
+        ("note:2", "application/json", b"\"quoted\""),
+    ];
+    for (key, content_type, value) in exact {
+        assert_eq!(put(key, content_type, value).await, 409, "{key}");
+    }
+    assert_eq!(put("note:4", "text/plain", b"old").await, 409);
+    sql(allow_all);
+    assert!(put("note:4", "text/plain", b"new").await < 300);
+    // Records as release 0.2 writes them. Two of their keys have later changes that stay pending and are not cached.
+    for id in 1..=3 {
+        sql(&format!("insert into nats_ring_refused values ('slow slow:', 'slow:{id}', '1.1', 'old', 'no', 'then')"));
+    }
+    assert!(put("slow:1", "text/plain", b"new").await < 300);
+    assert!(http.request(Method::POST, &format!("{keys}/slow:1/evict"), None).await.unwrap().status < 300);
+    http.delete(&format!("{keys}/slow:2")).await.unwrap();
+
+    let output = program(&["store", "retry", "--json"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(report, serde_json::json!({ "written": 6, "failed": 0, "superseded": 0, "failures": [] }));
+    for (key, content_type, value) in exact {
+        let answer = http.get(&format!("{keys}/{key}")).await.unwrap();
+        assert_eq!((answer.headers["content-type"].to_str().unwrap(), &answer.body[..]), (content_type, value));
+    }
+    for (key, value) in [("note:4", "new"), ("slow:1", "new"), ("slow:3", "old")] {
+        assert_eq!(http.get(&format!("{keys}/{key}")).await.unwrap().text(), value, "{key}");
+    }
+    assert_eq!(http.get(&format!("{keys}/slow:2")).await.unwrap().status, 404);
+    http.request(Method::POST, &format!("{keys}/file:1/evict"), None).await.unwrap();
+    assert_eq!(http.get(&format!("{keys}/file:1")).await.unwrap().body, PNG);
+
+    let adopted = program(&["store", "adopt", "--json", "--prefix", "file:"]).output().unwrap();
+    assert_eq!(serde_json::from_slice::<serde_json::Value>(&adopted.stdout).unwrap()["partitions"], 0);
+    node.sigterm();
+    assert_eq!(node.wait_exit(READY).await, Some(0), "{}", node.log());
+    assert_eq!(sql("select body from Übung order by id"), "\"quoted\"\nquoted\nnew");
+    assert_eq!(sql("select id || body from slow order by id"), "1new\n3old");
+    assert_eq!(sql("select key from nats_ring_refused"), "");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_on_sqlite_is_exact_and_keeps_later_writes() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("shop.db");
+    let database = rusqlite::Connection::open(&path).unwrap();
+    let tables = "
+        create table files(id integer primary key, body blob);
+        create table Übung(id integer primary key, body text);
+        create table slow(id integer primary key, body text);
+        create table closed(x);
+        insert into closed values (1);
+        create trigger a before insert on files when exists(select 1 from closed) begin select raise(abort, 'no'); end;
+        create trigger b before insert on Übung when exists(select 1 from closed)
+            begin select raise(abort, 'no'); end;";
+    database.execute_batch(tables).unwrap();
+    let sql = |sql: &str| {
+        let mut statement = database.prepare(sql).unwrap();
+        statement.query_map([], |row| row.get(0)).unwrap().collect::<Result<Vec<String>, _>>().unwrap().join("\n")
+    };
+    check_retry(&format!("sqlite:{}", path.display()), sql, "delete from closed").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_on_postgres_is_exact_and_keeps_later_writes() {
+    let database = PostgresServer::start();
+    database.query(
+        "create table files(id int primary key, body bytea, constraint closed check (false));
+         create table Übung(id int primary key, body text, constraint closed check (false));
+         create table slow(id int primary key, body text)",
+    );
+    let allow_all = "alter table files drop constraint closed; alter table Übung drop constraint closed";
+    check_retry(&database.url(), |sql| database.query(sql), allow_all).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_ring_is_refused_by_postgres_however_it_spells_the_table() {
+    let server = PostgresServer::start();
+    server.query("create schema other; create table n(k text primary key, v text); create table other.n(like n)");
+    let database = Database::open(&server.url(), 1).await.unwrap();
+    let writer = |table: &str| database.write(&Rows::of_table(table, "k").value("v")).unwrap();
+    let fence = |ring| WriteFence { ring: Uuid::from_u128(ring), partition: PartitionId::new(0), epoch: Epoch::new(1) };
+    writer("n").begin(fence(1)).await.unwrap();
+    for table in ["n", "N", "public.n", "\"public\".\"n\""] {
+        assert!(matches!(writer(table).begin(fence(2)).await, Err(WriteError::Foreign(_))), "{table}");
+    }
+    writer("other.n").begin(fence(2)).await.unwrap();
+    assert_eq!(writer("public.n").adopt(fence(2).ring).await.unwrap(), 1);
+    writer("public.n").begin(fence(2)).await.unwrap();
+    assert!(matches!(writer("n").begin(fence(1)).await, Err(WriteError::Foreign(_))));
 }

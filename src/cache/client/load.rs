@@ -176,6 +176,27 @@ pub(super) async fn store_loaded(
     Ok(CacheEntry { value, content_type, version, age: Duration::ZERO, remaining_ttl: ttl })
 }
 
+/// Replaces an entry that was loaded from a backing store, in the cache only. Does nothing if the key has been written,
+/// deleted or evicted since `loaded` was read.
+#[cfg(feature = "cli")]
+pub(crate) async fn replace_loaded(
+    client: &CacheClient,
+    key: &Bytes,
+    loaded: &CacheEntry,
+    value: Bytes,
+    content_type: crate::cache::ContentType,
+) -> Result<(), CallError> {
+    let Some(ttl) = loaded.remaining_ttl.filter(|ttl| !ttl.is_zero()) else { return Ok(()) };
+    // A refresh window that covers the entry's TTL gets a permit, and a write under a permit skips the database.
+    let decision = get_or_acquire_permit(client, key, WRITE_TIMEOUT, Some(ttl + WRITE_TIMEOUT)).await?;
+    let LoadDecision::Load { permit, expiring } = decision else { return Ok(()) };
+    let guard = LoadPermitGuard::new(client, permit, key);
+    if expiring.is_some_and(|current| current.version == loaded.version) {
+        store_loaded(client, guard, NewEntry { value, content_type, ttl: Some(ttl) }).await?;
+    }
+    Ok(())
+}
+
 /// The error for a key that a recent load found not to exist.
 pub(super) fn known_missing() -> CallError {
     let message = "key not found (cached result of a recent load)";

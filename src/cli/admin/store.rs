@@ -4,21 +4,25 @@
 #![allow(clippy::disallowed_methods)] // Real time is fine here: it affects no ring decision.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use futures::StreamExt;
 use serde_json::json;
-use serde_json::value::RawValue;
+use uuid::Uuid;
 
+use crate::cache::{CacheClient, Limits, MAX_VALUE_BYTES, WriteError, Written, replace_loaded};
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell, printable, truncated_line};
 use crate::cli::common::response::{display_text, field, field_is};
 use crate::cli::data::batch;
 use crate::cli::serve::stores::{self, ResolvedStore};
+use crate::client::{ClientError, RingClient};
 use crate::config::{StoreConfig, StoreMode, read_stores};
-use crate::sql::RefusedRow;
+use crate::rpc::CallError;
+use crate::sql::{RefusedRow, RejectedWrite, RowWriter};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 Examples:
@@ -43,6 +47,8 @@ enum StoreCommand {
     /// List the writes that the database rejected
     Refused(StoreSelectionArgs),
     /// Retry the writes that the database rejected
+    ///
+    /// A retry never replaces a later write or delete of the same key.
     Retry(StoreSelectionArgs),
     /// Preload the cache with the keys that an SQL query returns
     Warm(WarmArgs),
@@ -75,7 +81,9 @@ struct WarmArgs {
 
 impl StoreSelectionArgs {
     async fn stores(&self, include: impl Fn(&StoreConfig) -> bool) -> Result<Vec<ResolvedStore>, CliError> {
-        let configured = read_stores(&self.config)?;
+        let file = self.config.clone();
+        let configured = tokio::task::spawn_blocking(move || read_stores(&file)).await;
+        let configured = configured.map_err(|error| CliError::internal("cannot read the settings", error))??;
         let is_selected =
             |store: &&StoreConfig| self.prefix.as_ref().is_none_or(|prefix| *prefix == store.prefix) && include(store);
         let selected =
@@ -137,41 +145,99 @@ async fn list_rejected(selection: StoreSelectionArgs) -> CommandResult {
 }
 
 async fn retry(selection: StoreSelectionArgs) -> CommandResult {
-    let mut output = selection.client.output();
-    let (mut written, mut failed) = (0, 0);
+    let (mut output, mut pending) = (selection.client.output(), Vec::new());
     for store in selection.writable_stores().await? {
         let writer = store.writer()?;
-        for RefusedRow { key, value, .. } in writer.refused().await.map_err(database_error)? {
-            let (operation, body) = match &value {
-                Some(value) => {
-                    // The rejected value was saved as text. Send it as JSON if it parses, and otherwise as a string.
-                    let value = serde_json::from_str::<Box<RawValue>>(value)
-                        .or_else(|_| serde_json::value::to_raw_value(value));
-                    let value = value.map_err(|error| CliError::internal("cannot encode a value", error))?;
-                    ("set", json!({ "key": key, "value": value }))
-                }
-                None => ("delete", json!({ "key": key })),
-            };
-            match selection.client.request(operation, body.to_string()).await {
-                Ok(_) => {
-                    writer.forget_refused(&key).await.map_err(database_error)?;
-                    written += 1;
-                }
-                Err(failure) => {
-                    failed += 1;
-                    output.line(&format!("'{}': {failure}", printable(&key)))?;
+        let rejected = writer.rejected_writes().await.map_err(database_error)?;
+        pending.extend(rejected.into_iter().map(|rejected| (writer.clone(), rejected)));
+    }
+    let (mut written, mut superseded, mut failures) = (0, 0, Vec::new());
+    if !pending.is_empty() {
+        let retrier = Retrier::connect(&selection.client).await?;
+        for (writer, rejected) in &pending {
+            match retrier.retry(writer, rejected).await {
+                Ok(true) => written += 1,
+                Ok(false) => superseded += 1,
+                Err(reason) => {
+                    if !output.json {
+                        output.line(&format!("'{}': {}", printable(&rejected.row.key), printable(&reason)))?;
+                    }
+                    failures.push(json!({ "key": rejected.row.key, "reason": reason }));
                 }
             }
         }
     }
-    output.line(&format!(
-        "{written} written, {failed} failed again; write-behind writes can still be rejected later: check with 'store \
-         refused'"
-    ))?;
+    let failed = failures.len();
+    if output.json {
+        output.document(
+            &json!({ "written": written, "failed": failed, "superseded": superseded, "failures": failures }),
+        )?;
+    } else {
+        output.line(&format!("{written} written, {failed} failed again, {superseded} superseded by later writes"))?;
+    }
     if failed == 0 {
         Ok(())
     } else {
         Err(CliError::new(Code::TryAgain, "some writes failed again: fix the errors listed, then retry").into())
+    }
+}
+
+/// Retries rejected writes in the database itself. A write through the cache would get a new version, and so would
+/// replace a later write or delete that is still pending.
+struct Retrier {
+    ring: Uuid,
+    cache: CacheClient,
+    timeout: Duration,
+}
+
+impl Retrier {
+    async fn connect(args: &ClientArgs) -> Result<Self, CliError> {
+        let ring = args.admin().await?.ring_id().await?;
+        let client = RingClient::connect(args.connect_options()?, args.platform.clone()).await;
+        let client = client.map_err(|error| match error {
+            ClientError::Connect(error) => error.into(),
+            error => CliError::new(Code::NoRing, error.to_string()),
+        })?;
+        let (timeout, limits) = (args.timeout(), Limits { max_value_bytes: MAX_VALUE_BYTES });
+        Ok(Self { ring, cache: CacheClient::new(Arc::new(client), limits).with_timeouts(timeout, timeout), timeout })
+    }
+
+    /// Returns whether the row was written, or `false` if a later write has superseded it. The error is the reason.
+    async fn retry(&self, writer: &RowWriter, rejected: &RejectedWrite) -> Result<bool, String> {
+        let write = rejected.written()?;
+        // This also shows, before the row changes, that the key's owner responds.
+        let partition = self.cache.inspect(write.key.clone()).await.map_err(|error| error.to_string())?.partition;
+        let evict_advice = "evict the key, because the cache may still have its old value";
+        match tokio::time::timeout(self.timeout, writer.retry(self.ring, partition, rejected, &write)).await {
+            Ok(Ok(true)) => {}
+            Ok(Ok(false)) => return Ok(false),
+            Ok(Err(WriteError::Refused { reason, .. } | WriteError::NotYet { reason, .. })) => {
+                return Err(format!("the database rejected the write: {reason}"));
+            }
+            Ok(Err(WriteError::Failed(error))) => {
+                return Err(format!("database error: {error}; if the write is no longer listed, {evict_advice}"));
+            }
+            Ok(Err(error)) => return Err(error.to_string()),
+            Err(_) => {
+                return Err(format!("the database did not respond; if the write is no longer listed, {evict_advice}"));
+            }
+        }
+        let evicted = self.cache.evict(write.key.clone()).await;
+        evicted.map_err(|error| format!("the row was written, but: {error}; {evict_advice}"))?;
+        // Best effort: the cache now agrees with the table, as after any eviction.
+        let _ = self.cache_as_sent(writer, &write).await;
+        Ok(true)
+    }
+
+    /// Caches the value with the bytes and content type that it was sent with, which the table may not keep.
+    async fn cache_as_sent(&self, writer: &RowWriter, write: &Written) -> Result<(), CallError> {
+        let Some((value, content_type)) = write.entry.clone() else { return Ok(()) };
+        match self.cache.get(write.key.clone()).await?.found {
+            Some(loaded) if writer.is_loaded_form(&loaded, write) => {
+                replace_loaded(&self.cache, &write.key, &loaded, value, content_type).await
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -254,6 +320,11 @@ async fn adopt(selection: StoreSelectionArgs) -> CommandResult {
     let ring = selection.client.admin().await?.ring_id().await?;
     for store in stores {
         let adopted = store.writer()?.adopt(ring).await.map_err(database_error)?;
+        if output.json {
+            let database = store.database.to_string();
+            output.document(&json!({ "database": database, "prefix": store.prefix, "partitions": adopted }))?;
+            continue;
+        }
         let outcome = if adopted == 0 {
             "nothing to adopt: no other ring has written to it"
         } else {

@@ -4,9 +4,13 @@
 
 use super::error::{DatabaseError, InvalidIdentifier};
 use super::statements::RowStatements;
+#[cfg(feature = "sqlite")]
+use super::statements::sqlite_key_condition;
 use crate::cache::ContentType;
 
 /// Maps cache keys to the rows of a table or query, and selects the value.
+///
+/// Names are lowercased unless they are in double quotes. Quote a name that has a capital letter outside ASCII.
 ///
 /// ```
 /// use nats_ring::sql::Rows;
@@ -84,6 +88,19 @@ impl Rows {
         self.with_content_type(content_type)
     }
 
+    /// The same rows, with only the ASCII letters of unquoted names lowercased, as both databases do. Returns `None` if
+    /// that makes no difference.
+    #[cfg(feature = "cli")]
+    pub(crate) fn with_ascii_case_folding(&self) -> Option<Self> {
+        let RowSource::Table { table, key, value } = &self.source else { return None };
+        let respell = |name: &String| match quote_folded(name, str::to_ascii_lowercase) {
+            Ok(quoted) if quote_identifier(name).as_ref() != Ok(&quoted) => quoted,
+            _ => name.clone(),
+        };
+        let source = RowSource::Table { table: respell(table), key: respell(key), value: value.as_ref().map(respell) };
+        (source != self.source).then(|| Self { source, ..self.clone() })
+    }
+
     pub(in crate::sql) fn prefix(&self) -> &str {
         &self.prefix
     }
@@ -153,7 +170,8 @@ impl Rows {
                 // SQLite treats an unknown quoted name as a string literal, unless it is qualified with its table.
                 let value = value.as_deref().map_or(Ok("*".to_owned()), quote_identifier)?;
                 let (table, key) = (quote_identifier(table)?, quote_identifier(key)?);
-                format!("SELECT CAST(t.{key} AS text), t.{value} FROM {table} t WHERE t.{key} = ?1 LIMIT 1")
+                let is_key = sqlite_key_condition(&format!("t.{key}"), "?1");
+                format!("SELECT CAST(t.{key} AS text), t.{value} FROM {table} t WHERE {is_key} LIMIT 1")
             }
             RowSource::Query(query) => format!("SELECT NULL, * FROM (\n{}\n) LIMIT 1", strip_terminator(query)),
         })
@@ -165,14 +183,26 @@ fn strip_terminator(query: &str) -> &str {
     query.trim().trim_end_matches(';').trim_end()
 }
 
-/// Validates and quotes each part of an identifier. Unquoted parts are lowercased, as in PostgreSQL.
+/// Validates and quotes each part of an identifier. Unquoted parts are lowercased.
 fn quote_identifier(text: &str) -> Result<String, InvalidIdentifier> {
+    quote_folded(text, str::to_lowercase)
+}
+
+/// The length of the quoted name at the start of `text`, with its quotes. Inside it, a quote is written twice.
+fn quoted_len(text: &str) -> Option<usize> {
+    let mut len = 0;
+    while let Some(rest) = text[len..].strip_prefix('"') {
+        len += 2 + rest.find('"')?;
+    }
+    (len > 2).then_some(len)
+}
+
+fn quote_folded(text: &str, fold: fn(&str) -> String) -> Result<String, InvalidIdentifier> {
     let invalid = || InvalidIdentifier(text.to_owned());
     let (mut parts, mut rest) = (Vec::new(), text.trim());
     loop {
         let end = match rest.strip_prefix('"') {
-            // The part includes its two quotes.
-            Some(quoted) => 2 + quoted.find('"').filter(|len| *len > 0).ok_or_else(invalid)?,
+            Some(_) => quoted_len(rest).ok_or_else(invalid)?,
             None => rest.find('.').unwrap_or(rest.len()),
         };
         let part = &rest[..end];
@@ -183,7 +213,7 @@ fn quote_identifier(text: &str) -> Result<String, InvalidIdentifier> {
         };
         match part.strip_prefix('"') {
             Some(_) => parts.push(part.to_owned()),
-            None if is_simple(part) => parts.push(format!("\"{}\"", part.to_lowercase())),
+            None if is_simple(part) => parts.push(format!("\"{}\"", fold(part))),
             None => return Err(invalid()),
         }
         rest = match rest[end..].strip_prefix('.') {
@@ -206,6 +236,7 @@ mod tests {
             ("Shop.Order", r#""shop"."order""#),
             (r#"shop."Order Lines""#, r#""shop"."Order Lines""#),
             ("größe_1", r#""größe_1""#),
+            (r#""5"" disks".a"#, r#""5"" disks"."a""#),
         ] {
             assert_eq!(quote_identifier(text).unwrap(), expected);
         }

@@ -9,7 +9,7 @@ use crate::types::Version;
 pub struct RefusedRow {
     /// The cache key, including its prefix.
     pub key: String,
-    /// The value; `None` for a deletion.
+    /// The value as text, without NUL bytes and with invalid UTF-8 replaced; `None` for a deletion.
     pub value: Option<String>,
     /// The database's error message.
     pub reason: String,
@@ -77,6 +77,8 @@ pub(in crate::sql) struct StoreFence<'a> {
     /// The prefix of the cache keys.
     pub(in crate::sql) prefix: &'a str,
     pub(in crate::sql) fence: WriteFence,
+    /// For a retry of a rejected write, the `key` and `version` columns of its record.
+    pub(in crate::sql) retried: Option<[&'a str; 2]>,
 }
 
 impl StoreFence<'_> {
@@ -90,9 +92,16 @@ impl StoreFence<'_> {
     /// The statements that open a write transaction, with their parameters. Each must change a row, or the transaction
     /// ends with [`Self::fencing_error`].
     pub(in crate::sql) fn guards(&self, last_version: Version) -> Vec<(&'static str, Vec<String>)> {
-        let mut parameters = self.parameters().to_vec();
-        parameters.extend([last_version.epoch.get().to_string(), last_version.sequence.to_string()]);
-        vec![(statements::RECORD_WRITTEN_VERSION, parameters)]
+        let [store, partition, ring, epoch] = self.parameters();
+        let Some([key, version]) = self.retried else {
+            let (written_epoch, sequence) = (last_version.epoch.get().to_string(), last_version.sequence.to_string());
+            let parameters = vec![store, partition, ring, epoch, written_epoch, sequence];
+            return vec![(statements::RECORD_WRITTEN_VERSION, parameters)];
+        };
+        vec![
+            (statements::LOCK_FENCE, vec![store.clone(), partition, ring]),
+            (statements::CLAIM_REJECTED, vec![store, key.to_owned(), version.to_owned()]),
+        ]
     }
 
     /// The error for a token that is not current: `WriteError::Foreign` if `other_ring` writes to the table, and

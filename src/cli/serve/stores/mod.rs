@@ -45,7 +45,14 @@ fn store_error(prefix: &str, reason: impl std::fmt::Display) -> CliError {
 /// Resolves a store's settings into a database handle and a row mapping.
 pub(in crate::cli) async fn resolve(store: &StoreConfig) -> Result<ResolvedStore, CliError> {
     let database = Database::open(&store.url, store.connections).await;
-    map_rows(store, database.map_err(|error| store_error(&store.prefix, error))?)
+    let mut resolved = map_rows(store, database.map_err(|error| store_error(&store.prefix, error))?)?;
+    // `Übung` means the table `übung` if there is one, as in earlier releases, and otherwise what it means in SQL.
+    if let Some(rows) = resolved.rows.with_ascii_case_folding()
+        && let Ok(Err(CheckError::Wrong(_))) = tokio::time::timeout(CHECK_TIMEOUT, resolved.loader()?.check()).await
+    {
+        resolved.rows = rows;
+    }
+    Ok(resolved)
 }
 
 fn map_rows(store: &StoreConfig, database: Database) -> Result<ResolvedStore, CliError> {

@@ -26,7 +26,7 @@ use super::url;
 use crate::cache::WriteError;
 use crate::service::BoxError;
 use crate::sql::model::statements::{self, RowStatements};
-use crate::sql::model::{CheckError, ColumnValue, RefusedRow, RowChange, StoreFence};
+use crate::sql::model::{CheckError, ColumnValue, RefusedRow, RejectedWrite, RowChange, StoreFence};
 use crate::types::{Epoch, Version};
 
 /// Maximum number of buffered notifications. The server queues any more.
@@ -207,8 +207,8 @@ impl Postgres {
         written
     }
 
-    /// Records a rejected write. `row` holds the parameters of `RECORD_REJECTED`, in column order.
-    pub(in crate::sql) async fn record_rejected(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
+    /// Records a rejected write. `row` holds the parameters of `RECORD_REJECTED`.
+    pub(in crate::sql) async fn record_rejected(&self, row: &[Option<String>]) -> Result<(), WriteError> {
         let client = self.acquire().await.map_err(|error| failed(&error))?;
         let texts: Vec<Option<AsText<'_>>> = row.iter().map(|text| text.as_deref().map(AsText)).collect();
         let parameters: Vec<(&(dyn ToSql + Sync), Type)> =
@@ -218,17 +218,18 @@ impl Postgres {
         recorded.map(|_| ()).map_err(|error| failed(&error))
     }
 
-    pub(in crate::sql) async fn list_rejected(&self, store: &str) -> Result<Vec<RefusedRow>, WriteError> {
+    pub(in crate::sql) async fn list_rejected(&self, store: &str) -> Result<Vec<RejectedWrite>, WriteError> {
         let client = self.acquire_unguarded().await?;
         self.ensure_tables(&client).await.map_err(|error| failed(&error))?;
         let rows = query(&client, statements::LIST_REJECTED, &[store]).await.map_err(|error| failed(&error))?;
         let row = |row: &Row| {
-            Ok(RefusedRow {
+            let listed = RefusedRow {
                 key: row.try_get(0)?,
                 value: row.try_get(1)?,
                 reason: row.try_get(2)?,
                 at: row.try_get(3)?,
-            })
+            };
+            Ok(RejectedWrite { row: listed, version: row.try_get(4)? })
         };
         rows.iter().map(row).collect::<Result<_, _>>().map_err(|error: tokio_postgres::Error| failed(&error))
     }

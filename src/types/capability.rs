@@ -14,11 +14,13 @@ pub enum Capability {
     DatabaseWrites,
     /// Keeps an entry's version when it replicates the renewal of a sliding TTL.
     Renewals,
+    /// Replicates the requeueing of a pending database write.
+    Requeue,
 }
 
 impl Capability {
     /// The capabilities of this build.
-    pub(crate) const ALL: [Self; 3] = [Self::Tags, Self::DatabaseWrites, Self::Renewals];
+    pub(crate) const ALL: [Self; 4] = [Self::Tags, Self::DatabaseWrites, Self::Renewals, Self::Requeue];
     /// The capabilities of release 0.2, which announces none. Release 0.1 has none.
     const OF_RELEASE_0_2: [Self; 2] = [Self::Tags, Self::DatabaseWrites];
 
@@ -28,6 +30,7 @@ impl Capability {
             Self::Tags => "tags",
             Self::DatabaseWrites => "db-writes",
             Self::Renewals => "renewals",
+            Self::Requeue => "db-requeue",
         }
     }
 

@@ -252,6 +252,13 @@ async fn all_readers_get_stale_entries_once_the_store_has_timed_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_entry_set_with_a_ttl_within_the_grace_period_is_not_stale() {
+    let world = World::new(&["a"], |store| store.stale_if_error(3600 * SECOND)).await;
+    world.cache(0).set(Bytes::from("row:1"), Bytes::from("1"), Some(600 * SECOND)).await.unwrap();
+    assert_eq!((world.read("row:1").await.unwrap(), world.table.asked()), (some("1"), 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn deleted_row_disappears_when_its_entry_is_reloaded() {
     let world = World::new(&["a"], |store| store.ttl(SECOND).stale_while_revalidate(60 * SECOND)).await;
     world.table.put("row:1", "1");

@@ -31,6 +31,8 @@ struct Database {
     /// Every applied write, in order.
     history: Vec<(Bytes, Version)>,
     refused: Vec<Bytes>,
+    /// Rows that another program has locked.
+    locked: Vec<Bytes>,
 }
 
 #[derive(Clone, Default)]
@@ -39,6 +41,7 @@ struct Table {
     is_away: Arc<AtomicBool>,
     /// Rejects every write and delete.
     is_closed: Arc<AtomicBool>,
+    is_foreign: Arc<AtomicBool>,
     panics_once_written: Arc<AtomicBool>,
     takes_ms: Arc<AtomicU64>,
 }
@@ -67,6 +70,9 @@ impl Loader for Table {
 impl Writer for Table {
     async fn begin(&self, turn: WriteFence) -> Result<Version, WriteError> {
         self.answers().await.map_err(WriteError::Failed)?;
+        if self.is_foreign.load(Ordering::SeqCst) {
+            return Err(WriteError::Foreign("another ring writes this table".to_owned()));
+        }
         let mut database = self.database.lock().unwrap();
         let (ring, epoch, upto) = database.turns.entry(turn.partition).or_insert((turn.ring, 0, Version::default()));
         if *ring != turn.ring || *epoch > turn.epoch.get() {
@@ -86,12 +92,23 @@ impl Writer for Table {
         {
             return Err(WriteError::Over);
         }
-        let is_bad = |write: &Written| write.entry.as_ref().is_some_and(|(value, _)| value == "\"bad\"");
-        if let Some(number) = writes.iter().position(|write| is_bad(write) || self.is_closed.load(Ordering::SeqCst)) {
-            return Err(WriteError::Refused { number, reason: "it is bad".to_owned() });
+        for (number, Written { key, entry, .. }) in writes.iter().enumerate() {
+            assert!(writes[..number].iter().all(|earlier| earlier.key != *key), "{key:?} is twice in a batch");
+            let value = entry.as_ref().map_or(&b""[..], |(value, _)| value);
+            if value == b"\"bad\"" || value.starts_with(b"-") || self.is_closed.load(Ordering::SeqCst) {
+                return Err(WriteError::Refused { number, reason: "it is bad".to_owned() });
+            }
+            if database.locked.contains(key) {
+                return Err(WriteError::Busy { number, reason: "it is locked".to_owned() });
+            }
+            // A value that is the key of a row refers to that row.
+            if value.starts_with(b"\"row:") && !database.rows.contains_key(&value[1..value.len() - 1]) {
+                return Err(WriteError::NotYet { number, reason: "it has no parent".to_owned() });
+            }
         }
         for Written { key, entry, version } in writes {
             match entry {
+                Some((unrounded, _)) if unrounded == "1.005" => database.rows.insert(key.clone(), value("1.01")),
                 Some((value, _)) => database.rows.insert(key.clone(), value.clone()),
                 None => database.rows.remove(key),
             };
@@ -121,13 +138,14 @@ struct World {
     nodes: BTreeMap<String, Node>,
     table: Table,
     delay: Option<Duration>,
+    reads_back: bool,
 }
 
 impl World {
     /// Uses write-behind with `delay`, or write-through if it is `None`.
     async fn new(seed: u64, names: &[&str], delay: Option<Duration>) -> Self {
         let ring = TestRing::builder().partitions(8).seed(seed).build();
-        let mut world = Self { ring, nodes: BTreeMap::new(), table: Table::default(), delay };
+        let mut world = Self { ring, nodes: BTreeMap::new(), table: Table::default(), delay, reads_back: false };
         for name in names {
             world.add(name).await;
         }
@@ -143,6 +161,7 @@ impl World {
             None => store.write_through(table),
             Some(delay) => store.write_behind(table, delay),
         };
+        let store = if self.reads_back { store.read_back_writes() } else { store };
         let service =
             CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng()).backed_by(vec![store]);
         let service = Arc::new(service);
@@ -457,4 +476,159 @@ async fn a_retry_of_a_rejected_write_is_not_acknowledged_by_a_later_owner() {
         }
         world.ring.settled().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_write_through_callers_each_get_the_verdict_on_their_own_value() {
+    let world = World::new(1, &["a", "b", "c"], None).await;
+    world.table.takes_ms.store(10, Ordering::SeqCst);
+    let cache = &world.cache();
+    let callers = (0..8).map(|caller| async move {
+        for round in 0..6 {
+            let is_allowed = (caller + round) % 2 == 0;
+            let result = cache.set(value("row:1"), value(if is_allowed { "1" } else { "-1" }), None).await;
+            assert_eq!(
+                result.map(drop).map_err(|error| error.code() == "write_refused"),
+                if is_allowed { Ok(()) } else { Err(true) }
+            );
+        }
+    });
+    futures::future::join_all(callers).await;
+    let database = world.table.database.lock().unwrap();
+    assert_eq!((database.history.len(), database.refused.len()), (24, 24));
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_behind_rejects_only_the_decrement_below_zero_also_after_a_crash() {
+    let mut world = World::new(1, &["a", "b", "c"], Some(5 * SECOND)).await;
+    let (cache, keys) = (world.cache(), (0..12).map(|number| format!("row:{number}")));
+    for key in keys.clone() {
+        world.table.database.lock().unwrap().rows.insert(key.clone().into(), value("10"));
+        for _ in 0..11 {
+            cache.increment(key.clone().into(), -1, None).await.unwrap();
+        }
+    }
+    world.crash("c").await;
+    world.ring.settled().await;
+    world.written().await;
+    for key in keys {
+        assert_eq!(world.table.row(&key), Some(value("0")), "{key}");
+        assert_eq!(cache.get(key.into()).await.unwrap().found.unwrap().value, "0");
+    }
+    assert_eq!(world.table.database.lock().unwrap().refused.len(), 12);
+}
+
+#[tokio::test(start_paused = true)]
+async fn children_that_are_queued_before_their_parents_arrive_also_while_the_last_node_leaves() {
+    for names in [&["a"][..], &["a", "b", "c"]] {
+        let world = World::new(1, names, Some(SECOND)).await;
+        let cache = world.cache().with_consistency(Consistency::Eventual);
+        for number in 0..40 {
+            cache.set(format!("row:child{number}").into(), format!("\"row:{number}\"").into(), None).await.unwrap();
+            cache.set(format!("row:{number}").into(), value("1"), None).await.unwrap();
+        }
+        if names.len() == 1 {
+            world.ring.leave("a").await.unwrap();
+        } else {
+            world.written().await;
+        }
+        let database = world.table.database.lock().unwrap();
+        assert_eq!((database.history.len(), database.refused.len()), (80, 0), "{names:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_without_its_parent_is_rejected_after_30_seconds_in_which_the_table_was_available() {
+    let world = World::new(1, &["a"], Some(SECOND / 5)).await;
+    let cache = world.cache().with_consistency(Consistency::Eventual);
+    world.table.is_away.store(true, Ordering::SeqCst);
+    cache.set(value("row:1"), value("\"row:none\""), None).await.unwrap();
+    world.ring.advance(40 * SECOND).await;
+    world.table.is_away.store(false, Ordering::SeqCst);
+    world.ring.advance(29 * SECOND).await;
+    assert!(world.table.database.lock().unwrap().refused.is_empty());
+    world.written().await;
+    assert_eq!(world.table.database.lock().unwrap().refused, [value("row:1")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn locked_rows_delay_no_other_row_and_are_written_after_a_crash_and_a_join() {
+    let mut world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
+    let (cache, locked) = (world.cache(), (0..12).map(|number| Bytes::from(format!("row:locked{number}"))));
+    world.table.database.lock().unwrap().locked.extend(locked.clone());
+    for key in locked.clone().chain(locked.clone()) {
+        cache.increment(key, 1, None).await.unwrap();
+    }
+    for number in 0..50 {
+        cache.set(format!("row:{number}").into(), value("1"), None).await.unwrap();
+    }
+    world.ring.advance(SECOND).await;
+    assert_eq!(world.table.database.lock().unwrap().rows.len(), 50);
+    world.crash("c").await;
+    world.add("d").await;
+    world.ring.settled().await;
+    world.ring.advance(60 * SECOND).await;
+    world.table.database.lock().unwrap().locked.clear();
+    world.written().await;
+    let database = world.table.database.lock().unwrap();
+    assert!(database.refused.is_empty());
+    locked.for_each(|key| assert_eq!(database.rows.get(&key), Some(&value("2")), "{key:?}"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_delete_reports_a_row_that_is_not_cached_and_works_while_the_table_is_offline() {
+    let world = World::new(1, &["a"], Some(SECOND)).await;
+    let cache = world.cache().with_consistency(Consistency::Eventual);
+    world.table.database.lock().unwrap().rows.extend(["row:1", "row:2"].map(|key| (value(key), value("1"))));
+    assert!(cache.delete(value("row:1")).await.unwrap().existed);
+    assert!(!cache.delete(value("row:3")).await.unwrap().existed);
+    world.table.is_away.store(true, Ordering::SeqCst);
+    cache.delete(value("row:2")).await.unwrap();
+    world.table.is_away.store(false, Ordering::SeqCst);
+    world.written().await;
+    assert!(world.table.database.lock().unwrap().rows.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_written_entry_follows_the_table_after_a_conversion_and_after_the_ttl_of_the_store() {
+    let ring = TestRing::builder().partitions(8).build();
+    let mut world = World { ring, nodes: BTreeMap::new(), table: Table::default(), delay: None, reads_back: true };
+    world.add("a").await;
+    world.ring.settled().await;
+    let cache = world.cache().with_consistency(Consistency::Eventual);
+    let read = || async { cache.get(value("row:1")).await.unwrap().found.unwrap().value };
+    cache.set(value("row:1"), value("1.005"), None).await.unwrap();
+    assert_eq!(read().await, "1.01");
+    cache.set(value("row:1"), value("2"), None).await.unwrap();
+    world.table.database.lock().unwrap().rows.insert(value("row:1"), value("3"));
+    assert_eq!(read().await, "2");
+    world.ring.advance(601 * SECOND).await;
+    assert_eq!(read().await, "3");
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_behind_stops_acknowledging_while_the_table_belongs_to_another_ring() {
+    let world = World::new(1, &["a"], Some(SECOND / 5)).await;
+    let cache = world.cache().with_consistency(Consistency::Eventual);
+    world.table.is_foreign.store(true, Ordering::SeqCst);
+    cache.set(value("row:1"), value("1"), None).await.unwrap();
+    world.ring.advance(SECOND).await;
+    let refused = cache.set(value("row:2"), value("1"), None).await.unwrap_err();
+    assert!(refused.code() == "unavailable" && refused.to_string().contains("another ring"), "{refused}");
+    world.table.is_foreign.store(false, Ordering::SeqCst);
+    world.written().await;
+    cache.set(value("row:2"), value("1"), None).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_node_does_not_wait_out_its_back_off_before_it_leaves() {
+    let world = World::new(1, &["a"], Some(SECOND / 5)).await;
+    world.table.is_away.store(true, Ordering::SeqCst);
+    world.cache().with_consistency(Consistency::Eventual).set(value("row:1"), value("1"), None).await.unwrap();
+    // The back-off reaches 5 s after about 6.5 s.
+    world.ring.advance(7 * SECOND).await;
+    world.table.is_away.store(false, Ordering::SeqCst);
+    world.table.takes_ms.store(1000, Ordering::SeqCst);
+    world.ring.leave("a").await.unwrap();
+    assert_eq!(world.table.row("row:1"), Some(value("1")));
 }

@@ -29,6 +29,7 @@ mod common_mistakes;
 mod config;
 #[cfg(target_os = "linux")]
 mod data_dir;
+mod database_writes;
 mod databases;
 mod dedup;
 mod deploy;

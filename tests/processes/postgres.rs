@@ -69,7 +69,7 @@ async fn a_locked_row_is_reported_alone_with_or_without_a_statement_timeout() {
     for role in ["postgres", "limited"] {
         let database = connect(&server, role, "");
         let result = write(&database, &table("n"), &[("1", Some("1")), ("2", Some("1")), ("3", Some("1"))]).await;
-        assert!(matches!(result, Err(WriteError::NotYet { number: 1, .. })), "{result:?}");
+        assert!(matches!(result, Err(WriteError::Busy { number: 1, .. })), "{result:?}");
         write(&database, &table("n"), &[("1", Some("2"))]).await.unwrap();
     }
     assert_eq!(server.query("select * from n order by id"), "1|2\n2|0");

@@ -57,6 +57,16 @@ pub(super) enum WriteMode {
     Behind(Duration),
 }
 
+impl WriteMode {
+    /// How long writes are collected before they are sent.
+    pub(super) fn delay(self) -> Duration {
+        match self {
+            Self::Through => Duration::ZERO,
+            Self::Behind(delay) => delay,
+        }
+    }
+}
+
 /// A database or service behind the cache: a [`Loader`] and an optional [`Writer`], with their key prefix and freshness
 /// settings.
 ///
@@ -87,6 +97,7 @@ pub struct BackingStore {
     /// Maximum concurrent calls to the loader, and separately to the writer.
     pub(super) concurrency: usize,
     pub(super) writer: Option<(Arc<dyn Writer>, WriteMode)>,
+    pub(super) reads_back_writes: bool,
 }
 
 impl fmt::Debug for BackingStore {
@@ -109,6 +120,7 @@ impl BackingStore {
             timeout: Duration::from_secs(3),
             concurrency: 4,
             writer: None,
+            reads_back_writes: false,
         }
     }
 
@@ -129,7 +141,8 @@ impl BackingStore {
     }
 
     /// Sets how long a loaded entry is fresh. Up to 10% is subtracted at random, so that entries loaded together do not
-    /// expire together.
+    /// expire together. With a writer, this also applies to a written entry that gets no TTL from its request or the
+    /// ring.
     #[must_use]
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl, ..self }
@@ -167,11 +180,19 @@ impl BackingStore {
         Self { writer: Some((Arc::new(writer), WriteMode::Through)), ..self }
     }
 
-    /// Sends writes to the database in batches after `delay`, keeping only the last write to each key. Pending writes
-    /// are replicated with their partition.
+    /// Sends writes to the database in batches after `delay`. A batch has only the last write to each key; if the
+    /// database rejects that write, the earlier ones are sent. Pending writes are replicated with their partition.
     #[must_use]
     pub fn write_behind(self, writer: impl Writer, delay: Duration) -> Self {
         Self { writer: Some((Arc::new(writer), WriteMode::Behind(delay))), ..self }
+    }
+
+    /// Loads each written key again after the commit, and evicts its entry if the database holds another value, for
+    /// example a rounded number. This costs one loader call per batch. The loader must see what the writer has
+    /// committed.
+    #[must_use]
+    pub fn read_back_writes(self) -> Self {
+        Self { reads_back_writes: true, ..self }
     }
 
     /// Limits concurrent loader calls per node, by default to 4. Further keys wait and are loaded in batches.
@@ -190,11 +211,11 @@ impl BackingStore {
         matches!(self.writer, Some((_, WriteMode::Through)))
     }
 
-    /// Sets the entry's TTL: the time it stays fresh plus the grace period.
-    pub(super) fn with_entry_ttl(&self, entry: NewEntry, rng: &RandomSource) -> NewEntry {
+    /// An entry's TTL: the time it stays fresh, by default the store's, plus the grace period.
+    pub(super) fn entry_ttl(&self, fresh_for: Option<Duration>, rng: &RandomSource) -> Duration {
         // `jittered` returns half to all of its argument, so this is 90% to 100% of the TTL.
-        let fresh_for = entry.ttl.unwrap_or_else(|| self.ttl - self.ttl / 5 + rng.jittered(self.ttl / 5));
-        NewEntry { ttl: Some(fresh_for + self.grace()), ..entry }
+        let fresh_for = fresh_for.unwrap_or_else(|| self.ttl - self.ttl / 5 + rng.jittered(self.ttl / 5));
+        fresh_for.saturating_add(self.grace())
     }
 }
 

@@ -1,16 +1,17 @@
-//! Write-through and write-behind: flushes each partition's pending writes to the backing databases in version order.
+//! Write-through and write-behind: flushes each partition's pending writes to the backing databases in queue order.
 //!
 //! Only the owner flushes, and only writes that its replicas already have, so the next owner can continue where it
 //! stopped. The database stores each partition's epoch and *progress* (the version of the last write applied) in the
 //! same transaction as the data. This fences former owners and prevents duplicate writes. Start at `write_loop`.
 //!
 //! Pending writes wait in the partition's *outbox*, whose `settled` notification fires when one of them is committed or
-//! rejected. A write that the database rejects is evicted from the cache, so that the two agree again.
+//! rejected. A write that the database rejects is evicted from the cache, so that the two agree again. A row that
+//! the database cannot write yet is held while other keys go ahead: see `batching`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +20,8 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
 use super::backing_store::WriteMode;
+use super::batching::{Batching, MAX_BACKOFF, MIN_BACKOFF, Step, latest_per_key, next_backoff};
+use super::read_back;
 use super::source::BackingSource;
 use super::state::BackingState;
 use super::writer::{WriteError, WriteFence, Writer, Written};
@@ -31,30 +34,27 @@ use crate::cache::model::consistency;
 use crate::cache::model::content_type::ContentType;
 use crate::cache::model::tags::media_type_of;
 use crate::cache::protocol::command::Command;
-use crate::cache::storage::outbox::{DatabaseRejection, DueWrite, WriteStatus};
+use crate::cache::storage::outbox::{DatabaseRejection, DueWrite, Keys, Outbox, WriteStatus};
 use crate::cache::storage::partition::Partition;
 use crate::cache::storage::stats::add;
 use crate::rpc::trace::{Span, SpanRole};
 use crate::service::{Grant, ServiceError, UNKNOWN};
-use crate::types::{Consistency, Epoch, ErrorCode, PartitionId, Version};
+use crate::types::{Consistency, Epoch, ErrorCode, PartitionId, Time, Version};
 
-/// Maximum writes, and approximate maximum bytes, per transaction.
-const BATCH_MAX_WRITES: usize = 500;
+/// Approximate maximum bytes per transaction.
 const BATCH_MAX_BYTES: u64 = 4 << 20;
 /// The timeout of a batch, as a multiple of the load timeout.
 const WRITE_TIMEOUT_FACTOR: u32 = 10;
-/// Timeout for reporting the database's progress to the replicas.
-const NOTIFY_REPLICAS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout of a request that the flush sends to its own partition.
+const OWN_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a failed load is reported as a problem, unless a later load succeeds. Long, because misses may be rare.
 const LOAD_FAILURE_WINDOW: Duration = Duration::from_secs(300);
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// How long a write may wait for another row, such as the target of a foreign key, beyond the write-behind delay.
+const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Pending writes may use this fraction (1/n) of a node's memory, shared equally among the databases. Beyond that, new
 /// writes wait.
 const PENDING_MEMORY_DIVISOR: u64 = 8;
-/// How long a partition without another replica waits for the database before it is released.
-const RELEASE_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// A write that is delayed by backpressure checks again after this long, or when the pending writes shrink.
 const BACKPRESSURE_RECHECK: Duration = Duration::from_millis(500);
 
@@ -69,24 +69,53 @@ struct Destination {
 }
 
 /// The outcome of an attempt to flush a batch.
+#[derive(Default)]
 enum FlushOutcome {
-    /// Nothing is left to write.
+    /// Nothing is left to write, except writes that arrived meanwhile.
+    #[default]
     Done,
-    /// More writes may be pending.
-    More,
+    /// More writes are due at once.
+    Backlog,
+    /// Only held keys are pending, and none is due before this time.
+    Held(Time),
     /// Retry later: a prerequisite is not met yet.
     Blocked(String),
     /// Retry later: the database is failing.
     Failed(String),
+    /// Retry later: the database belongs to another ring.
+    Foreign(String),
 }
 
-/// The result of one flush.
-struct FlushResult {
-    destination: Destination,
+impl From<WriteError> for FlushOutcome {
+    fn from(error: WriteError) -> Self {
+        match error {
+            WriteError::Foreign(reason) => Self::Foreign(reason),
+            error => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+/// What one flush of a destination passes to the next.
+#[derive(Default)]
+struct FlushState {
     outcome: FlushOutcome,
+    /// Set after an attempt that was blocked or failed.
+    backoff: Option<Duration>,
     /// The epoch for which [`Writer::begin`] has succeeded. If `None`, the next flush calls it again, and so rereads
     /// the database's progress.
     begun_epoch: Option<Epoch>,
+    /// The epoch that `batching` belongs to.
+    batching_epoch: Option<Epoch>,
+    batching: Batching,
+}
+
+/// Why the database did not take one write.
+enum RowFailure {
+    Rejected,
+    /// The write needs another row.
+    NotYet,
+    /// The row is locked, or a later write of its key needs another row.
+    Busy,
 }
 
 /// Flushes pending writes to the backing databases, and makes requests wait for them.
@@ -114,6 +143,11 @@ impl FlushHandler<'_> {
             };
             if pending_bytes > 0 && source.last_write_failed.load(Ordering::Relaxed) {
                 Some(format!("{}: {}", backlog(), source.last_error()))
+            } else if let Some((at, reason)) = &*source.long_hold.lock().unwrap_or_else(PoisonError::into_inner)
+                && pending_bytes > 0
+                && self.store.now().since(*at) < 3 * MAX_BACKOFF
+            {
+                Some(format!("{}: {reason}", backlog()))
             } else if pending_bytes > self.pending_max_bytes() / 2 {
                 Some(format!("{}, more than half of the limit", backlog()))
             } else {
@@ -128,8 +162,11 @@ impl FlushHandler<'_> {
     /// returns.
     pub(in crate::cache) async fn write_loop(&self, client: &CacheClient) {
         let (mut in_flight, mut flushes) = (BTreeSet::<Destination>::new(), FuturesUnordered::new());
-        let (mut backoffs, mut begun_epochs) =
-            (BTreeMap::<Destination, Duration>::new(), BTreeMap::<Destination, Epoch>::new());
+        let mut states = BTreeMap::<Destination, FlushState>::new();
+        // After a restart of this loop, resume the flushes that were in flight.
+        for partition in self.store.partitions() {
+            self.store.pending_writes.schedule_flush(partition.id);
+        }
         loop {
             tokio::select! {
                 scheduled = self.store.pending_writes.take_scheduled() => {
@@ -137,47 +174,21 @@ impl FlushHandler<'_> {
                         for prefix in self.pending_prefixes(partition) {
                             let destination = Destination { partition, prefix };
                             if in_flight.insert(destination.clone()) {
-                                let backoff = backoffs.get(&destination).copied();
-                                let begun_epoch = begun_epochs.get(&destination).copied();
-                                flushes.push(self.flush_prefix(client, destination, backoff, begun_epoch));
+                                let state = states.remove(&destination).unwrap_or_default();
+                                flushes.push(self.flush_prefix(client, destination, state));
                             }
                         }
                     }
                 }
-                Some(FlushResult { destination, outcome, begun_epoch }) = flushes.next() => {
+                Some((destination, state)) = flushes.next() => {
                     in_flight.remove(&destination);
-                    match outcome {
-                        FlushOutcome::Done | FlushOutcome::More => drop(backoffs.remove(&destination)),
-                        FlushOutcome::Blocked(reason) | FlushOutcome::Failed(reason) => {
-                            let backoff = next_backoff(backoffs.get(&destination).copied());
-                            self.warn_delayed(&destination, &reason);
-                            backoffs.insert(destination.clone(), backoff);
-                        }
-                    }
-                    match begun_epoch {
-                        Some(begun_epoch) => drop(begun_epochs.insert(destination.clone(), begun_epoch)),
-                        None => drop(begun_epochs.remove(&destination)),
-                    }
+                    states.insert(destination.clone(), state);
                     // Pick up writes that arrived during the flush.
                     if !self.pending_prefixes(destination.partition).is_empty() {
                         self.store.pending_writes.schedule_flush(destination.partition);
                     }
                 }
             }
-        }
-    }
-
-    fn warn_delayed(&self, Destination { partition, prefix }: &Destination, reason: &str) {
-        let Some((source, ..)) = self.backing.writer_of(prefix) else { return };
-        if let Some(suppressed) = source.delay_warnings.pass(self.store.now()) {
-            let prefix = String::from_utf8_lossy(prefix);
-            tracing::warn!(
-                %partition,
-                %prefix,
-                reason,
-                held_back = suppressed,
-                "writes to the backing database are delayed"
-            );
         }
     }
 
@@ -188,164 +199,89 @@ impl FlushHandler<'_> {
         if data.owner().is_some() { data.outbox.prefixes() } else { Vec::new() }
     }
 
+    /// Waits until the next flush of a destination is due.
+    async fn wait_until_due(&self, destination: &Destination, state: &FlushState, write_delay: Duration) {
+        // A release cuts every wait short, but a failing database is still not retried without a pause.
+        let (delay, urgent_delay) = match (&state.outcome, state.backoff) {
+            (_, Some(backoff)) => (backoff, MIN_BACKOFF),
+            (FlushOutcome::Backlog, _) => return,
+            (FlushOutcome::Held(due_at), _) => (due_at.since(self.store.now()), MIN_BACKOFF),
+            _ => (write_delay, Duration::ZERO),
+        };
+        let urgent = async {
+            self.backing.releases.urgent(&**self.store.clock()).await;
+            tokio::time::sleep(urgent_delay).await;
+        };
+        let another_write = async {
+            let partition = self.store.partition(destination.partition);
+            if let Some(added) = partition.map(|partition| partition.read().outbox.added(&destination.prefix)) {
+                added.notified().await;
+                tokio::time::sleep(write_delay).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = tokio::time::sleep(delay) => {}
+            () = urgent => {}
+            () = another_write, if matches!(state.outcome, FlushOutcome::Held(_)) => {}
+        }
+    }
+
     /// Waits for the back-off or the write-behind delay, writes one batch, and updates the health of the store.
     async fn flush_prefix(
         &self,
         client: &CacheClient,
         destination: Destination,
-        backoff: Option<Duration>,
-        begun_epoch: Option<Epoch>,
-    ) -> FlushResult {
+        mut state: FlushState,
+    ) -> (Destination, FlushState) {
         let Some((source, writer, mode)) = self.backing.writer_of(&destination.prefix) else {
             // Another node queued these writes for a store that this node lacks. They stay pending until this node is
             // restarted with the same stores as the others.
             tokio::time::sleep(MAX_BACKOFF).await;
-            let outcome = FlushOutcome::Failed("this node has no database configured for these keys".to_owned());
-            return FlushResult { destination, outcome, begun_epoch: None };
+            return (destination, state);
         };
-        let write_delay = match mode {
-            WriteMode::Through => Duration::ZERO,
-            WriteMode::Behind(delay) => delay,
+        self.wait_until_due(&destination, &state, mode.delay()).await;
+        let _slot = source.write_slots.acquire().await;
+        let Some(partition) = self.store.partition(destination.partition) else {
+            return (destination, FlushState::default());
         };
-        let flush_timer = tokio::time::sleep(backoff.unwrap_or(write_delay));
-        tokio::select! {
-            () = flush_timer => {}
-            () = self.backing.flush_now.cancelled(), if backoff.is_none() => {}
-        }
-        let slot = source.write_slots.acquire().await;
-        // The timeout covers a whole batch. At the maximum back-off, `WriteError::NotYet` counts as a rejection.
-        let (timeout, is_last_attempt) = (source.settings.timeout * WRITE_TIMEOUT_FACTOR, backoff == Some(MAX_BACKOFF));
-        let writing = self.write_batch(client, &destination, &*writer, begun_epoch, is_last_attempt);
-        // The writer is user code and may hang or panic. In both cases the next attempt reads the progress from the
-        // database.
-        let (outcome, begun_epoch) = match tokio::time::timeout(timeout, AssertUnwindSafe(writing).catch_unwind()).await
-        {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => (FlushOutcome::Failed("the writer panicked".to_owned()), None),
-            Err(_) => (FlushOutcome::Failed(format!("the database did not respond within {timeout:?}")), None),
+        let fence = partition.read().owner().map(|token| WriteFence {
+            ring: token.ring,
+            partition: partition.id,
+            epoch: token.epoch,
+        });
+        let Some(fence) = fence else { return (destination, FlushState::default()) };
+        let (store, backing, prefix) = (&**self.store, self.backing, &*destination.prefix);
+        let attempt = FlushAttempt {
+            store,
+            backing,
+            client,
+            source,
+            writer: &*writer,
+            mode,
+            partition: &partition,
+            prefix,
+            fence,
         };
-        drop(slot);
-        let has_failed = matches!(outcome, FlushOutcome::Failed(_));
-        source.last_write_failed.store(has_failed, Ordering::Relaxed);
-        add(&self.backing.write_failures, has_failed.into());
-        match &outcome {
-            // A store counts as failing for only a short time after a failure. Date the failure at the next attempt, so
-            // that the store counts as failing until then.
-            FlushOutcome::Failed(reason) => source.record_failure(self.store.now() + next_backoff(backoff), reason),
-            FlushOutcome::Done | FlushOutcome::More | FlushOutcome::Blocked(_) => source.record_success(),
-        }
-        FlushResult { destination, outcome, begun_epoch }
+        // The writer is user code and may hang or panic. The timeout covers a whole batch.
+        let timeout = source.settings.timeout * WRITE_TIMEOUT_FACTOR;
+        state.outcome =
+            match tokio::time::timeout(timeout, AssertUnwindSafe(attempt.run(&mut state)).catch_unwind()).await {
+                Ok(Ok(Ok(outcome) | Err(outcome))) => outcome,
+                Ok(Err(_)) => FlushOutcome::Failed("the writer panicked".to_owned()),
+                Err(_) => FlushOutcome::Failed(format!("the database did not respond within {timeout:?}")),
+            };
+        attempt.record_outcome(&mut state);
+        (destination, state)
     }
 
-    /// Writes the oldest pending writes in one transaction. Returns the outcome and the new
-    /// [`FlushResult::begun_epoch`]. If `is_last_attempt`, `WriteError::NotYet` counts as a rejection.
-    async fn write_batch(
-        &self,
-        client: &CacheClient,
-        Destination { partition: id, prefix }: &Destination,
-        writer: &dyn Writer,
-        begun_epoch: Option<Epoch>,
-        is_last_attempt: bool,
-    ) -> (FlushOutcome, Option<Epoch>) {
-        let Some(partition) = self.store.partition(*id) else { return (FlushOutcome::Done, None) };
-        let fence =
-            partition.read().owner().map(|token| WriteFence { ring: token.ring, partition: *id, epoch: token.epoch });
-        let Some(fence) = fence else { return (FlushOutcome::Done, None) };
-        if begun_epoch != Some(fence.epoch) {
-            match writer.begin(fence).await {
-                Ok(upto) => partition.write().outbox.mark_flushed(prefix, upto),
-                Err(error) => return (FlushOutcome::Failed(error.to_string()), None),
-            }
-        }
-        // Finish evicting any rejected write first. It must not be sent again, because an earlier request to evict it
-        // may still be executed at any moment.
-        if let Some(outcome) = evict_rejected(client, &partition, prefix).await {
-            return (outcome, Some(fence.epoch));
-        }
-        let due: Vec<Written> = partition
-            .read()
-            .outbox
-            .next_batch(prefix, BATCH_MAX_WRITES, BATCH_MAX_BYTES)
-            .into_iter()
-            .map(Written::from)
-            .collect();
-        let Some(upto) = due.last().map(|last| last.version) else { return (FlushOutcome::Done, Some(fence.epoch)) };
-        // Wait for the replicas, so that the database is never ahead of the next owner's entries.
-        let replicated = partition.read().replicated(upto);
-        if let Some(replicated) = replicated
-            && replicated.await.is_err()
-        {
-            return (FlushOutcome::Done, None);
-        }
-        let (mut batch, mut rejected) = (&due[..], None);
-        while let Some(upto) = batch.last().map(|last| last.version) {
-            match write_traced(writer, fence, batch).await {
-                Ok(()) => {
-                    partition.write().outbox.mark_flushed(prefix, upto);
-                    break;
-                }
-                Err(WriteError::NotYet { reason, .. }) if !is_last_attempt => {
-                    return (FlushOutcome::Blocked(reason), Some(fence.epoch));
-                }
-                Err(WriteError::Refused { number, reason } | WriteError::NotYet { number, reason }) => {
-                    let Some(write) = batch.get(number) else {
-                        return (FlushOutcome::Failed(reason), Some(fence.epoch));
-                    };
-                    // Retry with only the writes before the rejected one. They must be committed first, because logging
-                    // the rejection drops every pending write up to its version, here and on the replicas.
-                    (batch, rejected) = (&batch[..number], Some((write, reason)));
-                }
-                Err(error) => return (FlushOutcome::Failed(error.to_string()), None),
-            }
-        }
-        if let Some((write, reason)) = rejected {
-            return (
-                self.handle_rejection(client, &partition, fence, prefix, writer, write, &reason).await,
-                Some(fence.epoch),
-            );
-        }
-        // Tell the replicas how far the database has got, so that they drop these writes from their outboxes. Best
-        // effort: if this is lost, the next owner reads the progress from the database.
-        let client = client.clone().with_timeouts(NOTIFY_REPLICAS_TIMEOUT, NOTIFY_REPLICAS_TIMEOUT);
-        let _ = client.call_partition(*id, &Command::Arrived { prefix, upto }).await;
-        (FlushOutcome::More, Some(fence.epoch))
-    }
-
-    /// Records a write that the database rejected, and evicts it from the cache.
-    async fn handle_rejection(
-        &self,
-        client: &CacheClient,
-        partition: &Partition,
-        fence: WriteFence,
-        prefix: &[u8],
-        writer: &dyn Writer,
-        write: &Written,
-        reason: &str,
-    ) -> FlushOutcome {
-        add(&self.backing.rejected_writes, 1);
-        if let Some(suppressed) =
-            self.backing.writer_of(prefix).and_then(|(source, ..)| source.rejection_warnings.pass(self.store.now()))
-        {
-            let (key, version) = (String::from_utf8_lossy(&write.key), write.version);
-            tracing::warn!(%key, %version, reason, held_back = suppressed, "the backing database rejected a write");
-        }
-        if let Err(error) = writer.keep_refused(fence, write, reason).await {
-            return FlushOutcome::Failed(error.to_string());
-        }
-        {
-            let mut data = partition.write();
-            if data.serves(fence.epoch) {
-                data.outbox.note_rejection(prefix, write.version, reason);
-            }
-        }
-        evict_rejected(client, partition, prefix).await.unwrap_or(FlushOutcome::More)
-    }
-
-    /// Applies backpressure: rejects a write-through while the database is failing, and delays a write while too many
-    /// bytes are pending.
+    /// Applies backpressure: rejects a write-through while the database is failing and any write while it belongs to
+    /// another ring, and delays a write while too much is pending for its store or its key.
     pub(in crate::cache) fn backpressure(
         &self,
         source: &BackingSource,
+        id: PartitionId,
+        key: &[u8],
         command: &Command<'_>,
         was_executed: impl Fn() -> bool,
     ) -> Option<BackingWait> {
@@ -356,14 +292,20 @@ impl FlushHandler<'_> {
         if !is_write || matches!(command, Command::Evict { .. } | Command::GetOrLoad { .. }) {
             return None;
         }
+        let is_refusing = match mode {
+            WriteMode::Through => source.last_write_failed.load(Ordering::Relaxed),
+            WriteMode::Behind(_) => source.is_foreign.load(Ordering::Relaxed),
+        };
         // A retry of an executed write is let through, so that it gets its original response.
-        if *mode == WriteMode::Through && source.is_failing(self.store.now()) && !was_executed() {
+        if is_refusing && source.is_failing(self.store.now()) && !was_executed() {
             let reason = source.last_error();
             let message = format!("not executed: the backing database is not accepting writes: {reason}");
             return Some(Box::pin(std::future::ready(Err(ServiceError::new(ErrorCode::Unavailable, message)))));
         }
         let store = Arc::clone(self.store);
-        if store.pending_writes.bytes_of(&source.settings.prefix) <= self.pending_max_bytes() {
+        let prefix = &source.settings.prefix;
+        let is_key_full = store.partition(id).is_some_and(|partition| partition.read().outbox.is_key_full(prefix, key));
+        if !is_key_full && store.pending_writes.bytes_of(prefix) <= self.pending_max_bytes() {
             return None;
         }
         Some(Box::pin(async move {
@@ -381,14 +323,15 @@ impl FlushHandler<'_> {
         if partition.read().outbox.is_empty() {
             return;
         }
+        let release = self.backing.releases.begin(grant.partition, self.store.now());
         let flushed = async {
             loop {
                 let settled = Arc::clone(&partition.read().outbox.settled);
                 let mut settled = std::pin::pin!(settled.notified());
                 // Register before checking, so that no notification is missed.
                 settled.as_mut().enable();
-                // The partition no longer executes requests, so the one that `evict_rejected` sends has no effect.
-                // Evict the rejected writes directly.
+                // The partition no longer executes requests, so those that the flush sends have no effect. Evict
+                // the rejected writes and requeue the held ones directly.
                 let rejections: Vec<_> = partition.read().outbox.rejections().collect();
                 for DatabaseRejection { key, version, .. } in rejections {
                     let context = CommandContext {
@@ -397,28 +340,29 @@ impl FlushHandler<'_> {
                         dedup_key: None,
                         backing_prefix_len: None,
                         is_backed: false,
+                        is_written_through: false,
+                        backing_ttl: None,
                     };
                     let _ = writes::delete(self.store, &context, &Condition::if_version(version));
                 }
-                if partition.read().outbox.is_empty() {
+                let prefixes = partition.read().outbox.prefixes();
+                if prefixes.is_empty() {
                     return;
                 }
-                // Skip the write-behind delay.
-                self.backing.flush_now.cancel();
+                for prefix in prefixes {
+                    writes::requeue(&mut partition.write(), grant, &prefix, self.store.now());
+                }
                 settled.await;
             }
         };
-        // All partitions being released share one deadline, so that their waits do not add up.
-        let time_left =
-            self.backing.shared_release_deadline(self.store.now() + RELEASE_FLUSH_TIMEOUT).since(self.store.now());
-        if tokio::time::timeout(time_left, flushed).await.is_err() {
+        if tokio::time::timeout(release.timeout, flushed).await.is_err() {
             let writes = partition.read().outbox.len();
-            add(&self.backing.abandoned_writes, writes as u64);
+            self.backing.releases.abandon(&partition, writes, self.store.now());
             tracing::error!(
                 partition = %grant.partition,
                 writes,
                 "pending writes did not reach the backing database in time; they are lost with this node unless it \
-                 runs with --data-dir"
+                 runs with --data-dir or another replica sends them"
             );
         }
     }
@@ -468,36 +412,294 @@ impl FlushHandler<'_> {
     }
 }
 
-/// Evicts the write that the database has rejected, which also logs the rejection for the replicas. Returns `None` if
-/// there is no such write. The eviction is sent as a request, so that it cannot overlap a handoff.
-async fn evict_rejected(client: &CacheClient, partition: &Partition, prefix: &[u8]) -> Option<FlushOutcome> {
-    let rejection = || partition.read().outbox.rejections().find(|found| *found.prefix == *prefix);
-    let DatabaseRejection { key, version, .. } = rejection()?;
-    let client = client.clone().with_consistency(Consistency::Eventual);
-    let evict = Command::Evict { condition: Condition::if_version(version) };
-    // Also stop waiting once the write has been evicted by other means: while the partition is being released, the
-    // request is parked (queued), and `write_before_release` evicts the write instead.
-    let evicted = async {
-        loop {
-            let settled = Arc::clone(&partition.read().outbox.settled);
-            let mut settled = std::pin::pin!(settled.notified());
-            settled.as_mut().enable();
-            if rejection().is_none() {
-                return;
-            }
-            settled.await;
+/// One attempt to flush a partition's writes to one database. An `Err` ends the attempt with that outcome.
+struct FlushAttempt<'a> {
+    store: &'a CacheStore,
+    backing: &'a BackingState,
+    client: &'a CacheClient,
+    source: &'a BackingSource,
+    writer: &'a dyn Writer,
+    mode: WriteMode,
+    partition: &'a Arc<Partition>,
+    prefix: &'a [u8],
+    fence: WriteFence,
+}
+
+impl FlushAttempt<'_> {
+    /// Settles the next window of writes.
+    async fn run(&self, state: &mut FlushState) -> Result<FlushOutcome, FlushOutcome> {
+        let (partition, prefix, epoch) = (self.partition, self.prefix, Some(self.fence.epoch));
+        if state.batching_epoch != epoch {
+            (state.batching_epoch, state.batching) = (epoch, Batching::default());
         }
-    };
-    tokio::select! {
-        biased;
-        _ = client.run(key.into(), &evict) => {}
-        () = evicted => {}
+        if state.begun_epoch != epoch {
+            let upto = self.writer.begin(self.fence).await?;
+            partition.write().outbox.mark_flushed(prefix, upto);
+            let misordered = partition.read().outbox.misordered_keys(prefix);
+            self.requeue(misordered).await?;
+            state.begun_epoch = epoch;
+        }
+        // Finish evicting any rejected write first. It must not be sent again, because an earlier request to evict it
+        // may still be executed at any moment.
+        self.evict_rejected().await?;
+        let (batching, now) = (&mut state.batching, self.store.now());
+        let max_backoff = if self.backing.releases.is_urgent(now) { MIN_BACKOFF } else { MAX_BACKOFF };
+        self.update_held(batching);
+        let step = batching.next_step(partition.read().outbox.keys(prefix), now, max_backoff);
+        match step {
+            Step::Write => {}
+            Step::Requeue(keys) => self.requeue(keys).await?,
+            Step::Wait(due_at) => return Ok(FlushOutcome::Held(due_at)),
+        }
+        let (due, is_whole_queue, replicated) = {
+            let data = partition.read();
+            let due = data.outbox.next_batch(
+                prefix,
+                batching.window_len(data.outbox.keys(prefix), self.mode),
+                BATCH_MAX_BYTES,
+            );
+            let Some(upto) = due.last().map(|last| last.position) else { return Ok(FlushOutcome::Done) };
+            let is_whole_queue = data.outbox.keys(prefix).nth(due.len()).is_none();
+            (due, is_whole_queue, data.replicated(upto.max(data.last_version())))
+        };
+        // Wait for the replicas, so that the database is never ahead of the next owner. They need more than these
+        // writes: the next owner would take a rejected or requeued write below the progress for a written one.
+        if let Some(replicated) = replicated
+            && replicated.await.is_err()
+        {
+            state.begun_epoch = None;
+            return Ok(FlushOutcome::Blocked("the partition has moved".to_owned()));
+        }
+        let (committed, failure) = self.write_window(&due, batching).await?;
+        if let Some((failure, reason)) = failure {
+            self.handle_failure(&due[committed], failure, &reason, batching).await?;
+        }
+        let still_pending = partition.read().outbox.len();
+        self.backing.releases.record_flush(partition, still_pending);
+        self.update_held(batching);
+        if committed > 0 {
+            // Best effort: if this is lost, the next owner reads the progress from the database.
+            self.unless_releasing(self.report_progress()).await;
+        }
+        let is_done = still_pending == 0 || is_whole_queue && committed == due.len();
+        Ok(if is_done { FlushOutcome::Done } else { FlushOutcome::Backlog })
     }
-    Some(
-        rejection().map_or(FlushOutcome::More, |_| {
-            FlushOutcome::Blocked("a rejected write could not be evicted yet".to_owned())
-        }),
-    )
+
+    /// Commits a leading part of `window` and returns its length, with the failure of the next write if it is known.
+    async fn write_window(
+        &self,
+        mut window: &[DueWrite],
+        batching: &mut Batching,
+    ) -> Result<(usize, Option<(RowFailure, String)>), FlushOutcome> {
+        let mut next_failure = None;
+        while let Some(last) = window.last() {
+            let sent = latest_per_key(window);
+            let writes: Vec<&DueWrite> = sent.iter().map(|index| &window[*index]).collect();
+            let batch: Vec<Written> = writes.iter().map(|write| to_written(write, write.position)).collect();
+            let (number, failure, reason) = match write_traced(self.writer, self.fence, &batch).await {
+                Ok(()) => {
+                    // Readers of a write-through key are still waiting, so they never see a value that was converted.
+                    if self.source.settings.reads_back_writes {
+                        let client = self.own_client();
+                        self.unless_releasing(read_back::evict_converted(&client, self.source, &writes)).await;
+                    }
+                    self.partition.write().outbox.mark_flushed(self.prefix, last.position);
+                    batching.record_commit(&window[0].key);
+                    break;
+                }
+                Err(WriteError::Refused { number, reason }) => (number, RowFailure::Rejected, reason),
+                Err(WriteError::NotYet { number, reason }) => (number, RowFailure::NotYet, reason),
+                Err(WriteError::Busy { number, reason }) => (number, RowFailure::Busy, reason),
+                Err(error) => return Err(error.into()),
+            };
+            let Some(&index) = sent.get(number) else { return Err(FlushOutcome::Failed(reason)) };
+            // Retry with only the writes before the failed one. They must be committed first, because logging a
+            // rejection drops every pending write up to it, here and on the replicas.
+            let len;
+            (len, next_failure) = match failure {
+                // No earlier write was skipped, so the database has judged this write as it was made.
+                _ if number == index => (index, Some((failure, reason))),
+                RowFailure::Rejected => (batching.shrink_window(index), None),
+                RowFailure::NotYet | RowFailure::Busy => {
+                    let first_of_key = window.iter().position(|write| write.key == window[index].key);
+                    (first_of_key.unwrap_or(index), Some((RowFailure::Busy, reason)))
+                }
+            };
+            window = &window[..len];
+        }
+        Ok((window.len(), next_failure))
+    }
+
+    /// Holds or rejects the write at the head of the queue.
+    async fn handle_failure(
+        &self,
+        write: &DueWrite,
+        failure: RowFailure,
+        reason: &str,
+        batching: &mut Batching,
+    ) -> Result<(), FlushOutcome> {
+        let (now, last_version) = (self.store.now(), self.partition.read().last_version());
+        if !matches!(failure, RowFailure::Rejected) {
+            let backoff = batching.hold(&write.key, now);
+            let timeout = DEPENDENCY_TIMEOUT + self.backing.longest_write_delay();
+            if matches!(failure, RowFailure::Busy)
+                || batching.waited(write, last_version.max(write.version), now) < timeout
+            {
+                if backoff == MAX_BACKOFF {
+                    let reason = format!("key '{}': {reason}", String::from_utf8_lossy(&write.key));
+                    self.warn_delayed(&reason);
+                    *self.source.long_hold.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, reason));
+                }
+                return Ok(());
+            }
+        }
+        batching.skip_backoff(&write.key);
+        self.writer.keep_refused(self.fence, &to_written(write, write.version), reason).await?;
+        add(&self.backing.rejected_writes, 1);
+        if let Some(suppressed) = self.source.rejection_warnings.pass(now) {
+            let (key, version) = (String::from_utf8_lossy(&write.key), write.version);
+            tracing::warn!(%key, %version, reason, held_back = suppressed, "the backing database rejected a write");
+        }
+        {
+            let mut data = self.partition.write();
+            if data.serves(self.fence.epoch) {
+                data.outbox.note_rejection(self.prefix, write.position, reason);
+            }
+        }
+        self.evict_rejected().await
+    }
+
+    /// Updates the back-off and the health of the store.
+    fn record_outcome(&self, state: &mut FlushState) {
+        let source = self.source;
+        let has_failed = matches!(state.outcome, FlushOutcome::Failed(_) | FlushOutcome::Foreign(_));
+        let backoff = next_backoff(state.backoff.take());
+        match &state.outcome {
+            FlushOutcome::Failed(reason) | FlushOutcome::Foreign(reason) => {
+                // A store counts as failing for only a short time after a failure. Date the failure at the next
+                // attempt, so that the store counts as failing until then.
+                source.record_failure(self.store.now() + backoff, reason);
+                self.warn_delayed(reason);
+                state.batching.record_outage();
+                // The transaction may have been committed, so the next attempt reads the progress from the database.
+                (state.backoff, state.begun_epoch) = (Some(backoff), None);
+            }
+            // These say nothing about the database.
+            FlushOutcome::Blocked(reason) => {
+                state.backoff = Some(backoff);
+                return self.warn_delayed(reason);
+            }
+            FlushOutcome::Held(_) => return,
+            FlushOutcome::Done | FlushOutcome::Backlog => source.record_success(),
+        }
+        source.last_write_failed.store(has_failed, Ordering::Relaxed);
+        source.is_foreign.store(matches!(state.outcome, FlushOutcome::Foreign(_)), Ordering::Relaxed);
+        add(&self.backing.write_failures, has_failed.into());
+    }
+
+    fn warn_delayed(&self, reason: &str) {
+        if let Some(suppressed) = self.source.delay_warnings.pass(self.store.now()) {
+            let (partition, prefix) = (self.partition.id, String::from_utf8_lossy(self.prefix));
+            tracing::warn!(
+                %partition,
+                %prefix,
+                reason,
+                held_back = suppressed,
+                "writes to the backing database are delayed"
+            );
+        }
+    }
+
+    /// Shows the outbox which keys are held, for backpressure.
+    fn update_held(&self, batching: &mut Batching) {
+        let outbox = &mut self.partition.write().outbox;
+        let held = batching.retain_held(|key| outbox.pending(key).is_some());
+        outbox.set_held(self.prefix, held);
+    }
+
+    /// Sends the progress to the replicas, so that they drop the flushed writes. Also performs a requested requeue.
+    async fn report_progress(&self) {
+        let upto = self.partition.read().outbox.flushed(self.prefix);
+        let _ =
+            self.own_client().call_partition(self.partition.id, &Command::Arrived { prefix: self.prefix, upto }).await;
+    }
+
+    /// Moves the writes of these keys to the end of the queue.
+    async fn requeue(&self, keys: Keys) -> Result<(), FlushOutcome> {
+        /// Withdraws the request, even on a timeout: a write must not move while it is being sent.
+        struct Withdraw<'a>(&'a Partition, &'a [u8]);
+        impl Drop for Withdraw<'_> {
+            fn drop(&mut self) {
+                self.0.write().outbox.request_requeue(self.1, Keys::new());
+            }
+        }
+        if keys.is_empty() {
+            return Ok(());
+        }
+        self.partition.write().outbox.request_requeue(self.prefix, keys);
+        let _withdraw = Withdraw(self.partition, self.prefix);
+        let is_done = |outbox: &Outbox| !outbox.is_requeue_requested(self.prefix);
+        let reason = "a row must wait, and other rows cannot go first during a handoff or with nodes of release 0.2";
+        self.change_outbox(self.report_progress(), is_done, reason).await
+    }
+
+    /// Evicts the write that the database has rejected, if there is one, which also logs the rejection for the
+    /// replicas.
+    async fn evict_rejected(&self) -> Result<(), FlushOutcome> {
+        let rejection = |outbox: &Outbox| outbox.rejections().find(|found| *found.prefix == *self.prefix);
+        let Some(DatabaseRejection { key, version, .. }) = rejection(&self.partition.read().outbox) else {
+            return Ok(());
+        };
+        let client = self.client.clone().with_consistency(Consistency::Eventual);
+        let evict = Command::Evict { condition: Condition::if_version(version) };
+        let request = client.run(key.into(), &evict).map(drop);
+        self.change_outbox(request, |outbox| rejection(outbox).is_none(), "a rejected write could not be evicted yet")
+            .await
+    }
+
+    /// Changes the outbox by a request, so that the change cannot overlap a handoff. While the partition is being
+    /// released, the request is parked (queued), and `write_before_release` makes the change instead.
+    async fn change_outbox(
+        &self,
+        request: impl Future<Output = ()>,
+        is_done: impl Fn(&Outbox) -> bool,
+        blocked_reason: &str,
+    ) -> Result<(), FlushOutcome> {
+        let is_done = || is_done(&self.partition.read().outbox);
+        let changed = async {
+            loop {
+                let settled = Arc::clone(&self.partition.read().outbox.settled);
+                let mut settled = std::pin::pin!(settled.notified());
+                settled.as_mut().enable();
+                if is_done() {
+                    return;
+                }
+                settled.await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = request => {}
+            () = changed => {}
+        }
+        if is_done() { Ok(()) } else { Err(FlushOutcome::Blocked(blocked_reason.to_owned())) }
+    }
+
+    /// Runs optional work that sends requests to the partition, which would only use up the time of a release.
+    async fn unless_releasing(&self, work: impl Future<Output = ()>) {
+        tokio::select! {
+            biased;
+            () = self.backing.releases.releasing(self.partition.id) => {}
+            () = work => {}
+        }
+    }
+
+    fn own_client(&self) -> CacheClient {
+        self.client
+            .clone()
+            .with_consistency(Consistency::Eventual)
+            .with_timeouts(OWN_REQUEST_TIMEOUT, OWN_REQUEST_TIMEOUT)
+    }
 }
 
 /// Writes a batch in its own trace, because a transaction serves many requests that may have completed long ago.
@@ -509,17 +711,11 @@ async fn write_traced(writer: &dyn Writer, fence: WriteFence, writes: &[Written]
     writer.write(fence, writes).await.inspect_err(|_| span.fail("not_written"))
 }
 
-fn next_backoff(previous: Option<Duration>) -> Duration {
-    previous.map_or(MIN_BACKOFF, |backoff| (backoff * 2).min(MAX_BACKOFF))
-}
-
-impl From<DueWrite> for Written {
-    fn from(DueWrite { version, key, entry }: DueWrite) -> Self {
-        let entry = entry.map(|(value, content_type)| {
-            // The stored content type also carries the entry's tags, which the database does not receive.
-            let content_type = ContentType::from_stored(Bytes::copy_from_slice(media_type_of(&content_type)));
-            (Bytes::from(value), content_type.unwrap_or(ContentType::BINARY))
-        });
-        Self { key: key.into(), entry, version }
-    }
+fn to_written(write: &DueWrite, version: Version) -> Written {
+    let entry = write.entry.as_ref().map(|(value, content_type)| {
+        // The stored content type also carries the entry's tags, which the database does not receive.
+        let content_type = ContentType::from_stored(Bytes::copy_from_slice(media_type_of(content_type)));
+        (Bytes::copy_from_slice(value), content_type.unwrap_or(ContentType::BINARY))
+    });
+    Written { key: Bytes::copy_from_slice(&write.key), entry, version }
 }

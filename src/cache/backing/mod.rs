@@ -4,12 +4,17 @@
 //! the database only after the replicas have it. Start at `backing_store`.
 //!
 //! - What applications provide: `backing_store` (settings and the loader), `writer`.
-//! - State: `source` (one store's load queue and health), `state` (all of a node's stores).
+//! - State: `source` (one store's load queue and health), `state` (all of a node's stores), `releases` (partitions
+//!   that are flushed before they are released).
 //! - Tasks: `read_through` (loads entries before their requests execute), `flush` (sends pending writes).
+//! - Parts of a flush: `batching` (chooses the writes to send), `read_back` (checks what the database stored).
 
 pub(super) mod backing_store;
+mod batching;
 pub(super) mod flush;
+mod read_back;
 pub(super) mod read_through;
+pub(super) mod releases;
 pub(super) mod source;
 pub(super) mod state;
 pub(super) mod writer;

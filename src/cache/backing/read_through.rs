@@ -94,7 +94,7 @@ impl LoadHandler<'_> {
             };
             let stored = match found {
                 Ok(Some(entry)) => {
-                    let entry = source.settings.with_entry_ttl(entry, self.store.rng());
+                    let entry = NewEntry { ttl: Some(source.settings.entry_ttl(entry.ttl, self.store.rng())), ..entry };
                     client.put(key.clone(), entry, permit.condition()).await.map(|_| ())
                 }
                 Ok(None) => match &stale_entry {
@@ -176,6 +176,29 @@ impl LoadHandler<'_> {
         }
     }
 
+    /// Loads a key that an unconditional delete is about to remove from the database, so that the response can say
+    /// whether it existed. The delete does not depend on the value, and goes ahead if the load fails.
+    pub(in crate::cache) fn load_before_delete(
+        &self,
+        need: &KeyNeed,
+        source: &Arc<BackingSource>,
+        key: &Bytes,
+        now: Time,
+    ) -> Option<BoxFuture<'static, Result<(), ServiceError>>> {
+        if !matches!(need, KeyNeed::Entry) || source.is_failing(now) || source.settings.missing_for.is_zero() {
+            return None;
+        }
+        let loaded = self.satisfy(KeyNeed::Entry, source, key, now)?;
+        let (source, clock) = (Arc::clone(source), Arc::clone(self.store.clock()));
+        Some(Box::pin(async move {
+            if let Err(error) = loaded.await {
+                // The request is prepared again next, and must not start another load.
+                source.record_failure(clock.now(), &error.message);
+            }
+            Ok(())
+        }))
+    }
+
     /// The step that a request for this key needs before it can execute.
     pub(in crate::cache) fn key_need(&self, id: PartitionId, key: &[u8], source: &BackingSource, now: Time) -> KeyNeed {
         let Some(partition) = self.store.partition(id) else { return KeyNeed::Nothing };
@@ -195,9 +218,10 @@ impl LoadHandler<'_> {
             (None, _) => KeyNeed::Entry,
             (Some(item), None) => {
                 // An entry's TTL includes the grace period, in which it may be served stale, so the entry is stale once
-                // less than that period remains.
-                let stale_for =
-                    item.remaining(now).and_then(|remaining| source.settings.grace().checked_sub(remaining));
+                // less than that period remains. A TTL within that period was set by a caller, and includes none.
+                let grace = source.settings.grace();
+                let remaining = item.remaining(now).filter(|remaining| item.written.age(now) + *remaining > grace);
+                let stale_for = remaining.and_then(|remaining| grace.checked_sub(remaining));
                 stale_for.filter(|stale_for| !stale_for.is_zero()).map_or(KeyNeed::Nothing, KeyNeed::Refresh)
             }
         }

@@ -18,7 +18,7 @@ use super::backing_store::{BackingStore, MAX_LOADED_AT_ONCE};
 use crate::cache::model::replies::NewEntry;
 use crate::cache::storage::stats::{add, read};
 use crate::service::{BoxError, ServiceError};
-use crate::types::{ErrorCode, Throttle, Time};
+use crate::types::{ErrorCode, RandomSource, Throttle, Time};
 
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// After an error, stale entries are served for this long without another attempt.
@@ -59,6 +59,10 @@ pub(in crate::cache) struct BackingSource {
     failing_until_ns: AtomicU64,
     /// Whether the last write attempt failed.
     pub(super) last_write_failed: AtomicBool,
+    /// Whether the last write attempt found that the database belongs to another ring.
+    pub(super) is_foreign: AtomicBool,
+    /// When and why a row that has been held for long was last tried.
+    pub(super) long_hold: Mutex<Option<(Time, String)>>,
     /// Whether the last load failed.
     pub(super) last_load_failed: AtomicBool,
     /// Throttles the warnings about delayed writes, which would otherwise be logged as often as clients cause them.
@@ -91,6 +95,8 @@ impl BackingSource {
             max_batch_keys,
             failing_until_ns: AtomicU64::new(0),
             last_write_failed: AtomicBool::new(false),
+            is_foreign: AtomicBool::new(false),
+            long_hold: Mutex::default(),
             last_load_failed: AtomicBool::new(false),
             last_error: Mutex::default(),
             on_failure: Notify::new(),
@@ -102,6 +108,15 @@ impl BackingSource {
 
     pub(in crate::cache) fn has_writer(&self) -> bool {
         self.settings.writer.is_some()
+    }
+
+    pub(in crate::cache) fn is_written_through(&self) -> bool {
+        self.settings.is_written_through()
+    }
+
+    /// The TTL of an entry that has none of its own.
+    pub(in crate::cache) fn entry_ttl(&self, rng: &RandomSource) -> Duration {
+        self.settings.entry_ttl(None, rng)
     }
 
     /// Loads one key. The task that acquires a slot loads a batch from the queue, which may include other tasks' keys.
@@ -186,7 +201,7 @@ impl BackingSource {
     }
 
     /// Calls the loader, which is user code and may hang or panic.
-    async fn call_loader(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
+    pub(super) async fn call_loader(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
         let (timeout, count) = (self.settings.timeout, keys.len());
         let loading = AssertUnwindSafe(async { self.settings.loader.load(keys).await }).catch_unwind();
         match tokio::time::timeout(timeout, loading).await {

@@ -9,20 +9,16 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use tokio::sync::{mpsc, oneshot};
-use tokio_util::sync::CancellationToken;
 
 use super::backing_store::{BackingStore, WriteMode};
+use super::releases::Releases;
 use super::source::{BackingSource, LoadStats};
 use super::writer::Writer;
 use crate::service::ServiceError;
-use crate::types::{ErrorCode, Time};
+use crate::types::ErrorCode;
 
 /// Maximum number of keys loading at once on a node. Requests that need further loads are rejected.
 const MAX_LOADS_IN_FLIGHT: usize = 8192;
-
-/// Partitions that are released at about the same time share one deadline for flushing their pending writes. A new
-/// deadline is set only if it is more than this much later than the previous one.
-const RELEASE_DEADLINE_RESET: Duration = Duration::from_secs(60);
 
 /// Resolves once a key is loaded or known to be missing.
 type LoadFuture = Shared<BoxFuture<'static, Result<(), ServiceError>>>;
@@ -41,9 +37,7 @@ pub(in crate::cache) struct BackingState {
     in_flight: Mutex<HashMap<Bytes, LoadFuture>>,
     load_sender: mpsc::Sender<LoadRequest>,
     pub(super) load_receiver: tokio::sync::Mutex<mpsc::Receiver<LoadRequest>>,
-    /// Cancelled when a partition with pending writes and no surviving replica is released, for example on shutdown.
-    /// From then on, all pending writes are flushed without the write-behind delay.
-    pub(super) flush_now: CancellationToken,
+    pub(in crate::cache) releases: Releases,
     /// Writes that a database rejected.
     pub(in crate::cache) rejected_writes: AtomicU64,
     /// Failed write attempts. The writes are retried.
@@ -52,10 +46,6 @@ pub(in crate::cache) struct BackingState {
     pub(in crate::cache) stale_responses: AtomicU64,
     /// Reports whether another node remains to take over this node's pending writes.
     pub(in crate::cache) others_remain: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
-    /// Pending writes abandoned when a partition with no other replica was released.
-    pub(in crate::cache) abandoned_writes: AtomicU64,
-    /// Shared deadline until which partitions being released may wait for a database.
-    release_deadline: Mutex<Time>,
 }
 
 impl BackingState {
@@ -63,20 +53,17 @@ impl BackingState {
         let mut sources: Vec<_> = stores.into_iter().map(|store| Arc::new(BackingSource::new(store))).collect();
         sources.sort_by_key(|source| std::cmp::Reverse(source.settings.prefix.len()));
         let (load_sender, load_receiver) = mpsc::channel(MAX_LOADS_IN_FLIGHT);
-        let (in_flight, load_receiver, flush_now) =
-            (Mutex::default(), tokio::sync::Mutex::new(load_receiver), CancellationToken::new());
+        let (in_flight, load_receiver) = (Mutex::default(), tokio::sync::Mutex::new(load_receiver));
         Self {
             sources,
             in_flight,
             load_sender,
             load_receiver,
-            flush_now,
-            abandoned_writes: AtomicU64::new(0),
+            releases: Releases::new(),
             others_remain: OnceLock::new(),
             write_failures: AtomicU64::new(0),
             stale_responses: AtomicU64::new(0),
             rejected_writes: AtomicU64::new(0),
-            release_deadline: Mutex::new(Time::ZERO),
         }
     }
 
@@ -114,14 +101,10 @@ impl BackingState {
         self.sources.iter().filter(|source| source.settings.writer.is_some()).count().max(1)
     }
 
-    /// Returns the deadline shared by all releasing partitions. It is set to `proposed` unless a recent release already
-    /// set it.
-    pub(super) fn shared_release_deadline(&self, proposed: Time) -> Time {
-        let mut deadline = self.release_deadline.lock().unwrap_or_else(PoisonError::into_inner);
-        if *deadline + RELEASE_DEADLINE_RESET < proposed {
-            *deadline = proposed;
-        }
-        *deadline
+    /// The longest write-behind delay of any store.
+    pub(super) fn longest_write_delay(&self) -> Duration {
+        let modes = self.sources.iter().filter_map(|source| source.settings.writer.as_ref());
+        modes.map(|(_, mode)| mode.delay()).max().unwrap_or_default()
     }
 
     /// Starts loading a key, or joins the load in flight.

@@ -27,7 +27,8 @@ pub struct Written {
     pub key: Bytes,
     /// Value and content type; `None` for a delete.
     pub entry: Option<(Bytes, ContentType)>,
-    /// The write's version. Writes are delivered in version order.
+    /// The write's version. Writes are delivered in version order: a write that other keys have overtaken, after
+    /// [`WriteError::NotYet`] or [`WriteError::Busy`], is delivered with a new version.
     pub version: Version,
 }
 
@@ -60,7 +61,8 @@ pub enum WriteError {
         reason: String,
     },
     /// One write depends on data that the database lacks but may still receive, such as the target of a foreign key.
-    /// Nothing in the batch was written. The batch is retried for a limited time, after which this counts as `Refused`.
+    /// Nothing in the batch was written. Other keys go ahead, and this write is retried for 30 s plus the longest
+    /// write-behind delay, after which this counts as `Refused`.
     #[error("write {number} must be retried later: {reason}")]
     NotYet {
         /// Zero-based index of the write in the batch.
@@ -71,6 +73,15 @@ pub enum WriteError {
     /// A possibly transient failure. The batch is retried.
     #[error("{0}")]
     Failed(BoxError),
+    /// One write's row is locked, or its statement timed out. Nothing in the batch was written. Other keys go ahead,
+    /// and this write is retried until the database accepts or rejects it.
+    #[error("write {number} is blocked: {reason}")]
+    Busy {
+        /// Zero-based index of the write in the batch.
+        number: usize,
+        /// The database's error message.
+        reason: String,
+    },
 }
 
 /// Writes entries to where a [`Loader`](crate::cache::Loader) finds them. A call that panics counts as
@@ -115,7 +126,7 @@ pub trait Writer: Send + Sync + 'static {
     async fn begin(&self, fence: WriteFence) -> Result<Version, WriteError>;
 
     /// Atomically applies `writes` and records the last one's version as the partition's progress. Must fail if a later
-    /// owner has begun.
+    /// owner has begun. A key occurs at most once in `writes`.
     async fn write(&self, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError>;
 
     /// Records a write that the database rejected and that the cache therefore drops. Does nothing by default.

@@ -32,6 +32,10 @@ pub(in crate::cache) struct CommandContext<'a> {
     /// Whether the command depends on the key's current entry, and the key has a backing store. If so, a key that is
     /// not cached cannot be treated as absent unless it is known to be.
     pub(in crate::cache) is_backed: bool,
+    /// Whether the key is write-through. If so, a command that depends on its entry must not see a pending value.
+    pub(in crate::cache) is_written_through: bool,
+    /// The TTL of a value that is written to the database, if neither the request nor the ring sets one.
+    pub(in crate::cache) backing_ttl: Option<Duration>,
 }
 
 /// A write's prepared bookkeeping. See [`CommandContext::prepare`].
@@ -59,6 +63,9 @@ impl CommandContext<'_> {
     /// `unavailable`, or [`NOT_LOADED`].
     pub(super) fn ensure_serving(&self, data: &PartitionData, now: Time) -> Result<(), ServiceError> {
         ensure_serving(data, self.grant)?;
+        if self.is_backed && self.is_written_through && data.outbox.pending(self.key).is_some() {
+            return Err(ServiceError::new(NOT_LOADED, "not executed: the database has not confirmed the entry; retry"));
+        }
         let is_known = |key| {
             data.map.peek_key(key, now).is_some()
                 || data.permits.is_missing(key, now)
@@ -70,9 +77,9 @@ impl CommandContext<'_> {
         Err(ServiceError::new(NOT_LOADED, "not executed: the entry was evicted before it could be read; retry"))
     }
 
-    /// The TTL of a new value: the requested one, or else the ring's default.
+    /// The TTL of a new value: the requested one, or else the ring's default, or else the backing store's.
     pub(super) fn ttl_or_default(&self, requested: Option<Duration>) -> Option<Duration> {
-        requested.or_else(|| self.grant.log()?.default_ttl())
+        requested.or_else(|| self.grant.log()?.default_ttl()).or(self.backing_ttl)
     }
 
     /// The recorded outcome, if this request was already executed.

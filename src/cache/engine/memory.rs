@@ -143,7 +143,7 @@ impl CacheStore {
         self.reservation.required_bytes.store(required_bytes, Ordering::Relaxed);
     }
 
-    /// Updates the reservation for deduplication records and ring data, evicting entries if necessary.
+    /// Updates the reservation for deduplication records, pending writes and ring data, evicting entries if necessary.
     pub(super) fn update_reservation(&self, now: Time) {
         let partitions = self.partitions();
         let dedup_budget = self.limit_bytes / DEDUP_SHARE_DIVISOR / (partitions.len().max(1) as u64);
@@ -156,9 +156,11 @@ impl CacheStore {
         let retained_bytes =
             self.reservation.retained_bytes.load(Ordering::Relaxed).min(self.limit_bytes / RING_SHARE_DIVISOR);
         let required_bytes = self.reservation.required_bytes.load(Ordering::Relaxed).saturating_sub(RING_MARGIN_BYTES);
+        // Replicated writes can exceed the limit on pending writes, and must not take all the memory of the entries.
+        let pending_bytes = self.pending_writes.bytes().min(self.limit_bytes / 4);
         let mut budget = self.budget();
         let free_before = budget.free();
-        let shrunk = budget.reserve(dedup_bytes + retained_bytes.max(required_bytes));
+        let shrunk = budget.reserve(dedup_bytes + pending_bytes + retained_bytes.max(required_bytes));
         self.shrink(&budget, shrunk, now);
         if budget.free() > free_before {
             self.release_count.fetch_add(1, Ordering::SeqCst);

@@ -241,7 +241,7 @@ impl CacheStore {
         partitions
     }
 
-    pub(super) fn partitions(&self) -> Vec<Arc<Partition>> {
+    pub(in crate::cache) fn partitions(&self) -> Vec<Arc<Partition>> {
         self.table.all()
     }
 

@@ -18,12 +18,13 @@ use crate::cache::protocol::command::{CacheResponse, Encode};
 use crate::cache::storage::bounded_map::Liveness;
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::DedupOutcome;
+use crate::cache::storage::outbox::PendingWrite;
 use crate::cache::storage::partition::{PartitionData, ensure_serving, live_version};
 use crate::cache::storage::permits::LoadedValue;
 use crate::cache::storage::stats::add;
 use crate::replica::ReplicatedChange;
-use crate::service::{ServiceError, UNKNOWN};
-use crate::types::{Time, Version};
+use crate::service::{Grant, ServiceError, UNKNOWN};
+use crate::types::{Capability, Time, Version};
 
 /// A value to be stored.
 #[derive(Debug, Clone, Copy)]
@@ -122,6 +123,11 @@ pub(in crate::cache) fn delete(
     }
     // If this delete removes a write that the backing database rejected, it applies whatever the entry's version.
     let rejection = context.rejection(&data, condition);
+    if let Some(rejection) = rejection.as_ref().filter(|rejection| rejection.is_superseded) {
+        // The entry holds a later write, which the database may accept.
+        context.log_rejection(&mut data, now, rejection);
+        return Ok((false, data.last_version()));
+    }
     if let Some(version) = live_version(&data, key, now).filter(|_| rejection.is_none()) {
         check_condition(&data, condition, Some(version))?;
     }
@@ -205,7 +211,7 @@ fn existing_result<T>(
 }
 
 /// Records that the backing database has this prefix's writes up to `upto`, so that the replicas can drop them from
-/// their outboxes (their queues of writes that the database lacks).
+/// their outboxes (their queues of writes that the database lacks). Also performs a requested requeue.
 pub(super) fn record_flushed(
     store: &CacheStore,
     context: &CommandContext<'_>,
@@ -218,6 +224,7 @@ pub(super) fn record_flushed(
     let mut data = partition.write();
     ensure_serving(&data, grant)?;
     data.outbox.mark_flushed(prefix, upto);
+    requeue(&mut data, grant, prefix, store.now());
     let version = data.next_version(grant.epoch());
     if let Some(log) = grant.log() {
         data.record_write(version);
@@ -225,6 +232,23 @@ pub(super) fn record_flushed(
         log.append(ReplicatedChange { version, made: store.now(), body });
     }
     Ok((encode(&CacheResponse::Stored { version, created: false })?, version))
+}
+
+/// Moves the writes that the flush has asked to requeue to the end of the outbox, here and on the replicas. Does
+/// nothing while a member lacks the capability, because that member would drop them when the watermark passes.
+pub(in crate::cache) fn requeue(data: &mut PartitionData, grant: &Grant, prefix: &[u8], now: Time) {
+    if !data.serves(grant.epoch()) || grant.log().is_some_and(|log| log.member_without(Capability::Requeue).is_some()) {
+        return;
+    }
+    for write in data.outbox.take_requeue(prefix) {
+        let version = data.next_version(grant.epoch());
+        data.record_write(version);
+        let moved = PendingWrite::moved(prefix, &write, version);
+        data.outbox.add_synced(&moved);
+        if let Some(log) = grant.log() {
+            log.append(ReplicatedChange { version, made: now, body: Effect::Requeued(moved).encode(None, None) });
+        }
+    }
 }
 
 /// Checks the condition against `current`, the entry's version, and notes which write a rejection is based on.

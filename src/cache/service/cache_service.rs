@@ -36,7 +36,8 @@ pub const OPERATIONS: [&str; 8] = ["get", "set", "delete", "touch", "persist", "
 /// Configuration of a [`CacheService`]. See that type for an example.
 #[derive(Debug, Clone)]
 pub struct CacheConfig {
-    /// The cache's memory limit on this node. It covers entries, deduplication records and replication backlog.
+    /// The cache's memory limit on this node. It covers entries, deduplication records, replication backlog and
+    /// pending database writes.
     pub memory_bytes: u64,
     /// Longest accepted value: see [`Limits::within_payload`].
     pub max_value_bytes: usize,
@@ -207,7 +208,7 @@ impl CacheService {
     /// replica had them.
     #[cfg(feature = "cli")]
     pub(crate) fn abandoned_writes(&self) -> u64 {
-        read(&self.backing.abandoned_writes)
+        self.backing.releases.abandoned_writes()
     }
 
     /// Registers the client's near cache as the node's, so that JSON requests over NATS can read through it and its
@@ -237,7 +238,8 @@ impl CacheService {
     pub async fn run_backing_stores(self: Arc<Self>, client: CacheClient) {
         let (loader, flusher) = (self.loader(), self.flusher());
         let loading = async { while run_catching_panic("loader", loader.load_loop(client.clone())).await {} };
-        tokio::join!(loading, flusher.write_loop(&client));
+        let flushing = async { while run_catching_panic("flusher", flusher.write_loop(&client)).await {} };
+        tokio::join!(loading, flushing);
     }
 
     /// Compares the local replicas with their owners until the future is dropped, and makes full replicas keep the

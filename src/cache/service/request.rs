@@ -35,6 +35,8 @@ use crate::types::{Capability, Consistency, DedupInfo, ErrorCode, RequestId, Ver
 
 /// Time limit for reloading an entry while its request is in flight.
 const RELOAD_TIMEOUT: Duration = Duration::from_millis(200);
+/// Pause before executing again if another request has reloaded the entry meanwhile.
+const RELOAD_PAUSE: Duration = Duration::from_millis(1);
 
 /// Rejects a write whose effect would be lost if a member without `capability` replicated it.
 fn require_capability(grant: &Grant, capability: Capability, feature: &str) -> Result<(), ServiceError> {
@@ -75,20 +77,24 @@ impl CacheService {
                 dedup_key: dedup_key.as_ref(),
                 backing_prefix_len: None,
                 is_backed: false,
+                is_written_through: false,
+                backing_ttl: None,
             };
             dedup_key.is_some() && self.store.was_executed(&context)
         };
-        if let Some(wait) = self.flusher().backpressure(source, &command, was_executed) {
+        if let Some(wait) = self.flusher().backpressure(source, grant.partition, &request.key, &command, was_executed) {
             return Some(wait);
         }
         if !command.needs_entry() {
-            return None;
+            let deletes_row = matches!(command, Command::Delete { .. }) && source.has_writer();
+            return deletes_row.then(|| self.loader().load_before_delete(&need, source, &request.key, now)).flatten();
         }
         self.loader().satisfy(need, source, &request.key, now)
     }
 
     /// Executes a request. If the entry that `prepare_backing` loaded from the database has since been evicted, loads
-    /// it again. Reloading is limited to `RELOAD_TIMEOUT`, because a request in flight delays a handoff.
+    /// it again; if a write-through of the key has since begun, waits for it. Both are limited to `RELOAD_TIMEOUT`,
+    /// because a request in flight delays a handoff.
     pub(super) async fn execute_loaded(
         &self,
         grant: &Grant,
@@ -102,11 +108,14 @@ impl CacheService {
                 return executed;
             }
             let deadline = *deadline.get_or_insert_with(|| self.now() + RELOAD_TIMEOUT);
-            if let Some(loaded) = self.prepare_backing(grant, request)
-                && !matches!(tokio::time::timeout(deadline.since(self.now()), loaded).await, Ok(Ok(())))
-            {
-                let message = "not executed: the entry was evicted each time it was loaded; retry";
-                return Err(ServiceError::new(ErrorCode::Unavailable, message));
+            let time_left = deadline.since(self.now());
+            let timed_out = || ServiceError::new(ErrorCode::Unavailable, error.message.clone());
+            if time_left.is_zero() {
+                return Err(timed_out());
+            }
+            match self.prepare_backing(grant, request) {
+                Some(prepared) => tokio::time::timeout(time_left, prepared).await.map_err(|_| timed_out())??,
+                None => tokio::time::sleep(RELOAD_PAUSE).await,
             }
         }
     }
@@ -139,9 +148,16 @@ impl CacheService {
             require_capability(grant, Capability::DatabaseWrites, "database writes")?;
         }
         let dedup_key = dedup.map(|dedup| DedupKey::of(request, dedup, body));
-        let is_backed = command.needs_entry() && self.backing.backs(&request.key);
-        let context =
-            CommandContext { grant, key: &request.key, dedup_key: dedup_key.as_ref(), backing_prefix_len, is_backed };
+        let source = self.backing.source_of(&request.key);
+        let context = CommandContext {
+            grant,
+            key: &request.key,
+            dedup_key: dedup_key.as_ref(),
+            backing_prefix_len,
+            is_backed: source.is_some() && command.needs_entry(),
+            is_written_through: source.is_some_and(|source| source.is_written_through()),
+            backing_ttl: backing_prefix_len.and(source).map(|source| source.entry_ttl(self.store.rng())),
+        };
         let level = self.effective_level(&context, consistency)?;
         let encode = |response: &CacheResponse<'_>| match request.form {
             Form::Native if matches!(command, Command::InspectWithTags) => native::encode(response, 0),

@@ -24,6 +24,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::dedup::{DedupOutcome, ExecutedWrite};
+use super::outbox::PendingWrite;
 use crate::cache::model::content_type;
 use crate::cache::model::encoding::as_bytes;
 use crate::cache::model::selector::Selector;
@@ -71,6 +72,9 @@ pub(in crate::cache) enum Effect<'a> {
         prefix: &'a [u8],
         upto: Version,
     },
+    /// Moves a pending database write to this change's version. It carries the whole write, because a replica in a full
+    /// sync may not have it yet. Sent only if all members support it.
+    Requeued(#[serde(borrow)] PendingWrite<'a>),
 }
 
 /// A write's dedup record, if it has one; `Err` if the sender does not support request IDs.
@@ -95,7 +99,7 @@ impl<'a> Effect<'a> {
         let content_len = match self {
             Self::Set { key, value, content_type, .. } => key.len() + value.len() + content_type.len(),
             Self::Delete { key } | Self::Lifetime { key, .. } => key.len(),
-            Self::Invalidate(_) | Self::Flushed { .. } => 0,
+            Self::Invalidate(_) | Self::Flushed { .. } | Self::Requeued(_) => 0,
         };
         // The extra bytes are estimates for the fixed fields, with and without a dedup record.
         let mut out = Vec::with_capacity(content_len + if executed.is_some() { 72 } else { 24 });

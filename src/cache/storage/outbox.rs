@@ -1,8 +1,12 @@
 //! A partition's pending writes to the backing database. The owner and its replicas hold them beside the entries until
 //! the database has them.
 //!
-//! Only the latest write of each key is retained. Progress is replicated as a watermark: a version up to which every
-//! write is in the database. The watermark also covers rejected writes, so that no later owner sends them again.
+//! Every write is retained, so that the database can accept or reject each one. A write's *position* in the queue is a
+//! version of the partition's log, at first its own. Progress is replicated as a watermark: a position up to which
+//! every write is in the database. The watermark also covers rejected writes, so that no later owner sends them again.
+//!
+//! To *requeue* a key is to give its writes new positions at the end of the queue. This lets the watermark pass a row
+//! that the database cannot write yet.
 //!
 //! To *flush* a write is to send it to the database, which `backing::flush` does. Each database serves one key prefix
 //! and has its own queue and watermark. Start at `Outbox`.
@@ -19,6 +23,8 @@ use crate::types::{PartitionId, Version};
 
 /// Memory overhead of a write, beyond its key and value.
 const WRITE_OVERHEAD_BYTES: usize = 160;
+/// Pending writes of a held key beyond which its writers wait, so that one row cannot fill the node's queue.
+const HELD_KEY_MAX_WRITES: usize = 128;
 /// Number of database rejections retained for callers that are still waiting.
 const REJECTIONS_MAX: usize = 1024;
 
@@ -79,10 +85,13 @@ type OutboxValue = (Box<[u8]>, Box<[u8]>);
 /// A borrowed value and content type, or `None` for a deletion.
 pub(super) type OutboxEntry<'a> = Option<(&'a [u8], &'a [u8])>;
 
+/// A set of keys.
+pub(in crate::cache) type Keys = BTreeSet<Box<[u8]>>;
+
 #[derive(Debug)]
 struct QueuedWrite {
     key: Box<[u8]>,
-    /// Version of the oldest unflushed write of the key, which this write supersedes.
+    /// The write's own version. Release 0.2 merges a key's pending writes, and sends the version of the oldest.
     since: Version,
     entry: Option<OutboxValue>,
 }
@@ -95,11 +104,12 @@ impl QueuedWrite {
     }
 }
 
-/// Wire form of a pending write, for a full sync.
-#[derive(Debug, Serialize, Deserialize)]
+/// Wire form of a pending write, for a full sync or a requeue.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::cache) struct PendingWrite<'a> {
     #[serde(serialize_with = "as_bytes")]
     pub(super) prefix: &'a [u8],
+    /// The position in the queue.
     version: Version,
     /// See [`QueuedWrite::since`].
     since: Version,
@@ -113,6 +123,19 @@ pub(in crate::cache) struct PendingWrite<'a> {
     content_type: &'a [u8],
 }
 
+impl<'a> PendingWrite<'a> {
+    fn new(prefix: &'a [u8], position: Version, since: Version, key: &'a [u8], entry: &'a Option<OutboxValue>) -> Self {
+        let (value, content_type) =
+            entry.as_ref().map_or((&b""[..], &b""[..]), |(value, content_type)| (&**value, &**content_type));
+        Self { prefix, version: position, since, key, exists: entry.is_some(), value, content_type }
+    }
+
+    /// The same write at another position.
+    pub(in crate::cache) fn moved(prefix: &'a [u8], write: &'a DueWrite, position: Version) -> Self {
+        Self::new(prefix, position, write.version, &write.key, &write.entry)
+    }
+}
+
 /// How far a write has got towards the database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::cache) enum WriteStatus {
@@ -124,10 +147,17 @@ pub(in crate::cache) enum WriteStatus {
 /// A write to send to the database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::cache) struct DueWrite {
+    pub(in crate::cache) position: Version,
     pub(in crate::cache) version: Version,
     pub(in crate::cache) key: Box<[u8]>,
     /// Value and content type, or `None` for a deletion.
     pub(in crate::cache) entry: Option<OutboxValue>,
+}
+
+impl DueWrite {
+    fn new(position: Version, write: &QueuedWrite) -> Self {
+        Self { position, version: write.since, key: write.key.clone(), entry: write.entry.clone() }
+    }
 }
 
 /// A pending write that the database has rejected.
@@ -135,27 +165,48 @@ pub(in crate::cache) struct DueWrite {
 pub(in crate::cache) struct DatabaseRejection {
     pub(in crate::cache) prefix: Box<[u8]>,
     pub(in crate::cache) key: Box<[u8]>,
+    /// The write's position.
     pub(in crate::cache) version: Version,
     pub(in crate::cache) reason: String,
+    /// The key has a later pending write, whose value the cache holds.
+    pub(in crate::cache) is_superseded: bool,
 }
 
-/// A rejection that is retained for callers that are still waiting. It covers the key's writes from `since` to
-/// `version`, because the rejected write superseded them.
+/// A rejection that is retained for callers that are still waiting.
 #[derive(Debug)]
 struct RecentRejection {
     key: Box<[u8]>,
     since: Version,
-    version: Version,
+    position: Version,
+    /// The version of the key's next pending write.
+    next: Option<Version>,
     reason: String,
+}
+
+impl RecentRejection {
+    /// Whether this rejects the key's write at `version`. That can be several writes, if release 0.2 merged them.
+    fn covers(&self, key: &[u8], version: Version) -> bool {
+        *self.key == *key
+            && (self.since..=self.position).contains(&version)
+            && self.next.is_none_or(|next| version < next)
+    }
 }
 
 /// One partition's pending writes to one database, that is, for one key prefix.
 #[derive(Debug, Default)]
 struct PrefixQueue {
+    /// The writes by position.
     pending: BTreeMap<Version, QueuedWrite>,
-    by_key: BTreeMap<Box<[u8]>, Version>,
-    /// Every write up to this version is in the database or was rejected by it.
+    /// The version and position of each of a key's writes, in version order. Never empty.
+    by_key: BTreeMap<Box<[u8]>, VecDeque<(Version, Version)>>,
+    /// Every write up to this position is in the database or was rejected by it.
     flushed: Version,
+    /// At the owner, the keys whose rows the database cannot write yet.
+    held: Keys,
+    /// At the owner, the keys that the flush is waiting to have requeued.
+    to_requeue: Keys,
+    /// Notified when the owner adds a write.
+    added: Arc<Notify>,
     /// The database has rejected this write, the oldest pending one, for this reason. It stays pending until the owner
     /// has appended the rejection to the replication log.
     rejected: Option<(Version, String)>,
@@ -165,12 +216,27 @@ struct PrefixQueue {
     prefix_bytes: Arc<AtomicU64>,
 }
 
+impl PrefixQueue {
+    fn remove(&mut self, position: Version) -> Option<QueuedWrite> {
+        let write = self.pending.remove(&position)?;
+        if let Some(writes) = self.by_key.get_mut(&write.key) {
+            if let Ok(index) = writes.binary_search_by_key(&write.since, |(since, _)| *since) {
+                writes.remove(index);
+            }
+            if writes.is_empty() {
+                self.by_key.remove(&write.key);
+            }
+        }
+        Some(write)
+    }
+}
+
 /// The pending writes of one partition.
 #[derive(Debug)]
 pub(in crate::cache) struct Outbox {
     queues: BTreeMap<Box<[u8]>, PrefixQueue>,
     partition: PartitionId,
-    /// Notified whenever a write is flushed or rejected.
+    /// Notified whenever a write is flushed or rejected, and when a requeue is requested or taken.
     pub(in crate::cache) settled: Arc<Notify>,
     node_totals: Arc<PendingWrites>,
 }
@@ -183,7 +249,9 @@ impl Outbox {
     /// Makes this node responsible for flushing the pending writes.
     pub(super) fn begin(&mut self) {
         // Forget a rejection from an earlier period of ownership: another owner may have flushed that write since.
-        self.queues.values_mut().for_each(|queue| queue.rejected = None);
+        for queue in self.queues.values_mut() {
+            (queue.rejected, queue.held, queue.to_requeue) = (None, Keys::new(), Keys::new());
+        }
         if !self.is_empty() {
             self.node_totals.schedule_flush(self.partition);
         }
@@ -201,6 +269,9 @@ impl Outbox {
     /// Queues a write at the owner and schedules a flush.
     pub(in crate::cache) fn add(&mut self, prefix: &[u8], version: Version, key: &[u8], entry: OutboxEntry<'_>) {
         self.enqueue(prefix, version, version, key, entry);
+        if let Some(queue) = self.queues.get(prefix) {
+            queue.added.notify_one();
+        }
         self.node_totals.schedule_flush(self.partition);
     }
 
@@ -215,7 +286,8 @@ impl Outbox {
         self.enqueue(prefix, version, version, key, entry);
     }
 
-    fn enqueue(&mut self, prefix: &[u8], version: Version, since: Version, key: &[u8], entry: OutboxEntry<'_>) {
+    /// Adds or moves a write. A full sync overlaps the log, so a write can arrive twice, and in any order.
+    fn enqueue(&mut self, prefix: &[u8], position: Version, since: Version, key: &[u8], entry: OutboxEntry<'_>) {
         if !self.queues.contains_key(prefix) {
             self.queues.insert(
                 prefix.into(),
@@ -223,30 +295,38 @@ impl Outbox {
             );
         }
         let Some(queue) = self.queues.get_mut(prefix) else { return };
-        if version <= queue.flushed || queue.by_key.get(key).is_some_and(|queued_version| *queued_version >= version) {
+        let previous = queue.by_key.get(key).and_then(|writes| {
+            let index = writes.binary_search_by_key(&since, |(since, _)| *since).ok()?;
+            Some(writes[index].1)
+        });
+        // The position is taken if the same write also arrives from release 0.2, merged with earlier ones.
+        let is_taken = queue.pending.get(&position).is_some_and(|queued| queued.since >= since);
+        if position <= queue.flushed || previous >= Some(position) || is_taken {
             return;
         }
-        let superseded = queue.by_key.insert(key.into(), version).and_then(|version| queue.pending.remove(&version));
-        let since = superseded.as_ref().map_or(since, |superseded| superseded.since.min(since));
+        let replaced = previous.into_iter().chain([position]).filter_map(|position| queue.remove(position));
+        let replaced_bytes: u64 = replaced.map(|write| write.bytes()).sum();
         let entry = entry.map(|(value, content_type)| (value.into(), content_type.into()));
         let pending = QueuedWrite { key: key.into(), since, entry };
         for total in [&queue.prefix_bytes, &self.node_totals.bytes as &AtomicU64] {
             total.fetch_add(pending.bytes(), Ordering::Relaxed);
-            total.fetch_sub(superseded.as_ref().map_or(0, QueuedWrite::bytes), Ordering::Relaxed);
+            total.fetch_sub(replaced_bytes, Ordering::Relaxed);
         }
-        queue.pending.insert(version, pending);
+        let writes = queue.by_key.entry(key.into()).or_insert_with(|| VecDeque::with_capacity(1));
+        writes.insert(writes.partition_point(|(earlier, _)| *earlier < since), (since, position));
+        queue.pending.insert(position, pending);
     }
 
     /// The key's latest write, if the database does not have it yet.
     pub(in crate::cache) fn pending(&self, key: &[u8]) -> Option<OutboxEntry<'_>> {
-        let find = |queue: &'_ PrefixQueue| queue.by_key.get(key).copied();
-        self.queues.values().filter(|queue| !queue.pending.is_empty()).find_map(|queue| {
-            let pending = queue.pending.get(&find(queue)?)?;
+        self.queues.values().find_map(|queue| {
+            let (_, position) = queue.by_key.get(key)?.back()?;
+            let pending = queue.pending.get(position)?;
             Some(pending.entry.as_ref().map(|(value, content_type)| (&**value, &**content_type)))
         })
     }
 
-    /// The version of the oldest write that the database lacks, including writes that later ones have superseded.
+    /// The version of the oldest write that the database lacks.
     pub(super) fn oldest_unflushed(&self) -> Option<Version> {
         self.queues.values().flat_map(|queue| queue.pending.values()).map(|pending| pending.since).min()
     }
@@ -257,7 +337,12 @@ impl Outbox {
         non_empty.map(|(prefix, _)| prefix.clone()).collect()
     }
 
-    /// The oldest pending writes, in order. Once they are flushed, the watermark can advance to the last of them.
+    /// The key of each pending write, in queue order.
+    pub(in crate::cache) fn keys(&self, prefix: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> + Clone + use<'_> {
+        self.queues.get(prefix).into_iter().flat_map(|queue| queue.pending.values().map(|write| &*write.key))
+    }
+
+    /// The first pending writes, in order. Once they are flushed, the watermark can advance to the last of them.
     pub(in crate::cache) fn next_batch(&self, prefix: &[u8], max_writes: usize, max_bytes: u64) -> Vec<DueWrite> {
         let Some(queue) = self.queues.get(prefix) else { return Vec::new() };
         let mut bytes = 0;
@@ -267,12 +352,66 @@ impl Outbox {
             is_first || bytes <= max_bytes
         };
         let due = queue.pending.iter().take(max_writes).take_while(fits);
-        due.map(|(version, pending)| DueWrite {
-            version: *version,
-            key: pending.key.clone(),
-            entry: pending.entry.clone(),
-        })
-        .collect()
+        due.map(|(position, pending)| DueWrite::new(*position, pending)).collect()
+    }
+
+    /// The watermark.
+    pub(in crate::cache) fn flushed(&self, prefix: &[u8]) -> Version {
+        self.queues.get(prefix).map(|queue| queue.flushed).unwrap_or_default()
+    }
+
+    /// Notified when the owner adds a write. One notification is stored for the next waiter.
+    pub(in crate::cache) fn added(&self, prefix: &[u8]) -> Arc<Notify> {
+        self.queues.get(prefix).map(|queue| Arc::clone(&queue.added)).unwrap_or_default()
+    }
+
+    /// Records the keys whose rows the database cannot write yet.
+    pub(in crate::cache) fn set_held(&mut self, prefix: &[u8], keys: Keys) {
+        if let Some(queue) = self.queues.get_mut(prefix) {
+            queue.held = keys;
+        }
+    }
+
+    /// Whether the key is held and has its share of pending writes.
+    pub(in crate::cache) fn is_key_full(&self, prefix: &[u8], key: &[u8]) -> bool {
+        let writes =
+            self.queues.get(prefix).filter(|queue| queue.held.contains(key)).and_then(|queue| queue.by_key.get(key));
+        writes.is_some_and(|writes| writes.len() >= HELD_KEY_MAX_WRITES)
+    }
+
+    /// The keys whose writes are out of order, because an owner failed while it was requeueing them. They must be
+    /// requeued before anything is flushed.
+    pub(in crate::cache) fn misordered_keys(&self, prefix: &[u8]) -> Keys {
+        let keys = self.queues.get(prefix).into_iter().flat_map(|queue| &queue.by_key);
+        let misordered = keys.filter(|(_, writes)| !writes.iter().map(|(_, position)| position).is_sorted());
+        misordered.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Requests that these keys be requeued, replacing any earlier request.
+    pub(in crate::cache) fn request_requeue(&mut self, prefix: &[u8], keys: Keys) {
+        if let Some(queue) = self.queues.get_mut(prefix) {
+            queue.to_requeue = keys;
+            self.settled.notify_waiters();
+        }
+    }
+
+    pub(in crate::cache) fn is_requeue_requested(&self, prefix: &[u8]) -> bool {
+        self.queues.get(prefix).is_some_and(|queue| !queue.to_requeue.is_empty())
+    }
+
+    /// Takes the request to requeue, and returns the writes to move with `add_synced`, in version order.
+    pub(in crate::cache) fn take_requeue(&mut self, prefix: &[u8]) -> Vec<DueWrite> {
+        let Some(queue) = self.queues.get_mut(prefix).filter(|queue| !queue.to_requeue.is_empty()) else {
+            return Vec::new();
+        };
+        let keys = std::mem::take(&mut queue.to_requeue);
+        let positions = keys.iter().filter_map(|key| queue.by_key.get(key)).flatten();
+        let mut writes: Vec<_> = positions
+            .filter_map(|(_, position)| Some(DueWrite::new(*position, queue.pending.get(position)?)))
+            .collect();
+        writes.sort_unstable_by_key(|write| write.version);
+        self.settled.notify_waiters();
+        writes
     }
 
     /// Advances the watermark: every write up to `upto` is in the database.
@@ -281,11 +420,9 @@ impl Outbox {
         let new_queue = || PrefixQueue { prefix_bytes: node_totals.prefix_counter(prefix), ..PrefixQueue::default() };
         let queue = self.queues.entry(prefix.into()).or_insert_with(new_queue);
         queue.flushed = queue.flushed.max(upto);
-        let later = queue.pending.split_off(&Version { sequence: upto.sequence + 1, ..upto });
         let mut bytes = 0;
-        for pending in std::mem::replace(&mut queue.pending, later).into_values() {
-            queue.by_key.remove(&pending.key);
-            bytes += pending.bytes();
+        while let Some(position) = queue.pending.keys().next().copied().filter(|position| *position <= upto) {
+            bytes += queue.remove(position).map_or(0, |write| write.bytes());
         }
         self.node_totals.release(&queue.prefix_bytes, bytes);
         self.settled.notify_waiters();
@@ -299,13 +436,19 @@ impl Outbox {
         self.settled.notify_waiters();
     }
 
-    /// The rejections that the owner has yet to append to the replication log. Omits a rejected write that a later
-    /// write of its key has superseded.
+    /// The rejections that the owner has yet to append to the replication log.
     pub(in crate::cache) fn rejections(&self) -> impl Iterator<Item = DatabaseRejection> {
         self.queues.iter().filter_map(|(prefix, queue)| {
             let (version, reason) = queue.rejected.as_ref()?;
             let key = queue.pending.get(version)?.key.clone();
-            Some(DatabaseRejection { prefix: prefix.clone(), key, version: *version, reason: reason.clone() })
+            let is_superseded = queue.by_key.get(&key).is_some_and(|writes| writes.len() > 1);
+            Some(DatabaseRejection {
+                prefix: prefix.clone(),
+                key,
+                version: *version,
+                reason: reason.clone(),
+                is_superseded,
+            })
         })
     }
 
@@ -313,21 +456,24 @@ impl Outbox {
     pub(super) fn rejected_versions(&self) -> BTreeSet<Version> {
         self.queues
             .values()
-            .flat_map(|queue| queue.recent_rejections.iter().map(|rejection| rejection.version))
+            .flat_map(|queue| {
+                queue.recent_rejections.iter().flat_map(|rejection| [rejection.since, rejection.position])
+            })
             .collect()
     }
 
     /// Removes a write that the database has rejected, and records the reason.
     pub(in crate::cache) fn mark_rejected(&mut self, prefix: &[u8], version: Version, reason: &str) {
         let Some(queue) = self.queues.get_mut(prefix) else { return };
-        if let Some(pending) = queue.pending.remove(&version) {
-            queue.by_key.remove(&pending.key);
+        if let Some(pending) = queue.remove(version) {
+            let next = queue.by_key.get(&pending.key).and_then(VecDeque::front).map(|(since, _)| *since);
             self.node_totals.release(&queue.prefix_bytes, pending.bytes());
             queue.recent_rejections.truncate(REJECTIONS_MAX - 1);
             queue.recent_rejections.push_front(RecentRejection {
                 key: pending.key,
                 since: pending.since,
-                version,
+                position: version,
+                next,
                 reason: reason.to_owned(),
             });
         }
@@ -337,15 +483,11 @@ impl Outbox {
     /// The status of the write of `key` at `version`.
     pub(in crate::cache) fn status(&self, prefix: &[u8], key: &[u8], version: Version) -> WriteStatus {
         let Some(queue) = self.queues.get(prefix) else { return WriteStatus::Flushed };
-        let rejected = queue
-            .recent_rejections
-            .iter()
-            .find(|rejection| *rejection.key == *key && (rejection.since..=rejection.version).contains(&version));
+        let rejected = queue.recent_rejections.iter().find(|rejection| rejection.covers(key, version));
         if let Some(RecentRejection { reason, .. }) = rejected {
             return WriteStatus::Rejected(reason.clone());
         }
-        let pending = queue.by_key.get(key).and_then(|version| queue.pending.get(version));
-        if pending.is_some_and(|pending| pending.since <= version) {
+        if queue.by_key.get(key).and_then(VecDeque::front).is_some_and(|(oldest, _)| *oldest <= version) {
             WriteStatus::Pending
         } else {
             WriteStatus::Flushed
@@ -354,26 +496,16 @@ impl Outbox {
 
     /// Serialises all pending writes for a full sync.
     pub(super) fn for_full_sync(&self) -> Vec<Vec<u8>> {
-        let writes =
-            self.queues.iter().flat_map(|(prefix, queue)| queue.pending.iter().map(|write| (&**prefix, write)));
-        let encode = |(prefix, (version, pending)): (&[u8], (&Version, &QueuedWrite))| {
-            let (value, content_type) =
-                pending.entry.as_ref().map_or((&[][..], &[][..]), |(value, content_type)| (value, content_type));
-            let (version, since, exists) = (*version, pending.since, pending.entry.is_some());
-            postcard::to_stdvec(&PendingWrite {
-                prefix,
-                version,
-                since,
-                key: &pending.key,
-                exists,
-                value,
-                content_type,
+        let writes = self.queues.iter().flat_map(|(prefix, queue)| {
+            let pending = queue.pending.iter();
+            pending.map(move |(position, write)| {
+                PendingWrite::new(prefix, *position, write.since, &write.key, &write.entry)
             })
-        };
-        writes.map(encode).filter_map(Result::ok).collect()
+        });
+        writes.filter_map(|write| postcard::to_stdvec(&write).ok()).collect()
     }
 
-    /// Adds a pending write received in a full sync.
+    /// Adds a pending write received in a full sync, or moves a requeued one.
     pub(in crate::cache) fn add_synced(&mut self, write: &PendingWrite<'_>) {
         let entry = write.exists.then_some((write.value, write.content_type));
         self.enqueue(write.prefix, write.version, write.since, write.key, entry);
@@ -408,25 +540,65 @@ mod tests {
         due.iter().map(|due| (due.version.sequence, std::str::from_utf8(&due.key).unwrap())).collect()
     }
 
+    fn outbox_of(keys: &[&str]) -> Outbox {
+        let mut outbox = Outbox::new(PartitionId::new(0), Arc::default());
+        for (sequence, key) in (1..).zip(keys) {
+            outbox.add(b"", version(sequence), key.as_bytes(), value(&sequence.to_string()));
+        }
+        outbox
+    }
+
     #[test]
-    fn only_the_latest_write_of_a_key_is_flushed_and_earlier_writes_share_its_status() {
+    fn a_requeued_write_outlives_the_watermark_and_keeps_its_own_status() {
+        let mut outbox = outbox_of(&["a", "a", "b"]);
+        outbox.request_requeue(b"", Keys::from([b"a"[..].into()]));
+        let writes = outbox.take_requeue(b"");
+        outbox.add_synced(&PendingWrite::moved(b"", &writes[0], version(4)));
+        assert_eq!((outbox.misordered_keys(b"").len(), outbox.pending(b"a")), (1, Some(value("2"))));
+        outbox.add_synced(&PendingWrite::moved(b"", &writes[1], version(5)));
+        outbox.add_replicated(b"", version(1), b"a", value("1"));
+        assert_eq!(keys(&outbox.next_batch(b"", 9, 9999)), [(3, "b"), (1, "a"), (2, "a")]);
+        assert!(outbox.misordered_keys(b"").is_empty());
+        outbox.mark_flushed(b"", version(3));
+        assert_eq!(outbox.status(b"", b"a", version(1)), WriteStatus::Pending);
+        outbox.mark_rejected(b"", version(4), "no");
+        assert_eq!(outbox.status(b"", b"a", version(1)), WriteStatus::Rejected("no".into()));
+        assert_eq!(outbox.status(b"", b"a", version(2)), WriteStatus::Pending);
+        outbox.mark_flushed(b"", version(5));
+        assert_eq!((outbox.status(b"", b"a", version(2)), outbox.node_totals.bytes()), (WriteStatus::Flushed, 0));
+    }
+
+    #[test]
+    fn a_write_merged_by_release_0_2_is_queued_once_when_the_log_repeats_it() {
+        let entry = Some((b"3"[..].into(), b""[..].into()));
+        let mut outbox = outbox_of(&[]);
+        outbox.add_synced(&PendingWrite::new(b"", version(3), version(1), b"a", &entry));
+        outbox.add_replicated(b"", version(2), b"a", value("2"));
+        outbox.add_replicated(b"", version(3), b"a", value("3"));
+        outbox.add_synced(&PendingWrite::new(b"", version(3), version(1), b"a", &entry));
+        assert_eq!(keys(&outbox.next_batch(b"", 9, 9999)), [(2, "a"), (3, "a")]);
+        assert_eq!(outbox.pending(b"a"), Some(value("3")));
+    }
+
+    #[test]
+    fn each_write_of_a_key_is_queued_and_has_its_own_status() {
         let node_totals = Arc::new(PendingWrites::default());
         let mut outbox = Outbox::new(PartitionId::new(0), Arc::clone(&node_totals));
         for (sequence, key) in [(1, "p:a"), (2, "p:b"), (3, "p:a"), (4, "p:c")] {
             outbox.add(b"p:", version(sequence), key.as_bytes(), value(key));
         }
         let status = |outbox: &Outbox, key: &str, sequence| outbox.status(b"p:", key.as_bytes(), version(sequence));
-        assert_eq!(keys(&outbox.next_batch(b"p:", 9, 9999)), [(2, "p:b"), (3, "p:a"), (4, "p:c")]);
-        assert_eq!(keys(&outbox.next_batch(b"p:", 9, 1)), [(2, "p:b")], "at least one write is due");
+        assert_eq!(keys(&outbox.next_batch(b"p:", 9, 9999)), [(1, "p:a"), (2, "p:b"), (3, "p:a"), (4, "p:c")]);
+        assert_eq!(keys(&outbox.next_batch(b"p:", 9, 1)), [(1, "p:a")], "at least one write is due");
         outbox.mark_flushed(b"p:", version(2));
         assert_eq!(
-            (status(&outbox, "p:b", 2), status(&outbox, "p:a", 1)),
+            (status(&outbox, "p:b", 2), status(&outbox, "p:a", 3)),
             (WriteStatus::Flushed, WriteStatus::Pending)
         );
         outbox.mark_rejected(b"p:", version(3), "no");
         assert_eq!(
             (status(&outbox, "p:a", 1), status(&outbox, "p:a", 3)),
-            (WriteStatus::Rejected("no".into()), WriteStatus::Rejected("no".into()))
+            (WriteStatus::Flushed, WriteStatus::Rejected("no".into()))
         );
         assert_eq!((outbox.pending(b"p:a"), outbox.pending(b"p:c")), (None, Some(value("p:c"))));
         outbox.add(b"p:", version(4), b"p:c", None);

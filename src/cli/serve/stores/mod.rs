@@ -124,8 +124,8 @@ async fn open_one(store: &StoreConfig, resolved: &ResolvedStore) -> Result<Backi
     }
     let backing = BackingStore::new(loader);
     let backing = match (store.mode, writer) {
-        (StoreMode::WriteThrough, Some(writer)) => backing.write_through(writer),
-        (StoreMode::WriteBehind(delay), Some(writer)) => backing.write_behind(writer, delay),
+        (StoreMode::WriteThrough, Some(writer)) => backing.write_through(writer).read_back_writes(),
+        (StoreMode::WriteBehind(delay), Some(writer)) => backing.write_behind(writer, delay).read_back_writes(),
         _ => backing,
     };
     Ok(backing

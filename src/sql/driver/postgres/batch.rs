@@ -52,16 +52,18 @@ impl From<tokio_postgres::Error> for TransactionError {
         // operator intervention, system error, internal error.
         let is_transient =
             ["08", "25", "40", "42", "53", "55", "57", "58", "XX"].iter().any(|class| code.code().starts_with(class));
-        // The referenced row may not have been written yet, and a lock may be released. A `statement_timeout` can end
-        // the wait for a lock before `ROW_LOCK_TIMEOUT` does.
-        let must_wait =
-            [SqlState::FOREIGN_KEY_VIOLATION, SqlState::LOCK_NOT_AVAILABLE, SqlState::QUERY_CANCELED].contains(code);
+        // A `statement_timeout` can end the wait for a lock before `ROW_LOCK_TIMEOUT` does.
+        let is_blocked = [SqlState::LOCK_NOT_AVAILABLE, SqlState::QUERY_CANCELED].contains(code);
         match number {
             _ if [SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED].contains(code) => {
                 Self::Conflict(reason)
             }
             None if code.code() == FENCED => Self::Fenced,
-            Some(number) if must_wait => Self::Failed(WriteError::NotYet { number, reason }),
+            Some(number) if is_blocked => Self::Failed(WriteError::Busy { number, reason }),
+            // The referenced row may not have been written yet.
+            Some(number) if *code == SqlState::FOREIGN_KEY_VIOLATION => {
+                Self::Failed(WriteError::NotYet { number, reason })
+            }
             Some(number) if !is_transient || *code == SqlState::INSUFFICIENT_PRIVILEGE => {
                 Self::Failed(WriteError::Refused { number, reason })
             }

@@ -18,7 +18,7 @@ BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
-.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-guards deny-version
+.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-guards model deny-version
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
 # `##` describes a common target, and `###` any other.
@@ -120,6 +120,10 @@ ifdef SEED
 else
 	SIM_SEEDS='$(SEEDS)' $(CARGO) test --release --locked --test sim campaign -- --exact --nocapture
 endif
+
+model: ## check the cache against its model; SEEDS=1..1001 DATABASE=postgres WITHOUT=crashes, SEED=n prints one history
+	MODEL_SEEDS='$(if $(SEED),$(SEED)..$(shell expr $(SEED) + 1),$(or $(SEEDS),1..1001))' MODEL_WITHOUT='$(WITHOUT)' \
+		$(TEST_CARGO) test --locked --test model cache_on_$(or $(DATABASE),sqlite) -- --nocapture
 
 sim-guards: ### find a seed that fails without each protocol guard; GUARDS=a,b+c selects guards
 	SIM_GUARDS='$(or $(GUARDS),all)' $(CARGO) test --release --locked --test sim guards::search_asked -- --exact --nocapture

@@ -18,8 +18,8 @@ pub enum Class {
 /// A program that is not listed is exclusive, which is slow but always safe.
 fn class_of(program: &str) -> Class {
     match program {
-        "lib" | "doc" | "allocations" | "architecture" | "cache_memory" | "memory" | "protocol" | "released"
-        | "sim" => Class::Computing,
+        "lib" | "doc" | "allocations" | "architecture" | "cache_memory" | "memory" | "model" | "protocol"
+        | "released" | "sim" => Class::Computing,
         "embedded" | "faults" | "plain_clients" | "processes" => Class::Waiting,
         _ => Class::Exclusive,
     }

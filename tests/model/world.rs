@@ -68,7 +68,9 @@ impl World {
         }
         world.ring.settled().await;
         let delay = Duration::from_millis(Dice::new(world.scenario.seed, 2).below(3));
-        world.ring.set_bus_faults(BusFaults { delay, ..BusFaults::default() });
+        // A crash loses only the requests that have passed the switch.
+        let delay_in = if world.scenario.has(Feature::Crashes) { delay } else { Duration::ZERO };
+        world.ring.set_bus_faults(BusFaults { delay, delay_in, ..BusFaults::default() });
         world
     }
 

@@ -16,6 +16,7 @@ mod planted;
 #[allow(dead_code, unreachable_pub)]
 #[path = "../common/ports.rs"]
 mod ports;
+#[allow(clippy::disallowed_methods)] // It waits for a real server, in real time.
 #[path = "../common/postgres.rs"]
 mod postgres;
 mod program;

@@ -260,8 +260,8 @@ impl Model {
             if self.has_hidden_renewals { u64::MAX } else { deadline.latest_ms.max(renewed.latest_ms) };
         let is_use = succeeded && !matches!(command, Command::Exists | Command::Inspect | Command::GiveUp);
         if is_use && !self.may_lose_renewals {
-            // Renewals are rationed, and those of replicas and near caches reach the owner later. A stale read therefore
-            // renews only an entry that still has some time left.
+            // Renewals are rationed, and those of replicas and near caches reach the owner later. A stale read
+            // therefore renews only an entry that still has some time left.
             let is_stale = operation.outcome.as_ref().is_ok_and(|response| response.stale_ms.is_some());
             if !is_stale || operation.end.ms + SLIDING_TTL_MS / 4 < deadline.earliest_ms {
                 let unrenewed_ms = if is_stale { SLIDING_TTL_MS / 2 } else { SLIDING_TTL_MS / 10 + 1 };

@@ -169,6 +169,15 @@ impl FlushHandler<'_> {
         }
         loop {
             tokio::select! {
+                biased;
+                Some((destination, state)) = flushes.next() => {
+                    in_flight.remove(&destination);
+                    states.insert(destination.clone(), state);
+                    // Pick up writes that arrived during the flush.
+                    if !self.pending_prefixes(destination.partition).is_empty() {
+                        self.store.pending_writes.schedule_flush(destination.partition);
+                    }
+                }
                 scheduled = self.store.pending_writes.take_scheduled() => {
                     for partition in scheduled {
                         for prefix in self.pending_prefixes(partition) {
@@ -178,14 +187,6 @@ impl FlushHandler<'_> {
                                 flushes.push(self.flush_prefix(client, destination, state));
                             }
                         }
-                    }
-                }
-                Some((destination, state)) = flushes.next() => {
-                    in_flight.remove(&destination);
-                    states.insert(destination.clone(), state);
-                    // Pick up writes that arrived during the flush.
-                    if !self.pending_prefixes(destination.partition).is_empty() {
-                        self.store.pending_writes.schedule_flush(destination.partition);
                     }
                 }
             }

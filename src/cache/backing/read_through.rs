@@ -60,8 +60,9 @@ impl LoadHandler<'_> {
         let mut in_flight = FuturesUnordered::new();
         loop {
             tokio::select! {
-                Some(request) = requests.recv() => in_flight.push(self.run_load(&client, request)),
+                biased;
                 Some(()) = in_flight.next() => {}
+                Some(request) = requests.recv() => in_flight.push(self.run_load(&client, request)),
             }
         }
     }
@@ -89,6 +90,7 @@ impl LoadHandler<'_> {
             };
             // If a stale value exists, do not wait for a database that is known to be failing.
             let found = tokio::select! {
+                biased;
                 found = self.fetch(client, source, key) => found,
                 () = source.on_failure.notified(), if stale_entry.is_some() => return Ok(()),
             };

@@ -194,11 +194,13 @@ pub(in crate::cache) fn restore_evicted(
     is_current
 }
 
-/// Serves a read-only command from a replica.
+/// Serves a read-only command from a replica. A write-through key is left to the owner while the database may still
+/// reject its value.
 pub(in crate::cache) fn read_replica(
     store: &CacheStore,
     id: PartitionId,
     key: &[u8],
+    is_written_through: bool,
     command: &Command<'_>,
     encode: &Encode<'_>,
 ) -> Result<Bytes, ServiceError> {
@@ -206,7 +208,7 @@ pub(in crate::cache) fn read_replica(
         || ServiceError::new(UNAVAILABLE, format!("only the owner of partition {id} can serve this request"));
     let (partition, now) = (store.partition(id).ok_or_else(owner_only)?, store.now());
     let data = partition.read();
-    if !data.is_readable() {
+    if !data.is_readable() || (is_written_through && data.outbox.pending(key).is_some()) {
         return Err(owner_only());
     }
     let item = if matches!(command, Command::Get) { data.map.get(key, now) } else { data.map.peek_key(key, now) };

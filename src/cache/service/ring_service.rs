@@ -15,7 +15,7 @@ use crate::cache::engine::replica;
 use crate::cache::engine::store::CacheStore;
 use crate::cache::engine::ttl::is_renewal_due;
 use crate::cache::model::limits::{UNAVAILABLE, check_key};
-use crate::cache::protocol::command::Command;
+use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
 use crate::cache::protocol::keyed;
 use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
@@ -175,14 +175,16 @@ impl Service for CacheService {
                 "the key is not in this replica, and only the owner can load it",
             ));
         }
-        replica::read_replica(&self.store, partition, &request.key, &command, &|response| match request.form {
+        let is_written_through = self.backing.source_of(&request.key).is_some_and(|source| source.is_written_through());
+        let encode = |response: &CacheResponse<'_>| match request.form {
             Form::Native => native::encode(&response.without_tags(), response.value_len()),
             // Only the owner knows the number of replicas.
             Form::Plain if matches!(command, Command::Inspect) => {
                 Err(ServiceError::new(UNAVAILABLE, "only the owner can serve this request"))
             }
             Form::Plain => Ok(json::render_response(&command, response, &origin)),
-        })
+        };
+        replica::read_replica(&self.store, partition, &request.key, is_written_through, &command, &encode)
     }
 
     fn renewal_after_read(&self, id: PartitionId, request: &Request, ttl: Duration) -> Option<(&'static str, Bytes)> {

@@ -121,9 +121,10 @@ else
 	SIM_SEEDS='$(SEEDS)' $(CARGO) test --release --locked --test sim campaign -- --exact --nocapture
 endif
 
+MODEL_TEST = cache_on_$(or $(DATABASE),sqlite)
 model: ## check the cache against its model; SEEDS=1..1001 DATABASE=postgres WITHOUT=crashes, SEED=n prints one history
 	MODEL_SEEDS='$(if $(SEED),$(SEED)..$(shell expr $(SEED) + 1),$(or $(SEEDS),1..1001))' MODEL_WITHOUT='$(WITHOUT)' \
-		$(TEST_CARGO) test --locked --test model cache_on_$(or $(DATABASE),sqlite) -- --nocapture
+		$(TEST_CARGO) test --locked --test model $(MODEL_TEST) -- --nocapture
 
 sim-guards: ### find a seed that fails without each protocol guard; GUARDS=a,b+c selects guards
 	SIM_GUARDS='$(or $(GUARDS),all)' $(CARGO) test --release --locked --test sim guards::search_asked -- --exact --nocapture

@@ -294,7 +294,12 @@ fn observe_entry(state: &mut State, response: &Response) -> bool {
     if entry.version.is_none() && version > state.newest_version {
         (entry.version, state.newest_version) = (Some(version), version);
     }
-    entry.has_version(version) && response.tags.as_ref().is_none_or(|tags| *tags == entry.tags)
+    // Tags have no order.
+    let sorted = |mut tags: Vec<String>| {
+        tags.sort();
+        tags
+    };
+    entry.has_version(version) && response.tags.clone().is_none_or(|tags| sorted(tags) == sorted(entry.tags.clone()))
 }
 
 fn observe_permit(state: &mut State, request: &Request, response: &Response, operation: &Operation, due: bool) -> bool {

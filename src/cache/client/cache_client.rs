@@ -207,27 +207,17 @@ impl CacheClient {
         }
     }
 
-    /// Runs `inspect` with the read preference, but loads and renews the entry as a read does. Invalidates the key in
-    /// the near cache, whose entry may be older than the response.
+    /// Runs `inspect` with the read preference, as a use of the entry, and invalidates the key in the near cache, whose
+    /// entry may be older than the response.
     #[cfg(feature = "http")]
     pub(crate) async fn head(&self, key: Bytes) -> Result<(Reply, Option<Duration>), CallError> {
-        use super::decode::decode_response;
-        use crate::cache::protocol::command::CacheResponse::{Exists, Inspected};
+        use crate::cache::protocol::command::CacheResponse::Inspected;
         let _near_guard = self.invalidate_near_on_drop(&key);
         let (reply, staleness) = self.request_anywhere(key.clone(), &Command::Inspect).await?;
-        match decode_response(&reply) {
-            Ok(Inspected(Some(entry))) if entry.remaining_ttl_ms.is_some() => {
-                // The TTL may be sliding. The response is valid even if the renewal fails.
-                let _ = self.request_anywhere(key, &Command::Exists).await;
-            }
-            Ok(Inspected(None)) => {
-                // A backing database may have the key.
-                let (loaded, _) = self.request_anywhere(key.clone(), &Command::Exists).await?;
-                if matches!(decode_response(&loaded), Ok(Exists(true))) {
-                    return Ok((self.request_owner(key, &Command::Inspect, self.read_timeout).await?, None));
-                }
-            }
-            _ => {}
+        let response = super::decode::decode_response(&reply);
+        if matches!(response, Ok(Inspected(Some(entry))) if entry.remaining_ttl_ms.is_some()) {
+            // The TTL may be sliding, and `inspect` does not renew it. The response is valid even if this fails.
+            let _ = self.request_anywhere(key, &Command::Exists).await;
         }
         Ok((reply, staleness))
     }

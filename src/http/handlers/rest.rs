@@ -48,7 +48,7 @@ pub(in crate::http) async fn get(State(state): State<Arc<AppState>>, request: Re
     Ok(finish_read(with_permit(response, permit), cacheable_for, entry.remaining_ttl, staleness))
 }
 
-/// Like [`get`], but the value is neither fetched from the owner nor returned.
+/// Like [`get`], but a cached value is not fetched from the owner.
 pub(in crate::http) async fn head(
     State(state): State<Arc<AppState>>,
     uri: Uri,
@@ -57,7 +57,12 @@ pub(in crate::http) async fn head(
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     let cacheable_for = check_read(&uri, &headers)?;
     let (reply, staleness) = state.reader(&headers, consistency(&uri, &headers)?)?.head(key).await?;
-    let Some(entry) = decode_inspect_reply(reply)?.found else { return Ok(not_found(staleness)) };
+    let Some(entry) = decode_inspect_reply(reply)?.found else {
+        // Only a read loads the key from a backing database. The router removes the response's body.
+        let mut request = Request::new(Body::empty());
+        (*request.uri_mut(), *request.headers_mut()) = (uri, headers);
+        return get(State(state), request).await;
+    };
     let modified = is_modified(condition, entry.version)?;
     let mut response = if modified { typed_response(Body::empty(), entry.content_type) } else { not_modified() };
     // Also on a 304, which would otherwise report the length of its empty body (RFC 9110, 8.6).

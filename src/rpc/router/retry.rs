@@ -116,8 +116,10 @@ impl RetryState {
         // These rejections hold for the earlier attempts too. A request ID that belongs to another request was just
         // as invalid for them. `Loading` comes only from the cache's get-or-load, and means that another caller holds
         // the permit to load the key: if an earlier attempt held it, the retry would have received that permit.
+        // `WriteRefused` is the database's verdict on the one execution that the request ID allows.
         let conclusive = error.code == REQUEST_ID_REUSED
             || error.code == ErrorCode::Loading.as_str()
+            || error.code == ErrorCode::WriteRefused.as_str()
             || error.message.ends_with(FINAL_REJECTION_SUFFIX);
         self.may_have_executed() && !self.is_read && !conclusive
     }
@@ -240,6 +242,8 @@ mod tests {
         assert_eq!(writes.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(), "unknown");
         let reused = ServiceError::new(REQUEST_ID_REUSED, "another request");
         assert_eq!(writes.rejection_error(PARTITION, reused).code(), REQUEST_ID_REUSED);
+        let refused = ServiceError::new(ErrorCode::WriteRefused, "check constraint");
+        assert_eq!(writes.rejection_error(PARTITION, refused).code(), "write_refused");
         let response_gone = ServiceError::new(ErrorCode::AnswerGone, "not kept");
         assert_eq!(writes.rejection_error(PARTITION, response_gone).code(), "answer_gone");
         let mut reads = retry_state(Resend::Read);

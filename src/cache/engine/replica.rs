@@ -94,7 +94,7 @@ fn apply_change(
         }
         Effect::Invalidate(_) => {}
         Effect::Flushed { prefix, upto } => partition.write().outbox.mark_flushed(prefix, upto),
-        Effect::Requeued(write) => partition.write().outbox.add_synced(&write),
+        Effect::Requeued { write, .. } => partition.write().outbox.add_synced(&write),
         Effect::Lifetime { key, ttl_ns } => {
             let mut data = partition.write();
             if live_version(&data, key, now).is_some_and(|stored_version| stored_version < version) {

@@ -4,6 +4,7 @@
 //! entries are evicted to make room, so a rejected write or a get-or-set hit never evicts any. The second, under the
 //! write lock, is authoritative.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -235,18 +236,22 @@ pub(super) fn record_flushed(
 }
 
 /// Moves the writes that the flush has asked to requeue to the end of the outbox, here and on the replicas. Does
-/// nothing while a member lacks the capability, because that member would drop them when the watermark passes.
+/// nothing while a member lacks the capability, because that member would evict their entries.
 pub(in crate::cache) fn requeue(data: &mut PartitionData, grant: &Grant, prefix: &[u8], now: Time) {
     if !data.serves(grant.epoch()) || grant.log().is_some_and(|log| log.member_without(Capability::Requeue).is_some()) {
         return;
     }
-    for write in data.outbox.take_requeue(prefix) {
+    let writes = data.outbox.take_requeue(prefix);
+    let mut latest = BTreeMap::new();
+    latest.extend(writes.iter().map(|write| (&write.key, write.version)));
+    for write in &writes {
         let version = data.next_version(grant.epoch());
         data.record_write(version);
-        let moved = PendingWrite::moved(prefix, &write, version);
+        let moved = PendingWrite::moved(prefix, write, version);
         data.outbox.add_synced(&moved);
         if let Some(log) = grant.log() {
-            log.append(ReplicatedChange { version, made: now, body: Effect::Requeued(moved).encode(None, None) });
+            let effect = Effect::Requeued { write: moved, is_latest: latest.get(&write.key) == Some(&write.version) };
+            log.append(ReplicatedChange { version, made: now, body: effect.encode(None, None) });
         }
     }
 }

@@ -8,8 +8,10 @@
 //! 3. For a `Set`, the value's age; otherwise the dedup record of a no-op, a write that changed nothing. Omitted if it
 //!    is zero or absent and no fourth value follows.
 //! 4. If the write is pending for a backing database, the length of the key prefix that selects that database (see
-//!    `outbox`). Or `RENEWAL_MARKER`, if the change is a `Set` that renews a sliding TTL.
+//!    `outbox`). Or `RENEWAL_MARKER`, if the change is a `Set` that renews a sliding TTL. Or
+//!    `SUPERSEDED_MARKER`, if it requeues a write that is not its key's latest.
 //! 5. For a renewal, the version that the entry keeps: its epoch and sequence number, as two little-endian `u64`s.
+//!    For a requeue, `REQUEUE_TAG`, the prefix length, the write's own version and its new position.
 //!
 //! Readers ignore trailing values that they do not know, so new values must be appended.
 //!
@@ -33,6 +35,10 @@ use crate::types::{Epoch, Version};
 const FORMAT: u8 = 1;
 /// Longer than any key, so release 0.2 finds no database prefix, and applies a renewal as an ordinary `Set`.
 const RENEWAL_MARKER: u16 = u16::MAX;
+/// Also longer than any key. Release 0.2 holds one pending write per key, and must not replace it with an earlier one.
+const SUPERSEDED_MARKER: u16 = u16::MAX - 1;
+/// Distinguishes a requeue from trailing values that later releases may add.
+const REQUEUE_TAG: &[u8] = b"RQ";
 
 /// The effect of a write on an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +80,15 @@ pub(in crate::cache) enum Effect<'a> {
     },
     /// Moves a pending database write to this change's version. It carries the whole write, because a replica in a full
     /// sync may not have it yet. Sent only if all members support it.
-    Requeued(#[serde(borrow)] PendingWrite<'a>),
+    ///
+    /// Release 0.2 reads it from the write-ahead log after a rollback, so it is encoded as a pending `Delete`, or a
+    /// pending `Set` that has already expired. That release evicts the entry and, if `is_latest`, queues the write.
+    #[serde(skip)]
+    Requeued {
+        write: PendingWrite<'a>,
+        /// The key has no later pending write.
+        is_latest: bool,
+    },
 }
 
 /// A write's dedup record, if it has one; `Err` if the sender does not support request IDs.
@@ -99,7 +113,8 @@ impl<'a> Effect<'a> {
         let content_len = match self {
             Self::Set { key, value, content_type, .. } => key.len() + value.len() + content_type.len(),
             Self::Delete { key } | Self::Lifetime { key, .. } => key.len(),
-            Self::Invalidate(_) | Self::Flushed { .. } | Self::Requeued(_) => 0,
+            Self::Invalidate(_) | Self::Flushed { .. } => 0,
+            Self::Requeued { write, is_latest } => return Self::encode_requeue(write, *is_latest),
         };
         // The extra bytes are estimates for the fixed fields, with and without a dedup record.
         let mut out = Vec::with_capacity(content_len + if executed.is_some() { 72 } else { 24 });
@@ -124,6 +139,30 @@ impl<'a> Effect<'a> {
             None => encoded,
         };
         encoded.unwrap_or_default().into()
+    }
+
+    fn encode_requeue(write: &PendingWrite<'a>, is_latest: bool) -> Bytes {
+        let PendingWrite { prefix, version, since, key, exists, value, content_type } = *write;
+        let effect = if exists {
+            Self::Set { key, value, content_type, ttl_ns: Some(0), age_ns: 0 }
+        } else {
+            Self::Delete { key }
+        };
+        let legacy_prefix_len = u16::try_from(prefix.len()).ok().filter(|_| is_latest).unwrap_or(SUPERSEDED_MARKER);
+        let out = [&effect.encode(None, Some(legacy_prefix_len))[..], REQUEUE_TAG].concat();
+        postcard::to_extend(&(prefix.len(), since, version), out).unwrap_or_default().into()
+    }
+
+    /// Rebuilds a requeue from the effect that it was encoded as, and the values that follow `REQUEUE_TAG`.
+    fn decode_requeue(&self, is_latest: bool, values: &[u8]) -> Option<Self> {
+        let (prefix_len, since, version): (usize, Version, Version) = postcard::from_bytes(values).ok()?;
+        let (key, exists, value, content_type) = match *self {
+            Self::Set { key, value, content_type, .. } => (key, true, value, content_type),
+            Self::Delete { key } => (key, false, &b""[..], &b""[..]),
+            _ => return None,
+        };
+        let write = PendingWrite { prefix: key.get(..prefix_len)?, version, since, key, exists, value, content_type };
+        Some(Self::Requeued { write, is_latest })
     }
 
     /// Encodes a `Set` that renews the TTL of the entry with `entry_version`, which the entry keeps.
@@ -164,10 +203,17 @@ impl<'a> Effect<'a> {
                 tail = after_record;
             }
         }
-        let backing_prefix_len =
-            if tail.is_empty() { None } else { Some(postcard::from_bytes(tail).map_err(decode_error)?) };
+        let (backing_prefix_len, tail) = match tail {
+            [] => (None, tail),
+            _ => postcard::take_from_bytes::<u16>(tail).map(|(len, tail)| (Some(len), tail)).map_err(decode_error)?,
+        };
         if let Self::Set { content_type, .. } = &effect {
             content_type::check_stored(content_type).map_err(|error| ChangeDecodeError(error.message))?;
+        }
+        // A renewal's version may start with the same bytes as the tag.
+        if let Some(values) = tail.strip_prefix(REQUEUE_TAG).filter(|_| backing_prefix_len != Some(RENEWAL_MARKER)) {
+            let requeue = effect.decode_requeue(backing_prefix_len != Some(SUPERSEDED_MARKER), values);
+            return Ok((requeue.ok_or_else(|| ChangeDecodeError("malformed requeue".to_owned()))?, dedup, None));
         }
         Ok((effect, dedup, backing_prefix_len))
     }
@@ -215,6 +261,25 @@ mod tests {
         let set = set.encode(None, None);
         for bad in [&b""[..], &[9, 0], &[FORMAT, 77], &set[..4]] {
             assert!(Effect::decode(bad).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn release_0_2_reads_a_requeue_as_an_eviction_and_queues_only_the_latest_write() {
+        let at = |sequence| Version { epoch: Epoch::new(2), sequence };
+        let (prefix, key, content_type) = (&b"p"[..], &b"pk"[..], &b""[..]);
+        let set = PendingWrite { prefix, version: at(9), since: at(3), key, exists: true, value: b"1", content_type };
+        let delete = PendingWrite { exists: false, value: b"", ..set.clone() };
+        let expired = Effect::Set { key, value: b"1", content_type, ttl_ns: Some(0), age_ns: 0 };
+        for (write, legacy) in [(set, expired), (delete, Effect::Delete { key })] {
+            for (is_latest, prefix_len) in [(true, 1), (false, SUPERSEDED_MARKER)] {
+                let requeue = Effect::Requeued { write: write.clone(), is_latest };
+                let body = requeue.encode(None, None);
+                assert_eq!(Effect::decode(&body).unwrap(), (requeue, Ok(None), None));
+                // Release 0.2 ignores everything after the fourth value.
+                assert_eq!(body, [&legacy.encode(None, Some(prefix_len))[..], b"RQ", &[1, 2, 3, 2, 9]].concat());
+                assert!(Effect::decode(&body[..body.len() - 1]).is_err());
+            }
         }
     }
 

@@ -110,17 +110,17 @@ pub(in crate::cache) struct PendingWrite<'a> {
     #[serde(serialize_with = "as_bytes")]
     pub(super) prefix: &'a [u8],
     /// The position in the queue.
-    version: Version,
+    pub(super) version: Version,
     /// See [`QueuedWrite::since`].
-    since: Version,
+    pub(super) since: Version,
     #[serde(serialize_with = "as_bytes")]
-    key: &'a [u8],
+    pub(super) key: &'a [u8],
     /// `false` for a deletion.
-    exists: bool,
+    pub(super) exists: bool,
     #[serde(serialize_with = "as_bytes")]
-    value: &'a [u8],
+    pub(super) value: &'a [u8],
     #[serde(serialize_with = "as_bytes")]
-    content_type: &'a [u8],
+    pub(super) content_type: &'a [u8],
 }
 
 impl<'a> PendingWrite<'a> {
@@ -201,6 +201,8 @@ struct PrefixQueue {
     by_key: BTreeMap<Box<[u8]>, VecDeque<(Version, Version)>>,
     /// Every write up to this position is in the database or was rejected by it.
     flushed: Version,
+    /// The highest position that a write was moved to.
+    last_requeued: Version,
     /// At the owner, the keys whose rows the database cannot write yet.
     held: Keys,
     /// At the owner, the keys that the flush is waiting to have requeued.
@@ -315,6 +317,9 @@ impl Outbox {
         let writes = queue.by_key.entry(key.into()).or_insert_with(|| VecDeque::with_capacity(1));
         writes.insert(writes.partition_point(|(earlier, _)| *earlier < since), (since, position));
         queue.pending.insert(position, pending);
+        if position != since {
+            queue.last_requeued = queue.last_requeued.max(position);
+        }
     }
 
     /// The key's latest write, if the database does not have it yet.
@@ -385,6 +390,11 @@ impl Outbox {
         let keys = self.queues.get(prefix).into_iter().flat_map(|queue| &queue.by_key);
         let misordered = keys.filter(|(_, writes)| !writes.iter().map(|(_, position)| position).is_sorted());
         misordered.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Whether the watermark has yet to reach a requeued write.
+    pub(super) fn has_requeued(&self) -> bool {
+        self.queues.values().any(|queue| queue.last_requeued > queue.flushed)
     }
 
     /// Requests that these keys be requeued, replacing any earlier request.
@@ -553,6 +563,7 @@ mod tests {
         let mut outbox = outbox_of(&["a", "a", "b"]);
         outbox.request_requeue(b"", Keys::from([b"a"[..].into()]));
         let writes = outbox.take_requeue(b"");
+        assert!(!outbox.has_requeued());
         outbox.add_synced(&PendingWrite::moved(b"", &writes[0], version(4)));
         assert_eq!((outbox.misordered_keys(b"").len(), outbox.pending(b"a")), (1, Some(value("2"))));
         outbox.add_synced(&PendingWrite::moved(b"", &writes[1], version(5)));
@@ -561,10 +572,12 @@ mod tests {
         assert!(outbox.misordered_keys(b"").is_empty());
         outbox.mark_flushed(b"", version(3));
         assert_eq!(outbox.status(b"", b"a", version(1)), WriteStatus::Pending);
+        assert!(outbox.has_requeued());
         outbox.mark_rejected(b"", version(4), "no");
         assert_eq!(outbox.status(b"", b"a", version(1)), WriteStatus::Rejected("no".into()));
         assert_eq!(outbox.status(b"", b"a", version(2)), WriteStatus::Pending);
         outbox.mark_flushed(b"", version(5));
+        assert!(!outbox.has_requeued());
         assert_eq!((outbox.status(b"", b"a", version(2)), outbox.node_totals.bytes()), (WriteStatus::Flushed, 0));
     }
 

@@ -7,6 +7,8 @@ use futures::TryStreamExt;
 use super::*;
 use crate::cache::model::condition::Matching;
 use crate::cache::protocol::command::{EntryMetadata, FoundEntry};
+use crate::cache::storage::change::Effect;
+use crate::cache::storage::outbox::{DueWrite, PendingWrite};
 use crate::types::Consistency;
 
 const GOLDEN: &str = include_str!("../../../tests/vectors/formats/cache.txt");
@@ -124,6 +126,15 @@ async fn messages_and_snapshots_encode_to_the_golden_lines() {
     for chunk in snapshot().await {
         written.push(format!("snapshot {}", hex(&chunk)));
     }
+    for (name, entry, is_latest) in
+        [("requeue", Some((b"1"[..].into(), b""[..].into())), true), ("requeue-superseded", None, false)]
+    {
+        let write = DueWrite { position: version(2, 3), version: version(2, 3), key: b"pk"[..].into(), entry };
+        let requeue = Effect::Requeued { write: PendingWrite::moved(b"p", &write, version(2, 9)), is_latest };
+        written.push(format!("change.{name} {}", hex(&requeue.encode(None, None))));
+    }
+    let renewed = Effect::Set { key: b"pk", value: b"1", content_type: b"", ttl_ns: Some(7), age_ns: 0 };
+    written.push(format!("change.renewal {}", hex(&renewed.encode_renewal(version(2, 3)))));
     let golden: Vec<_> = golden_lines("today").iter().map(|(name, bytes)| format!("{name} {}", hex(bytes))).collect();
     assert_eq!(
         written,

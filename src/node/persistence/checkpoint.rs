@@ -18,7 +18,7 @@ use crate::types::{Epoch, PartitionId, Version};
 
 /// Interval between checks for replicas that lack a checkpoint.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between fsyncs, which bounds the writes lost in a power failure.
+/// Longest interval between fsyncs, which bounds the writes lost in a power failure.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// How long acknowledgements wait for one write to the log. After that, the node serves without the log.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,7 +63,7 @@ async fn flush_continuously(wal: &Arc<Wal>, parts: &NodeParts) -> Result<(), Str
 
 async fn sync_periodically(wal: &Arc<Wal>, parts: &NodeParts) -> Result<(), String> {
     loop {
-        tokio::time::sleep(SYNC_INTERVAL).await;
+        let _ = tokio::time::timeout(SYNC_INTERVAL, wal.sync_wanted.notified()).await;
         let wal = Arc::clone(wal);
         parts.process.run_blocking(move || wal.sync()).await.map_err(|error| error.to_string())?;
     }

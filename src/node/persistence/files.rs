@@ -131,6 +131,12 @@ impl DataDir {
         Ok(locked.map(|file| Self { folder: folder.to_owned(), prefix, lock_file: Mutex::new(Arc::new(file)) }))
     }
 
+    #[cfg(test)]
+    pub(super) fn for_test(folder: &Path) -> io::Result<Self> {
+        let file = open_locked(folder, "test")?.ok_or(io::ErrorKind::WouldBlock)?;
+        Ok(Self { folder: folder.to_owned(), prefix: "test".to_owned(), lock_file: Mutex::new(Arc::new(file)) })
+    }
+
     /// Lets the next process in, even if parts of this one still refer to the directory. Does not wait for the disk.
     pub(in crate::node) fn unlock(&self) {
         let _ = self.lock_file().unlock();

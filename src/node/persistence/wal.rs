@@ -109,6 +109,11 @@ pub(in crate::node) struct Wal {
     /// The last ticket that no longer delays an acknowledgement.
     released: AtomicU64,
     on_release: Notify,
+    /// Wakes the task that calls `sync` before its interval has passed.
+    pub(super) sync_wanted: Notify,
+    /// The last ticket that `sync` has covered.
+    synced_ticket: AtomicU64,
+    on_sync: Notify,
     /// Each of these serialises one kind of I/O. Only blocking threads take them.
     flushing: Mutex<()>,
     syncing: Mutex<()>,
@@ -285,6 +290,7 @@ impl Wal {
         (log.queue, log.unsynced_file, log.is_outdated) = (Vec::new(), None, true);
         log.ticket += 1;
         self.has_queued.notify_one();
+        self.on_sync.notify_waiters();
     }
 
     /// Pauses the log because a write does not return. Returns the ticket of the waiting acknowledgements, which the
@@ -322,6 +328,20 @@ impl Wal {
                 on_release.await;
             }
         }))
+    }
+
+    /// Requests a sync, and completes when all records so far would survive a power failure, or the log is paused.
+    pub(in crate::node) async fn synced(&self) {
+        let ticket = self.last_ticket();
+        loop {
+            // Created before the check, so that a sync just after it is not missed.
+            let on_sync = self.on_sync.notified();
+            if self.synced_ticket.load(Ordering::SeqCst) >= ticket || self.log().file.is_none() {
+                return;
+            }
+            self.sync_wanted.notify_one();
+            on_sync.await;
+        }
     }
 }
 
@@ -364,6 +384,9 @@ impl Wal {
             has_queued: Notify::new(),
             released: AtomicU64::new(0),
             on_release: Notify::new(),
+            sync_wanted: Notify::new(),
+            synced_ticket: AtomicU64::new(0),
+            on_sync: Notify::new(),
             flushing: Mutex::default(),
             syncing: Mutex::default(),
             stamping: Mutex::default(),
@@ -393,7 +416,7 @@ impl Wal {
     pub(super) fn sync(&self) -> bool {
         let _syncing = lock(&self.syncing);
         let mut log = self.log();
-        let (files, end) = ([log.unsynced_file.take(), log.file.clone()], log.end);
+        let (files, end, ticket) = ([log.unsynced_file.take(), log.file.clone()], log.end, log.ticket);
         drop(log);
         self.flush();
         let synced = files.iter().flatten().try_for_each(|file| file.sync_data());
@@ -406,6 +429,8 @@ impl Wal {
         drop(log);
         self.write_stamp();
         let _ = self.dir.lock_file().sync_data();
+        self.synced_ticket.fetch_max(ticket, Ordering::SeqCst);
+        self.on_sync.notify_waiters();
         is_logging
     }
 
@@ -447,7 +472,27 @@ impl Wal {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
+
+    #[test]
+    fn waiting_for_a_sync_requests_one_and_outlasts_a_plain_write() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let (generation, partitions) = (Generation::new(1), PartitionCount::DEFAULT);
+        let shape = RingShape { nonce: Uuid::nil(), generation, partitions, key_hash: KeyHash::Xxh3 };
+        let (stamp, recoverable) = (Stamp::default(), BTreeSet::new());
+        let start = WalStart { log: 1, previous_end: None, incarnation: Uuid::nil(), stamp, recoverable };
+        let wal = Wal::open(Arc::new(DataDir::for_test(folder.path())?), &shape, start, PersistenceAlert::default())?;
+        wal.log_dropped(PartitionId::new(0));
+        wal.flush();
+        let mut synced = Box::pin(wal.synced());
+        assert!(synced.as_mut().now_or_never().is_none());
+        assert!(wal.sync_wanted.notified().now_or_never().is_some());
+        assert!(wal.sync());
+        assert!(synced.now_or_never().is_some());
+        Ok(())
+    }
 
     #[test]
     fn wall_clock_step_is_detected_in_both_directions() {

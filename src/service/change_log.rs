@@ -83,6 +83,13 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
         None
     }
 
+    /// Completes when all changes appended so far would survive a power failure of this node, or fails if the grant
+    /// ends first. `None` if the node has no write-ahead log. There is no timeout.
+    #[doc(hidden)]
+    fn synced(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
+        None
+    }
+
     /// Whether the owner is so far ahead of its replicas that the unreplicated changes use memory needed elsewhere. If
     /// so, the service should slow its writes by waiting for `committed`, even at `eventual`. Defaults to false.
     fn is_far_ahead(&self) -> bool {

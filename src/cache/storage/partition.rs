@@ -124,12 +124,22 @@ impl PartitionData {
 
     /// Returns a future that resolves once all in-sync replicas have every write up to `upto`, or fails if the grant
     /// has ended. `None` if the partition is not replicated.
+    ///
+    /// While a requeued write is pending, this also waits until the write-ahead log is synced. If a power failure undid
+    /// the requeue after the database's progress had passed the old position, the write would count as flushed.
     pub(in crate::cache) fn replicated(
         &self,
         upto: Version,
     ) -> Option<BoxFuture<'static, Result<ReplicationState, NotCommitted>>> {
-        let log = self.log.as_ref()?;
-        Some(log.upgrade().map_or_else(|| std::future::ready(Err(NotCommitted)).boxed(), |log| log.committed(upto)))
+        let Some(log) = self.log.as_ref()?.upgrade() else {
+            return Some(std::future::ready(Err(NotCommitted)).boxed());
+        };
+        let committed = log.committed(upto);
+        let Some(synced) = self.outbox.has_requeued().then(|| log.synced()).flatten() else { return Some(committed) };
+        Some(Box::pin(async move {
+            synced.await?;
+            committed.await
+        }))
     }
 
     /// Turns the partition into a replica.
@@ -244,4 +254,48 @@ pub(in crate::cache) fn ensure_serving(data: &PartitionData, grant: &Grant) -> R
 pub(in crate::cache) fn not_held(grant: &Grant) -> ServiceError {
     let (partition, epoch) = (grant.partition, grant.epoch());
     ServiceError::new(UNAVAILABLE, format!("this node does not hold partition {partition} at epoch {epoch}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cache::storage::outbox::PendingWrite;
+    use crate::replica::ReplicatedChange;
+
+    /// A log that commits at once and is never synced.
+    #[derive(Debug)]
+    struct UnsyncedLog;
+
+    impl ChangeLog for UnsyncedLog {
+        fn append(&self, _change: ReplicatedChange) {}
+
+        fn copies(&self) -> ReplicationState {
+            ReplicationState::ONE
+        }
+
+        fn committed(&self, _version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
+            std::future::ready(Ok(ReplicationState::ONE)).boxed()
+        }
+
+        fn synced(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
+            Some(std::future::pending().boxed())
+        }
+    }
+
+    #[test]
+    fn a_flush_waits_for_the_disk_only_while_a_requeued_write_is_pending() {
+        let at = |sequence| Version { sequence, ..Version::default() };
+        let log: Arc<dyn ChangeLog> = Arc::new(UnsyncedLog);
+        let partition = Partition::new(PartitionId::new(0), PartitionRole::Replica, 0, Time::ZERO, &Arc::default());
+        let mut data = partition.write();
+        data.log = Some(Arc::downgrade(&log));
+        let is_ready = |data: &PartitionData| data.replicated(at(2)).and_then(FutureExt::now_or_never).is_some();
+        data.outbox.add(b"", at(1), b"a", None);
+        assert!(is_ready(&data));
+        let due = data.outbox.next_batch(b"", 1, 1);
+        data.outbox.add_synced(&PendingWrite::moved(b"", &due[0], at(2)));
+        assert!(!is_ready(&data));
+        data.outbox.mark_flushed(b"", at(2));
+        assert!(is_ready(&data));
+    }
 }

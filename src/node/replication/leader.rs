@@ -471,6 +471,11 @@ impl ChangeLog for LeaderChangeLog {
         self.0.wal.get()?.written(self.0.wal_ticket.load(Ordering::SeqCst))
     }
 
+    fn synced(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
+        let (wal, ended) = (Arc::clone(self.0.wal.get()?), self.0.ended.clone());
+        Some(async move { ended.run_until_cancelled(wal.synced()).await.ok_or(NotCommitted) }.boxed())
+    }
+
     fn copies(&self) -> ReplicationState {
         self.0.state().replication
     }

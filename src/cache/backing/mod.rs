@@ -5,7 +5,7 @@
 //!
 //! - What applications provide: `backing_store` (settings and the loader), `writer`.
 //! - State: `source` (one store's load queue and health), `state` (all of a node's stores), `releases` (partitions
-//!   that are flushed before they are released).
+//!   that are flushed before they are released), `turns` (the order of commands on a busy write-through key).
 //! - Tasks: `read_through` (loads entries before their requests execute), `flush` (sends pending writes).
 //! - Parts of a flush: `batching` (chooses the writes to send), `read_back` (checks what the database stored).
 
@@ -17,4 +17,5 @@ pub(super) mod read_through;
 pub(super) mod releases;
 pub(super) mod source;
 pub(super) mod state;
+mod turns;
 pub(super) mod writer;

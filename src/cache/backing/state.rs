@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::backing_store::{BackingStore, WriteMode};
 use super::releases::Releases;
 use super::source::{BackingSource, LoadStats};
+use super::turns::Turns;
 use super::writer::Writer;
 use crate::service::ServiceError;
 use crate::types::ErrorCode;
@@ -38,6 +39,7 @@ pub(in crate::cache) struct BackingState {
     load_sender: mpsc::Sender<LoadRequest>,
     pub(super) load_receiver: tokio::sync::Mutex<mpsc::Receiver<LoadRequest>>,
     pub(in crate::cache) releases: Releases,
+    pub(in crate::cache) turns: Turns,
     /// Writes that a database rejected.
     pub(in crate::cache) rejected_writes: AtomicU64,
     /// Failed write attempts. The writes are retried.
@@ -60,6 +62,7 @@ impl BackingState {
             load_sender,
             load_receiver,
             releases: Releases::new(),
+            turns: Turns::default(),
             others_remain: OnceLock::new(),
             write_failures: AtomicU64::new(0),
             stale_responses: AtomicU64::new(0),

@@ -4,6 +4,7 @@
 //! A *native* request comes from the Rust client, in the binary encoding. A *plain* request is JSON, from any NATS
 //! client.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -82,14 +83,34 @@ impl CacheService {
             };
             dedup_key.is_some() && self.store.was_executed(&context)
         };
+        let turns = source.is_written_through().then_some(&self.backing.turns);
+        let turn = turns.and_then(|turns| turns.held_by(request));
         if let Some(wait) = self.flusher().backpressure(source, grant.partition, &request.key, &command, was_executed) {
             return Some(wait);
         }
-        if !command.needs_entry() {
-            let deletes_row = matches!(command, Command::Delete { .. }) && source.has_writer();
-            return deletes_row.then(|| self.loader().load_before_delete(&need, source, &request.key, now)).flatten();
+        let needs_entry = command.needs_entry();
+        if let Some(turns) = turns.filter(|_| turn.is_none()) {
+            let is_unconfirmed = needs_entry && matches!(need, KeyNeed::WriteOutcome(_));
+            // A retry of an executed write adds no pending write, so it delays no other command.
+            let would_overtake =
+                || command.needs_backing_write() && turns.is_contended(&request.key, now) && !was_executed();
+            if is_unconfirmed || would_overtake() {
+                let partition = Arc::downgrade(&self.store.partition(grant.partition)?);
+                return Some(turns.join(request, needs_entry, partition, Arc::clone(self.store.clock())));
+            }
         }
-        self.loader().satisfy(need, source, &request.key, now)
+        let wait = if needs_entry {
+            self.loader().satisfy(need, source, &request.key, now)
+        } else {
+            let deletes_row = matches!(command, Command::Delete { .. }) && source.has_writer();
+            deletes_row.then(|| self.loader().load_before_delete(&need, source, &request.key, now)).flatten()
+        };
+        let Some(turn) = turn else { return wait };
+        let Some(wait) = wait else {
+            turn.keep();
+            return None;
+        };
+        Some(Box::pin(async move { wait.await.map(|()| turn.keep()) }))
     }
 
     /// Executes a request. If the entry that `prepare_backing` loaded from the database has since been evicted, loads
@@ -127,6 +148,9 @@ impl CacheService {
         grant: &Grant,
         request: &Request,
     ) -> Result<(Bytes, Option<Version>), ServiceError> {
+        let source = self.backing.source_of(&request.key);
+        let is_written_through = source.is_some_and(|source| source.is_written_through());
+        let turn = if is_written_through { self.backing.turns.held_by(request) } else { None };
         let fields = self.parse_fields(request)?;
         let DecodedRequest { command, consistency, dedup, body } = self.decode(request, &fields)?;
         // Rare paths are boxed, because this future is created and moved for every request.
@@ -148,14 +172,13 @@ impl CacheService {
             require_capability(grant, Capability::DatabaseWrites, "database writes")?;
         }
         let dedup_key = dedup.map(|dedup| DedupKey::of(request, dedup, body));
-        let source = self.backing.source_of(&request.key);
         let context = CommandContext {
             grant,
             key: &request.key,
             dedup_key: dedup_key.as_ref(),
             backing_prefix_len,
             is_backed: source.is_some() && command.needs_entry(),
-            is_written_through: source.is_some_and(|source| source.is_written_through()),
+            is_written_through,
             backing_ttl: backing_prefix_len.and(source).map(|source| source.entry_ttl(self.store.rng())),
         };
         let level = self.effective_level(&context, consistency)?;
@@ -173,6 +196,7 @@ impl CacheService {
             }
         };
         let mut executed = execute::execute(&self.store, &context, &command, &self.limits, &encode);
+        drop(turn);
         // A loaded value was rejected. If its load permit is still held, release it so that the next caller can reload.
         if let Err(RejectedRequest { error, .. }) = &executed
             && error.code == PRECONDITION_FAILED

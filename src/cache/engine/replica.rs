@@ -146,12 +146,12 @@ pub(in crate::cache) fn apply_chunk(
         return Ok(());
     }
     if let Some(received) = snapshot::dedup_records(chunk, now, age)? {
-        let records = &mut partition.write().dedup;
-        received.merge_into(records);
+        let mut data = partition.write();
+        received.merge_into(&mut data);
         // A chunk this old comes from a file, whose age is measured by a wall clock that may have been changed.
         // Deduplication records that look expired may be recent, so treat the outcome of earlier requests as unknown.
         if age > DEDUP_RETENTION {
-            records.mark_unrecorded_until(now);
+            data.dedup.mark_unrecorded_until(now);
         }
     }
     // Later chunks may hold entries that an invalidation covers, so keep invalidations active until those have arrived.

@@ -264,7 +264,7 @@ fn restore(
     let mut verified = snapshot::verify(chunks)?;
     let partition = store.begin_restore(grant);
     if let Some(records) = verified.dedup_records(received_at, chunk_age) {
-        records.merge_into(&mut partition.write().dedup);
+        records.merge_into(&mut partition.write());
     }
     verified.for_each(received_at, chunk_age, |item| {
         // An entry that does not fit in memory counts as evicted.

@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use super::dedup::DEDUP_RECORDS_MAX;
 use crate::cache::model::encoding::as_bytes;
 use crate::types::{PartitionId, Version};
 
@@ -237,6 +238,8 @@ impl PrefixQueue {
 #[derive(Debug)]
 pub(in crate::cache) struct Outbox {
     queues: BTreeMap<Box<[u8]>, PrefixQueue>,
+    /// The versions of rejected writes whose details are gone, kept so that a retry is not acknowledged.
+    earlier_rejections: BTreeSet<Version>,
     partition: PartitionId,
     /// Notified whenever a write is flushed or rejected, and when a requeue is requested or taken.
     pub(in crate::cache) settled: Arc<Notify>,
@@ -245,7 +248,13 @@ pub(in crate::cache) struct Outbox {
 
 impl Outbox {
     pub(super) fn new(partition: PartitionId, node_totals: Arc<PendingWrites>) -> Self {
-        Self { queues: BTreeMap::new(), partition, settled: Arc::default(), node_totals }
+        Self {
+            queues: BTreeMap::new(),
+            earlier_rejections: BTreeSet::new(),
+            partition,
+            settled: Arc::default(),
+            node_totals,
+        }
     }
 
     /// Makes this node responsible for flushing the pending writes.
@@ -469,7 +478,16 @@ impl Outbox {
             .flat_map(|queue| {
                 queue.recent_rejections.iter().flat_map(|rejection| [rejection.since, rejection.position])
             })
+            .chain(self.earlier_rejections.iter().copied())
             .collect()
+    }
+
+    /// Records that the database rejected the writes with these versions.
+    pub(super) fn add_earlier_rejections(&mut self, versions: impl IntoIterator<Item = Version>) {
+        self.earlier_rejections.extend(versions);
+        while self.earlier_rejections.len() > DEDUP_RECORDS_MAX {
+            self.earlier_rejections.pop_first();
+        }
     }
 
     /// Removes a write that the database has rejected, and records the reason.
@@ -478,7 +496,8 @@ impl Outbox {
         if let Some(pending) = queue.remove(version) {
             let next = queue.by_key.get(&pending.key).and_then(VecDeque::front).map(|(since, _)| *since);
             self.node_totals.release(&queue.prefix_bytes, pending.bytes());
-            queue.recent_rejections.truncate(REJECTIONS_MAX - 1);
+            let is_full = queue.recent_rejections.len() >= REJECTIONS_MAX;
+            let oldest = if is_full { queue.recent_rejections.pop_back() } else { None };
             queue.recent_rejections.push_front(RecentRejection {
                 key: pending.key,
                 since: pending.since,
@@ -486,12 +505,16 @@ impl Outbox {
                 next,
                 reason: reason.to_owned(),
             });
+            self.add_earlier_rejections(oldest.map(|rejection| rejection.since));
         }
         self.settled.notify_waiters();
     }
 
     /// The status of the write of `key` at `version`.
     pub(in crate::cache) fn status(&self, prefix: &[u8], key: &[u8], version: Version) -> WriteStatus {
+        if self.earlier_rejections.contains(&version) {
+            return WriteStatus::Rejected("the reason was reported to an earlier attempt".to_owned());
+        }
         let Some(queue) = self.queues.get(prefix) else { return WriteStatus::Flushed };
         let rejected = queue.recent_rejections.iter().find(|rejection| rejection.covers(key, version));
         if let Some(RecentRejection { reason, .. }) = rejected {

@@ -7,9 +7,10 @@
 //! - Pending chunk, if there are writes that the backing database lacks: `[1][2]`, then each write in postcard. Only a
 //!   receiver that applies chunks one by one can read these; `verify` does not accept them, so a handoff has none.
 //! - Trailer, the last chunk: `[1][1]`, then in postcard the number of entry chunks, the number of entries and its age
-//!   mark; then the deduplication records; then, if there are any, the records of no-op writes (earlier releases ignore
-//!   both lists); then the little-endian XXH3-64 of all preceding bytes, including this chunk's but not those of
-//!   pending chunks. A replica receives as many trailers as the records need.
+//!   mark; then the deduplication records; then the records of no-op writes and those of writes that the database
+//!   rejected, omitting empty lists at the end (earlier releases ignore the lists that they do not know); then the
+//!   little-endian XXH3-64 of all preceding bytes, including this chunk's but not those of pending chunks.
+//!   A replica receives as many trailers as the records need.
 //!
 //! An entry carries its age and remaining TTL as of its chunk's creation. The difference between the trailer's and the
 //! chunk's age marks is how long the chunk waited. The receiver adds it to the age and subtracts it from the TTL, so
@@ -23,9 +24,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::dedup::{DedupOutcome, DedupRecord, DedupTable, ExecutedWrite};
+use super::dedup::{DedupOutcome, DedupRecord, ExecutedWrite};
 use super::outbox::PendingWrite;
-use super::partition::Partition;
+use super::partition::{Partition, PartitionData};
 use crate::cache::model::content_type;
 use crate::cache::model::encoding::{as_bytes, nanos};
 use crate::cache::model::hashing::KeyDigest;
@@ -108,6 +109,10 @@ struct WireDedupRecords {
     /// Records of no-op writes, which are encoded separately.
     #[serde(skip)]
     no_ops: Vec<WireDedupRecord>,
+    /// Records of writes that the database rejected. They are encoded separately, because an earlier release would
+    /// report success to their retries.
+    #[serde(skip)]
+    rejected: Vec<WireDedupRecord>,
 }
 
 /// Version, age in nanoseconds, and the write.
@@ -116,6 +121,8 @@ type WireDedupRecord = (Version, u64, ExecutedWrite);
 /// Received deduplication records, with times on the local clock.
 pub(in crate::cache) struct ReceivedDedupRecords {
     records: Vec<DedupRecord>,
+    /// The versions of the records whose writes the database rejected.
+    rejected: Vec<Version>,
     dropped_until: Option<Time>,
 }
 
@@ -261,8 +268,11 @@ impl SnapshotWriter {
         let trailer = Trailer { chunks: self.chunks, entries: self.entries, age_ns: self.age_ns(now) };
         let records = self.next_records(now);
         let mut out = append(start_chunk(TRAILER, &trailer), &records);
-        if !records.no_ops.is_empty() {
+        if !records.no_ops.is_empty() || !records.rejected.is_empty() {
             out = append(out, &records.no_ops);
+        }
+        if !records.rejected.is_empty() {
+            out = append(out, &records.rejected);
         }
         self.hash.update(&out);
         out.extend_from_slice(&self.hash.digest().to_le_bytes());
@@ -275,10 +285,7 @@ impl SnapshotWriter {
         let (mut remaining_records, dropped_until) = self.dedup.take().unwrap_or_else(|| {
             let data = self.partition.read();
             let (newest, dropped_until) = data.dedup.newest(if self.for_replica { usize::MAX } else { max_records });
-            // Omit writes that the database rejected. The receiver does not learn of past rejections, so with their
-            // records it would report success to a retry instead of executing it.
-            let rejected = data.outbox.rejected_versions();
-            let records = newest.filter(|record| !rejected.contains(&record.version)).copied();
+            let records = newest.copied();
             // A flush in progress may still deliver an abandoned write, so the outcome of its retry must be unknown.
             let abandoned_from = data.outbox.oldest_unflushed().filter(|_| self.for_handoff);
             let (kept, dropped): (VecDeque<_>, VecDeque<_>) =
@@ -287,11 +294,19 @@ impl SnapshotWriter {
         });
         let batch = remaining_records.drain(..remaining_records.len().min(max_records.max(1)));
         let batch = batch.map(|record| (record.version, nanos(now.since(record.at)), record.executed));
+        let rejected_versions = self.partition.read().outbox.rejected_versions();
+        let (rejected, others): (Vec<_>, Vec<_>) =
+            batch.partition(|(version, _, _)| rejected_versions.contains(version));
         let (no_ops, writes) =
-            batch.partition(|(_, _, executed)| matches!(executed.outcome, DedupOutcome::Nothing { .. }));
+            others.into_iter().partition(|(_, _, executed)| matches!(executed.outcome, DedupOutcome::Nothing { .. }));
         self.done = remaining_records.is_empty();
         self.dedup = Some((remaining_records, dropped_until));
-        WireDedupRecords { dropped_age_ns: dropped_until.map(|until| nanos(now.since(until))), writes, no_ops }
+        WireDedupRecords {
+            dropped_age_ns: dropped_until.map(|until| nanos(now.since(until))),
+            writes,
+            no_ops,
+            rejected,
+        }
     }
 }
 
@@ -300,15 +315,18 @@ impl WireDedupRecords {
     fn into_local_times(self, now: Time, waited: Duration) -> ReceivedDedupRecords {
         let ago = |ns: u64| now - Duration::from_nanos(ns).saturating_add(waited);
         let to_record = |(version, age_ns, executed)| DedupRecord { version, at: ago(age_ns), executed };
-        let mut records: Vec<_> = self.writes.into_iter().chain(self.no_ops).map(to_record).collect();
+        let rejected = self.rejected.iter().map(|(version, _, _)| *version).collect();
+        let mut records: Vec<_> =
+            self.writes.into_iter().chain(self.no_ops).chain(self.rejected).map(to_record).collect();
         records.sort_unstable_by_key(|record| record.version);
-        ReceivedDedupRecords { records, dropped_until: self.dropped_age_ns.map(ago) }
+        ReceivedDedupRecords { records, rejected, dropped_until: self.dropped_age_ns.map(ago) }
     }
 }
 
 impl ReceivedDedupRecords {
-    pub(in crate::cache) fn merge_into(self, dedup: &mut DedupTable) {
-        dedup.merge(self.records, self.dropped_until);
+    pub(in crate::cache) fn merge_into(self, data: &mut PartitionData) {
+        data.dedup.merge(self.records, self.dropped_until);
+        data.outbox.add_earlier_rejections(self.rejected);
     }
 }
 
@@ -410,9 +428,12 @@ fn read_trailer(chunk: &Bytes, position: usize) -> Result<TrailerChunk<'_>, Snap
     }
     let (mut records, rest): (WireDedupRecords, _) =
         postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
-    if !rest.is_empty() {
-        // The records of no-op writes follow. Any bytes after them are fields of a later release, and are ignored.
-        records.no_ops = postcard::from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
+    // Any bytes after these lists are fields of a later release, and are ignored.
+    let mut rest = rest;
+    for list in [&mut records.no_ops, &mut records.rejected] {
+        if !rest.is_empty() {
+            (*list, rest) = postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
+        }
     }
     Ok(TrailerChunk { trailer, records: Some(records), checksum })
 }

@@ -479,6 +479,50 @@ async fn a_retry_of_a_rejected_write_is_not_acknowledged_by_a_later_owner() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn reads_and_increments_of_a_busy_write_through_key_are_not_overtaken() {
+    let world = World::new(1, &["a", "b", "c"], None).await;
+    let (cache, is_done) = (&world.cache(), &AtomicBool::new(false));
+    cache.set(value("row:1"), value("1"), None).await.unwrap();
+    world.table.takes_ms.store(10, Ordering::SeqCst);
+    let writers = (0..8).map(|writer| async move {
+        while !is_done.load(Ordering::SeqCst) {
+            let result = cache.set(value("row:1"), value(if writer == 0 { "-9" } else { "1" }), None).await;
+            assert_eq!(result.is_ok(), writer != 0, "{result:?}");
+        }
+    });
+    let reader = async {
+        for _ in 0..5 {
+            tokio::time::sleep(SECOND / 20).await;
+            let began = tokio::time::Instant::now();
+            let read = cache.get(value("row:1")).await.unwrap().found.unwrap().value;
+            assert!(read == "1" || read == "2", "{read:?}");
+            assert!(cache.increment(value("row:1"), 1, None).await.unwrap().value >= 2);
+            assert!(began.elapsed() < 2 * SECOND, "{:?}", began.elapsed());
+        }
+        is_done.store(true, Ordering::SeqCst);
+    };
+    futures::future::join(futures::future::join_all(writers), reader).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rejected_write_is_not_executed_again_by_an_owner_that_joined_later() {
+    let mut world = World::new(1, &["a"], None).await;
+    for name in ["b", "c", "d"] {
+        // The first attempts are rejected. The table would accept any that were executed again.
+        world.table.is_closed.store(name == "b", Ordering::SeqCst);
+        for number in 0..24 {
+            let cache = world.cache().with_consistency(Consistency::Eventual);
+            let cache = cache.with_request_id(format!("request-{number}"));
+            let result = cache.increment(format!("row:{number}").into(), 1, None).await;
+            assert_eq!(result.unwrap_err().code(), "write_refused", "before {name} joins, row {number}");
+        }
+        world.add(name).await;
+        world.ring.settled().await;
+    }
+    assert!(world.table.database.lock().unwrap().history.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn concurrent_write_through_callers_each_get_the_verdict_on_their_own_value() {
     let world = World::new(1, &["a", "b", "c"], None).await;
     world.table.takes_ms.store(10, Ordering::SeqCst);

@@ -7,7 +7,9 @@ use async_trait::async_trait;
 use super::database::Database;
 use super::driver::Engine;
 use super::model::statements::RowStatements;
-use super::model::{CheckError, ColumnValue, DatabaseError, RefusedRow, RejectedWrite, RowChange, Rows, StoreFence};
+use super::model::{
+    CheckError, ColumnValue, DatabaseError, Escape, RefusedRow, RejectedWrite, RowChange, Rows, StoreFence,
+};
 use crate::cache::{ContentType, WriteError, WriteFence, Writer, Written};
 use crate::types::Version;
 
@@ -139,7 +141,7 @@ impl RowWriter {
             Ok(_) | Err(WriteError::Over) => {}
             Err(error) => return Err(error),
         }
-        match self.write_rows(fence, std::slice::from_ref(write), Some(rejected)).await {
+        match self.write_rows(fence, std::slice::from_ref(write), Some(rejected), refused).await {
             Ok(()) => Ok(true),
             Err(WriteError::Over) => Ok(false),
             Err(error) => Err(error),
@@ -161,12 +163,14 @@ impl RowWriter {
                 || value.into_bytes() == cached.value)
     }
 
-    /// Writes a batch in one transaction, as its owner or, with `retried`, in place of that record.
+    /// Writes a batch in one transaction, as its owner or, with `retried`, in place of that record. `on_duplicate`
+    /// makes the error for a row that violates a unique or exclusion constraint.
     async fn write_rows(
         &self,
         fence: WriteFence,
         writes: &[Written],
         retried: Option<&RejectedWrite>,
+        on_duplicate: fn(usize, String) -> WriteError,
     ) -> Result<(), WriteError> {
         let Some(last_version) = writes.last().map(|last| last.version) else { return Ok(()) };
         let mut rows = Vec::with_capacity(writes.len());
@@ -183,11 +187,18 @@ impl RowWriter {
                     sqlite.write(&fence, &writer.statements, is_json_configured, &rows, last_version)
                 })
                 .await
+                .map_err(|error| match error {
+                    // SQLite does not translate its messages.
+                    WriteError::Refused { number, reason } if reason.starts_with("UNIQUE constraint failed") => {
+                        on_duplicate(number, reason)
+                    }
+                    error => error,
+                })
             }
             #[cfg(feature = "postgres")]
             Engine::Postgres(postgres) => {
                 let fence = self.store_fence(fence, retried);
-                postgres.write(&fence, &self.statements, is_json_configured, rows, last_version).await
+                postgres.write(&fence, &self.statements, is_json_configured, rows, last_version, on_duplicate).await
             }
         }
     }
@@ -231,26 +242,43 @@ impl Writer for RowWriter {
     }
 
     async fn write(&self, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
-        self.write_rows(fence, writes, None).await
+        self.write_rows(fence, writes, None, refused).await
+    }
+
+    async fn write_acknowledged(&self, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
+        self.write_rows(fence, writes, None, |number, reason| WriteError::NotYet { number, reason }).await
     }
 
     async fn keep_refused(&self, fence: WriteFence, rejected: &Written, reason: &str) -> Result<(), WriteError> {
         let rejected_at = time::OffsetDateTime::now_utc();
         let rejected_at = rejected_at.format(&time::format_description::well_known::Rfc3339).unwrap_or_default();
-        let RejectedWrite { row: RefusedRow { key, value, reason, at }, version } =
-            RejectedWrite::new(rejected, reason, rejected_at);
-        let [store, partition, ring, epoch] = self.store_fence(fence, None).parameters().map(Some);
-        let row = [store, Some(key), Some(version), value, Some(reason), Some(at), partition, ring, epoch];
+        let row = |escape: Escape| {
+            let RejectedWrite { row: RefusedRow { key, value, reason, at }, version } =
+                RejectedWrite::new(rejected, reason, rejected_at.clone(), escape);
+            let [store, partition, ring, epoch] = self.store_fence(fence, None).parameters().map(Some);
+            [store, Some(key), Some(version), value, Some(reason), Some(at), partition, ring, epoch]
+        };
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
-                let sqlite = Arc::clone(sqlite);
+                let (sqlite, row) = (Arc::clone(sqlite), row(Escape::Nothing));
                 blocking(move || sqlite.record_rejected(&row)).await
             }
             #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.record_rejected(&row).await,
+            Engine::Postgres(postgres) => {
+                for escape in [Escape::Nothing, Escape::AllButKey, Escape::All] {
+                    if postgres.record_rejected(&row(escape)).await? {
+                        return Ok(());
+                    }
+                }
+                Err(WriteError::Failed("the database's encoding cannot hold the record of a rejected write".into()))
+            }
         }
     }
+}
+
+fn refused(number: usize, reason: String) -> WriteError {
+    WriteError::Refused { number, reason }
 }
 
 /// Whether two JSON texts differ only in spacing and in the order of fields, which a `jsonb` column does not keep.

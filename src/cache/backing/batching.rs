@@ -2,7 +2,7 @@
 //!
 //! A *window* is a run of writes at the head of the queue, which one transaction settles. Only the last write of each
 //! key in it is sent. If the database rejects a write whose predecessors were skipped, the window shrinks until each
-//! write gets its own verdict.
+//! write gets its own verdict. A window never has both a value and a delete of one key.
 //!
 //! A key is *held* while the database cannot write its row yet. It is retried alone, with back-off, and is requeued
 //! whenever it would delay another key.
@@ -29,6 +29,17 @@ pub(super) fn latest_per_key(window: &[DueWrite]) -> Vec<usize> {
     let mut latest: Vec<_> = (0..window.len()).rev().filter(|index| seen.insert(&window[*index].key)).collect();
     latest.reverse();
     latest
+}
+
+/// The number of leading writes in which no key has both a value and a delete. Neither can stand in for the other: a
+/// delete also removes the row's other columns and its dependent rows, and its triggers see the last value.
+pub(super) fn mergeable_len(writes: &[DueWrite]) -> usize {
+    let mut is_deleted = BTreeMap::new();
+    let mergeable = writes.iter().take_while(|write| {
+        let is_delete = write.entry.is_none();
+        *is_deleted.entry(&write.key).or_insert(is_delete) == is_delete
+    });
+    mergeable.count()
 }
 
 struct Hold {
@@ -116,6 +127,13 @@ impl Batching {
         let waiting = hold.waiting.filter(|(_, upto)| write.version <= *upto).unwrap_or((now, last_version));
         hold.waiting = Some(waiting);
         now.since(waiting.0)
+    }
+
+    /// Leaves the time since a held key's last attempt out of its wait for another row. Call this before `hold`.
+    pub(super) fn pause_wait(&mut self, key: &[u8], now: Time) {
+        if let Some(Hold { tried_at, waiting: Some((since, _)), .. }) = self.holds.get_mut(key) {
+            *since = *since + now.since(*tried_at);
+        }
     }
 
     /// Makes a held key due at once, because its first write is settled.

@@ -20,7 +20,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
 use super::backing_store::WriteMode;
-use super::batching::{Batching, MAX_BACKOFF, MIN_BACKOFF, Step, latest_per_key, next_backoff};
+use super::batching::{Batching, MAX_BACKOFF, MIN_BACKOFF, Step, latest_per_key, mergeable_len, next_backoff};
 use super::read_back;
 use super::source::BackingSource;
 use super::state::BackingState;
@@ -51,6 +51,12 @@ const OWN_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 const LOAD_FAILURE_WINDOW: Duration = Duration::from_secs(300);
 /// How long a write may wait for another row, such as the target of a foreign key, beyond the write-behind delay.
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same if no store is write-behind. No acknowledged row can then be pending, and the caller awaits the verdict.
+const WRITE_THROUGH_DEPENDENCY_TIMEOUT: Duration = Duration::from_millis(500);
+/// An attempt that takes this long counts as blocked, for example by a table lock.
+const BLOCKED_AFTER: Duration = Duration::from_secs(5);
+/// How long writes count as stalled after a sign of it. The next sign can take `MAX_BACKOFF` plus `BLOCKED_AFTER`.
+const STALL_PERIOD: Duration = Duration::from_secs(11);
 
 /// Pending writes may use this fraction (1/n) of a node's memory, shared equally among the databases. Beyond that, new
 /// writes wait.
@@ -266,12 +272,12 @@ impl FlushHandler<'_> {
         };
         // The writer is user code and may hang or panic. The timeout covers a whole batch.
         let timeout = source.settings.timeout * WRITE_TIMEOUT_FACTOR;
-        state.outcome =
-            match tokio::time::timeout(timeout, AssertUnwindSafe(attempt.run(&mut state)).catch_unwind()).await {
-                Ok(Ok(Ok(outcome) | Err(outcome))) => outcome,
-                Ok(Err(_)) => FlushOutcome::Failed("the writer panicked".to_owned()),
-                Err(_) => FlushOutcome::Failed(format!("the database did not respond within {timeout:?}")),
-            };
+        let run = attempt.reporting_stalls(attempt.run(&mut state));
+        state.outcome = match tokio::time::timeout(timeout, AssertUnwindSafe(run).catch_unwind()).await {
+            Ok(Ok(Ok(outcome) | Err(outcome))) => outcome,
+            Ok(Err(_)) => FlushOutcome::Failed("the writer panicked".to_owned()),
+            Err(_) => FlushOutcome::Failed(format!("the database did not respond within {timeout:?}")),
+        };
         attempt.record_outcome(&mut state);
         (destination, state)
     }
@@ -427,6 +433,17 @@ struct FlushAttempt<'a> {
 }
 
 impl FlushAttempt<'_> {
+    /// Runs `work`, and records a stall for as long as it is blocked.
+    async fn reporting_stalls<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            match tokio::time::timeout(BLOCKED_AFTER, work.as_mut()).await {
+                Ok(output) => return output,
+                Err(_) => self.backing.record_stall(self.store.now()),
+            }
+        }
+    }
+
     /// Settles the next window of writes.
     async fn run(&self, state: &mut FlushState) -> Result<FlushOutcome, FlushOutcome> {
         let (partition, prefix, epoch) = (self.partition, self.prefix, Some(self.fence.epoch));
@@ -454,11 +471,12 @@ impl FlushAttempt<'_> {
         }
         let (due, is_whole_queue, replicated) = {
             let data = partition.read();
-            let due = data.outbox.next_batch(
+            let mut due = data.outbox.next_batch(
                 prefix,
                 batching.window_len(data.outbox.keys(prefix), self.mode),
                 BATCH_MAX_BYTES,
             );
+            due.truncate(mergeable_len(&due));
             let Some(upto) = due.last().map(|last| last.position) else { return Ok(FlushOutcome::Done) };
             let is_whole_queue = data.outbox.keys(prefix).nth(due.len()).is_none();
             (due, is_whole_queue, data.replicated(upto.max(data.last_version())))
@@ -497,14 +515,21 @@ impl FlushAttempt<'_> {
             let sent = latest_per_key(window);
             let writes: Vec<&DueWrite> = sent.iter().map(|index| &window[*index]).collect();
             let batch: Vec<Written> = writes.iter().map(|write| to_written(write, write.position)).collect();
-            let (number, failure, reason) = match write_traced(self.writer, self.fence, &batch).await {
+            let (number, failure, reason) = match write_traced(self.writer, self.mode, self.fence, &batch).await {
                 Ok(()) => {
-                    // Readers of a write-through key are still waiting, so they never see a value that was converted.
+                    // Readers of a write-through key wait while its write is pending, so they never see a value that
+                    // was converted. Readers of a write-behind key would reload the pending value after its eviction.
+                    let mark_flushed = || self.partition.write().outbox.mark_flushed(self.prefix, last.position);
+                    if self.mode != WriteMode::Through {
+                        mark_flushed();
+                    }
                     if self.source.settings.reads_back_writes {
                         let client = self.own_client();
                         self.unless_releasing(read_back::evict_converted(&client, self.source, &writes)).await;
                     }
-                    self.partition.write().outbox.mark_flushed(self.prefix, last.position);
+                    if self.mode == WriteMode::Through {
+                        mark_flushed();
+                    }
                     batching.record_commit(&window[0].key);
                     break;
                 }
@@ -541,12 +566,18 @@ impl FlushAttempt<'_> {
     ) -> Result<(), FlushOutcome> {
         let (now, last_version) = (self.store.now(), self.partition.read().last_version());
         if !matches!(failure, RowFailure::Rejected) {
+            let (is_busy, write_delay) = (matches!(failure, RowFailure::Busy), self.backing.longest_write_delay());
+            // The row that this one needs may be among the stalled writes.
+            if is_busy || write_delay.is_some() && self.backing.has_stalled(now, STALL_PERIOD) {
+                batching.pause_wait(&write.key, now);
+            }
             let backoff = batching.hold(&write.key, now);
-            let timeout = DEPENDENCY_TIMEOUT + self.backing.longest_write_delay();
-            if matches!(failure, RowFailure::Busy)
-                || batching.waited(write, last_version.max(write.version), now) < timeout
-            {
+            let timeout = write_delay.map_or(WRITE_THROUGH_DEPENDENCY_TIMEOUT, |delay| DEPENDENCY_TIMEOUT + delay);
+            if is_busy || batching.waited(write, last_version.max(write.version), now) < timeout {
                 if backoff == MAX_BACKOFF {
+                    if is_busy {
+                        self.backing.record_stall(now);
+                    }
                     let reason = format!("key '{}': {reason}", String::from_utf8_lossy(&write.key));
                     self.warn_delayed(&reason);
                     *self.source.long_hold.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, reason));
@@ -582,6 +613,7 @@ impl FlushAttempt<'_> {
                 source.record_failure(self.store.now() + backoff, reason);
                 self.warn_delayed(reason);
                 state.batching.record_outage();
+                self.backing.record_stall(self.store.now());
                 // The transaction may have been committed, so the next attempt reads the progress from the database.
                 (state.backoff, state.begun_epoch) = (Some(backoff), None);
             }
@@ -704,12 +736,21 @@ impl FlushAttempt<'_> {
 }
 
 /// Writes a batch in its own trace, because a transaction serves many requests that may have completed long ago.
-async fn write_traced(writer: &dyn Writer, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
+async fn write_traced(
+    writer: &dyn Writer,
+    mode: WriteMode,
+    fence: WriteFence,
+    writes: &[Written],
+) -> Result<(), WriteError> {
     // An empty parent starts a new trace.
     let span = Span::child_of(Some(""), SpanRole::Client, || "database transaction".to_owned());
     span.set_number("nats_ring.partition", fence.partition.get().into());
     span.set_number("nats_ring.writes", writes.len() as i64);
-    writer.write(fence, writes).await.inspect_err(|_| span.fail("not_written"))
+    let written = match mode {
+        WriteMode::Through => writer.write(fence, writes).await,
+        WriteMode::Behind(_) => writer.write_acknowledged(fence, writes).await,
+    };
+    written.inspect_err(|_| span.fail("not_written"))
 }
 
 fn to_written(write: &DueWrite, version: Version) -> Written {

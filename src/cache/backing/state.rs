@@ -16,7 +16,7 @@ use super::source::{BackingSource, LoadStats};
 use super::turns::Turns;
 use super::writer::Writer;
 use crate::service::ServiceError;
-use crate::types::ErrorCode;
+use crate::types::{ErrorCode, Time};
 
 /// Maximum number of keys loading at once on a node. Requests that need further loads are rejected.
 const MAX_LOADS_IN_FLIGHT: usize = 8192;
@@ -40,6 +40,8 @@ pub(in crate::cache) struct BackingState {
     pub(super) load_receiver: tokio::sync::Mutex<mpsc::Receiver<LoadRequest>>,
     pub(in crate::cache) releases: Releases,
     pub(in crate::cache) turns: Turns,
+    /// When the writes of any store were last seen to be failing or blocked.
+    stalled_at: Mutex<Option<Time>>,
     /// Writes that a database rejected.
     pub(in crate::cache) rejected_writes: AtomicU64,
     /// Failed write attempts. The writes are retried.
@@ -63,6 +65,7 @@ impl BackingState {
             load_receiver,
             releases: Releases::new(),
             turns: Turns::default(),
+            stalled_at: Mutex::default(),
             others_remain: OnceLock::new(),
             write_failures: AtomicU64::new(0),
             stale_responses: AtomicU64::new(0),
@@ -104,10 +107,20 @@ impl BackingState {
         self.sources.iter().filter(|source| source.settings.writer.is_some()).count().max(1)
     }
 
-    /// The longest write-behind delay of any store.
-    pub(super) fn longest_write_delay(&self) -> Duration {
+    /// The longest write-behind delay of any store, or `None` if no store is write-behind.
+    pub(super) fn longest_write_delay(&self) -> Option<Duration> {
         let modes = self.sources.iter().filter_map(|source| source.settings.writer.as_ref());
-        modes.map(|(_, mode)| mode.delay()).max().unwrap_or_default()
+        modes.filter(|(_, mode)| *mode != WriteMode::Through).map(|(_, mode)| mode.delay()).max()
+    }
+
+    /// Records that a store's writes are failing or blocked.
+    pub(super) fn record_stall(&self, now: Time) {
+        *self.stalled_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+    }
+
+    /// Whether any store's writes were failing or blocked within the last `period`.
+    pub(super) fn has_stalled(&self, now: Time, period: Duration) -> bool {
+        self.stalled_at.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| now.since(at) < period)
     }
 
     /// Starts loading a key, or joins the load in flight.

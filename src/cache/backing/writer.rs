@@ -62,7 +62,8 @@ pub enum WriteError {
     },
     /// One write depends on data that the database lacks but may still receive, such as the target of a foreign key.
     /// Nothing in the batch was written. Other keys go ahead, and this write is retried for 30 s plus the longest
-    /// write-behind delay, after which this counts as `Refused`.
+    /// write-behind delay, after which this counts as `Refused`. That time does not run while the node's writes to any
+    /// store are failing or blocked. If no store is write-behind, the write is retried for less than a second.
     #[error("write {number} must be retried later: {reason}")]
     NotYet {
         /// Zero-based index of the write in the batch.
@@ -128,6 +129,13 @@ pub trait Writer: Send + Sync + 'static {
     /// Atomically applies `writes` and records the last one's version as the partition's progress. Must fail if a later
     /// owner has begun. A key occurs at most once in `writes`.
     async fn write(&self, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError>;
+
+    /// Like [`Self::write`], which it calls by default, for a write-behind store. These writes are acknowledged,
+    /// and partitions are flushed in any order. So if another pending write could resolve a conflict, as by releasing a
+    /// unique value, return [`WriteError::NotYet`] instead of [`WriteError::Refused`].
+    async fn write_acknowledged(&self, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
+        self.write(fence, writes).await
+    }
 
     /// Records a write that the database rejected and that the cache therefore drops. Does nothing by default.
     async fn keep_refused(&self, fence: WriteFence, rejected: &Written, reason: &str) -> Result<(), WriteError> {

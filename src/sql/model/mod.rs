@@ -9,6 +9,7 @@ pub(super) mod statements;
 mod values;
 
 pub use error::{CheckError, DatabaseError, InvalidIdentifier};
+pub(super) use rejected::Escape;
 pub(crate) use rejected::RejectedWrite;
 pub use rows::Rows;
 pub use values::RefusedRow;

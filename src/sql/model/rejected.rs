@@ -32,11 +32,36 @@ struct ExactWrite {
     value: Option<String>,
 }
 
+/// Which columns of a record are limited to ASCII, for a database whose encoding cannot hold their text.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "SQLite holds any text"))]
+pub(in crate::sql) enum Escape {
+    Nothing,
+    /// A later write finds the record by its key, so the key is kept if possible.
+    AllButKey,
+    All,
+}
+
+/// Replaces each character outside ASCII with an escape such as `\u{20ac}`.
+fn to_ascii(text: &str) -> String {
+    let mut ascii = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_ascii() {
+            ascii.push(character);
+        } else {
+            ascii.extend(character.escape_unicode());
+        }
+    }
+    ascii
+}
+
 impl RejectedWrite {
-    pub(in crate::sql) fn new(write: &Written, reason: &str, at: String) -> Self {
+    pub(in crate::sql) fn new(write: &Written, reason: &str, at: String, escape: Escape) -> Self {
+        let escaped = |text: String| if escape == Escape::Nothing { text } else { to_ascii(&text) };
         // Database text cannot contain NUL bytes.
         let key = String::from_utf8_lossy(&write.key).replace('\0', "\u{fffd}");
-        let value = write.entry.as_ref().map(|(value, _)| String::from_utf8_lossy(value).replace('\0', ""));
+        let key = if escape == Escape::All { to_ascii(&key) } else { key };
+        let value = write.entry.as_ref().map(|(value, _)| escaped(String::from_utf8_lossy(value).replace('\0', "")));
         let encode_if_lossy = |bytes: &[u8], text: &str| {
             (text.as_bytes() != bytes || text.contains(char::REPLACEMENT_CHARACTER)).then(|| STANDARD.encode(bytes))
         };
@@ -49,7 +74,7 @@ impl RejectedWrite {
             Ok(exact) if exact != "{}" => format!("{} {exact}", write.version),
             _ => write.version.to_string(),
         };
-        Self { row: RefusedRow { key, value, reason: reason.replace('\0', ""), at }, version }
+        Self { row: RefusedRow { key, value, reason: escaped(reason.replace('\0', "")), at }, version }
     }
 
     /// Restores the write.
@@ -108,9 +133,20 @@ mod tests {
             (write(b"k", Some(("\"\u{fffd}\"".as_bytes(), "application/json"))), r#"4.17 {"value":"Iu+/vSI="}"#),
             (write(b"\xff", None), r#"4.17 {"key":"/w=="}"#),
         ] {
-            let record = RejectedWrite::new(&write, "no", String::new());
+            let record = RejectedWrite::new(&write, "no", String::new(), Escape::Nothing);
             assert_eq!(record.version, version);
             assert_eq!(record.written(), Ok(write));
+        }
+    }
+
+    #[test]
+    fn an_escaped_record_is_ascii_and_restores_the_exact_write() {
+        let write = write("é".as_bytes(), Some(("\"5 €\"".as_bytes(), "application/json")));
+        for (escape, key) in [(Escape::AllButKey, "é"), (Escape::All, r"\u{e9}")] {
+            let record = RejectedWrite::new(&write, "no €", String::new(), escape);
+            assert_eq!((&*record.row.key, record.row.value.as_deref()), (key, Some(r#""5 \u{20ac}""#)));
+            assert!(record.row.reason.is_ascii() && record.version.is_ascii());
+            assert_eq!(record.written(), Ok(write.clone()));
         }
     }
 

@@ -39,6 +39,11 @@ pub(super) enum TransactionError {
     Fenced,
     /// A serialisation failure or deadlock, after which the transaction can be retried.
     Conflict(String),
+    /// The row at index `number` violates a unique or exclusion constraint.
+    Duplicate {
+        number: usize,
+        reason: String,
+    },
 }
 
 impl From<tokio_postgres::Error> for TransactionError {
@@ -63,6 +68,9 @@ impl From<tokio_postgres::Error> for TransactionError {
             // The referenced row may not have been written yet.
             Some(number) if *code == SqlState::FOREIGN_KEY_VIOLATION => {
                 Self::Failed(WriteError::NotYet { number, reason })
+            }
+            Some(number) if [SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION].contains(code) => {
+                Self::Duplicate { number, reason }
             }
             Some(number) if !is_transient || *code == SqlState::INSUFFICIENT_PRIVILEGE => {
                 Self::Failed(WriteError::Refused { number, reason })

@@ -179,6 +179,7 @@ impl Postgres {
 
     /// Implements `Writer::write`: writes `rows` and records `last_version` in one transaction, unless this owner has
     /// been fenced. `is_json_configured` makes the value column hold JSON, whatever its declared type.
+    /// `on_duplicate` makes the error for a row that violates a unique or exclusion constraint.
     pub(in crate::sql) async fn write(
         &self,
         fence: &StoreFence<'_>,
@@ -186,6 +187,7 @@ impl Postgres {
         is_json_configured: bool,
         rows: Vec<RowChange>,
         last_version: Version,
+        on_duplicate: fn(usize, String) -> WriteError,
     ) -> Result<(), WriteError> {
         let client = self.acquire().await.map_err(|error| failed(&error))?;
         let mut retries = 1..=CONFLICT_RETRIES;
@@ -200,6 +202,15 @@ impl Postgres {
                 TransactionError::Conflict(_) if retries.next().is_some() => {}
                 TransactionError::Conflict(reason) => break Err(WriteError::Failed(reason.into())),
                 TransactionError::Fenced => break Err(fencing_error(&client, fence).await),
+                TransactionError::Duplicate { number, reason } => break Err(on_duplicate(number, reason)),
+                TransactionError::Failed(WriteError::NotYet { number, reason }) => {
+                    let is_locked = is_parent_table_locked(&client, &statements.table).await;
+                    break Err(if is_locked {
+                        WriteError::Busy { number, reason }
+                    } else {
+                        WriteError::NotYet { number, reason }
+                    });
+                }
                 TransactionError::Failed(error) => break Err(error),
             }
         };
@@ -207,15 +218,20 @@ impl Postgres {
         written
     }
 
-    /// Records a rejected write. `row` holds the parameters of `RECORD_REJECTED`.
-    pub(in crate::sql) async fn record_rejected(&self, row: &[Option<String>]) -> Result<(), WriteError> {
+    /// Records a rejected write. `row` holds the parameters of `RECORD_REJECTED`. Returns `false`, and records nothing,
+    /// if the database's encoding cannot hold the text.
+    pub(in crate::sql) async fn record_rejected(&self, row: &[Option<String>]) -> Result<bool, WriteError> {
         let client = self.acquire().await.map_err(|error| failed(&error))?;
         let texts: Vec<Option<AsText<'_>>> = row.iter().map(|text| text.as_deref().map(AsText)).collect();
         let parameters: Vec<(&(dyn ToSql + Sync), Type)> =
             texts.iter().map(|text| (text as _, Type::UNKNOWN)).collect();
         let recorded = client.execute_typed(statements::RECORD_REJECTED, &parameters).await;
         client.release();
-        recorded.map(|_| ()).map_err(|error| failed(&error))
+        match recorded {
+            Ok(_) => Ok(true),
+            Err(error) if error.code() == Some(&SqlState::UNTRANSLATABLE_CHARACTER) => Ok(false),
+            Err(error) => Err(failed(&error)),
+        }
     }
 
     pub(in crate::sql) async fn list_rejected(&self, store: &str) -> Result<Vec<RejectedWrite>, WriteError> {
@@ -277,6 +293,15 @@ async fn find_one(client: &Object, sql: &str, key: &str) -> Result<Option<Column
         return Ok(None);
     }
     Err(describe_error(&error).into())
+}
+
+/// Whether a table that `table` refers to is locked against writes, so that no node can write a missing parent row.
+async fn is_parent_table_locked(client: &Object, table: &str) -> bool {
+    let sql = "SELECT 1 FROM pg_constraint c JOIN pg_locks l ON l.relation = c.confrelid \
+               JOIN pg_database d ON d.oid = l.database AND d.datname = current_database() \
+               WHERE c.conrelid = to_regclass(CAST($1 AS text)) \
+               AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')";
+    query(client, sql, &[table]).await.is_ok_and(|locks| !locks.is_empty())
 }
 
 /// A query that is planned and takes its parameters like `sql`, but reads nothing.

@@ -596,6 +596,40 @@ async fn a_write_without_its_parent_is_rejected_after_30_seconds_in_which_the_ta
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_child_waits_for_as_long_as_its_parent_is_blocked() {
+    let world = World::new(1, &["a"], Some(SECOND / 5)).await;
+    let cache = world.cache().with_consistency(Consistency::Eventual);
+    world.table.database.lock().unwrap().locked.push(value("row:1"));
+    cache.set(value("row:1"), value("1"), None).await.unwrap();
+    cache.set(value("row:child"), value("\"row:1\""), None).await.unwrap();
+    world.ring.advance(60 * SECOND).await;
+    world.table.database.lock().unwrap().locked.clear();
+    world.written().await;
+    assert_eq!(world.table.row("row:child"), Some(value("\"row:1\"")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_write_behind_an_orphan_is_rejected_within_its_request() {
+    let world = World::new(1, &["a"], None).await;
+    let cache = world.cache().with_consistency(Consistency::Eventual);
+    let refused = cache.set(value("row:1"), value("\"row:none\""), None).await.unwrap_err();
+    assert_eq!(refused.code(), "write_refused");
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_behind_sends_a_delete_and_the_values_around_it() {
+    let world = World::new(1, &["a"], Some(SECOND)).await;
+    let cache = world.cache().with_consistency(Consistency::Eventual);
+    cache.set(value("row:1"), value("1"), None).await.unwrap();
+    cache.delete(value("row:1")).await.unwrap();
+    cache.set(value("row:1"), value("2"), None).await.unwrap();
+    cache.set(value("row:1"), value("3"), None).await.unwrap();
+    world.written().await;
+    assert_eq!(world.table.row("row:1"), Some(value("3")));
+    assert_eq!(world.table.database.lock().unwrap().history.len(), 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn locked_rows_delay_no_other_row_and_are_written_after_a_crash_and_a_join() {
     let mut world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
     let (cache, locked) = (world.cache(), (0..12).map(|number| Bytes::from(format!("row:locked{number}"))));

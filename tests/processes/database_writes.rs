@@ -21,14 +21,17 @@ create table stock(id integer primary key, v integer check (v >= 0));
 create table parent(id integer primary key, v integer);
 create table child(id integer primary key, v integer references parent(id));
 create table late(id integer primary key, v integer references parent(id) deferrable initially deferred);
+create table seat(id integer primary key, v integer unique);
+insert into seat values (1, 7);
 insert into stock values (1, 10);
 insert into price values (1, 0);";
-const MODES: [(&str, &str); 5] = [
+const MODES: [(&str, &str); 6] = [
     ("price", "write-through"),
     ("stock", "write-behind"),
     ("parent", "write-behind"),
     ("child", "write-behind"),
     ("late", "write-behind"),
+    ("seat", "write-behind"),
 ];
 
 enum Database {
@@ -141,7 +144,15 @@ impl Shop {
         self.expect("select count(*) from late where id = 999", 0).await;
     }
 
+    async fn a_unique_value_passes_to_a_row_that_is_flushed_first(&self) {
+        self.put("seat:2", 7).await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        self.put("seat:1", 8).await;
+        self.expect("select count(*) from seat where id = 2 and v = 7", 1).await;
+    }
+
     async fn check_constraints(&self) {
+        self.a_unique_value_passes_to_a_row_that_is_flushed_first().await;
         self.each_write_through_caller_gets_its_own_verdict().await;
         self.only_the_decrement_below_zero_is_rejected().await;
         self.children_arrive_despite_an_orphan().await;

@@ -286,7 +286,8 @@ fn milliseconds_header(message: &Message, name: &str) -> Result<Option<Duration>
 
 /// The request ID, if the client supplied one.
 fn request_id(operation: &str, key: &[u8], message: &Message) -> Result<Option<RequestId>, ServiceError> {
-    let Some(name) = header(message, REQUEST_ID_HEADER) else { return Ok(None) };
+    let http_form = || header(message, "Idempotency-Key").map(|name| name.trim().trim_matches('"'));
+    let Some(name) = header(message, REQUEST_ID_HEADER).or_else(http_form) else { return Ok(None) };
     RequestId::named(name.trim().as_bytes(), operation, key)
         .map(Some)
         .map_err(|error| ServiceError::new(ErrorCode::BadRequest, format!("header \"{REQUEST_ID_HEADER}\": {error}")))

@@ -96,7 +96,6 @@ async fn options_that_a_route_would_ignore_are_rejected() {
         ("DELETE /delete?key=k&if_absent=true", "x: y", "", "if_absent"),
         ("DELETE /v1/keys?all=true", "cache-tag: a", "", "cache-tag"),
         ("POST /v1/keys/k/take", "x: y", r#"{"if_version":"9.9"}"#, "if_version"),
-        ("POST /v1/keys/k/persist", "cache-control: max-age=5", "", "cache-control"),
         ("POST /set?encoding=base64", "x: y", r#"{"key":"k","value":"AA=="}"#, "encoding"),
         ("GET /get?key=k&ttl=5", "x: y", "", "ttl"),
         ("GET /v1/keys/k?consistency=most", "x: y", "", "consistency"),
@@ -106,6 +105,17 @@ async fn options_that_a_route_would_ignore_are_rejected() {
     let encoded = ask(&fake, "PUT /v1/keys/k", &["content-encoding: identity", "content-encoding: gzip"], "x").await;
     assert_eq!((encoded.status, encoded.header("accept-encoding")), (415, Some("identity")));
     ask(&fake, "GET /v1/keys/k", &[], "").await.is(200, &[("cache-control", Some("no-cache"))], b"v");
+}
+
+#[tokio::test]
+async fn options_that_a_client_sends_with_every_command_are_accepted() {
+    let (fake, _) = fake().await;
+    let headers = ["cache-control: max-age=60", "content-type: application/json", "read-from: nearest"];
+    ask(&fake, "PUT /v1/keys/k", &headers, "1").await.status_is(201);
+    ask(&fake, "POST /v1/keys/k/persist", &headers, "").await.status_is(204);
+    assert_eq!(json_of(&ask(&fake, "POST /v1/keys/k/inspect", &headers, "").await)["ttl"], Value::Null);
+    ask(&fake, "GET /v1/keys/k?read_from=nearest", &[], "").await.status_is(200);
+    ask(&fake, "DELETE /v1/keys/k", &headers, r#"{"content_type":"application/json"}"#).await.status_is(204);
 }
 
 #[tokio::test]

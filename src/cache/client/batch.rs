@@ -91,8 +91,9 @@ pub(crate) fn client_for_headers(
         }
         None => client,
     };
-    Ok(match header(REQUEST_ID_HEADER) {
-        Some(request_id) => client.with_request_id(request_id.clone()),
+    let http_form = || header("Idempotency-Key").map(|text| text.trim().trim_matches('"').to_owned());
+    Ok(match header(REQUEST_ID_HEADER).cloned().or_else(http_form) {
+        Some(request_id) => client.with_request_id(request_id),
         None => client,
     })
 }

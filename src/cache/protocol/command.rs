@@ -392,6 +392,11 @@ impl<'a> Command<'a> {
         matches!(self, Self::Invalidate(_)) || self.value().is_some_and(|(_, stored)| is_tagged(stored))
     }
 
+    /// Whether the command adds tags to an existing entry, which an owner of release 0.2 does not do.
+    pub(in crate::cache) fn adds_tags(&self) -> bool {
+        matches!(self, Self::Append { content_type, .. } | Self::Merge { content_type, .. } if is_tagged(content_type))
+    }
+
     /// Whether a retry may execute the command again, so that it needs no deduplication.
     pub(in crate::cache) fn is_idempotent(&self) -> bool {
         self.is_read_only() || matches!(self, Self::GetAndTouch { .. } | Self::Arrived { .. })

@@ -137,9 +137,7 @@ fn check_header(spec: &Spec, name: &str, value: &str, headers: &[(String, String
         return Ok(());
     }
     let Some(intended) = IntendedOption::from_name(name).filter(|intended| intended.affects(spec)) else {
-        let Some(field) = field else { return Ok(()) };
-        let own_name = if field.name == "request_id" { "Nats-Ring-Request-Id" } else { READ_FROM_HEADER };
-        return Err(bad_request(format!("unsupported header \"{name}\"; use \"{own_name}\"")));
+        return Ok(());
     };
     let advice = match intended {
         IntendedOption::Ttl => format!("set the TTL with \"{TTL_HEADER}\", in seconds"),

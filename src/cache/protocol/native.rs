@@ -14,6 +14,9 @@ use crate::types::{Consistency, ErrorCode};
 const FORMAT: u8 = 1;
 /// The format of requests with a consistency level: one byte for the level, then the same body as [`FORMAT`].
 const FORMAT_WITH_CONSISTENCY: u8 = 2;
+/// Precedes an `append` or `merge` that has tags. Release 0.2 would drop the tags, but takes this byte for an unknown
+/// command. No variant of [`Command`] may have this index.
+const ADDS_TAGS: u8 = 127;
 
 /// Clients match on this text to detect an unsupported command. It must not change, because older releases send it too.
 pub(in crate::cache) const UNKNOWN_COMMAND: &str = "unknown operation";
@@ -24,26 +27,34 @@ pub(in crate::cache) fn encode_command(
     consistency: Option<Consistency>,
     size_hint: usize,
 ) -> Result<Bytes, ServiceError> {
-    match consistency {
-        None => encode(command, size_hint),
-        Some(level) => encode_with_prefix(&[FORMAT_WITH_CONSISTENCY, level as u8], command, size_hint),
-    }
+    let prefix: &[u8] = match (consistency, command.adds_tags()) {
+        (None, false) => &[FORMAT],
+        (None, true) => &[FORMAT, ADDS_TAGS],
+        (Some(level), false) => &[FORMAT_WITH_CONSISTENCY, level as u8],
+        (Some(level), true) => &[FORMAT_WITH_CONSISTENCY, level as u8, ADDS_TAGS],
+    };
+    encode_with_prefix(prefix, command, size_hint)
 }
 
 /// Decodes a [`Command`] and its optional consistency level. The command borrows from `payload`.
 pub(in crate::cache) fn decode_command(payload: &[u8]) -> Result<(Option<Consistency>, Command<'_>), ServiceError> {
-    let [FORMAT_WITH_CONSISTENCY, level, body @ ..] = payload else { return Ok((None, decode(payload)?)) };
+    let level = match payload {
+        [FORMAT_WITH_CONSISTENCY, level, ..] => level,
+        [FORMAT, ..] => return Ok((None, decode_body(body(payload))?)),
+        _ => return Ok((None, decode(payload)?)),
+    };
     let level = Consistency::ALL.get(usize::from(*level));
     let level = level.ok_or_else(|| bad_request("cache message: unknown consistency level"))?;
-    Ok((Some(*level), decode_body(body)?))
+    Ok((Some(*level), decode_body(body(payload))?))
 }
 
-/// The encoded command, without the format and consistency bytes.
+/// The encoded command, without its prefix. It is the same whichever release sent the command.
 pub(in crate::cache) fn body(payload: &[u8]) -> &[u8] {
-    match payload {
+    let body = match payload {
         [FORMAT_WITH_CONSISTENCY, _, body @ ..] | [_, body @ ..] => body,
         [] => payload,
-    }
+    };
+    body.strip_prefix(&[ADDS_TAGS]).unwrap_or(body)
 }
 
 /// Encodes a [`Command`] or a response.
@@ -107,6 +118,26 @@ mod tests {
         }));
         let bytes = encode(&got, 1).unwrap();
         assert_eq!(decode::<CacheResponse<'_>>(&bytes).unwrap(), got);
+    }
+
+    #[test]
+    fn a_command_that_adds_tags_is_unknown_to_earlier_releases() {
+        let tags = crate::cache::model::tags::suffix(["a"]).unwrap();
+        for command in [
+            Command::Append { value: b"[]", content_type: &tags, ttl_ms: None, condition: Condition::NONE },
+            Command::Merge { value: b"{}", content_type: &tags, ttl_ms: None, condition: Condition::NONE },
+        ] {
+            let unmarked = encode(&command, 0).unwrap();
+            assert_eq!(decode_command(&unmarked).unwrap(), (None, command.clone()));
+            for (level, prefix_len) in [(None, 1), (Some(Consistency::Quorum), 2)] {
+                let payload = encode_command(&command, level, 0).unwrap();
+                assert_eq!(payload[prefix_len], 127);
+                let error = decode_body::<Command<'_>>(&payload[prefix_len..]).unwrap_err();
+                assert!(error.message.contains(UNKNOWN_COMMAND), "{error}");
+                assert_eq!(decode_command(&payload).unwrap(), (level, command.clone()));
+                assert_eq!(body(&payload), body(&unmarked), "a retry through an earlier release is the same request");
+            }
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use futures::TryStreamExt;
 use super::*;
 use crate::cache::model::condition::Matching;
 use crate::cache::protocol::command::{EntryMetadata, FoundEntry};
+use crate::cache::protocol::summary::ReadCursor;
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::outbox::{DueWrite, PendingWrite};
 use crate::types::Consistency;
@@ -32,6 +33,10 @@ fn hex(bytes: &[u8]) -> String {
 
 fn condition() -> Condition {
     Condition { if_match: Some(Matching::OneOf(vec![version(4, 17)])), if_none_match: Some(Matching::Any) }
+}
+
+fn read_cursor() -> ReadCursor {
+    ReadCursor { epoch: crate::types::Epoch::new(4), period: 7 }
 }
 
 fn commands() -> Vec<Command<'static>> {
@@ -84,6 +89,14 @@ fn responses() -> Vec<(&'static str, CacheResponse<'static>)> {
             }]),
         ),
         ("answer.changes", CacheResponse::Changes { upto: version, keys: Some(vec![7]), usual: Consistency::Quorum }),
+        (
+            "answer.reads",
+            CacheResponse::Reads { keys: vec![crate::cache::protocol::command::WireKey(b"k")], next: read_cursor() },
+        ),
+        (
+            "answer.expiring-sum",
+            CacheResponse::ExpiringSum { value: "-2.5".parse().unwrap(), version, remaining_ttl_ms: 1200 },
+        ),
     ]
 }
 
@@ -112,6 +125,8 @@ async fn messages_and_snapshots_encode_to_the_golden_lines() {
         Command::GiveUp { condition: Condition::if_version(version(4, 17)) },
         Command::Changes { since: Some(version(4, 17)) },
         Command::Hot,
+        Command::Reads { since: Some(read_cursor()) },
+        Command::Fetch { keys: vec![crate::cache::protocol::command::WireKey(b"k")] },
     ] {
         let bytes = encode(&command, 0).unwrap();
         assert_eq!(decode::<Command<'_>>(&bytes).unwrap(), command);
@@ -120,6 +135,7 @@ async fn messages_and_snapshots_encode_to_the_golden_lines() {
     let add = Command::Add { by: "-2.5".parse().unwrap(), ttl_ms: None, new_ttl_ms: Some(1500) };
     written.push(format!("add {}", hex(&encode(&add, 0).unwrap())));
     assert_eq!(decode::<Command<'_>>(&encode(&add, 0).unwrap()).unwrap(), add);
+    written.push(format!("inspect-with-tags {}", hex(&encode(&Command::InspectWithTags, 0).unwrap())));
     for (name, response) in responses() {
         written.push(format!("{name} {}", hex(&encode(&response, 0).unwrap())));
     }

@@ -27,14 +27,14 @@ use crate::cache::tags::{media_type_of, tags_of};
 use crate::cache::{Condition, ContentType, decode_response};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{
-    MERGE_PATCH, etag, has_max_age, max_age, preconditions, reject_preconditions, set_entry_headers, stale_for, value,
+    MERGE_PATCH, etag, max_age, preconditions, reject_preconditions, set_entry_headers, stale_for, value,
     with_stale_window,
 };
 use crate::http::protocol::parameters::{
     consistency, parameter, reject_options_in_body, reject_unsupported, seconds_parameter, ttl,
 };
 use crate::http::protocol::response::{empty_response, key_not_found, typed_response};
-use crate::rpc::Reply;
+use crate::rpc::{CallError, Reply};
 use crate::types::{Decimal, ErrorCode, Version};
 
 /// Commands that GET, HEAD, PUT and DELETE already cover, and that therefore are not actions.
@@ -89,7 +89,13 @@ pub(super) async fn run_action(
         refresh: if spec.refresh { seconds_parameter(uri, "refresh")?.or(stale_window) } else { None },
         condition,
     })?;
-    let command = if command == Command::Inspect { Command::InspectWithTags } else { command };
+    if command == Command::Inspect {
+        match cache.run(key.clone(), &Command::InspectWithTags).await {
+            // An owner of an earlier release knows only the command without tags.
+            Err(CallError::Service(error)) if error.code == ErrorCode::BadRequest.as_str() => {}
+            reply => return to_response(&Command::InspectWithTags, &reply?),
+        }
+    }
     if let Command::Merge { value, .. } = command
         && request_type.as_str() != MERGE_PATCH
     {
@@ -111,9 +117,6 @@ fn action_ttl(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<Option<Dura
         "get-or-load" => max_age(headers).and_then(|_| seconds_parameter(uri, "ttl")),
         // Existing clients send `max-age` alone to cache "not found".
         "give-up" if stale_for(headers)?.is_some() => seconds_parameter(uri, "ttl"),
-        "persist" if has_max_age(headers) => {
-            Err(ApiError::bad_request("persist: header cache-control sets a TTL; POST to …/touch for that"))
-        }
         _ if spec.ttl == TakesTtl::No => Ok(None),
         _ => ttl(uri, headers, "ttl"),
     }
@@ -168,7 +171,7 @@ fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiErro
         (CacheResponse::Replaced { version, .. }, Command::GetAndSet { .. }) => {
             Ok(empty_response(StatusCode::CREATED, version))
         }
-        (CacheResponse::Inspected(Some(metadata)), _) => inspect_response(reply, &metadata),
+        (CacheResponse::Inspected(Some(metadata)), _) => inspect_response(command, reply, &metadata),
         (CacheResponse::Changed(Some(version)), _) => Ok(empty_response(StatusCode::NO_CONTENT, version)),
         (CacheResponse::Deleted { existed: false, .. }, Command::GiveUp { .. } | Command::Missing { .. }) => {
             Err(ApiError::new(ErrorCode::NotFound, "the permit is no longer valid, or belongs to another key"))
@@ -184,11 +187,12 @@ fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiErro
     }
 }
 
-/// An entry's metadata, under the field names of the JSON form.
-fn inspect_response(reply: &Reply, metadata: &EntryMetadata<'_>) -> Result<Response, ApiError> {
+/// An entry's metadata, under the field names of the JSON form. `tags` is null if the owner does not report them.
+fn inspect_response(command: &Command<'_>, reply: &Reply, metadata: &EntryMetadata<'_>) -> Result<Response, ApiError> {
     let seconds = |milliseconds: u64| milliseconds as f64 / 1000.0;
     let content_type = ContentType::from_stored(reply.payload.slice_ref(media_type_of(metadata.content_type)))?;
     let tags: Vec<_> = tags_of(metadata.content_type).map(String::from_utf8_lossy).collect();
+    let tags = matches!(command, Command::InspectWithTags).then_some(tags);
     let body = json!({
         "found": true, "partition": reply.partition.get(), "node": reply.node.as_str(),
         "version": metadata.version.to_string(), "age": seconds(metadata.age_ms),

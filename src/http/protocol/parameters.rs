@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 
 use super::error::ApiError;
 use super::headers;
-use crate::cache::fields::{Field, is_unset};
+use crate::cache::fields::Field;
 use crate::cache::misnamed_fields::IntendedOption;
 use crate::cache::table::Spec;
 use crate::cache::{check_key, named_ttl_from_seconds};
@@ -144,7 +144,6 @@ fn reject_option(spec: &Spec, kind: &str, name: &str, field: Option<&Field>) -> 
             match field.name {
                 "key" => "the key is the rest of the path; write a ? in it as %3F",
                 "request_id" => "use the header Idempotency-Key",
-                "read_from" => "use the header Read-From",
                 _ => "send the value unencoded as the body, and its type in the header Content-Type",
             }
         }
@@ -160,8 +159,10 @@ pub(in crate::http) fn reject_options_in_body(spec: &Spec, body: &[u8]) -> Resul
     }
     let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(body).unwrap_or_default();
     // Some clients send the entry along with the request to delete it.
-    let is_option = |name: &str| !["key", "value"].contains(&name) && Field::named(name).is_some();
-    match fields.iter().find(|(name, raw)| is_option(name) && !is_unset(raw.get())) {
+    let is_option = |name: &str, json: &str| {
+        !["key", "value"].contains(&name) && Field::named(name).is_some_and(|field| !field.is_default(json))
+    };
+    match fields.iter().find(|(name, raw)| is_option(name, raw.get())) {
         Some((name, _)) => Err(ApiError::bad_request(format!(
             "{}: field \"{name}\" in the body is not supported here; use parameters and headers",
             spec.name

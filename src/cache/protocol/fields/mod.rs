@@ -38,7 +38,7 @@ pub(crate) static FIELDS: [Field; 21] = [
     field("if_version", &["If-Match"], |spec| spec.condition),
     field("if_absent", &["If-None-Match"], |spec| spec.condition && !spec.needs_permit),
     field("consistency", &["Nats-Ring-Consistency", "Consistency"], |_| true),
-    field("request_id", &["Idempotency-Key"], |_| true),
+    field("request_id", &[], |_| true),
     field("read_from", &["Read-From"], |_| true),
     // Only `GET` and `HEAD` of an entry take this one.
     field("cacheable", &[], |_| false),
@@ -65,10 +65,15 @@ impl Field {
         (self.is_taken_by)(spec)
     }
 
-    /// Whether the command satisfies the field whatever its value: a write always goes to the owner, and a read can
-    /// always be repeated.
+    /// Whether the command satisfies the field whatever its value: the owner satisfies every read preference, and a
+    /// read can always be repeated.
     pub(crate) fn is_always_satisfied_by(&self, spec: &Spec) -> bool {
-        self.name == if spec.is_read_only { "request_id" } else { "read_from" }
+        self.name == "read_from" || self.name == "request_id" && spec.is_read_only
+    }
+
+    /// Whether this JSON text asks for nothing: it is a zero value, or the default content type.
+    pub(crate) fn is_default(&self, json: &str) -> bool {
+        is_unset(json) || self.name == "content_type" && json == r#""application/json""#
     }
 
     /// Rejects the field if the command does not take it. `kind` and `name` say how it was sent, such as "header" and

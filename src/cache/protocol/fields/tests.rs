@@ -83,6 +83,7 @@ fn zero_values_and_unknown_fields_are_ignored() {
     }
     let incr = find("incr").unwrap();
     assert!(parsed(incr, br#"{"key":"k","value":0,"by":2,"refresh":0}"#).is_ok());
+    assert!(parsed(incr, br#"{"key":"k","content_type":"application/json"}"#).is_ok());
     assert!(parsed(incr, br#"{"key":"k","value":0}"#).is_err(), "adding 1 is not what was asked");
     assert!(parsed(incr, br#"{"key":"k","command":"delete"}"#).is_err());
 }
@@ -109,6 +110,15 @@ fn every_nats_header_changes_the_request_or_is_rejected() {
                 assert!(beside_json.is_err(), "{} with {header}", spec.name);
             }
         }
+    }
+}
+
+#[test]
+fn the_http_names_of_the_request_id_and_read_preference_are_accepted_over_nats() {
+    for (command, name) in [("get", "Read-From"), ("delete", "Idempotency-Key")] {
+        let headers = [(name.to_owned(), "nearest".to_owned())];
+        keyed::body(command, "k", Bytes::new(), &headers, &LIMITS).unwrap();
+        reject_options_outside_body(find(command).unwrap(), br#"{"key":"k"}"#, [("header", name)]).unwrap();
     }
 }
 

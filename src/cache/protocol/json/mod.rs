@@ -178,7 +178,7 @@ impl<'a> RequestFields<'a> {
         common
             .chain(self.rare.iter().copied())
             .filter(|(field, raw)| {
-                !field.is_taken_by(spec) && (!is_unset(raw.get()) || is_amount(field.name, raw.get()))
+                !field.is_taken_by(spec) && (!field.is_default(raw.get()) || is_amount(field.name, raw.get()))
             })
             .try_for_each(|(field, _)| field.check(spec, "field", field.name))
     }

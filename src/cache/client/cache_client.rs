@@ -260,8 +260,9 @@ impl CacheClient {
                 Box::pin(self.send(key, &legacy, timeout)).await
             }
             (Err(CallError::Service(error)), None) if is_unknown_command(&error) => Err(bad_request(format!(
-                "{}: the key's owner runs an older release that does not support this command; upgrade all nodes",
-                command.name()
+                "{}: the key's owner runs an older release that does not support this command{}; upgrade all nodes",
+                command.name(),
+                if command.adds_tags() { " with tags" } else { "" }
             ))
             .into()),
             (reply, _) => reply,

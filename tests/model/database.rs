@@ -153,6 +153,10 @@ impl<T: Writer> Writer for Simulated<T> {
         self.latency.around(self.real.write(fence, writes)).await
     }
 
+    async fn write_acknowledged(&self, fence: WriteFence, writes: &[Written]) -> Result<(), WriteError> {
+        self.latency.around(self.real.write_acknowledged(fence, writes)).await
+    }
+
     async fn keep_refused(&self, fence: WriteFence, rejected: &Written, reason: &str) -> Result<(), WriteError> {
         self.latency.around(self.real.keep_refused(fence, rejected, reason)).await
     }

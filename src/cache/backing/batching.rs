@@ -49,9 +49,9 @@ struct Hold {
     waiting: Option<(Time, Version)>,
 }
 
-/// What to do about the head of the queue.
+/// The next action for the head of the queue.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum FlushStep {
     Write,
     /// Move these held keys behind the writes that they delay.
     Requeue(Keys),
@@ -76,20 +76,20 @@ impl Batching {
         queue: impl DoubleEndedIterator<Item = &'k [u8]> + Clone,
         now: Time,
         max_backoff: Duration,
-    ) -> Step {
+    ) -> FlushStep {
         let are_others_next =
             std::mem::take(&mut self.are_others_next) && queue.clone().any(|key| !self.holds.contains_key(key));
         let due_at = |hold: &Hold| hold.tried_at + hold.backoff.min(max_backoff);
         let must_wait = |key: &[u8]| self.holds.get(key).is_some_and(|hold| are_others_next || due_at(hold) > now);
         if !queue.clone().next().is_some_and(must_wait) {
-            return Step::Write;
+            return FlushStep::Write;
         }
         let in_the_way: BTreeSet<_> =
             queue.rev().skip_while(|key| must_wait(key)).filter(|key| must_wait(key)).collect();
         if in_the_way.is_empty() {
-            return Step::Wait(self.holds.values().map(due_at).min().unwrap_or(now));
+            return FlushStep::Wait(self.holds.values().map(due_at).min().unwrap_or(now));
         }
-        Step::Requeue(in_the_way.into_iter().map(Box::from).collect())
+        FlushStep::Requeue(in_the_way.into_iter().map(Box::from).collect())
     }
 
     /// The length of the next window. With write-through no write is skipped, because its caller awaits the verdict.
@@ -170,10 +170,13 @@ mod tests {
         assert_eq!(batching.window_len(queue("abac"), WriteMode::Behind(Duration::ZERO)), 4);
         batching.hold(b"a", now);
         let later = now + MIN_BACKOFF;
-        assert_eq!(batching.next_step(queue("abac"), later, MAX_BACKOFF), Step::Requeue(Keys::from([b"a"[..].into()])));
+        assert_eq!(
+            batching.next_step(queue("abac"), later, MAX_BACKOFF),
+            FlushStep::Requeue(Keys::from([b"a"[..].into()]))
+        );
         assert_eq!(batching.window_len(queue("bcaa"), WriteMode::Through), 2);
-        assert_eq!(batching.next_step(queue("aa"), now, MAX_BACKOFF), Step::Wait(later));
-        assert_eq!(batching.next_step(queue("aab"), later, MAX_BACKOFF), Step::Write);
+        assert_eq!(batching.next_step(queue("aa"), now, MAX_BACKOFF), FlushStep::Wait(later));
+        assert_eq!(batching.next_step(queue("aab"), later, MAX_BACKOFF), FlushStep::Write);
         assert_eq!(batching.window_len(queue("aab"), WriteMode::Behind(Duration::ZERO)), 1);
     }
 }

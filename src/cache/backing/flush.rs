@@ -20,7 +20,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
 use super::backing_store::WriteMode;
-use super::batching::{Batching, MAX_BACKOFF, MIN_BACKOFF, Step, latest_per_key, mergeable_len, next_backoff};
+use super::batching::{Batching, FlushStep, MAX_BACKOFF, MIN_BACKOFF, latest_per_key, mergeable_len, next_backoff};
 use super::read_back;
 use super::source::BackingSource;
 use super::state::BackingState;
@@ -101,7 +101,7 @@ impl From<WriteError> for FlushOutcome {
     }
 }
 
-/// What one flush of a destination passes to the next.
+/// The state that is kept between the flushes of a destination.
 #[derive(Default)]
 struct FlushState {
     outcome: FlushOutcome,
@@ -465,9 +465,9 @@ impl FlushAttempt<'_> {
         self.update_held(batching);
         let step = batching.next_step(partition.read().outbox.keys(prefix), now, max_backoff);
         match step {
-            Step::Write => {}
-            Step::Requeue(keys) => self.requeue(keys).await?,
-            Step::Wait(due_at) => return Ok(FlushOutcome::Held(due_at)),
+            FlushStep::Write => {}
+            FlushStep::Requeue(keys) => self.requeue(keys).await?,
+            FlushStep::Wait(due_at) => return Ok(FlushOutcome::Held(due_at)),
         }
         let (due, is_whole_queue, replicated) = {
             let data = partition.read();

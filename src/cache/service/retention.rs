@@ -32,7 +32,7 @@ const UNSUPPORTED_DELAY: Duration = Duration::from_secs(40);
 const MAX_FETCHES_PER_POLL: usize = 8;
 const MAX_KEYS_PER_FETCH: usize = 256;
 
-/// What a replica remembers between polls.
+/// The state of a replica between polls.
 #[derive(Clone, Copy, Default)]
 struct PollState {
     cursor: Option<ReadCursor>,

@@ -24,7 +24,7 @@ const MIN_SLOTS: usize = 16;
 const NONE: u32 = u32::MAX;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Segment {
+enum QueueKind {
     Probation,
     Protected,
 }
@@ -39,7 +39,7 @@ struct Slot {
     /// The read period in which the entry was last read; 0 if never.
     read_in: AtomicU32,
     uses: AtomicU8,
-    segment: Segment,
+    kind: QueueKind,
 }
 
 /// A doubly linked list of slots.
@@ -67,7 +67,7 @@ pub(super) struct EntryTable {
     slots: Vec<Slot>,
     /// The first slot of each hash chain. The length is a power of two.
     buckets: Vec<u32>,
-    /// Indexed by `Segment`.
+    /// Indexed by `QueueKind`.
     queues: [Queue; 2],
     /// The most recently evicted key of each bucket. Empty until the first eviction.
     ghosts: Vec<Ghost>,
@@ -123,7 +123,7 @@ impl EntryTable {
             slot.count_use();
             return Some(self.set_location(index, location));
         }
-        let segment = if self.was_evicted_recently(digest) { Segment::Protected } else { Segment::Probation };
+        let kind = if self.was_evicted_recently(digest) { QueueKind::Protected } else { QueueKind::Probation };
         if self.len() == self.slots.capacity() {
             // Doubling would exceed the overhead that an entry's weight allows for.
             self.slots.reserve_exact(self.len() / 4 + MIN_SLOTS);
@@ -131,8 +131,8 @@ impl EntryTable {
         let (index, bucket) = (self.len() as u32, self.bucket(digest));
         let chain = std::mem::replace(&mut self.buckets[bucket], index);
         let (read_in, uses) = Default::default();
-        self.slots.push(Slot { digest, location, chain, older: NONE, newer: NONE, read_in, uses, segment });
-        self.enqueue(index, segment);
+        self.slots.push(Slot { digest, location, chain, older: NONE, newer: NONE, read_in, uses, kind });
+        self.enqueue(index, kind);
         if self.len() > self.buckets.len() {
             self.rehash();
         }
@@ -172,7 +172,7 @@ impl EntryTable {
             }
             *uses = uses.saturating_sub(1);
             self.dequeue(index);
-            self.enqueue(index, Segment::Protected);
+            self.enqueue(index, QueueKind::Protected);
         }
     }
 
@@ -239,7 +239,7 @@ impl EntryTable {
 
     fn set_location(&mut self, index: u32, location: RecordLocation) -> RecordLocation {
         let slot = &mut self.slots[index as usize];
-        let queue = &mut self.queues[slot.segment as usize];
+        let queue = &mut self.queues[slot.kind as usize];
         queue.weight = queue.weight - slot.location.weight() + location.weight();
         std::mem::replace(&mut slot.location, location)
     }
@@ -250,9 +250,9 @@ impl EntryTable {
         let last = self.len() as u32 - 1;
         if index != last {
             self.redirect_chain(last, index);
-            let Slot { older, newer, segment, .. } = self.slots[last as usize];
-            self.join(segment, older, index);
-            self.join(segment, index, newer);
+            let Slot { older, newer, kind, .. } = self.slots[last as usize];
+            self.join(kind, older, index);
+            self.join(kind, index, newer);
         }
         self.slots.swap_remove(index as usize).location
     }
@@ -269,24 +269,24 @@ impl EntryTable {
     }
 
     /// Makes two slots neighbours in a queue. `NONE` stands for the queue's end.
-    fn join(&mut self, segment: Segment, older: u32, newer: u32) {
-        let queue = &mut self.queues[segment as usize];
+    fn join(&mut self, kind: QueueKind, older: u32, newer: u32) {
+        let queue = &mut self.queues[kind as usize];
         *self.slots.get_mut(older as usize).map_or(&mut queue.oldest, |slot| &mut slot.newer) = newer;
         *self.slots.get_mut(newer as usize).map_or(&mut queue.newest, |slot| &mut slot.older) = older;
     }
 
-    fn enqueue(&mut self, index: u32, segment: Segment) {
-        self.join(segment, self.queues[segment as usize].newest, index);
-        self.join(segment, index, NONE);
+    fn enqueue(&mut self, index: u32, kind: QueueKind) {
+        self.join(kind, self.queues[kind as usize].newest, index);
+        self.join(kind, index, NONE);
         let slot = &mut self.slots[index as usize];
-        slot.segment = segment;
-        self.queues[segment as usize].weight += slot.location.weight();
+        slot.kind = kind;
+        self.queues[kind as usize].weight += slot.location.weight();
     }
 
     fn dequeue(&mut self, index: u32) {
-        let Slot { older, newer, segment, location, .. } = self.slots[index as usize];
-        self.join(segment, older, newer);
-        self.queues[segment as usize].weight -= location.weight();
+        let Slot { older, newer, kind, location, .. } = self.slots[index as usize];
+        self.join(kind, older, newer);
+        self.queues[kind as usize].weight -= location.weight();
     }
 
     /// Sizes the buckets for the current entries. Forgets the evicted keys.
@@ -309,7 +309,7 @@ impl EntryTable {
     /// Once the protected queue is nearly full, only a key that returns quickly may displace its entries. Otherwise a
     /// loop over more keys than fit would keep replacing them before their next use.
     fn was_evicted_recently(&self, digest: KeyDigest) -> bool {
-        let is_protected_full = self.queues[Segment::Probation as usize].weight < self.weight() / 8;
+        let is_protected_full = self.queues[QueueKind::Probation as usize].weight < self.weight() / 8;
         let max_evictions = if is_protected_full { self.len() / 3 } else { self.len() };
         self.ghosts.get(self.bucket(digest)).is_some_and(|ghost| {
             let evictions_since = self.evictions.wrapping_sub(ghost.evicted_at) as usize;

@@ -55,8 +55,8 @@ pub enum BrowserPolicyError {
     Host,
 }
 
-/// What to do with a request.
-pub(super) enum Verdict {
+/// The policy's decision about a request.
+pub(super) enum BrowserDecision {
     /// Handle it, and pass this `Origin`, if any, to [`BrowserPolicy::add_cors_headers`].
     Handle(Option<HeaderValue>),
     /// Send this rejection, or this response to a preflight request.
@@ -114,11 +114,11 @@ impl BrowserPolicy {
         app.layer(from_fn_with_state(Arc::new(self), enforce))
     }
 
-    pub(super) fn check(&self, request: &Request) -> Verdict {
+    pub(super) fn check(&self, request: &Request) -> BrowserDecision {
         let respond = |mut response: Response, origin| {
             response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
             self.add_cors_headers(origin, response.headers_mut());
-            Verdict::Respond(Box::new(response))
+            BrowserDecision::Respond(Box::new(response))
         };
         if let Some(rejection) = self.host_rejection(request) {
             return respond(rejection, None);
@@ -128,11 +128,11 @@ impl BrowserPolicy {
         if origin.is_some_and(|origin| self.allows(origin.as_bytes())) {
             return match preflight_response(request) {
                 Some(response) => respond(response, origin.cloned()),
-                None => Verdict::Handle(origin.cloned()),
+                None => BrowserDecision::Handle(origin.cloned()),
             };
         }
         if !is_cross_origin(headers) || !self.may_change_state(request) || self.is_embedded_by_allowed_page(request) {
-            return Verdict::Handle(None);
+            return BrowserDecision::Handle(None);
         }
         respond(
             forbidden("not executed: requests from this web page's origin are not allowed; see --cors-origin"),
@@ -202,8 +202,8 @@ impl BrowserPolicy {
 
 async fn enforce(State(policy): State<Arc<BrowserPolicy>>, request: Request, next: Next) -> Response {
     let origin = match policy.check(&request) {
-        Verdict::Handle(origin) => origin,
-        Verdict::Respond(response) => return *response,
+        BrowserDecision::Handle(origin) => origin,
+        BrowserDecision::Respond(response) => return *response,
     };
     let mut response = next.run(request).await;
     policy.add_cors_headers(origin, response.headers_mut());

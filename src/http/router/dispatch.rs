@@ -13,7 +13,7 @@ use tower::Service;
 #[cfg(feature = "cli")]
 use super::auth::{Access, require_auth};
 #[cfg(feature = "cli")]
-use super::browser::{BrowserPolicy, Verdict};
+use super::browser::{BrowserDecision, BrowserPolicy};
 #[cfg(feature = "cli")]
 use super::fast_path::FastPath;
 #[cfg(feature = "cli")]
@@ -69,8 +69,8 @@ impl App {
         #[cfg(feature = "cli")]
         if let Some(policy) = &self.browser_policy {
             let origin = match policy.check(&request) {
-                Verdict::Handle(origin) => origin,
-                Verdict::Respond(response) => return *response,
+                BrowserDecision::Handle(origin) => origin,
+                BrowserDecision::Respond(response) => return *response,
             };
             let mut response = self.route(request).await;
             policy.add_cors_headers(origin, response.headers_mut());

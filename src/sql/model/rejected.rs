@@ -21,7 +21,7 @@ pub(crate) struct RejectedWrite {
     pub(in crate::sql) version: String,
 }
 
-/// What the text columns lack. Bytes are in Base64, and are present only if their column may differ from them.
+/// Data that the text columns cannot hold. Bytes are in Base64, and are present only if their column may differ.
 #[derive(Default, Serialize, Deserialize)]
 struct ExactWrite {
     #[serde(skip_serializing_if = "Option::is_none")]

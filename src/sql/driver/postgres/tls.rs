@@ -12,7 +12,7 @@ use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertS
 
 use crate::host::pem;
 
-/// What is verified of the server's certificate.
+/// How strictly the server's certificate is verified.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum TlsVerification {
     Unverified,

@@ -47,6 +47,8 @@ const BATCH_MAX_BYTES: u64 = 4 << 20;
 const WRITE_TIMEOUT_FACTOR: u32 = 10;
 /// Timeout of a request that the flush sends to its own partition.
 const OWN_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a handoff waits for the database's verdict on write-through writes that the next owner could also send.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a failed load is reported as a problem, unless a later load succeeds. Long, because misses may be rare.
 const LOAD_FAILURE_WINDOW: Duration = Duration::from_secs(300);
 /// How long a write may wait for another row, such as the target of a foreign key, beyond the write-behind delay.
@@ -321,16 +323,28 @@ impl FlushHandler<'_> {
         }))
     }
 
-    /// Flushes a partition's pending writes, within a deadline, if no other replica will survive its release.
+    /// Flushes, within a deadline, the pending writes of a partition that is being handed off: all of them if no other
+    /// replica will survive, and otherwise the write-through ones, whose callers only this node can answer.
     pub(in crate::cache) async fn write_before_release(&self, grant: &Grant) {
         // Other replicas do not help if all nodes are stopping together.
         let is_last_replica = consistency::replica_status(grant).in_sync <= 1
             || self.backing.others_remain.get().is_some_and(|others_remain| !others_remain());
-        let Some(partition) = self.store.partition(grant.partition).filter(|_| is_last_replica) else { return };
-        if partition.read().outbox.is_empty() {
+        let Some(partition) = self.store.partition(grant.partition) else { return };
+        let is_awaited = |prefix: &[u8]| {
+            self.backing.writer_of(prefix).is_some_and(|(source, _, mode)| {
+                mode == WriteMode::Through && !source.last_write_failed.load(Ordering::Relaxed)
+            })
+        };
+        let due_prefixes = || {
+            let mut prefixes = partition.read().outbox.prefixes();
+            prefixes.retain(|prefix| is_last_replica || is_awaited(prefix));
+            prefixes
+        };
+        if due_prefixes().is_empty() {
             return;
         }
         let release = self.backing.releases.begin(grant.partition, self.store.now());
+        let timeout = if is_last_replica { release.timeout } else { release.timeout.min(VERDICT_TIMEOUT) };
         let flushed = async {
             loop {
                 let settled = Arc::clone(&partition.read().outbox.settled);
@@ -341,18 +355,10 @@ impl FlushHandler<'_> {
                 // the rejected writes and requeue the held ones directly.
                 let rejections: Vec<_> = partition.read().outbox.rejections().collect();
                 for DatabaseRejection { key, version, .. } in rejections {
-                    let context = CommandContext {
-                        grant,
-                        key: &key,
-                        dedup_key: None,
-                        backing_prefix_len: None,
-                        is_backed: false,
-                        is_written_through: false,
-                        backing_ttl: None,
-                    };
-                    let _ = writes::delete(self.store, &context, &Condition::if_version(version));
+                    let _ =
+                        writes::delete(self.store, &CommandContext::new(grant, &key), &Condition::if_version(version));
                 }
-                let prefixes = partition.read().outbox.prefixes();
+                let prefixes = due_prefixes();
                 if prefixes.is_empty() {
                     return;
                 }
@@ -362,7 +368,7 @@ impl FlushHandler<'_> {
                 settled.await;
             }
         };
-        if tokio::time::timeout(release.timeout, flushed).await.is_err() {
+        if tokio::time::timeout(timeout, flushed).await.is_err() && is_last_replica {
             let writes = partition.read().outbox.len();
             self.backing.releases.abandon(&partition, writes, self.store.now());
             tracing::error!(

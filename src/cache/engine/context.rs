@@ -32,8 +32,8 @@ pub(in crate::cache) struct CommandContext<'a> {
     /// Whether the command depends on the key's current entry, and the key has a backing store. If so, a key that is
     /// not cached cannot be treated as absent unless it is known to be.
     pub(in crate::cache) is_backed: bool,
-    /// Whether the key is write-through. If so, a command that depends on its entry must not see a pending value.
-    pub(in crate::cache) is_written_through: bool,
+    /// Whether the command looks at the entry of a write-through key. If so, it must not see a pending value.
+    pub(in crate::cache) needs_confirmed_entry: bool,
     /// The TTL of a value that is written to the database, if neither the request nor the ring sets one.
     pub(in crate::cache) backing_ttl: Option<Duration>,
 }
@@ -55,7 +55,20 @@ impl PreparedChange {
     }
 }
 
-impl CommandContext<'_> {
+impl<'a> CommandContext<'a> {
+    /// The context of a command that has no request ID and does not involve a backing database.
+    pub(in crate::cache) fn new(grant: &'a Grant, key: &'a [u8]) -> Self {
+        Self {
+            grant,
+            key,
+            dedup_key: None,
+            backing_prefix_len: None,
+            is_backed: false,
+            needs_confirmed_entry: false,
+            backing_ttl: None,
+        }
+    }
+
     /// Checks that this node is the owner and, for a backed key, has the entry or knows that it is absent. The entry
     /// was loaded earlier, but may have been evicted since.
     ///
@@ -63,7 +76,7 @@ impl CommandContext<'_> {
     /// `unavailable`, or [`NOT_LOADED`].
     pub(super) fn ensure_serving(&self, data: &PartitionData, now: Time) -> Result<(), ServiceError> {
         ensure_serving(data, self.grant)?;
-        if self.is_backed && self.is_written_through && data.outbox.pending(self.key).is_some() {
+        if self.needs_confirmed_entry && data.outbox.pending(self.key).is_some() {
             return Err(ServiceError::new(NOT_LOADED, "not executed: the database has not confirmed the entry; retry"));
         }
         let is_known = |key| {
@@ -90,20 +103,17 @@ impl CommandContext<'_> {
         self.dedup_key.map_or(Ok(None), |dedup_key| data.dedup.look_up(dedup_key))
     }
 
-    /// Whether the request must be recorded for deduplication even if it changes nothing. Another attempt with the same
-    /// ID may still be in flight, and must not take effect later. That is possible for a retry, and always with a
-    /// user-supplied ID.
-    pub(super) fn records_no_op(&self) -> bool {
-        // `again` is set on a retry whose earlier attempt may have been executed.
+    /// Whether this request is likely to have a deduplication record: it is a retry, or has a user-supplied ID.
+    pub(super) fn may_be_repeat(&self) -> bool {
         self.dedup_key.is_some_and(|dedup_key| dedup_key.dedup.again || !dedup_key.dedup.id.is_generated())
     }
 
-    /// Completes a write that changed nothing. `entry` is the existing entry's version, if any. If the write must be
-    /// recorded, returns the version assigned to it, which its response depends on.
+    /// Completes a write that changed nothing. `entry` is the existing entry's version, if any.
+    ///
+    /// A request with an ID is recorded even so: another attempt may be in flight, and must not take effect after the
+    /// caller has this response. Returns the record's version, which the response depends on.
     pub(super) fn finish_no_op(&self, data: &mut PartitionData, now: Time, entry: Option<Version>) -> Option<Version> {
-        if !self.records_no_op() {
-            return None;
-        }
+        self.dedup_key?;
         let version = data.next_version(self.grant.epoch());
         self.finish(data, version, now, DedupOutcome::Nothing { entry }, &Effect::NOTHING);
         Some(version)
@@ -182,7 +192,9 @@ impl CommandContext<'_> {
         PreparedChange { executed, body, backing_write }: PreparedChange,
     ) {
         data.record_write(version);
-        data.recent_writes.record_write(version, self.key);
+        if !matches!(executed, Some(ExecutedWrite { outcome: DedupOutcome::Nothing { .. }, .. })) {
+            data.recent_writes.record_write(version, self.key);
+        }
         if let (Some(prefix_len), Some(backing_write)) = (self.backing_prefix_len, backing_write) {
             let entry = backing_write.as_ref().map(|(value, content_type)| (&value[..], &content_type[..]));
             data.outbox.add(&self.key[..usize::from(prefix_len)], version, self.key, entry);

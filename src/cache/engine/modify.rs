@@ -28,7 +28,7 @@ use crate::cache::storage::partition::PartitionData;
 use crate::cache::storage::permits::LoadedValue;
 use crate::cache::storage::stats::add;
 use crate::service::ServiceError;
-use crate::types::{Decimal, ErrorCode, Time, Version};
+use crate::types::{Decimal, Time, Version};
 
 /// Headroom for a number that grows between the two evaluations.
 const NUMBER_HEADROOM_BYTES: usize = 32;
@@ -193,7 +193,7 @@ impl<'a> Modification<'a> {
         data: &PartitionData,
         context: &CommandContext<'_>,
         now: Time,
-    ) -> Result<Option<(CacheResponse<'static>, Version)>, ServiceError> {
+    ) -> Result<Option<(CacheResponse<'static>, Version)>, RejectedRequest> {
         let Some((version, outcome)) = context.recorded_outcome(data)? else { return Ok(None) };
         let remaining_ttl = data.map.peek_key(context.key, now).and_then(|item| item.remaining(now));
         let response = match (self, outcome) {
@@ -210,10 +210,10 @@ impl<'a> Modification<'a> {
             // A fractional sum is not in the record, so read it from the entry if that has not been written since.
             (Self::Add { .. }, _) => {
                 let item = data.map.peek_key(context.key, now).filter(|item| item.version == version);
-                let value = item.and_then(|item| parse_stored_number(item.value)).ok_or_else(response_unavailable)?;
-                sum_response(value, version, remaining_ttl)
+                let value = item.and_then(|item| parse_stored_number(item.value));
+                sum_response(value.ok_or_else(|| RejectedRequest::response_gone(version))?, version, remaining_ttl)
             }
-            _ => return Err(response_unavailable()),
+            _ => return Err(RejectedRequest::response_gone(version)),
         };
         Ok(Some((response, version)))
     }
@@ -225,14 +225,6 @@ fn sum_response(value: Decimal, version: Version, remaining_ttl: Option<Duration
         Some(remaining_ttl_ms) => CacheResponse::ExpiringSum { value, version, remaining_ttl_ms },
         None => CacheResponse::Sum { value, version },
     }
-}
-
-/// The error for a retry whose original response is no longer available.
-fn response_unavailable() -> ServiceError {
-    ServiceError::new(
-        ErrorCode::AnswerGone,
-        "already executed: an earlier attempt succeeded, but its response is no longer available",
-    )
 }
 
 /// Applies a modification to an entry if the condition holds.
@@ -296,7 +288,7 @@ pub(super) fn take_entry(
         Some((version, DedupOutcome::Deleted { existed: false } | DedupOutcome::Nothing { .. })) => {
             return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
         }
-        Some(_) => return Err(response_unavailable().into()),
+        Some((version, _)) => return Err(RejectedRequest::response_gone(version)),
         None => {}
     }
     let Some(item) = data.map.peek_key(key, now) else {

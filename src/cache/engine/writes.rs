@@ -64,7 +64,7 @@ pub(super) fn set(
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let loaded = LoadedValue { key, content_type: value.content_type, now };
-    if !condition.is_none() || context.records_no_op() {
+    if !condition.is_none() || context.may_be_repeat() {
         // Check early to avoid evicting entries for a write that will be rejected. The check below is
         // authoritative.
         let data = partition.read();
@@ -163,13 +163,14 @@ pub(super) fn get_or_set<T>(
     let first_lookup = existing_result(&partition.read(), context, now, &respond)?;
     match first_lookup {
         // A hit that needs a deduplication record continues under the write lock.
-        Some((found, version)) if !context.records_no_op() => return Ok(count_hit(store, found, version)),
+        Some((found, version)) if context.dedup_key.is_none() => return Ok(count_hit(store, found, version)),
         Some(_) => {}
         None => store.ensure_capacity(&partition, max_weight(content_len), now),
     }
     let mut data = partition.write();
     if let Some((found, version)) = existing_result(&data, context, now, &respond)? {
-        let no_op_version = found.as_ref().and_then(|_| context.finish_no_op(&mut data, now, Some(version)));
+        let is_new_hit = found.is_some() && context.recorded_outcome(&data)?.is_none();
+        let no_op_version = is_new_hit.then(|| context.finish_no_op(&mut data, now, Some(version))).flatten();
         return Ok(count_hit(store, found, no_op_version.unwrap_or(version)));
     }
     add(store.counters.misses.local(), 1);
@@ -203,6 +204,10 @@ fn existing_result<T>(
         }
         (None, None) => Ok(None),
         // Storing now would undo whatever removed the entry after the first attempt.
+        (None, Some((version, _))) if context.dedup_key.is_some_and(|key| key.dedup.id.is_generated()) => {
+            Err(RejectedRequest::response_gone(version))
+        }
+        // The code that callers with their own request IDs have always received.
         (None, Some(_)) => {
             let message = "outcome unknown: an earlier attempt found an existing entry, which has since been \
                            removed; nothing was stored, so send a new request";

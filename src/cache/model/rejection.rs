@@ -1,7 +1,7 @@
 //! The rejection of a cache request, and the state that the rejection reveals to the caller.
 
 use crate::service::ServiceError;
-use crate::types::Version;
+use crate::types::{ErrorCode, Version};
 
 /// A rejected request. Nothing was executed.
 #[derive(Debug)]
@@ -17,6 +17,12 @@ impl RejectedRequest {
     /// no entry.
     pub(in crate::cache) fn based_on(version: Version) -> impl FnOnce(ServiceError) -> Self {
         move |error| Self { error, based_on: Some(version) }
+    }
+
+    /// The rejection of a retry whose request was executed at `version`, with a response that cannot be rebuilt.
+    pub(in crate::cache) fn response_gone(version: Version) -> Self {
+        let message = "already executed: an earlier attempt succeeded, but its response is no longer available";
+        Self::based_on(version)(ServiceError::new(ErrorCode::AnswerGone, message))
     }
 }
 

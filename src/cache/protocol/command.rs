@@ -497,6 +497,11 @@ impl<'a> Command<'a> {
             _ => !self.targets_partition(),
         }
     }
+
+    /// Whether the command's result depends on the cached entry's value or metadata.
+    pub(in crate::cache) fn observes_entry(&self) -> bool {
+        self.needs_entry() || matches!(self, Self::Inspect | Self::InspectWithTags)
+    }
 }
 
 /// Encodes a response in the requester's format. It is a callback, so that a response can borrow from a locked

@@ -72,15 +72,7 @@ impl CacheService {
         let DecodedRequest { command, dedup, body, .. } = self.decode(request, &fields).ok()?;
         let was_executed = || {
             let dedup_key = dedup.map(|dedup| DedupKey::of(request, dedup, body));
-            let context = CommandContext {
-                grant,
-                key: &request.key,
-                dedup_key: dedup_key.as_ref(),
-                backing_prefix_len: None,
-                is_backed: false,
-                is_written_through: false,
-                backing_ttl: None,
-            };
+            let context = CommandContext { dedup_key: dedup_key.as_ref(), ..CommandContext::new(grant, &request.key) };
             dedup_key.is_some() && self.store.was_executed(&context)
         };
         let turns = source.is_written_through().then_some(&self.backing.turns);
@@ -88,18 +80,18 @@ impl CacheService {
         if let Some(wait) = self.flusher().backpressure(source, grant.partition, &request.key, &command, was_executed) {
             return Some(wait);
         }
-        let needs_entry = command.needs_entry();
+        let observes_entry = command.observes_entry();
         if let Some(turns) = turns.filter(|_| turn.is_none()) {
-            let is_unconfirmed = needs_entry && matches!(need, KeyNeed::WriteOutcome(_));
+            let is_unconfirmed = observes_entry && matches!(need, KeyNeed::WriteOutcome(_));
             // A retry of an executed write adds no pending write, so it delays no other command.
             let would_overtake =
                 || command.needs_backing_write() && turns.is_contended(&request.key, now) && !was_executed();
             if is_unconfirmed || would_overtake() {
                 let partition = Arc::downgrade(&self.store.partition(grant.partition)?);
-                return Some(turns.join(request, needs_entry, partition, Arc::clone(self.store.clock())));
+                return Some(turns.join(request, observes_entry, partition, Arc::clone(self.store.clock())));
             }
         }
-        let wait = if needs_entry {
+        let wait = if command.needs_entry() || observes_entry && matches!(need, KeyNeed::WriteOutcome(_)) {
             self.loader().satisfy(need, source, &request.key, now)
         } else {
             let deletes_row = matches!(command, Command::Delete { .. }) && source.has_writer();
@@ -178,7 +170,7 @@ impl CacheService {
             dedup_key: dedup_key.as_ref(),
             backing_prefix_len,
             is_backed: source.is_some() && command.needs_entry(),
-            is_written_through,
+            needs_confirmed_entry: is_written_through && command.observes_entry(),
             backing_ttl: backing_prefix_len.and(source).map(|source| source.entry_ttl(self.store.rng())),
         };
         let level = self.effective_level(&context, consistency)?;
@@ -219,6 +211,14 @@ impl CacheService {
             Ok((response, version)) => consistency::await_replication(grant, level, version)
                 .await
                 .map(|()| (response, backing_prefix_len.map(|_| version))),
+            // This reports an earlier attempt's success, so it needs the same confirmation.
+            Err(RejectedRequest { error, based_on: Some(version) }) if error.code == ErrorCode::AnswerGone.as_str() => {
+                Box::pin(consistency::await_replication(grant, level, version)).await?;
+                if let Some(verdict) = self.flusher().await_write_through(grant.partition, &request.key, version) {
+                    verdict.await?;
+                }
+                Err(error)
+            }
             Err(RejectedRequest { error, based_on: Some(version) }) => {
                 Err(Box::pin(consistency::confirm_rejection(grant, level, version, error)).await)
             }

@@ -67,9 +67,12 @@ impl RecentWrites {
         let position = position?;
         let start = match recent.writes.binary_search_by_key(&position, |(version, _)| *version) {
             Ok(index) => index + 1,
-            // `after` is the only valid position that is not in `writes`. Any other is too old, or may be a write that
-            // was lost with the previous owner.
             Err(_) if position == recent.after => 0,
+            // A record of this owner that changed no entry.
+            Err(index) if position.epoch == last_version.epoch && (recent.after..=last_version).contains(&position) => {
+                index
+            }
+            // Too old, or a write that was lost with the previous owner.
             Err(_) => return None,
         };
         let mut keys: Vec<u64> = recent.writes.range(start..).map(|(_, hash)| *hash).collect();

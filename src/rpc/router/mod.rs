@@ -446,6 +446,9 @@ impl Router {
     /// Ends the call with a rejection, after waiting for any earlier attempt that may have been executed. A success
     /// from one of those wins.
     async fn finish_rejected(&self, call: &mut CallState<'_>, error: ServiceError) -> Result<Reply, CallError> {
+        if let Some(timeout) = RetryState::earlier_response_timeout(&error) {
+            call.deadline = call.deadline.min(self.now() + timeout);
+        }
         while call.retry.is_inconclusive(&error) {
             match tokio::time::timeout(self.time_left(call), call.earlier_attempts.next()).await {
                 Ok(Some(response)) => match call.resolve_earlier(response) {

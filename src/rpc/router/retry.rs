@@ -124,6 +124,12 @@ impl RetryState {
         self.may_have_executed() && !self.is_read && !conclusive
     }
 
+    /// How long an inconclusive rejection waits for the responses to earlier attempts, if less than the call's time.
+    pub(super) fn earlier_response_timeout(error: &ServiceError) -> Option<Duration> {
+        // The earlier attempt has completed, so its response is either about to arrive or lost.
+        (error.code == ErrorCode::AnswerGone.as_str()).then_some(FIRST_RESPONSE_TIMEOUT)
+    }
+
     /// Whether to retry a rejection for too few replicas: for up to `REPLICA_WAIT` or half of `timeout`, whichever is
     /// shorter.
     pub(super) fn waits_for_replicas(&mut self, now: Time, timeout: Duration) -> bool {

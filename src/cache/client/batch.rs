@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::cache_client::{CacheClient, missing_result};
 use super::decode::{decode_response, is_unknown_command};
-use super::key_order::{StoppedKeys, assign_waves};
+use super::key_order::{Placement, StoppedKeys, WavePlanner};
 use crate::cache::model::consistency;
 use crate::cache::model::encoding::{json_string, strip_bom, wrong_encoding_hint};
 use crate::cache::model::limits::{MAX_BATCH, bad_request, too_large};
@@ -197,7 +197,7 @@ pub(crate) fn is_write_with_value(command: &Command<'_>) -> bool {
 
 /// A command that has no result yet.
 struct UnsentCommand<'a> {
-    wave: usize,
+    placement: Placement,
     /// The position in the batch.
     index: usize,
     item: &'a BatchItem<'a>,
@@ -206,7 +206,7 @@ struct UnsentCommand<'a> {
 /// The progress of one batch.
 struct BatchExecution<'a> {
     client: &'a CacheClient,
-    /// Sorted by wave.
+    /// Sorted by placement.
     unsent: VecDeque<UnsentCommand<'a>>,
     stopped_keys: StoppedKeys,
     deadline: Instant,
@@ -225,11 +225,14 @@ impl<'a> BatchExecution<'a> {
         response_max_bytes: usize,
         deadline: Instant,
     ) -> Self {
-        let waves = assign_waves(items.iter().flatten().map(|item| (&item.key[..], item.command.is_read_only())));
-        let valid = items.iter().enumerate().filter_map(|(index, item)| Some((index, item.as_ref().ok()?)));
-        let mut unsent: Vec<_> =
-            valid.zip(waves).map(|((index, item), wave)| UnsentCommand { wave, index, item }).collect();
-        unsent.sort_by_key(|command| command.wave);
+        let mut planner = WavePlanner::new();
+        let unsent = items.iter().enumerate().filter_map(|(index, item)| {
+            let item = item.as_ref().ok()?;
+            let read = item.command.is_read_only().then(|| (&item.command, item.client(client).consistency));
+            Some(UnsentCommand { placement: planner.place(index, &item.key, read), index, item })
+        });
+        let mut unsent: Vec<_> = unsent.collect();
+        unsent.sort_by_key(|command| command.placement);
         let mut batch = Self {
             client,
             unsent: unsent.into(),
@@ -252,6 +255,10 @@ impl<'a> BatchExecution<'a> {
     async fn run_round(&mut self, max_bytes: usize) {
         let (client, mut slice_calls, mut received_bytes) = (self.client, SLICE_CALLS, 0);
         while let Some(free_bytes) = max_bytes.checked_sub(received_bytes).filter(|_| !self.unsent.is_empty()) {
+            if let Some(copied_bytes) = self.copy_next_result() {
+                received_bytes += copied_bytes;
+                continue;
+            }
             if now() >= self.deadline {
                 let message = "not executed: the batch ran out of time; retry";
                 return self.fail_unsent(&ServiceError::new(ErrorCode::Unavailable, message));
@@ -280,12 +287,20 @@ impl<'a> BatchExecution<'a> {
         }
     }
 
+    /// Completes the next command if it repeats a read, and returns the size of its result.
+    fn copy_next_result(&mut self) -> Option<usize> {
+        let result = self.results[self.unsent.front()?.placement.copy_of?].clone();
+        let (index, bytes) = (self.unsent.pop_front()?.index, result.len());
+        self.set_result(index, result);
+        Some(bytes)
+    }
+
     /// Takes up to `max_calls` commands of the earliest wave, with their calls. Those that must not be sent get their
     /// error instead.
     fn take_slice(&mut self, max_calls: usize) -> (Vec<UnsentCommand<'a>>, Vec<OneCall>) {
         let (mut commands, mut calls) = (Vec::new(), Vec::new());
-        let wave = self.unsent.front().map(|command| command.wave);
-        while calls.len() < max_calls && self.unsent.front().map(|command| command.wave) == wave {
+        let placement = self.unsent.front().map(|command| command.placement);
+        while calls.len() < max_calls && self.unsent.front().map(|command| command.placement) == placement {
             let Some(command) = self.unsent.pop_front() else { break };
             let item = command.item;
             let call = match self.stopped_keys.error(&item.key) {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::decode::is_unknown_command;
-use super::key_order::{StoppedKeys, assign_waves};
+use super::key_order::{Placement, StoppedKeys, WavePlanner};
 #[cfg(feature = "http")]
 use super::near::NearListener;
 use super::near::entries::NearEntries;
@@ -330,12 +330,20 @@ impl CacheClient {
 
     /// Sends the valid calls, in order on each key. Invalid calls keep their error at their index.
     pub(super) async fn send_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
-        let waves = assign_waves(calls.iter().flatten().map(|call| (&call.key[..], call.resend == Resend::Read)));
+        let mut planner = WavePlanner::new();
+        let placements = calls.iter().enumerate().filter_map(|(index, call)| {
+            let OneCall { key, operation, payload, resend, .. } = call.as_ref().ok()?;
+            Some(planner.place(index, key, (*resend == Resend::Read).then_some((operation, payload))))
+        });
+        let placements: Vec<_> = placements.collect();
         let mut results: Vec<_> = calls.iter().map(|call| call.as_ref().err().cloned().map(Err)).collect();
         let valid = calls.into_iter().enumerate().filter_map(|(index, call)| Some((index, call.ok()?)));
-        let mut calls_by_wave = BTreeMap::<usize, Vec<_>>::new();
-        for (wave, indexed_call) in waves.into_iter().zip(valid) {
-            calls_by_wave.entry(wave).or_default().push(indexed_call);
+        let (mut calls_by_wave, mut copies) = (BTreeMap::<usize, Vec<_>>::new(), Vec::new());
+        for (Placement { wave, copy_of }, (index, call)) in placements.into_iter().zip(valid) {
+            match copy_of {
+                Some(original) => copies.push((index, original)),
+                None => calls_by_wave.entry(wave).or_default().push((index, call)),
+            }
         }
         let mut stopped_keys = StoppedKeys::default();
         for mut wave in calls_by_wave.into_values() {
@@ -348,6 +356,9 @@ impl CacheClient {
             for ((index, key), reply) in sent.into_iter().zip(self.call_many(calls).await) {
                 results[index] = Some(reply.inspect_err(|error| stopped_keys.record(&key, error)));
             }
+        }
+        for (index, original) in copies {
+            results[index] = results[original].clone();
         }
         results.into_iter().map(|result| result.unwrap_or_else(|| Err(missing_result()))).collect()
     }

@@ -2,7 +2,8 @@
 //!
 //! Commands that are in flight together can overtake each other: in a retry, in a handoff, or while one waits for a
 //! database. A batch is therefore sent in *waves*. A command is in a later wave than the previous command on its key,
-//! unless both only read, and a wave starts when the previous one has all its results.
+//! and a wave starts when the previous one has all its results. A read that repeats the previous command on its key is
+//! not sent, and gets the same result.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +13,38 @@ use crate::rpc::CallError;
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, Executed};
 
-/// Assigns each command, given as its key and whether it only reads, to the earliest possible wave. Waves count from 0.
-pub(super) fn assign_waves<'k>(commands: impl Iterator<Item = (&'k [u8], bool)>) -> Vec<usize> {
-    let mut previous = BTreeMap::<&[u8], (usize, bool)>::new();
-    let assign = |(key, is_read)| {
-        let wave = previous.get(key).map_or(0, |&(wave, was_read)| wave + usize::from(!(is_read && was_read)));
-        previous.insert(key, (wave, is_read));
-        wave
-    };
-    commands.map(assign).collect()
+/// When a command of a batch gets its result. Sorting by this gives a valid order of execution.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Placement {
+    /// Waves count from 0.
+    pub(super) wave: usize,
+    /// The index of an identical read in the same wave, whose result this command copies.
+    pub(super) copy_of: Option<usize>,
+}
+
+/// Places the commands of a batch, which are given in order. `R` describes a read, apart from its key.
+pub(super) struct WavePlanner<'k, R> {
+    /// For each key, the last command that is sent: its wave, its index and, if it is a read, its description.
+    last_sent: BTreeMap<&'k [u8], (usize, usize, Option<R>)>,
+}
+
+impl<'k, R: PartialEq> WavePlanner<'k, R> {
+    pub(super) fn new() -> Self {
+        Self { last_sent: BTreeMap::new() }
+    }
+
+    /// Places a command in the earliest possible wave. `read` is `None` for a write.
+    pub(super) fn place(&mut self, index: usize, key: &'k [u8], read: Option<R>) -> Placement {
+        let wave = match self.last_sent.get(key) {
+            Some((wave, original, last_read)) if read.is_some() && read == *last_read => {
+                return Placement { wave: *wave, copy_of: Some(*original) };
+            }
+            Some((wave, ..)) => wave + 1,
+            None => 0,
+        };
+        self.last_sent.insert(key, (wave, index, read));
+        Placement { wave, copy_of: None }
+    }
 }
 
 /// The keys whose remaining commands must not be sent, because an earlier command may still take effect, or failed
@@ -53,20 +77,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_reads_of_one_key_share_a_wave() {
-        let (read, write) = (true, false);
+    fn one_command_per_key_is_sent_in_a_wave_and_a_repeated_read_is_copied() {
+        let (get, exists, write) = (Some("get"), Some("exists"), None);
         let commands = [
-            ("a", write),
-            ("b", read),
-            ("a", read),
-            ("a", read),
-            ("a", write),
-            ("a", write),
-            ("b", write),
-            ("c", write),
+            ("a", write, 0, None),
+            ("b", get, 0, None),
+            ("a", get, 1, None),
+            ("a", get, 1, Some(2)),
+            ("a", exists, 2, None),
+            ("a", get, 3, None),
+            ("a", write, 4, None),
+            ("a", write, 5, None),
+            ("b", get, 0, Some(1)),
+            ("b", write, 1, None),
+            ("b", get, 2, None),
         ];
-        let waves = assign_waves(commands.into_iter().map(|(key, is_read)| (key.as_bytes(), is_read)));
-        assert_eq!(waves, [0, 0, 1, 1, 2, 3, 1, 0]);
+        let mut planner = WavePlanner::new();
+        for (index, (key, read, wave, copy_of)) in commands.into_iter().enumerate() {
+            assert_eq!(planner.place(index, key.as_bytes(), read), Placement { wave, copy_of }, "command {index}");
+        }
     }
 
     #[test]

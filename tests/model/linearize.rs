@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use nats_ring::cache::Version;
+
 use crate::history::{History, Moment, Operation};
 use crate::reference::{Model, State};
 use crate::request::{Command, Failure};
@@ -23,6 +25,18 @@ struct Lane {
     operations: Vec<Operation>,
     /// The operations may never take effect.
     is_optional: bool,
+}
+
+impl Lane {
+    /// For each position, the oldest version that a response from there on shows.
+    fn oldest_versions_ahead(&self) -> Vec<Option<Version>> {
+        let mut oldest = vec![None; self.operations.len() + 1];
+        for (position, operation) in self.operations.iter().enumerate().rev() {
+            let version = operation.outcome.as_ref().ok().and_then(|response| response.version);
+            oldest[position] = version.into_iter().chain(oldest[position + 1]).min();
+        }
+        oldest
+    }
 }
 
 fn lanes(history: &History, key: &str) -> Vec<Lane> {
@@ -61,9 +75,23 @@ fn lanes(history: &History, key: &str) -> Vec<Lane> {
     lanes
 }
 
-/// A depth-first search over the positions in all lanes and the model's state.
 pub(crate) fn linearize(history: &History, key: &str, model: &Model, initial: State) -> Result<(), Refutation> {
     let lanes = lanes(history, key);
+    // The full search is slower, but gets as far as the operation that cannot be explained.
+    search(&lanes, model, initial.clone(), true).or_else(|refutation| match search(&lanes, model, initial, false) {
+        Err(Refutation::Undecided) => Err(refutation),
+        result => result,
+    })
+}
+
+/// A depth-first search over the positions in all lanes and the model's state.
+fn search(lanes: &[Lane], model: &Model, initial: State, prunes: bool) -> Result<(), Refutation> {
+    let oldest_ahead: Vec<_> = lanes.iter().map(Lane::oldest_versions_ahead).collect();
+    // Versions only grow, so no order can continue from a state that has passed a version which is yet to be seen.
+    let is_dead_end = |positions: &[usize], state: &State| {
+        let mut ahead = oldest_ahead.iter().zip(positions).filter_map(|(oldest, position)| oldest[*position]);
+        prunes && ahead.any(|version| version < state.newest_version)
+    };
     let mut stack = vec![(vec![0; lanes.len()], initial)];
     let mut visited = HashSet::new();
     let mut furthest: Option<(&Operation, usize, State)> = None;
@@ -85,7 +113,7 @@ pub(crate) fn linearize(history: &History, key: &str, model: &Model, initial: St
             for state in model.step(&state, head).into_iter().rev() {
                 let mut positions = positions.clone();
                 positions[index] += 1;
-                if visited.insert((positions.clone(), state.clone())) {
+                if !is_dead_end(&positions, &state) && visited.insert((positions.clone(), state.clone())) {
                     stack.push((positions, state));
                 }
             }

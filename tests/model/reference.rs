@@ -49,7 +49,7 @@ pub(crate) struct State {
     doomed: Option<Value>,
     /// The load permit, and the earliest time at which it ends.
     permit: Option<(Version, u64)>,
-    newest_version: Version,
+    pub(crate) newest_version: Version,
 }
 
 impl State {
@@ -153,10 +153,9 @@ impl Model {
             (Err(failure), _) if !failure.is_verdict() => true,
             (Err(failure), verdict) => verdict.is_err_and(|code| code == failure.code),
             (Ok(_), Err(_)) => false,
-            // A write that is about to be rejected is in the cache for a moment.
-            (Ok(_), Ok(_)) if self.has_rejections && request.command == Command::Inspect => true,
             (Ok(response), Ok(expected)) => {
-                let checks_presence = !(self.has_rejections && sees_only_cache);
+                // A write that is about to be rejected is in the cache for a moment. `inspect` waits for the verdict.
+                let checks_presence = !(self.has_rejections && sees_only_cache) || request.command == Command::Inspect;
                 (!checks_presence || response.existed.is_none_or(|existed| existed == expected.existed))
                     && response.value.as_ref().is_none_or(|value| Some(value) == expected.value.as_ref())
                     && observe_permit(&mut state, request, response, operation, expected.grants_permit)

@@ -127,3 +127,21 @@ async fn a_replicated_map_shows_its_prefix_when_debugged() {
     let map = crate::ReplicatedMap::<u8>::new(client(None).await.0, "carts");
     assert_eq!(format!("{map:?}"), r#"ReplicatedMap { prefix: "carts:", ttl: None, .. }"#);
 }
+
+/// Two reads that are in flight together can overtake each other, so that the later one returns the older value.
+#[tokio::test]
+async fn a_read_that_is_repeated_in_a_batch_is_sent_once() {
+    let (client, caller) = client(None).await;
+    client.set("a".into(), "1".into(), None).await.unwrap();
+    let replies = client.get_many(["a", "b", "a"].map(Bytes::from).into()).await;
+    let values: Vec<_> = replies.into_iter().map(|reply| reply.unwrap().found.map(|entry| entry.value)).collect();
+    assert_eq!((values, caller.call_count()), (vec![Some("1".into()), None, Some("1".into())], 3));
+
+    let (get, incr) = (r#"{"command":"get","key":"a"}"#, r#"{"command":"incr","key":"a"}"#);
+    let body = format!("[{get},{get},{incr},{get},{get}]");
+    let response = crate::cache::client::batch::run(&client, body.as_bytes(), 1 << 20).await.unwrap();
+    let response: serde_json::Value = serde_json::from_slice(&response).unwrap();
+    let values: Vec<_> = response["answers"].as_array().unwrap().iter().map(|answer| &answer["value"]).collect();
+    assert_eq!(values, [1, 1, 2, 2, 2]);
+    assert_eq!(caller.call_count(), 6);
+}

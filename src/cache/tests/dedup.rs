@@ -391,18 +391,23 @@ async fn a_late_first_attempt_of_a_no_op_is_also_a_no_op() {
 }
 
 #[tokio::test]
-async fn a_no_op_is_replicated_only_if_it_may_be_repeated() {
+async fn a_late_retry_does_not_take_effect_after_the_first_attempt_changed_nothing() {
     let (owner, epoch_1, log) = owner(1).await;
+    let rng = RandomSource::seeded(1);
+    let first = || DedupInfo { id: RequestId::generate(&rng), ..first_attempt(&owner, 0) };
+    let (take_id, get_or_set_id) = (first(), first());
+    let take = Command::Take { condition: Condition::NONE };
+    let get_or_set = Command::GetOrSet { value: b"5", content_type: b"", ttl_ms: None };
+    let missing = owner.send_with_id(&epoch_1, &take, take_id).await.unwrap();
     owner.set(&epoch_1, b"k", b"1", None).await;
-    log.take();
-    let generated = DedupInfo { id: RequestId::generate(&RandomSource::seeded(1)), ..first_attempt(&owner, 0) };
-    let read = Command::GetOrSet { value: b"5", content_type: b"", ttl_ms: None };
-    owner.send_with_id(&epoch_1, &read, generated).await.unwrap();
-    assert_eq!(log.take(), []);
-    owner.send_with_id(&epoch_1, &read, DedupInfo { again: true, ..generated }).await.unwrap();
-    owner.send_with_id(&epoch_1, &read, first_attempt(&owner, 1)).await.unwrap();
-    assert_eq!(log.take().len(), 2);
-    assert_eq!(owner.get(&epoch_1, b"k").await.unwrap().version, version(1, 1));
+    assert_eq!(owner.send_with_id(&epoch_1, &take, DedupInfo { again: true, ..take_id }).await.unwrap(), missing);
+    owner.send_with_id(&epoch_1, &get_or_set, get_or_set_id).await.unwrap();
+    assert_eq!(log.take().len(), 3, "the replicas get both records");
+    assert_eq!(owner.get(&epoch_1, b"k").await.unwrap().version, version(1, 2));
+    owner.delete(&epoch_1, b"k").await;
+    let late = owner.send_with_id(&epoch_1, &get_or_set, DedupInfo { again: true, ..get_or_set_id }).await;
+    assert_eq!(late.unwrap_err().code, "answer_gone");
+    assert_eq!(owner.get(&epoch_1, b"k").await, None);
 }
 
 #[test]

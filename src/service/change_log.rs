@@ -83,8 +83,8 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Completes when all changes appended so far would survive a power failure of this node, or fails if the grant
-    /// ends first. `None` if the node has no write-ahead log. There is no timeout.
+    /// Completes when all changes appended so far would survive a power failure of all in-sync replicas, or fails if
+    /// the grant ends first. `None` if this node has no write-ahead log. There is no timeout.
     #[doc(hidden)]
     fn synced(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
         None

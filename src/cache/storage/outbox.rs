@@ -202,8 +202,6 @@ struct PrefixQueue {
     by_key: BTreeMap<Box<[u8]>, VecDeque<(Version, Version)>>,
     /// Every write up to this position is in the database or was rejected by it.
     flushed: Version,
-    /// The highest position that a write was moved to.
-    last_requeued: Version,
     /// At the owner, the keys whose rows the database cannot write yet.
     held: Keys,
     /// At the owner, the keys that the flush is waiting to have requeued.
@@ -240,6 +238,8 @@ pub(in crate::cache) struct Outbox {
     queues: BTreeMap<Box<[u8]>, PrefixQueue>,
     /// The versions of rejected writes whose details are gone, kept so that a retry is not acknowledged.
     earlier_rejections: BTreeSet<Version>,
+    /// The number of writes that have left a position without reaching the database: requeued or rejected ones.
+    displaced: u64,
     partition: PartitionId,
     /// Notified whenever a write is flushed or rejected, and when a requeue is requested or taken.
     pub(in crate::cache) settled: Arc<Notify>,
@@ -251,6 +251,7 @@ impl Outbox {
         Self {
             queues: BTreeMap::new(),
             earlier_rejections: BTreeSet::new(),
+            displaced: 0,
             partition,
             settled: Arc::default(),
             node_totals,
@@ -326,9 +327,7 @@ impl Outbox {
         let writes = queue.by_key.entry(key.into()).or_insert_with(|| VecDeque::with_capacity(1));
         writes.insert(writes.partition_point(|(earlier, _)| *earlier < since), (since, position));
         queue.pending.insert(position, pending);
-        if position != since {
-            queue.last_requeued = queue.last_requeued.max(position);
-        }
+        self.displaced += u64::from(position != since);
     }
 
     /// The key's latest write, if the database does not have it yet.
@@ -401,9 +400,9 @@ impl Outbox {
         misordered.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Whether the watermark has yet to reach a requeued write.
-    pub(super) fn has_requeued(&self) -> bool {
-        self.queues.values().any(|queue| queue.last_requeued > queue.flushed)
+    /// The number of requeues and rejections so far.
+    pub(super) fn displaced(&self) -> u64 {
+        self.displaced
     }
 
     /// Requests that these keys be requeued, replacing any earlier request.
@@ -506,6 +505,7 @@ impl Outbox {
                 reason: reason.to_owned(),
             });
             self.add_earlier_rejections(oldest.map(|rejection| rejection.since));
+            self.displaced += 1;
         }
         self.settled.notify_waiters();
     }
@@ -586,7 +586,7 @@ mod tests {
         let mut outbox = outbox_of(&["a", "a", "b"]);
         outbox.request_requeue(b"", Keys::from([b"a"[..].into()]));
         let writes = outbox.take_requeue(b"");
-        assert!(!outbox.has_requeued());
+        assert_eq!(outbox.displaced(), 0);
         outbox.add_synced(&PendingWrite::moved(b"", &writes[0], version(4)));
         assert_eq!((outbox.misordered_keys(b"").len(), outbox.pending(b"a")), (1, Some(value("2"))));
         outbox.add_synced(&PendingWrite::moved(b"", &writes[1], version(5)));
@@ -595,12 +595,12 @@ mod tests {
         assert!(outbox.misordered_keys(b"").is_empty());
         outbox.mark_flushed(b"", version(3));
         assert_eq!(outbox.status(b"", b"a", version(1)), WriteStatus::Pending);
-        assert!(outbox.has_requeued());
+        assert_eq!(outbox.displaced(), 2);
         outbox.mark_rejected(b"", version(4), "no");
         assert_eq!(outbox.status(b"", b"a", version(1)), WriteStatus::Rejected("no".into()));
         assert_eq!(outbox.status(b"", b"a", version(2)), WriteStatus::Pending);
         outbox.mark_flushed(b"", version(5));
-        assert!(!outbox.has_requeued());
+        assert_eq!(outbox.displaced(), 3);
         assert_eq!((outbox.status(b"", b"a", version(2)), outbox.node_totals.bytes()), (WriteStatus::Flushed, 0));
     }
 

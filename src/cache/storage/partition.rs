@@ -3,6 +3,7 @@
 //! A *grant* is this node's right to own the partition for one epoch. The data can outlive a grant, so every command
 //! checks under the lock that the node still serves the partition at the command's epoch (`ensure_serving`).
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 use futures::FutureExt;
@@ -67,6 +68,8 @@ pub(in crate::cache) struct PartitionData {
     pub(in crate::cache) recent_writes: RecentWrites,
     /// Writes that the backing database does not have yet.
     pub(in crate::cache) outbox: Outbox,
+    /// The value of `Outbox::displaced` up to which the in-sync replicas have synced their write-ahead logs.
+    synced_displaced: Arc<AtomicU64>,
     /// The replication log, while this node is the owner.
     log: Option<Weak<dyn ChangeLog>>,
 }
@@ -125,8 +128,8 @@ impl PartitionData {
     /// Returns a future that resolves once all in-sync replicas have every write up to `upto`, or fails if the grant
     /// has ended. `None` if the partition is not replicated.
     ///
-    /// While a requeued write is pending, this also waits until the write-ahead log is synced. If a power failure undid
-    /// the requeue after the database's progress had passed the old position, the write would count as flushed.
+    /// After a requeue or a rejection, this also waits until they have synced their write-ahead logs. If a power
+    /// failure undid that change after the database's progress had passed the write, the write would count as flushed.
     pub(in crate::cache) fn replicated(
         &self,
         upto: Version,
@@ -134,11 +137,14 @@ impl PartitionData {
         let Some(log) = self.log.as_ref()?.upgrade() else {
             return Some(std::future::ready(Err(NotCommitted)).boxed());
         };
-        let committed = log.committed(upto);
-        let Some(synced) = self.outbox.has_requeued().then(|| log.synced()).flatten() else { return Some(committed) };
+        let (displaced, synced_displaced) = (self.outbox.displaced(), &self.synced_displaced);
+        let needs_sync = displaced > synced_displaced.load(Ordering::Relaxed);
+        let Some(synced) = needs_sync.then(|| log.synced()).flatten() else { return Some(log.committed(upto)) };
+        let synced_displaced = Arc::clone(synced_displaced);
         Some(Box::pin(async move {
             synced.await?;
-            committed.await
+            synced_displaced.fetch_max(displaced, Ordering::Relaxed);
+            log.committed(upto).await
         }))
     }
 
@@ -223,6 +229,7 @@ impl Partition {
             permits,
             recent_writes: recent,
             outbox,
+            synced_displaced: Arc::default(),
             log: None,
         };
         Self { id, data: RwLock::new(data), denied_at: Mutex::new(None) }
@@ -262,11 +269,11 @@ mod tests {
     use crate::cache::storage::outbox::PendingWrite;
     use crate::replica::ReplicatedChange;
 
-    /// A log that commits at once and is never synced.
-    #[derive(Debug)]
-    struct UnsyncedLog;
+    /// A log that commits and syncs at once, and counts the syncs.
+    #[derive(Debug, Default)]
+    struct CountingLog(AtomicU64);
 
-    impl ChangeLog for UnsyncedLog {
+    impl ChangeLog for CountingLog {
         fn append(&self, _change: ReplicatedChange) {}
 
         fn copies(&self) -> ReplicationState {
@@ -278,24 +285,30 @@ mod tests {
         }
 
         fn synced(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
-            Some(std::future::pending().boxed())
+            self.0.fetch_add(1, Ordering::Relaxed);
+            Some(std::future::ready(Ok(())).boxed())
         }
     }
 
     #[test]
-    fn a_flush_waits_for_the_disk_only_while_a_requeued_write_is_pending() {
+    fn a_flush_waits_for_one_sync_after_each_requeue_and_each_rejection() {
         let at = |sequence| Version { sequence, ..Version::default() };
-        let log: Arc<dyn ChangeLog> = Arc::new(UnsyncedLog);
+        let log = Arc::new(CountingLog::default());
         let partition = Partition::new(PartitionId::new(0), PartitionRole::Replica, 0, Time::ZERO, &Arc::default());
         let mut data = partition.write();
-        data.log = Some(Arc::downgrade(&log));
-        let is_ready = |data: &PartitionData| data.replicated(at(2)).and_then(FutureExt::now_or_never).is_some();
+        data.log = Some(Arc::downgrade(&(Arc::clone(&log) as Arc<dyn ChangeLog>)));
+        let syncs_after_flush = |data: &PartitionData| {
+            assert!(data.replicated(at(2)).and_then(FutureExt::now_or_never).is_some());
+            log.0.swap(0, Ordering::Relaxed)
+        };
         data.outbox.add(b"", at(1), b"a", None);
-        assert!(is_ready(&data));
+        assert_eq!(syncs_after_flush(&data), 0);
         let due = data.outbox.next_batch(b"", 1, 1);
         data.outbox.add_synced(&PendingWrite::moved(b"", &due[0], at(2)));
-        assert!(!is_ready(&data));
-        data.outbox.mark_flushed(b"", at(2));
-        assert!(is_ready(&data));
+        assert_eq!([syncs_after_flush(&data), syncs_after_flush(&data)], [1, 0]);
+        data.outbox.mark_rejected(b"", at(2), "no");
+        drop(data.replicated(at(2)));
+        assert_eq!(syncs_after_flush(&data), 2, "an abandoned sync does not count");
+        assert_eq!(syncs_after_flush(&data), 0);
     }
 }

@@ -18,7 +18,9 @@ use super::held_calls::{HeldCalls, NextMessage};
 use super::read_failover::LIVENESS_PROBE;
 use super::state::{Ingress, has_response_room, is_marked_overloaded, wait_for_response_room};
 use crate::node::handoff::{PendingOffer, seal_verdict, transfer};
-use crate::node::replication::{HandoffHeader, decode_request, encode_response, replica_spans};
+use crate::node::replication::{
+    DISK_SYNC_TIMEOUT, HandoffHeader, decode_request, encode_response, is_disk_sync_request, replica_spans,
+};
 use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::ring::{Input, Offer, OpId};
 use crate::rpc::drain::{DrainAnswer, DrainRequest};
@@ -297,6 +299,7 @@ impl Ingress {
             Err(error) => return self.log_undecodable(&error),
         };
         let is_sync_start = matches!(request, ReplicationRequest::CopyBegin { .. });
+        let wants_disk_sync = is_disk_sync_request(&request);
         let response = self.replica_manager.handle_request(partition, request);
         if is_sync_start && response.response == ReplicationResponse::Accepted {
             let _ = self.inputs.send(Input::CopyBegun { partition }).await;
@@ -305,11 +308,16 @@ impl Ingress {
             Ok(payload) => Message { subject, payload, ..Message::default() },
             Err(error) => return self.log_undecodable(&error),
         };
-        let Some(logged) = self.replica_manager.logged() else { return self.send(response).await };
+        let logged = if wants_disk_sync { self.replica_manager.synced() } else { self.replica_manager.logged() };
+        let Some(logged) = logged else { return self.send(response).await };
         // Wait in a separate task, so that later messages are handled meanwhile and share the write to the log.
         let bus = Arc::clone(&self.bus);
         self.tasks.spawn(async move {
-            logged.await;
+            if !wants_disk_sync {
+                logged.await;
+            } else if tokio::time::timeout(DISK_SYNC_TIMEOUT, logged).await.is_err() {
+                return;
+            }
             // If the response is lost, the owner sends the request again.
             let _ = bus.publish(response).await;
         });

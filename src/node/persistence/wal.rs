@@ -413,7 +413,7 @@ impl Wal {
     }
 
     /// Makes all records so far durable. Returns `false` if the log is paused. Writes continue meanwhile.
-    pub(super) fn sync(&self) -> bool {
+    pub(in crate::node) fn sync(&self) -> bool {
         let _syncing = lock(&self.syncing);
         let mut log = self.log();
         let (files, end, ticket) = ([log.unsynced_file.take(), log.file.clone()], log.end, log.ticket);
@@ -471,6 +471,17 @@ impl Wal {
 }
 
 #[cfg(test)]
+impl Wal {
+    pub(in crate::node) fn for_test(folder: &std::path::Path) -> io::Result<Self> {
+        let (generation, partitions) = (Generation::new(1), PartitionCount::DEFAULT);
+        let shape = RingShape { nonce: Uuid::nil(), generation, partitions, key_hash: KeyHash::Xxh3 };
+        let (stamp, recoverable) = (Stamp::default(), BTreeSet::new());
+        let start = WalStart { log: 1, previous_end: None, incarnation: Uuid::nil(), stamp, recoverable };
+        Self::open(Arc::new(DataDir::for_test(folder)?), &shape, start, PersistenceAlert::default())
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use futures::FutureExt;
 
@@ -479,11 +490,7 @@ mod tests {
     #[test]
     fn waiting_for_a_sync_requests_one_and_outlasts_a_plain_write() -> io::Result<()> {
         let folder = tempfile::tempdir()?;
-        let (generation, partitions) = (Generation::new(1), PartitionCount::DEFAULT);
-        let shape = RingShape { nonce: Uuid::nil(), generation, partitions, key_hash: KeyHash::Xxh3 };
-        let (stamp, recoverable) = (Stamp::default(), BTreeSet::new());
-        let start = WalStart { log: 1, previous_end: None, incarnation: Uuid::nil(), stamp, recoverable };
-        let wal = Wal::open(Arc::new(DataDir::for_test(folder.path())?), &shape, start, PersistenceAlert::default())?;
+        let wal = Wal::for_test(folder.path())?;
         wal.log_dropped(PartitionId::new(0));
         wal.flush();
         let mut synced = Box::pin(wal.synced());

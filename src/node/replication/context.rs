@@ -10,14 +10,17 @@ use super::linger::WriteRate;
 use super::log_budget::LogBudget;
 use super::rate_limit::{SyncPermits, SyncRateLimiter};
 use super::traces::HEADERS_MAX_BYTES;
-use super::wire::{WireResponse, decode_response, encode_request};
+use super::wire::{WireResponse, decode_response, disk_sync_request, encode_request};
 use crate::node::events::EventSender;
 use crate::replica::{ReplicationFailure, ReplicationRequest, ReplicationResponse};
 use crate::ring::Input;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, Headers, RequestError};
 use crate::service::Service;
-use crate::types::{Clock, NodeId, PartitionId, RingName};
+use crate::types::{Clock, Epoch, NodeId, PartitionId, RingName};
+
+/// How long a follower may take to sync its write-ahead log before the request is repeated.
+pub(in crate::node) const DISK_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// State shared by all replication tasks of a node.
 pub(super) struct ReplicationContext {
@@ -53,6 +56,18 @@ impl ReplicationContext {
         self.request_with_timeout(partition, to, request, Headers::new(), self.response_timeout)
             .await
             .map(|wire| wire.response)
+    }
+
+    /// Makes a follower sync its write-ahead log. Repeats the request until it succeeds.
+    pub(super) async fn sync_disk(&self, partition: PartitionId, epoch: Epoch, to: &NodeId) {
+        let request = disk_sync_request(epoch);
+        loop {
+            let result = self.request_with_timeout(partition, to, &request, Headers::new(), DISK_SYNC_TIMEOUT).await;
+            if matches!(result, Ok(WireResponse { response: ReplicationResponse::Fetched(_), .. })) {
+                return;
+            }
+            tokio::time::sleep(self.response_timeout).await;
+        }
     }
 
     pub(super) async fn request_with_timeout(

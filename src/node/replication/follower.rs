@@ -38,6 +38,12 @@ impl ReplicaManager {
         self.wal.as_ref().and_then(|wal| wal.written(wal.last_ticket()))
     }
 
+    /// Like `logged`, but the requests must also survive a power failure. Never completes while the disk is stalled.
+    pub(in crate::node) fn synced(&self) -> Option<BoxFuture<'static, ()>> {
+        let wal = self.wal.clone()?;
+        Some(Box::pin(async move { wal.synced().await }))
+    }
+
     /// Records the eviction count at the start of a full sync. A duplicate `CopyBegin` does not reset it.
     fn record_sync_start(&self, partition: PartitionId) {
         let Some(evicted) = self.service_memory().map(|memory| memory.evicted) else { return };

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join, join_all};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -91,6 +91,9 @@ struct LeaderState {
     writes: u64,
 }
 
+/// Makes a follower sync its write-ahead log, and completes when it has.
+type SyncFollower = Box<dyn Fn(NodeId) -> BoxFuture<'static, ()> + Send + Sync>;
+
 /// Shared handle to a partition that this node owns.
 pub(in crate::node) struct LeaderHandle {
     /// The grant without its change log, for the service's snapshots.
@@ -115,6 +118,8 @@ pub(in crate::node) struct LeaderHandle {
     wal: OnceLock<Arc<Wal>>,
     /// The ticket of the partition's last write in the write-ahead log.
     wal_ticket: AtomicU64,
+    /// Set together with `wal`.
+    sync_follower: OnceLock<SyncFollower>,
     /// Ring-wide settings, readable without locking the state machine.
     facts: OnceLock<Arc<RingFacts>>,
     pub(super) traces: WriteTraces,
@@ -153,6 +158,7 @@ impl LeaderHandle {
             is_far_ahead: AtomicBool::new(false),
             wal: OnceLock::new(),
             wal_ticket: AtomicU64::new(0),
+            sync_follower: OnceLock::new(),
             facts: OnceLock::new(),
             traces: WriteTraces::default(),
             waiters: ReplicaWaiters::default(),
@@ -164,8 +170,41 @@ impl LeaderHandle {
     }
 
     /// Must be called before the first write.
-    pub(super) fn set_wal(&self, wal: Arc<Wal>) {
+    pub(super) fn set_wal(
+        &self,
+        wal: Arc<Wal>,
+        sync_follower: impl Fn(NodeId) -> BoxFuture<'static, ()> + Send + Sync + 'static,
+    ) {
         let _ = self.wal.set(wal);
+        let _ = self.sync_follower.set(Box::new(sync_follower));
+    }
+
+    /// Waits until all members have every write so far and have synced it, or have left the in-sync set. The sync has
+    /// requests of its own, so that a slow disk delays no acknowledgement and does not make a member look silent.
+    async fn sync_members(&self) -> Result<(), NotCommitted> {
+        self.wait_until_replicated().await?;
+        let Some(sync_follower) = self.sync_follower.get() else { return Ok(()) };
+        let members = self.progress().into_iter().filter(|follower| follower.member);
+        let syncs = members.map(|Progress { node, .. }| async move {
+            tokio::select! {
+                biased;
+                () = sync_follower(node.clone()) => {}
+                () = self.member_removed(&node) => {}
+            }
+        });
+        join_all(syncs).await;
+        // Once ownership has ended, no node counts as a member.
+        if self.ended.is_cancelled() { Err(NotCommitted) } else { Ok(()) }
+    }
+
+    async fn member_removed(&self, node: &NodeId) {
+        loop {
+            let changed = self.members_changed.notified();
+            if !self.state().leader.as_ref().is_some_and(|leader| leader.is_member(node)) {
+                return;
+            }
+            changed.await;
+        }
     }
 
     pub(super) fn partition(&self) -> PartitionId {
@@ -472,8 +511,11 @@ impl ChangeLog for LeaderChangeLog {
     }
 
     fn synced(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
-        let (wal, ended) = (Arc::clone(self.0.wal.get()?), self.0.ended.clone());
-        Some(async move { ended.run_until_cancelled(wal.synced()).await.ok_or(NotCommitted) }.boxed())
+        let (wal, handle) = (Arc::clone(self.0.wal.get()?), Arc::clone(&self.0));
+        Some(Box::pin(async move {
+            let synced = handle.ended.run_until_cancelled(join(wal.synced(), handle.sync_members())).await;
+            synced.ok_or(NotCommitted)?.1
+        }))
     }
 
     fn copies(&self) -> ReplicationState {

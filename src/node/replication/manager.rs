@@ -239,7 +239,11 @@ impl ReplicaManager {
             if initial_state == InitialState::None {
                 wal.log_empty(partition, epoch, Version { epoch, sequence: 0 });
             }
-            handle.set_wal(Arc::clone(wal));
+            let context = Arc::clone(&self.context);
+            handle.set_wal(Arc::clone(wal), move |node| {
+                let context = Arc::clone(&context);
+                Box::pin(async move { context.sync_disk(partition, epoch, &node).await })
+            });
         }
         *slot = ReplicaSlot::Leads(Arc::clone(&handle));
         drop(slot);

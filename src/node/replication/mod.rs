@@ -33,6 +33,7 @@ mod unassigned;
 mod watermark;
 mod wire;
 
+pub(super) use context::DISK_SYNC_TIMEOUT;
 pub(super) use leader::{LeaderChangeLog, LeaderHandle};
 pub(super) use manager::{InitialState, ReplicaManager};
 pub(super) use progress::{FullSyncProgress, MemoryShortage};
@@ -40,4 +41,4 @@ pub(super) use reads::ReplicaReads;
 pub(super) use takeover::recover;
 pub(super) use traces::replica_spans;
 pub(super) use unassigned::DropDecision;
-pub(super) use wire::{HandoffHeader, decode_request, encode_response};
+pub(super) use wire::{HandoffHeader, decode_request, encode_response, is_disk_sync_request};

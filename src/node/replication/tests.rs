@@ -16,17 +16,21 @@ use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
 use super::rate_limit::{SyncPermits, SyncRateLimiter};
 use super::takeover::recover;
 use super::unassigned::DropDecision;
-use super::wire::{WireResponse, encode_request, encode_response};
+use super::wire::{
+    WireResponse, decode_request, disk_sync_request, encode_request, encode_response, is_disk_sync_request,
+};
 use crate::cache::{CacheConfig, CacheService};
 use crate::node::base::{Supervisor, replica_bounds};
 use crate::node::events::EventSender;
+use crate::node::persistence::Wal;
 use crate::replica::{
     Follower, LeaderReport, ReplicatedChange, ReplicationRequest, ReplicationResponse, ScheduledSend, SendKind,
 };
 use crate::ring::{CopySet, OpId, Timing};
 use crate::rpc::mem::MemSwitch;
+use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, Message};
-use crate::service::{BoxError, Form, Gate, Grant, Release, Request, Service, ServiceError, Validity};
+use crate::service::{BoxError, ChangeLog, Form, Gate, Grant, Release, Request, Service, ServiceError, Validity};
 use crate::types::{
     Clock, Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, PartitionCount, PartitionId,
     Process, RingName, Time, Version,
@@ -218,7 +222,7 @@ async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
         let outcome =
             |response| SendOutcome { to: id("other"), number: *number, result: SendResult::Response(Ok(response)) };
         leader.on_outcome(Time::ZERO, outcome(ReplicationResponse::At(Version { epoch, sequence: 0 })));
-        let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
+        let log: Arc<dyn ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
         // Transferred entries keep the versions of earlier owners.
         let committed = log.committed(version(2, 900)).now_or_never();
         assert!(committed.is_some_and(|replication| replication.is_ok()), "{initial_state:?}");
@@ -461,4 +465,54 @@ async fn leave_is_retried_until_the_owner_agrees() {
         () = leaving => {}
     }
     assert_eq!(replica_version(&node), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disk_sync_waits_for_the_owner_and_for_each_member_until_it_responds_or_leaves() {
+    let folder = tempfile::tempdir().unwrap();
+    let wal = Arc::new(Wal::for_test(folder.path()).unwrap());
+    let (mut owner, network) = node_with_network(Arc::<PanickingService>::default());
+    owner.wal = Some(Arc::clone(&wal));
+    let (bus, subject) = (network.bus(), Intent::Copy.at(&subject::node(&owner.context.ring, &id("other"))));
+    let mut requests = bus.subscribe(&subject, None, 4096).await.unwrap();
+    let leader = owner.lead(&grant(1), InitialState::None).unwrap();
+    // Commit the tail before there is a member that would have to acknowledge it.
+    leader.set_survivors(Default::default());
+    leader.set_survivors(std::iter::once(id("other")).collect());
+    let log = LeaderChangeLog(Arc::clone(&leader));
+    let is_waiting = async |synced: &mut _| tokio::time::timeout(Duration::from_secs(1), synced).await.is_err();
+
+    let mut synced = log.synced().unwrap();
+    assert!(is_waiting(&mut synced).await && wal.sync());
+    assert!(is_waiting(&mut synced).await, "the member has not synced");
+    let is_sync = |message: &Message| is_disk_sync_request(&decode_request(&message.payload, Time::ZERO).unwrap().1);
+    let request = std::iter::from_fn(|| requests.next().now_or_never().flatten()).find(is_sync).unwrap();
+    let payload = encode_response(PARTITION, &ReplicationResponse::Fetched(Vec::new()).into(), Time::ZERO).unwrap();
+    bus.publish(Message { subject: request.reply.unwrap(), payload, ..Message::default() }).await.unwrap();
+    assert_eq!(tokio::time::timeout(Duration::from_secs(1), synced).await, Ok(Ok(())));
+
+    wal.log_dropped(PartitionId::new(1));
+    let mut synced = log.synced().unwrap();
+    assert!(is_waiting(&mut synced).await);
+    leader.set_survivors(Default::default());
+    assert!(is_waiting(&mut synced).await, "the owner has not synced");
+    assert!(wal.sync());
+    assert_eq!(synced.now_or_never(), Some(Ok(())));
+    leader.end();
+}
+
+#[tokio::test]
+async fn a_disk_sync_request_changes_nothing_and_waits_for_the_log_of_the_follower() {
+    let folder = tempfile::tempdir().unwrap();
+    let wal = Arc::new(Wal::for_test(folder.path()).unwrap());
+    let mut follower = node(Arc::<PanickingService>::default());
+    follower.wal = Some(Arc::clone(&wal));
+    full_sync_empty(&follower, 1, version(1, 0));
+    let change = ReplicatedChange { version: version(1, 1), made: Time::ZERO, body: Bytes::new() };
+    follower.respond(PARTITION, append(1, 2, version(1, 0), vec![change]));
+    assert_eq!(follower.respond(PARTITION, disk_sync_request(Epoch::new(1))), ReplicationResponse::Fetched(Vec::new()));
+    assert_eq!(replica_version(&follower), Some(version(1, 1)));
+    let mut synced = follower.synced().unwrap();
+    assert!(synced.as_mut().now_or_never().is_none() && wal.sync());
+    assert!(synced.now_or_never().is_some());
 }

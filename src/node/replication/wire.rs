@@ -61,6 +61,16 @@ struct WireBody<T> {
     ages_ms: Vec<u32>,
 }
 
+/// A request that a follower answers only after it has synced its write-ahead log. It has the form of a fetch that
+/// finds nothing, so earlier releases respond to it too, although without syncing.
+pub(super) fn disk_sync_request(epoch: Epoch) -> ReplicationRequest {
+    ReplicationRequest::Fetch { epoch, after: Version { epoch, sequence: u64::MAX } }
+}
+
+pub(in crate::node) fn is_disk_sync_request(request: &ReplicationRequest) -> bool {
+    matches!(request, ReplicationRequest::Fetch { after: Version { sequence: u64::MAX, .. }, .. })
+}
+
 pub(super) fn encode_request(
     partition: PartitionId,
     request: &ReplicationRequest,

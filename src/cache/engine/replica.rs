@@ -68,9 +68,9 @@ fn apply_change(
     age: Duration,
     now: Time,
 ) {
-    // Record the version before applying the change. Replica repair relies on this: if the partition's last version is
-    // unchanged, no write was applied, even partly.
-    partition.write().record_write(version);
+    // Record the version before applying the change. Replica repair relies on this: if no write of a key is
+    // recorded, none was applied, even partly.
+    partition.write().record_replicated(version, &effect);
     let expiry = |ttl_ns: Option<u64>| deadline(ttl_ns.map(|ns| Duration::from_nanos(ns).saturating_sub(age)), now);
     match effect {
         Effect::Set { key, value, content_type, ttl_ns, age_ns } => {
@@ -166,7 +166,7 @@ pub(in crate::cache) fn apply_chunk(
 /// Puts back an entry that the replica had evicted and has fetched from the owner. `version_before_fetch` is the
 /// replica's last version when it sent the request.
 ///
-/// Returns `false` if the replica has applied a write since then. That write may have deleted or replaced the entry,
+/// Returns `false` if the replica may have written the key since then. Such a write may have deleted the entry,
 /// and may have left no trace, so the entry must be fetched again.
 pub(in crate::cache) fn restore_evicted(
     store: &CacheStore,
@@ -186,7 +186,7 @@ pub(in crate::cache) fn restore_evicted(
     }
     store.ensure_capacity(partition, item.weight(), now);
     let mut data = partition.write();
-    let is_current = data.last_version() == version_before_fetch;
+    let is_current = data.is_unchanged_since(item.key, version_before_fetch);
     if is_current && is_wanted(&data) {
         // An entry that does not fit stays evicted.
         let _ = store.insert(&mut data, item, now);

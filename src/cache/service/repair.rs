@@ -232,7 +232,7 @@ impl RepairHandler<'_> {
             if to_fetch.is_empty() {
                 break;
             }
-            let version_before_fetch = partition.read().last_version();
+            let version_before_fetch = partition.write().begin_fetch(self.store.now());
             let keys = to_fetch[..to_fetch.len().min(MAX_ENTRIES_PER_FETCH)].to_vec();
             let reply = client.call_partition(partition.id, &Command::Entries { keys }).await?;
             let CacheResponse::Entries { chunk } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
@@ -247,8 +247,8 @@ impl RepairHandler<'_> {
         Ok(repaired)
     }
 
-    /// Installs the owner's entries, unless the replica has applied a write since `version_before_fetch`: that write
-    /// may have replaced or deleted one of them. Removes the keys that it has dealt with from `to_fetch`, and returns
+    /// Installs the owner's entries, except those that the replica may have replaced or deleted since
+    /// `version_before_fetch`. Removes the keys that it has dealt with from `to_fetch`, and returns
     /// the number installed.
     fn install_entries(
         &self,
@@ -265,7 +265,7 @@ impl RepairHandler<'_> {
                 differences.get(&key).and_then(|difference| difference.local).map(|local| local.version);
             self.store.ensure_capacity(partition, item.weight(), now);
             let mut data = partition.write();
-            if data.is_replica() && data.last_version() == version_before_fetch {
+            if data.is_replica() && data.is_unchanged_since(item.key, version_before_fetch) {
                 to_fetch.retain(|hash| *hash != key);
                 let is_unchanged = live_version(&data, item.key, now) == compared_version;
                 installed += usize::from(is_unchanged && self.store.insert(&mut data, &item, now).is_ok());

@@ -114,7 +114,7 @@ pub(super) async fn fetch_evicted(
     command: &Command<'_>,
     mut on_done: impl FnMut(&[u8]),
 ) -> Result<usize, CallError> {
-    let version_before_fetch = partition.read().last_version();
+    let version_before_fetch = partition.write().begin_fetch(store.now());
     let reply = client.call_partition(partition.id, command).await?;
     let CacheResponse::Entries { chunk } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
     let mut received = 0;

@@ -10,6 +10,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::bounded_map::BoundedMap;
+use super::change::Effect;
 use super::dedup::DedupTable;
 use super::outbox::{Outbox, PendingWrites};
 use super::permits::Permits;
@@ -64,7 +65,7 @@ pub(in crate::cache) struct PartitionData {
     /// Deduplication records of writes with a request ID.
     pub(in crate::cache) dedup: DedupTable,
     pub(in crate::cache) permits: Permits,
-    /// Recently written keys, for near caches.
+    /// Recently written keys, for near caches and a replica's fetches.
     pub(in crate::cache) recent_writes: RecentWrites,
     /// Writes that the backing database does not have yet.
     pub(in crate::cache) outbox: Outbox,
@@ -178,6 +179,31 @@ impl PartitionData {
     /// Whether this in-sync replica is known to have received the write with this version.
     pub(in crate::cache) fn has_received(&self, version: Version) -> bool {
         version <= self.last_version.max(self.newest_synced)
+    }
+
+    /// Call this before a replica fetches entries from the owner. Returns the position for `is_unchanged_since`.
+    pub(in crate::cache) fn begin_fetch(&mut self, now: Time) -> Version {
+        self.changes_since(None, now).1
+    }
+
+    /// Whether the replica has applied no write of this key since `position`. After a change of owner that is unknown,
+    /// because the fetched entry may have been lost with the previous one.
+    pub(in crate::cache) fn is_unchanged_since(&self, key: &[u8], position: Version) -> bool {
+        position == self.last_version
+            || position.epoch == self.last_version.epoch && self.recent_writes.is_unchanged_since(key, position)
+    }
+
+    /// Records that a replica is about to apply this change.
+    pub(in crate::cache) fn record_replicated(&mut self, version: Version, effect: &Effect<'_>) {
+        self.record_write(version);
+        match *effect {
+            Effect::Flushed { .. } | Effect::Requeued { .. } => {}
+            _ if *effect == Effect::NOTHING => {}
+            Effect::Set { key, .. } | Effect::Delete { key } | Effect::Lifetime { key, .. } => {
+                self.recent_writes.record_write(version, key);
+            }
+            Effect::Invalidate(_) => self.recent_writes.record_write(version, b""),
+        }
     }
 
     /// Answers a near cache's poll. `position` is the version that its previous poll returned, if any. Returns the

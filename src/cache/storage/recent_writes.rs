@@ -1,6 +1,8 @@
 //! Tracks a partition's recently written keys for near caches, which poll for changes since their previous poll.
 //!
-//! Tracking is active only while a near cache polls. Otherwise a write costs one check.
+//! A replica tracks them too, to tell whether an entry was written while it was being fetched from the owner.
+//!
+//! Tracking is active only after a poll or a fetch. Otherwise a write costs one check.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -53,6 +55,13 @@ impl RecentWrites {
     /// Stops tracking when the owner changes, because another owner's writes are not recorded here.
     pub(super) fn stop_tracking(&mut self) {
         self.0 = None;
+    }
+
+    /// Whether it is certain that no write after `position` has affected the key.
+    pub(super) fn is_unchanged_since(&self, key: &[u8], position: Version) -> bool {
+        let (Some(recent), hash) = (&self.0, key_hash(key)) else { return false };
+        let mut later = recent.writes.iter().rev().take_while(|(version, _)| *version > position);
+        position >= recent.after && later.all(|(_, written)| *written != hash)
     }
 
     /// Returns the hashes of the keys written after `position`, the partition's last version at the caller's previous
@@ -120,6 +129,29 @@ mod tests {
         recent.record_write(version(5, 2), b"");
         assert_eq!(recent.since(Some(version(5, 1)), version(5, 2), NOW), None, "the write affected all keys");
         assert_eq!(recent.since(Some(version(5, 2)), version(5, 2), NOW), Some(vec![]));
+    }
+
+    #[test]
+    fn a_position_of_this_owner_that_changed_no_entry_can_be_resumed() {
+        let mut recent = RecentWrites::default();
+        recent.since(None, version(4, 2), NOW);
+        recent.record_write(version(4, 4), b"a");
+        recent.record_write(version(4, 6), b"b");
+        let mut count_since = |sequence| Some(recent.since(Some(version(4, sequence)), version(4, 7), NOW)?.len());
+        assert_eq!([3, 5, 7].map(&mut count_since), [Some(2), Some(1), Some(0)]);
+        assert_eq!([1, 8].map(count_since), [None, None], "before tracking began, and after the last write");
+    }
+
+    #[test]
+    fn a_key_is_unchanged_only_if_all_later_writes_are_known_to_spare_it() {
+        let mut recent = RecentWrites::default();
+        assert!(!recent.is_unchanged_since(b"a", version(1, 1)));
+        recent.since(None, version(1, 1), NOW);
+        recent.record_write(version(1, 2), b"a");
+        recent.record_write(version(1, 3), b"b");
+        assert_eq!([0, 1, 2].map(|at| recent.is_unchanged_since(b"a", version(1, at))), [false, false, true]);
+        recent.record_write(version(1, 4), b"");
+        assert!(!recent.is_unchanged_since(b"a", version(1, 3)), "the write affected all keys");
     }
 
     #[test]

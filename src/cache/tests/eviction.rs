@@ -204,7 +204,7 @@ async fn a_fetched_entry_neither_undoes_a_later_write_nor_overtakes_the_log() {
     let replicate = || replica.cache.copy_changes(id, &log.take()).unwrap();
     let evict = || store.partition(id).unwrap().write().map.remove(b"k", Time::ZERO).unwrap();
     let fetch = async || {
-        let version_before = store.partition(id).unwrap().read().last_version();
+        let version_before = store.partition(id).unwrap().write().begin_fetch(Time::ZERO);
         let command = Command::Fetch { keys: vec![crate::cache::protocol::command::WireKey(b"k")] };
         let response = owner.native(&epoch_1, b"", &command).await.unwrap();
         let CacheResponse::Entries { chunk } = decode(&response).unwrap() else { panic!("not a response to fetch") };
@@ -223,6 +223,12 @@ async fn a_fetched_entry_neither_undoes_a_later_write_nor_overtakes_the_log() {
     replicate();
     evict();
     assert_eq!(restore(fetch().await), Some(first));
+
+    evict();
+    let fetched = fetch().await;
+    owner.set(&epoch_1, b"other", b"1", None).await;
+    replicate();
+    assert_eq!(restore(fetched), Some(first), "another key was written during the fetch");
 
     let stale = fetch().await;
     owner.set(&epoch_1, b"k", b"2", None).await;

@@ -108,6 +108,36 @@ async fn hot_keys_survive_the_crash_of_a_full_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn keys_that_became_hot_just_before_the_drain_of_a_full_node_survive_it() {
+    let world = World::new([MEMORY_BYTES; 3]).await;
+    world.write((0..1000).map(|number| key("old", number)), None).await;
+    world.ring.advance(Duration::from_secs(2)).await;
+    let late = world.owned_by_first("late", 40);
+    world.write(late.clone(), None).await;
+    assert_eq!(world.misses(&late).await, 0);
+    world.write((0..900).map(|number| key("cold", number)), None).await;
+    world.ring.leave("node-1").await.unwrap();
+    world.ring.settled().await;
+    assert_eq!(world.misses(&late).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_keeps_entries_that_the_replicas_had_evicted_before_their_first_read() {
+    let world = World::new([16 * MEMORY_BYTES, MEMORY_BYTES, MEMORY_BYTES]).await;
+    let early = world.owned_by_first("early", 50);
+    world.write(early.clone(), None).await;
+    world.write((0..1500).map(|number| key("cold", number)), None).await;
+    world.ring.advance(Duration::from_secs(3)).await;
+    assert_eq!(world.held_by_second(&early), 0);
+    let version = world.cache.get(early[0].clone()).await.unwrap().found.unwrap().version;
+    assert_eq!(world.misses(&early).await, 0);
+    world.ring.leave("node-1").await.unwrap();
+    world.ring.settled().await;
+    assert_eq!(world.misses(&early).await, 0);
+    assert_eq!(world.cache.get(early[0].clone()).await.unwrap().found.unwrap().version, version);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_small_replica_fetches_evicted_entries_once_they_are_read() {
     let world = World::new([16 * MEMORY_BYTES, MEMORY_BYTES, MEMORY_BYTES]).await;
     let early = world.owned_by_first("early", 50);
@@ -125,10 +155,11 @@ async fn a_drain_keeps_unread_entries_that_the_successor_has_room_for_again() {
     let world = World::new([16 * MEMORY_BYTES, MEMORY_BYTES, MEMORY_BYTES]).await;
     let early = world.owned_by_first("early", 50);
     world.write(early.clone(), None).await;
-    world.write((0..1500).map(|number| key("cold", number)), Some(Duration::from_secs(30))).await;
+    world.write((0..1500).map(|number| key("cold", number)), Some(Duration::from_secs(10))).await;
     world.ring.advance(Duration::from_secs(1)).await;
     assert_eq!(world.held_by_second(&early), 0);
-    world.ring.advance(Duration::from_secs(90)).await;
+    // The cold entries expire well before the replicas have all been compared with their owners.
+    world.ring.advance(Duration::from_secs(14)).await;
     world.ring.leave("node-1").await.unwrap();
     world.ring.settled().await;
     assert_eq!(world.misses(&early).await, 0);

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{join, join_all};
+use futures::future::{join_all, join3};
 use serde::Serialize;
 
 use super::retention;
@@ -44,6 +44,8 @@ const FETCH_RETRIES: usize = 10;
 const MAX_ENTRIES_PER_FETCH: usize = 256;
 /// Maximum fetches of evicted entries per replica and round. Each makes the owner scan the partition.
 const MAX_REFILL_FETCHES: usize = 64;
+/// Interval between checks for memory that has become free.
+const SPARE_MEMORY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Replica repair statistics since the process started, from
 /// [`CacheService::repair_stats`](crate::cache::CacheService::repair_stats).
@@ -78,10 +80,11 @@ impl RepairHandler<'_> {
     /// Keeps the in-sync replicas' entries in line with their owners'. Never returns.
     pub(super) async fn run(&self, client: CacheClient, replicas: impl Fn() -> Vec<PartitionId>) {
         let client = client.with_consistency(Consistency::Eventual);
-        // The mutex lets both loops share a callback that is not `Sync`.
+        // The mutex lets the loops share a callback that is not `Sync`.
         let replicas = Mutex::new(replicas);
         let replicas = || replicas.lock().unwrap_or_else(PoisonError::into_inner)();
-        join(self.compare_replicas(&client, replicas), retention::run(self.store, &client, replicas)).await;
+        let retaining = retention::run(self.store, &client, replicas);
+        join3(self.compare_replicas(&client, replicas), self.refill_promptly(&client, replicas), retaining).await;
     }
 
     /// Compares the replicas with their owners, round after round.
@@ -102,6 +105,34 @@ impl RepairHandler<'_> {
         }
     }
 
+    /// Refills the replicas as soon as a node that had to evict has memory to spare, because it may become their owner
+    /// before their next comparison. That comparison fetches whatever this pass misses.
+    async fn refill_promptly(&self, client: &CacheClient, replicas: impl Fn() -> Vec<PartitionId>) {
+        let mut refilled_evictions = 0;
+        loop {
+            tokio::time::sleep(SPARE_MEMORY_INTERVAL).await;
+            let evictions = self.store.memory().evicted;
+            if evictions == refilled_evictions || !self.store.has_spare_memory() {
+                continue;
+            }
+            for id in replicas() {
+                run_catching_panic("replica refill", self.refill_replica(client, id)).await;
+            }
+            if self.store.has_spare_memory() {
+                refilled_evictions = evictions;
+            }
+        }
+    }
+
+    async fn refill_replica(&self, client: &CacheClient, id: PartitionId) {
+        let is_due = |partition: &Arc<Partition>| self.store.has_spare_memory() && partition.read().map.has_evicted();
+        let Some(partition) = self.store.partition(id).filter(is_due) else { return };
+        let refill = async { self.refill(client, &partition, &self.differing_groups(client, &partition).await?).await };
+        if let Err(error) = refill.await {
+            tracing::debug!(partition = %id, %error, "cannot fetch a replica's evicted entries");
+        }
+    }
+
     async fn compare_replica(&self, client: &CacheClient, id: PartitionId) {
         match self.repair_replica(client, id).await {
             Ok(0) => {}
@@ -118,14 +149,8 @@ impl RepairHandler<'_> {
         let Some(partition) = self.store.partition(id).filter(|partition| partition.read().is_replica()) else {
             return Ok(0);
         };
-        let entry_count = partition.read().map.len();
-        let bits = group_bits_for(entry_count);
-        let reply = client.call_partition(id, &Command::Digests { bits }).await?;
-        let CacheResponse::Digests(remote) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
-        let local = self.scan(&partition, move |partition, now| partition.digests(bits, now)).await?;
-        add(&self.store.repairs.compared, entry_count as u64);
-        let groups = (0..).zip(local.iter().zip(&remote)).filter(|(_, (local, remote))| local != remote);
-        let groups: Vec<KeyGroup> = groups.map(|(number, _)| KeyGroup { bits, number }).collect();
+        let groups = self.differing_groups(client, &partition).await?;
+        add(&self.store.repairs.compared, partition.read().map.len() as u64);
         if partition.read().map.has_evicted() {
             self.refill(client, &partition, &groups).await?;
         }
@@ -143,6 +168,20 @@ impl RepairHandler<'_> {
         }
         confirmed.retain(|key, difference| first_seen.get(key) == Some(difference));
         self.repair_entries(client, &partition, confirmed).await
+    }
+
+    /// The groups of keys whose digests differ from the owner's.
+    async fn differing_groups(
+        &self,
+        client: &CacheClient,
+        partition: &Arc<Partition>,
+    ) -> Result<Vec<KeyGroup>, CallError> {
+        let bits = group_bits_for(partition.read().map.len());
+        let reply = client.call_partition(partition.id, &Command::Digests { bits }).await?;
+        let CacheResponse::Digests(remote) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+        let local = self.scan(partition, move |partition, now| partition.digests(bits, now)).await?;
+        let groups = (0..).zip(local.iter().zip(&remote)).filter(|(_, (local, remote))| local != remote);
+        Ok(groups.map(|(number, _)| KeyGroup { bits, number }).collect())
     }
 
     /// While the node has memory to spare, fetches entries that the replica has evicted and the owner still has.
@@ -248,8 +287,8 @@ impl RepairHandler<'_> {
     }
 
     /// Installs the owner's entries, except those that the replica may have replaced or deleted since
-    /// `version_before_fetch`. Removes the keys that it has dealt with from `to_fetch`, and returns
-    /// the number installed.
+    /// `version_before_fetch`. Removes the keys that it has dealt with from `to_fetch`, and returns the number
+    /// installed.
     fn install_entries(
         &self,
         partition: &Arc<Partition>,

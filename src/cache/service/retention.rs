@@ -2,7 +2,7 @@
 //!
 //! Reads are not replicated, so a replica would take a constantly read entry for an unused one and evict it. A replica
 //! that has evicted anything therefore polls its owner for the keys that were read. It counts each as a local read, and
-//! fetches those that it lacks. Start at `poll`.
+//! fetches those that it lacks. Start at `poll`. A handoff cannot wait for the next poll: see `resend_newly_read`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +14,17 @@ use crate::cache::client::cache_client::CacheClient;
 use crate::cache::client::decode::{decode_response, unexpected};
 use crate::cache::engine::replica::restore_evicted;
 use crate::cache::engine::store::CacheStore;
+use crate::cache::model::encoding::nanos;
+use crate::cache::model::item::Item;
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::summary::ReadCursor;
+use crate::cache::storage::change::Effect;
 use crate::cache::storage::partition::Partition;
 use crate::cache::storage::snapshot;
+use crate::replica::ReplicatedChange;
 use crate::rpc::CallError;
-use crate::service::ServiceError;
-use crate::types::{ErrorCode, PartitionId, Time, run_catching_panic};
+use crate::service::{Grant, ServiceError};
+use crate::types::{Capability, ErrorCode, PartitionId, Time, run_catching_panic};
 
 /// Period in which all replicas poll, one after another.
 const ROUND_DURATION: Duration = Duration::from_secs(1);
@@ -31,6 +35,8 @@ const UNSUPPORTED_DELAY: Duration = Duration::from_secs(40);
 /// Bounds the traffic of a replica that is too small for everything that is read.
 const MAX_FETCHES_PER_POLL: usize = 8;
 const MAX_KEYS_PER_FETCH: usize = 256;
+/// Limits the entries that are resent in a partition's handoff, during which its requests wait.
+const RESEND_MAX_BYTES: usize = 1 << 20;
 
 /// The state of a replica between polls.
 #[derive(Clone, Copy, Default)]
@@ -126,4 +132,37 @@ pub(super) async fn fetch_evicted(
         Ok(())
     });
     result.map(|()| received).map_err(|error| CallError::Service(ServiceError::internal(error)))
+}
+
+/// Before a handoff, replicates the entries whose first reads the replicas may not have polled and fetched yet. Each is
+/// sent as a renewal that keeps its TTL: a replica counts it as a use, or stores the entry if it has evicted it.
+///
+/// Does nothing if no replica has ever polled, because then none is short of memory.
+pub(super) fn resend_newly_read(store: &CacheStore, grant: &Grant) {
+    // An older replica would give the entries new versions.
+    let log = grant.log().filter(|log| log.member_without(Capability::Renewals).is_none());
+    let (Some(log), Ok(partition)) = (log, store.owned(grant)) else { return };
+    let followers = log.copies().in_sync.saturating_sub(1);
+    if followers == 0 {
+        return;
+    }
+    // Each poll starts a read period, and a replica may still be fetching the keys of its previous poll.
+    let periods = u8::try_from(2 * followers + 1).unwrap_or(u8::MAX);
+    let (mut data, now, mut bytes) = (partition.write(), store.now(), 0);
+    if !data.serves(grant.epoch()) {
+        return;
+    }
+    let renewal = |item: Item<'_>| {
+        let Item { key, value, content_type, version, written, .. } = item;
+        let (ttl_ns, age_ns) = (item.remaining(now).map(nanos), nanos(written.age(now)));
+        let body = Effect::Set { key, value, content_type, ttl_ns, age_ns }.encode_renewal(version);
+        bytes += body.len();
+        (bytes <= RESEND_MAX_BYTES).then_some(body)
+    };
+    let bodies: Vec<_> = data.map.newly_read(periods, now).map_while(renewal).collect();
+    for body in bodies {
+        let version = data.next_version(grant.epoch());
+        data.record_write(version);
+        log.append(ReplicatedChange { version, made: now, body });
+    }
 }

@@ -136,6 +136,12 @@ impl BoundedMap {
         items.filter(move |item| !self.is_dead(item, now))
     }
 
+    /// The live entries that began to be read within the last `periods` read periods. Empty if none was ever started.
+    pub(in crate::cache) fn newly_read(&self, periods: u8, now: Time) -> impl Iterator<Item = Item<'_>> {
+        let items = self.entries.newly_read(periods).map(|location| self.log.read(location));
+        items.filter(move |item| !self.is_dead(item, now))
+    }
+
     /// The live entry with this digest; does not count as a use of it.
     pub(in crate::cache) fn peek(&self, digest: KeyDigest, now: Time) -> Option<Item<'_>> {
         let location = self.entries.peek(digest)?;

@@ -18,6 +18,8 @@ use crate::cache::model::hashing::KeyDigest;
 const PROBATION_DIVISOR: u64 = 10;
 /// Uses counted per entry. Each lets it pass the front of a queue once.
 const MAX_USES: u8 = 2;
+/// An entry that was not read for this many read periods counts as new when it is read again.
+const UNREAD_PERIODS_MAX: u32 = 64;
 /// The tables keep room for at least this many entries.
 const MIN_SLOTS: usize = 16;
 /// The end of a queue or hash chain. It is out of range for any table.
@@ -38,6 +40,8 @@ struct Slot {
     newer: u32,
     /// The read period in which the entry was last read; 0 if never.
     read_in: AtomicU32,
+    /// The number of periods in which the entry was read, since its last long pause. Saturates.
+    periods_read: AtomicU8,
     uses: AtomicU8,
     kind: QueueKind,
 }
@@ -110,7 +114,11 @@ impl EntryTable {
         let (_, slot) = self.find(digest)?;
         slot.count_use();
         let period = self.period.load(Relaxed);
-        if slot.read_in.load(Relaxed) != period {
+        let previous = slot.read_in.load(Relaxed);
+        if previous != period {
+            let is_new = period.wrapping_sub(previous) > UNREAD_PERIODS_MAX;
+            let periods_read = if is_new { 0 } else { slot.periods_read.load(Relaxed) };
+            slot.periods_read.store(periods_read.saturating_add(1), Relaxed);
             slot.read_in.store(period, Relaxed);
             self.last_read_in.store(period, Relaxed);
         }
@@ -130,8 +138,8 @@ impl EntryTable {
         }
         let (index, bucket) = (self.len() as u32, self.bucket(digest));
         let chain = std::mem::replace(&mut self.buckets[bucket], index);
-        let (read_in, uses) = Default::default();
-        self.slots.push(Slot { digest, location, chain, older: NONE, newer: NONE, read_in, uses, kind });
+        let (read_in, periods_read, uses) = Default::default();
+        self.slots.push(Slot { digest, location, chain, older: NONE, newer: NONE, read_in, periods_read, uses, kind });
         self.enqueue(index, kind);
         if self.len() > self.buckets.len() {
             self.rehash();
@@ -220,6 +228,17 @@ impl EntryTable {
         let end = if self.last_read_in.load(Relaxed) < period { 0 } else { positions.end.min(self.len()) };
         let slots = self.slots.get(positions.start..end).unwrap_or_default();
         slots.iter().filter(move |slot| slot.read_in.load(Relaxed) >= period).map(|slot| slot.location)
+    }
+
+    /// The entries whose reads may have begun within the last `periods` read periods, including the current one. Empty
+    /// if no period was ever started.
+    pub(super) fn newly_read(&self, periods: u8) -> impl Iterator<Item = RecordLocation> {
+        let current = self.period.load(Relaxed);
+        let first = current.saturating_sub(periods.into()) + 1;
+        let slots = if current == 1 || self.last_read_in.load(Relaxed) < first { &[] } else { &self.slots[..] };
+        let is_new =
+            move |slot: &&Slot| slot.read_in.load(Relaxed) >= first && slot.periods_read.load(Relaxed) <= periods;
+        slots.iter().filter(is_new).map(|slot| slot.location)
     }
 
     fn bucket(&self, digest: KeyDigest) -> usize {

@@ -11,6 +11,7 @@ use futures::future::join_all;
 
 use super::cache_service::CacheService;
 use super::request::DecodedRequest;
+use super::retention;
 use crate::cache::engine::replica;
 use crate::cache::engine::store::CacheStore;
 use crate::cache::engine::ttl::is_renewal_due;
@@ -48,6 +49,7 @@ impl Service for CacheService {
         if reason == Release::Handoff {
             let flusher = self.flusher();
             join_all(grants.iter().map(|grant| flusher.write_before_release(grant))).await;
+            grants.iter().for_each(|grant| retention::resend_newly_read(&self.store, grant));
         }
         self.store.feed.release(grants, reason).await;
         if reason == Release::Lost {

@@ -136,11 +136,12 @@ pub(in crate::cache) fn delete(
     let removed = data.map.remove(key, now);
     let existed = removed == Some(Liveness::Live);
     context.finish(&mut data, version, now, DedupOutcome::Deleted { existed }, &Effect::Delete { key });
-    if let Some(rejection) = rejection {
-        context.log_rejection(&mut data, now, &rejection);
+    if let Some(rejection) = &rejection {
+        context.log_rejection(&mut data, now, rejection);
     }
     data.permits.revoke(key);
-    if existed {
+    // A rejection changes the result of a read even without an entry, as when the rejected write was a delete.
+    if existed || rejection.is_some() {
         store.feed.record_change("delete", context, version, b"");
     }
     add(&store.counters.expired, u64::from(removed == Some(Liveness::Expired)));

@@ -15,6 +15,7 @@ mod operations;
 mod read_modify_write;
 mod replication;
 mod selection;
+mod watching;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -107,3 +107,23 @@ impl Releases {
         self.abandoned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::types::ManualClock;
+
+    #[test]
+    fn a_release_cuts_the_delays_of_all_partitions_short_for_a_limited_time() {
+        let (releases, clock, partition) = (Releases::new(), ManualClock::default(), PartitionId::new(0));
+        let mut waiting = Box::pin(releases.urgent(&clock));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        drop(releases.begin(partition, clock.now()));
+        assert!(waiting.now_or_never().is_some(), "the other partitions may be next");
+        assert!(releases.releasing(partition).now_or_never().is_none());
+        clock.advance(FLUSH_TIMEOUT);
+        assert!(releases.urgent(&clock).now_or_never().is_none(), "a node that stays delays its writes again");
+    }
+}

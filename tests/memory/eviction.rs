@@ -111,7 +111,7 @@ async fn hot_keys_survive_the_crash_of_a_full_node() {
 async fn keys_that_became_hot_just_before_the_drain_of_a_full_node_survive_it() {
     let world = World::new([MEMORY_BYTES; 3]).await;
     world.write((0..1000).map(|number| key("old", number)), None).await;
-    world.ring.advance(Duration::from_secs(2)).await;
+    world.ring.advance(Duration::from_secs(3)).await;
     let late = world.owned_by_first("late", 40);
     world.write(late.clone(), None).await;
     assert_eq!(world.misses(&late).await, 0);

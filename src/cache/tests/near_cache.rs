@@ -269,5 +269,5 @@ async fn a_batch_combines_cached_and_fetched_keys() {
     let found = clients.near.get_many(vec![other.clone(), KEY, other]).await;
     let values: Vec<_> = found.into_iter().map(|reply| reply.unwrap().found.unwrap().value).collect();
     assert_eq!(values, [json("2"), json("1"), json("2")]);
-    assert_eq!(clients.take_owner_reads(), 2);
+    assert_eq!(clients.take_owner_reads(), 1, "the repeated key is read once");
 }

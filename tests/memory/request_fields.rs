@@ -92,11 +92,13 @@ async fn options_that_a_route_would_ignore_are_rejected() {
     ask(&fake, "PUT /v1/keys/k?unknown=1", &["limit: 1", "cache-control: max-age=0"], "v").await.status_is(201);
     for (line, header, body, says) in [
         ("DELETE /v1/keys/k", "cache-tag: a", "", "cache-tag"),
-        ("DELETE /v1/keys/k", "x: y", r#"{"if_version":"9.9"}"#, "if_version"),
+        ("DELETE /v1/keys/k", "x: y", r#"{"ttl":5}"#, "ttl"),
         ("DELETE /delete?key=k&if_absent=true", "x: y", "", "if_absent"),
         ("DELETE /v1/keys?all=true", "cache-tag: a", "", "cache-tag"),
-        ("POST /v1/keys/k/take", "x: y", r#"{"if_version":"9.9"}"#, "if_version"),
-        ("POST /set?encoding=base64", "x: y", r#"{"key":"k","value":"AA=="}"#, "encoding"),
+        ("POST /v1/keys/k/take", "x: y", r#"{"tags":["a"]}"#, "tags"),
+        ("POST /v1/keys/k/incr?value=0", "x: y", "", "value"),
+        ("POST /v1/batch?encoding=base64", "x: y", "[]", "encoding"),
+        ("PUT /v1/keys/k?encoding=hex", "x: y", "00", "encoding"),
         ("GET /get?key=k&ttl=5", "x: y", "", "ttl"),
         ("GET /v1/keys/k?consistency=most", "x: y", "", "consistency"),
     ] {
@@ -116,6 +118,52 @@ async fn options_that_a_client_sends_with_every_command_are_accepted() {
     assert_eq!(json_of(&ask(&fake, "POST /v1/keys/k/inspect", &headers, "").await)["ttl"], Value::Null);
     ask(&fake, "GET /v1/keys/k?read_from=nearest", &[], "").await.status_is(200);
     ask(&fake, "DELETE /v1/keys/k", &headers, r#"{"content_type":"application/json"}"#).await.status_is(204);
+}
+
+#[tokio::test]
+async fn conditions_and_ttls_are_honoured_in_the_body_and_the_query() {
+    let (fake, _) = fake().await;
+    ask(&fake, "PUT /v1/keys/k", &[], "1").await.status_is(201);
+    for line in ["DELETE /v1/keys/k", "DELETE /delete?key=k", "POST /v1/keys/k/take"] {
+        ask(&fake, line, &[], r#"{"if_version":"9.9"}"#).await.status_is(412);
+    }
+    for line in ["GET /v1/keys/k?", "HEAD /v1/keys/k?", "GET /get?key=k&"] {
+        for (query, status) in [("if_version=3.1", 200), ("if_version=9.9", 412), ("ttl=0&tag=&acks=1", 200)] {
+            ask(&fake, &format!("{line}{query}"), &[], "").await.status_is(status);
+        }
+    }
+    ask(&fake, "POST /v1/keys/k/touch", &[], r#"{"ttl":60,"if_version":"","request_id":""}"#).await.status_is(204);
+    assert_eq!(json_of(&ask(&fake, "POST /v1/keys/k/inspect", &[], "").await)["ttl"], 60.0);
+    ask(&fake, "DELETE /v1/keys/k", &[], r#"{"value":1,"if_version":"3.2"}"#).await.status_is(204);
+}
+
+#[tokio::test]
+async fn the_type_and_encoding_of_a_value_are_honoured_in_the_query() {
+    let (fake, _) = fake().await;
+    let query = "content_type=image/png&encoding=base64";
+    ask(&fake, &format!("PUT /v1/keys/a?{query}"), &["content-type: text/plain"], "AP8=").await.status_is(201);
+    ask(&fake, &format!("POST /set?{query}"), &[], r#"{"key":"b","value":"AP8="}"#).await.status_is(200);
+    for line in ["GET /v1/keys/a", "GET /v1/keys/b"] {
+        ask(&fake, line, &[], "").await.is(200, &[("content-type", Some("image/png"))], b"\0\xff");
+    }
+}
+
+#[tokio::test]
+async fn incr_reports_the_time_left_rounded_up() {
+    let (fake, clock) = fake().await;
+    for (count, control) in [("1", "max-age=60, no-cache"), ("2", "max-age=31, no-cache"), ("3", "max-age=1, no-cache")]
+    {
+        let counted = ask(&fake, "POST /v1/keys/n/incr?new_ttl=60", &[], "").await;
+        counted.is(200, &[("cache-control", Some(control)), ("age", Some("0"))], count.as_bytes());
+        clock.advance(Duration::from_millis(29_900));
+    }
+}
+
+#[tokio::test]
+async fn a_browsers_max_age_of_zero_sets_no_ttl() {
+    let (fake, _) = fake().await;
+    let counted = ask(&fake, "POST /v1/keys/n/incr", &["cache-control: max-age=0"], "").await;
+    counted.is(200, &[("cache-control", Some("no-cache"))], b"1");
 }
 
 #[tokio::test]
@@ -144,9 +192,11 @@ async fn a_cacheable_response_counts_from_now_and_varies_with_the_token() {
             ("cache-control", Some(control)),
             ("x-accel-expires", Some(for_nginx)),
             ("age", None),
-            ("vary", Some("Authorization, Consistency, Read-From")),
+            ("vary", Some("Authorization, Consistency, Nats-Ring-Consistency, Read-From")),
         ];
         ask(&fake, &format!("GET /v1/keys/k?cacheable={seconds}"), &[], "").await.is(200, &expected, b"v");
+        let json = ask(&fake, &format!("GET /get?key=k&cacheable={seconds}"), &[], "").await;
+        assert_eq!(json.header("cache-control"), Some(control));
     }
 }
 
@@ -156,6 +206,8 @@ async fn validators_and_locations_describe_the_stored_entry() {
     let marked = ask(&fake, "PUT /v1/keys/k", &["content-type: application/json"], "\u{feff}123").await;
     marked.is(201, &[("etag", None)], b"");
     ask(&fake, "HEAD /v1/keys/k", &["if-none-match: *"], "").await.is(304, &[("content-length", Some("3"))], b"");
+    let length = ask(&fake, "GET /get?key=k", &[], "").await.body.len().to_string();
+    ask(&fake, "HEAD /get?key=k", &["if-none-match: *"], "").await.is(304, &[("content-length", Some(&length))], b"");
     ask(&fake, "GET /get?key=k", &["if-match: \"3.1\""], "").await.status_is(200);
     ask(&fake, "GET /get?key=k", &["if-match: \"9.9\""], "").await.status_is(412);
     ask(&fake, "PUT /v1/keys/k", &["if-match: W/\"3.1\""], "").await.refused(412, "precondition_failed", "weak tag");

@@ -17,6 +17,9 @@ const FORMAT_WITH_CONSISTENCY: u8 = 2;
 /// Precedes an `append` or `merge` that has tags. Release 0.2 would drop the tags, but takes this byte for an unknown
 /// command. No variant of [`Command`] may have this index.
 const ADDS_TAGS: u8 = 127;
+/// Precedes an `incr` whose sender can decode a sum with its TTL. Release 0.2 takes this byte for an unknown command
+/// too, and no variant of [`Command`] may have this index either.
+const WANTS_TTL: u8 = 126;
 
 /// Clients match on this text to detect an unsupported command. It must not change, because older releases send it too.
 pub(in crate::cache) const UNKNOWN_COMMAND: &str = "unknown operation";
@@ -50,11 +53,27 @@ pub(in crate::cache) fn decode_command(payload: &[u8]) -> Result<(Option<Consist
 
 /// The encoded command, without its prefix. It is the same whichever release sent the command.
 pub(in crate::cache) fn body(payload: &[u8]) -> &[u8] {
-    let body = match payload {
-        [FORMAT_WITH_CONSISTENCY, _, body @ ..] | [_, body @ ..] => body,
-        [] => payload,
-    };
-    body.strip_prefix(&[ADDS_TAGS]).unwrap_or(body)
+    match split_prefix(payload).1 {
+        [ADDS_TAGS | WANTS_TTL, body @ ..] | body => body,
+    }
+}
+
+/// Marks an encoded `incr`, so that its response reports the entry's TTL.
+#[cfg(any(feature = "http", test))]
+pub(in crate::cache) fn ask_for_ttl(payload: &[u8]) -> Bytes {
+    let (prefix, body) = split_prefix(payload);
+    [prefix, &[WANTS_TTL], body].concat().into()
+}
+
+/// Whether the request has the mark of `ask_for_ttl`.
+pub(in crate::cache) fn wants_ttl(payload: &[u8]) -> bool {
+    split_prefix(payload).1.starts_with(&[WANTS_TTL])
+}
+
+/// Splits a request after its format and consistency level.
+fn split_prefix(payload: &[u8]) -> (&[u8], &[u8]) {
+    let prefix_len = if payload.starts_with(&[FORMAT_WITH_CONSISTENCY]) { 2 } else { 1 };
+    payload.split_at(prefix_len.min(payload.len()))
 }
 
 /// Encodes a [`Command`] or a response.
@@ -137,6 +156,19 @@ mod tests {
                 assert_eq!(decode_command(&payload).unwrap(), (level, command.clone()));
                 assert_eq!(body(&payload), body(&unmarked), "a retry through an earlier release is the same request");
             }
+        }
+    }
+
+    #[test]
+    fn asking_for_the_ttl_does_not_change_the_request_and_is_unknown_to_earlier_releases() {
+        let command = Command::Add { by: 1.into(), ttl_ms: None, new_ttl_ms: Some(5) };
+        for level in [None, Some(Consistency::Quorum)] {
+            let plain = encode_command(&command, level, 0).unwrap();
+            let marked = ask_for_ttl(&plain);
+            assert!(wants_ttl(&marked) && !wants_ttl(&plain));
+            assert_eq!((decode_command(&marked).unwrap(), body(&marked)), ((level, command.clone()), body(&plain)));
+            let error = decode_body::<Command<'_>>(split_prefix(&marked).1).unwrap_err();
+            assert!(error.message.contains(UNKNOWN_COMMAND), "{error}");
         }
     }
 

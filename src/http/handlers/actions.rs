@@ -19,7 +19,7 @@ use serde_json::json;
 use super::state::AppState;
 use crate::cache::batch::is_write_with_value;
 use crate::cache::command::{CacheResponse, Command, EntryMetadata, FoundEntry};
-use crate::cache::json::parse_number;
+use crate::cache::json::{BodyOptions, parse_number};
 use crate::cache::merge::ensure_object;
 use crate::cache::number::expected_number;
 use crate::cache::table::{COMMANDS, CommandInput, Spec, Takes, TakesTtl};
@@ -27,12 +27,9 @@ use crate::cache::tags::{media_type_of, tags_of};
 use crate::cache::{Condition, ContentType, decode_response};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{
-    MERGE_PATCH, etag, max_age, preconditions, reject_preconditions, set_entry_headers, stale_for, value,
-    with_stale_window,
+    MERGE_PATCH, etag, max_age, preconditions, reject_preconditions, set_entry_headers, stale_for, with_stale_window,
 };
-use crate::http::protocol::parameters::{
-    consistency, parameter, reject_options_in_body, reject_unsupported, seconds_parameter, ttl,
-};
+use crate::http::protocol::parameters::{parameter, reject_unsupported, seconds_parameter, ttl, value};
 use crate::http::protocol::response::{empty_response, key_not_found, typed_response};
 use crate::rpc::{CallError, Reply};
 use crate::types::{Decimal, ErrorCode, Version};
@@ -61,15 +58,14 @@ pub(super) async fn run_action(
         reject_preconditions(spec.name, headers)?;
     }
     reject_unsupported(spec, uri, headers, &[])?;
-    if spec.takes == Takes::Nothing {
-        reject_options_in_body(spec, body)?;
-    }
+    let in_body = if spec.takes == Takes::Nothing { BodyOptions::parse(spec, body)? } else { BodyOptions::default() };
     let takes_value = spec.takes == Takes::Value;
-    let (value, request_type) = if takes_value { value(headers, body)? } else { (Bytes::new(), ContentType::JSON) };
+    let (value, request_type) =
+        if takes_value { value(uri, headers, body)? } else { (Bytes::new(), ContentType::JSON) };
     // The *stale window* is how long an entry is still served after `max-age`.
     let stale_window = if spec.refresh { stale_for(headers)? } else { None };
-    let condition = if spec.condition { preconditions(headers)? } else { Condition::NONE };
-    let ttl = action_ttl(spec, uri, headers)?;
+    let condition = if spec.condition { in_body.add_conditions_to(preconditions(headers)?) } else { Condition::NONE };
+    let ttl = action_ttl(spec, uri, headers)?.or(in_body.ttl);
     let ttl = if takes_value { with_stale_window(ttl, &condition, headers)? } else { ttl };
     if spec.ttl == TakesTtl::Required && ttl.is_none() {
         return Err(ApiError::bad_request(format!(
@@ -78,7 +74,7 @@ pub(super) async fn run_action(
             spec.name
         )));
     }
-    let cache = state.writer(headers, consistency(uri, headers)?)?;
+    let cache = state.writer(uri, headers, &in_body)?;
     let stored_type = if takes_value { cache.content_type_with_tags(&request_type) } else { Bytes::new() };
     let command = spec.command(CommandInput {
         value: takes_value.then_some(&value[..]),
@@ -86,7 +82,11 @@ pub(super) async fn run_action(
         by: if spec.takes == Takes::Number { increment(uri, body)? } else { None },
         ttl,
         new_ttl: if spec.new_ttl { seconds_parameter(uri, "new_ttl")? } else { None },
-        refresh: if spec.refresh { seconds_parameter(uri, "refresh")?.or(stale_window) } else { None },
+        refresh: if spec.refresh {
+            seconds_parameter(uri, "refresh")?.or(stale_window).or(in_body.refresh)
+        } else {
+            None
+        },
         condition,
     })?;
     if command == Command::Inspect {
@@ -101,9 +101,10 @@ pub(super) async fn run_action(
     {
         ensure_object(value)?;
     }
-    let reply = match is_write_with_value(&command) {
-        true => state.write_and_read(&cache, key, &command).await?,
-        false => cache.run(key, &command).await?,
+    let reply = match command {
+        Command::Add { .. } => cache.run_add_with_ttl(key, &command).await?,
+        _ if is_write_with_value(&command) => state.write_and_read(&cache, key, &command).await?,
+        _ => cache.run(key, &command).await?,
     };
     to_response(&command, &reply)
 }
@@ -183,6 +184,13 @@ fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiErro
         (CacheResponse::Deleted { existed: true, version }, _) => Ok(empty_response(StatusCode::NO_CONTENT, version)),
         (CacheResponse::Incremented { value, version }, _) => Ok(sum_response(value.to_string(), version)),
         (CacheResponse::Sum { value, version }, _) => Ok(sum_response(value.to_string(), version)),
+        (CacheResponse::ExpiringSum { value, version, remaining_ttl_ms }, _) => {
+            let mut response = sum_response(value.to_string(), version);
+            // Rounded up, so that a client that waits this long finds the counter expired.
+            let remaining_ttl = Duration::from_secs(remaining_ttl_ms.div_ceil(1000));
+            set_entry_headers(response.headers_mut(), version, Duration::ZERO, Some(remaining_ttl));
+            Ok(response)
+        }
         _ => Err(key_not_found()),
     }
 }

@@ -6,36 +6,40 @@ use std::sync::Arc;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::header::{CONTENT_TYPE, ETAG};
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::Value;
+use serde_json::value::to_raw_value;
 
-use super::rest::is_modified;
+use super::rest::{finish_read, is_modified, not_modified};
 use super::state::{AdmittedRead, AppState};
 use crate::cache::command::{CacheResponse, Command};
 use crate::cache::fields::Field;
-use crate::cache::json::{self, RequestFields, ResponseOrigin, parse_version, wrong_encoding_hint};
+use crate::cache::json::{self, BodyOptions, RequestFields, ResponseOrigin, wrong_encoding_hint};
 use crate::cache::misnamed_fields::reject_options_outside_body;
 use crate::cache::plain;
 use crate::cache::selection_params::SelectionParams;
 use crate::cache::table::find;
-use crate::cache::{self, Condition, decode_response};
+use crate::cache::{self, decode_response};
 use crate::http::protocol::ApiError;
-use crate::http::protocol::headers::{
-    self, CACHE_TAG, IDEMPOTENCY_KEY, preconditions, reject_encoded, reject_preconditions,
-};
+use crate::http::protocol::headers::{self, CACHE_TAG, reject_encoded, reject_preconditions};
 use crate::http::protocol::parameters::{
-    KeyParam, bool_parameter, consistency, parameter, parameter_names, reject_options_in_body, reject_unknown,
-    reject_unsupported,
+    KeyParam, bool_parameter, condition, consistency, parameter, parameter_names, reject_unknown, reject_unsupported,
+    seconds_parameter,
 };
-use crate::http::protocol::response::{empty_response, with_permit};
+use crate::http::protocol::response::with_permit;
 use crate::rpc::{Reply, with_stale};
 use crate::service::ReplicationState;
 
 /// Maximum size of a batch response.
 const BATCH_RESPONSE_MAX_BYTES: usize = 32 * 1024 * 1024;
+/// The headers and parameters that apply to a request as a whole, whatever commands it contains.
+const REQUEST_OPTIONS: [&str; 5] =
+    ["consistency", "nats-ring-consistency", "idempotency-key", "request_id", "read-from"];
+/// The parameters of `/set` that stand in for the fields of the same name.
+const VALUE_PARAMETERS: [&str; 2] = ["content_type", "encoding"];
 
 pub(in crate::http) async fn set(
     State(state): State<Arc<AppState>>,
@@ -45,13 +49,21 @@ pub(in crate::http) async fn set(
 ) -> Result<Response, ApiError> {
     let body = state.body_reader.read(&headers, body).await?;
     explain_encoded(&headers, &body.bytes)?;
-    let fields = RequestFields::read("set", &body.bytes)?;
+    let mut defaults = Vec::new();
+    for name in VALUE_PARAMETERS {
+        let text = parameter(uri.query().unwrap_or(""), name)?;
+        defaults.extend(text.and_then(|text| to_raw_value(&text).ok()).map(|json| (name, json)));
+    }
+    let mut fields = RequestFields::read("set", &body.bytes)?;
+    for (name, json) in &defaults {
+        fields.set_default(name, json);
+    }
     let (key, request) = (fields.key("set")?, fields.parse_command(find("set")?, &state.cache.limits())?);
     reject_misplaced("set", &uri, &headers, &body.bytes)?;
-    let cache = state.writer(&headers, request.consistency.or(consistency(&uri, &headers)?))?;
-    // As over NATS, the `Idempotency-Key` header takes precedence over the request ID in the body.
-    let cache = match request.request_id.filter(|_| !headers.contains_key(IDEMPOTENCY_KEY)) {
-        Some(request_id) => cache.with_request_id(request_id),
+    let cache =
+        state.writer(&uri, &headers, &BodyOptions { request_id: request.request_id, ..BodyOptions::default() })?;
+    let cache = match request.consistency {
+        Some(level) => cache.with_consistency(level),
         None => cache,
     };
     json_response(&request.command, &cache.run(key, &request.command).await?)
@@ -74,33 +86,38 @@ fn reject_misplaced(operation: &str, uri: &Uri, headers: &HeaderMap, json: &[u8]
     let parameters = parameter_names(uri.query().unwrap_or("")).map(|name| ("parameter", name));
     let max_age = headers::has_max_age(headers).then_some(("cache-control", "max-age"));
     let options = parameters.chain(headers.keys().map(|name| ("header", name.as_str()))).chain(max_age);
-    let options = options.filter(|(_, name)| !["consistency", "idempotency-key"].contains(name));
+    let is_read =
+        |name: &str| REQUEST_OPTIONS.contains(&name) || operation == "set" && VALUE_PARAMETERS.contains(&name);
+    let options = options.filter(|(_, name)| !is_read(name));
     Ok(reject_options_outside_body(find("set")?, json, options)?)
 }
 
 pub(in crate::http) async fn get(
     State(state): State<Arc<AppState>>,
     KeyParam(key): KeyParam,
+    method: Method,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    reject_unsupported(find("get")?, &uri, &headers, &["key"])?;
-    let (level, condition) = (consistency(&uri, &headers)?, preconditions(&headers)?);
-    let AdmittedRead { reply, staleness, permit } =
-        state.read(state.reader(&headers, level)?, Bytes::from(key)).await?;
+    reject_unsupported(find("get")?, &uri, &headers, &["key", "cacheable", "if_version"])?;
+    let (condition, cacheable_for) = (condition(&uri, &headers)?, seconds_parameter(&uri, "cacheable")?);
+    let AdmittedRead { reply, staleness, permit } = state.read(state.reader(&uri, &headers)?, Bytes::from(key)).await?;
     let (status, body) = match &reply.found {
-        Some(entry) if !is_modified(condition, entry.version)? => {
-            let mut response = empty_response(StatusCode::NOT_MODIFIED, entry.version);
-            headers::mark_stale(&mut response, staleness);
-            return Ok(response);
-        }
         Some(entry) => (StatusCode::OK, plain::found(entry, &reply.node)),
         None => (StatusCode::NOT_FOUND, plain::not_found(&reply.node)),
     };
     let body = staleness.map_or(body.clone(), |age| with_stale(body, age));
-    let mut response = (status, [(CONTENT_TYPE, "application/json")], body).into_response();
-    headers::mark_stale(&mut response, staleness);
-    Ok(with_permit(response, permit))
+    let response = match &reply.found {
+        Some(entry) if !is_modified(condition, entry.version)? => {
+            let mut response = not_modified(&method, body.len() as u64);
+            response.headers_mut().insert(ETAG, headers::etag(entry.version));
+            response
+        }
+        _ => (status, [(CONTENT_TYPE, "application/json")], body).into_response(),
+    };
+    let cacheable_for = cacheable_for.filter(|_| reply.found.is_some());
+    let remaining_ttl = reply.found.and_then(|entry| entry.remaining_ttl);
+    Ok(finish_read(with_permit(response, permit), cacheable_for, remaining_ttl, staleness))
 }
 
 pub(in crate::http) async fn delete(
@@ -111,17 +128,11 @@ pub(in crate::http) async fn delete(
     body: Body,
 ) -> Result<Response, ApiError> {
     let spec = find("delete")?;
-    reject_options_in_body(spec, &state.body_reader.read(&headers, body).await?.bytes)?;
+    let in_body = BodyOptions::parse(spec, &state.body_reader.read(&headers, body).await?.bytes)?;
     reject_preconditions("delete", &headers)?;
     reject_unsupported(spec, &uri, &headers, &["key", "if_version"])?;
-    let version = parameter(uri.query().unwrap_or(""), "if_version")?;
-    let condition = match version {
-        Some(text) => Condition::if_version(parse_version(&text)?),
-        None => Condition::NONE,
-    };
-    let command = Command::Delete { condition };
-    let level = consistency(&uri, &headers)?;
-    json_response(&command, &state.writer(&headers, level)?.run(Bytes::from(key), &command).await?)
+    let command = Command::Delete { condition: in_body.add_conditions_to(condition(&uri, &headers)?) };
+    json_response(&command, &state.writer(&uri, &headers, &in_body)?.run(Bytes::from(key), &command).await?)
 }
 
 /// Runs a JSON batch of commands.
@@ -134,7 +145,7 @@ pub(in crate::http) async fn batch(
     let body = state.body_reader.read(&headers, body).await?;
     explain_encoded(&headers, &body.bytes)?;
     reject_misplaced("batch", &uri, &headers, b"")?;
-    let cache = state.writer(&headers, consistency(&uri, &headers)?)?;
+    let cache = state.writer(&uri, &headers, &BodyOptions::default())?;
     let (responses, permit) =
         cache::batch::run_within(state.budget(), &cache, &body.bytes, BATCH_RESPONSE_MAX_BYTES).await?;
     Ok(with_permit((StatusCode::OK, [(CONTENT_TYPE, "application/json")], responses).into_response(), Some(permit)))
@@ -192,10 +203,14 @@ async fn select(state: &AppState, operation: &str, uri: &Uri, headers: &HeaderMa
     let level = consistency(uri, headers)?;
     reject_preconditions(operation, headers)?;
     let mut options = headers.keys().map(|name| name.as_str()).filter(|name| Field::of_header(name).is_some());
-    if let Some(name) = options.find(|name| !["consistency", "idempotency-key", "read-from"].contains(name)) {
+    if let Some(name) = options.find(|name| !REQUEST_OPTIONS.contains(name)) {
         return Err(ApiError::bad_request(format!("{operation}: header {name} is not supported here")));
     }
-    let cache = if operation == "invalidate" { state.writer(headers, None)? } else { state.cache.clone() };
+    let cache = if operation == "invalidate" {
+        state.writer(uri, headers, &BodyOptions::default())?
+    } else {
+        state.cache.clone()
+    };
     let selection = SelectionParams { prefix, tag, all, limit: limit.transpose()?, cursor, consistency: level };
     Ok(Json(selection.execute(&cache, operation).await?))
 }

@@ -8,21 +8,20 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
 use super::actions::{actions, run_action};
 use super::state::{AdmittedRead, AppState};
+use crate::cache::json::BodyOptions;
 use crate::cache::table::find;
 use crate::cache::{Condition, NewEntry, Version, decode_inspect_reply};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{
-    MERGE_PATCH, allow_downstream_caching, mark_stale, preconditions, set_entry_headers, value, with_stale_window,
+    MERGE_PATCH, allow_downstream_caching, mark_stale, preconditions, set_entry_headers, with_stale_window,
 };
-use crate::http::protocol::parameters::{
-    consistency, key_in_path, reject_options_in_body, reject_unsupported, seconds_parameter, ttl,
-};
+use crate::http::protocol::parameters::{condition, key_in_path, reject_unsupported, seconds_parameter, ttl, value};
 use crate::http::protocol::response::{empty_response, key_not_found, typed_response, with_permit};
 use crate::types::ErrorCode;
 
@@ -35,15 +34,16 @@ const PATCH_CONTENT_TYPES: [&str; 3] = [MERGE_PATCH, "application/json", "applic
 /// Returns the value, or 304 if the client already has this version.
 pub(in crate::http) async fn get(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
     // Destructure the request here, because extractor arguments would clone the URI and headers.
-    let (Parts { uri, headers, .. }, _) = request.into_parts();
-    let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
+    let (Parts { method, uri, headers, .. }, _) = request.into_parts();
+    let (key, condition) = (key_of(&uri)?, condition(&uri, &headers)?);
     let cacheable_for = check_read(&uri, &headers)?;
-    let cache = state.reader(&headers, consistency(&uri, &headers)?)?;
+    let cache = state.reader(&uri, &headers)?;
     let AdmittedRead { reply, staleness, permit } = state.read(cache, key).await?;
     let Some(entry) = reply.found else { return Ok(not_found(staleness)) };
-    let modified = is_modified(condition, entry.version)?;
-    let mut response =
-        if modified { typed_response(Body::from(entry.value), entry.content_type) } else { not_modified() };
+    let mut response = match is_modified(condition, entry.version)? {
+        true => typed_response(Body::from(entry.value), entry.content_type),
+        false => not_modified(&method, entry.value.len() as u64),
+    };
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
     Ok(finish_read(with_permit(response, permit), cacheable_for, entry.remaining_ttl, staleness))
 }
@@ -54,33 +54,33 @@ pub(in crate::http) async fn head(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
+    let (key, condition) = (key_of(&uri)?, condition(&uri, &headers)?);
     let cacheable_for = check_read(&uri, &headers)?;
-    let (reply, staleness) = state.reader(&headers, consistency(&uri, &headers)?)?.head(key).await?;
+    let (reply, staleness) = state.reader(&uri, &headers)?.head(key).await?;
     let Some(entry) = decode_inspect_reply(reply)?.found else {
         // Only a read loads the key from a backing database. The router removes the response's body.
         let mut request = Request::new(Body::empty());
-        (*request.uri_mut(), *request.headers_mut()) = (uri, headers);
+        (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (Method::HEAD, uri, headers);
         return get(State(state), request).await;
     };
-    let modified = is_modified(condition, entry.version)?;
-    let mut response = if modified { typed_response(Body::empty(), entry.content_type) } else { not_modified() };
-    // Also on a 304, which would otherwise report the length of its empty body (RFC 9110, 8.6).
-    response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(entry.bytes));
+    let mut response = match is_modified(condition, entry.version)? {
+        true => ([(CONTENT_LENGTH, entry.bytes)], typed_response(Body::empty(), entry.content_type)).into_response(),
+        false => not_modified(&Method::HEAD, entry.bytes),
+    };
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
     Ok(finish_read(response, cacheable_for, entry.remaining_ttl, staleness))
 }
 
 /// Checks the options of a `GET` or `HEAD`, and returns its `?cacheable=`.
 fn check_read(uri: &Uri, headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
-    reject_unsupported(find("get")?, uri, headers, &["cacheable"])?;
+    reject_unsupported(find("get")?, uri, headers, &["cacheable", "if_version"])?;
     uri.query().map_or(Ok(None), |_| seconds_parameter(uri, "cacheable"))
 }
 
 /// Adds the `Stale` header and, with `cacheable_for`, permits downstream caching.
 ///
 /// `staleness` is how far behind the owner the response may be, and is `None` if the owner served it.
-fn finish_read(
+pub(super) fn finish_read(
     mut response: Response,
     cacheable_for: Option<Duration>,
     remaining_ttl: Option<Duration>,
@@ -99,16 +99,16 @@ pub(in crate::http) async fn put(State(state): State<Arc<AppState>>, request: Re
     let body = state.body_reader.read(&headers, body).await?;
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     reject_unsupported(find("set")?, &uri, &headers, &[])?;
-    let (value, content_type) = value(&headers, &body.bytes)?;
+    let (value, content_type) = value(&uri, &headers, &body.bytes)?;
     let ttl = with_stale_window(ttl(&uri, &headers, "ttl")?, &condition, &headers)?;
     let is_stored_as_sent = value.len() == body.bytes.len();
     let reply = state
-        .writer(&headers, consistency(&uri, &headers)?)?
+        .writer(&uri, &headers, &BodyOptions::default())?
         .put(key, NewEntry { value, content_type, ttl }, condition)
         .await?;
     let status = if reply.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
-    // JSON is stored without a byte order mark. An ETag would claim that the client has the stored bytes (RFC 9110,
-    // 9.3.4).
+    // JSON is stored without a byte order mark, and base64 is decoded. An ETag would claim that the client has the
+    // stored bytes (RFC 9110, 9.3.4).
     Ok(if is_stored_as_sent { empty_response(status, reply.version) } else { status.into_response() })
 }
 
@@ -119,10 +119,10 @@ pub(in crate::http) async fn delete(
     body: Body,
 ) -> Result<StatusCode, ApiError> {
     let spec = find("delete")?;
-    reject_options_in_body(spec, &state.body_reader.read(&headers, body).await?.bytes)?;
+    let in_body = BodyOptions::parse(spec, &state.body_reader.read(&headers, body).await?.bytes)?;
     reject_unsupported(spec, &uri, &headers, &[])?;
-    let cache = state.writer(&headers, consistency(&uri, &headers)?)?;
-    let reply = cache.delete_if(key_of(&uri)?, preconditions(&headers)?).await?;
+    let cache = state.writer(&uri, &headers, &in_body)?;
+    let reply = cache.delete_if(key_of(&uri)?, in_body.add_conditions_to(preconditions(&headers)?)).await?;
     if reply.existed { Ok(StatusCode::NO_CONTENT) } else { Err(key_not_found()) }
 }
 
@@ -183,8 +183,11 @@ pub(super) fn is_modified(
     Ok(Condition { if_match: None, if_none_match }.check(Some(version)).is_ok())
 }
 
-fn not_modified() -> Response {
-    StatusCode::NOT_MODIFIED.into_response()
+/// A 304 in place of a body of `content_bytes`. A response to `HEAD` gives that length, because the router would
+/// otherwise give the length of the empty body (RFC 9110, 8.6). The server omits the length from a response to `GET`.
+pub(super) fn not_modified(method: &Method, content_bytes: u64) -> Response {
+    let length = (method == Method::HEAD).then_some([(CONTENT_LENGTH, content_bytes)]);
+    (StatusCode::NOT_MODIFIED, length, ()).into_response()
 }
 
 /// A 404 response, marked stale if it came from a replica.

@@ -5,16 +5,18 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, Uri};
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
 use super::read_window::ReadWindow;
 use super::watch_hub::WatchHub;
 use crate::cache::command::Command;
+use crate::cache::json::BodyOptions;
 use crate::cache::{CacheClient, GetReply, MAX_KEY_BYTES};
 use crate::http::introspection::NodeView;
-use crate::http::protocol::headers::{idempotency_key, read_from, tags};
+use crate::http::protocol::headers::tags;
+use crate::http::protocol::parameters::{consistency, read_from, request_id};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits, UNCOUNTED_BYTES};
 use crate::rpc::Reply;
 use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, Consistency};
@@ -168,28 +170,26 @@ impl AppState {
         }
     }
 
-    /// A cache client for a read, with the request's read preference or else the ring's default.
-    pub(super) fn reader(
-        &self,
-        headers: &HeaderMap,
-        consistency: Option<Consistency>,
-    ) -> Result<CacheClient, ApiError> {
+    /// A cache client for a read, with the request's consistency level, and its read preference or else the ring's.
+    pub(super) fn reader(&self, uri: &Uri, headers: &HeaderMap) -> Result<CacheClient, ApiError> {
         Ok(self
-            .cache_with_consistency(consistency)
-            .with_reads_from(read_from(headers)?.unwrap_or_else(|| self.view.reads_from())))
+            .cache_with_consistency(consistency(uri, headers)?)
+            .with_reads_from(read_from(uri, headers)?.unwrap_or_else(|| self.view.reads_from())))
     }
 
-    /// A cache client for a write, with the request ID and tags from the headers.
+    /// A cache client for a write, with the request's consistency level, tags and request ID.
     pub(super) fn writer(
         &self,
+        uri: &Uri,
         headers: &HeaderMap,
-        consistency: Option<Consistency>,
+        in_body: &BodyOptions,
     ) -> Result<CacheClient, ApiError> {
+        let cache = self.cache_with_consistency(consistency(uri, headers)?.or(in_body.consistency));
         let cache = match tags(headers)? {
-            Some(tags) => self.cache_with_consistency(consistency).with_tags(tags)?,
-            None => self.cache_with_consistency(consistency),
+            Some(tags) => cache.with_tags(tags)?,
+            None => cache,
         };
-        Ok(match idempotency_key(headers)? {
+        Ok(match request_id(uri, headers, in_body)? {
             Some(request_id) => cache.with_request_id(request_id),
             None => cache,
         })

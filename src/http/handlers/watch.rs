@@ -17,7 +17,7 @@ use super::state::AppState;
 use super::watch_hub::{EventId, SerialisedEvent, WatchSubscription};
 use crate::cache::{EntryEvent, WatchFilter};
 use crate::http::protocol::ApiError;
-use crate::http::protocol::parameters::parameter;
+use crate::http::protocol::parameters::{parameter, reject_unknown};
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// After this many events that its filter excludes, a client is sent the current ID, so that the ID with which it
@@ -102,11 +102,7 @@ fn to_sse(filter: &WatchFilter, serialised: &SerialisedEvent, id: EventId) -> Op
 
 /// Parses the client's filter. Unknown parameters are rejected, because ignoring them would watch everything.
 fn parse_filter(query: &str) -> Result<WatchFilter, ApiError> {
-    let mut names = query.split('&').map(|pair| pair.split('=').next().unwrap_or_default());
-    if let Some(name) = names.find(|name| !["", "key", "prefix", "tag"].contains(name)) {
-        let name = name.escape_debug();
-        return Err(ApiError::bad_request(format!("unknown parameter \"{name}\"; expected one of: key, prefix, tag")));
-    }
+    reject_unknown(query, &["key", "prefix", "tag"])?;
     let mut filter = WatchFilter::default();
     (filter.key, filter.prefix, filter.tag) =
         (parameter(query, "key")?, parameter(query, "prefix")?, parameter(query, "tag")?);
@@ -130,6 +126,11 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<EventId>, ApiError> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_data_of_a_gap_names_its_event() {
+        assert_eq!(SerialisedEvent::from(EntryEvent::Missed).json, r#"{"event":"missed"}"#);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_id_of_a_client_advances_past_events_that_its_filter_excludes() {

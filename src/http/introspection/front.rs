@@ -35,7 +35,9 @@ use super::metrics::{
     cache_metrics, database_metrics, health_metrics, near_cache_metrics, node_gauges, repair_metrics,
 };
 use super::view::{NodeView, OwnerView};
+use crate::cache::fields::Field;
 use crate::cache::json::strip_bom;
+use crate::cache::misnamed_fields::IntendedOption;
 use crate::cache::plain::parse_key;
 use crate::cache::selection_params::{SELECTION_OPERATIONS, SelectionParams};
 use crate::cache::{CacheClient, CacheService, batch};
@@ -179,7 +181,10 @@ impl Queries for CacheQueries {
             return Some(async move { batch::run(&client?, &payload, limits.max_value_bytes).await }.boxed());
         }
         let operation = SELECTION_OPERATIONS.into_iter().find(|operation| *operation == query)?;
-        let client = batch::client_for_headers(client, &message.headers);
+        // These operations store nothing, so a header that only resembles an option of a write is ignored.
+        let mut headers = message.headers.clone();
+        headers.retain(|(name, _)| Field::of_header(name).is_some() || IntendedOption::from_name(name).is_none());
+        let client = batch::client_for_headers(client, &headers);
         let select = async move {
             let response = SelectionParams::parse(operation, &payload)?.execute(&client?, operation).await;
             Ok(response?.to_string().into())

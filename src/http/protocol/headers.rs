@@ -29,7 +29,10 @@ struct EntityTag<'a> {
 /// Non-standard request header: the consistency level.
 pub(super) const CONSISTENCY: HeaderName = HeaderName::from_static("consistency");
 
-pub(in crate::http) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// The name that NATS clients use for [`CONSISTENCY`].
+pub(super) const NATS_CONSISTENCY: HeaderName = HeaderName::from_static("nats-ring-consistency");
+
+pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// The name that NATS clients use for [`IDEMPOTENCY_KEY`].
 const NATS_REQUEST_ID: HeaderName = HeaderName::from_static("nats-ring-request-id");
@@ -39,24 +42,25 @@ pub(in crate::http) const MERGE_PATCH: &str = "application/merge-patch+json";
 
 /// Parses the `Consistency` header.
 pub(super) fn consistency(headers: &HeaderMap) -> Result<Option<Consistency>, ApiError> {
-    let mut lines = headers.get_all(CONSISTENCY).iter();
+    let name = if headers.contains_key(CONSISTENCY) { CONSISTENCY } else { NATS_CONSISTENCY };
+    let mut lines = headers.get_all(&name).iter();
     let Some(line) = lines.next() else { return Ok(None) };
     let text = String::from_utf8_lossy(line.as_bytes());
     if lines.next().is_some() {
-        return Err(ApiError::bad_request("header consistency: specified more than once"));
+        return Err(ApiError::bad_request(format!("header {name}: specified more than once")));
     }
-    let level = text.trim().parse().map_err(|error| ApiError::bad_request(format!("header consistency: {error}")))?;
+    let level = text.trim().parse().map_err(|error| ApiError::bad_request(format!("header {name}: {error}")))?;
     Ok(Some(level))
 }
 
 /// Non-standard request header: the read preference.
-pub(in crate::http) const READ_FROM: HeaderName = HeaderName::from_static("read-from");
+pub(super) const READ_FROM: HeaderName = HeaderName::from_static("read-from");
 /// Non-standard response header: the read was served by a replica, and may be this many seconds behind the owner.
 const STALE: HeaderName = HeaderName::from_static("stale");
 
 /// Parses `Read-From`. If it is absent, `Cache-Control: no-cache` or `max-age=0`, as sent by a browser reload, selects
 /// the owner.
-pub(in crate::http) fn read_from(headers: &HeaderMap) -> Result<Option<ReadFrom>, ApiError> {
+pub(super) fn read_from(headers: &HeaderMap) -> Result<Option<ReadFrom>, ApiError> {
     let Some(line) = headers.get(READ_FROM) else {
         let lines = headers.get_all(CACHE_CONTROL).iter().filter_map(|line| line.to_str().ok());
         let mut directives =
@@ -78,7 +82,7 @@ pub(in crate::http) fn mark_stale(response: &mut Response, staleness: Option<Dur
 }
 
 /// Parses the request ID (draft-ietf-httpapi-idempotency-key-header), with or without quotes.
-pub(in crate::http) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiError> {
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiError> {
     let name = if headers.contains_key(IDEMPOTENCY_KEY) { IDEMPOTENCY_KEY } else { NATS_REQUEST_ID };
     let mut lines = headers.get_all(&name).iter();
     let Some(line) = lines.next() else { return Ok(None) };
@@ -282,9 +286,13 @@ fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
 }
 
 /// Returns the body's value and content type without copying. `curl -d` labels everything as a form, so a form body
-/// that is a JSON object, array or string counts as JSON.
-pub(in crate::http) fn value(headers: &HeaderMap, body: &Bytes) -> Result<(Bytes, ContentType), ApiError> {
-    let declared_type = content_type(headers)?;
+/// that is a JSON object, array or string counts as JSON. `explicit_type` takes precedence over `Content-Type`.
+pub(super) fn value(
+    headers: &HeaderMap,
+    explicit_type: Option<ContentType>,
+    body: &Bytes,
+) -> Result<(Bytes, ContentType), ApiError> {
+    let declared_type = explicit_type.unwrap_or(content_type(headers)?);
     let value = body.slice_ref(strip_bom(body));
     if is_json_text(declared_type.stored(), &value) {
         return Ok((value, if declared_type.is_json() { declared_type } else { ContentType::JSON }));
@@ -329,7 +337,7 @@ pub(in crate::http) fn allow_downstream_caching(headers: &mut HeaderMap, cacheab
     headers.remove(AGE);
     headers.insert(CACHE_CONTROL, header_value(format!("max-age={seconds}")));
     headers.insert(NGINX_EXPIRES, HeaderValue::from(seconds.saturating_sub(1)));
-    headers.append(VARY, HeaderValue::from_static("Authorization, Consistency, Read-From"));
+    headers.append(VARY, HeaderValue::from_static("Authorization, Consistency, Nats-Ring-Consistency, Read-From"));
 }
 
 /// A content type as a header.

@@ -1,23 +1,25 @@
 //! Extracts the key, TTL and other parameters from a request's query and path. Decoding is strict and never lossy.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use percent_encoding::percent_decode;
-use serde_json::value::RawValue;
 
 use super::error::ApiError;
 use super::headers;
-use crate::cache::fields::Field;
+use crate::cache::fields::{Field, is_unset};
+use crate::cache::json::{BodyOptions, parse_version};
 use crate::cache::misnamed_fields::IntendedOption;
 use crate::cache::table::Spec;
-use crate::cache::{check_key, named_ttl_from_seconds};
-use crate::types::{Consistency, UnknownConsistency};
+use crate::cache::{Condition, ContentType, check_key, named_ttl_from_seconds};
+use crate::types::{Consistency, ReadFrom, UnknownConsistency};
 
 /// Extractor for the `key` query parameter, validated against the cache's limits.
 #[derive(Debug)]
@@ -54,8 +56,7 @@ pub(in crate::http) fn key_in_path(rest: &str) -> Result<String, ApiError> {
 ///
 /// Unlike common form decoders, this rejects invalid UTF-8, because replacing bytes would make distinct keys collide.
 pub(in crate::http) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiError> {
-    let pairs = query.split_terminator('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    let mut values = pairs.filter(|(key, _)| decode(key).is_some_and(|key| key == name)).map(|(_, value)| value);
+    let mut values = pairs(query).filter(|(key, _)| decode(key).is_some_and(|key| key == name)).map(|(_, value)| value);
     let (value, duplicate) = (values.next(), values.next());
     if duplicate.is_some() {
         return Err(ApiError::bad_request(format!("parameter \"{name}\" is specified more than once")));
@@ -82,7 +83,17 @@ pub(in crate::http) fn bool_parameter(query: &str, name: &str) -> Result<bool, A
 }
 
 pub(in crate::http) fn parameter_names(query: &str) -> impl Iterator<Item = &str> {
-    query.split_terminator('&').map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name))
+    pairs(query).map(|(name, _)| name)
+}
+
+/// The names and values in a query, not yet decoded.
+fn pairs(query: &str) -> impl Iterator<Item = (&str, &str)> {
+    query.split_terminator('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+}
+
+/// Like [`parameter`], but an empty value counts as absent.
+fn nonempty_parameter(uri: &Uri, name: &str) -> Result<Option<String>, ApiError> {
+    Ok(parameter(uri.query().unwrap_or(""), name)?.filter(|text| !text.is_empty()))
 }
 
 /// Rejects unknown parameters, because ignoring a mistyped filter would select too many keys.
@@ -96,6 +107,8 @@ pub(in crate::http) fn reject_unknown(query: &str, known: &[&str]) -> Result<(),
 
 /// The fields that a command on a key takes from the query string, if it takes them at all.
 pub(in crate::http) const COMMAND_PARAMETERS: [&str; 5] = ["ttl", "new_ttl", "refresh", "by", "consistency"];
+/// Further such fields, whose usual place is a header.
+const HEADER_PARAMETERS: [&str; 4] = ["request_id", "read_from", "content_type", "encoding"];
 
 /// Rejects the parameters and headers that this command would ignore although they are options, or look like options.
 /// `own_parameters` are those that the route reads itself. Preconditions are left to the route.
@@ -105,9 +118,14 @@ pub(in crate::http) fn reject_unsupported(
     headers: &HeaderMap,
     own_parameters: &[&str],
 ) -> Result<(), ApiError> {
-    for name in parameter_names(uri.query().unwrap_or("")).filter(|name| !own_parameters.contains(name)) {
+    for (name, text) in pairs(uri.query().unwrap_or("")).filter(|(name, _)| !own_parameters.contains(name)) {
         let field = Field::named(name);
-        if !(COMMAND_PARAMETERS.contains(&name) && field.is_some_and(|field| field.is_taken_by(spec))) {
+        let is_accepted = |field: &Field| match field.is_taken_by(spec) {
+            true => COMMAND_PARAMETERS.contains(&name) || HEADER_PARAMETERS.contains(&name),
+            // A zero value asks for nothing, except that `?value=0` may be meant as the amount of an `incr`.
+            false => text.is_empty() || is_unset(text) && name != "value",
+        };
+        if !field.is_some_and(is_accepted) {
             reject_option(spec, "parameter", name, field)?;
         }
     }
@@ -118,6 +136,7 @@ pub(in crate::http) fn reject_unsupported(
         IF_MATCH,
         IF_NONE_MATCH,
         headers::CONSISTENCY,
+        headers::NATS_CONSISTENCY,
         headers::IDEMPOTENCY_KEY,
         headers::READ_FROM,
     ];
@@ -132,42 +151,66 @@ pub(in crate::http) fn reject_unsupported(
 
 /// Rejects a name that is not read where it was sent, unless it is unknown. `field` is the field that it stands for.
 fn reject_option(spec: &Spec, kind: &str, name: &str, field: Option<&Field>) -> Result<(), ApiError> {
-    let hint = match (IntendedOption::from_name(name).filter(|option| option.affects(spec)), field) {
+    // Existing clients send unknown names with reads, where ignoring one cannot damage an entry.
+    let intended = IntendedOption::from_name(name).filter(|option| !spec.is_read_only && option.affects(spec));
+    let hint = match (intended, field) {
         (Some(IntendedOption::Ttl), _) => {
             "set the TTL with ?ttl=<seconds> or the header Cache-Control: max-age=<seconds>"
         }
         (Some(IntendedOption::Condition), _) => "set conditions with the headers If-Match and If-None-Match",
         (Some(IntendedOption::Consistency), _) => "use the header Consistency: eventual, quorum or strong",
         (Some(IntendedOption::Tags), _) => "set tags with the header Cache-Tag, separated by commas",
-        (None, Some(field)) if !field.is_always_satisfied_by(spec) => {
+        (None, Some(field)) => {
             field.check(spec, kind, name)?;
             match field.name {
                 "key" => "the key is the rest of the path; write a ? in it as %3F",
-                "request_id" => "use the header Idempotency-Key",
                 _ => "send the value unencoded as the body, and its type in the header Content-Type",
             }
         }
-        (None, _) => return Ok(()),
+        (None, None) => return Ok(()),
     };
     Err(ApiError::bad_request(format!("{kind} \"{}\" is not supported here; {hint}", name.escape_debug())))
 }
 
-/// Rejects options in the body of a command that reads no body.
-pub(in crate::http) fn reject_options_in_body(spec: &Spec, body: &[u8]) -> Result<(), ApiError> {
-    if body.is_empty() {
-        return Ok(());
+/// The request ID, from the header, or else from the body or the parameter.
+pub(in crate::http) fn request_id(
+    uri: &Uri,
+    headers: &HeaderMap,
+    in_body: &BodyOptions,
+) -> Result<Option<Bytes>, ApiError> {
+    match headers::idempotency_key(headers)?.or_else(|| in_body.request_id.clone()) {
+        None => Ok(nonempty_parameter(uri, "request_id")?.map(Bytes::from)),
+        request_id => Ok(request_id),
     }
-    let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(body).unwrap_or_default();
-    // Some clients send the entry along with the request to delete it.
-    let is_option = |name: &str, json: &str| {
-        !["key", "value"].contains(&name) && Field::named(name).is_some_and(|field| !field.is_default(json))
-    };
-    match fields.iter().find(|(name, raw)| is_option(name, raw.get())) {
-        Some((name, _)) => Err(ApiError::bad_request(format!(
-            "{}: field \"{name}\" in the body is not supported here; use parameters and headers",
-            spec.name
-        ))),
-        None => Ok(()),
+}
+
+/// The request's read preference, from the parameter or else from the headers.
+pub(in crate::http) fn read_from(uri: &Uri, headers: &HeaderMap) -> Result<Option<ReadFrom>, ApiError> {
+    let Some(text) = nonempty_parameter(uri, "read_from")? else { return headers::read_from(headers) };
+    text.parse().map(Some).map_err(|error| ApiError::bad_request(format!("parameter \"read_from\": {error}")))
+}
+
+/// The preconditions of a route that also takes `?if_version=`, in place of `If-Match`.
+pub(in crate::http) fn condition(uri: &Uri, headers: &HeaderMap) -> Result<Condition, ApiError> {
+    let mut condition = headers::preconditions(headers)?;
+    if condition.if_match.is_none()
+        && let Some(text) = parameter(uri.query().unwrap_or(""), "if_version")?
+    {
+        condition.if_match = Condition::if_version(parse_version(&text)?).if_match;
+    }
+    Ok(condition)
+}
+
+/// The value in the body and its content type, as the parameters or else the headers describe them.
+pub(in crate::http) fn value(uri: &Uri, headers: &HeaderMap, body: &Bytes) -> Result<(Bytes, ContentType), ApiError> {
+    let content_type = nonempty_parameter(uri, "content_type")?.as_deref().map(ContentType::new).transpose()?;
+    match nonempty_parameter(uri, "encoding")?.map(|text| text.to_ascii_lowercase()).as_deref() {
+        None | Some("utf-8" | "utf8") => headers::value(headers, content_type, body),
+        Some("base64") => {
+            let invalid = |error| ApiError::bad_request(format!("the value is not valid base64: {error}"));
+            headers::value(headers, content_type, &STANDARD.decode(body.trim_ascii()).map_err(invalid)?.into())
+        }
+        Some(_) => Err(ApiError::bad_request("parameter \"encoding\": expected base64, or omit the parameter")),
     }
 }
 

@@ -82,6 +82,52 @@ pub(crate) struct ParsedRequest<'a> {
     pub(crate) request_id: Option<Bytes>,
 }
 
+/// The options in the body of an HTTP request whose command reads no body, such as `{"if_version":"4.17"}` on `DELETE`.
+#[cfg(feature = "http")]
+#[derive(Default)]
+pub(crate) struct BodyOptions {
+    pub(crate) ttl: Option<Duration>,
+    pub(crate) refresh: Option<Duration>,
+    pub(crate) condition: Condition,
+    pub(crate) consistency: Option<Consistency>,
+    pub(crate) request_id: Option<Bytes>,
+}
+
+#[cfg(feature = "http")]
+impl BodyOptions {
+    /// A body that is not a JSON object has no options.
+    ///
+    /// # Errors
+    /// `bad_request` if an option is invalid, or the command does not take it.
+    pub(crate) fn parse(spec: &Spec, body: &[u8]) -> Result<Self, ServiceError> {
+        if !body.trim_ascii_start().starts_with(b"{") || serde_json::from_slice::<IgnoredAny>(body).is_err() {
+            return Ok(Self::default());
+        }
+        // Some clients send the entry along with the request to delete it.
+        let mut fields = RequestFields { command: None, value: None, ..RequestFields::read(spec.name, body)? };
+        fields.reject_inapplicable(spec)?;
+        let RequestFields { ttl, refresh, if_version, if_absent, consistency, request_id, .. } = &mut fields;
+        for field in [ttl, refresh, if_version, if_absent, consistency, request_id] {
+            field.take_if(|raw| is_unset(raw.get()));
+        }
+        Ok(Self {
+            ttl: fields.ttl.map_or(Ok(None), |raw| parse_ttl("ttl", raw))?,
+            refresh: fields.refresh.map_or(Ok(None), |raw| parse_ttl("refresh", raw))?,
+            condition: fields.condition()?,
+            consistency: fields.consistency()?,
+            request_id: fields.request_id()?,
+        })
+    }
+
+    /// Adds the body's conditions to those in the rest of the request, which take precedence.
+    pub(crate) fn add_conditions_to(&self, Condition { if_match, if_none_match }: Condition) -> Condition {
+        Condition {
+            if_match: if_match.or_else(|| self.condition.if_match.clone()),
+            if_none_match: if_none_match.or_else(|| self.condition.if_none_match.clone()),
+        }
+    }
+}
+
 impl<'a> RequestFields<'a> {
     /// Splits a request body into its fields.
     ///
@@ -102,6 +148,12 @@ impl<'a> RequestFields<'a> {
     /// Like `read`, for a request whose key is given elsewhere. The body may be empty.
     pub(crate) fn read_without_key(operation: &str, body: &'a [u8]) -> Result<Self, ServiceError> {
         if body.trim_ascii().is_empty() { Ok(Self::default()) } else { Self::read(operation, body) }
+    }
+
+    /// Sets `content_type` or `encoding`, unless the body has that field.
+    #[cfg(feature = "http")]
+    pub(crate) fn set_default(&mut self, name: &str, value: &'a RawValue) {
+        self.rare.extend(Field::named(name).map(|field| (field, value)));
     }
 
     /// The command name of a batch item.

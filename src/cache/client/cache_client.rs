@@ -207,6 +207,21 @@ impl CacheClient {
         }
     }
 
+    /// Runs a [`Command::Add`] whose response includes the entry's TTL, unless the owner runs an older release.
+    #[cfg(feature = "http")]
+    pub(crate) async fn run_add_with_ttl(&self, key: Bytes, command: &Command<'_>) -> Result<Reply, CallError> {
+        check_key(&key)?;
+        let _near_guard = self.invalidate_near_on_drop(&key);
+        let (payload, resend) = self.prepare_payload(&key, command)?;
+        let (payload, timeout) = (crate::cache::protocol::native::ask_for_ttl(&payload), self.write_timeout);
+        match self.caller.call_with(key.clone(), command.name(), payload, CallOptions { timeout, resend }).await {
+            Err(CallError::Service(error)) if is_unknown_command(&error) => {
+                Box::pin(self.request_owner(key, command, timeout)).await
+            }
+            reply => reply,
+        }
+    }
+
     /// Runs `inspect` with the read preference, as a use of the entry, and invalidates the key in the near cache, whose
     /// entry may be older than the response.
     #[cfg(feature = "http")]

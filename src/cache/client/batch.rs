@@ -81,11 +81,13 @@ pub(crate) fn client_for_headers(
     let header = |name: &str| {
         headers.iter().find(|(header_name, _)| header_name.eq_ignore_ascii_case(name)).map(|(_, text)| text)
     };
-    let other_headers = headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case(CONSISTENCY_HEADER));
+    let consistency_headers = [CONSISTENCY_HEADER, "Consistency"];
+    let other_headers =
+        headers.iter().filter(|(name, _)| !consistency_headers.iter().any(|known| name.eq_ignore_ascii_case(known)));
     // Reject headers for options, such as a TTL, that belong in a command and would be ignored here. The check needs a
     // command, and `set` stands for any.
     reject_options_outside_body(table::find("set")?, b"", other_headers.map(|(name, _)| ("header", name.as_str())))?;
-    let client = match header(CONSISTENCY_HEADER) {
+    let client = match consistency_headers.into_iter().find_map(header) {
         Some(text) => {
             client.with_consistency(consistency::parse(&format!("header \"{CONSISTENCY_HEADER}\""), text.trim())?)
         }
@@ -134,7 +136,10 @@ async fn run_until(
     response_max_bytes: usize,
     deadline: Instant,
 ) -> Result<(Bytes, BudgetPermit), ServiceError> {
-    let commands = split_commands(body)?;
+    let (commands, request_id) = split_commands(body)?;
+    // As for a single command, a request ID in a header takes precedence over the one in the body.
+    let own_client = request_id.filter(|_| client.request_id().is_none()).map(|id| client.clone().with_request_id(id));
+    let client = own_client.as_ref().unwrap_or(client);
     let share = if commands.len() <= SMALL_BATCH { BudgetShare::SmallBatches } else { BudgetShare::Batches };
     let commands_bytes = commands.len() * COMMAND_BYTES;
     let first_round_bytes = (commands.len() * FIRST_ROUND_BYTES_PER_COMMAND).min(FIRST_ROUND_MAX_BYTES);
@@ -407,21 +412,22 @@ fn client_for_index(client: &CacheClient, index: usize) -> Result<Cow<'_, CacheC
     Ok(Cow::Owned(client.clone().with_request_id(id.to_string())))
 }
 
-/// Returns the JSON text of each command in the body.
-fn split_commands(body: &[u8]) -> Result<Vec<&RawValue>, ServiceError> {
+/// Returns the JSON text of each command in the body, and the body's request ID.
+fn split_commands(body: &[u8]) -> Result<(Vec<&RawValue>, Option<String>), ServiceError> {
     #[derive(serde::Deserialize)]
     struct Batch<'a> {
         #[serde(borrow)]
         commands: Vec<&'a RawValue>,
+        request_id: Option<String>,
     }
     let body = strip_bom(body);
     let is_list = body.trim_ascii_start().starts_with(b"[");
     let parsed = if is_list {
-        serde_json::from_slice(body)
+        serde_json::from_slice(body).map(|commands| Batch { commands, request_id: None })
     } else {
-        serde_json::from_slice(body).map(|batch: Batch<'_>| batch.commands)
+        serde_json::from_slice(body)
     };
-    let commands: Vec<&RawValue> = parsed.map_err(|error| {
+    let Batch { commands, request_id } = parsed.map_err(|error| {
         let reason = wrong_encoding_hint(body).map_or_else(|| error.to_string(), str::to_owned);
         bad_request(format!("batch: expected {{\"commands\":[{{\"command\":\"get\",\"key\":…}},…]}}: {reason}"))
     })?;
@@ -431,10 +437,10 @@ fn split_commands(body: &[u8]) -> Result<Vec<&RawValue>, ServiceError> {
     reject_options_outside_body(
         table::find("set")?,
         b"",
-        top_level_fields.keys().map(|name| ("batch: field", name.as_str())),
+        top_level_fields.keys().filter(|name| *name != "request_id").map(|name| ("batch: field", name.as_str())),
     )?;
     match commands.len() {
-        0..=MAX_BATCH => Ok(commands),
+        0..=MAX_BATCH => Ok((commands, request_id.filter(|id| !id.is_empty()))),
         count => Err(too_large(format!("batch: {count} commands are over the limit of {MAX_BATCH}"))),
     }
 }

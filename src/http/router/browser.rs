@@ -109,7 +109,7 @@ impl BrowserPolicy {
     }
 
     /// Applies the policy to all routes of `app`. Add authentication first, because preflight requests have no
-    /// credentials and must not reach it.
+    /// credentials and must not reach it. The policy replaces the check that [`app`](crate::http::app) makes by itself.
     pub fn protect(self, app: Router) -> Router {
         app.layer(from_fn_with_state(Arc::new(self), enforce))
     }
@@ -200,14 +200,37 @@ impl BrowserPolicy {
     }
 }
 
-async fn enforce(State(policy): State<Arc<BrowserPolicy>>, request: Request, next: Next) -> Response {
+async fn enforce(State(policy): State<Arc<BrowserPolicy>>, mut request: Request, next: Next) -> Response {
     let origin = match policy.check(&request) {
         BrowserDecision::Handle(origin) => origin,
         BrowserDecision::Respond(response) => return *response,
     };
+    request.extensions_mut().insert(PassedPolicy);
     let mut response = next.run(request).await;
     policy.add_cors_headers(origin, response.headers_mut());
     response
+}
+
+/// Marks a request that a [`BrowserPolicy`] has accepted.
+#[derive(Clone)]
+struct PassedPolicy;
+
+/// Without a policy, rejects the writes that a foreign page can send without a preflight request. The routes grant no
+/// preflight request, so any other write arrives only if the application's own CORS layer has allowed its origin.
+pub(super) async fn reject_forged_post(request: Request, next: Next) -> Response {
+    // Browsers use more types than those of forms without a preflight, such as `text/ping`, but never this one.
+    let is_json = |content_type: &HeaderValue| {
+        let media_type = content_type.as_bytes().split(|byte| *byte == b';').next().unwrap_or_default();
+        media_type.trim_ascii().eq_ignore_ascii_case(b"application/json")
+    };
+    if request.method() == Method::POST
+        && request.extensions().get::<PassedPolicy>().is_none()
+        && is_cross_origin(request.headers())
+        && !request.headers().get(header::CONTENT_TYPE).is_some_and(is_json)
+    {
+        return forbidden("not executed: requests from this web page's origin are not allowed; see BrowserPolicy");
+    }
+    next.run(request).await
 }
 
 /// Browsers send `Sec-Fetch-Site` only to HTTPS and loopback addresses. It is preferred because a proxy may have

@@ -17,7 +17,7 @@ use super::browser::{BrowserDecision, BrowserPolicy};
 #[cfg(feature = "cli")]
 use super::fast_path::FastPath;
 #[cfg(feature = "cli")]
-use super::routes::app;
+use super::routes::unprotected_app;
 #[cfg(feature = "cli")]
 use crate::http::handlers::AppState;
 #[cfg(feature = "cli")]
@@ -43,7 +43,7 @@ impl App {
     #[cfg(feature = "cli")]
     pub(crate) fn new(state: AppState, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
         let state = state.with_budget(AdmissionBudget::process());
-        let routes = access.iter().cloned().fold(app(state.clone()), require_auth);
+        let routes = access.iter().cloned().fold(unprotected_app(state.clone()), require_auth);
         Self { routes, fast_path: Some(FastPath::new(state, access)), browser_policy: Some(Arc::new(browser_policy)) }
     }
 

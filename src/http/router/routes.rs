@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use axum::http::{Method, Uri};
+use axum::middleware::from_fn;
 use axum::routing::{MethodRouter, delete, get, post};
 use axum::{Json, Router};
 use serde_json::json;
 use tower::layer::layer_fn;
 
+use super::browser::reject_forged_post;
 use super::guard::GuardedRoute;
 use crate::http::handlers::actions::actions;
 use crate::http::handlers::{AppState, json_api, openapi, rest, status, watch};
@@ -46,8 +48,13 @@ fn endpoints() -> Vec<String> {
     ENDPOINTS.iter().map(|endpoint| (*endpoint).to_owned()).chain(actions).collect()
 }
 
-/// The routes of a node, to be served alone or nested in an application's router. They include no authentication and
-/// no [`BrowserPolicy`](crate::http::BrowserPolicy), and `/v1/watch` responds with 503 by default.
+/// The routes of a node, to be served alone or nested in an application's router. They include no authentication, and
+/// `/v1/watch` responds with 503 by default.
+///
+/// Web pages of other origins cannot write to these routes: the routes grant no preflight request, and respond with 403
+/// to a cross-origin `POST` that is not `application/json`. To allow an origin, to limit host names against DNS
+/// rebinding, or to guard reads that change state, wrap them with
+/// [`BrowserPolicy::protect`](crate::http::BrowserPolicy::protect).
 ///
 /// ```no_run
 /// use std::sync::Arc;
@@ -64,6 +71,11 @@ fn endpoints() -> Vec<String> {
 /// # Ok(()) }
 /// ```
 pub fn app(state: AppState) -> Router {
+    unprotected_app(state).layer(from_fn(reject_forged_post))
+}
+
+/// The routes of [`app`], for a caller that applies a `BrowserPolicy` itself.
+pub(super) fn unprotected_app(state: AppState) -> Router {
     let (timeout, budget) = (state.limits.request_timeout, Arc::clone(state.budget()));
     Router::new()
         .route("/set", post(json_api::set))

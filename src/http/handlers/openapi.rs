@@ -23,6 +23,8 @@ const COMMON_ERRORS: [ErrorCode; 6] = [
 const INPUT_ERRORS: [ErrorCode; 2] = [ErrorCode::Timeout, ErrorCode::TooLarge];
 /// Pattern of an entity tag. Lists, weak tags and `*` are also accepted.
 const ETAG_PATTERN: &str = r#"^"[!#-~]+"$"#;
+/// Pattern of a tag: any text without control characters.
+const TAG_PATTERN: &str = r"^[^\x00-\x1F\x7F-\x9F]+$";
 
 pub(in crate::http) fn document() -> Value {
     let mut paths = Map::new();
@@ -66,7 +68,7 @@ fn schemas() -> Value {
             "type": "number", "minimum": 0, "maximum": MAX_TTL_SECONDS,
             "description": "0 is the same as omitting the value",
         },
-        "Tag": { "type": "string", "minLength": 1, "maxLength": MAX_TAG_BYTES },
+        "Tag": { "type": "string", "minLength": 1, "maxLength": MAX_TAG_BYTES, "pattern": TAG_PATTERN },
         "ReadFrom": { "type": "string", "enum": ReadFrom::ALL.map(ReadFrom::as_str) },
         "Consistency": { "type": "string", "enum": ["eventual", "quorum", "strong"] },
     })
@@ -257,7 +259,7 @@ fn multi_key_paths() -> Map<String, Value> {
     let hot_limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
     let hot = json_operation("hot", "List the most requested keys", json!([hot_limit]), &INPUT_ERRORS);
     let (tag, level) = (query("tag", schema("Tag")), query("consistency", schema("Consistency")));
-    let all = query("all", json!({ "type": "boolean" }));
+    let all = query("all", json!({ "type": "boolean", "description": "If true, excludes prefix and tag" }));
     let cursor = query("cursor", json!({ "type": "string", "description": "From the previous page" }));
     let list_parameters = json!([prefix, tag, all, page_limit, cursor, level]);
     // Items are unconstrained, because an invalid command gets its own error result.
@@ -269,15 +271,24 @@ fn multi_key_paths() -> Map<String, Value> {
     let batch_schema = json!({ "anyOf": [wrapped, { "type": "array" }] });
     let mut batch = json_operation("batch", "Run several commands, each with its own result", json!([]), &INPUT_ERRORS);
     batch["requestBody"] = body(json!({ "application/json": { "schema": batch_schema } }));
-    let list =
-        json_operation("list", "List keys page by page, optionally by prefix or tag", list_parameters, &INPUT_ERRORS);
+    let list = json_operation(
+        "list",
+        "List keys page by page, optionally by either prefix or tag",
+        list_parameters,
+        &INPUT_ERRORS,
+    );
     let invalidate = json_operation(
         "invalidate",
-        "Invalidate entries; exactly one of prefix, tag and all is required",
+        "Invalidate entries; exactly one of prefix, tag and all=true is required",
         json!([query("prefix", schema("Key")), tag, all, level, idempotency_key()]),
         &[&INPUT_ERRORS[..], &[ErrorCode::RequestIdReused]].concat(),
     );
-    let count = json_operation("count", "Count entries", json!([prefix, tag, all, level]), &INPUT_ERRORS);
+    let count = json_operation(
+        "count",
+        "Count entries, optionally by either prefix or tag",
+        json!([prefix, tag, all, level]),
+        &INPUT_ERRORS,
+    );
     let paths = [
         ("/v1/keys", json!({ "get": list, "delete": invalidate })),
         ("/v1/count", json!({ "get": count })),

@@ -57,7 +57,7 @@ fn parse(body: &[u8]) -> Json {
     serde_json::from_slice(body).unwrap_or_else(|error| panic!("{error}: {}", String::from_utf8_lossy(body)))
 }
 
-fn outcome(command: Command, body: &Json) -> Outcome {
+pub(super) fn outcome(command: Command, body: &Json) -> Outcome {
     if let Some(error) = body.get("error") {
         return Err(Failure::new(error["code"].as_str().unwrap(), &error["message"]));
     }

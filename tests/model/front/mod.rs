@@ -57,9 +57,8 @@ impl Front {
                 Command::Merge => request.ttl_ms.is_none(),
                 _ => true,
             },
-            Self::Rest => command != Command::Inspect,
             Self::HttpJson => matches!(command, Command::Get | Command::Set | Command::Delete),
-            Self::NatsJson => true,
+            Self::Rest | Self::NatsJson => true,
             Self::NatsKey => {
                 !command.takes_value() || (condition.is_none() && matches!(request.value, Some(Value::Json(_))))
             }

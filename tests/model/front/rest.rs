@@ -92,6 +92,7 @@ fn outcome(command: Command, http: &HttpResponse) -> Outcome {
             stale_ms,
             ..Response::existed(false)
         }),
+        200 if command == Command::Inspect => super::json::outcome(command, &http.json()),
         200 | 201 | 204 => Ok(Response {
             existed: (!matches!(command, Command::Incr | Command::Evict)).then_some(http.status != 201),
             value: (!http.body.is_empty())

@@ -39,6 +39,7 @@ mod costs;
 mod determinism;
 mod eviction;
 mod failures;
+mod front_ends;
 mod full_sync;
 mod garbage_collection;
 mod health;

@@ -206,6 +206,13 @@ mod tests {
     }
 
     #[test]
+    fn expire_takes_its_ttl_as_an_argument() {
+        let expire = commands().find(|command| command.get_name() == "expire").unwrap();
+        let arguments = expire.try_get_matches_from(["expire", "x", "5"]).unwrap();
+        assert_eq!(arguments.get_one("expiry"), Some(&std::time::Duration::from_secs(5)));
+    }
+
+    #[test]
     fn every_shorthand_sends_a_command_of_the_table_and_hides_none() {
         for (shorthand, name, target_command) in SHORTHANDS {
             let (spec, found) = find(name).unwrap();

@@ -119,6 +119,33 @@ async fn the_python_program_prints_what_the_page_shows() {
     assert_works_with_and_without_a_subject_mapping(&LANGUAGES[0]).await;
 }
 
+/// Replaces the `main` of the Python program.
+const FAILING_LOADER: &str = r#"
+async def check():
+    nc = await nats.connect(os.environ["NATS_URL"])
+
+    async def failing():
+        raise OSError
+
+    with contextlib.suppress(OSError):
+        await get_or_load(nc, "k", failing)
+    permit = (await request(nc, f"{RING}.key.get-or-load.k"))["permit"]
+    await request(nc, f"{RING}.key.give-up.k", json.dumps({"if_version": permit, "ttl": 60}).encode())
+    print(await get_or_load(nc, "k", failing))
+    await nc.drain()
+
+asyncio.run(check())
+"#;
+
+#[tokio::test]
+async fn the_python_loader_returns_its_permit_on_failure_and_accepts_a_cached_absence() {
+    let (python, server) = (&LANGUAGES[0], NatsServer::start());
+    let node = NodeProcess::spawn("node-1", &server.url(), &["--partitions", "4"]);
+    node.wait_ready(READY).await;
+    let program = blocks(&page(), "## Programs", python.fence).remove(0).replace("asyncio.run(main())", FAILING_LOADER);
+    assert_eq!(output(python, &clients(python), &program, &server.url()).await, "None\n");
+}
+
 #[tokio::test]
 async fn the_go_program_prints_what_the_page_shows() {
     assert_works_with_and_without_a_subject_mapping(&LANGUAGES[1]).await;

@@ -303,6 +303,27 @@ mod tests {
         parse_response("set", Message { payload: Bytes::from_static(payload.as_bytes()), ..Message::default() })
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_request_without_a_response_is_resent_with_its_id_and_age() {
+        for (backoff_factor, retry_ages) in [(1, &["1000", "2000", "3000", "4000"][..]), (2, &["1000", "3000"])] {
+            let bus = crate::rpc::mem::MemSwitch::new(1).bus();
+            let mut frozen_node = bus.subscribe("ring.set", None, 16).await.unwrap();
+            bus.flush().await.unwrap();
+            let id = (REQUEST_ID_HEADER.to_owned(), "id".to_owned());
+            let request = Message { subject: "ring.set".to_owned(), headers: vec![id.clone()], ..Message::default() };
+            let response = send_with_retries(&bus, request, Duration::from_secs(5), backoff_factor).await;
+            assert!(matches!(response, Err(RequestError::Timeout(..))), "{response:?}");
+
+            let mut attempts = Vec::new();
+            while let Ok(Some(attempt)) = tokio::time::timeout(RESEND_AFTER, frozen_node.next()).await {
+                attempts.push(attempt.headers);
+            }
+            let retry = |age: &&str| vec![id.clone(), (RETRY_AGE_HEADER.to_owned(), (*age).to_owned())];
+            let expected: Vec<_> = [vec![id.clone()]].into_iter().chain(retry_ages.iter().map(retry)).collect();
+            assert_eq!(attempts, expected);
+        }
+    }
+
     #[test]
     fn a_response_is_returned_unchanged() {
         let text = r#"{"found":true,"value":12345678901234567890.10}"#;

@@ -19,11 +19,11 @@ pub(super) enum Value {
     /// A string, or a number or boolean as it was written.
     Text(String),
     List(Vec<Value>),
-    Map(Vec<Field>),
+    Map(Vec<MapEntry>),
 }
 
 #[derive(Clone)]
-pub(super) struct Field {
+pub(super) struct MapEntry {
     pub(super) key: String,
     pub(super) line: usize,
     pub(super) value: Value,
@@ -46,7 +46,7 @@ pub(super) fn from_toml(text: &str) -> Result<Value, String> {
 }
 
 fn toml_table(text: &str, table: DeTable<'_>) -> Value {
-    let fields = table.into_iter().map(|(key, value)| Field {
+    let fields = table.into_iter().map(|(key, value)| MapEntry {
         line: line_at(text, key.span().start),
         key: key.into_inner().into_owned(),
         value: toml_value(text, value),
@@ -82,7 +82,7 @@ fn json_value(text: &str, raw: &RawValue, depth: usize) -> Result<Value, String>
         Some(b'{') => {
             let fields: BTreeMap<String, &RawValue> = serde_json::from_str(raw.get()).map_err(invalid)?;
             let field =
-                |(key, raw)| json_value(text, raw, depth + 1).map(|value| Field { key, line: line(raw), value });
+                |(key, raw)| json_value(text, raw, depth + 1).map(|value| MapEntry { key, line: line(raw), value });
             Value::Map(fields.into_iter().map(field).collect::<Result<_, _>>()?)
         }
         Some(b'[') => {
@@ -162,7 +162,7 @@ impl YamlReader<'_> {
     }
 
     fn map(&mut self, depth: usize) -> Result<Value, String> {
-        let mut fields: Vec<Field> = Vec::new();
+        let mut fields: Vec<MapEntry> = Vec::new();
         loop {
             let (event, line) = self.next_event()?;
             if event == Event::MappingEnd {
@@ -175,7 +175,7 @@ impl YamlReader<'_> {
                 return Err(format!("line {line}: duplicate of the key on line {}", first.line));
             }
             let (event, value_line) = self.next_event()?;
-            fields.push(Field { key, line, value: self.value(event, value_line, depth)? });
+            fields.push(MapEntry { key, line, value: self.value(event, value_line, depth)? });
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::document::{self, Field, Value};
+use super::document::{self, MapEntry, Value};
 use super::error::ConfigError;
 use super::extended::ExtendedSettings;
 use super::keys::{LISTS, NUMBERS, RENAMED, SECRETS, is_secret_or_its_file};
@@ -79,7 +79,7 @@ fn split_settings(root: Value) -> Result<(Values, Vec<StoreSettings>), String> {
         match (field.key.as_str(), field.key.strip_prefix("store.")) {
             ("store", _) => stores = store_tables(field)?,
             // TOML's `store.url = …` also works in YAML and JSON.
-            (_, Some(key)) => dotted_store.push(Field { key: key.to_owned(), ..field }),
+            (_, Some(key)) => dotted_store.push(MapEntry { key: key.to_owned(), ..field }),
             _ => settings.push(field),
         }
     }
@@ -98,7 +98,7 @@ fn split_settings(root: Value) -> Result<(Values, Vec<StoreSettings>), String> {
 }
 
 /// The fields of a single store, or of each store in a list.
-fn store_tables(Field { line, value, .. }: Field) -> Result<Vec<Vec<Field>>, String> {
+fn store_tables(MapEntry { line, value, .. }: MapEntry) -> Result<Vec<Vec<MapEntry>>, String> {
     let stores = match value {
         Value::List(stores) => stores,
         store => vec![store],
@@ -111,14 +111,14 @@ fn store_tables(Field { line, value, .. }: Field) -> Result<Vec<Vec<Field>>, Str
 }
 
 /// Checks that each field has one of these `names`, or an old name of one, and a single value or a permitted list.
-fn scalars(fields: Vec<Field>, names: &[&str]) -> Result<Values, String> {
+fn scalars(fields: Vec<MapEntry>, names: &[&str]) -> Result<Values, String> {
     let mut values = Values::new();
     for field in fields {
         let name = RENAMED.iter().find(|(_, old)| *old == field.key).map_or(field.key.as_str(), |(new, _)| new);
         if !names.contains(&name) {
             return Err(unknown_key(&field, names));
         }
-        let Field { key, line, value } = field;
+        let MapEntry { key, line, value } = field;
         match value {
             Value::Text(text) if NUMBERS.contains(&key.as_str()) => _ = values.insert(key, decimal(text)),
             Value::Text(text) => _ = values.insert(key, text),
@@ -151,7 +151,7 @@ fn scalars(fields: Vec<Field>, names: &[&str]) -> Result<Values, String> {
 
 /// Describes an unknown key. Missing spaces or quotes can make a secret part of a key, as in `{http-token:abc}`, or a
 /// key without a value, as in `{http-token: ab,cd}`, so those parts are not quoted.
-fn unknown_key(Field { key, line, value }: &Field, names: &[&str]) -> String {
+fn unknown_key(MapEntry { key, line, value }: &MapEntry, names: &[&str]) -> String {
     let is_in_name = |c: &char| !matches!(value, Value::Null) && (c.is_alphanumeric() || "-_.".contains(*c));
     let name: String = key.chars().take_while(is_in_name).take(QUOTED_KEY_MAX_CHARS).collect();
     let rest = if name == *key { "" } else { HIDDEN };

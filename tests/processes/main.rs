@@ -63,6 +63,7 @@ mod runner;
 mod secrets;
 mod selection;
 mod servers;
+mod sqlite_stores;
 mod streams;
 mod traces;
 mod unreadable;

@@ -151,28 +151,21 @@ async fn retry(selection: StoreSelectionArgs) -> CommandResult {
         let rejected = writer.rejected_writes().await.map_err(database_error)?;
         pending.extend(rejected.into_iter().map(|rejected| (writer.clone(), rejected)));
     }
-    let (mut written, mut superseded, mut failures) = (0, 0, Vec::new());
-    if !pending.is_empty() {
-        let retrier = Retrier::connect(&selection.client).await?;
-        for (writer, rejected) in &pending {
-            match retrier.retry(writer, rejected).await {
-                Ok(true) => written += 1,
-                Ok(false) => superseded += 1,
-                Err(reason) => {
-                    if !output.json {
-                        output.line(&format!("'{}': {}", printable(&rejected.row.key), printable(&reason)))?;
-                    }
-                    failures.push(json!({ "key": rejected.row.key, "reason": reason }));
-                }
-            }
-        }
-    }
+    let RetryReport { written, superseded, failures } = if pending.is_empty() {
+        RetryReport::default()
+    } else {
+        Retrier::connect(&selection.client).await?.retry_all(&pending).await
+    };
     let failed = failures.len();
     if output.json {
+        let failures: Vec<_> = failures.iter().map(|(key, reason)| json!({ "key": key, "reason": reason })).collect();
         output.document(
             &json!({ "written": written, "failed": failed, "superseded": superseded, "failures": failures }),
         )?;
     } else {
+        for (key, reason) in &failures {
+            output.line(&format!("'{}': {}", printable(key), printable(reason)))?;
+        }
         output.line(&format!("{written} written, {failed} failed again, {superseded} superseded by later writes"))?;
     }
     if failed == 0 {
@@ -180,6 +173,22 @@ async fn retry(selection: StoreSelectionArgs) -> CommandResult {
     } else {
         Err(CliError::new(Code::TryAgain, "some writes failed again: fix the errors listed, then retry").into())
     }
+}
+
+#[derive(Default)]
+struct RetryReport {
+    written: usize,
+    superseded: usize,
+    /// The key of each write that failed, and the reason.
+    failures: Vec<(String, String)>,
+}
+
+/// The database's verdict on a retried write.
+enum RetryVerdict {
+    Written,
+    /// A later write of the key has reached the database.
+    Superseded,
+    Rejected(String),
 }
 
 /// Retries rejected writes in the database itself. A write through the cache would get a new version, and so would
@@ -202,17 +211,44 @@ impl Retrier {
         Ok(Self { ring, cache: CacheClient::new(Arc::new(client), limits).with_timeouts(timeout, timeout), timeout })
     }
 
-    /// Returns whether the row was written, or `false` if a later write has superseded it. The error is the reason.
-    async fn retry(&self, writer: &RowWriter, rejected: &RejectedWrite) -> Result<bool, String> {
+    /// A write may need the row of any other, also of another store. So this retries the writes that are rejected again
+    /// until a pass settles none of them.
+    async fn retry_all(&self, writes: &[(RowWriter, RejectedWrite)]) -> RetryReport {
+        let (mut report, mut pending) = (RetryReport::default(), Vec::from_iter(writes));
+        loop {
+            let (mut still_pending, mut rejections) = (Vec::new(), Vec::new());
+            for &write in &pending {
+                let (writer, rejected) = write;
+                match self.retry(writer, rejected).await {
+                    Ok(RetryVerdict::Written) => report.written += 1,
+                    Ok(RetryVerdict::Superseded) => report.superseded += 1,
+                    Ok(RetryVerdict::Rejected(reason)) => {
+                        still_pending.push(write);
+                        rejections
+                            .push((rejected.row.key.clone(), format!("the database rejected the write: {reason}")));
+                    }
+                    Err(reason) => report.failures.push((rejected.row.key.clone(), reason)),
+                }
+            }
+            if still_pending.len() == pending.len() {
+                report.failures.extend(rejections);
+                return report;
+            }
+            pending = still_pending;
+        }
+    }
+
+    /// After an error, the row may or may not have been written.
+    async fn retry(&self, writer: &RowWriter, rejected: &RejectedWrite) -> Result<RetryVerdict, String> {
         let write = rejected.written()?;
         // This also shows, before the row changes, that the key's owner responds.
         let partition = self.cache.inspect(write.key.clone()).await.map_err(|error| error.to_string())?.partition;
         let evict_advice = "evict the key, because the cache may still have its old value";
         match tokio::time::timeout(self.timeout, writer.retry(self.ring, partition, rejected, &write)).await {
             Ok(Ok(true)) => {}
-            Ok(Ok(false)) => return Ok(false),
+            Ok(Ok(false)) => return Ok(RetryVerdict::Superseded),
             Ok(Err(WriteError::Refused { reason, .. } | WriteError::NotYet { reason, .. })) => {
-                return Err(format!("the database rejected the write: {reason}"));
+                return Ok(RetryVerdict::Rejected(reason));
             }
             Ok(Err(WriteError::Failed(error))) => {
                 return Err(format!("database error: {error}; if the write is no longer listed, {evict_advice}"));
@@ -226,7 +262,7 @@ impl Retrier {
         evicted.map_err(|error| format!("the row was written, but: {error}; {evict_advice}"))?;
         // Best effort: the cache now agrees with the table, as after any eviction.
         let _ = self.cache_as_sent(writer, &write).await;
-        Ok(true)
+        Ok(RetryVerdict::Written)
     }
 
     /// Caches the value with the bytes and content type that it was sent with, which the table may not keep.

@@ -1,0 +1,109 @@
+//! Nodes in front of a SQLite file: retries of dependent rows, `NULL`, converted values and lost writes.
+
+use std::process::Command;
+use std::time::Duration;
+
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::common::eventually::eventually;
+use crate::common::http::Http;
+use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+struct SqliteRing {
+    nodes: Vec<NodeProcess>,
+    server: NatsServer,
+    database: rusqlite::Connection,
+    folder: tempfile::TempDir,
+    http: Http,
+}
+
+impl SqliteRing {
+    /// Each store is a table with the columns `id` and `v`, and further settings. Its prefix is the table's name.
+    async fn start(node_count: usize, schema: &str, stores: &[(&str, &str)]) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let database = rusqlite::Connection::open(folder.path().join("shop.db")).unwrap();
+        database.execute_batch(&format!("pragma journal_mode = wal; {schema}")).unwrap();
+        let store = |(table, settings): &(&str, &str)| {
+            format!(
+                "[[store]]\nurl = 'sqlite:shop.db'\nprefix = '{table}:'\ntable = '{table}'\nkey = 'id'\n\
+                 value = 'v'\n{settings}\n"
+            )
+        };
+        std::fs::write(folder.path().join("ring.toml"), stores.iter().map(store).collect::<String>()).unwrap();
+        let mut ring = Self { nodes: Vec::new(), server: NatsServer::start(), database, folder, http: Http::new() };
+        for number in 1..=node_count {
+            let name = format!("node-{number}");
+            let command = ring.program(&["--node", &name, "--http", ":0", "--partitions", "4"]);
+            ring.nodes.push(NodeProcess::spawn_command(&name, command));
+        }
+        for node in &ring.nodes {
+            node.wait_ready(LIMIT).await;
+        }
+        ring
+    }
+
+    fn program(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        command.current_dir(self.folder.path()).args(arguments);
+        command.args(["--nats", &self.server.url(), "--config", "ring.toml"]);
+        command
+    }
+
+    /// Sends a text body, and expects success. A retry has the same request ID, so it is executed once.
+    async fn send(&self, method: Method, path: &str, body: &'static str) {
+        let url = self.nodes[0].url(&format!("/v1/keys/{path}")).await;
+        let id = path.replace([':', '/'], "-");
+        let headers = [("content-type", "text/plain"), ("idempotency-key", id.as_str())];
+        let answer = eventually(LIMIT, path, || async {
+            let answer = self.http.request_with(method.clone(), &url, &headers, Some(body.into())).await?;
+            if answer.status < 500 { Ok(answer) } else { Err(answer.text()) }
+        })
+        .await;
+        assert!(answer.status < 300, "{path}: {}", answer.text());
+    }
+
+    async fn get(&self, key: &str) -> String {
+        self.http.get(&self.nodes[0].url(&format!("/v1/keys/{key}")).await).await.unwrap().text()
+    }
+
+    fn text(&self, query: &str) -> String {
+        self.database.query_row(query, [], |row| row.get(0)).unwrap()
+    }
+}
+
+const WRITE_THROUGH: &str = "mode = 'write-through'";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_writes_a_chain_of_rows_across_stores_whatever_their_order() {
+    let schema = "create table a(id integer primary key, v integer references b(id));
+                  create table b(id integer primary key, v integer references a(id));
+                  insert into b values (0, null)";
+    let ring = SqliteRing::start(1, schema, &[("a", WRITE_THROUGH), ("b", WRITE_THROUGH)]).await;
+    // This creates the table of records.
+    assert!(ring.program(&["store", "refused"]).output().unwrap().status.success());
+    // Each row refers to the next one, except for the orphan at the end.
+    let records = [("a", 5, 4), ("b", 4, 3), ("a", 3, 2), ("b", 2, 1), ("a", 1, 0), ("a", 9, 9)];
+    for (order, (table, id, parent)) in records.into_iter().enumerate() {
+        let record = format!("'{table} {table}:', '{table}:{id}', '1.1', '{parent}', 'no', '{order}'");
+        ring.database.execute_batch(&format!("insert into nats_ring_refused values ({record})")).unwrap();
+    }
+    let output = ring.program(&["store", "retry", "--json"]).output().unwrap();
+    assert!(!output.status.success(), "{output:?}");
+    let report: Value = serde_json::Deserializer::from_slice(&output.stdout).into_iter().next().unwrap().unwrap();
+    let orphan = json!({ "key": "a:9", "reason": "the database rejected the write: FOREIGN KEY constraint failed" });
+    assert_eq!(report, json!({ "written": 5, "failed": 1, "superseded": 0, "failures": [orphan] }));
+    assert_eq!(ring.text("select group_concat(key) from nats_ring_refused"), "a:9");
+    assert_eq!(ring.get("a:5").await, "4");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_through_serves_the_value_as_the_table_converted_it() {
+    let schema = "create table n(id integer primary key, v integer)";
+    let ring = SqliteRing::start(1, schema, &[("n", WRITE_THROUGH)]).await;
+    ring.send(Method::PUT, "n:1", "007").await;
+    assert_eq!(ring.get("n:1").await, "7");
+}

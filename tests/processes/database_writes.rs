@@ -97,6 +97,11 @@ impl Shop {
         assert!(status < 300, "{key}: {status}");
     }
 
+    async fn partition_of(&self, key: &str) -> u64 {
+        let answer = self.http.get(&format!("{}/owner?key={key}", self.url)).await.unwrap();
+        answer.json()["partition"].as_u64().unwrap()
+    }
+
     /// Waits until a query returns this number.
     async fn expect(&self, query: &str, expected: i64) {
         eventually(LIMIT, query, || async {
@@ -146,7 +151,13 @@ impl Shop {
 
     async fn a_unique_value_passes_to_a_row_that_is_flushed_first(&self) {
         self.put("seat:2", 7).await;
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        // A later write of the same partition reaches the table only after the database has seen this one.
+        let (partition, mut id) = (self.partition_of("seat:2").await, 100);
+        while self.partition_of(&format!("seat:{id}")).await != partition {
+            id += 1;
+        }
+        self.put(&format!("seat:{id}"), id).await;
+        self.expect(&format!("select count(*) from seat where id in (2, {id})"), 1).await;
         self.put("seat:1", 8).await;
         self.expect("select count(*) from seat where id = 2 and v = 7", 1).await;
     }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use nats_ring::cache::{ContentType, Loader, Version, WriteError, WriteFence, Writer, Written};
 use nats_ring::sql::{CheckError, Database, Rows};
 use nats_ring::{Epoch, PartitionId};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::common::eventually::eventually;
 use crate::common::postgres::PostgresServer;
@@ -240,4 +241,26 @@ async fn libpq_parameters_connect_and_failed_logins_are_configuration_errors() {
     server.install("standby.signal", "");
     server.start_again();
     assert_wrong(check(&server, "postgres", "").await, "standby");
+}
+
+/// PgBouncer gives a rejected login and an outage the same SQLSTATE.
+#[tokio::test]
+async fn a_pooler_that_lacks_the_database_is_a_configuration_error_but_its_outage_is_not() {
+    let check = async |message: &str| {
+        let pooler = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("postgres://app@{}/shop?sslmode=disable", pooler.local_addr().unwrap());
+        let reject_login = async {
+            let (mut socket, _) = pooler.accept().await.unwrap();
+            let mut startup = vec![0; socket.read_u32().await.unwrap() as usize - 4];
+            socket.read_exact(&mut startup).await.unwrap();
+            let fields = format!("SFATAL\0C08P01\0M{message}\0\0");
+            let length = u32::try_from(fields.len() + 4).unwrap().to_be_bytes();
+            socket.write_all(&[&b"E"[..], &length[..], fields.as_bytes()].concat()).await.unwrap();
+        };
+        let loader = Database::at(&url, 1).unwrap().load(&table("n")).unwrap();
+        tokio::time::timeout(LIMIT, futures::future::join(loader.check(), reject_login)).await.unwrap().0
+    };
+    assert_wrong(check("no such database: shop").await, "no such database");
+    let outage = check("client_login_timeout (server down)").await;
+    assert!(matches!(&outage, Err(CheckError::Away(reason)) if reason.contains("server down")), "{outage:?}");
 }

@@ -33,8 +33,11 @@ pub(in crate::sql) enum ColumnValue {
 }
 
 impl ColumnValue {
-    /// Converts the value to an entry. `content_type` overrides the type that the value implies.
+    /// Converts the value to an entry. `content_type` overrides the type that the value implies, except that `null`
+    /// stays JSON: as text or bytes, it could not be told from a value.
     pub(in crate::sql) fn into_entry(self, content_type: Option<&ContentType>) -> NewEntry {
+        let is_null = matches!(&self, Self::Json(text) if text == "null");
+        let content_type = content_type.filter(|content_type| !is_null || content_type.is_json());
         let (value, implied): (Vec<u8>, _) = match self {
             Self::Json(text) => (text.into(), ContentType::JSON),
             Self::Text(text) => (text.into(), ContentType::TEXT),

@@ -107,3 +107,18 @@ async fn write_through_serves_the_value_as_the_table_converted_it() {
     ring.send(Method::PUT, "n:1", "007").await;
     assert_eq!(ring.get("n:1").await, "7");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn incr_and_append_treat_null_like_a_missing_row() {
+    let schema = "create table n(id integer primary key, v integer); insert into n values (1, null);
+                  create table note(id integer primary key, v text); insert into note values (1, null), (2, 'null')";
+    let as_text = "mode = 'write-through'\ncontent-type = 'text/plain'";
+    let ring = SqliteRing::start(1, schema, &[("n", WRITE_THROUGH), ("note", as_text)]).await;
+    ring.send(Method::POST, "n:1/incr", "5").await;
+    assert_eq!(ring.text("select cast(v as text) from n"), "5");
+    for (id, expected) in [(1, "able"), (2, "nullable")] {
+        ring.send(Method::POST, &format!("note:{id}/append"), "able").await;
+        assert_eq!(ring.text(&format!("select v from note where id = {id}")), expected);
+        assert_eq!(ring.get(&format!("note:{id}")).await, expected);
+    }
+}

@@ -85,25 +85,32 @@ impl<'a> Modification<'a> {
             None => context.ttl_or_default(ttl),
         };
         let current_type = || Cow::Owned(item.map_or(Vec::new(), |item| item.content_type.to_vec()));
+        // A database's NULL is loaded as JSON `null`. Additions and appends treat it like a missing row.
+        let is_null = |item: &Item<'_>| item.value.trim_ascii() == b"null" && content_type::is_json(item.content_type);
+        let non_null = item.filter(|item| !(context.is_backed && is_null(item)));
         let mut modified = match *self {
             Self::Increment { by, ttl } => {
-                let sum = sum(item, Decimal::from(by), NumberKind::Integer)?;
+                let sum = sum(non_null, Decimal::from(by), NumberKind::Integer)?;
                 ModifiedEntry { value: encode_number(sum, item), content_type: current_type(), ttl: effective_ttl(ttl) }
             }
             Self::Add { by, ttl, new_ttl } => {
                 let ttl = effective_ttl(if item.is_none() { ttl.or(new_ttl) } else { ttl });
                 ModifiedEntry {
-                    value: encode_number(sum(item, by, NumberKind::Decimal)?, item),
+                    value: encode_number(sum(non_null, by, NumberKind::Decimal)?, item),
                     content_type: current_type(),
                     ttl,
                 }
             }
             Self::Append(operand) => {
-                let value = match item {
+                let value = match non_null {
                     Some(item) => Cow::Owned(appended(item, &operand)?),
                     None => Cow::Borrowed(operand.bytes),
                 };
-                let content_type = if item.is_some() { current_type() } else { Cow::Borrowed(operand.content_type) };
+                let content_type = match item {
+                    Some(_) if non_null.is_some() => current_type(),
+                    Some(null) => with_tags_of(operand.content_type, null.content_type)?.into(),
+                    None => Cow::Borrowed(operand.content_type),
+                };
                 ModifiedEntry { value, content_type, ttl: effective_ttl(operand.ttl) }
             }
             Self::Merge(patch) => {

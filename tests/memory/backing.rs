@@ -259,6 +259,16 @@ async fn an_entry_set_with_a_ttl_within_the_grace_period_is_not_stale() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_entry_that_is_set_only_in_the_cache_lasts_for_its_whole_ttl() {
+    let world = World::new(&["a"], |store| store.stale_if_error(60 * SECOND)).await;
+    world.cache(0).set(Bytes::from("row:1"), Bytes::from("1"), Some(70 * SECOND)).await.unwrap();
+    tokio::time::sleep(69 * SECOND).await;
+    assert_eq!((world.read("row:1").await.unwrap(), world.table.asked()), (some("1"), 0));
+    tokio::time::sleep(2 * SECOND).await;
+    assert_eq!(world.read("row:1").await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn deleted_row_disappears_when_its_entry_is_reloaded() {
     let world = World::new(&["a"], |store| store.ttl(SECOND).stale_while_revalidate(60 * SECOND)).await;
     world.table.put("row:1", "1");

@@ -21,7 +21,7 @@ use crate::cache::engine::store::CacheStore;
 use crate::cache::model::condition::{Condition, PRECONDITION_FAILED};
 use crate::cache::model::content_type::ContentType;
 use crate::cache::model::replies::NewEntry;
-use crate::cache::model::tags::media_type_of;
+use crate::cache::model::tags::{CACHE_ONLY, media_type_of, tags_of};
 use crate::cache::storage::stats::add;
 use crate::rpc::CallError;
 use crate::rpc::trace::{Span, SpanRole};
@@ -218,6 +218,7 @@ impl LoadHandler<'_> {
             (None, Some(None)) | (Some(_), Some(_)) => KeyNeed::Nothing,
             (None, _) if data.permits.is_missing(key, now) => KeyNeed::Nothing,
             (None, _) => KeyNeed::Entry,
+            (Some(item), None) if tags_of(item.content_type).any(|tag| tag == CACHE_ONLY) => KeyNeed::Nothing,
             (Some(item), None) => {
                 // An entry's TTL includes the grace period, in which it may be served stale, so the entry is stale once
                 // less than that period remains. A TTL within that period was set by a caller, and includes none.

@@ -36,6 +36,8 @@ pub(in crate::cache) struct CommandContext<'a> {
     pub(in crate::cache) needs_confirmed_entry: bool,
     /// The TTL of a value that is written to the database, if neither the request nor the ring sets one.
     pub(in crate::cache) backing_ttl: Option<Duration>,
+    /// Whether a written value gets the `CACHE_ONLY` tag.
+    pub(in crate::cache) is_cache_only: bool,
 }
 
 /// A write's prepared bookkeeping. See [`CommandContext::prepare`].
@@ -66,6 +68,7 @@ impl<'a> CommandContext<'a> {
             is_backed: false,
             needs_confirmed_entry: false,
             backing_ttl: None,
+            is_cache_only: false,
         }
     }
 

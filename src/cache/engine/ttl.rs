@@ -16,7 +16,7 @@ use crate::cache::model::condition::Condition;
 use crate::cache::model::encoding::nanos;
 use crate::cache::model::item::{EXPIRY_CHANGE_MAX_BYTES, Item, NEVER, deadline};
 use crate::cache::model::rejection::RejectedRequest;
-use crate::cache::model::tags::{SLIDING, tags_of, with_tag, without_tag};
+use crate::cache::model::tags::{CACHE_ONLY, SLIDING, tags_of, with_tag, without_tag};
 use crate::cache::protocol::command::{CacheResponse, Encode, found_entry};
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::DedupOutcome;
@@ -40,10 +40,12 @@ impl CommandContext<'_> {
         content_type: &'t [u8],
         ttl_ms: Option<u64>,
     ) -> Result<Cow<'t, [u8]>, ServiceError> {
-        Ok(match ttl_ms {
+        let stored: Cow<'t, [u8]> = match ttl_ms {
             None if self.sliding_ttl().is_some() => with_tag(content_type, SLIDING)?.into(),
             _ => without_tag(content_type, SLIDING).map_or(content_type.into(), Cow::from),
-        })
+        };
+        // A write whose own tags leave no room for this one still succeeds.
+        Ok(if self.is_cache_only { with_tag(&stored, CACHE_ONLY).map_or(stored, Cow::from) } else { stored })
     }
 }
 

@@ -16,6 +16,8 @@ pub const MAX_TAG_BYTES: usize = 128;
 
 /// Marks entries whose TTL is renewed by reads. As a tag, it needs no field in records, messages or files.
 pub(in crate::cache) const SLIDING: &[u8] = b"ring:sliding";
+/// Marks entries that were written to the cache but not to their backing store, and so must not be reloaded.
+pub(in crate::cache) const CACHE_ONLY: &[u8] = b"ring:cache-only";
 
 /// The media type of a stored content type, without its tags.
 pub(crate) fn media_type_of(stored: &[u8]) -> &[u8] {

@@ -172,6 +172,9 @@ impl CacheService {
             is_backed: source.is_some() && command.needs_entry(),
             needs_confirmed_entry: is_written_through && command.observes_entry(),
             backing_ttl: backing_prefix_len.and(source).map(|source| source.entry_ttl(self.store.rng())),
+            is_cache_only: source.is_some_and(|source| source.is_read_only_with_grace())
+                && command.needs_backing_write()
+                && require_capability(grant, Capability::Tags, "tags").is_ok(),
         };
         let level = self.effective_level(&context, consistency)?;
         let encode = |response: &CacheResponse<'_>| match request.form {

@@ -122,3 +122,37 @@ async fn incr_and_append_treat_null_like_a_missing_row() {
         assert_eq!(ring.get(&format!("note:{id}")).await, expected);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_stop_together_report_each_lost_write_once() {
+    let schema = "create table n(id integer primary key, v integer)";
+    let ring = SqliteRing::start(2, schema, &[("n", "mode = 'write-behind'")]).await;
+    let url = ring.nodes[0].url("/ring").await;
+    eventually(LIMIT, "both nodes have every partition", || async {
+        let status = ring.http.get(&url).await?.json();
+        let has_both = |partition: &Value| partition["in_sync"].as_array().is_some_and(|all| all.len() == 2);
+        let is_settled = status["partitions"].as_array().is_some_and(|all| all.iter().all(has_both));
+        if is_settled { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await;
+    ring.database.execute_batch("alter table n rename to migrating").unwrap();
+    for id in 0..20 {
+        ring.send(Method::PUT, &format!("n:{id}"), "1").await;
+    }
+    ring.nodes.iter().for_each(NodeProcess::sigterm);
+    let mut log = String::new();
+    for node in &ring.nodes {
+        node.wait_exit(LIMIT).await;
+        log += &node.log();
+    }
+    // Adds up the numbers in the lines that contain `message`, which are the words that start with `label`.
+    let total = |message: &str, label: &str| -> u32 {
+        let words = log.lines().filter(|line| line.contains(message)).flat_map(str::split_whitespace);
+        words.filter_map(|word| word.strip_prefix(label)?.parse::<u32>().ok()).sum()
+    };
+    assert_eq!(
+        (total("did not reach the backing database", "writes="), total("writes are lost", "")),
+        (20, 20),
+        "{log}"
+    );
+}

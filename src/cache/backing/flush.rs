@@ -369,8 +369,11 @@ impl FlushHandler<'_> {
             }
         };
         if tokio::time::timeout(timeout, flushed).await.is_err() && is_last_replica {
-            let writes = partition.read().outbox.len();
-            self.backing.releases.abandon(&partition, writes, self.store.now());
+            let pending = partition.read().outbox.len();
+            let writes = self.backing.releases.abandon(&partition, pending, self.store.now());
+            if writes == 0 {
+                return;
+            }
             tracing::error!(
                 partition = %grant.partition,
                 writes,

@@ -79,12 +79,15 @@ impl Releases {
         let _ = self.flushing.subscribe().wait_for(|flushing| flushing.partitions.contains(&partition)).await;
     }
 
-    /// Records that a release timed out with this many pending writes.
-    pub(super) fn abandon(&self, partition: &Arc<Partition>, writes: usize, now: Time) {
+    /// Records that a release timed out with this many pending writes. Returns how many of them were not counted by an
+    /// earlier release of the partition, whose handoff was then cancelled.
+    pub(super) fn abandon(&self, partition: &Arc<Partition>, writes: usize, now: Time) -> usize {
         let mut abandoned = self.abandoned();
         abandoned.timed_out_at = Some(now);
-        abandoned.writes.retain(|(other, _)| other.as_ptr() != Arc::as_ptr(partition));
+        let earlier = abandoned.writes.iter().position(|(other, _)| other.as_ptr() == Arc::as_ptr(partition));
+        let counted = earlier.map_or(0, |index| abandoned.writes.swap_remove(index).1);
         abandoned.writes.push((Arc::downgrade(partition), writes));
+        writes.saturating_sub(counted)
     }
 
     /// Records a successful flush, which may have delivered writes that were counted as abandoned.

@@ -55,16 +55,19 @@ impl Database {
 }
 
 impl RowWriter {
-    /// Checks that the database is reachable and can store these rows. Always succeeds for SQLite.
+    /// Checks that the database is reachable and can store these rows.
     ///
     /// # Errors
     /// [`CheckError`] with the database's message: `Wrong` for a configuration error, or `Away` if the database is
     /// unavailable or the failure may be transient.
     pub async fn check(&self) -> Result<(), CheckError> {
         match &self.database.engine {
-            // The SQLite statements do not need a unique key.
             #[cfg(feature = "sqlite")]
-            Engine::Sqlite(_) => Ok(()),
+            Engine::Sqlite(sqlite) => {
+                let sqlite = Arc::clone(sqlite);
+                let checked = tokio::task::spawn_blocking(move || sqlite.check_writes()).await;
+                checked.unwrap_or_else(|error| Err(CheckError::Away(error.to_string())))
+            }
             #[cfg(feature = "postgres")]
             Engine::Postgres(postgres) => postgres.check_writes(&self.statements).await,
         }

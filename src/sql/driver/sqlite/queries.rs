@@ -139,6 +139,16 @@ impl Sqlite {
         }
     }
 
+    /// Checks that the file is not read-only. SQLite opens such a file without an error.
+    pub(in crate::sql) fn check_writes(&self) -> Result<(), CheckError> {
+        let pooled = self.pool.acquire().map_err(|error| CheckError::Wrong(error.to_string()))?;
+        match pooled.connection.is_readonly(rusqlite::MAIN_DB) {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(CheckError::Wrong("the file is read-only; check its permissions and mode=ro".to_owned())),
+            Err(error) => Err(CheckError::Away(error.to_string())),
+        }
+    }
+
     /// Records a rejected write. `row` holds the parameters of `RECORD_REJECTED`.
     pub(in crate::sql) fn record_rejected(&self, row: &[Option<String>]) -> Result<(), WriteError> {
         self.transact(|transaction| {

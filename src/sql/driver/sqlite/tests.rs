@@ -271,3 +271,11 @@ fn a_syntax_error_or_unknown_column_is_a_configuration_error() {
         assert!(matches!(sqlite.check(&rows.for_sqlite().unwrap()), Err(CheckError::Wrong(_))), "{rows:?}");
     }
 }
+
+#[test]
+fn a_read_only_file_is_a_configuration_error_for_a_writer() {
+    let (folder, sqlite) = database();
+    sqlite.check_writes().unwrap();
+    let read_only = Sqlite::new(folder.path().join("shop.db?mode=ro"), 1);
+    assert!(matches!(read_only.check_writes(), Err(CheckError::Wrong(_))));
+}

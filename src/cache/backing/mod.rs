@@ -7,15 +7,20 @@
 //! - State: `source` (one store's load queue and health), `state` (all of a node's stores), `releases` (partitions
 //!   that are flushed before they are released), `turns` (the order of commands on a busy write-through key).
 //! - Tasks: `read_through` (loads entries before their requests execute), `flush` (sends pending writes).
-//! - Parts of a flush: `batching` (chooses the writes to send), `read_back` (checks what the database stored).
+//! - Parts of a flush: `attempt` (sends one batch), `batching` (chooses its writes), `read_back` (checks what the
+//!   database stored).
+//! - Waiting for a flush: `waits` (requests and handoffs), `settled` (the wait itself).
 
+mod attempt;
 pub(super) mod backing_store;
 mod batching;
 pub(super) mod flush;
 mod read_back;
 pub(super) mod read_through;
 pub(super) mod releases;
+mod settled;
 pub(super) mod source;
 pub(super) mod state;
 mod turns;
+mod waits;
 pub(super) mod writer;

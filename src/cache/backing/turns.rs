@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
+use super::settled::check_until;
 use crate::cache::storage::partition::Partition;
 use crate::service::{Request, ServiceError};
 use crate::types::{Clock, Time};
@@ -122,24 +123,14 @@ impl Turns {
             if !time_left.is_zero() {
                 let _ = tokio::time::timeout(time_left, async { turn.wait_for(Option::is_none).await.is_ok() }).await;
             }
-            loop {
-                let settled = {
-                    let Some(partition) = partition.upgrade() else { return Ok(()) };
-                    let data = partition.read();
-                    if data.owner().is_none() {
-                        return Ok(());
-                    }
-                    if !needs_entry || data.outbox.pending(&holder.key).is_none() {
-                        break;
-                    }
-                    let mut settled = Box::pin(Arc::clone(&data.outbox.settled).notified_owned());
-                    // Register while the lock is held, so that no notification is missed.
-                    settled.as_mut().enable();
-                    settled
-                };
-                settled.await;
+            let is_owner = check_until(partition, |partition| {
+                let data = partition.read();
+                let is_owner = data.owner().is_some();
+                (!is_owner || !needs_entry || data.outbox.pending(&holder.key).is_none()).then_some(is_owner)
+            });
+            if is_owner.await == Some(true) {
+                queue.turn.send_replace(Some(Turn { holder, expires_at: clock.now() + TURN_TIMEOUT }));
             }
-            queue.turn.send_replace(Some(Turn { holder, expires_at: clock.now() + TURN_TIMEOUT }));
             Ok(())
         })
     }

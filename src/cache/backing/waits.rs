@@ -1,0 +1,192 @@
+//! What waits for pending writes: new writes (backpressure), write-through callers, and handoffs.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+
+use super::backing_store::WriteMode;
+use super::batching::MAX_BACKOFF;
+use super::flush::FlushHandler;
+use super::settled::check_until;
+use super::source::BackingSource;
+use crate::cache::engine::context::CommandContext;
+use crate::cache::engine::writes;
+use crate::cache::model::condition::Condition;
+use crate::cache::model::consistency;
+use crate::cache::protocol::command::Command;
+use crate::cache::storage::outbox::{DatabaseRejection, WriteStatus};
+use crate::rpc::trace::{Span, SpanRole};
+use crate::service::{Grant, ServiceError, UNKNOWN};
+use crate::types::{ErrorCode, PartitionId, Version};
+
+/// How long a handoff waits for the database's verdict on write-through writes that the next owner could also send.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a failed load is reported as a problem, unless a later load succeeds. Long, because misses may be rare.
+const LOAD_FAILURE_WINDOW: Duration = Duration::from_secs(300);
+/// Pending writes may use this fraction (1/n) of a node's memory, shared equally among the databases. Beyond that, new
+/// writes wait.
+const PENDING_MEMORY_DIVISOR: u64 = 8;
+/// A write that is delayed by backpressure checks again after this long, or when the pending writes shrink.
+const BACKPRESSURE_RECHECK: Duration = Duration::from_millis(500);
+
+/// A wait for the database, which can fail the request.
+type BackingWait = BoxFuture<'static, Result<(), ServiceError>>;
+
+impl FlushHandler<'_> {
+    /// The limit on pending bytes for each database.
+    fn pending_max_bytes(&self) -> u64 {
+        self.store.limit_bytes / PENDING_MEMORY_DIVISOR / self.backing.writer_count() as u64
+    }
+
+    /// Describes the first database that is failing or falling behind.
+    pub(in crate::cache) fn database_problem(&self) -> Option<String> {
+        self.backing.sources.iter().find_map(|source| {
+            let pending_bytes = self.store.pending_writes.bytes_of(&source.settings.prefix);
+            let backlog = || {
+                format!(
+                    "{pending_bytes} bytes of writes to '{}…' are pending",
+                    String::from_utf8_lossy(&source.settings.prefix)
+                )
+            };
+            if pending_bytes > 0 && source.last_write_failed.load(Ordering::Relaxed) {
+                Some(format!("{}: {}", backlog(), source.last_error()))
+            } else if let Some((at, reason)) = &*source.long_hold.lock().unwrap_or_else(PoisonError::into_inner)
+                && pending_bytes > 0
+                && self.store.now().since(*at) < 3 * MAX_BACKOFF
+            {
+                Some(format!("{}: {reason}", backlog()))
+            } else if pending_bytes > self.pending_max_bytes() / 2 {
+                Some(format!("{}, more than half of the limit", backlog()))
+            } else {
+                (source.last_load_failed.load(Ordering::Relaxed)
+                    && source.is_failing(self.store.now() - LOAD_FAILURE_WINDOW))
+                .then(|| source.last_error())
+            }
+        })
+    }
+
+    /// Applies backpressure: rejects a write-through while the database is failing and any write while it belongs to
+    /// another ring, and delays a write while too much is pending for its store or its key.
+    pub(in crate::cache) fn backpressure(
+        &self,
+        source: &BackingSource,
+        id: PartitionId,
+        key: &[u8],
+        command: &Command<'_>,
+        was_executed: impl Fn() -> bool,
+    ) -> Option<BackingWait> {
+        let (_, mode) = source.settings.writer.as_ref()?;
+        // Only commands that write to the database are held back. A value stored under a load permit came from the
+        // database, and `Evict` and `GetOrLoad` affect only the cache.
+        let is_write = !command.is_read_only() && !command.targets_partition() && !command.condition().has_permit();
+        if !is_write || matches!(command, Command::Evict { .. } | Command::GetOrLoad { .. }) {
+            return None;
+        }
+        let is_refusing = match mode {
+            WriteMode::Through => source.last_write_failed.load(Ordering::Relaxed),
+            WriteMode::Behind(_) => source.is_foreign.load(Ordering::Relaxed),
+        };
+        // A retry of an executed write is let through, so that it gets its original response.
+        if is_refusing && source.is_failing(self.store.now()) && !was_executed() {
+            let reason = source.last_error();
+            let message = format!("not executed: the backing database is not accepting writes: {reason}");
+            return Some(Box::pin(std::future::ready(Err(ServiceError::new(ErrorCode::Unavailable, message)))));
+        }
+        let store = Arc::clone(self.store);
+        let prefix = &source.settings.prefix;
+        let is_key_full = store.partition(id).is_some_and(|partition| partition.read().outbox.is_key_full(prefix, key));
+        if !is_key_full && store.pending_writes.bytes_of(prefix) <= self.pending_max_bytes() {
+            return None;
+        }
+        Some(Box::pin(async move {
+            let _ = tokio::time::timeout(BACKPRESSURE_RECHECK, store.pending_writes.bytes_released.notified()).await;
+            Ok(())
+        }))
+    }
+
+    /// Flushes, within a deadline, the pending writes of a partition that is being handed off: all of them if no other
+    /// replica will survive, and otherwise the write-through ones, whose callers only this node can answer.
+    pub(in crate::cache) async fn write_before_release(&self, grant: &Grant) {
+        // Other replicas do not help if all nodes are stopping together.
+        let is_last_replica = consistency::replica_status(grant).in_sync <= 1
+            || self.backing.others_remain.get().is_some_and(|others_remain| !others_remain());
+        let Some(partition) = self.store.partition(grant.partition) else { return };
+        let is_awaited = |prefix: &[u8]| {
+            self.backing.writer_of(prefix).is_some_and(|(source, _, mode)| {
+                mode == WriteMode::Through && !source.last_write_failed.load(Ordering::Relaxed)
+            })
+        };
+        let due_prefixes = || {
+            let mut prefixes = partition.read().outbox.prefixes();
+            prefixes.retain(|prefix| is_last_replica || is_awaited(prefix));
+            prefixes
+        };
+        if due_prefixes().is_empty() {
+            return;
+        }
+        let release = self.backing.releases.begin(grant.partition, self.store.now());
+        let timeout = if is_last_replica { release.timeout } else { release.timeout.min(VERDICT_TIMEOUT) };
+        let flushed = check_until(Arc::downgrade(&partition), |partition| {
+            // The partition no longer executes requests, so those that the flush sends have no effect. Evict the
+            // rejected writes and requeue the held ones directly.
+            let rejections: Vec<_> = partition.read().outbox.rejections().collect();
+            for DatabaseRejection { key, version, .. } in rejections {
+                let _ = writes::delete(self.store, &CommandContext::new(grant, &key), &Condition::if_version(version));
+            }
+            let prefixes = due_prefixes();
+            for prefix in &prefixes {
+                writes::requeue(&mut partition.write(), grant, prefix, self.store.now());
+            }
+            prefixes.is_empty().then_some(())
+        });
+        if tokio::time::timeout(timeout, flushed).await.is_err() && is_last_replica {
+            let writes = partition.read().outbox.len();
+            self.backing.releases.abandon(&partition, writes, self.store.now());
+            tracing::error!(
+                partition = %grant.partition,
+                writes,
+                "pending writes did not reach the backing database in time; they are lost with this node unless it \
+                 runs with --data-dir or another replica sends them"
+            );
+        }
+    }
+
+    /// For a write-through key, returns a future that resolves once the database commits or rejects the write.
+    pub(in crate::cache) fn await_write_through(
+        &self,
+        id: PartitionId,
+        key: &Bytes,
+        version: Version,
+    ) -> Option<BackingWait> {
+        let prefix_len = self.backing.write_through_prefix_len(key)?;
+        let (partition, key) = (self.store.partition(id).as_ref().map(Arc::downgrade).unwrap_or_default(), key.clone());
+        let rejection = check_until(partition, move |partition| {
+            let data = partition.read();
+            match data.outbox.status(&key[..prefix_len], &key, version) {
+                WriteStatus::Pending => None,
+                WriteStatus::Flushed => Some(None),
+                WriteStatus::Rejected(reason) => Some(Some((reason, data.replicated(data.last_version())))),
+            }
+        });
+        Some(Span::in_current_trace(SpanRole::Client, "database write").around(async move {
+            let Some((reason, replicated)) = rejection.await.ok_or_else(partition_moved)? else { return Ok(()) };
+            // A replica that lacks the rejection would send the write again as the next owner.
+            if let Some(replicated) = replicated {
+                replicated.await.map_err(|_| partition_moved())?;
+            }
+            let message = format!("not executed: the backing database rejected the write: {reason}");
+            Err(ServiceError::new(ErrorCode::WriteRefused, message))
+        }))
+    }
+}
+
+fn partition_moved() -> ServiceError {
+    ServiceError::new(
+        UNKNOWN,
+        "outcome unknown: the partition moved before the backing database confirmed the write; read the key before \
+         retrying",
+    )
+}

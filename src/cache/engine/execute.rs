@@ -122,6 +122,7 @@ fn dispatch(
         | Command::Entries { .. }
         | Command::Reads { .. }
         | Command::Fetch { .. } => Err(bad_request("this operation is internal to replica repair").into()),
+        Command::Backlog { .. } => Err(bad_request("this operation is internal to database writes").into()),
         Command::Changes { since } => {
             let (keys, upto) = reads::changes_since(store, grant, since)?;
             let default_level = consistency::replica_status(grant).consistency;

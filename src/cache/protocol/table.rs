@@ -353,7 +353,8 @@ pub(crate) fn names() -> Vec<&'static str> {
 
 /// Whether the named key or partition command is read-only.
 pub(in crate::cache) fn is_read_only(name: &str) -> bool {
-    let partition_reads = ["list", "count", "changes", "hot", "digests", "summaries", "entries", "reads", "fetch"];
+    let partition_reads =
+        ["list", "count", "changes", "hot", "digests", "summaries", "entries", "reads", "fetch", "backlog"];
     find(name).map_or(partition_reads.contains(&name), |spec| spec.is_read_only)
 }
 

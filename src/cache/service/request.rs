@@ -152,6 +152,9 @@ impl CacheService {
         {
             return result.map(|response| (response, None));
         }
+        if let Command::Backlog { upto } = command {
+            return Ok((self.flusher().encode_backlog(grant, upto)?, None));
+        }
         if !command.targets_partition() {
             check_key(&request.key)?;
             self.store.hot_keys.record_request(grant.partition, &request.key, || self.now());

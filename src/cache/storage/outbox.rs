@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use super::dedup::DEDUP_RECORDS_MAX;
 use crate::cache::model::encoding::as_bytes;
-use crate::types::{PartitionId, Version};
+use crate::types::{PartitionId, Time, Version};
 
 /// Memory overhead of a write, beyond its key and value.
 const WRITE_OVERHEAD_BYTES: usize = 160;
@@ -88,6 +88,10 @@ pub(super) type OutboxEntry<'a> = Option<(&'a [u8], &'a [u8])>;
 
 /// A set of keys.
 pub(in crate::cache) type Keys = BTreeSet<Box<[u8]>>;
+
+/// The keys whose rows the database cannot write yet. If a key's last attempt lacked another row, also the version of
+/// the write and the time at which the attempt began.
+pub(in crate::cache) type HeldKeys = BTreeMap<Box<[u8]>, Option<(Version, Time)>>;
 
 #[derive(Debug)]
 struct QueuedWrite {
@@ -203,7 +207,7 @@ struct PrefixQueue {
     /// Every write up to this position is in the database or was rejected by it.
     flushed: Version,
     /// At the owner, the keys whose rows the database cannot write yet.
-    held: Keys,
+    held: HeldKeys,
     /// At the owner, the keys that the flush is waiting to have requeued.
     to_requeue: Keys,
     /// Notified when the owner adds a write.
@@ -262,7 +266,7 @@ impl Outbox {
     pub(super) fn begin(&mut self) {
         // Forget a rejection from an earlier period of ownership: another owner may have flushed that write since.
         for queue in self.queues.values_mut() {
-            (queue.rejected, queue.held, queue.to_requeue) = (None, Keys::new(), Keys::new());
+            (queue.rejected, queue.held, queue.to_requeue) = (None, HeldKeys::new(), Keys::new());
         }
         if !self.is_empty() {
             self.node_totals.schedule_flush(self.partition);
@@ -379,16 +383,40 @@ impl Outbox {
     }
 
     /// Records the keys whose rows the database cannot write yet.
-    pub(in crate::cache) fn set_held(&mut self, prefix: &[u8], keys: Keys) {
+    pub(in crate::cache) fn set_held(&mut self, prefix: &[u8], keys: HeldKeys) {
         if let Some(queue) = self.queues.get_mut(prefix) {
             queue.held = keys;
         }
     }
 
+    /// Number of held keys.
+    pub(in crate::cache) fn held_len(&self) -> usize {
+        self.queues.values().map(|queue| queue.held.len()).sum()
+    }
+
+    /// The key and version of each pending write, in queue order, and when its last attempt lacked another row.
+    pub(in crate::cache) fn attempts(&self, prefix: &[u8]) -> impl Iterator<Item = (&[u8], Version, Option<Time>)> {
+        self.queues.get(prefix).into_iter().flat_map(|queue| {
+            queue.pending.values().map(|write| {
+                let attempt = queue.held.get(&write.key).copied().flatten();
+                (&*write.key, write.since, attempt.filter(|(version, _)| *version == write.since).map(|(_, at)| at))
+            })
+        })
+    }
+
+    /// Number of rejections on record for writes up to this version.
+    pub(in crate::cache) fn rejected_count(&self, upto: Version) -> usize {
+        let recent = self.queues.values().flat_map(|queue| &queue.recent_rejections);
+        recent.filter(|rejection| rejection.since <= upto).count() + self.earlier_rejections.range(..=upto).count()
+    }
+
     /// Whether the key is held and has its share of pending writes.
     pub(in crate::cache) fn is_key_full(&self, prefix: &[u8], key: &[u8]) -> bool {
-        let writes =
-            self.queues.get(prefix).filter(|queue| queue.held.contains(key)).and_then(|queue| queue.by_key.get(key));
+        let writes = self
+            .queues
+            .get(prefix)
+            .filter(|queue| queue.held.contains_key(key))
+            .and_then(|queue| queue.by_key.get(key));
         writes.is_some_and(|writes| writes.len() >= HELD_KEY_MAX_WRITES)
     }
 

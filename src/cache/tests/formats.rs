@@ -6,7 +6,7 @@ use futures::TryStreamExt;
 
 use super::*;
 use crate::cache::model::condition::Matching;
-use crate::cache::protocol::command::{EntryMetadata, FoundEntry};
+use crate::cache::protocol::command::{EntryMetadata, FoundEntry, WriteBacklog};
 use crate::cache::protocol::summary::ReadCursor;
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::outbox::{DueWrite, PendingWrite};
@@ -64,6 +64,7 @@ fn responses() -> Vec<(&'static str, CacheResponse<'static>)> {
     let (content_type, age_ms, remaining_ttl_ms): (&[u8], _, _) = (b"text/plain", 300, Some(1200));
     let found = FoundEntry { value: b"x", content_type, version, age_ms, remaining_ttl_ms };
     let metadata = EntryMetadata { bytes: 1, content_type, version, age_ms, remaining_ttl_ms };
+    let backlog = WriteBacklog { upto: version, uncommitted: 300, tried_within_ms: Some(1200), has_superseded: true };
     vec![
         ("answer.got", CacheResponse::Got(Some(found))),
         ("answer.none", CacheResponse::Got(None)),
@@ -74,6 +75,7 @@ fn responses() -> Vec<(&'static str, CacheResponse<'static>)> {
         ("answer.incremented", CacheResponse::Incremented { value: -3, version }),
         ("answer.exists", CacheResponse::Exists(true)),
         ("answer.replaced", CacheResponse::Replaced { old: None, version }),
+        ("answer.backlog", CacheResponse::Backlog(backlog)),
         ("answer.counted", CacheResponse::Counted(300)),
         (
             "answer.listed",
@@ -125,6 +127,7 @@ async fn messages_and_snapshots_encode_to_the_golden_lines() {
         Command::GiveUp { condition: Condition::if_version(version(4, 17)) },
         Command::Changes { since: Some(version(4, 17)) },
         Command::Hot,
+        Command::Backlog { upto: Some(version(4, 17)) },
         Command::Reads { since: Some(read_cursor()) },
         Command::Fetch { keys: vec![crate::cache::protocol::command::WireKey(b"k")] },
     ] {

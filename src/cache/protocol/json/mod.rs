@@ -556,6 +556,7 @@ pub(crate) fn render_response(
             | CacheResponse::Counted(_)
             | CacheResponse::Changes { .. }
             | CacheResponse::Hot(_)
+            | CacheResponse::Backlog(_)
             | CacheResponse::Digests(_)
             | CacheResponse::Summaries { .. }
             | CacheResponse::Reads { .. }

@@ -33,6 +33,8 @@ struct Database {
     refused: Vec<Bytes>,
     /// Rows that another program has locked.
     locked: Vec<Bytes>,
+    /// Rows whose transactions fail.
+    failing: Vec<Bytes>,
 }
 
 #[derive(Clone, Default)]
@@ -100,6 +102,9 @@ impl Writer for Table {
             }
             if database.locked.contains(key) {
                 return Err(WriteError::Busy { number, reason: "it is locked".to_owned() });
+            }
+            if database.failing.contains(key) {
+                return Err(WriteError::Failed("the connection was lost".into()));
             }
             // A value that is the key of a row refers to that row.
             if value.starts_with(b"\"row:") && !database.rows.contains_key(&value[1..value.len() - 1]) {
@@ -176,6 +181,25 @@ impl World {
         CacheClient::new(Arc::new(node.ring.clone()), LIMITS).with_consistency(Consistency::Quorum)
     }
 
+    /// A key that this node owns.
+    async fn key_on(&self, name: &str) -> String {
+        let owners = self.ring.owners().await;
+        let is_owned = |key: &String| owners[&self.ring.partition_for(key.as_bytes())].0.as_str() == name;
+        (0..1000).map(|number| format!("row:{number}")).find(is_owned).unwrap()
+    }
+
+    /// Writes a row that refers to `parent`.
+    async fn set_child(&self, key: &str, parent: &str) {
+        self.cache().set(key.to_owned().into(), format!("\"{parent}\"").into(), None).await.unwrap();
+    }
+
+    /// The keys of the rejected writes, sorted.
+    fn refused(&self) -> Vec<Bytes> {
+        let mut refused = self.table.database.lock().unwrap().refused.clone();
+        refused.sort();
+        refused
+    }
+
     /// Simulates `kill -9`.
     async fn crash(&mut self, name: &str) {
         self.nodes.remove(name);
@@ -184,7 +208,11 @@ impl World {
 
     /// Waits until no node has pending database writes.
     async fn written(&self) {
-        for _ in 0..600 {
+        self.written_within(60 * SECOND).await;
+    }
+
+    async fn written_within(&self, limit: Duration) {
+        for _ in 0..limit.as_secs() * 10 {
             if self.nodes.values().all(|node| node.service.pending_write_bytes() == 0) {
                 return;
             }
@@ -606,6 +634,75 @@ async fn a_child_waits_for_as_long_as_its_parent_is_blocked() {
     world.table.database.lock().unwrap().locked.clear();
     world.written().await;
     assert_eq!(world.table.row("row:child"), Some(value("\"row:1\"")));
+}
+
+/// With the slow table, the chain takes longer than a write waits for a row that is not pending.
+#[tokio::test(start_paused = true)]
+async fn a_long_chain_of_rows_arrives_in_whichever_order_it_was_written() {
+    for (is_reversed, takes_ms, limit) in [(false, 0, 30 * SECOND), (true, 0, 30 * SECOND), (true, 300, 300 * SECOND)] {
+        let world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
+        world.table.database.lock().unwrap().rows.insert(value("row:0"), value("1"));
+        world.table.takes_ms.store(takes_ms, Ordering::SeqCst);
+        for index in 1..=60 {
+            let number = if is_reversed { 61 - index } else { index };
+            world.set_child(&format!("row:{number}"), &format!("row:{}", number - 1)).await;
+        }
+        world.written_within(limit).await;
+        let database = world.table.database.lock().unwrap();
+        assert_eq!((database.history.len(), database.refused.len()), (60, 0), "{is_reversed}, {takes_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_child_waits_for_a_parent_that_is_locked_or_failing_on_another_node() {
+    for is_locked in [true, false] {
+        let world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
+        let (parent, child) = (world.key_on("b").await, world.key_on("c").await);
+        let block = |keys: Vec<Bytes>| {
+            let database = &mut *world.table.database.lock().unwrap();
+            *(if is_locked { &mut database.locked } else { &mut database.failing }) = keys;
+        };
+        block(vec![parent.clone().into()]);
+        world.cache().set(parent.clone().into(), value("1"), None).await.unwrap();
+        world.set_child(&child, &parent).await;
+        world.set_child("row:orphan", "row:none").await;
+        world.ring.advance(120 * SECOND).await;
+        block(Vec::new());
+        world.written().await;
+        assert!(world.table.row(&child).is_some(), "locked: {is_locked}");
+        assert_eq!(world.refused(), ["row:orphan"], "locked: {is_locked}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_child_waits_for_a_parent_that_is_queued_behind_an_orphan_of_the_same_key() {
+    let world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
+    world.set_child("row:child", "row:parent").await;
+    world.ring.advance(15 * SECOND).await;
+    world.set_child("row:parent", "row:none").await;
+    world.ring.advance(SECOND).await;
+    world.cache().set(value("row:parent"), value("1"), None).await.unwrap();
+    world.written().await;
+    assert_eq!(world.refused(), ["row:parent"]);
+    assert!(world.table.row("row:child").is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_orphan_and_a_cycle_are_rejected_on_time_in_a_ring_that_is_busy_with_other_children() {
+    let world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
+    for (key, parent) in [("row:orphan", "row:none"), ("row:x", "row:y"), ("row:y", "row:x")] {
+        world.set_child(key, parent).await;
+    }
+    let began = world.ring.elapsed();
+    let mut number = 0;
+    while world.ring.elapsed() - began < 45 * SECOND {
+        assert!(world.ring.elapsed() - began > 30 * SECOND || world.refused().is_empty());
+        world.set_child(&format!("row:child{number}"), &format!("row:{}", number + 2)).await;
+        world.cache().set(format!("row:{number}").into(), value("1"), None).await.unwrap();
+        world.ring.advance(SECOND / 4).await;
+        number += 1;
+    }
+    assert_eq!(world.refused(), ["row:orphan", "row:x", "row:y"]);
 }
 
 #[tokio::test(start_paused = true)]

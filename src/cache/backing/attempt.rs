@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 
 use super::backing_store::WriteMode;
-use super::batching::{Batching, FlushStep, MAX_BACKOFF, MIN_BACKOFF, latest_per_key, mergeable_len, next_backoff};
+use super::batching::{Batching, FlushStep, MAX_BACKOFF, latest_per_key, mergeable_len, next_backoff};
 use super::read_back;
 use super::settled::check_until;
 use super::source::BackingSource;
@@ -33,14 +33,11 @@ use crate::types::{Consistency, Epoch, Time, Version};
 const BATCH_MAX_BYTES: u64 = 4 << 20;
 /// Timeout of a request that the flush sends to its own partition.
 const OWN_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a write may wait for another row, such as the target of a foreign key, beyond the write-behind delay.
+/// How long a write waits for another row, such as the target of a foreign key, beyond the write-behind delay. After
+/// that it waits only for the writes that are already pending.
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same if no store is write-behind. No acknowledged row can then be pending, and the caller awaits the verdict.
 const WRITE_THROUGH_DEPENDENCY_TIMEOUT: Duration = Duration::from_millis(500);
-/// An attempt that takes this long counts as blocked, for example by a table lock.
-const BLOCKED_AFTER: Duration = Duration::from_secs(5);
-/// How long writes count as stalled after a sign of it. The next sign can take `MAX_BACKOFF` plus `BLOCKED_AFTER`.
-const STALL_PERIOD: Duration = Duration::from_secs(11);
 
 /// The outcome of an attempt to flush a batch.
 #[derive(Default)]
@@ -50,8 +47,8 @@ pub(super) enum FlushOutcome {
     Done,
     /// More writes are due at once.
     Backlog,
-    /// Only held keys are pending, and none is due before this time.
-    Held(Time),
+    /// Only held keys are pending, and none is due.
+    Held,
     /// Retry later: a prerequisite is not met yet.
     Blocked(String),
     /// Retry later: the database is failing.
@@ -80,14 +77,14 @@ pub(super) struct FlushState {
     begun_epoch: Option<Epoch>,
     /// The epoch that `batching` belongs to.
     batching_epoch: Option<Epoch>,
-    batching: Batching,
+    pub(super) batching: Batching,
 }
 
 /// Why the database did not take one write.
 enum RowFailure {
     Rejected,
-    /// The write needs another row.
-    NotYet,
+    /// The write needed another row in the transaction that began at this time.
+    NotYet(Time),
     /// The row is locked, or a later write of its key needs another row.
     Busy,
 }
@@ -106,17 +103,6 @@ pub(super) struct FlushAttempt<'a> {
 }
 
 impl FlushAttempt<'_> {
-    /// Runs `work`, and records a stall for as long as it is blocked.
-    pub(super) async fn reporting_stalls<T>(&self, work: impl Future<Output = T>) -> T {
-        let mut work = std::pin::pin!(work);
-        loop {
-            match tokio::time::timeout(BLOCKED_AFTER, work.as_mut()).await {
-                Ok(output) => return output,
-                Err(_) => self.backing.record_stall(self.store.now()),
-            }
-        }
-    }
-
     /// Settles the next window of writes.
     pub(super) async fn run(&self, state: &mut FlushState) -> Result<FlushOutcome, FlushOutcome> {
         let (partition, prefix, epoch) = (self.partition, self.prefix, Some(self.fence.epoch));
@@ -134,13 +120,13 @@ impl FlushAttempt<'_> {
         // may still be executed at any moment.
         self.evict_rejected().await?;
         let (batching, now) = (&mut state.batching, self.store.now());
-        let max_backoff = if self.backing.releases.is_urgent(now) { MIN_BACKOFF } else { MAX_BACKOFF };
+        let pace = self.backing.retry_pace(now);
         self.update_held(batching);
-        let step = batching.next_step(partition.read().outbox.keys(prefix), now, max_backoff);
+        let step = batching.next_step(partition.read().outbox.keys(prefix), now, pace);
         match step {
             FlushStep::Write => {}
             FlushStep::Requeue(keys) => self.requeue(keys).await?,
-            FlushStep::Wait(due_at) => return Ok(FlushOutcome::Held(due_at)),
+            FlushStep::Wait => return Ok(FlushOutcome::Held),
         }
         let (due, is_whole_queue, replicated) = {
             let data = partition.read();
@@ -188,6 +174,7 @@ impl FlushAttempt<'_> {
             let sent = latest_per_key(window);
             let writes: Vec<&DueWrite> = sent.iter().map(|index| &window[*index]).collect();
             let batch: Vec<Written> = writes.iter().map(|write| to_written(write, write.position)).collect();
+            let began_at = self.store.now();
             let (number, failure, reason) = match write_traced(self.writer, self.mode, self.fence, &batch).await {
                 Ok(()) => {
                     // Readers of a write-through key wait while its write is pending, so they never see a value that
@@ -203,11 +190,13 @@ impl FlushAttempt<'_> {
                     if self.mode == WriteMode::Through {
                         mark_flushed();
                     }
-                    batching.record_commit(&window[0].key);
+                    if batching.record_commit(&window[0].key) {
+                        self.backing.orphans.hurry(self.store);
+                    }
                     break;
                 }
                 Err(WriteError::Refused { number, reason }) => (number, RowFailure::Rejected, reason),
-                Err(WriteError::NotYet { number, reason }) => (number, RowFailure::NotYet, reason),
+                Err(WriteError::NotYet { number, reason }) => (number, RowFailure::NotYet(began_at), reason),
                 Err(WriteError::Busy { number, reason }) => (number, RowFailure::Busy, reason),
                 Err(error) => return Err(error.into()),
             };
@@ -219,7 +208,7 @@ impl FlushAttempt<'_> {
                 // No earlier write was skipped, so the database has judged this write as it was made.
                 _ if number == index => (index, Some((failure, reason))),
                 RowFailure::Rejected => (batching.shrink_window(index), None),
-                RowFailure::NotYet | RowFailure::Busy => {
+                RowFailure::NotYet(_) | RowFailure::Busy => {
                     let first_of_key = window.iter().position(|write| write.key == window[index].key);
                     (first_of_key.unwrap_or(index), Some((RowFailure::Busy, reason)))
                 }
@@ -237,20 +226,12 @@ impl FlushAttempt<'_> {
         reason: &str,
         batching: &mut Batching,
     ) -> Result<(), FlushOutcome> {
-        let (now, last_version) = (self.store.now(), self.partition.read().last_version());
+        let now = self.store.now();
         if !matches!(failure, RowFailure::Rejected) {
-            let (is_busy, write_delay) = (matches!(failure, RowFailure::Busy), self.backing.longest_write_delay());
-            // The row that this one needs may be among the stalled writes.
-            if is_busy || write_delay.is_some() && self.backing.has_stalled(now, STALL_PERIOD) {
-                batching.pause_wait(&write.key, now);
-            }
-            let backoff = batching.hold(&write.key, now);
-            let timeout = write_delay.map_or(WRITE_THROUGH_DEPENDENCY_TIMEOUT, |delay| DEPENDENCY_TIMEOUT + delay);
-            if is_busy || batching.waited(write, last_version.max(write.version), now) < timeout {
-                if backoff == MAX_BACKOFF {
-                    if is_busy {
-                        self.backing.record_stall(now);
-                    }
+            let lacked_row = if let RowFailure::NotYet(at) = failure { Some((write.version, at)) } else { None };
+            let held_for = batching.hold(&write.key, lacked_row, now);
+            if lacked_row.is_none() || !self.is_orphan(write, batching, now) {
+                if held_for >= MAX_BACKOFF {
                     let reason = format!("key '{}': {reason}", String::from_utf8_lossy(&write.key));
                     self.warn_delayed(&reason);
                     *self.source.long_hold.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, reason));
@@ -274,6 +255,18 @@ impl FlushAttempt<'_> {
         self.evict_rejected().await
     }
 
+    /// Whether a held write that lacks another row has no reason to wait any longer.
+    fn is_orphan(&self, write: &DueWrite, batching: &mut Batching, now: Time) -> bool {
+        let data = self.partition.read();
+        let since = batching.waiting_since(write, data.last_version().max(write.version), now);
+        let Some(write_delay) = self.backing.longest_write_delay() else {
+            return now >= since + WRITE_THROUGH_DEPENDENCY_TIMEOUT;
+        };
+        let deadline = since + DEPENDENCY_TIMEOUT + write_delay;
+        let is_superseded = || data.outbox.keys(self.prefix).filter(|key| **key == *write.key).count() > 1;
+        now >= deadline && self.backing.orphans.is_orphan(deadline, is_superseded())
+    }
+
     /// Updates the back-off and the health of the store.
     pub(super) fn record_outcome(&self, state: &mut FlushState) {
         let source = self.source;
@@ -285,8 +278,6 @@ impl FlushAttempt<'_> {
                 // attempt, so that the store counts as failing until then.
                 source.record_failure(self.store.now() + backoff, reason);
                 self.warn_delayed(reason);
-                state.batching.record_outage();
-                self.backing.record_stall(self.store.now());
                 // The transaction may have been committed, so the next attempt reads the progress from the database.
                 (state.backoff, state.begun_epoch) = (Some(backoff), None);
             }
@@ -295,7 +286,7 @@ impl FlushAttempt<'_> {
                 state.backoff = Some(backoff);
                 return self.warn_delayed(reason);
             }
-            FlushOutcome::Held(_) => return,
+            FlushOutcome::Held => return,
             FlushOutcome::Done | FlushOutcome::Backlog => source.record_success(),
         }
         source.last_write_failed.store(has_failed, Ordering::Relaxed);

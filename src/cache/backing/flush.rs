@@ -12,16 +12,20 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
 use super::attempt::{FlushAttempt, FlushOutcome, FlushState};
-use super::batching::{MAX_BACKOFF, MIN_BACKOFF};
+use super::batching::{Batching, MAX_BACKOFF, MIN_BACKOFF};
 use super::state::BackingState;
 use super::writer::WriteFence;
 use crate::cache::client::cache_client::CacheClient;
 use crate::cache::engine::store::CacheStore;
-use crate::types::PartitionId;
+use crate::cache::protocol::command::CacheResponse;
+use crate::cache::protocol::native;
+use crate::service::{Grant, ServiceError};
+use crate::types::{PartitionId, Version};
 
 /// The timeout of a batch, as a multiple of the load timeout.
 const WRITE_TIMEOUT_FACTOR: u32 = 10;
@@ -41,9 +45,18 @@ pub(in crate::cache) struct FlushHandler<'a> {
 }
 
 impl FlushHandler<'_> {
-    /// Runs at most one flush at a time per partition and prefix, with exponential back-off after failures. Never
-    /// returns.
+    /// Flushes the pending writes of the partitions that this node owns. Never returns.
     pub(in crate::cache) async fn write_loop(&self, client: &CacheClient) {
+        futures::future::join(self.run_flushes(client), self.backing.orphans.search_loop(self.store, client)).await;
+    }
+
+    /// Responds to `Command::Backlog`.
+    pub(in crate::cache) fn encode_backlog(&self, grant: &Grant, upto: Option<Version>) -> Result<Bytes, ServiceError> {
+        native::encode(&CacheResponse::Backlog(self.backing.orphans.backlog(self.store, grant, upto)?), 0)
+    }
+
+    /// Runs at most one flush at a time per partition and prefix, with exponential back-off after failures.
+    async fn run_flushes(&self, client: &CacheClient) {
         let (mut in_flight, mut flushes) = (BTreeSet::<Destination>::new(), FuturesUnordered::new());
         let mut states = BTreeMap::<Destination, FlushState>::new();
         // After a restart of this loop, resume the flushes that were in flight.
@@ -89,9 +102,10 @@ impl FlushHandler<'_> {
         let (delay, urgent_delay) = match (&state.outcome, state.backoff) {
             (_, Some(backoff)) => (backoff, MIN_BACKOFF),
             (FlushOutcome::Backlog, _) => return,
-            (FlushOutcome::Held(due_at), _) => (due_at.since(self.store.now()), MIN_BACKOFF),
+            (FlushOutcome::Held, _) => (MAX_BACKOFF, MIN_BACKOFF),
             _ => (write_delay, Duration::ZERO),
         };
+        let is_held = matches!(state.outcome, FlushOutcome::Held);
         let urgent = async {
             self.backing.releases.urgent(&**self.store.clock()).await;
             tokio::time::sleep(urgent_delay).await;
@@ -107,7 +121,20 @@ impl FlushHandler<'_> {
             biased;
             () = tokio::time::sleep(delay) => {}
             () = urgent => {}
-            () = another_write, if matches!(state.outcome, FlushOutcome::Held(_)) => {}
+            () = another_write, if is_held => {}
+            () = self.wait_for_held_key(&state.batching), if is_held => {}
+        }
+    }
+
+    /// Waits until a held key is due.
+    async fn wait_for_held_key(&self, batching: &Batching) {
+        let mut hurries = self.backing.orphans.last_hurry.subscribe();
+        loop {
+            let now = self.store.now();
+            let Some(due_at) = batching.next_due_at(self.backing.retry_pace(now)) else { return };
+            if tokio::time::timeout(due_at.since(now), hurries.changed()).await.is_err() {
+                return;
+            }
         }
     }
 
@@ -149,7 +176,7 @@ impl FlushHandler<'_> {
         };
         // The writer is user code and may hang or panic. The timeout covers a whole batch.
         let timeout = source.settings.timeout * WRITE_TIMEOUT_FACTOR;
-        let run = attempt.reporting_stalls(attempt.run(&mut state));
+        let run = attempt.run(&mut state);
         state.outcome = match tokio::time::timeout(timeout, AssertUnwindSafe(run).catch_unwind()).await {
             Ok(Ok(Ok(outcome) | Err(outcome))) => outcome,
             Ok(Err(_)) => FlushOutcome::Failed("the writer panicked".to_owned()),

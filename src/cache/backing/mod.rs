@@ -8,13 +8,14 @@
 //!   that are flushed before they are released), `turns` (the order of commands on a busy write-through key).
 //! - Tasks: `read_through` (loads entries before their requests execute), `flush` (sends pending writes).
 //! - Parts of a flush: `attempt` (sends one batch), `batching` (chooses its writes), `read_back` (checks what the
-//!   database stored).
+//!   database stored), `orphans` (decides when a write stops waiting for another row).
 //! - Waiting for a flush: `waits` (requests and handoffs), `settled` (the wait itself).
 
 mod attempt;
 pub(super) mod backing_store;
 mod batching;
 pub(super) mod flush;
+mod orphans;
 mod read_back;
 pub(super) mod read_through;
 pub(super) mod releases;

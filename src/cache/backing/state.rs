@@ -11,6 +11,8 @@ use futures::future::{BoxFuture, Shared};
 use tokio::sync::{mpsc, oneshot};
 
 use super::backing_store::{BackingStore, WriteMode};
+use super::batching::{MAX_BACKOFF, MIN_BACKOFF, RetryPace};
+use super::orphans::Orphans;
 use super::releases::Releases;
 use super::source::{BackingSource, LoadStats};
 use super::turns::Turns;
@@ -40,8 +42,7 @@ pub(in crate::cache) struct BackingState {
     pub(super) load_receiver: tokio::sync::Mutex<mpsc::Receiver<LoadRequest>>,
     pub(in crate::cache) releases: Releases,
     pub(in crate::cache) turns: Turns,
-    /// When the writes of any store were last seen to be failing or blocked.
-    stalled_at: Mutex<Option<Time>>,
+    pub(super) orphans: Orphans,
     /// Writes that a database rejected.
     pub(in crate::cache) rejected_writes: AtomicU64,
     /// Failed write attempts. The writes are retried.
@@ -65,7 +66,7 @@ impl BackingState {
             load_receiver,
             releases: Releases::new(),
             turns: Turns::default(),
-            stalled_at: Mutex::default(),
+            orphans: Orphans::default(),
             others_remain: OnceLock::new(),
             write_failures: AtomicU64::new(0),
             stale_responses: AtomicU64::new(0),
@@ -113,14 +114,10 @@ impl BackingState {
         modes.filter(|(_, mode)| *mode != WriteMode::Through).map(|(_, mode)| mode.delay()).max()
     }
 
-    /// Records that a store's writes are failing or blocked.
-    pub(super) fn record_stall(&self, now: Time) {
-        *self.stalled_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
-    }
-
-    /// Whether any store's writes were failing or blocked within the last `period`.
-    pub(super) fn has_stalled(&self, now: Time, period: Duration) -> bool {
-        self.stalled_at.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| now.since(at) < period)
+    /// The current pace for retrying held keys.
+    pub(super) fn retry_pace(&self, now: Time) -> RetryPace {
+        let max_backoff = if self.releases.is_urgent(now) { MIN_BACKOFF } else { MAX_BACKOFF };
+        RetryPace { max_backoff, hurry: *self.orphans.last_hurry.borrow() }
     }
 
     /// Starts loading a key, or joins the load in flight.

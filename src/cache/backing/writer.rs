@@ -62,8 +62,9 @@ pub enum WriteError {
     },
     /// One write depends on data that the database lacks but may still receive, such as the target of a foreign key.
     /// Nothing in the batch was written. Other keys go ahead, and this write is retried for 30 s plus the longest
-    /// write-behind delay, after which this counts as `Refused`. That time does not run while the node's writes to any
-    /// store are failing or blocked. If no store is write-behind, the write is retried for less than a second.
+    /// write-behind delay, and then for as long as any write that the ring has executed by that time is advancing or
+    /// blocked. After that, this counts as `Refused`. If no store is write-behind, the write is retried for less than a
+    /// second.
     #[error("write {number} must be retried later: {reason}")]
     NotYet {
         /// Zero-based index of the write in the batch.

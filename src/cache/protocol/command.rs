@@ -171,6 +171,11 @@ pub(crate) enum Command<'a> {
     // Addressed to a key.
     /// Like [`Command::Inspect`], but the content type in a native response keeps its tags.
     InspectWithTags,
+    // Addressed to a partition, by an owner that is about to reject a write for lack of another row.
+    /// Describes the partition's database writes up to this version, by default all of them.
+    Backlog {
+        upto: Option<Version>,
+    },
 }
 
 /// A pagination cursor: the last key hash returned, and the ID under which the owner has cached the sorted keys.
@@ -268,6 +273,20 @@ pub(crate) enum CacheResponse<'a> {
         version: Version,
         remaining_ttl_ms: u64,
     },
+    Backlog(WriteBacklog),
+}
+
+/// The state of a partition's database writes up to a version. See `backing::orphans`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WriteBacklog {
+    pub(crate) upto: Version,
+    /// The number of writes that are pending or were rejected.
+    pub(crate) uncommitted: u64,
+    /// The first pending write of every key was tried within this time, and lacked another row. `None` if one has yet
+    /// to be tried, or is blocked.
+    pub(crate) tried_within_ms: Option<u64>,
+    /// A write that lacks another row delays a later write of its key.
+    pub(crate) has_superseded: bool,
 }
 
 /// A frequently requested key.
@@ -359,6 +378,7 @@ impl<'a> Command<'a> {
             Self::Entries { .. } => "entries",
             Self::Reads { .. } => "reads",
             Self::Fetch { .. } => "fetch",
+            Self::Backlog { .. } => "backlog",
         }
     }
 
@@ -377,7 +397,7 @@ impl<'a> Command<'a> {
     /// Whether the command addresses a partition instead of a key.
     pub(in crate::cache) fn targets_partition(&self) -> bool {
         matches!(self, Self::List { .. } | Self::Count(_) | Self::Invalidate(_) | Self::Changes { .. } | Self::Hot)
-            || matches!(self, Self::Arrived { .. })
+            || matches!(self, Self::Arrived { .. } | Self::Backlog { .. })
             || self.is_anti_entropy()
     }
 

@@ -44,7 +44,8 @@ pub trait Loader: Send + Sync + 'static {
     /// exist. An entry without a TTL gets the [`BackingStore`]'s.
     ///
     /// # Errors
-    /// An error fails every key in the call, and is reported to the waiting requests.
+    /// After an error, the keys are loaded again in smaller groups, so that only the requests for an unreadable key
+    /// receive it. That stops when the store's timeout has passed, or when no call succeeds.
     async fn load(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError>;
 }
 

@@ -1,5 +1,5 @@
 //! Calls a backing store's loader with a timeout and a concurrency limit. Keys that queue up behind the limit are
-//! batched.
+//! batched. A batch that fails is split, so that an unreadable row fails only its own key.
 //!
 //! Start at `BackingSource::load`.
 
@@ -23,6 +23,9 @@ use crate::types::{ErrorCode, RandomSource, Throttle, Time};
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// After an error, stale entries are served for this long without another attempt.
 const BACKOFF_AFTER_ERROR: Duration = Duration::from_secs(1);
+/// Batches are no longer split once this many have failed without a successful call in between. The database is then
+/// probably down, so an outage costs at most twice this many extra calls.
+const MAX_FRUITLESS_SPLITS: usize = 16;
 
 /// Load counters of a backing store since the process started, from
 /// [`CacheService::load_stats`](crate::cache::CacheService::load_stats).
@@ -55,6 +58,8 @@ pub(in crate::cache) struct BackingSource {
     pub(super) write_slots: Semaphore,
     /// Maximum keys per call. Halved after a timeout, and grows by one with each call that returns in time.
     max_batch_keys: AtomicUsize,
+    /// Number of batches that were split since the last successful call.
+    fruitless_splits: AtomicUsize,
     /// End of the back-off period that follows a failed load or write, in clock nanoseconds.
     failing_until_ns: AtomicU64,
     /// Whether the last write attempt failed.
@@ -93,6 +98,7 @@ impl BackingSource {
             load_slots,
             write_slots,
             max_batch_keys,
+            fruitless_splits: AtomicUsize::new(0),
             failing_until_ns: AtomicU64::new(0),
             last_write_failed: AtomicBool::new(false),
             is_foreign: AtomicBool::new(false),
@@ -124,8 +130,18 @@ impl BackingSource {
         self.settings.entry_ttl(None, rng)
     }
 
-    /// Loads one key. The task that acquires a slot loads a batch from the queue, which may include other tasks' keys.
+    /// Loads one key.
     pub(super) async fn load(&self, key: Bytes) -> LoadResult {
+        loop {
+            if let Some(result) = self.load_in_batch(key.clone()).await {
+                return result;
+            }
+        }
+    }
+
+    /// The task that acquires a slot loads a batch from the queue, which may include other tasks' keys. Returns `None`
+    /// if the task that took this key was cancelled.
+    async fn load_in_batch(&self, key: Bytes) -> Option<LoadResult> {
         let (reply, result) = oneshot::channel();
         self.queue().push_back(QueuedLoad { key, reply });
         let slot = self.load_slots.acquire().await;
@@ -149,7 +165,7 @@ impl BackingSource {
             self.load_batch(batch).await;
         }
         drop(slot);
-        result.await.unwrap_or_else(|_| Err(self.load_error("the load was cancelled")))
+        result.await.ok()
     }
 
     /// Whether the store is in its back-off period after a failure.
@@ -178,30 +194,70 @@ impl BackingSource {
         LoadStats { loaded: read(loaded), missing: read(missing), failed: read(failed), calls: read(calls) }
     }
 
+    /// Loads a batch, and halves the parts that fail. All calls together get the time of one, so a batch that has timed
+    /// out is not split.
     async fn load_batch(&self, batch: Vec<QueuedLoad>) {
-        let keys: Vec<Bytes> = batch.iter().map(|queued| queued.key.clone()).collect();
-        let count = keys.len();
-        add(&self.counters.calls, 1);
-        let found = match self.call_loader(keys).await {
-            Ok(found) if found.len() == count => found.into_iter().map(Ok).collect(),
-            Ok(found) => {
-                vec![
-                    Err(self.load_error(format!("the loader returned {} results for {count} keys", found.len())));
-                    count
-                ]
+        let deadline = tokio::time::sleep(self.settings.timeout);
+        let mut failed = VecDeque::new();
+        match self.load_part(&batch).await {
+            Ok(found) => return self.respond(batch, found.into_iter().map(Ok)),
+            Err(error) => failed.push_back((batch, error)),
+        }
+        tokio::select! {
+            biased;
+            () = deadline => {}
+            () = self.split_failed(&mut failed) => {}
+        }
+        for (part, error) in failed {
+            self.respond(part, std::iter::repeat(Err(error)));
+        }
+    }
+
+    /// Loads the halves of each failed part, largest first, until only single keys remain. If this is cancelled,
+    /// `failed` still has every key without a response.
+    async fn split_failed(&self, failed: &mut VecDeque<(Vec<QueuedLoad>, ServiceError)>) {
+        while let Some(index) = failed.iter().position(|(part, _)| part.len() > 1)
+            && self.fruitless_splits.fetch_add(1, Ordering::Relaxed) < MAX_FRUITLESS_SPLITS
+        {
+            let len = failed[index].0.len();
+            for half_len in [len / 2, len - len / 2] {
+                let loaded = self.load_part(&failed[index].0[..half_len]).await;
+                let half = failed[index].0.drain(..half_len).collect();
+                match loaded {
+                    Ok(found) => self.respond(half, found.into_iter().map(Ok)),
+                    Err(error) => failed.push_back((half, error)),
+                }
             }
-            Err(error) => vec![Err(self.load_error(error.to_string())); count],
-        };
-        for (QueuedLoad { reply, .. }, found) in batch.into_iter().zip(found) {
-            let counter = match &found {
+            failed.remove(index);
+        }
+    }
+
+    async fn load_part(&self, part: &[QueuedLoad]) -> Result<Vec<Option<NewEntry>>, ServiceError> {
+        add(&self.counters.calls, 1);
+        let keys = part.iter().map(|queued| queued.key.clone()).collect();
+        let found = self.call_loader(keys).await.map_err(|error| self.load_error(error))?;
+        if found.len() != part.len() {
+            return Err(self.load_error(format!(
+                "the loader returned {} results for {} keys",
+                found.len(),
+                part.len()
+            )));
+        }
+        self.fruitless_splits.store(0, Ordering::Relaxed);
+        Ok(found)
+    }
+
+    fn respond(&self, part: Vec<QueuedLoad>, results: impl Iterator<Item = LoadResult>) {
+        for (QueuedLoad { reply, .. }, result) in part.into_iter().zip(results) {
+            let counter = match &result {
                 Ok(Some(_)) => &self.counters.loaded,
                 Ok(None) => &self.counters.missing,
                 Err(_) => &self.counters.failed,
             };
             add(counter, 1);
-            self.last_load_failed.store(found.is_err(), Ordering::Relaxed);
+            self.last_load_failed.store(result.is_err(), Ordering::Relaxed);
             // The requester may have given up.
-            let _ = reply.send(found);
+            let _ = reply.send(result);
         }
     }
 
@@ -234,5 +290,57 @@ impl BackingSource {
 
     fn queue(&self) -> std::sync::MutexGuard<'_, VecDeque<QueuedLoad>> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+
+    use super::*;
+
+    const QUERY_TIME: Duration = Duration::from_millis(10);
+
+    /// A store with one slot, whose loader fails for the numbers that `is_unreadable` accepts.
+    fn source(query_time: Duration, is_unreadable: fn(usize) -> bool) -> BackingSource {
+        let store = BackingStore::of(move |key: String| async move {
+            tokio::time::sleep(query_time).await;
+            if is_unreadable(key.parse().unwrap()) { Err("unreadable") } else { Ok(Some(1)) }
+        });
+        BackingSource::new(store.loads_at_once(1))
+    }
+
+    /// Loads key 0 alone and the next 99 in a batch. Returns the numbers that failed.
+    async fn failed_keys(source: &BackingSource) -> Vec<usize> {
+        let results = join_all((0..100).map(|number| source.load(number.to_string().into()))).await;
+        (0..100).filter(|number| results[*number].is_err()).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unreadable_row_fails_only_its_own_key() {
+        let source = source(QUERY_TIME, |number| number % 40 == 7);
+        for _ in 0..3 {
+            assert_eq!(failed_keys(&source).await, [7, 47, 87]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outage_costs_a_fixed_number_of_extra_calls_and_a_timeout_none() {
+        let down = source(QUERY_TIME, |_| true);
+        for _ in 0..10 {
+            assert_eq!(failed_keys(&down).await.len(), 100);
+        }
+        assert_eq!(down.stats().calls, 10 * 2 + 2 * MAX_FRUITLESS_SPLITS as u64);
+        let slow = source(Duration::from_secs(60), |_| false);
+        slow.load_batch((0..9).map(|_| QueuedLoad { key: "1".into(), reply: oneshot::channel().0 }).collect()).await;
+        assert_eq!(slow.stats(), LoadStats { failed: 9, calls: 1, ..LoadStats::default() });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cancelled_load_does_not_fail_the_other_keys_of_its_batch() {
+        let source = source(QUERY_TIME, |_| false);
+        let cancelled = tokio::time::timeout(QUERY_TIME * 3 / 2, source.load("1".into()));
+        let (_, cancelled, other) = futures::join!(source.load("0".into()), cancelled, source.load("2".into()));
+        assert!(cancelled.is_err() && other.is_ok(), "{other:?}");
     }
 }

@@ -14,6 +14,7 @@ use nats_ring::cache::{
     BackingStore, CacheClient, CacheConfig, CacheService, ContentType, Limits, Loader, NewEntry, Version, WriteError,
     WriteFence, Writer, Written,
 };
+use nats_ring::rpc::Bus;
 use nats_ring::service::BoxError;
 use nats_ring::testing::TestRing;
 use nats_ring::types::{Consistency, NodeName, PartitionId};
@@ -22,6 +23,8 @@ use uuid::Uuid;
 
 const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 const SECOND: Duration = Duration::from_secs(1);
+/// Where plain NATS clients send `set` in a `TestRing`.
+const SET_SUBJECT: &str = "test.set";
 
 /// A fake database with one table. It records each partition's current `WriteFence` for fencing.
 #[derive(Default)]
@@ -149,8 +152,17 @@ struct World {
 impl World {
     /// Uses write-behind with `delay`, or write-through if it is `None`.
     async fn new(seed: u64, names: &[&str], delay: Option<Duration>) -> Self {
+        Self::start(seed, names, delay, false).await
+    }
+
+    /// Uses write-through, and reads each write back.
+    async fn reading_back(names: &[&str]) -> Self {
+        Self::start(1, names, None, true).await
+    }
+
+    async fn start(seed: u64, names: &[&str], delay: Option<Duration>, reads_back: bool) -> Self {
         let ring = TestRing::builder().partitions(8).seed(seed).build();
-        let mut world = Self { ring, nodes: BTreeMap::new(), table: Table::default(), delay, reads_back: false };
+        let mut world = Self { ring, nodes: BTreeMap::new(), table: Table::default(), delay, reads_back };
         for name in names {
             world.add(name).await;
         }
@@ -766,10 +778,7 @@ async fn a_delete_reports_a_row_that_is_not_cached_and_works_while_the_table_is_
 
 #[tokio::test(start_paused = true)]
 async fn a_written_entry_follows_the_table_after_a_conversion_and_after_the_ttl_of_the_store() {
-    let ring = TestRing::builder().partitions(8).build();
-    let mut world = World { ring, nodes: BTreeMap::new(), table: Table::default(), delay: None, reads_back: true };
-    world.add("a").await;
-    world.ring.settled().await;
+    let world = World::reading_back(&["a"]).await;
     let cache = world.cache().with_consistency(Consistency::Eventual);
     let read = || async { cache.get(value("row:1")).await.unwrap().found.unwrap().value };
     cache.set(value("row:1"), value("1.005"), None).await.unwrap();
@@ -806,4 +815,86 @@ async fn the_last_node_does_not_wait_out_its_back_off_before_it_leaves() {
     world.table.takes_ms.store(1000, Ordering::SeqCst);
     world.ring.leave("a").await.unwrap();
     assert_eq!(world.table.row("row:1"), Some(value("1")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_never_sees_a_write_through_value_that_the_table_converts() {
+    let world = World::reading_back(&["a", "b", "c"]).await;
+    world.table.takes_ms.store(100, Ordering::SeqCst);
+    let cache = &world.cache();
+    // The readers arrive before the commit, during the read-back and after it.
+    let readers = (1..=8).map(|number| async move {
+        tokio::time::sleep(SECOND / 20 * number).await;
+        assert_eq!(cache.get(value("row:1")).await.unwrap().found.unwrap().value, "1.01", "reader {number}");
+    });
+    let (written, _) =
+        tokio::join!(cache.set(value("row:1"), value("1.005"), None), futures::future::join_all(readers));
+    written.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn inspect_shows_a_write_through_value_only_if_the_table_accepts_it() {
+    let world = World::new(1, &["a", "b", "c"], None).await;
+    world.table.takes_ms.store(200, Ordering::SeqCst);
+    let cache = world.cache();
+    for (text, is_accepted) in [("-1", false), ("1", true)] {
+        let inspecting = async {
+            tokio::time::sleep(SECOND / 10).await;
+            cache.inspect(value("row:1")).await.unwrap().found
+        };
+        let (written, found) = tokio::join!(cache.set(value("row:1"), value(text), None), inspecting);
+        assert_eq!((written.is_ok(), found.is_some()), (is_accepted, is_accepted));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_flush_loop_resumes_the_pending_writes() {
+    let mut world = World::new(1, &["a"], Some(SECOND)).await;
+    let cache = world.cache().with_consistency(Consistency::Eventual);
+    cache.set(value("row:1"), value("1"), None).await.unwrap();
+    // The loop has taken the partition off the schedule, and waits for the write delay.
+    world.ring.advance(SECOND / 2).await;
+    let node = world.nodes.get_mut("a").unwrap();
+    node.backing = None;
+    node.backing = Some(AbortOnDropHandle::new(tokio::spawn(Arc::clone(&node.service).run_backing_stores(cache))));
+    world.written().await;
+    assert_eq!(world.table.row("row:1"), Some(value("1")));
+}
+
+/// One caller per partition sends a write as soon as it has a response, so each handoff finds a write pending.
+#[tokio::test(start_paused = true)]
+async fn a_plain_client_gets_the_verdict_on_a_write_whose_partition_moves() {
+    for (text, error_code, stored) in [("1.005", None, Some("1.01")), ("-1", Some("write_refused"), None)] {
+        let mut world = World::reading_back(&["a", "b", "c"]).await;
+        world.table.takes_ms.store(200, Ordering::SeqCst);
+        let (owners, mut keys) = (world.ring.owners().await, BTreeMap::<_, Vec<_>>::new());
+        for key in (0..2000).map(|number| format!("row:{number}")) {
+            keys.entry(world.ring.partition_for(key.as_bytes())).or_default().push(key);
+        }
+        let (bus, has_moved) = (&world.ring.bus(), &AtomicBool::new(false));
+        let callers = keys.values().map(|keys| async move {
+            let mut sent = Vec::new();
+            for key in keys.iter().take_while(|_| !has_moved.load(Ordering::SeqCst)) {
+                let body = format!(r#"{{"key":"{key}","value":{text}}}"#);
+                let response = bus.request(SET_SUBJECT, Vec::new(), body.into(), 6 * SECOND).await.unwrap();
+                let response: serde_json::Value = serde_json::from_slice(&response.payload).unwrap();
+                assert_eq!(response["error"]["code"].as_str(), error_code, "{key}: {response}");
+                sent.push(key.clone());
+            }
+            sent
+        });
+        let joining = async {
+            world.ring.advance(SECOND / 2).await;
+            world.add("d").await;
+            world.ring.settled().await;
+            has_moved.store(true, Ordering::SeqCst);
+        };
+        let (sent, ()) = tokio::join!(futures::future::join_all(callers), joining);
+        assert_ne!(world.ring.owners().await, owners);
+        world.table.takes_ms.store(0, Ordering::SeqCst);
+        for key in sent.into_iter().flatten() {
+            let found = world.cache().get(key.clone().into()).await.unwrap().found;
+            assert_eq!(found.map(|entry| entry.value), stored.map(value), "{key}");
+        }
+    }
 }

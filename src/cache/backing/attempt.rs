@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::future::join_all;
 
 use super::backing_store::WriteMode;
 use super::batching::{Batching, FlushStep, MAX_BACKOFF, latest_per_key, mergeable_len, next_backoff};
@@ -18,7 +19,9 @@ use super::source::BackingSource;
 use super::state::BackingState;
 use super::writer::{WriteError, WriteFence, Writer, Written};
 use crate::cache::client::cache_client::CacheClient;
+use crate::cache::engine::context::CommandContext;
 use crate::cache::engine::store::CacheStore;
+use crate::cache::engine::writes::delete;
 use crate::cache::model::condition::Condition;
 use crate::cache::model::content_type::ContentType;
 use crate::cache::model::tags::media_type_of;
@@ -177,19 +180,7 @@ impl FlushAttempt<'_> {
             let began_at = self.store.now();
             let (number, failure, reason) = match write_traced(self.writer, self.mode, self.fence, &batch).await {
                 Ok(()) => {
-                    // Readers of a write-through key wait while its write is pending, so they never see a value that
-                    // was converted. Readers of a write-behind key would reload the pending value after its eviction.
-                    let mark_flushed = || self.partition.write().outbox.mark_flushed(self.prefix, last.position);
-                    if self.mode != WriteMode::Through {
-                        mark_flushed();
-                    }
-                    if self.source.settings.reads_back_writes {
-                        let client = self.own_client();
-                        self.unless_releasing(read_back::evict_converted(&client, self.source, &writes)).await;
-                    }
-                    if self.mode == WriteMode::Through {
-                        mark_flushed();
-                    }
+                    self.finish_commit(&writes, last.position).await;
                     if batching.record_commit(&window[0].key) {
                         self.backing.orphans.hurry(self.store);
                     }
@@ -216,6 +207,37 @@ impl FlushAttempt<'_> {
             window = &window[..len];
         }
         Ok((window.len(), next_failure))
+    }
+
+    /// Marks the writes up to this position as flushed, and evicts the values that the database has converted.
+    async fn finish_commit(&self, writes: &[&DueWrite], upto: Version) {
+        let mark_flushed = || self.partition.write().outbox.mark_flushed(self.prefix, upto);
+        if self.mode == WriteMode::Through {
+            // Readers and handoffs wait while the write is pending, so no reader sees the unconverted value.
+            self.evict_converted(writes).await;
+            mark_flushed();
+        } else {
+            // A reader would reload a pending value after its eviction. A release needs its time for pending writes.
+            mark_flushed();
+            self.unless_releasing(self.evict_converted(writes)).await;
+        }
+    }
+
+    async fn evict_converted(&self, writes: &[&DueWrite]) {
+        if !self.source.settings.reads_back_writes {
+            return;
+        }
+        let (converted, client) = (read_back::find_converted(self.source, writes).await, self.own_client());
+        let mut requests = Vec::new();
+        for write in &converted {
+            requests.push(client.evict_if(write.key.clone().into(), Condition::if_version(write.version)));
+        }
+        self.unless_releasing(join_all(requests).map(drop)).await;
+        self.backing.releases.change_if_releasing(self.partition.id, |grant| {
+            for DueWrite { key, version, .. } in converted {
+                let _ = delete(self.store, &CommandContext::new(grant, key), &Condition::if_version(*version));
+            }
+        });
     }
 
     /// Holds or rejects the write at the head of the queue.
@@ -372,7 +394,7 @@ impl FlushAttempt<'_> {
         if is_done() { Ok(()) } else { Err(FlushOutcome::Blocked(blocked_reason.to_owned())) }
     }
 
-    /// Runs optional work that sends requests to the partition, which would only use up the time of a release.
+    /// Runs `work`, but stops if the partition is being released, because it then executes no requests.
     async fn unless_releasing(&self, work: impl Future<Output = ()>) {
         tokio::select! {
             biased;

@@ -1,29 +1,26 @@
-//! Evicts entries whose rows the database has stored differently, for example rounded, so that the next read loads
-//! what the database has. See `BackingStore::read_back_writes`.
+//! Finds the writes that the database has stored differently, for example rounded. The flush evicts their entries, so
+//! that the next read loads what the database has. See `BackingStore::read_back_writes`.
 
-use futures::future::join_all;
 use serde_json::Value;
 
 use super::backing_store::MAX_LOADED_AT_ONCE;
 use super::source::BackingSource;
-use crate::cache::client::cache_client::CacheClient;
-use crate::cache::model::condition::Condition;
 use crate::cache::storage::outbox::DueWrite;
 
 /// Checks committed writes. Best effort: after a failure, an entry stays as it was written until it expires.
-pub(super) async fn evict_converted(client: &CacheClient, source: &BackingSource, writes: &[&DueWrite]) {
+pub(super) async fn find_converted<'w>(source: &BackingSource, writes: &[&'w DueWrite]) -> Vec<&'w DueWrite> {
+    let mut converted = Vec::new();
     let values: Vec<_> = writes.iter().filter_map(|write| Some((*write, &*write.entry.as_ref()?.0))).collect();
     for values in values.chunks(MAX_LOADED_AT_ONCE) {
         let keys = values.iter().map(|(write, _)| write.key.clone().into()).collect();
-        let Ok(rows) = source.call_loader(keys).await else { return };
-        let mut evictions = Vec::new();
+        let Ok(rows) = source.call_loader(keys).await else { break };
         for ((write, value), row) in values.iter().zip(rows) {
             if row.is_none_or(|row| !is_same_value(value, &row.value)) {
-                evictions.push(client.evict_if(write.key.clone().into(), Condition::if_version(write.version)));
+                converted.push(*write);
             }
         }
-        join_all(evictions).await;
     }
+    converted
 }
 
 /// Whether two values differ at most in JSON formatting, or in that one is text and the other that text as a JSON

@@ -1,13 +1,14 @@
-//! Tracks the partitions that must flush their pending writes before they are released, because no other replica will
-//! survive, and counts the writes that they had to abandon.
+//! Tracks the partitions that flush their pending writes before they are released, and counts the writes that they had
+//! to abandon.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
 
 use crate::cache::storage::partition::Partition;
+use crate::service::Grant;
 use crate::types::{Clock, PartitionId, Time};
 
 /// How long a partition waits for the database before it is released.
@@ -18,7 +19,7 @@ const GIVE_UP_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 struct Flushing {
-    partitions: BTreeSet<PartitionId>,
+    grants: BTreeMap<PartitionId, Grant>,
     /// When the latest release stops waiting.
     deadline: Option<Time>,
 }
@@ -46,7 +47,7 @@ pub(super) struct ReleaseGuard<'a> {
 
 impl Drop for ReleaseGuard<'_> {
     fn drop(&mut self) {
-        self.releases.flushing.send_modify(|flushing| flushing.partitions.retain(|id| *id != self.partition));
+        self.releases.flushing.send_modify(|flushing| flushing.grants.retain(|id, _| *id != self.partition));
     }
 }
 
@@ -55,10 +56,11 @@ impl Releases {
         Self { flushing: watch::Sender::new(Flushing::default()), abandoned: Mutex::default() }
     }
 
-    pub(super) fn begin(&self, partition: PartitionId, now: Time) -> ReleaseGuard<'_> {
+    pub(super) fn begin(&self, grant: &Grant, now: Time) -> ReleaseGuard<'_> {
+        let partition = grant.partition;
         let has_given_up = self.abandoned().timed_out_at.is_some_and(|at| now.since(at) < GIVE_UP_PERIOD);
         self.flushing.send_modify(|flushing| {
-            flushing.partitions.insert(partition);
+            flushing.grants.insert(partition, grant.clone());
             flushing.deadline = Some(now + FLUSH_TIMEOUT);
         });
         ReleaseGuard { releases: self, partition, timeout: if has_given_up { Duration::ZERO } else { FLUSH_TIMEOUT } }
@@ -76,7 +78,15 @@ impl Releases {
 
     /// Waits until the partition is being released. It then executes no requests.
     pub(super) async fn releasing(&self, partition: PartitionId) {
-        let _ = self.flushing.subscribe().wait_for(|flushing| flushing.partitions.contains(&partition)).await;
+        let _ = self.flushing.subscribe().wait_for(|flushing| flushing.grants.contains_key(&partition)).await;
+    }
+
+    /// Calls `change` if the partition is being released. The release cannot end meanwhile, so the next owner receives
+    /// the change.
+    pub(super) fn change_if_releasing(&self, partition: PartitionId, change: impl FnOnce(&Grant)) {
+        if let Some(grant) = self.flushing.borrow().grants.get(&partition) {
+            change(grant);
+        }
     }
 
     /// Records that a release timed out with this many pending writes. Returns how many of them were not counted by an

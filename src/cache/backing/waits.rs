@@ -79,10 +79,7 @@ impl FlushHandler<'_> {
         was_executed: impl Fn() -> bool,
     ) -> Option<BackingWait> {
         let (_, mode) = source.settings.writer.as_ref()?;
-        // Only commands that write to the database are held back. A value stored under a load permit came from the
-        // database, and `Evict` and `GetOrLoad` affect only the cache.
-        let is_write = !command.is_read_only() && !command.targets_partition() && !command.condition().has_permit();
-        if !is_write || matches!(command, Command::Evict { .. } | Command::GetOrLoad { .. }) {
+        if !command.needs_backing_write() {
             return None;
         }
         let is_refusing = match mode {
@@ -127,7 +124,7 @@ impl FlushHandler<'_> {
         if due_prefixes().is_empty() {
             return;
         }
-        let release = self.backing.releases.begin(grant.partition, self.store.now());
+        let release = self.backing.releases.begin(grant, self.store.now());
         let timeout = if is_last_replica { release.timeout } else { release.timeout.min(VERDICT_TIMEOUT) };
         let flushed = check_until(Arc::downgrade(&partition), |partition| {
             // The partition no longer executes requests, so those that the flush sends have no effect. Evict the
@@ -142,7 +139,16 @@ impl FlushHandler<'_> {
             }
             prefixes.is_empty().then_some(())
         });
-        if tokio::time::timeout(timeout, flushed).await.is_err() && is_last_replica {
+        let settled = async {
+            flushed.await;
+            // A caller learns of a rejection only once the replicas have it, which must be before the grant ends.
+            let last_version = partition.read().last_version();
+            let replicated = partition.read().replicated(last_version);
+            if let Some(replicated) = replicated.filter(|_| !is_last_replica) {
+                let _ = replicated.await;
+            }
+        };
+        if tokio::time::timeout(timeout, settled).await.is_err() && is_last_replica {
             let writes = partition.read().outbox.len();
             self.backing.releases.abandon(&partition, writes, self.store.now());
             tracing::error!(

@@ -128,11 +128,10 @@ impl FlushHandler<'_> {
 
     /// Waits until a held key is due.
     async fn wait_for_held_key(&self, batching: &Batching) {
-        let mut hurries = self.backing.orphans.last_hurry.subscribe();
         loop {
-            let now = self.store.now();
+            let (hurried, now) = (self.backing.orphans.hurried.notified(), self.store.now());
             let Some(due_at) = batching.next_due_at(self.backing.retry_pace(now)) else { return };
-            if tokio::time::timeout(due_at.since(now), hurries.changed()).await.is_err() {
+            if tokio::time::timeout(due_at.since(now), hurried).await.is_err() {
                 return;
             }
         }

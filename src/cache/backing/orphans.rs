@@ -10,10 +10,11 @@
 //! may be the row that others need. So superseded writes have their own search, and are rejected first.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 use super::batching::{Hurry, MIN_BACKOFF};
 use crate::cache::client::cache_client::CacheClient;
@@ -40,7 +41,7 @@ const HURRIED_ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 struct Searches {
     wanted: Notify,
     /// When the last search that found a standstill began.
-    standstill_at: watch::Sender<Option<Time>>,
+    standstill_at: Mutex<Option<Time>>,
 }
 
 /// A node's searches for orphans, and the pace at which it retries the writes that need another row.
@@ -48,7 +49,9 @@ struct Searches {
 pub(super) struct Orphans {
     superseded: Searches,
     latest: Searches,
-    pub(super) last_hurry: watch::Sender<Option<Hurry>>,
+    last_hurry: Mutex<Option<Hurry>>,
+    /// Notified on each hurry.
+    pub(super) hurried: Notify,
 }
 
 impl Orphans {
@@ -59,17 +62,21 @@ impl Orphans {
     /// Whether a write that has been overdue since `deadline` is known to be an orphan. If not, requests a poll.
     pub(super) fn is_orphan(&self, deadline: Time, is_superseded: bool) -> bool {
         let searches = self.searches(is_superseded);
-        let is_orphan = Some(deadline) <= *searches.standstill_at.borrow();
+        let is_orphan = Some(deadline) <= *searches.standstill_at.lock().unwrap_or_else(PoisonError::into_inner);
         if !is_orphan {
             searches.wanted.notify_one();
         }
         is_orphan
     }
 
-    /// Has the node's writes that need another row retried soon. The more keys are held, the longer each one waits.
+    pub(super) fn last_hurry(&self) -> Option<Hurry> {
+        *self.last_hurry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Shortens the back-off of the node's writes that need another row. The more keys are held, the longer each waits.
     pub(super) fn hurry(&self, store: &CacheStore) {
         let now = store.now();
-        if self.last_hurry.borrow().is_some_and(|last| now.since(last.at) < MIN_BACKOFF) {
+        if self.last_hurry().is_some_and(|last| now.since(last.at) < MIN_BACKOFF) {
             return;
         }
         let mut held_keys = 0;
@@ -78,7 +85,9 @@ impl Orphans {
             held_keys += data.owner().map_or(0, |_| data.outbox.held_len());
         }
         let min_pause = HURRIED_ATTEMPT_INTERVAL.saturating_mul(u32::try_from(held_keys).unwrap_or(u32::MAX));
-        self.last_hurry.send_replace(Some(Hurry { at: now, min_pause: min_pause.max(MIN_BACKOFF) }));
+        let hurry = Hurry { at: now, min_pause: min_pause.max(MIN_BACKOFF) };
+        *self.last_hurry.lock().unwrap_or_else(PoisonError::into_inner) = Some(hurry);
+        self.hurried.notify_waiters();
     }
 
     /// Responds to a poll. A search that has no horizon yet is new, and needs each held write to be tried again.
@@ -117,7 +126,7 @@ impl Orphans {
                 && detector.is_standstill(&backlogs, sent_at, store.now())
                 && (is_superseded || !backlogs.iter().any(|backlog| backlog.has_superseded))
             {
-                searches.standstill_at.send_replace(Some(began_at));
+                *searches.standstill_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(began_at);
                 return self.hurry(store);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -165,7 +174,7 @@ fn summarize(outbox: &Outbox, upto: Version, can_requeue: bool, now: Time) -> Wr
     let mut backlog = WriteBacklog { upto, uncommitted, tried_within_ms: Some(0), has_superseded: false };
     for prefix in outbox.prefixes() {
         let mut waiting_keys = BTreeSet::new();
-        for (key, version, lacked_row_at) in outbox.attempts(&prefix).filter(|(_, version, _)| *version <= upto) {
+        for (key, _, lacked_row_at) in outbox.attempts(&prefix).filter(|(_, version, _)| *version <= upto) {
             backlog.uncommitted += 1;
             if !can_requeue && !waiting_keys.is_empty() {
                 // This write cannot be tried before the first one is rejected.

@@ -117,7 +117,7 @@ impl BackingState {
     /// The current pace for retrying held keys.
     pub(super) fn retry_pace(&self, now: Time) -> RetryPace {
         let max_backoff = if self.releases.is_urgent(now) { MIN_BACKOFF } else { MAX_BACKOFF };
-        RetryPace { max_backoff, hurry: *self.orphans.last_hurry.borrow() }
+        RetryPace { max_backoff, hurry: self.orphans.last_hurry() }
     }
 
     /// Starts loading a key, or joins the load in flight.

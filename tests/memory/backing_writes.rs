@@ -24,7 +24,7 @@ use uuid::Uuid;
 const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 const SECOND: Duration = Duration::from_secs(1);
 /// Where plain NATS clients send `set` in a `TestRing`.
-const SET_SUBJECT: &str = "test.set";
+const SET_SUBJECT: &str = "test-ring.set";
 
 /// A fake database with one table. It records each partition's current `WriteFence` for fencing.
 #[derive(Default)]

@@ -114,7 +114,12 @@ impl FlushAttempt<'_> {
         }
         if state.begun_epoch != epoch {
             let upto = self.writer.begin(self.fence).await?;
+            let pending_before = partition.read().outbox.len();
             partition.write().outbox.mark_flushed(prefix, upto);
+            // The replicas still hold the writes whose commit was not reported.
+            if partition.read().outbox.len() < pending_before {
+                self.unless_releasing(self.report_progress()).await;
+            }
             let misordered = partition.read().outbox.misordered_keys(prefix);
             self.requeue(misordered).await?;
             state.begun_epoch = epoch;

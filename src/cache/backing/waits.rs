@@ -121,7 +121,8 @@ impl FlushHandler<'_> {
             prefixes.retain(|prefix| is_last_replica || is_awaited(prefix));
             prefixes
         };
-        if due_prefixes().is_empty() {
+        let awaited_prefixes = due_prefixes();
+        if awaited_prefixes.is_empty() {
             return;
         }
         let release = self.backing.releases.begin(grant, self.store.now());
@@ -141,6 +142,9 @@ impl FlushHandler<'_> {
         });
         let settled = async {
             flushed.await;
+            for prefix in &awaited_prefixes {
+                writes::log_progress(&mut partition.write(), grant, prefix, self.store.now());
+            }
             // A caller learns of a rejection only once the replicas have it, which must be before the grant ends.
             let last_version = partition.read().last_version();
             let replicated = partition.read().replicated(last_version);
@@ -149,8 +153,11 @@ impl FlushHandler<'_> {
             }
         };
         if tokio::time::timeout(timeout, settled).await.is_err() && is_last_replica {
-            let writes = partition.read().outbox.len();
-            self.backing.releases.abandon(&partition, writes, self.store.now());
+            let pending = partition.read().outbox.len();
+            let writes = self.backing.releases.abandon(&partition, pending, self.store.now());
+            if writes == 0 {
+                return;
+            }
             tracing::error!(
                 partition = %grant.partition,
                 writes,

@@ -232,13 +232,19 @@ pub(super) fn record_flushed(
     ensure_serving(&data, grant)?;
     data.outbox.mark_flushed(prefix, upto);
     requeue(&mut data, grant, prefix, store.now());
-    let version = data.next_version(grant.epoch());
-    if let Some(log) = grant.log() {
-        data.record_write(version);
-        let body = Effect::Flushed { prefix, upto }.encode(None, None);
-        log.append(ReplicatedChange { version, made: store.now(), body });
-    }
+    let version = log_progress(&mut data, grant, prefix, store.now());
     Ok((encode(&CacheResponse::Stored { version, created: false })?, version))
+}
+
+/// Tells the replicas how far the backing database has this prefix's writes, and returns the version of that change.
+pub(in crate::cache) fn log_progress(data: &mut PartitionData, grant: &Grant, prefix: &[u8], now: Time) -> Version {
+    let version = data.next_version(grant.epoch());
+    if let Some(log) = grant.log().filter(|_| data.serves(grant.epoch())) {
+        data.record_write(version);
+        let body = Effect::Flushed { prefix, upto: data.outbox.flushed(prefix) }.encode(None, None);
+        log.append(ReplicatedChange { version, made: now, body });
+    }
+    version
 }
 
 /// Moves the writes that the flush has asked to requeue to the end of the outbox, here and on the replicas. Does

@@ -31,6 +31,8 @@ Examples:
   nats-ring store warm --config ring.toml --prefix user: --query 'select id from users where active'
   nats-ring store adopt --config ring.toml        # take over a table from a retired ring";
 
+const OWN_TABLE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Keys per request when warming the cache.
 const WARM_BATCH_SIZE: usize = 200;
 const MAX_CONCURRENT_BATCHES: usize = 4;
@@ -107,6 +109,12 @@ fn database_error(error: impl std::fmt::Display) -> CliError {
     CliError::new(Code::TryAgain, format!("database error: {error}"))
 }
 
+/// Waits for a statement on the nodes' own tables, which another transaction may have locked.
+async fn own_table_query<T>(query: impl Future<Output = Result<T, WriteError>>) -> Result<T, CliError> {
+    let timed_out = |_| database_error(format!("no response within {OWN_TABLE_TIMEOUT:?}"));
+    tokio::time::timeout(OWN_TABLE_TIMEOUT, query).await.map_err(timed_out)?.map_err(database_error)
+}
+
 pub(in crate::cli) async fn store(args: StoreArgs) -> CommandResult {
     match args.command {
         StoreCommand::Refused(selection) => list_rejected(selection).await,
@@ -121,7 +129,7 @@ async fn list_rejected(selection: StoreSelectionArgs) -> CommandResult {
     let mut table = Table::titled(&["key", "value", "rejected at", "reason"]);
     let mut count = 0;
     for store in selection.writable_stores().await? {
-        for row in store.writer()?.refused().await.map_err(database_error)? {
+        for row in own_table_query(store.writer()?.refused()).await? {
             count += 1;
             let RefusedRow { key, value, reason, at } = row;
             if output.json {
@@ -148,7 +156,7 @@ async fn retry(selection: StoreSelectionArgs) -> CommandResult {
     let (mut output, mut pending) = (selection.client.output(), Vec::new());
     for store in selection.writable_stores().await? {
         let writer = store.writer()?;
-        let rejected = writer.rejected_writes().await.map_err(database_error)?;
+        let rejected = own_table_query(writer.rejected_writes()).await?;
         pending.extend(rejected.into_iter().map(|rejected| (writer.clone(), rejected)));
     }
     let RetryReport { written, superseded, failures } = if pending.is_empty() {
@@ -355,7 +363,7 @@ async fn adopt(selection: StoreSelectionArgs) -> CommandResult {
     let (mut output, stores) = (selection.client.output(), selection.writable_stores().await?);
     let ring = selection.client.admin().await?.ring_id().await?;
     for store in stores {
-        let adopted = store.writer()?.adopt(ring).await.map_err(database_error)?;
+        let adopted = own_table_query(store.writer()?.adopt(ring)).await?;
         if output.json {
             let database = store.database.to_string();
             output.document(&json!({ "database": database, "prefix": store.prefix, "partitions": adopted }))?;

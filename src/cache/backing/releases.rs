@@ -126,6 +126,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
+    use crate::cache::tests::grant;
     use crate::types::ManualClock;
 
     #[test]
@@ -133,7 +134,7 @@ mod tests {
         let (releases, clock, partition) = (Releases::new(), ManualClock::default(), PartitionId::new(0));
         let mut waiting = Box::pin(releases.urgent(&clock));
         assert!(waiting.as_mut().now_or_never().is_none());
-        drop(releases.begin(partition, clock.now()));
+        drop(releases.begin(&grant(0, 1), clock.now()));
         assert!(waiting.now_or_never().is_some(), "the other partitions may be next");
         assert!(releases.releasing(partition).now_or_never().is_none());
         clock.advance(FLUSH_TIMEOUT);

@@ -116,8 +116,7 @@ impl<'a> Modification<'a> {
             Self::Merge(patch) => {
                 let target = item.map(entry_json).transpose()?;
                 // The result is labelled as JSON. A stored content type is the media type (empty for JSON) followed by
-                // the tags, so any other media type is cut off. An existing entry keeps its tags, and a new one takes
-                // the patch's.
+                // the tags, so any other media type is cut off.
                 let tagged = item.map_or(patch.content_type, |item| item.content_type);
                 let content_type = item
                     .filter(|item| content_type::is_json(item.content_type))

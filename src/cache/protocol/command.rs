@@ -85,7 +85,7 @@ pub(crate) enum Command<'a> {
         ttl_ms: Option<u64>,
         condition: Condition,
     },
-    /// A JSON merge patch (RFC 7396). Only the tags of `content_type` are used, and only if the entry is created.
+    /// A JSON merge patch (RFC 7396). Only the tags of `content_type` are used, and are added to the entry's.
     Merge {
         #[serde(serialize_with = "as_bytes")]
         value: &'a [u8],
@@ -267,7 +267,8 @@ pub(crate) enum CacheResponse<'a> {
         keys: Vec<WireKey<'a>>,
         next: ReadCursor,
     },
-    /// Response to [`Command::Add`] if the entry has a TTL. Sent natively as `Sum`, which earlier clients expect.
+    /// Response to [`Command::Add`] if the entry has a TTL. Sent natively as `Sum`, which earlier clients expect,
+    /// unless the request asks for the TTL.
     ExpiringSum {
         value: Decimal,
         version: Version,

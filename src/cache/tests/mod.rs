@@ -55,7 +55,7 @@ fn node() -> Node {
     node_with_memory(16 << 20)
 }
 
-fn grant(partition: u16, epoch: u64) -> Grant {
+pub(super) fn grant(partition: u16, epoch: u64) -> Grant {
     let token = FencingToken {
         ring: Uuid::from_u128(1),
         generation: Generation::new(1),

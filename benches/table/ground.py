@@ -136,4 +136,4 @@ def wrk(port: int, method: str) -> dict[str, float]:
     said = output("wrk", "-t1", "-c64", f"-d{SECONDS}s", "-s", HERE / "keys.lua", f"http://127.0.0.1:{port}", "--", method)
     if "Non-2xx" in said or "Socket errors" in said:
         raise OSError(said)
-    return {"per_second": number_in(r"Requests/sec:\s+([\d.]+)", said)}
+    return {"per_second": number_in(r"Requests/sec:\s+([\d.]+)", said), "requests": number_in(r"(\d+) requests in", said)}

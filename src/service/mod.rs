@@ -481,6 +481,12 @@ pub trait Service: Send + Sync + 'static {
         let _ = required_bytes;
     }
 
+    /// What the service's typed client calls in place of `perform` for the partitions of its own node.
+    #[doc(hidden)]
+    fn local_api(&self) -> Option<&dyn std::any::Any> {
+        None
+    }
+
     /// Statistics for alerts and the journal. Polled once a second, and must not block. Empty by default.
     fn vitals(&self) -> Vitals {
         Vitals::default()

@@ -79,6 +79,10 @@ impl BackingState {
         self.sources.iter().find(|source| key.starts_with(&source.settings.prefix))
     }
 
+    pub(in crate::cache) fn prefixes(&self) -> Vec<Box<[u8]>> {
+        self.sources.iter().map(|source| source.settings.prefix[..].into()).collect()
+    }
+
     /// Whether the key has a backing store.
     pub(in crate::cache) fn backs(&self, key: &[u8]) -> bool {
         self.source_of(key).is_some()

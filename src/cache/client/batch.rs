@@ -9,21 +9,23 @@
 //! Start at `run_until`.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::de::IgnoredAny;
-use serde_json::value::RawValue;
+use futures::future::poll_immediate;
 use tokio::time::Instant;
 
+use super::batch_request::BatchRequest;
 use super::cache_client::{CacheClient, missing_result};
 use super::decode::{decode_response, is_unknown_command};
 use super::key_order::{Placement, StoppedKeys, WavePlanner};
+use super::local_batch::{self, BatchCommand};
 use crate::cache::model::consistency;
-use crate::cache::model::encoding::{json_string, strip_bom, wrong_encoding_hint};
-use crate::cache::model::limits::{MAX_BATCH, bad_request, too_large};
+use crate::cache::model::encoding::json_string;
+use crate::cache::model::limits::{bad_request, too_large};
 use crate::cache::protocol::command::Command;
 use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
 use crate::cache::protocol::keyed::CONSISTENCY_HEADER;
@@ -64,7 +66,7 @@ struct BatchItem<'a> {
     command: Command<'a>,
     /// The client to use if the command has its own consistency level or request ID. Boxed because few commands do.
     own_client: Option<Box<CacheClient>>,
-    key: Bytes,
+    key: Cow<'a, [u8]>,
 }
 
 impl BatchItem<'_> {
@@ -136,17 +138,28 @@ async fn run_until(
     response_max_bytes: usize,
     deadline: Instant,
 ) -> Result<(Bytes, BudgetPermit), ServiceError> {
-    let (commands, request_id) = split_commands(body)?;
+    let mut request = BatchRequest::parse(body)?;
+    let count = request.commands.len();
+    let share = if count <= SMALL_BATCH { BudgetShare::SmallBatches } else { BudgetShare::Batches };
+    let commands_bytes = count * COMMAND_BYTES;
+    let first_bytes = commands_bytes + (count * FIRST_ROUND_BYTES_PER_COMMAND).min(FIRST_ROUND_MAX_BYTES);
+    let mut reservation = pin!(budget.reserve(share, first_bytes, ADMISSION_TIMEOUT));
+    let memory = match poll_immediate(reservation.as_mut()).await {
+        Some(memory) => memory,
+        None => {
+            // A waiting batch holds only its body.
+            drop(request);
+            let memory = reservation.await;
+            request = BatchRequest::parse(body)?;
+            memory
+        }
+    };
+    let mut memory = memory.ok_or_else(overloaded)?;
+    let BatchRequest { commands: fields, request_id } = request;
     // As for a single command, a request ID in a header takes precedence over the one in the body.
     let own_client = request_id.filter(|_| client.request_id().is_none()).map(|id| client.clone().with_request_id(id));
     let client = own_client.as_ref().unwrap_or(client);
-    let share = if commands.len() <= SMALL_BATCH { BudgetShare::SmallBatches } else { BudgetShare::Batches };
-    let commands_bytes = commands.len() * COMMAND_BYTES;
-    let first_round_bytes = (commands.len() * FIRST_ROUND_BYTES_PER_COMMAND).min(FIRST_ROUND_MAX_BYTES);
-    let mut memory =
-        budget.reserve(share, commands_bytes + first_round_bytes, ADMISSION_TIMEOUT).await.ok_or_else(overloaded)?;
-    let fields: Vec<_> = commands.into_iter().map(|item| RequestFields::read("batch", item.get().as_bytes())).collect();
-    let items = fields.iter().enumerate().map(|(index, fields)| parse_item(client_for_index(client, index)?, fields));
+    let items = fields.iter().enumerate().map(|(index, fields)| parse_item(client, index, fields));
     let items: Vec<Result<BatchItem<'_>, ServiceError>> = items.collect();
     let only_reads = items.iter().flatten().all(|item| item.command.is_read_only());
     let round_bytes = ROUND_BYTES + items.len() * ROUND_BYTES_PER_COMMAND;
@@ -211,8 +224,9 @@ struct UnsentCommand<'a> {
 /// The progress of one batch.
 struct BatchExecution<'a> {
     client: &'a CacheClient,
-    /// Sorted by placement.
+    /// Sorted by placement, once the batch has started.
     unsent: VecDeque<UnsentCommand<'a>>,
+    has_started: bool,
     stopped_keys: StoppedKeys,
     deadline: Instant,
     /// The JSON result of each command.
@@ -230,17 +244,13 @@ impl<'a> BatchExecution<'a> {
         response_max_bytes: usize,
         deadline: Instant,
     ) -> Self {
-        let mut planner = WavePlanner::new();
-        let unsent = items.iter().enumerate().filter_map(|(index, item)| {
-            let item = item.as_ref().ok()?;
-            let read = item.command.is_read_only().then(|| (&item.command, item.client(client).consistency));
-            Some(UnsentCommand { placement: planner.place(index, &item.key, read), index, item })
-        });
-        let mut unsent: Vec<_> = unsent.collect();
-        unsent.sort_by_key(|command| command.placement);
+        let valid = items.iter().enumerate().filter_map(|(index, item)| Some((index, item.as_ref().ok()?)));
+        let mut unsent = Vec::with_capacity(items.len());
+        unsent.extend(valid.map(|(index, item)| UnsentCommand { placement: Placement::default(), index, item }));
         let mut batch = Self {
             client,
             unsent: unsent.into(),
+            has_started: false,
             stopped_keys: StoppedKeys::default(),
             deadline,
             results: vec![Bytes::new(); items.len()],
@@ -256,9 +266,36 @@ impl<'a> BatchExecution<'a> {
         batch
     }
 
+    /// Executes the commands that need no routing, and places the others in waves. Returns the size of the results.
+    async fn start(&mut self, max_bytes: usize) -> usize {
+        let (client, mut unsent) = (self.client, std::mem::take(&mut self.unsent));
+        let fetched_before = self.fetched_bytes;
+        let commands = unsent.iter().map(|&UnsentCommand { index, item, .. }| BatchCommand {
+            index,
+            key: &item.key,
+            command: &item.command,
+            client: item.client(client),
+        });
+        // These results share a buffer, which is freed only after the response has been built.
+        let max_bytes = max_bytes.min(ROUND_BYTES + unsent.len() * ROUND_BYTES_PER_COMMAND);
+        local_batch::run(client, commands, max_bytes, |index, key, result| self.finish(index, key, result)).await;
+        unsent.retain(|command| self.results[command.index].is_empty());
+        let mut planner = WavePlanner::new();
+        for UnsentCommand { placement, index, item } in &mut unsent {
+            let read = item.command.is_read_only().then(|| (&item.command, item.client(client).consistency));
+            *placement = planner.place(*index, &item.key, read);
+        }
+        unsent.make_contiguous().sort_by_key(|command| command.placement);
+        (self.unsent, self.has_started) = (unsent, true);
+        self.fetched_bytes - fetched_before
+    }
+
     /// Makes calls until their responses exceed `max_bytes`. The others remain for the next round.
     async fn run_round(&mut self, max_bytes: usize) {
         let (client, mut slice_calls, mut received_bytes) = (self.client, SLICE_CALLS, 0);
+        if !self.has_started && now() < self.deadline {
+            received_bytes = self.start(max_bytes).await;
+        }
         while let Some(free_bytes) = max_bytes.checked_sub(received_bytes).filter(|_| !self.unsent.is_empty()) {
             if let Some(copied_bytes) = self.copy_next_result() {
                 received_bytes += copied_bytes;
@@ -281,7 +318,7 @@ impl<'a> BatchExecution<'a> {
                 match reply {
                     // The owner runs an older release. Sent singly, the command falls back to a form that it knows.
                     Some(Err(CallError::Service(error))) if is_unknown_command(&error) => {
-                        let reply = item.client(client).run(item.key.clone(), &item.command).await;
+                        let reply = item.client(client).run(Bytes::copy_from_slice(&item.key), &item.command).await;
                         self.complete(&command, reply);
                     }
                     Some(reply) => self.complete(&command, reply),
@@ -311,7 +348,7 @@ impl<'a> BatchExecution<'a> {
             let call = match self.stopped_keys.error(&item.key) {
                 Some(error) => Err(error),
                 None if self.fetched_bytes > RESULTS_MAX_BYTES && item.command.is_read_only() => Err(overflow().into()),
-                None => item.client(self.client).batch_call(item.key.clone(), &item.command),
+                None => item.client(self.client).batch_call(Bytes::copy_from_slice(&item.key), &item.command),
             };
             match call {
                 Ok(call) => {
@@ -325,8 +362,16 @@ impl<'a> BatchExecution<'a> {
     }
 
     fn complete(&mut self, command: &UnsentCommand<'_>, reply: Result<Reply, CallError>) {
-        let reply = reply.inspect_err(|error| self.stopped_keys.record(&command.item.key, error));
-        self.set_result(command.index, render_result(&command.item.command, reply));
+        let UnsentCommand { index, item, .. } = *command;
+        self.finish(index, &item.key, reply.and_then(|reply| render_reply(&item.command, &reply)));
+    }
+
+    fn finish(&mut self, index: usize, key: &[u8], result: Result<Bytes, CallError>) {
+        let result = result.unwrap_or_else(|error| {
+            self.stopped_keys.record(key, &error);
+            render_error(error.code(), &error.to_string())
+        });
+        self.set_result(index, result);
     }
 
     fn set_result(&mut self, index: usize, result: Bytes) {
@@ -412,50 +457,19 @@ fn client_for_index(client: &CacheClient, index: usize) -> Result<Cow<'_, CacheC
     Ok(Cow::Owned(client.clone().with_request_id(id.to_string())))
 }
 
-/// Returns the JSON text of each command in the body, and the body's request ID.
-fn split_commands(body: &[u8]) -> Result<(Vec<&RawValue>, Option<String>), ServiceError> {
-    #[derive(serde::Deserialize)]
-    struct Batch<'a> {
-        #[serde(borrow)]
-        commands: Vec<&'a RawValue>,
-        request_id: Option<String>,
-    }
-    let body = strip_bom(body);
-    let is_list = body.trim_ascii_start().starts_with(b"[");
-    let parsed = if is_list {
-        serde_json::from_slice(body).map(|commands| Batch { commands, request_id: None })
-    } else {
-        serde_json::from_slice(body)
-    };
-    let Batch { commands, request_id } = parsed.map_err(|error| {
-        let reason = wrong_encoding_hint(body).map_or_else(|| error.to_string(), str::to_owned);
-        bad_request(format!("batch: expected {{\"commands\":[{{\"command\":\"get\",\"key\":…}},…]}}: {reason}"))
-    })?;
-    // Reject options, such as a TTL, that are set on the batch instead of in a command and would be ignored. The check
-    // needs a command, and `set` stands for any.
-    let top_level_fields: BTreeMap<String, IgnoredAny> = serde_json::from_slice(body).unwrap_or_default();
-    reject_options_outside_body(
-        table::find("set")?,
-        b"",
-        top_level_fields.keys().filter(|name| *name != "request_id").map(|name| ("batch: field", name.as_str())),
-    )?;
-    match commands.len() {
-        0..=MAX_BATCH => Ok((commands, request_id.filter(|id| !id.is_empty()))),
-        count => Err(too_large(format!("batch: {count} commands are over the limit of {MAX_BATCH}"))),
-    }
-}
-
 /// Parses one command of a batch.
 fn parse_item<'a>(
-    mut client: Cow<'a, CacheClient>,
+    batch_client: &'a CacheClient,
+    index: usize,
     fields: &'a Result<RequestFields<'a>, ServiceError>,
 ) -> Result<BatchItem<'a>, ServiceError> {
+    let mut client = client_for_index(batch_client, index)?;
     let fields = fields.as_ref().map_err(Clone::clone)?;
     let spec = table::find(&fields.command()?)?;
     if !spec.is_batchable {
         return Err(bad_request(format!("{}: not allowed in a batch; send it as a separate request", spec.name)));
     }
-    let (key, parsed) = (fields.key(spec.name)?, fields.parse_command(spec, &client.limits())?);
+    let (key, parsed) = (fields.borrowed_key(spec.name)?, fields.parse_command(spec, &client.limits())?);
     if let Some(level) = parsed.consistency {
         client = Cow::Owned(client.into_owned().with_consistency(level));
     }
@@ -466,12 +480,9 @@ fn parse_item<'a>(
     Ok(BatchItem { command: parsed.command, own_client, key })
 }
 
-fn render_result(command: &Command<'_>, reply: Result<Reply, CallError>) -> Bytes {
-    let rendered = reply.and_then(|reply| {
-        let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, replicas: ReplicationState::ONE };
-        Ok(json::render_response(command, &decode_response(&reply)?, &origin))
-    });
-    rendered.unwrap_or_else(|error| render_error(error.code(), &error.to_string()))
+fn render_reply(command: &Command<'_>, reply: &Reply) -> Result<Bytes, CallError> {
+    let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, replicas: ReplicationState::ONE };
+    Ok(json::render_response(command, &decode_response(reply)?, &origin))
 }
 
 fn render_error(code: &str, message: &str) -> Bytes {

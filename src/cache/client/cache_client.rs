@@ -67,7 +67,7 @@ pub struct CacheClient {
     pub(super) consistency: Option<Consistency>,
     /// The read preference, if one was set explicitly.
     pub(super) read_from: Option<ReadFrom>,
-    request_id: Option<Bytes>,
+    pub(super) request_id: Option<Bytes>,
     /// Encoded tags, appended to the content type of stored values.
     tags: Bytes,
     pub(in crate::cache) near: Option<Arc<NearCache>>,
@@ -212,6 +212,9 @@ impl CacheClient {
     pub(crate) async fn run_add_with_ttl(&self, key: Bytes, command: &Command<'_>) -> Result<Reply, CallError> {
         check_key(&key)?;
         let _near_guard = self.invalidate_near_on_drop(&key);
+        if let Some(reply) = self.run_local(&key, command, true, self.write_timeout).await {
+            return reply;
+        }
         let (payload, resend) = self.prepare_payload(&key, command)?;
         let (payload, timeout) = (crate::cache::protocol::native::ask_for_ttl(&payload), self.write_timeout);
         match self.caller.call_with(key.clone(), command.name(), payload, CallOptions { timeout, resend }).await {
@@ -255,6 +258,9 @@ impl CacheClient {
             return self.request_owner(key, command, self.read_timeout).await.map(|reply| (reply, None));
         }
         check_key(&key)?;
+        if let Some(reply) = self.run_local(&key, command, false, self.read_timeout).await {
+            return reply.map(|reply| (reply, None));
+        }
         let (payload, _) = self.prepare_payload(&key, command)?;
         self.caller.read_from(key, command.name(), payload, (read_from, self.read_timeout)).await
     }
@@ -269,6 +275,9 @@ impl CacheClient {
     ) -> Result<Reply, CallError> {
         check_key(&key)?;
         command.condition().check_size()?;
+        if let Some(reply) = self.run_local(&key, command, false, timeout).await {
+            return reply;
+        }
         let reply = self.send(key.clone(), command, timeout).await;
         match (reply, command.legacy_equivalent()) {
             (Err(CallError::Service(error)), Some(legacy)) if is_unknown_command(&error) => {

@@ -14,7 +14,7 @@ use crate::service::ServiceError;
 use crate::types::{ErrorCode, Executed};
 
 /// When a command of a batch gets its result. Sorting by this gives a valid order of execution.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Placement {
     /// Waves count from 0.
     pub(super) wave: usize,
@@ -47,6 +47,21 @@ impl<'k, R: PartialEq> WavePlanner<'k, R> {
     }
 }
 
+/// Whether a command that failed with this code keeps the later commands on its key from being executed.
+#[cfg(feature = "http")]
+pub(super) fn stops_key(code: &str) -> bool {
+    code_of_later_commands(code).is_some()
+}
+
+fn code_of_later_commands(code: &str) -> Option<ErrorCode> {
+    let code = ErrorCode::named(code).unwrap_or(ErrorCode::Internal);
+    match code.executed() {
+        Executed::No | Executed::Before => None,
+        Executed::NotNow => Some(code),
+        Executed::Perhaps => Some(ErrorCode::Unavailable),
+    }
+}
+
 /// The keys whose remaining commands must not be sent, because an earlier command may still take effect, or failed
 /// temporarily and would be out of order if the caller retried it.
 #[derive(Default)]
@@ -54,14 +69,10 @@ pub(super) struct StoppedKeys(BTreeMap<Bytes, ErrorCode>);
 
 impl StoppedKeys {
     /// Stops the key unless `error` is the final result of its command.
-    pub(super) fn record(&mut self, key: &Bytes, error: &CallError) {
-        let code = ErrorCode::named(error.code()).unwrap_or(ErrorCode::Internal);
-        let code_of_later_commands = match code.executed() {
-            Executed::No | Executed::Before => return,
-            Executed::NotNow => code,
-            Executed::Perhaps => ErrorCode::Unavailable,
-        };
-        self.0.insert(key.clone(), code_of_later_commands);
+    pub(super) fn record(&mut self, key: &[u8], error: &CallError) {
+        if let Some(code) = code_of_later_commands(error.code()) {
+            self.0.insert(Bytes::copy_from_slice(key), code);
+        }
     }
 
     /// The result of a command on this key, if the key is stopped.
@@ -107,7 +118,7 @@ mod tests {
             ("unknown", Some("unavailable")),
         ] {
             let mut stopped = StoppedKeys::default();
-            stopped.record(&"a".into(), &ServiceError::new(code, "failed").into());
+            stopped.record(b"a", &ServiceError::new(code, "failed").into());
             assert_eq!(stopped.error(b"a").as_ref().map(CallError::code), expected);
             assert_eq!(stopped.error(b"b"), None);
         }

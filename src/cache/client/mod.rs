@@ -1,20 +1,26 @@
 //! The caller's side of the cache.
 //!
-//! A client reaches the partitions only by sending commands, even to partitions on its own node, so it uses neither
-//! `storage` nor `engine`. Every write holds a guard that invalidates its key in the near cache. Start at
-//! `cache_client`.
+//! A client sends commands to the partitions' owners, or calls the engine directly if its own node is the owner. Every
+//! write holds a guard that invalidates its key in the near cache. Start at `cache_client`.
 //!
 //! - `CacheClient`: `cache_client` (settings and sending), `operations`, `selection` (whole-cache operations),
-//!   `decode`, `key_order` (the order within a batch), `load` (single-flight loading), `near` (the near cache).
-//! - Built on it: `batch` (JSON batches), `selection_params` (whole-cache operations as JSON), `replicated_map`.
+//!   `decode`, `key_order` (the order within a batch), `load` (single-flight loading), `near` (the near cache),
+//!   `local` (commands for its own node).
+//! - Built on it: `selection_params` (whole-cache operations as JSON), `replicated_map`.
+//! - JSON batches: `batch`, `batch_request` (parsing), `local_batch` (commands for its own node).
 //! - `watch` receives the change feed.
 
 #[cfg(feature = "http")]
 pub(crate) mod batch;
+#[cfg(feature = "http")]
+mod batch_request;
 pub(super) mod cache_client;
 pub(super) mod decode;
 mod key_order;
 pub(super) mod load;
+mod local;
+#[cfg(feature = "http")]
+mod local_batch;
 pub(super) mod near;
 pub(super) mod operations;
 pub(super) mod replicated_map;

@@ -17,6 +17,7 @@ mod hot_keys;
 mod journal;
 mod listing;
 pub(super) mod load;
+pub(super) mod local;
 mod memory;
 mod modify;
 mod reads;

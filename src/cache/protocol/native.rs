@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::command::Command;
+use super::command::{CacheResponse, Command};
 use crate::cache::model::limits::bad_request;
 use crate::service::ServiceError;
 use crate::types::{Consistency, ErrorCode};
@@ -79,6 +79,18 @@ fn split_prefix(payload: &[u8]) -> (&[u8], &[u8]) {
 /// Encodes a [`Command`] or a response.
 pub(in crate::cache) fn encode<T: Serialize>(message: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
     encode_with_prefix(&[FORMAT], message, size_hint)
+}
+
+/// Encodes a response. It has an entry's tags or a sum's TTL only if the request has asked for them.
+pub(in crate::cache) fn encode_response(
+    command: &Command<'_>,
+    wants_ttl: bool,
+    response: &CacheResponse<'_>,
+) -> Result<Bytes, ServiceError> {
+    match wants_ttl || matches!(command, Command::InspectWithTags) {
+        true => encode(response, 0),
+        false => encode(&response.without_tags(), response.value_len()),
+    }
 }
 
 fn encode_with_prefix<T: Serialize>(prefix: &[u8], message: &T, size_hint: usize) -> Result<Bytes, ServiceError> {

@@ -21,6 +21,7 @@ use crate::cache::client::cache_client::CacheClient;
 use crate::cache::client::near::NearCache;
 #[cfg(feature = "http")]
 use crate::cache::client::near::entries::NearStats;
+use crate::cache::engine::local::LocalEngine;
 use crate::cache::engine::store::CacheStore;
 use crate::cache::model::limits::Limits;
 use crate::cache::protocol::table;
@@ -75,6 +76,7 @@ pub struct CacheService {
     #[cfg(feature = "http")]
     pub(super) near: OnceLock<Weak<NearCache>>,
     pub(super) backing: BackingState,
+    pub(super) local: LocalEngine,
 }
 
 impl fmt::Debug for CacheService {
@@ -95,6 +97,7 @@ impl CacheService {
         let limits = Limits { max_value_bytes: config.max_value_bytes };
         let store = Arc::new(CacheStore::new(config.memory_bytes, clock, rng));
         Self {
+            local: LocalEngine { store: Arc::clone(&store), limits, backed_prefixes: Vec::new() },
             store,
             process,
             limits,
@@ -109,6 +112,7 @@ impl CacheService {
     #[must_use]
     pub fn backed_by(mut self, stores: Vec<BackingStore>) -> Self {
         self.backing = BackingState::new(stores);
+        self.local.backed_prefixes = self.backing.prefixes();
         self
     }
 

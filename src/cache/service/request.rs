@@ -181,10 +181,7 @@ impl CacheService {
         };
         let level = self.effective_level(&context, consistency)?;
         let encode = |response: &CacheResponse<'_>| match request.form {
-            Form::Native if matches!(command, Command::InspectWithTags) || native::wants_ttl(&request.payload) => {
-                native::encode(response, 0)
-            }
-            Form::Native => native::encode(&response.without_tags(), response.value_len()),
+            Form::Native => native::encode_response(&command, native::wants_ttl(&request.payload), response),
             Form::Plain => {
                 let origin = ResponseOrigin {
                     node: &self.node,

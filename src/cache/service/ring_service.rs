@@ -80,6 +80,10 @@ impl Service for CacheService {
         }
     }
 
+    fn local_api(&self) -> Option<&dyn std::any::Any> {
+        Some(&self.local)
+    }
+
     fn operations(&self) -> Vec<&'static str> {
         Self::commands()
     }

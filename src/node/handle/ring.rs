@@ -510,6 +510,10 @@ impl Caller for Ring {
         self.inner.router.owns(partition)
     }
 
+    fn local_router(&self) -> Option<&dyn std::any::Any> {
+        self.inner.router.local_router()
+    }
+
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
         self.inner.router.call_many(calls, timeout).await
     }

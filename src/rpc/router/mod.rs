@@ -161,7 +161,8 @@ impl Router {
         self.resends.load(Ordering::Relaxed)
     }
 
-    fn server(&self) -> Option<Arc<Server>> {
+    /// This process's server, if it is a node.
+    pub(crate) fn server(&self) -> Option<Arc<Server>> {
         self.server.local().read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -540,6 +541,10 @@ impl Caller for Router {
 
     fn owns(&self, partition: PartitionId) -> bool {
         self.server().is_some_and(|server| server.is_here(partition))
+    }
+
+    fn local_router(&self) -> Option<&dyn std::any::Any> {
+        Some(self)
     }
 
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {

@@ -38,12 +38,11 @@ pub(super) fn premature_confirmation(grant: &Grant) -> Option<Confirmation> {
 pub(super) async fn await_confirmation(
     parts: &ServerParts,
     grant: &Grant,
-    operation: &str,
     test_only_confirmation: Option<Confirmation>,
     deadline: Time,
-) -> Result<(), Refusal> {
+) -> Result<(), String> {
     let Some(mut confirmation) = test_only_confirmation.or_else(|| request_confirmation(grant)) else {
-        return Err(unconfirmed_error(parts, operation, "the lease expired during execution"));
+        return Err(suspended("the lease expired during execution"));
     };
     let confirm_by = deadline.min(parts.clock.now() + parts.limits.execution);
     loop {
@@ -58,14 +57,10 @@ pub(super) async fn await_confirmation(
                 return Ok(());
             }
             Ok(_) => {
-                return Err(unconfirmed_error(
-                    parts,
-                    operation,
-                    "its replicas follow another owner or are unavailable",
-                ));
+                return Err(suspended("its replicas follow another owner or are unavailable"));
             }
             Err(_) if remaining.is_zero() || !grant.may_be_confirmed() => {
-                return Err(unconfirmed_error(parts, operation, "not all replicas confirmed its ownership in time"));
+                return Err(suspended("not all replicas confirmed its ownership in time"));
             }
             Err(_) => {}
         }
@@ -73,10 +68,13 @@ pub(super) async fn await_confirmation(
 }
 
 /// The error for an unconfirmed request: a read is safe to retry, but a write's outcome is unknown.
-fn unconfirmed_error(parts: &ServerParts, operation: &str, cause: &str) -> Refusal {
-    let reason = format!("the owner's lease is suspended: {cause}");
+pub(super) fn unconfirmed_error(parts: &ServerParts, operation: &str, reason: String) -> Refusal {
     match parts.service.only_reads(operation) {
         true => Refusal::NotExecuted(reason),
         false => Refusal::Unknown(reason),
     }
+}
+
+fn suspended(cause: &str) -> String {
+    format!("the owner's lease is suspended: {cause}")
 }

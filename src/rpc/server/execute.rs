@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 
-use super::confirm::{await_confirmation, premature_confirmation};
+use super::confirm::{await_confirmation, premature_confirmation, unconfirmed_error};
 use super::job::{Job, charge_waiting};
 use super::notice::Notice;
 use super::response::Refusal;
@@ -114,11 +114,9 @@ impl Server {
                 (result.map_err(Refusal::Service), dependency)
             }
             Some(Ok((result, dependency))) => {
-                match Box::pin(await_confirmation(&self.parts, grant, operation, test_only_confirmation, deadline))
-                    .await
-                {
+                match Box::pin(await_confirmation(&self.parts, grant, test_only_confirmation, deadline)).await {
                     Ok(()) => (result.map_err(Refusal::Service), dependency),
-                    Err(rejection) => (Err(rejection), None),
+                    Err(reason) => (Err(unconfirmed_error(&self.parts, operation, reason)), None),
                 }
             }
             Some(Err(_)) => (Err(Refusal::Unknown("the service panicked while executing the request".into())), None),
@@ -161,7 +159,7 @@ impl Server {
         self.reject(job, rejection).await;
     }
 
-    fn execution_ended(&self, partition: PartitionId) {
+    pub(super) fn execution_ended(&self, partition: PartitionId) {
         self.running.fetch_sub(1, Ordering::Relaxed);
         let Some(mut slot) = self.slot(partition) else { return };
         slot.running -= 1;

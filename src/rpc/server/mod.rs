@@ -4,7 +4,7 @@
 //! Requests come from the network or from this process. Each gets exactly one response, from the node that executes or
 //! rejects it. The *gate*, which is open while the node's lease is valid, is checked before a request executes and
 //! again before its response is sent. Start at `Server::dispatch`. An admitted request continues in `execute`, and in
-//! `confirm` if the node is suspended.
+//! `confirm` if the node is suspended. A caller in this process can take the shorter way in `local`.
 //!
 //! An application needs only [`RequestObserver`], to collect its own metrics, and [`ServerLimits`].
 
@@ -12,6 +12,7 @@ mod batch;
 mod confirm;
 mod execute;
 mod job;
+mod local;
 mod notice;
 mod observer;
 mod parts;
@@ -37,6 +38,7 @@ use crate::types::guard::{self, Guard};
 use crate::types::{BudgetPermit, Epoch, PartitionId, Time};
 
 pub use job::Job;
+pub(crate) use local::LocalExecution;
 pub use notice::{Notice, Notices};
 pub use observer::{RequestObserver, Unobserved};
 pub use parts::{ServerLimits, ServerParts};

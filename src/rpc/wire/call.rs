@@ -291,6 +291,12 @@ pub trait Caller: Send + Sync + 'static {
         false
     }
 
+    /// The `Router` of the node that makes the calls, through which a typed client reaches its own partitions directly.
+    #[doc(hidden)]
+    fn local_router(&self) -> Option<&dyn std::any::Any> {
+        None
+    }
+
     /// Makes several calls and returns their results in the same order. Calls to one owner share a message where
     /// possible. The order of execution is unspecified. The default implementation makes each call separately.
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {

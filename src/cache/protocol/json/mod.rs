@@ -1,9 +1,11 @@
 //! The JSON request and response format, shared by the NATS and HTTP front ends.
 //!
 //! A request body is split into [`RequestFields`], and [`RequestFields::parse_command`] builds the command.
-//! `render_response` renders the response. JSON values are kept verbatim, so numbers keep their precision; values of
+//! `response` renders the response. JSON values are kept verbatim, so numbers keep their precision; values of
 //! other content types are rendered as strings. A field that the command does not take is rejected (see `fields`).
 //! Unknown fields are ignored unless they look like a misnamed option that affects the command.
+
+mod response;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -17,21 +19,23 @@ use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use super::command::{CacheResponse, Command, EntryMetadata, FoundEntry};
+use super::command::Command;
 use super::fields::{Field, is_unset};
 use super::misnamed_fields::IntendedOption;
 use super::table::{CommandInput, Spec, Takes, TakesTtl};
 use crate::cache::model::condition::{Condition, Matching};
 use crate::cache::model::consistency;
-use crate::cache::model::content_type::{self, ContentType, is_json, is_text};
-use crate::cache::model::encoding::json_string;
+use crate::cache::model::content_type::{ContentType, is_json};
 use crate::cache::model::limits::{Limits, bad_request, check_key, named_ttl_from_seconds};
 use crate::cache::model::merge::ensure_object;
 use crate::cache::model::number::expected_number;
 use crate::cache::model::tags;
-use crate::service::{ReplicationState, ServiceError};
-use crate::types::{Consistency, Decimal, NodeName, PartitionId, Version};
+use crate::service::ServiceError;
+use crate::types::{Consistency, Decimal, Version};
 
+#[cfg(feature = "http")]
+pub(in crate::cache) use self::response::write_response;
+pub(crate) use self::response::{ResponseOrigin, render_response};
 pub(crate) use crate::cache::model::encoding::{strip_bom, wrong_encoding_hint};
 pub(crate) use crate::cache::model::number::parse_number;
 
@@ -39,8 +43,6 @@ pub(crate) use crate::cache::model::number::parse_number;
 const MISNAMED_MAX: usize = 8;
 /// Longest value that an error message quotes.
 const QUOTED_MAX_BYTES: usize = 40;
-/// Buffer space allocated for the fields that surround the value in a response.
-const RESPONSE_FIELDS_BYTES: usize = 160;
 
 /// A request's raw fields. They are parsed one by one later, so that an error can name its field.
 #[derive(Default)]
@@ -158,9 +160,9 @@ impl<'a> RequestFields<'a> {
 
     /// The command name of a batch item.
     #[cfg(feature = "http")]
-    pub(in crate::cache) fn command(&self) -> Result<String, ServiceError> {
+    pub(in crate::cache) fn command(&self) -> Result<Cow<'a, str>, ServiceError> {
         let missing = || bad_request("batch: field \"command\" is missing; expected a command name such as \"get\"");
-        parse_string("command", self.command.ok_or_else(missing)?)
+        borrow_string("command", self.command.ok_or_else(missing)?)
     }
 
     /// Parses and validates the key.
@@ -168,10 +170,18 @@ impl<'a> RequestFields<'a> {
     /// # Errors
     /// `bad_request` or `too_large`, naming the field.
     pub(crate) fn key(&self, operation: &str) -> Result<Bytes, ServiceError> {
+        Ok(self.borrowed_key(operation)?.into_owned().into())
+    }
+
+    /// Like `key`, but copies the key only if it contains an escape.
+    pub(in crate::cache) fn borrowed_key(&self, operation: &str) -> Result<Cow<'a, [u8]>, ServiceError> {
         let missing = || bad_request(format!("{operation}: field \"key\" is missing; it must be a string"));
-        let key = parse_string("key", self.key.ok_or_else(missing)?)?;
+        let key = borrow_string("key", self.key.ok_or_else(missing)?)?;
         check_key(key.as_bytes())?;
-        Ok(Bytes::from(key))
+        Ok(match key {
+            Cow::Borrowed(key) => Cow::Borrowed(key.as_bytes()),
+            Cow::Owned(key) => Cow::Owned(key.into_bytes()),
+        })
     }
 
     /// Builds and validates the command.
@@ -209,7 +219,7 @@ impl<'a> RequestFields<'a> {
     /// Rejects the fields that the command would ignore.
     fn reject_inapplicable(&self, spec: &Spec) -> Result<(), ServiceError> {
         if let Some(raw) = self.command.filter(|raw| !is_unset(raw.get()))
-            && !parse_string("command", raw)?.eq_ignore_ascii_case(spec.name)
+            && !borrow_string("command", raw)?.eq_ignore_ascii_case(spec.name)
         {
             return Err(bad_request(format!("{}: field \"command\" names another command", spec.name)));
         }
@@ -414,6 +424,14 @@ pub fn parse_version(text: &str) -> Result<Version, ServiceError> {
     text.parse().map_err(|e| bad_request(format!("field \"if_version\" is '{}': {e}", text.escape_debug())))
 }
 
+/// Like `parse_string`, but copies the text only if it contains an escape.
+fn borrow_string<'a>(field: &str, raw: &'a RawValue) -> Result<Cow<'a, str>, ServiceError> {
+    match raw.get().strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
+        Some(text) if !text.as_bytes().contains(&b'\\') => Ok(Cow::Borrowed(text)),
+        _ => parse_string(field, raw).map(Cow::Owned),
+    }
+}
+
 fn parse_string(field: &str, raw: &RawValue) -> Result<String, ServiceError> {
     serde_json::from_str(raw.get()).map_err(|error| {
         let (got, is_text) = (describe(raw), raw.get().starts_with('"'));
@@ -488,148 +506,6 @@ fn describe(raw: &RawValue) -> String {
         _ => "a number",
     };
     if text.len() <= QUOTED_MAX_BYTES && name != "null" { format!("{name} ({text})") } else { name.to_owned() }
-}
-
-/// The responding node, partition and replica counts, as reported by `inspect`.
-pub(crate) struct ResponseOrigin<'a> {
-    pub(crate) node: &'a NodeName,
-    pub(crate) partition: PartitionId,
-    pub(crate) replicas: ReplicationState,
-}
-
-/// Renders a response as specified in docs/reference/commands.md.
-pub(crate) fn render_response(
-    command: &Command<'_>,
-    response: &CacheResponse<'_>,
-    origin: &ResponseOrigin<'_>,
-) -> Bytes {
-    let node = origin.node;
-    let text = match (command, response) {
-        (Command::GetOrSet { .. }, CacheResponse::Got(Some(found))) => {
-            return render_with_value(br#"{"stored":false,"value":"#, found, node, found.version);
-        }
-        (Command::GetOrSet { value, content_type, .. }, CacheResponse::Stored { version, .. }) => {
-            let found = FoundEntry { value, content_type, version: *version, age_ms: 0, remaining_ttl_ms: None };
-            return render_with_value(br#"{"stored":true,"value":"#, &found, node, *version);
-        }
-        (_, CacheResponse::Got(Some(found))) => return render_with_value(FOUND_PREFIX, found, node, found.version),
-        (_, CacheResponse::Replaced { old: Some(found), version }) => {
-            return render_with_value(FOUND_PREFIX, found, node, *version);
-        }
-        (_, CacheResponse::Permitted { old: Some(found), permit, lasts_ms }) => {
-            let prefix =
-                format!(r#"{{"found":true,"permit":"{permit}","permit_seconds":{},"value":"#, seconds(*lasts_ms));
-            return render_with_value(prefix.as_bytes(), found, node, found.version);
-        }
-        (_, CacheResponse::Permitted { permit, lasts_ms, .. }) => {
-            let permit_seconds = seconds(*lasts_ms);
-            format!(r#"{{"found":false,"permit":"{permit}","permit_seconds":{permit_seconds},"node":"{node}"}}"#)
-        }
-        (Command::GiveUp { .. } | Command::Missing { .. }, CacheResponse::Deleted { existed, .. }) => {
-            format!(r#"{{"given_up":{existed},"node":"{node}"}}"#)
-        }
-        (Command::Evict { .. }, CacheResponse::Deleted { existed, .. }) => {
-            format!(r#"{{"evicted":{existed},"node":"{node}"}}"#)
-        }
-        (_, CacheResponse::Got(None)) => format!(r#"{{"found":false,"node":"{node}"}}"#),
-        (_, CacheResponse::Replaced { old: None, version }) => {
-            format!(r#"{{"found":false,"node":"{node}","version":"{version}"}}"#)
-        }
-        (_, CacheResponse::Stored { version, .. }) => {
-            format!(r#"{{"success":true,"node":"{node}","version":"{version}"}}"#)
-        }
-        (_, CacheResponse::Deleted { existed, .. }) => format!(r#"{{"deleted":{existed},"node":"{node}"}}"#),
-        (Command::Persist { .. }, CacheResponse::Changed(version)) => render_changed("persisted", *version, node),
-        (_, CacheResponse::Changed(version)) => render_changed("touched", *version, node),
-        (_, CacheResponse::Inspected(metadata)) => render_inspected(metadata.as_ref(), origin),
-        (_, CacheResponse::Exists(exists)) => format!(r#"{{"exists":{exists},"node":"{node}"}}"#),
-        (_, CacheResponse::Incremented { value, version }) => render_sum(value, node, *version),
-        (_, CacheResponse::Sum { value, version }) => render_sum(value, node, *version),
-        (_, CacheResponse::ExpiringSum { value, version, remaining_ttl_ms }) => {
-            let ttl = *remaining_ttl_ms as f64 / 1000.0;
-            format!(r#"{{"value":{value},"node":"{node}","version":"{version}","ttl":{ttl}}}"#)
-        }
-        // Partition-level commands exist only in the native protocol.
-        (
-            _,
-            CacheResponse::Listed { .. }
-            | CacheResponse::Counted(_)
-            | CacheResponse::Changes { .. }
-            | CacheResponse::Hot(_)
-            | CacheResponse::Backlog(_)
-            | CacheResponse::Digests(_)
-            | CacheResponse::Summaries { .. }
-            | CacheResponse::Reads { .. }
-            | CacheResponse::Entries { .. },
-        ) => String::new(),
-    };
-    text.into()
-}
-
-const FOUND_PREFIX: &[u8] = br#"{"found":true,"value":"#;
-
-/// Renders a response that starts with `prefix` and contains a value. A non-JSON value becomes a string with a
-/// `content_type` field, plus `"encoding":"base64"` if it is not text.
-fn render_with_value(prefix: &[u8], found: &FoundEntry<'_>, node: &NodeName, version: Version) -> Bytes {
-    let FoundEntry { value, content_type, .. } = *found;
-    let mut body = Vec::with_capacity(value.len() + RESPONSE_FIELDS_BYTES);
-    body.extend_from_slice(prefix);
-    if is_json(content_type) {
-        // Already validated when it was stored.
-        body.extend_from_slice(value);
-    } else {
-        let text = std::str::from_utf8(value).ok().filter(|_| is_text(content_type));
-        let encoding = if text.is_some() { "" } else { r#","encoding":"base64""# };
-        let quoted = text.map_or_else(|| json_string(&STANDARD.encode(value)), json_string);
-        body.extend_from_slice(quoted.as_bytes());
-        let content_type = json_string(content_type::as_str(content_type));
-        body.extend_from_slice(format!(r#","content_type":{content_type}{encoding}"#).as_bytes());
-    }
-    // Node names contain only letters, digits, `-` and `_`, so they need no escaping.
-    let (mut epoch, mut sequence) = (itoa::Buffer::new(), itoa::Buffer::new());
-    let (epoch, sequence) = (epoch.format(version.epoch.get()), sequence.format(version.sequence));
-    for part in [r#","node":""#, node.as_str(), r#"","version":""#, epoch, ".", sequence, r#""}"#] {
-        body.extend_from_slice(part.as_bytes());
-    }
-    body.into()
-}
-
-fn render_sum(value: &impl fmt::Display, node: &NodeName, version: Version) -> String {
-    format!(r#"{{"value":{value},"node":"{node}","version":"{version}"}}"#)
-}
-
-/// Renders a `touch` or `persist` response, in which `field` says whether there was an entry. If not, the version is
-/// omitted.
-fn render_changed(field: &str, version: Option<Version>, node: &NodeName) -> String {
-    let version_field = version.map_or(String::new(), |version| format!(r#","version":"{version}""#));
-    format!(r#"{{"{field}":{},"node":"{node}"{version_field}}}"#, version.is_some())
-}
-
-/// Renders an `inspect` response. Times are in seconds, and `ttl` is null if there is none. `"replicas"` is the
-/// configured count, `"in_sync"` the actual count, and `"consistency"` the level in effect.
-fn render_inspected(
-    entry: Option<&EntryMetadata<'_>>,
-    ResponseOrigin { node, partition, replicas: copies }: &ResponseOrigin<'_>,
-) -> String {
-    let ReplicationState { in_sync, factor, consistency } = copies;
-    let replica_fields = format!(r#""replicas":{factor},"in_sync":{in_sync},"consistency":"{consistency}""#);
-    let Some(entry) = entry else {
-        return format!(r#"{{"found":false,"partition":{partition},"node":"{node}",{replica_fields}}}"#);
-    };
-    let ttl = entry.remaining_ttl_ms.map_or("null".to_owned(), seconds);
-    let content_type = json_string(content_type::as_str(entry.content_type));
-    let tags: Vec<String> =
-        tags::tags_of(entry.content_type).map(|tag| json_string(&String::from_utf8_lossy(tag))).collect();
-    let tags = if tags.is_empty() { String::new() } else { format!(r#""tags":[{}],"#, tags.join(",")) };
-    let (version, age, bytes) = (entry.version, seconds(entry.age_ms), entry.bytes);
-    format!(
-        r#"{{"found":true,"partition":{partition},"node":"{node}","version":"{version}","age":{age},"ttl":{ttl},"bytes":{bytes},"content_type":{content_type},{tags}{replica_fields}}}"#
-    )
-}
-
-/// Formats milliseconds as seconds with three decimal places.
-fn seconds(duration_ms: u64) -> String {
-    format!("{}.{:03}", duration_ms / 1000, duration_ms % 1000)
 }
 
 #[cfg(test)]

@@ -1,0 +1,134 @@
+//! Executes the commands of a JSON batch whose keys this node owns, in the order given and without routing them.
+//!
+//! Each partition is entered once for the whole batch. Once a command of a partition has to be routed, so have all the
+//! later ones, which keeps the order on each key. Start at `run`.
+
+use std::cell::RefCell;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::cache_client::CacheClient;
+use super::key_order::stops_key;
+use crate::cache::model::consistency::{MAX_BACKPRESSURE_WAIT, throttle_for_replicas};
+use crate::cache::protocol::command::{CacheResponse, Command};
+use crate::cache::protocol::json::{self, ResponseOrigin};
+use crate::rpc::CallError;
+use crate::rpc::server::LocalExecution;
+use crate::service::{ReplicationState, ServiceError};
+use crate::types::{PartitionId, Version};
+
+/// A valid command of a batch.
+pub(super) struct BatchCommand<'a> {
+    /// The position in the batch.
+    pub(super) index: usize,
+    pub(super) key: &'a [u8],
+    pub(super) command: &'a Command<'a>,
+    pub(super) client: &'a CacheClient,
+}
+
+/// A partition that the batch has a command for.
+struct TouchedPartition<'s> {
+    id: PartitionId,
+    execution: Option<LocalExecution<'s>>,
+    /// Whether its next command may be executed here.
+    is_open: bool,
+    last_write: Option<Version>,
+}
+
+struct Executed<'a> {
+    index: usize,
+    operation: &'static str,
+    key: &'a [u8],
+    /// The position of its partition among the touched ones.
+    partition: usize,
+    /// The place of the JSON result in the buffer of results.
+    result: Result<Range<usize>, Box<ServiceError>>,
+}
+
+/// Executes commands until their results exceed `max_bytes`, and passes each one's index, key and JSON result to
+/// `complete`. The other commands have had no effect, and must be routed.
+pub(super) async fn run<'a>(
+    client: &CacheClient,
+    commands: impl ExactSizeIterator<Item = BatchCommand<'a>>,
+    max_bytes: usize,
+    mut complete: impl FnMut(usize, &[u8], Result<Bytes, CallError>),
+) -> Option<()> {
+    let node = client.local_node()?;
+    let (engine, node_name, started_at) = (node.engine()?, node.server.node_name(), node.server.now());
+    // For each partition, its position in `partitions` plus one.
+    let mut positions = vec![0_u32; usize::from(client.partition_count()?.get())];
+    let (mut partitions, mut executed) = (Vec::<TouchedPartition<'_>>::new(), Vec::with_capacity(commands.len()));
+    let results = RefCell::new(Vec::new());
+    for BatchCommand { index, key, command, client } in commands {
+        let start = results.borrow().len();
+        if start > max_bytes {
+            break;
+        }
+        let id = node.router.partition(key);
+        let position = positions.get_mut(id.index())?;
+        if *position == 0 {
+            partitions.push(TouchedPartition { id, execution: node.server.enter(id), is_open: true, last_write: None });
+            *position = partitions.len() as u32;
+        }
+        let position = *position as usize - 1;
+        let partition = &mut partitions[position];
+        let Some(grant) = partition.execution.as_ref().map(LocalExecution::grant) else { continue };
+        partition.is_open &= !client.needs_dedup(command) && engine.accepts(grant, key, command, client.consistency);
+        if !partition.is_open {
+            continue;
+        }
+        let origin = ResponseOrigin { node: node_name, partition: id, replicas: ReplicationState::ONE };
+        // The engine may encode a response twice, and only the last one counts.
+        let encode = |response: &CacheResponse<'_>| {
+            let results = &mut *results.borrow_mut();
+            results.truncate(start);
+            json::write_response(results, command, response, &origin);
+            Ok(Bytes::new())
+        };
+        let result = match engine.execute(grant, key, command, &encode) {
+            Ok((_, version)) => {
+                partition.last_write = partition.last_write.max((!command.is_read_only()).then_some(version));
+                Ok(start..results.borrow().len())
+            }
+            Err(error) => {
+                partition.is_open = !stops_key(&error.code);
+                Err(Box::new(error))
+            }
+        };
+        executed.push(Executed { index, operation: command.name(), key, partition: position, result });
+    }
+    let results = Bytes::from(results.into_inner());
+    let mut confirmations = Vec::with_capacity(partitions.len());
+    // In turn, because all partitions wait for the same log, replicas and lease.
+    let deadline = started_at + client.write_timeout;
+    for TouchedPartition { execution, last_write, .. } in &partitions {
+        let Some(execution) = execution else {
+            confirmations.push(Ok(()));
+            continue;
+        };
+        if let Some(version) = last_write.filter(|_| node.server.now() < started_at + MAX_BACKPRESSURE_WAIT) {
+            throttle_for_replicas(execution.grant(), version).await;
+        }
+        confirmations.push(execution.confirm(deadline).await);
+    }
+    let elapsed = node.server.now().since(started_at) / executed.len().max(1) as u32;
+    for Executed { index, operation, key, partition: position, result } in executed {
+        let TouchedPartition { id, execution: Some(execution), last_write, .. } = &partitions[position] else {
+            continue;
+        };
+        let result = match (&confirmations[position], result) {
+            (Ok(()), Ok(range)) => Ok(results.slice(range)),
+            (Ok(()), Err(error)) => Err(CallError::Service(*error)),
+            // Nothing was changed, so the commands can be executed again.
+            (Err(_), _) if last_write.is_none() => continue,
+            (Err(reason), _) => Err(CallError::Unknown { partition: *id, reason: reason.clone() }),
+        };
+        execution.observe(operation, result.as_ref().err(), elapsed);
+        complete(index, key, result);
+    }
+    drop(partitions);
+    // Nothing above need yield, and a caller's loop must not starve the node's other tasks.
+    tokio::task::coop::consume_budget().await;
+    Some(())
+}

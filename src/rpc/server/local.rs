@@ -1,0 +1,87 @@
+//! Lets a caller in this process execute on a partition directly, without a job, a timer or a request ID.
+//!
+//! The rules are those of a routed request: the gate is checked before the execution and again before the response,
+//! and a handoff waits for the execution to end. Start at `Server::enter`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::confirm::await_confirmation;
+use super::response::Refusal;
+use super::{PartitionMode, Server};
+use crate::rpc::wire::CallError;
+use crate::service::{Grant, Service, ServiceError};
+use crate::types::{NodeName, PartitionId, Time};
+
+/// The right to execute on a partition. It counts as one running request until it is dropped.
+pub(crate) struct LocalExecution<'a> {
+    server: &'a Server,
+    grant: Grant,
+}
+
+impl Server {
+    /// Returns `None` if a request for the partition would have to wait, move or be rejected. The router handles those.
+    pub(crate) fn enter(&self, partition: PartitionId) -> Option<LocalExecution<'_>> {
+        // Parked requests go first.
+        let mut slot = self.slot(partition).filter(|slot| slot.resuming.is_none())?;
+        let PartitionMode::Serving(grant) = &slot.mode else { return None };
+        if !grant.is_current() || self.running.load(Ordering::Relaxed) >= self.parts.limits.running {
+            return None;
+        }
+        let grant = grant.clone();
+        self.running.fetch_add(1, Ordering::Relaxed);
+        slot.running += 1;
+        Some(LocalExecution { server: self, grant })
+    }
+
+    pub(crate) fn service(&self) -> &Arc<dyn Service> {
+        &self.parts.service
+    }
+
+    pub(crate) fn node_name(&self) -> &NodeName {
+        &self.parts.me.node
+    }
+
+    pub(crate) fn now(&self) -> Time {
+        self.parts.clock.now()
+    }
+}
+
+impl LocalExecution<'_> {
+    pub(crate) fn grant(&self) -> &Grant {
+        &self.grant
+    }
+
+    /// Waits until the results so far may be returned: the write-ahead log has their writes, and this node was still
+    /// the owner after they were executed. Rarely waits without such a log.
+    ///
+    /// # Errors
+    /// Another node may have taken over. The reads then count as not executed, and the writes have an unknown outcome.
+    pub(crate) async fn confirm(&self, deadline: Time) -> Result<(), String> {
+        // The write-ahead log bounds this wait itself.
+        if let Some(logged) = self.grant.log().and_then(|log| log.logged()) {
+            logged.await;
+        }
+        if self.grant.is_current() {
+            return Ok(());
+        }
+        Box::pin(await_confirmation(&self.server.parts, &self.grant, None, deadline)).await
+    }
+
+    /// Reports a command's outcome to the node's observer.
+    pub(crate) fn observe(&self, operation: &str, error: Option<&CallError>, elapsed: Duration) {
+        let observer = &self.server.parts.observer;
+        observer.answered(operation, error.map_or("ok", CallError::code), elapsed);
+        if let Some(error) = error {
+            let rejection = Refusal::Service(ServiceError::new(error.code(), error.to_string()));
+            observer.refused(operation, self.grant.partition, &rejection);
+        }
+    }
+}
+
+impl Drop for LocalExecution<'_> {
+    fn drop(&mut self) {
+        self.server.execution_ended(self.grant.partition);
+    }
+}

@@ -82,7 +82,12 @@ impl Metrics {
     /// Records a completed or abandoned request.
     #[doc(hidden)]
     pub fn record_request(&self, operation: &str, outcome: RequestOutcome, elapsed: Duration) {
-        self.requests.record(operation, outcome, elapsed);
+        self.record_requests(operation, outcome, elapsed, 1);
+    }
+
+    /// Records `count` requests that took `elapsed` each.
+    pub(crate) fn record_requests(&self, operation: &str, outcome: RequestOutcome, elapsed: Duration, count: u64) {
+        self.requests.record(operation, outcome, elapsed, count);
     }
 
     /// Records that this node became a partition's owner at a new epoch.

@@ -44,18 +44,18 @@ impl RequestMetrics {
         Self { by_operation: known.chain([OTHER]).map(|name| (name, Striped::default())).collect() }
     }
 
-    pub(super) fn record(&self, operation: &str, outcome: RequestOutcome, elapsed: Duration) {
+    pub(super) fn record(&self, operation: &str, outcome: RequestOutcome, elapsed: Duration, count: u64) {
         let Some((_, counts)) =
             self.by_operation.iter().find(|(name, _)| *name == operation).or(self.by_operation.last())
         else {
             return;
         };
         let (counts, seconds) = (counts.local(), elapsed.as_secs_f64());
-        counts.outcomes[outcome as usize].fetch_add(1, Ordering::Relaxed);
+        counts.outcomes[outcome as usize].fetch_add(count, Ordering::Relaxed);
         counts.buckets[BUCKETS_SECONDS.partition_point(|upper_bound| *upper_bound < seconds)]
-            .fetch_add(1, Ordering::Relaxed);
+            .fetch_add(count, Ordering::Relaxed);
         // Adding a half rounds to the nearest tick.
-        counts.total_ticks.fetch_add((seconds * TICKS_PER_SECOND + 0.5) as u64, Ordering::Relaxed);
+        counts.total_ticks.fetch_add((count as f64 * seconds * TICKS_PER_SECOND + 0.5) as u64, Ordering::Relaxed);
     }
 }
 

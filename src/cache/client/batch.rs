@@ -366,6 +366,7 @@ impl<'a> BatchExecution<'a> {
         self.finish(index, &item.key, reply.and_then(|reply| render_reply(&item.command, &reply)));
     }
 
+    #[inline]
     fn finish(&mut self, index: usize, key: &[u8], result: Result<Bytes, CallError>) {
         let result = result.unwrap_or_else(|error| {
             self.stopped_keys.record(key, &error);
@@ -450,11 +451,11 @@ fn overloaded() -> ServiceError {
 }
 
 /// The client for the command at this index. If the batch has a request ID, each command derives its own from it.
-fn client_for_index(client: &CacheClient, index: usize) -> Result<Cow<'_, CacheClient>, ServiceError> {
-    let Some(batch_id) = client.request_id() else { return Ok(Cow::Borrowed(client)) };
+fn client_for_index(client: &CacheClient, index: usize) -> Result<CacheClient, ServiceError> {
+    let Some(batch_id) = client.request_id() else { return Ok(client.clone()) };
     let id = RequestId::named(batch_id, "batch", &index.to_le_bytes());
     let id = id.map_err(|error| bad_request(error.to_string()))?;
-    Ok(Cow::Owned(client.clone().with_request_id(id.to_string())))
+    Ok(client.clone().with_request_id(id.to_string()))
 }
 
 /// Parses one command of a batch.
@@ -463,20 +464,19 @@ fn parse_item<'a>(
     index: usize,
     fields: &'a Result<RequestFields<'a>, ServiceError>,
 ) -> Result<BatchItem<'a>, ServiceError> {
-    let mut client = client_for_index(batch_client, index)?;
     let fields = fields.as_ref().map_err(Clone::clone)?;
     let spec = table::find(&fields.command()?)?;
     if !spec.is_batchable {
         return Err(bad_request(format!("{}: not allowed in a batch; send it as a separate request", spec.name)));
     }
-    let (key, parsed) = (fields.borrowed_key(spec.name)?, fields.parse_command(spec, &client.limits())?);
-    if let Some(level) = parsed.consistency {
-        client = Cow::Owned(client.into_owned().with_consistency(level));
+    let (key, parsed) = (fields.borrowed_key(spec.name)?, fields.parse_arguments(spec, &batch_client.limits())?);
+    let mut own_client = None;
+    if parsed.consistency.is_some() || parsed.request_id.is_some() || batch_client.request_id().is_some() {
+        let mut client = client_for_index(batch_client, index)?;
+        client.consistency = parsed.consistency.or(client.consistency);
+        client.request_id = parsed.request_id.or(client.request_id);
+        own_client = Some(Box::new(client));
     }
-    if let Some(request_id) = parsed.request_id {
-        client = Cow::Owned(client.into_owned().with_request_id(request_id));
-    }
-    let own_client = if let Cow::Owned(client) = client { Some(Box::new(client)) } else { None };
     Ok(BatchItem { command: parsed.command, own_client, key })
 }
 

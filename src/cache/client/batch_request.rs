@@ -1,9 +1,8 @@
 //! Parses the body of a JSON batch into its commands' fields.
 
 use std::fmt;
-use std::marker::PhantomData;
 
-use serde::de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeSeed, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
@@ -27,7 +26,13 @@ impl<'a> BatchRequest<'a> {
     /// `bad_request` if the body is malformed, `too_large` if it has too many commands.
     pub(super) fn parse(body: &'a [u8]) -> Result<Self, ServiceError> {
         let body = strip_bom(body);
-        let in_one_pass = std::str::from_utf8(body).ok().and_then(|text| serde_json::from_str(text).ok());
+        let in_one_pass = std::str::from_utf8(body).ok().and_then(|text| {
+            // Every command is an object, so this bounds their number and the list is never moved.
+            let capacity = memchr::memchr_iter(b'{', body).count().min(MAX_BATCH);
+            let mut deserializer = serde_json::Deserializer::from_str(text);
+            let parsed = deserializer.deserialize_any(BodyVisitor(Vec::with_capacity(capacity))).ok()?;
+            deserializer.end().ok().map(|()| parsed)
+        });
         match in_one_pass {
             Some(parsed) => Body::<WellFormed<'a>>::into_request(parsed, |WellFormed(fields)| fields),
             // A malformed command fails alone, so each is parsed by itself.
@@ -74,26 +79,31 @@ impl<C> Body<C> {
             return Err(too_large(format!("batch: {} commands are over the limit of {MAX_BATCH}", self.command_count)));
         }
         let request_id = self.request_id.filter(|id| !id.is_empty());
-        Ok(BatchRequest { commands: self.commands.into_iter().map(read).collect(), request_id })
+        let mut commands: Vec<_> = self.commands.into_iter().map(read).collect();
+        // Values that are objects make the estimate too high, and the admission budget counts only the commands.
+        if commands.capacity() > 2 * commands.len() {
+            commands.shrink_to_fit();
+        }
+        Ok(BatchRequest { commands, request_id })
     }
 }
 
 impl<'de, C: Deserialize<'de>> Deserialize<'de> for Body<C> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(BodyVisitor(PhantomData))
+        deserializer.deserialize_any(BodyVisitor(Vec::new()))
     }
 }
 
-/// The value of the field `commands`.
-struct CommandList<C>(Body<C>);
+/// Reads a body, or as a seed the value of its field `commands`, into this empty list.
+struct BodyVisitor<C>(Vec<C>);
 
-impl<'de, C: Deserialize<'de>> Deserialize<'de> for CommandList<C> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_seq(BodyVisitor(PhantomData)).map(Self)
+impl<'de, C: Deserialize<'de>> DeserializeSeed<'de> for BodyVisitor<C> {
+    type Value = Body<C>;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Body<C>, D::Error> {
+        deserializer.deserialize_seq(self)
     }
 }
-
-struct BodyVisitor<C>(PhantomData<C>);
 
 impl<'de, C: Deserialize<'de>> Visitor<'de> for BodyVisitor<C> {
     type Value = Body<C>;
@@ -103,7 +113,7 @@ impl<'de, C: Deserialize<'de>> Visitor<'de> for BodyVisitor<C> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Body<C>, A::Error> {
-        let mut commands = Vec::new();
+        let Self(mut commands) = self;
         while commands.len() < MAX_BATCH
             && let Some(command) = list.next_element()?
         {
@@ -116,12 +126,12 @@ impl<'de, C: Deserialize<'de>> Visitor<'de> for BodyVisitor<C> {
         Ok(Body { commands, command_count, request_id: None, other_fields: Vec::new() })
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Body<C>, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Body<C>, A::Error> {
         let (mut list, mut request_id, mut other_fields) = (None, None, Vec::new());
         while let Some(name) = map.next_key::<String>()? {
             match name.as_str() {
                 "commands" if list.is_some() => return Err(A::Error::duplicate_field("commands")),
-                "commands" => list = Some(map.next_value::<CommandList<C>>()?.0),
+                "commands" => list = Some(map.next_value_seed(Self(std::mem::take(&mut self.0)))?),
                 "request_id" if request_id.is_some() => return Err(A::Error::duplicate_field("request_id")),
                 "request_id" => request_id = map.next_value()?,
                 _ => {

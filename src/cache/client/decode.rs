@@ -42,6 +42,21 @@ pub(super) fn cache_entry(reply: &Reply, found: &FoundEntry<'_>) -> Result<Cache
     })
 }
 
+/// Copies a found entry out of its partition.
+#[cfg(feature = "http")]
+pub(super) fn copy_entry(found: &FoundEntry<'_>) -> Result<CacheEntry, ServiceError> {
+    Ok(CacheEntry {
+        value: Bytes::copy_from_slice(found.value),
+        content_type: match found.content_type {
+            [] => ContentType::JSON,
+            stored => ContentType::from_stored(Bytes::copy_from_slice(stored))?,
+        },
+        version: found.version,
+        age: Duration::from_millis(found.age_ms),
+        remaining_ttl: found.remaining_ttl_ms.map(Duration::from_millis),
+    })
+}
+
 fn entry_info(metadata: &EntryMetadata<'_>) -> Result<EntryInfo, ServiceError> {
     Ok(EntryInfo {
         bytes: metadata.bytes,

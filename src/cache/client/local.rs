@@ -2,17 +2,24 @@
 //!
 //! A command that this path does not take is routed as usual, even to the same node. Start at `CacheClient::run_local`.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::cache_client::CacheClient;
+#[cfg(feature = "http")]
+use super::decode::copy_entry;
 use crate::cache::engine::local::LocalEngine;
 use crate::cache::model::consistency::throttle_for_replicas;
-use crate::cache::protocol::command::{CacheResponse, Command, Encode};
+#[cfg(feature = "http")]
+use crate::cache::model::{limits::check_key, replies::GetReply};
+use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::native;
 use crate::rpc::server::Server;
 use crate::rpc::trace::trace_context;
 use crate::rpc::{CallError, Reply, Router};
+use crate::service::{Grant, ServiceError};
+use crate::types::NodeName;
 
 /// The node in this process.
 pub(super) struct LocalNode<'a> {
@@ -49,6 +56,36 @@ impl CacheClient {
         wants_ttl: bool,
         timeout: Duration,
     ) -> Option<Result<Reply, CallError>> {
+        let reply = |node: &NodeName, grant: &Grant, response: &CacheResponse<'_>| {
+            let payload = native::encode_response(command, wants_ttl, response)?;
+            Ok(Reply { partition: grant.partition, node: node.clone(), epoch: grant.epoch(), payload })
+        };
+        self.run_local_as(key, command, timeout, reply).await
+    }
+
+    /// Like `run_local` for a `get`. Leaves the read to the caller if there is a near cache, which must learn of it.
+    #[cfg(feature = "http")]
+    pub(crate) async fn get_local(&self, key: &[u8]) -> Option<Result<GetReply, CallError>> {
+        if self.near.is_some() || check_key(key).is_err() {
+            return None;
+        }
+        let reply = |node: &NodeName, _: &Grant, response: &CacheResponse<'_>| {
+            let CacheResponse::Got(found) = response else {
+                return Err(ServiceError::internal("not a read's response"));
+            };
+            Ok(GetReply { node: node.clone(), found: found.as_ref().map(copy_entry).transpose()? })
+        };
+        self.run_local_as(key, &Command::Get, self.read_timeout, reply).await
+    }
+
+    /// `convert` builds the result from the response, which borrows from the locked partition.
+    async fn run_local_as<T>(
+        &self,
+        key: &[u8],
+        command: &Command<'_>,
+        timeout: Duration,
+        convert: impl Fn(&NodeName, &Grant, &CacheResponse<'_>) -> Result<T, ServiceError>,
+    ) -> Option<Result<T, CallError>> {
         let node = self.local_node().filter(|_| !self.needs_dedup(command))?;
         let engine = node.engine()?;
         // Nothing below need yield, and a caller's loop must not starve the node's other tasks.
@@ -59,11 +96,14 @@ impl CacheClient {
         if !engine.accepts(grant, key, command, self.consistency) {
             return None;
         }
-        let executed = {
-            let encode: &Encode<'_> =
-                &|response: &CacheResponse<'_>| native::encode_response(command, wants_ttl, response);
-            command.check(&engine.limits, false).and_then(|()| engine.execute(grant, key, command, encode))
-        };
+        let executed = command.check(&engine.limits, false).and_then(|()| {
+            let converted = Cell::new(None);
+            let version = engine.execute(grant, key, command, &|response| {
+                converted.set(Some(convert(node.server.node_name(), grant, response)?));
+                Ok(())
+            })?;
+            Ok((converted.into_inner().ok_or_else(|| ServiceError::internal("a command has no response"))?, version))
+        });
         if let Ok((_, version)) = &executed
             && !command.is_read_only()
         {
@@ -75,7 +115,6 @@ impl CacheClient {
             Err(reason) => Err(CallError::Unknown { partition, reason }),
         };
         execution.observe(command.name(), executed.as_ref().err(), node.server.now().since(started_at));
-        let (node, epoch) = (node.server.node_name().clone(), grant.epoch());
-        Some(executed.map(|(payload, _)| Reply { partition, node, epoch, payload }))
+        Some(executed.map(|(result, _)| result))
     }
 }

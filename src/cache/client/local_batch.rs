@@ -18,6 +18,8 @@ use crate::rpc::server::LocalExecution;
 use crate::service::{ReplicationState, ServiceError};
 use crate::types::{PartitionId, Version};
 
+const TYPICAL_RESULT_BYTES: usize = 256;
+
 /// A valid command of a batch.
 pub(super) struct BatchCommand<'a> {
     /// The position in the batch.
@@ -59,7 +61,7 @@ pub(super) async fn run<'a>(
     // For each partition, its position in `partitions` plus one.
     let mut positions = vec![0_u32; usize::from(client.partition_count()?.get())];
     let (mut partitions, mut executed) = (Vec::<TouchedPartition<'_>>::new(), Vec::with_capacity(commands.len()));
-    let results = RefCell::new(Vec::new());
+    let results = RefCell::new(Vec::with_capacity(max_bytes.min(commands.len() * TYPICAL_RESULT_BYTES)));
     for BatchCommand { index, key, command, client } in commands {
         let start = results.borrow().len();
         if start > max_bytes {
@@ -79,15 +81,14 @@ pub(super) async fn run<'a>(
             continue;
         }
         let origin = ResponseOrigin { node: node_name, partition: id, replicas: ReplicationState::ONE };
-        // The engine may encode a response twice, and only the last one counts.
-        let encode = |response: &CacheResponse<'_>| {
+        let respond = |response: &CacheResponse<'_>| {
             let results = &mut *results.borrow_mut();
             results.truncate(start);
             json::write_response(results, command, response, &origin);
-            Ok(Bytes::new())
+            Ok(())
         };
-        let result = match engine.execute(grant, key, command, &encode) {
-            Ok((_, version)) => {
+        let result = match engine.execute(grant, key, command, &respond) {
+            Ok(version) => {
                 partition.last_write = partition.last_write.max((!command.is_read_only()).then_some(version));
                 Ok(start..results.borrow().len())
             }
@@ -113,6 +114,7 @@ pub(super) async fn run<'a>(
         confirmations.push(execution.confirm(deadline).await);
     }
     let elapsed = node.server.now().since(started_at) / executed.len().max(1) as u32;
+    let mut successes = Vec::<(&str, u64)>::new();
     for Executed { index, operation, key, partition: position, result } in executed {
         let TouchedPartition { id, execution: Some(execution), last_write, .. } = &partitions[position] else {
             continue;
@@ -124,8 +126,15 @@ pub(super) async fn run<'a>(
             (Err(_), _) if last_write.is_none() => continue,
             (Err(reason), _) => Err(CallError::Unknown { partition: *id, reason: reason.clone() }),
         };
-        execution.observe(operation, result.as_ref().err(), elapsed);
+        match (&result, successes.iter_mut().find(|(name, _)| *name == operation)) {
+            (Ok(_), Some((_, count))) => *count += 1,
+            (Ok(_), None) => successes.push((operation, 1)),
+            (Err(error), _) => execution.observe(operation, Some(error), elapsed),
+        }
         complete(index, key, result);
+    }
+    for (operation, count) in successes {
+        node.server.observer().answered_many(operation, "ok", elapsed, count);
     }
     drop(partitions);
     // Nothing above need yield, and a caller's loop must not starve the node's other tasks.

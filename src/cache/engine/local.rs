@@ -10,7 +10,7 @@ use super::execute::execute;
 use super::store::CacheStore;
 use crate::cache::model::consistency::replica_status;
 use crate::cache::model::limits::Limits;
-use crate::cache::protocol::command::{Command, Encode};
+use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::storage::stats::add;
 use crate::service::{Grant, ServiceError, UNKNOWN};
 use crate::types::{Capability, Consistency, Version};
@@ -26,6 +26,7 @@ pub(in crate::cache) struct LocalEngine {
 impl LocalEngine {
     /// Whether the command involves neither replicas, a database nor a load permit. Only then does it end without a
     /// retry, and so can do without a request ID.
+    #[inline]
     pub(in crate::cache) fn accepts(
         &self,
         grant: &Grant,
@@ -42,20 +43,21 @@ impl LocalEngine {
         !needs_service && level.unwrap_or_else(|| replica_status(grant).consistency) == Consistency::Eventual
     }
 
-    /// Executes a valid command that `accepts` has allowed. Returns the encoded response, and the version of the write
-    /// that the command made or read.
+    /// Executes a valid command that `accepts` has allowed, and returns the version of the write that it made or read.
+    /// `respond` gets the response under the partition's lock. If it is called twice, the second response counts.
     pub(in crate::cache) fn execute(
         &self,
         grant: &Grant,
         key: &[u8],
         command: &Command<'_>,
-        encode: &Encode<'_>,
-    ) -> Result<(Bytes, Version), ServiceError> {
+        respond: &impl Fn(&CacheResponse<'_>) -> Result<(), ServiceError>,
+    ) -> Result<Version, ServiceError> {
+        let encode = |response: &CacheResponse<'_>| respond(response).map(|()| Bytes::new());
         let store = &*self.store;
         store.hot_keys.record_request(grant.partition, key, || store.now());
-        let run = || execute(store, &CommandContext::new(grant, key), command, &self.limits, encode);
+        let run = || execute(store, &CommandContext::new(grant, key), command, &self.limits, &encode);
         let error = match catch_unwind(AssertUnwindSafe(run)) {
-            Ok(Ok(executed)) => return Ok(executed),
+            Ok(Ok((_, version))) => return Ok(version),
             Ok(Err(rejected)) => rejected.error,
             Err(_) => ServiceError::new(UNKNOWN, "outcome unknown: the cache panicked while executing the request"),
         };

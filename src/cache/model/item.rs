@@ -112,14 +112,28 @@ impl<'a> Item<'a> {
 
     /// Encodes the header. Only the first `header_len` bytes are valid.
     fn header(&self) -> [u8; HEADER_MAX_BYTES] {
-        let (mut header, mut offset) = ([self.flags(); HEADER_MAX_BYTES], 1);
-        let numbers = self.header_numbers().into_iter().zip(if header[0] & IS_WIDE == 0 { NARROW } else { WIDE });
-        for (number, width) in numbers.chain([(self.written.0 as u64, 8), (self.deadline.as_nanos(), 8)]) {
+        let mut header = [self.flags(); HEADER_MAX_BYTES];
+        if header[0] & IS_WIDE == 0 {
+            self.fill_header(&mut header, NARROW)
+        } else {
+            self.fill_header(&mut header, WIDE)
+        }
+        header
+    }
+
+    #[inline(always)] // Compiles to a few stores when the widths are constant.
+    fn fill_header(&self, header: &mut [u8; HEADER_MAX_BYTES], widths: Widths) {
+        let mut offset = 1;
+        let mut put = |number: u64, width: usize| {
             // The next field overwrites the bytes beyond this one's width.
             header[offset..offset + 8].copy_from_slice(&number.to_le_bytes());
             offset += width;
+        };
+        for (number, width) in self.header_numbers().into_iter().zip(widths) {
+            put(number, width);
         }
-        header
+        put(self.written.0 as u64, 8);
+        put(self.deadline.as_nanos(), 8);
     }
 
     /// Appends the entry to `out` as a record.
@@ -127,6 +141,16 @@ impl<'a> Item<'a> {
         let header = self.header();
         for part in [&header[..header_len(header[0])], self.key, self.content_type, self.value] {
             out.extend_from_slice(part);
+        }
+    }
+
+    /// Writes the record over another of the same length.
+    pub(in crate::cache) fn overwrite(&self, record: &mut [u8]) {
+        let (header, mut rest) = (self.header(), record);
+        for part in [&header[..header_len(header[0])], self.key, self.content_type, self.value] {
+            let (target, after) = rest.split_at_mut(part.len());
+            target.copy_from_slice(part);
+            rest = after;
         }
     }
 

@@ -205,6 +205,9 @@ impl BoundedMap {
     pub(in crate::cache) fn insert(&mut self, item: &Item<'_>, now: Time) -> (RemovalCounts, bool) {
         let mut removals = RemovalCounts::default();
         let digest = self.digest(item.key);
+        if let Some(removals) = self.overwrite(digest, item, now) {
+            return (removals, true);
+        }
         let admitted = item.weight() <= self.capacity;
         let previous =
             if admitted { self.entries.insert(digest, self.log.append(item)) } else { self.entries.remove(digest) };
@@ -218,6 +221,21 @@ impl BoundedMap {
         }
         self.has_evicted |= !admitted;
         (self.evict_excess(removals, Some(digest), now), admitted)
+    }
+
+    /// Stores `item` in the place of the key's entry, if that has the same size.
+    fn overwrite(&mut self, digest: KeyDigest, item: &Item<'_>, now: Time) -> Option<RemovalCounts> {
+        let location = self.entries.peek(digest).filter(|location| location.fits(item))?;
+        let mut removals = RemovalCounts::default();
+        removals.expired += u64::from(location.has_deadline() && self.log.read(location).is_expired(now));
+        self.log.overwrite(location, item);
+        self.entries.insert(digest, location);
+        if location.has_deadline() {
+            self.deadlines.mark_one_stale();
+            self.deadlines.add(item.deadline, digest);
+            self.compact();
+        }
+        Some(removals)
     }
 
     /// Whether a live entry was ever evicted, in which case a missing key may once have been stored.

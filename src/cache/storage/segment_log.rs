@@ -35,6 +35,11 @@ impl RecordLocation {
         Self { segment, offset: offset as u32, len_and_flag }
     }
 
+    /// Whether the item's record has the same length and weight as this one.
+    pub(super) fn fits(self, item: &Item<'_>) -> bool {
+        Self::of(item, self.segment, self.offset as usize) == self
+    }
+
     pub(super) fn has_deadline(self) -> bool {
         self.len_and_flag & 1 == 1
     }
@@ -86,6 +91,12 @@ impl SegmentLog {
         segment.live_bytes += len;
         self.live_bytes += len as u64;
         RecordLocation::of(item, index, offset)
+    }
+
+    /// Replaces the record at `location` with an item that `fits` there, which leaves nothing to compact.
+    pub(super) fn overwrite(&mut self, location: RecordLocation, item: &Item<'_>) {
+        let start = location.offset as usize;
+        item.overwrite(&mut self.segments[location.segment as usize].bytes[start..start + location.len() as usize]);
     }
 
     /// Reads a record, which must not have been released.

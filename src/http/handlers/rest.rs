@@ -21,7 +21,9 @@ use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{
     MERGE_PATCH, allow_downstream_caching, mark_stale, preconditions, set_entry_headers, with_stale_window,
 };
-use crate::http::protocol::parameters::{condition, key_in_path, reject_unsupported, seconds_parameter, ttl, value};
+use crate::http::protocol::parameters::{
+    condition, has_options, key_in_path, reject_unsupported, seconds_parameter, ttl, value,
+};
 use crate::http::protocol::response::{empty_response, key_not_found, typed_response, with_permit};
 use crate::types::ErrorCode;
 
@@ -35,9 +37,11 @@ const PATCH_CONTENT_TYPES: [&str; 3] = [MERGE_PATCH, "application/json", "applic
 pub(in crate::http) async fn get(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
     // Destructure the request here, because extractor arguments would clone the URI and headers.
     let (Parts { method, uri, headers, .. }, _) = request.into_parts();
-    let (key, condition) = (key_of(&uri)?, condition(&uri, &headers)?);
-    let cacheable_for = check_read(&uri, &headers)?;
-    let cache = state.reader(&uri, &headers)?;
+    let key = key_of(&uri)?;
+    let (condition, cacheable_for, cache) = match has_options(&uri, &headers) {
+        true => (condition(&uri, &headers)?, check_read(&uri, &headers)?, Some(state.reader(&uri, &headers)?)),
+        false => (Condition::NONE, None, None),
+    };
     let AdmittedRead { reply, staleness, permit } = state.read(cache, key).await?;
     let Some(entry) = reply.found else { return Ok(not_found(staleness)) };
     let mut response = match is_modified(condition, entry.version)? {
@@ -97,15 +101,20 @@ pub(in crate::http) async fn put(State(state): State<Arc<AppState>>, request: Re
     let (Parts { uri, headers, .. }, body) = request.into_parts();
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
     let body = state.body_reader.read(&headers, body).await?;
-    let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
-    reject_unsupported(find("set")?, &uri, &headers, &[])?;
+    let (key, has_options) = (key_of(&uri)?, has_options(&uri, &headers));
+    let (mut condition, mut entry_ttl, mut writer) = (Condition::NONE, None, None);
+    if has_options {
+        condition = preconditions(&headers)?;
+        reject_unsupported(find("set")?, &uri, &headers, &[])?;
+    }
     let (value, content_type) = value(&uri, &headers, &body.bytes)?;
-    let ttl = with_stale_window(ttl(&uri, &headers, "ttl")?, &condition, &headers)?;
+    if has_options {
+        entry_ttl = with_stale_window(ttl(&uri, &headers, "ttl")?, &condition, &headers)?;
+        writer = Some(state.writer(&uri, &headers, &BodyOptions::default())?);
+    }
     let is_stored_as_sent = value.len() == body.bytes.len();
-    let reply = state
-        .writer(&uri, &headers, &BodyOptions::default())?
-        .put(key, NewEntry { value, content_type, ttl }, condition)
-        .await?;
+    let entry = NewEntry { value, content_type, ttl: entry_ttl };
+    let reply = writer.as_ref().unwrap_or(&state.cache).put(key, entry, condition).await?;
     let status = if reply.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
     // JSON is stored without a byte order mark, and base64 is decoded. An ETag would claim that the client has the
     // stored bytes (RFC 9110, 9.3.4).
@@ -140,7 +149,7 @@ pub(in crate::http) async fn post(
     let Some(spec) = actions().find(|spec| spec.name == action && resource.len() >= KEYS_PREFIX.len()) else {
         return Ok(post_not_allowed(path));
     };
-    let key = Bytes::from(key_in_path(&resource[KEYS_PREFIX.len()..])?);
+    let key = key_in_path(&resource[KEYS_PREFIX.len()..])?;
     let mut response = run_action(&state, spec, key, &uri, &headers, &body.bytes).await?;
     // `Location` must name the entry, not the command URL.
     let last_segment = resource.rsplit('/').next().unwrap_or_default();
@@ -171,7 +180,7 @@ pub(in crate::http) async fn patch(
 }
 
 fn key_of(uri: &Uri) -> Result<Bytes, ApiError> {
-    Ok(key_in_path(uri.path().strip_prefix(KEYS_PREFIX).unwrap_or_default())?.into())
+    key_in_path(uri.path().strip_prefix(KEYS_PREFIX).unwrap_or_default())
 }
 
 /// Checks a read's preconditions. A failed `If-Match` is an error, whereas a matching `If-None-Match` returns `false`.
@@ -179,6 +188,9 @@ pub(super) fn is_modified(
     Condition { if_match, if_none_match }: Condition,
     version: Version,
 ) -> Result<bool, ApiError> {
+    if if_match.is_none() && if_none_match.is_none() {
+        return Ok(true);
+    }
     Condition { if_match, if_none_match: None }.check(Some(version))?;
     Ok(Condition { if_match: None, if_none_match }.check(Some(version)).is_ok())
 }

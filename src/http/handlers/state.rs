@@ -112,8 +112,23 @@ impl AppState {
 
     /// Reads an entry. Its size is known only afterwards, so a value that does not fit in the budget is discarded, and
     /// read again when it does.
-    pub(super) async fn read(&self, cache: CacheClient, key: Bytes) -> Result<AdmittedRead, ApiError> {
-        let value_bytes = |reply: &GetReply| reply.found.as_ref().map_or(0, |entry| entry.value.len());
+    ///
+    /// `reader` is the request's own client, if it has options.
+    pub(super) async fn read(&self, reader: Option<CacheClient>, key: Bytes) -> Result<AdmittedRead, ApiError> {
+        // A local value is copied and counted without a wait in between, so it needs no slot in the window.
+        if let Some(reply) = reader.as_ref().unwrap_or(&self.cache).get_local(&key).await.transpose()? {
+            let bytes = value_bytes(&reply);
+            let permit = (bytes > UNCOUNTED_BYTES).then(|| self.budget().try_reserve(BudgetShare::Responses, bytes));
+            if !matches!(permit, Some(None)) {
+                return Ok(AdmittedRead { reply, staleness: None, permit: permit.flatten() });
+            }
+        }
+        let cache = reader.unwrap_or_else(|| self.cache.clone().with_reads_from(self.view.reads_from()));
+        // Boxed, so that this larger future is not moved for every local read.
+        Box::pin(self.fetch(cache, key)).await
+    }
+
+    async fn fetch(&self, cache: CacheClient, key: Bytes) -> Result<AdmittedRead, ApiError> {
         let mut permit = None;
         loop {
             let bytes = {
@@ -194,6 +209,10 @@ impl AppState {
             None => cache,
         })
     }
+}
+
+fn value_bytes(reply: &GetReply) -> usize {
+    reply.found.as_ref().map_or(0, |entry| entry.value.len())
 }
 
 impl fmt::Debug for AppState {

@@ -239,8 +239,12 @@ pub struct RequestCounter(pub Arc<Metrics>);
 
 impl RequestObserver for RequestCounter {
     fn answered(&self, operation: &str, code: &str, elapsed: Duration) {
+        self.answered_many(operation, code, elapsed, 1);
+    }
+
+    fn answered_many(&self, operation: &str, code: &str, elapsed: Duration, count: u64) {
         let outcome = if code == "ok" { RequestOutcome::Ok } else { RequestOutcome::of_error(code) };
-        self.0.record_request(operation, outcome, elapsed);
+        self.0.record_requests(operation, outcome, elapsed, count);
     }
 
     fn confirmed(&self) {

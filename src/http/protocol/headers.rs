@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use axum::http::header::{
-    ACCEPT_ENCODING, AGE, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, IF_MATCH,
-    IF_NONE_MATCH, TRANSFER_ENCODING, VARY,
+    ACCEPT, ACCEPT_ENCODING, AGE, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH,
+    CONTENT_RANGE, CONTENT_TYPE, ETAG, HOST, HeaderName, IF_MATCH, IF_NONE_MATCH, TRANSFER_ENCODING, USER_AGENT, VARY,
 };
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
@@ -39,6 +39,21 @@ const NATS_REQUEST_ID: HeaderName = HeaderName::from_static("nats-ring-request-i
 
 /// Content type of a JSON merge patch.
 pub(in crate::http) const MERGE_PATCH: &str = "application/merge-patch+json";
+
+/// Whether the request has only the headers that any client may send, none of which is an option. Checking this once is
+/// cheaper than looking up each option.
+#[inline]
+pub(in crate::http) fn has_only_common(headers: &HeaderMap) -> bool {
+    headers.keys().all(is_common)
+}
+
+#[inline]
+pub(super) fn is_common(name: &HeaderName) -> bool {
+    matches!(
+        *name,
+        HOST | CONTENT_LENGTH | CONTENT_TYPE | USER_AGENT | ACCEPT | ACCEPT_ENCODING | CONNECTION | AUTHORIZATION
+    )
+}
 
 /// Parses the `Consistency` header.
 pub(super) fn consistency(headers: &HeaderMap) -> Result<Option<Consistency>, ApiError> {
@@ -274,12 +289,15 @@ pub(in crate::http) fn reject_encoded(headers: &HeaderMap) -> Result<(), ApiErro
 /// Parses the body's content type. Partial and encoded bodies are rejected, because a read would return them as a
 /// complete, unencoded value.
 fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
-    if headers.contains_key(CONTENT_RANGE) {
-        return Err(ApiError::bad_request("header content-range is not supported; send the whole value"));
+    if !has_only_common(headers) {
+        if headers.contains_key(CONTENT_RANGE) {
+            return Err(ApiError::bad_request("header content-range is not supported; send the whole value"));
+        }
+        reject_encoded(headers)?;
     }
-    reject_encoded(headers)?;
     match headers.get(CONTENT_TYPE) {
         None => Ok(ContentType::BINARY),
+        Some(header) if header == "application/json" => Ok(ContentType::JSON),
         // Non-ASCII text is rejected like any other invalid content type.
         Some(header) => Ok(ContentType::new(&String::from_utf8_lossy(header.as_bytes()))?),
     }
@@ -302,8 +320,19 @@ pub(super) fn value(
 
 /// A strong entity tag.
 pub(in crate::http) fn etag(version: Version) -> HeaderValue {
-    let (mut epoch, mut sequence) = (itoa::Buffer::new(), itoa::Buffer::new());
-    header_value(["\"", epoch.format(version.epoch.get()), ".", sequence.format(version.sequence), "\""].concat())
+    // Two numbers of up to 20 digits, a dot and two quotes.
+    let (mut text, mut len, mut digits) = ([b'"'; 43], 1, itoa::Buffer::new());
+    for (number, end) in [(version.epoch.get(), b'.'), (version.sequence, b'"')] {
+        let digits = digits.format(number).as_bytes();
+        text[len..len + digits.len()].copy_from_slice(digits);
+        text[len + digits.len()] = end;
+        len += digits.len() + 1;
+    }
+    ascii_value(&text[..len])
+}
+
+fn ascii_value(text: &[u8]) -> HeaderValue {
+    HeaderValue::from_bytes(text).unwrap_or(HeaderValue::from_static(""))
 }
 
 /// Sets an entry's `ETag`, `Age` and TTL headers, whether or not the response carries the value.
@@ -317,7 +346,7 @@ pub(in crate::http) fn set_entry_headers(
     remaining_ttl: Option<Duration>,
 ) {
     headers.insert(ETAG, etag(version));
-    headers.insert(AGE, HeaderValue::from(age.as_secs()));
+    headers.insert(AGE, ascii_value(itoa::Buffer::new().format(age.as_secs()).as_bytes()));
     if let Some(remaining) = remaining_ttl {
         let max_age = age.saturating_add(remaining).as_secs();
         headers.insert(CACHE_CONTROL, header_value(format!("max-age={max_age}, no-cache")));
@@ -342,6 +371,9 @@ pub(in crate::http) fn allow_downstream_caching(headers: &mut HeaderMap, cacheab
 
 /// A content type as a header.
 pub(super) fn content_type_value(content_type: ContentType) -> HeaderValue {
+    if content_type == ContentType::JSON {
+        return const { HeaderValue::from_static("application/json") };
+    }
     HeaderValue::from_maybe_shared(content_type.into_bytes())
         .unwrap_or(HeaderValue::from_static("application/octet-stream"))
 }

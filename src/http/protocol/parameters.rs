@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
-use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, IF_MATCH, IF_NONE_MATCH};
+use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
 use base64::Engine;
@@ -37,7 +37,11 @@ impl<S: Send + Sync> FromRequestParts<S> for KeyParam {
 }
 
 /// Decodes and validates the key in the rest of a path, which may contain slashes.
-pub(in crate::http) fn key_in_path(rest: &str) -> Result<String, ApiError> {
+pub(in crate::http) fn key_in_path(rest: &str) -> Result<Bytes, ApiError> {
+    if rest.bytes().all(|byte| byte != b'%') {
+        check_key(rest.as_bytes())?;
+        return Ok(Bytes::copy_from_slice(rest.as_bytes()));
+    }
     let is_hex_at = |index: usize| rest.as_bytes().get(index).is_some_and(u8::is_ascii_hexdigit);
     if let Some((index, _)) = rest.match_indices('%').find(|(index, _)| !is_hex_at(index + 1) || !is_hex_at(index + 2))
     {
@@ -49,7 +53,13 @@ pub(in crate::http) fn key_in_path(rest: &str) -> Result<String, ApiError> {
     let key = percent_decode(rest.as_bytes()).decode_utf8();
     let key = key.map_err(|_| ApiError::bad_request("the key in the path is not UTF-8 after percent-decoding"))?;
     check_key(key.as_bytes())?;
-    Ok(key.into_owned())
+    Ok(key.into_owned().into())
+}
+
+/// Whether a request may have an option. Most have none, and skip the parsing.
+#[inline]
+pub(in crate::http) fn has_options(uri: &Uri, headers: &HeaderMap) -> bool {
+    uri.query().is_some() || !headers::has_only_common(headers)
 }
 
 /// Returns the decoded query parameter `name`, or `None` if it is absent.
@@ -130,9 +140,6 @@ pub(in crate::http) fn reject_unsupported(
         }
     }
     let supported = [
-        HOST,
-        CONTENT_LENGTH,
-        CONTENT_TYPE,
         IF_MATCH,
         IF_NONE_MATCH,
         headers::CONSISTENCY,
@@ -140,7 +147,7 @@ pub(in crate::http) fn reject_unsupported(
         headers::IDEMPOTENCY_KEY,
         headers::READ_FROM,
     ];
-    for name in headers.keys().filter(|name| !supported.contains(name)) {
+    for name in headers.keys().filter(|name| !headers::is_common(name) && !supported.contains(name)) {
         let field = Field::of_header(name.as_str());
         if name != headers::CACHE_TAG || !field.is_some_and(|field| field.is_taken_by(spec)) {
             reject_option(spec, "header", name.as_str(), field)?;
@@ -203,6 +210,9 @@ pub(in crate::http) fn condition(uri: &Uri, headers: &HeaderMap) -> Result<Condi
 
 /// The value in the body and its content type, as the parameters or else the headers describe them.
 pub(in crate::http) fn value(uri: &Uri, headers: &HeaderMap, body: &Bytes) -> Result<(Bytes, ContentType), ApiError> {
+    if uri.query().is_none() {
+        return headers::value(headers, None, body);
+    }
     let content_type = nonempty_parameter(uri, "content_type")?.as_deref().map(ContentType::new).transpose()?;
     match nonempty_parameter(uri, "encoding")?.map(|text| text.to_ascii_lowercase()).as_deref() {
         None | Some("utf-8" | "utf8") => headers::value(headers, content_type, body),

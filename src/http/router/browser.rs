@@ -14,6 +14,7 @@ use axum::response::{IntoResponse, Response};
 
 use crate::http::handlers::rest::KEYS_PREFIX;
 use crate::http::protocol::ApiError;
+use crate::http::protocol::headers::has_only_common;
 use crate::types::ErrorCode;
 
 static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -124,6 +125,9 @@ impl BrowserPolicy {
             return respond(rejection, None);
         }
         let headers = request.headers();
+        if has_only_common(headers) {
+            return BrowserDecision::Handle(None);
+        }
         let origin = headers.get(header::ORIGIN);
         if origin.is_some_and(|origin| self.allows(origin.as_bytes())) {
             return match preflight_response(request) {

@@ -17,6 +17,7 @@ use futures::future::BoxFuture;
 use tower::Service;
 
 use crate::http::protocol::ApiError;
+use crate::http::protocol::headers::has_only_common;
 use crate::http::protocol::response::{admit_response, needs_admission};
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
 use crate::types::{AdmissionBudget, ErrorCode, lazy_timeout};
@@ -64,8 +65,8 @@ pub(super) struct RequestGuard {
 impl RequestGuard {
     pub(super) fn new(request: &Request, timeout: Duration) -> Self {
         let span = request_span(request);
-        let traceparent =
-            span.context().or_else(|| parse_traceparent(request.headers().get(TRACE_HEADER)?.to_str().ok()?));
+        let headers = Some(request.headers()).filter(|headers| !has_only_common(headers));
+        let traceparent = span.context().or_else(|| parse_traceparent(headers?.get(TRACE_HEADER)?.to_str().ok()?));
         let may_reject = request.method() == Method::GET && !PROBE_PATHS.contains(&request.uri().path());
         Self { span, traceparent, timeout, may_reject }
     }

@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use crate::rpc::server::error_body;
 use crate::types::ErrorCode;
@@ -77,11 +77,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ErrorBodyStream<S> {
         if buffer.remaining() <= READ_MAX_BYTES {
             return Pin::new(&mut self.stream).poll_read(cx, buffer);
         }
-        let mut capped = ReadBuf::new(buffer.initialize_unfilled_to(READ_MAX_BYTES));
-        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut capped))?;
-        let read_bytes = capped.filled().len();
-        buffer.advance(read_bytes);
-        Poll::Ready(Ok(()))
+        Pin::new(&mut (&mut self.stream).take(READ_MAX_BYTES as u64)).poll_read(cx, buffer)
     }
 }
 

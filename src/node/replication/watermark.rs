@@ -7,22 +7,25 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 pub(super) struct Watermark<T> {
-    value: Mutex<T>,
+    /// The value, and whether a task has looked at it since it last changed.
+    state: Mutex<(T, bool)>,
     changed: Notify,
 }
 
 impl<T: Copy + PartialEq> Watermark<T> {
     pub(super) fn new(value: T) -> Self {
-        Self { value: Mutex::new(value), changed: Notify::new() }
+        Self { state: Mutex::new((value, false)), changed: Notify::new() }
     }
 
-    fn value(&self) -> MutexGuard<'_, T> {
-        self.value.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, (T, bool)> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the value, and wakes all waiters if it changed.
     pub(super) fn set(&self, value: T) {
-        if std::mem::replace(&mut *self.value(), value) != value {
+        let mut state = self.state();
+        if std::mem::replace(&mut state.0, value) != value && std::mem::take(&mut state.1) {
+            drop(state);
             self.changed.notify_waiters();
         }
     }
@@ -32,7 +35,11 @@ impl<T: Copy + PartialEq> Watermark<T> {
         loop {
             // Created before the check, so that a change just after it is not missed.
             let changed = self.changed.notified();
-            let value = *self.value();
+            let value = {
+                let mut state = self.state();
+                state.1 = true;
+                state.0
+            };
             if predicate(&value) {
                 return value;
             }

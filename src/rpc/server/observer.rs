@@ -26,6 +26,12 @@ pub trait RequestObserver: Send + Sync + 'static {
     /// executed and that its sender retries is not reported; a node reports its own call when it stops retrying.
     fn answered(&self, operation: &str, code: &str, elapsed: Duration);
 
+    /// Like `count` calls of `answered`, for the commands of a batch.
+    #[doc(hidden)]
+    fn answered_many(&self, operation: &str, code: &str, elapsed: Duration, count: u64) {
+        (0..count).for_each(|_| self.answered(operation, code, elapsed));
+    }
+
     /// A suspended node responded to a request after all followers confirmed its ownership.
     fn confirmed(&self) {}
 

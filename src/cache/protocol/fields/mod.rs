@@ -94,7 +94,7 @@ impl Field {
 /// Whether this JSON text is a zero value. Clients that share one request type between commands send such values for
 /// the fields that a command does not use.
 pub(crate) fn is_unset(json: &str) -> bool {
-    matches!(json, "null" | "false" | "\"\"" | "[]") || json.parse() == Ok(0.0_f64)
+    matches!(json, "null" | "false" | "\"\"" | "[]") || !json.starts_with('"') && json.parse() == Ok(0.0_f64)
 }
 
 #[cfg(test)]

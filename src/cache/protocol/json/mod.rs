@@ -51,15 +51,6 @@ pub(crate) struct RequestFields<'a> {
     key: Option<&'a RawValue>,
     value: Option<&'a RawValue>,
     ttl: Option<&'a RawValue>,
-    new_ttl: Option<&'a RawValue>,
-    refresh: Option<&'a RawValue>,
-    if_version: Option<&'a RawValue>,
-    if_absent: Option<&'a RawValue>,
-    consistency: Option<&'a RawValue>,
-    by: Option<&'a RawValue>,
-    request_id: Option<&'a RawValue>,
-    tags: Option<&'a RawValue>,
-    read_from: Option<&'a RawValue>,
     /// The other fields of the table. Few requests have any, and a batch holds thousands of requests.
     rare: Vec<(&'static Field, &'a RawValue)>,
     /// Built on first use, and kept here so that the command can borrow it.
@@ -108,13 +99,11 @@ impl BodyOptions {
         // Some clients send the entry along with the request to delete it.
         let mut fields = RequestFields { command: None, value: None, ..RequestFields::read(spec.name, body)? };
         fields.reject_inapplicable(spec)?;
-        let RequestFields { ttl, refresh, if_version, if_absent, consistency, request_id, .. } = &mut fields;
-        for field in [ttl, refresh, if_version, if_absent, consistency, request_id] {
-            field.take_if(|raw| is_unset(raw.get()));
-        }
+        fields.ttl.take_if(|raw| is_unset(raw.get()));
+        fields.rare.retain(|(_, raw)| !is_unset(raw.get()));
         Ok(Self {
             ttl: fields.ttl.map_or(Ok(None), |raw| parse_ttl("ttl", raw))?,
-            refresh: fields.refresh.map_or(Ok(None), |raw| parse_ttl("refresh", raw))?,
+            refresh: fields.rare("refresh").map_or(Ok(None), |raw| parse_ttl("refresh", raw))?,
             condition: fields.condition()?,
             consistency: fields.consistency()?,
             request_id: fields.request_id()?,
@@ -160,6 +149,7 @@ impl<'a> RequestFields<'a> {
 
     /// The command name of a batch item.
     #[cfg(feature = "http")]
+    #[inline]
     pub(in crate::cache) fn command(&self) -> Result<Cow<'a, str>, ServiceError> {
         let missing = || bad_request("batch: field \"command\" is missing; expected a command name such as \"get\"");
         borrow_string("command", self.command.ok_or_else(missing)?)
@@ -174,6 +164,7 @@ impl<'a> RequestFields<'a> {
     }
 
     /// Like `key`, but copies the key only if it contains an escape.
+    #[inline]
     pub(in crate::cache) fn borrowed_key(&self, operation: &str) -> Result<Cow<'a, [u8]>, ServiceError> {
         let missing = || bad_request(format!("{operation}: field \"key\" is missing; it must be a string"));
         let key = borrow_string("key", self.key.ok_or_else(missing)?)?;
@@ -189,6 +180,40 @@ impl<'a> RequestFields<'a> {
     /// # Errors
     /// `bad_request` or `too_large`, naming field, value and limit.
     pub(crate) fn parse_command(&self, spec: &Spec, limits: &Limits) -> Result<ParsedRequest<'_>, ServiceError> {
+        if let Some(raw) = self.command.filter(|raw| !is_unset(raw.get()))
+            && !borrow_string("command", raw)?.eq_ignore_ascii_case(spec.name)
+        {
+            return Err(bad_request(format!("{}: field \"command\" names another command", spec.name)));
+        }
+        self.parse_arguments(spec, limits)
+    }
+
+    /// Like `parse_command`, if `spec` was chosen by the field `command`.
+    #[inline]
+    pub(in crate::cache) fn parse_arguments(
+        &self,
+        spec: &Spec,
+        limits: &Limits,
+    ) -> Result<ParsedRequest<'_>, ServiceError> {
+        if self.is_plain(spec) {
+            let value = self.value.map(|value| value.get().as_bytes());
+            let command = spec.command(CommandInput { value, ..CommandInput::default() })?;
+            value.map_or(Ok(()), |value| limits.check_value(value))?;
+            return Ok(ParsedRequest { command, consistency: None, request_id: None });
+        }
+        self.parse_with_options(spec, limits)
+    }
+
+    /// Whether the request has a key, a value if it stores one, and nothing else to validate.
+    fn is_plain(&self, spec: &Spec) -> bool {
+        let has_options = self.ttl.is_some() || !self.rare.is_empty() || !self.misnamed.is_empty();
+        !has_options
+            && !spec.needs_permit
+            && spec.name != "merge"
+            && (self.value.is_none() || spec.takes == Takes::Value)
+    }
+
+    fn parse_with_options(&self, spec: &Spec, limits: &Limits) -> Result<ParsedRequest<'_>, ServiceError> {
         self.reject_misnamed(spec)?;
         self.reject_inapplicable(spec)?;
         // Only validates the field; the read preference is applied elsewhere.
@@ -199,10 +224,10 @@ impl<'a> RequestFields<'a> {
         let command = spec.command(CommandInput {
             value: decoded.or(self.value.map(|value| value.get().as_bytes())),
             content_type: form.map_or(&[], |form| &form.content_type),
-            by: self.by.filter(|_| spec.takes == Takes::Number).map_or(Ok(None), parse_amount)?,
+            by: self.rare("by").filter(|_| spec.takes == Takes::Number).map_or(Ok(None), parse_amount)?,
             ttl: ttl("ttl", self.ttl.filter(|_| spec.ttl != TakesTtl::No))?,
-            new_ttl: ttl("new_ttl", self.new_ttl.filter(|_| spec.new_ttl))?,
-            refresh: ttl("refresh", self.refresh.filter(|_| spec.refresh))?,
+            new_ttl: ttl("new_ttl", self.rare("new_ttl").filter(|_| spec.new_ttl))?,
+            refresh: ttl("refresh", self.rare("refresh").filter(|_| spec.refresh))?,
             condition: if spec.condition { self.condition_for(spec)? } else { Condition::NONE },
         })?;
         let is_json_checked = decoded.is_none(); // Such a value was parsed as part of the body.
@@ -218,24 +243,11 @@ impl<'a> RequestFields<'a> {
 
     /// Rejects the fields that the command would ignore.
     fn reject_inapplicable(&self, spec: &Spec) -> Result<(), ServiceError> {
-        if let Some(raw) = self.command.filter(|raw| !is_unset(raw.get()))
-            && !borrow_string("command", raw)?.eq_ignore_ascii_case(spec.name)
-        {
-            return Err(bad_request(format!("{}: field \"command\" names another command", spec.name)));
-        }
-        let common = [
-            ("value", self.value),
-            ("ttl", self.ttl),
-            ("new_ttl", self.new_ttl),
-            ("refresh", self.refresh),
-            ("if_version", self.if_version),
-            ("if_absent", self.if_absent),
-            ("by", self.by),
-            ("tags", self.tags),
-        ];
+        let common = [("value", self.value), ("ttl", self.ttl)];
         // Without `by`, the caller may mean a `value` of 0 as the amount.
-        let is_amount =
-            |name: &str, text: &str| name == "value" && text == "0" && spec.takes == Takes::Number && self.by.is_none();
+        let is_amount = |name: &str, text: &str| {
+            name == "value" && text == "0" && spec.takes == Takes::Number && self.rare("by").is_none()
+        };
         let common = common.into_iter().filter_map(|(name, raw)| raw.and_then(|raw| Some((Field::named(name)?, raw))));
         common
             .chain(self.rare.iter().copied())
@@ -259,6 +271,10 @@ impl<'a> RequestFields<'a> {
         Err(bad_request(format!("{}: unsupported field \"{name}\"; {advice}", spec.name)))
     }
 
+    fn rare(&self, name: &str) -> Option<&'a RawValue> {
+        self.rare.iter().find(|(field, _)| field.name == name).map(|(_, raw)| *raw)
+    }
+
     /// Parses a string among the rare fields.
     fn rare_string(&self, name: &str) -> Result<Option<String>, ServiceError> {
         let given = self.rare.iter().find(|(field, raw)| field.name == name && raw.get() != "null");
@@ -267,8 +283,9 @@ impl<'a> RequestFields<'a> {
 
     /// Decodes the value and its type and tags. Returns `None` for plain JSON without tags.
     fn stored_form(&self) -> Result<Option<&StoredForm>, ServiceError> {
-        let raw_tags = self.tags.filter(|raw| raw.get() != "null");
-        if self.rare.is_empty() && raw_tags.is_none() {
+        let raw_tags = self.rare("tags").filter(|raw| raw.get() != "null");
+        let describes_value = |name| ["value_base64", "content_type", "encoding"].contains(&name);
+        if raw_tags.is_none() && !self.rare.iter().any(|(field, _)| describes_value(field.name)) {
             return Ok(None);
         }
         let parse_tags = |raw: &RawValue| {
@@ -320,19 +337,20 @@ impl<'a> RequestFields<'a> {
         if !spec.needs_permit {
             return self.condition();
         }
-        Ok(Condition { if_match: self.if_version.map_or(Ok(None), parse_if_version)?, if_none_match: None })
+        Ok(Condition { if_match: self.rare("if_version").map_or(Ok(None), parse_if_version)?, if_none_match: None })
     }
 
     /// Parses `if_version` (one version or a list) and `if_absent`.
     pub(super) fn condition(&self) -> Result<Condition, ServiceError> {
-        let if_match = self.if_version.map_or(Ok(None), parse_if_version)?;
-        let condition = Condition { if_match, if_none_match: self.if_absent.map_or(Ok(None), parse_if_absent)? };
+        let if_match = self.rare("if_version").map_or(Ok(None), parse_if_version)?;
+        let condition =
+            Condition { if_match, if_none_match: self.rare("if_absent").map_or(Ok(None), parse_if_absent)? };
         condition.check_size()?;
         Ok(condition)
     }
 
     pub(in crate::cache) fn consistency(&self) -> Result<Option<Consistency>, ServiceError> {
-        let Some(raw) = self.consistency.filter(|raw| raw.get() != "null") else { return Ok(None) };
+        let Some(raw) = self.rare("consistency").filter(|raw| raw.get() != "null") else { return Ok(None) };
         let text: String = serde_json::from_str(raw.get()).map_err(|_| {
             let got = describe(raw);
             bad_request(format!("field \"consistency\": expected \"eventual\", \"quorum\" or \"strong\", got {got}"))
@@ -342,7 +360,7 @@ impl<'a> RequestFields<'a> {
 
     /// Whether the request allows the nearest replica to serve the read.
     pub(in crate::cache) fn reads_from_nearest(&self) -> Result<bool, ServiceError> {
-        match self.read_from.map(RawValue::get) {
+        match self.rare("read_from").map(RawValue::get) {
             None | Some("null") => Ok(false),
             Some("\"nearest\"") => Ok(true),
             Some(_) => Err(bad_request("field \"read_from\": expected \"nearest\", or omit the field")),
@@ -350,7 +368,7 @@ impl<'a> RequestFields<'a> {
     }
 
     pub(super) fn request_id(&self) -> Result<Option<Bytes>, ServiceError> {
-        let raw_id = self.request_id.filter(|raw| raw.get() != "null");
+        let raw_id = self.rare("request_id").filter(|raw| raw.get() != "null");
         raw_id.map(|raw| parse_string("request_id", raw).map(Bytes::from)).transpose()
     }
 }
@@ -381,15 +399,6 @@ impl<'de> Visitor<'de> for FieldsVisitor {
                 "command" => (&mut fields.command, "command"),
                 "key" => (&mut fields.key, "key"),
                 "value" => (&mut fields.value, "value"),
-                "new_ttl" => (&mut fields.new_ttl, "new_ttl"),
-                "refresh" => (&mut fields.refresh, "refresh"),
-                "if_version" => (&mut fields.if_version, "if_version"),
-                "if_absent" => (&mut fields.if_absent, "if_absent"),
-                "consistency" => (&mut fields.consistency, "consistency"),
-                "by" => (&mut fields.by, "by"),
-                "request_id" => (&mut fields.request_id, "request_id"),
-                "tags" => (&mut fields.tags, "tags"),
-                "read_from" => (&mut fields.read_from, "read_from"),
                 other if other.eq_ignore_ascii_case("ttl") => (&mut fields.ttl, "ttl"),
                 other => {
                     if let Some(field) = Field::named(other) {
@@ -425,9 +434,10 @@ pub fn parse_version(text: &str) -> Result<Version, ServiceError> {
 }
 
 /// Like `parse_string`, but copies the text only if it contains an escape.
+#[inline]
 fn borrow_string<'a>(field: &str, raw: &'a RawValue) -> Result<Cow<'a, str>, ServiceError> {
     match raw.get().strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
-        Some(text) if !text.as_bytes().contains(&b'\\') => Ok(Cow::Borrowed(text)),
+        Some(text) if text.bytes().all(|byte| byte != b'\\') => Ok(Cow::Borrowed(text)),
         _ => parse_string(field, raw).map(Cow::Owned),
     }
 }

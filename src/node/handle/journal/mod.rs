@@ -223,6 +223,10 @@ impl RequestObserver for JournalObserver {
         self.inner.answered(operation, code, elapsed);
     }
 
+    fn answered_many(&self, operation: &str, code: &str, elapsed: Duration, count: u64) {
+        self.inner.answered_many(operation, code, elapsed, count);
+    }
+
     fn confirmed(&self) {
         self.inner.confirmed();
     }

@@ -211,6 +211,34 @@ def cores(ground: Ground) -> Iterator[str]:
     yield scaling(ground, KEYS)
 
 
+def instructions(ground: Ground) -> Iterator[str]:
+    """Counts the instructions that the program spends on a command, with one node under callgrind."""
+    callgrind = ["valgrind", "--tool=callgrind", "--fair-sched=yes", f"--callgrind-out-file={ground.folder}/counts"]
+    ring = Ring(ground, 1, "--lease", "5s", under=callgrind)
+    ring.fill(KEYS)
+
+    def counted(what: str, target: int, load: Callable[[], float]) -> str:
+        output("callgrind_control", "--zero", ring.pids[0])
+        commands = load()
+        output("callgrind_control", "--dump", ring.pids[0])
+        dump = max(ground.folder.glob("counts.*"))
+        each = round(number_in(r"(?m)^totals: (\d+)", dump.read_text()) / commands, -2)
+        return f"| {what} | {each:,.0f} | {target:,}{'' if each <= target else ', **missed**'} |"
+
+    def in_batches(**fields: str) -> int:
+        keys = 3 * KEYS
+        for first in range(0, len(keys), 1000):
+            commands = [{**fields, "key": key} for key in keys[first : first + 1000]]
+            ring.ask("POST", "/v1/batch", json.dumps(commands, separators=(",", ":")).encode())
+        return len(keys)
+
+    yield "| Command | Instructions | Target |\n|---|--:|--:|"
+    yield counted("`get` in a JSON batch of 1,000", 3_600, lambda: in_batches(command="get"))
+    yield counted("`set` in a JSON batch of 1,000", 6_000, lambda: in_batches(command="set", value=VALUE))
+    yield counted("HTTP `GET`", 16_000, lambda: wrk(ring.ports[0], "GET")["requests"])
+    yield counted("HTTP `PUT`", 22_000, lambda: wrk(ring.ports[0], "PUT")["requests"])
+
+
 def hits(_: Ground) -> Iterator[str]:
     yield output(BUILT / "hit-ratio").strip()
 
@@ -218,7 +246,7 @@ def hits(_: Ground) -> Iterator[str]:
 def write_page(measured: dict[str, list[str]]) -> None:
     versions = ", ".join(output(program, "--version").split(" sha=")[0].strip() for program in [PROGRAM, "nats-server", "redis-server"])
     machine = f"{os.cpu_count()} cores, {platform.system()} on {platform.machine()}; {versions}. {ROUNDS} rounds of {SECONDS} s."
-    tables = {name: measured.pop(name) for name in ["cores", "hits"]}
+    tables = {name: measured.pop(name) for name in ["instructions", "cores", "hits"]}
     tables["table"] = [machine, "", "| Measurement | Result | Baseline | Baseline result | Ratio | Target |", "|---|---|---|---|---|---|", *chain(*measured.values())]
     page = ROOT / "docs/reference/performance.md"
     place = r"(?s)(<!-- make (\w+) -->).*?(<!-- end -->)"
@@ -226,7 +254,7 @@ def write_page(measured: dict[str, list[str]]) -> None:
 
 
 def main() -> None:
-    groups = {group.__name__: group for group in [routed, http, writes, peers, olric, batches, large, databases, cores, hits]}
+    groups = {group.__name__: group for group in [routed, http, writes, peers, olric, batches, large, databases, instructions, cores, hits]}
     if missing := [tool for tool in ["wrk", "redis-server", "redis-benchmark", "nats", "valgrind"] if not shutil.which(tool)]:
         sys.exit(f"make table needs {', '.join(missing)}: Debian has the packages wrk, redis-server and valgrind")
     if not set(sys.argv[1:]) <= set(groups):

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use nats_ring::cache::Version;
+use nats_ring::types::Consistency;
 use serde_json::json;
 
 use crate::front::Front;
@@ -154,7 +155,13 @@ impl<'a> Caller<'a> {
     }
 
     async fn send_through(&mut self, front: Front, mut requests: Vec<Request>) -> Vec<Outcome> {
+        // Without a crash or a read from a replica, nothing shows that a write has not been replicated yet.
+        let scenario = &self.world.scenario;
+        let needs_quorum = scenario.has(Feature::Crashes) || scenario.has(Feature::ReplicaReads);
         for request in &mut requests {
+            if !needs_quorum && self.uses(Feature::Eventual, 85) {
+                request.consistency = Consistency::Eventual;
+            }
             request.may_be_rejected |= front.is_json() && matches!(request.value, Some(Value::Binary(_)));
         }
         let keys: Vec<_> = requests.iter().map(|request| request.key.clone()).collect();

@@ -4,6 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use nats_ring::cache::Version;
+use nats_ring::types::Consistency;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Command {
@@ -134,6 +135,7 @@ pub(crate) struct Request {
     pub(crate) max_age_seconds: Option<u64>,
     pub(crate) tags: Vec<String>,
     pub(crate) condition: Option<Precondition>,
+    pub(crate) consistency: Consistency,
     /// The request has an option that the command may reject, but must not ignore.
     pub(crate) may_be_rejected: bool,
 }
@@ -150,6 +152,7 @@ impl Request {
             max_age_seconds: None,
             tags: Vec::new(),
             condition: None,
+            consistency: Consistency::Quorum,
             may_be_rejected: false,
         }
     }
@@ -177,6 +180,7 @@ impl fmt::Display for Request {
         write_field(f, "new_ttl_ms", self.new_ttl_ms)?;
         write_field(f, "max-age", self.max_age_seconds)?;
         write_field(f, "tags", Some(&self.tags).filter(|tags| !tags.is_empty()))?;
+        write_field(f, "consistency", Some(self.consistency).filter(|level| *level != Consistency::Quorum))?;
         match self.condition {
             None => Ok(()),
             Some(Precondition::Absent) => write!(f, " if_absent"),

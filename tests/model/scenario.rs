@@ -28,10 +28,12 @@ pub(crate) enum Feature {
     Joins,
     Drains,
     Crashes,
+    /// Commands at `eventual`, which a node executes on the short path if it owns the key.
+    Eventual,
 }
 
 /// Each feature's name in `MODEL_WITHOUT`, and the percentage of seeds that draw it.
-const FEATURES: [(Feature, &str, u64); 19] = [
+const FEATURES: [(Feature, &str, u64); 20] = [
     (Feature::Batches, "batches", 50),
     (Feature::LargeBatches, "large-batches", 10),
     (Feature::Ttl, "ttl", 60),
@@ -51,6 +53,7 @@ const FEATURES: [(Feature, &str, u64); 19] = [
     (Feature::Drains, "drains", 35),
     (Feature::Crashes, "crashes", 30),
     (Feature::HeadOfRows, "head-of-rows", 50),
+    (Feature::Eventual, "eventual", 70),
 ];
 
 /// The ring's sliding TTL, if it has one.

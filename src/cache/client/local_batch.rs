@@ -62,13 +62,14 @@ pub(super) async fn run<'a>(
     let mut positions = vec![0_u32; usize::from(client.partition_count()?.get())];
     let (mut partitions, mut executed) = (Vec::<TouchedPartition<'_>>::new(), Vec::with_capacity(commands.len()));
     let results = RefCell::new(Vec::with_capacity(max_bytes.min(commands.len() * TYPICAL_RESULT_BYTES)));
+    let mut near_guards = Vec::new();
     for BatchCommand { index, key, command, client } in commands {
         let start = results.borrow().len();
         if start > max_bytes {
             break;
         }
         let id = node.router.partition(key);
-        let position = positions.get_mut(id.index())?;
+        let Some(position) = positions.get_mut(id.index()) else { break };
         if *position == 0 {
             partitions.push(TouchedPartition { id, execution: node.server.enter(id), is_open: true, last_write: None });
             *position = partitions.len() as u32;
@@ -79,6 +80,9 @@ pub(super) async fn run<'a>(
         partition.is_open &= !client.needs_dedup(command) && engine.accepts(grant, key, command, client.consistency);
         if !partition.is_open {
             continue;
+        }
+        if client.near.is_some() {
+            near_guards.extend(client.invalidate_near_on_drop(&Bytes::copy_from_slice(key)));
         }
         let origin = ResponseOrigin { node: node_name, partition: id, replicas: ReplicationState::ONE };
         let respond = |response: &CacheResponse<'_>| {
@@ -136,7 +140,7 @@ pub(super) async fn run<'a>(
     for (operation, count) in successes {
         node.server.observer().answered_many(operation, "ok", elapsed, count);
     }
-    drop(partitions);
+    drop((partitions, near_guards));
     // Nothing above need yield, and a caller's loop must not starve the node's other tasks.
     tokio::task::coop::consume_budget().await;
     Some(())

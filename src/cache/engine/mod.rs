@@ -6,6 +6,7 @@
 //!
 //! - State: `store`, `memory` (growth and eviction), `context` (the steps that all writes share).
 //! - Commands: `reads`, `writes`, `modify`, `ttl`, `load` (permits), `listing` (whole partitions), `replica`.
+//! - Calls from a client in this process: `local`.
 //! - Retries: `final_rejection`.
 //! - Observation: `feed` (change feed), `hot_keys`, `journal`.
 

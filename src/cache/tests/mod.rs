@@ -8,6 +8,7 @@ mod dedup;
 mod eviction;
 mod formats;
 mod handoff;
+mod local;
 mod memory_reservation;
 mod model;
 mod near_cache;

@@ -49,7 +49,7 @@ fn options(request: &Request) -> Json {
 fn body(request: &Request) -> Json {
     let mut fields = options(request);
     fields["key"] = request.key.clone().into();
-    fields["consistency"] = "quorum".into();
+    fields["consistency"] = request.consistency.to_string().into();
     fields
 }
 
@@ -80,7 +80,7 @@ pub(super) fn outcome(command: Command, body: &Json) -> Outcome {
 }
 
 pub(super) async fn send_http(node: &Node, request: &Request) -> Outcome {
-    let mut query = format!("key={}&consistency=quorum", request.key);
+    let mut query = format!("key={}&consistency={}", request.key, request.consistency);
     if let Some(Precondition::Version(version)) = request.condition {
         query += &format!("&if_version={version}");
     }
@@ -105,7 +105,7 @@ pub(super) async fn send_nats(ring: &TestRing, request: &Request) -> Outcome {
 
 pub(super) async fn send_nats_key(ring: &TestRing, request: &Request) -> Outcome {
     let headers = [
-        Some(("Nats-Ring-Consistency", "quorum".to_owned())),
+        Some(("Nats-Ring-Consistency", request.consistency.to_string())),
         request.ttl_ms.map(|ms| ("Nats-Ring-Ttl", seconds(ms).to_string())),
         request.new_ttl_ms.map(|ms| ("Nats-Ring-New-Ttl", seconds(ms).to_string())),
         (!request.tags.is_empty()).then(|| ("Nats-Ring-Tags", request.tags.join(","))),

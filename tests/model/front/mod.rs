@@ -34,7 +34,7 @@ impl Front {
         matches!(self, Self::LibraryBatch | Self::HttpBatch | Self::NatsBatch)
     }
 
-    /// All other requests are sent at quorum.
+    /// Whether the response may come from a node other than the owner.
     pub(crate) fn is_eventual(self) -> bool {
         matches!(self, Self::Replica | Self::NearCache)
     }

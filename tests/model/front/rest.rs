@@ -64,7 +64,7 @@ pub(super) async fn send(node: &Node, request: &Request) -> Outcome {
     let query = parameters.into_iter().flatten().collect::<Vec<_>>().join("&");
     let uri = format!("/v1/keys/{}{action}?{query}", request.key);
     let headers = [
-        Some(("consistency", "quorum".to_owned())),
+        Some(("consistency", request.consistency.to_string())),
         request.value.as_ref().map(|value| ("content-type", value.content_type().to_owned())),
         request.max_age_seconds.map(|seconds| ("cache-control", format!("max-age={seconds}"))),
         (!request.tags.is_empty()).then(|| ("cache-tag", request.tags.join(", "))),

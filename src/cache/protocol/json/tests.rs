@@ -2,8 +2,10 @@
 
 use super::*;
 use crate::cache::model::encoding::check_json;
+use crate::cache::protocol::command::{CacheResponse, FoundEntry};
 use crate::cache::protocol::table::find;
-use crate::types::Epoch;
+use crate::service::ReplicationState;
+use crate::types::{Epoch, NodeName, PartitionId};
 
 const LIMITS: Limits = Limits { max_value_bytes: 40 };
 

@@ -1,0 +1,194 @@
+//! Tests of the client's short path to its own node, on a real router and server whose lease the tests control.
+#![allow(clippy::disallowed_methods)] // The runtime's clock is paused.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures::FutureExt;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::replication::FakeChangeLog;
+use super::*;
+use crate::cache::CacheClient;
+use crate::cache::client::batch;
+use crate::cache::storage::change::Effect;
+use crate::rpc::mem::MemSwitch;
+use crate::rpc::server::{Notice, Notices, Server, ServerLimits, ServerParts, Unobserved};
+use crate::rpc::{RouteTable, Router, RouterParts};
+use crate::types::{Consistency, KeyHash, NodeId, PartitionCount, Process, RandomSource, RingName, Time};
+
+const PARTITION: PartitionId = PartitionId::new(0);
+
+struct RuntimeClock(Instant);
+
+impl Clock for RuntimeClock {
+    fn now(&self) -> Time {
+        Time::ZERO + self.0.elapsed()
+    }
+}
+
+/// The cache's clock. Every command reads it, so it can end the lease in the middle of one.
+struct TrippingClock {
+    gate: Arc<Gate>,
+    is_armed: AtomicBool,
+}
+
+impl Clock for TrippingClock {
+    fn now(&self) -> Time {
+        if self.is_armed.load(Ordering::SeqCst) {
+            self.gate.close();
+        }
+        Time::ZERO
+    }
+}
+
+/// A node that owns the only partition, and a client in its process.
+struct Owner {
+    client: CacheClient,
+    server: Arc<Server>,
+    notices: Arc<Notices>,
+    clock: Arc<TrippingClock>,
+    log: Arc<FakeChangeLog>,
+}
+
+impl Owner {
+    async fn start() -> Self {
+        let ring_clock: Arc<dyn Clock> = Arc::new(RuntimeClock(Instant::now()));
+        let (gate, log, token) = (Gate::closed(Arc::clone(&ring_clock)), FakeChangeLog::new(1, 1), grant(0, 1).token);
+        let clock = Arc::new(TrippingClock { gate: Arc::clone(&gate), is_armed: AtomicBool::new(false) });
+        let me = NodeId { node: NodeName::new("node-1").unwrap(), incarnation: token.incarnation };
+        let config = CacheConfig { memory_bytes: 1 << 20, max_value_bytes: 1000, node: me.node.clone() };
+        let service = Arc::new(CacheService::new(config, clock.clone()));
+        let grant = Grant::new(PARTITION, token, Validity::new(Arc::clone(&gate))).with_log(log.clone());
+        service.on_own(std::slice::from_ref(&grant)).await.unwrap();
+        let (partitions, bus) = (PartitionCount::new(1).unwrap(), Arc::new(MemSwitch::new(1).bus()));
+        let (table, notices) = (RouteTable::new(RingName::new("r").unwrap(), partitions), Arc::<Notices>::default());
+        let server = Server::new(ServerParts {
+            me,
+            partitions,
+            service: service.clone(),
+            bus: bus.clone(),
+            gate,
+            clock: Arc::clone(&ring_clock),
+            process: Process::real(),
+            table: table.clone(),
+            limits: ServerLimits::default(),
+            notices: Arc::clone(&notices),
+            observer: Arc::new(Unobserved),
+        });
+        server.serve_partition(grant);
+        let (chance, key_hash) = (RandomSource::seeded(1), KeyHash::Xxh3);
+        let router = Router::new(RouterParts { bus, table, clock: ring_clock, chance, key_hash, partitions });
+        router.set_server(Some(Arc::clone(&server)));
+        let owner = Self { client: CacheClient::new(Arc::new(router), service.limits()), server, notices, clock, log };
+        owner.renew_lease();
+        owner
+    }
+
+    fn renew_lease(&self) {
+        self.clock.is_armed.store(false, Ordering::SeqCst);
+        self.clock.gate.open_until(Time::from_nanos(u64::MAX));
+    }
+
+    fn lose_lease_in_next_command(&self) {
+        self.renew_lease();
+        self.clock.is_armed.store(true, Ordering::SeqCst);
+    }
+
+    /// For each write since the last call, whether it was recorded under a request ID.
+    fn recorded_writes(&self) -> Vec<bool> {
+        self.log.take().iter().map(|change| Effect::decode(&change.body).unwrap().1.unwrap().is_some()).collect()
+    }
+
+    /// Each command's value, or else its error code.
+    async fn batch(&self, commands: Value) -> Vec<Value> {
+        let response = batch::run(&self.client, commands.to_string().as_bytes(), 1 << 20).await.unwrap();
+        let response: Value = serde_json::from_slice(&response).unwrap();
+        let summary = |answer: &Value| answer.get("value").unwrap_or(&answer["error"]["code"]).clone();
+        response["answers"].as_array().unwrap().iter().map(summary).collect()
+    }
+}
+
+fn command(name: &str) -> Value {
+    json!({ "command": name, "key": "k" })
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_write_has_a_request_id_only_if_its_caller_gives_one_or_it_waits_for_replicas() {
+    let owner = Owner::start().await;
+    let cache = || owner.client.clone();
+    for client in [cache(), cache().with_request_id("mine"), cache().with_consistency(Consistency::Quorum)] {
+        client.increment("k".into(), 1, None).await.unwrap();
+    }
+    assert_eq!(owner.recorded_writes(), [false, true, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_keeps_its_order_when_only_some_commands_can_take_the_short_path() {
+    let owner = Owner::start().await;
+    let at_quorum = json!({ "command": "incr", "key": "k", "consistency": "quorum" });
+    let malformed = json!(["incr"]);
+    let values = owner.batch(json!([command("incr"), malformed, at_quorum, command("incr"), command("get")])).await;
+    assert_eq!(values, [json!(1), json!("bad_request"), json!(2), json!(3), json!(3)]);
+    assert_eq!(owner.recorded_writes(), [false, true, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_executed_without_a_lease() {
+    let owner = Owner::start().await;
+    owner.clock.gate.close();
+    assert_eq!(owner.client.set("k".into(), "1".into(), None).await.unwrap_err().code(), "unavailable");
+    assert_eq!(owner.batch(json!([command("incr")])).await, ["unavailable"]);
+    assert_eq!(owner.log.take(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_result_is_returned_if_the_lease_ends_during_the_execution() {
+    let owner = Owner::start().await;
+    owner.lose_lease_in_next_command();
+    assert_eq!(owner.client.set("k".into(), "1".into(), None).await.unwrap_err().code(), "unknown");
+    owner.lose_lease_in_next_command();
+    assert_eq!(owner.client.get("k".into()).await.unwrap_err().code(), "unavailable");
+    owner.lose_lease_in_next_command();
+    assert_eq!(owner.batch(json!([command("get")])).await, ["unavailable"]);
+    owner.lose_lease_in_next_command();
+    assert_eq!(owner.batch(json!([command("incr"), command("get")])).await, ["unknown", "unknown"]);
+    owner.renew_lease();
+    assert_eq!(owner.batch(json!([command("get")])).await, [2], "each write was executed once");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handoff_waits_for_a_local_execution_and_admits_no_other() {
+    let owner = Owner::start().await;
+    let execution = owner.server.enter(PARTITION).unwrap();
+    owner.server.park_partition(PARTITION, Epoch::new(1));
+    assert!(owner.server.enter(PARTITION).is_none() && owner.notices.next().now_or_never().is_none());
+    drop(execution);
+    assert_eq!(owner.notices.next().now_or_never(), Some(vec![Notice::Idle(PARTITION, Epoch::new(1))]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loop_of_local_commands_lets_other_tasks_run() {
+    let owner = Owner::start().await;
+    let other_task = tokio::spawn(async {});
+    for _ in 0..1000 {
+        owner.client.get("k".into()).await.unwrap();
+    }
+    assert!(other_task.is_finished());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_write_removes_its_key_from_the_near_cache() {
+    let mut owner = Owner::start().await;
+    owner.client =
+        owner.client.with_near_cache_in((1 << 20, Duration::from_secs(60)), owner.clock.clone(), Process::real());
+    for expected in 1..5 {
+        assert_eq!(owner.batch(json!([command("incr")])).await, [expected]);
+        for _ in 0..3 {
+            let value = owner.client.get("k".into()).await.unwrap().found.unwrap().value;
+            assert_eq!(value, expected.to_string());
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert!(owner.client.read("k".into()).await.unwrap().1.is_some(), "the near cache has the key");
+    }
+}

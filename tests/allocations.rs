@@ -45,7 +45,7 @@ async fn local_get_and_set_make_the_expected_allocations() {
     assert!(got.unwrap().found.is_none());
     let (set, stored) = allocations(cache.set(key, value, None));
     stored.unwrap();
-    assert_eq!((get, missed, set), (10, 10, 12), "allocations of a local get, of one that finds nothing, and of a set");
+    assert_eq!((get, missed, set), (2, 2, 3), "allocations of a local get, of one that finds nothing, and of a set");
 }
 
 #[tokio::test(start_paused = true)]

@@ -68,6 +68,8 @@ pub(crate) use client::decode::{decode_inspect_reply, decode_response};
 #[cfg(feature = "cli")]
 pub(crate) use client::load::replace_loaded;
 #[cfg(feature = "http")]
+pub(crate) use client::local::get_local;
+#[cfg(feature = "http")]
 pub(crate) use client::near::NearListener;
 #[cfg(feature = "http")]
 pub(crate) use client::near::entries::NearStats;

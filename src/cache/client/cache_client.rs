@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use super::decode::is_unknown_command;
 use super::key_order::{Placement, StoppedKeys, WavePlanner};
+use super::local;
 #[cfg(feature = "http")]
 use super::near::NearListener;
 use super::near::entries::NearEntries;
@@ -212,7 +213,7 @@ impl CacheClient {
     pub(crate) async fn run_add_with_ttl(&self, key: Bytes, command: &Command<'_>) -> Result<Reply, CallError> {
         check_key(&key)?;
         let _near_guard = self.invalidate_near_on_drop(&key);
-        if let Some(reply) = self.run_local(&key, command, true, self.write_timeout).await {
+        if let Some(reply) = local::run(self, &key, command, true, self.write_timeout).await {
             return reply;
         }
         let (payload, resend) = self.prepare_payload(&key, command)?;
@@ -258,7 +259,7 @@ impl CacheClient {
             return self.request_owner(key, command, self.read_timeout).await.map(|reply| (reply, None));
         }
         check_key(&key)?;
-        if let Some(reply) = self.run_local(&key, command, false, self.read_timeout).await {
+        if let Some(reply) = local::run(self, &key, command, false, self.read_timeout).await {
             return reply.map(|reply| (reply, None));
         }
         let (payload, _) = self.prepare_payload(&key, command)?;
@@ -275,7 +276,7 @@ impl CacheClient {
     ) -> Result<Reply, CallError> {
         check_key(&key)?;
         command.condition().check_size()?;
-        if let Some(reply) = self.run_local(&key, command, false, timeout).await {
+        if let Some(reply) = local::run(self, &key, command, false, timeout).await {
             return reply;
         }
         let reply = self.send(key.clone(), command, timeout).await;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::cache_client::CacheClient;
 use super::key_order::stops_key;
+use super::local::{LocalNode, needs_dedup};
 use crate::cache::model::consistency::{MAX_BACKPRESSURE_WAIT, throttle_for_replicas};
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::json::{self, ResponseOrigin};
@@ -56,7 +57,7 @@ pub(super) async fn run<'a>(
     max_bytes: usize,
     mut complete: impl FnMut(usize, &[u8], Result<Bytes, CallError>),
 ) -> Option<()> {
-    let node = client.local_node()?;
+    let node = LocalNode::of(client)?;
     let (engine, node_name, started_at) = (node.engine()?, node.server.node_name(), node.server.now());
     // For each partition, its position in `partitions` plus one.
     let mut positions = vec![0_u32; usize::from(client.partition_count()?.get())];
@@ -71,13 +72,18 @@ pub(super) async fn run<'a>(
         let id = node.router.partition(key);
         let Some(position) = positions.get_mut(id.index()) else { break };
         if *position == 0 {
-            partitions.push(TouchedPartition { id, execution: node.server.enter(id), is_open: true, last_write: None });
+            partitions.push(TouchedPartition {
+                id,
+                execution: LocalExecution::begin(&node.server, id),
+                is_open: true,
+                last_write: None,
+            });
             *position = partitions.len() as u32;
         }
         let position = *position as usize - 1;
         let partition = &mut partitions[position];
         let Some(grant) = partition.execution.as_ref().map(LocalExecution::grant) else { continue };
-        partition.is_open &= !client.needs_dedup(command) && engine.accepts(grant, key, command, client.consistency);
+        partition.is_open &= !needs_dedup(client, command) && engine.accepts(grant, key, command, client.consistency);
         if !partition.is_open {
             continue;
         }

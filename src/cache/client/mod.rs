@@ -18,7 +18,7 @@ pub(super) mod cache_client;
 pub(super) mod decode;
 mod key_order;
 pub(super) mod load;
-mod local;
+pub(super) mod local;
 #[cfg(feature = "http")]
 mod local_batch;
 pub(super) mod near;

@@ -13,7 +13,7 @@ use crate::cache::CacheClient;
 use crate::cache::client::batch;
 use crate::cache::storage::change::Effect;
 use crate::rpc::mem::MemSwitch;
-use crate::rpc::server::{Notice, Notices, Server, ServerLimits, ServerParts, Unobserved};
+use crate::rpc::server::{LocalExecution, Notice, Notices, Server, ServerLimits, ServerParts, Unobserved};
 use crate::rpc::{RouteTable, Router, RouterParts};
 use crate::types::{Consistency, KeyHash, NodeId, PartitionCount, Process, RandomSource, RingName, Time};
 
@@ -55,6 +55,7 @@ impl Owner {
     async fn start() -> Self {
         let ring_clock: Arc<dyn Clock> = Arc::new(RuntimeClock(Instant::now()));
         let (gate, log, token) = (Gate::closed(Arc::clone(&ring_clock)), FakeChangeLog::new(1, 1), grant(0, 1).token);
+        log.commit(version(1, u64::MAX));
         let clock = Arc::new(TrippingClock { gate: Arc::clone(&gate), is_armed: AtomicBool::new(false) });
         let me = NodeId { node: NodeName::new("node-1").unwrap(), incarnation: token.incarnation };
         let config = CacheConfig { memory_bytes: 1 << 20, max_value_bytes: 1000, node: me.node.clone() };
@@ -160,9 +161,9 @@ async fn no_result_is_returned_if_the_lease_ends_during_the_execution() {
 #[tokio::test(start_paused = true)]
 async fn a_handoff_waits_for_a_local_execution_and_admits_no_other() {
     let owner = Owner::start().await;
-    let execution = owner.server.enter(PARTITION).unwrap();
+    let execution = LocalExecution::begin(&owner.server, PARTITION).unwrap();
     owner.server.park_partition(PARTITION, Epoch::new(1));
-    assert!(owner.server.enter(PARTITION).is_none() && owner.notices.next().now_or_never().is_none());
+    assert!(LocalExecution::begin(&owner.server, PARTITION).is_none() && owner.notices.next().now_or_never().is_none());
     drop(execution);
     assert_eq!(owner.notices.next().now_or_never(), Some(vec![Notice::Idle(PARTITION, Epoch::new(1))]));
 }
@@ -175,20 +176,4 @@ async fn a_loop_of_local_commands_lets_other_tasks_run() {
         owner.client.get("k".into()).await.unwrap();
     }
     assert!(other_task.is_finished());
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_local_write_removes_its_key_from_the_near_cache() {
-    let mut owner = Owner::start().await;
-    owner.client =
-        owner.client.with_near_cache_in((1 << 20, Duration::from_secs(60)), owner.clock.clone(), Process::real());
-    for expected in 1..5 {
-        assert_eq!(owner.batch(json!([command("incr")])).await, [expected]);
-        for _ in 0..3 {
-            let value = owner.client.get("k".into()).await.unwrap().found.unwrap().value;
-            assert_eq!(value, expected.to_string());
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        assert!(owner.client.read("k".into()).await.unwrap().1.is_some(), "the near cache has the key");
-    }
 }

@@ -13,7 +13,7 @@ use super::read_window::ReadWindow;
 use super::watch_hub::WatchHub;
 use crate::cache::command::Command;
 use crate::cache::json::BodyOptions;
-use crate::cache::{CacheClient, GetReply, MAX_KEY_BYTES};
+use crate::cache::{CacheClient, GetReply, MAX_KEY_BYTES, get_local};
 use crate::http::introspection::NodeView;
 use crate::http::protocol::headers::tags;
 use crate::http::protocol::parameters::{consistency, read_from, request_id};
@@ -116,7 +116,7 @@ impl AppState {
     /// `reader` is the request's own client, if it has options.
     pub(super) async fn read(&self, reader: Option<CacheClient>, key: Bytes) -> Result<AdmittedRead, ApiError> {
         // A local value is copied and counted without a wait in between, so it needs no slot in the window.
-        if let Some(reply) = reader.as_ref().unwrap_or(&self.cache).get_local(&key).await.transpose()? {
+        if let Some(reply) = get_local(reader.as_ref().unwrap_or(&self.cache), &key).await.transpose()? {
             let bytes = value_bytes(&reply);
             let permit = (bytes > UNCOUNTED_BYTES).then(|| self.budget().try_reserve(BudgetShare::Responses, bytes));
             if !matches!(permit, Some(None)) {

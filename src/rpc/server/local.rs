@@ -1,9 +1,8 @@
 //! Lets a caller in this process execute on a partition directly, without a job, a timer or a request ID.
 //!
 //! The rules are those of a routed request: the gate is checked before the execution and again before the response,
-//! and a handoff waits for the execution to end. Start at `Server::enter`.
+//! and a handoff waits for the execution to end. Start at `LocalExecution::begin`.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,8 +10,8 @@ use super::confirm::await_confirmation;
 use super::response::Refusal;
 use super::{PartitionMode, Server};
 use crate::rpc::wire::CallError;
-use crate::service::{Grant, Service, ServiceError};
-use crate::types::{NodeName, PartitionId, Time};
+use crate::service::{Grant, ServiceError};
+use crate::types::{PartitionId, Time};
 
 /// The right to execute on a partition. It counts as one running request until it is dropped.
 pub(crate) struct LocalExecution<'a> {
@@ -20,35 +19,21 @@ pub(crate) struct LocalExecution<'a> {
     grant: Grant,
 }
 
-impl Server {
+impl<'a> LocalExecution<'a> {
     /// Returns `None` if a request for the partition would have to wait, move or be rejected. The router handles those.
-    pub(crate) fn enter(&self, partition: PartitionId) -> Option<LocalExecution<'_>> {
+    pub(crate) fn begin(server: &'a Server, partition: PartitionId) -> Option<Self> {
         // Parked requests go first.
-        let mut slot = self.slot(partition).filter(|slot| slot.resuming.is_none())?;
+        let mut slot = server.slot(partition).filter(|slot| slot.resuming.is_none())?;
         let PartitionMode::Serving(grant) = &slot.mode else { return None };
-        if !grant.is_current() || self.running.load(Ordering::Relaxed) >= self.parts.limits.running {
+        if !grant.is_current() || server.running.load(Ordering::Relaxed) >= server.parts.limits.running {
             return None;
         }
         let grant = grant.clone();
-        self.running.fetch_add(1, Ordering::Relaxed);
+        server.running.fetch_add(1, Ordering::Relaxed);
         slot.running += 1;
-        Some(LocalExecution { server: self, grant })
+        Some(Self { server, grant })
     }
 
-    pub(crate) fn service(&self) -> &Arc<dyn Service> {
-        &self.parts.service
-    }
-
-    pub(crate) fn node_name(&self) -> &NodeName {
-        &self.parts.me.node
-    }
-
-    pub(crate) fn now(&self) -> Time {
-        self.parts.clock.now()
-    }
-}
-
-impl LocalExecution<'_> {
     pub(crate) fn grant(&self) -> &Grant {
         &self.grant
     }

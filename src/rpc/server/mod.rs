@@ -33,9 +33,9 @@ use crate::rpc::transport::micro::MicroService;
 use crate::rpc::wire::envelope::MAX_HOPS;
 use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{Message, Reply, reply_relay};
-use crate::service::Grant;
+use crate::service::{Grant, Service};
 use crate::types::guard::{self, Guard};
-use crate::types::{BudgetPermit, Epoch, PartitionId, Time};
+use crate::types::{BudgetPermit, Epoch, NodeName, PartitionId, Time};
 
 pub use job::Job;
 pub(crate) use local::LocalExecution;
@@ -138,6 +138,18 @@ impl Server {
     /// The observer of this node's requests.
     pub(crate) fn observer(&self) -> &dyn RequestObserver {
         &*self.parts.observer
+    }
+
+    pub(crate) fn service(&self) -> &Arc<dyn Service> {
+        &self.parts.service
+    }
+
+    pub(crate) fn node_name(&self) -> &NodeName {
+        &self.parts.me.node
+    }
+
+    pub(crate) fn now(&self) -> Time {
+        self.parts.clock.now()
     }
 
     fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, RequestSlot>> {

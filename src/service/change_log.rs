@@ -83,6 +83,12 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
         None
     }
 
+    /// Whether responses may have to wait for `logged`.
+    #[doc(hidden)]
+    fn has_write_ahead_log(&self) -> bool {
+        false
+    }
+
     /// Completes when all changes appended so far would survive a power failure of all in-sync replicas, or fails if
     /// the grant ends first. `None` if this node has no write-ahead log. There is no timeout.
     #[doc(hidden)]

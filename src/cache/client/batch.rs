@@ -144,17 +144,16 @@ async fn run_until(
     let commands_bytes = count * COMMAND_BYTES;
     let first_bytes = commands_bytes + (count * FIRST_ROUND_BYTES_PER_COMMAND).min(FIRST_ROUND_MAX_BYTES);
     let mut reservation = pin!(budget.reserve(share, first_bytes, ADMISSION_TIMEOUT));
-    let memory = match poll_immediate(reservation.as_mut()).await {
-        Some(memory) => memory,
+    let mut memory = match poll_immediate(reservation.as_mut()).await {
+        Some(memory) => memory.ok_or_else(overloaded)?,
         None => {
             // A waiting batch holds only its body.
             drop(request);
-            let memory = reservation.await;
+            let memory = reservation.await.ok_or_else(overloaded)?;
             request = BatchRequest::parse(body)?;
             memory
         }
     };
-    let mut memory = memory.ok_or_else(overloaded)?;
     let BatchRequest { commands: fields, request_id } = request;
     // As for a single command, a request ID in a header takes precedence over the one in the body.
     let own_client = request_id.filter(|_| client.request_id().is_none()).map(|id| client.clone().with_request_id(id));

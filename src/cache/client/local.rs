@@ -10,7 +10,6 @@ use super::cache_client::CacheClient;
 #[cfg(feature = "http")]
 use super::decode::copy_entry;
 use crate::cache::engine::local::LocalEngine;
-use crate::cache::model::consistency::throttle_for_replicas;
 #[cfg(feature = "http")]
 use crate::cache::model::{limits::check_key, replies::GetReply};
 use crate::cache::protocol::command::{CacheResponse, Command};
@@ -92,27 +91,24 @@ async fn run_as<T>(
     let partition = node.router.partition(key);
     let execution = LocalExecution::begin(&node.server, partition)?;
     let (grant, started_at) = (execution.grant(), node.server.now());
-    if !engine.accepts(grant, key, command, client.consistency) {
+    // The routed path reports and counts an invalid command.
+    if !engine.accepts(grant, key, command, client.consistency) || command.check(&engine.limits, false).is_err() {
         return None;
     }
-    let executed = command.check(&engine.limits, false).and_then(|()| {
+    let executed = {
         let converted = Cell::new(None);
-        let version = engine.execute(grant, key, command, &|response| {
+        let executed = engine.execute(grant, key, command, &|response| {
             converted.set(Some(convert(node.server.node_name(), grant, response)?));
             Ok(())
-        })?;
-        Ok((converted.into_inner().ok_or_else(|| ServiceError::internal("a command has no response"))?, version))
-    });
-    if let Ok((_, version)) = &executed
-        && !command.is_read_only()
-    {
-        throttle_for_replicas(grant, *version).await;
-    }
+        });
+        executed
+            .and_then(|()| converted.into_inner().ok_or_else(|| ServiceError::internal("a command has no response")))
+    };
     let executed = match execution.confirm(started_at + timeout).await {
         Ok(()) => executed.map_err(CallError::Service),
         Err(_) if command.is_idempotent() => return None,
         Err(reason) => Err(CallError::Unknown { partition, reason }),
     };
     execution.observe(command.name(), executed.as_ref().err(), node.server.now().since(started_at));
-    Some(executed.map(|(result, _)| result))
+    Some(executed)
 }

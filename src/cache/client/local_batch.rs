@@ -11,13 +11,12 @@ use bytes::Bytes;
 use super::cache_client::CacheClient;
 use super::key_order::stops_key;
 use super::local::{LocalNode, needs_dedup};
-use crate::cache::model::consistency::{MAX_BACKPRESSURE_WAIT, throttle_for_replicas};
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::json::{self, ResponseOrigin};
 use crate::rpc::CallError;
 use crate::rpc::server::LocalExecution;
 use crate::service::{ReplicationState, ServiceError};
-use crate::types::{PartitionId, Version};
+use crate::types::PartitionId;
 
 const TYPICAL_RESULT_BYTES: usize = 256;
 
@@ -36,7 +35,7 @@ struct TouchedPartition<'s> {
     execution: Option<LocalExecution<'s>>,
     /// Whether its next command may be executed here.
     is_open: bool,
-    last_write: Option<Version>,
+    is_written: bool,
 }
 
 struct Executed<'a> {
@@ -47,6 +46,12 @@ struct Executed<'a> {
     partition: usize,
     /// The place of the JSON result in the buffer of results.
     result: Result<Range<usize>, Box<ServiceError>>,
+}
+
+/// Whether the command's cost is bounded by its own size and that of its result. The others replicate the whole entry,
+/// so a batch of them needs the backpressure and the deadline of routed requests.
+fn has_bounded_cost(command: &Command<'_>) -> bool {
+    !matches!(command, Command::Append { .. } | Command::Merge { .. } | Command::Touch { .. } | Command::Persist { .. })
 }
 
 /// Executes commands until their results exceed `max_bytes`, and passes each one's index, key and JSON result to
@@ -76,14 +81,16 @@ pub(super) async fn run<'a>(
                 id,
                 execution: LocalExecution::begin(&node.server, id),
                 is_open: true,
-                last_write: None,
+                is_written: false,
             });
             *position = partitions.len() as u32;
         }
         let position = *position as usize - 1;
         let partition = &mut partitions[position];
         let Some(grant) = partition.execution.as_ref().map(LocalExecution::grant) else { continue };
-        partition.is_open &= !needs_dedup(client, command) && engine.accepts(grant, key, command, client.consistency);
+        partition.is_open &= has_bounded_cost(command)
+            && !needs_dedup(client, command)
+            && engine.accepts(grant, key, command, client.consistency);
         if !partition.is_open {
             continue;
         }
@@ -94,14 +101,12 @@ pub(super) async fn run<'a>(
         let respond = |response: &CacheResponse<'_>| {
             let results = &mut *results.borrow_mut();
             results.truncate(start);
-            json::write_response(results, command, response, &origin);
+            json::write_response(results, command, &response.without_tags(), &origin);
             Ok(())
         };
+        partition.is_written |= !command.is_read_only();
         let result = match engine.execute(grant, key, command, &respond) {
-            Ok(version) => {
-                partition.last_write = partition.last_write.max((!command.is_read_only()).then_some(version));
-                Ok(start..results.borrow().len())
-            }
+            Ok(()) => Ok(start..results.borrow().len()),
             Err(error) => {
                 partition.is_open = !stops_key(&error.code);
                 Err(Box::new(error))
@@ -111,29 +116,24 @@ pub(super) async fn run<'a>(
     }
     let results = Bytes::from(results.into_inner());
     let mut confirmations = Vec::with_capacity(partitions.len());
-    // In turn, because all partitions wait for the same log, replicas and lease.
     let deadline = started_at + client.write_timeout;
-    for TouchedPartition { execution, last_write, .. } in &partitions {
-        let Some(execution) = execution else {
-            confirmations.push(Ok(()));
-            continue;
-        };
-        if let Some(version) = last_write.filter(|_| node.server.now() < started_at + MAX_BACKPRESSURE_WAIT) {
-            throttle_for_replicas(execution.grant(), version).await;
-        }
-        confirmations.push(execution.confirm(deadline).await);
+    for TouchedPartition { execution, .. } in &partitions {
+        confirmations.push(match execution {
+            Some(execution) => execution.confirm(deadline).await,
+            None => Ok(()),
+        });
     }
     let elapsed = node.server.now().since(started_at) / executed.len().max(1) as u32;
     let mut successes = Vec::<(&str, u64)>::new();
     for Executed { index, operation, key, partition: position, result } in executed {
-        let TouchedPartition { id, execution: Some(execution), last_write, .. } = &partitions[position] else {
+        let TouchedPartition { id, execution: Some(execution), is_written, .. } = &partitions[position] else {
             continue;
         };
         let result = match (&confirmations[position], result) {
             (Ok(()), Ok(range)) => Ok(results.slice(range)),
             (Ok(()), Err(error)) => Err(CallError::Service(*error)),
             // Nothing was changed, so the commands can be executed again.
-            (Err(_), _) if last_write.is_none() => continue,
+            (Err(_), _) if !is_written => continue,
             (Err(reason), _) => Err(CallError::Unknown { partition: *id, reason: reason.clone() }),
         };
         match (&result, successes.iter_mut().find(|(name, _)| *name == operation)) {

@@ -13,7 +13,7 @@ use crate::cache::model::limits::Limits;
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::storage::stats::add;
 use crate::service::{Grant, ServiceError, UNKNOWN};
-use crate::types::{Capability, Consistency, Version};
+use crate::types::{Capability, Consistency};
 
 /// The part of the cache's service that a client in the same process may call.
 pub(in crate::cache) struct LocalEngine {
@@ -43,7 +43,7 @@ impl LocalEngine {
         !needs_service && level.unwrap_or_else(|| replica_status(grant).consistency) == Consistency::Eventual
     }
 
-    /// Executes a valid command that `accepts` has allowed, and returns the version of the write that it made or read.
+    /// Executes a valid command that `accepts` has allowed.
     /// `respond` gets the response under the partition's lock. If it is called twice, the second response counts.
     pub(in crate::cache) fn execute(
         &self,
@@ -51,13 +51,13 @@ impl LocalEngine {
         key: &[u8],
         command: &Command<'_>,
         respond: &impl Fn(&CacheResponse<'_>) -> Result<(), ServiceError>,
-    ) -> Result<Version, ServiceError> {
+    ) -> Result<(), ServiceError> {
         let encode = |response: &CacheResponse<'_>| respond(response).map(|()| Bytes::new());
         let store = &*self.store;
         store.hot_keys.record_request(grant.partition, key, || store.now());
         let run = || execute(store, &CommandContext::new(grant, key), command, &self.limits, &encode);
         let error = match catch_unwind(AssertUnwindSafe(run)) {
-            Ok(Ok((_, version))) => return Ok(version),
+            Ok(Ok(_)) => return Ok(()),
             Ok(Err(rejected)) => rejected.error,
             Err(_) => ServiceError::new(UNKNOWN, "outcome unknown: the cache panicked while executing the request"),
         };

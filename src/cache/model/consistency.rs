@@ -32,7 +32,7 @@ pub(in crate::cache) fn check(grant: &Grant, requested: Option<Consistency>) -> 
 }
 
 /// Maximum time that backpressure delays a write whose level does not require waiting for replicas.
-pub(in crate::cache) const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(1);
+const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(1);
 
 /// Delays a write while the unreplicated backlog uses too much memory. Otherwise the replicas would fall behind and
 /// need a full sync.

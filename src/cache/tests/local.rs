@@ -177,3 +177,33 @@ async fn a_loop_of_local_commands_lets_other_tasks_run() {
     }
     assert!(other_task.is_finished());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_gives_the_same_responses_on_the_short_path_as_on_the_routed_one() {
+    let mut responses = Vec::new();
+    for level in ["eventual", "quorum"] {
+        let mut commands = json!([
+            { "command": "incr", "ttl": 60 },
+            { "command": "get-or-set", "value": 2 },
+            { "command": "set", "value": "x", "if_absent": true },
+            { "command": "set", "value": "text", "content_type": "text/plain", "tags": ["red"] },
+            { "command": "get" },
+            { "command": "delete" },
+            { "command": "exists" },
+            { "command": "append", "value": "a" },
+        ]);
+        for command in commands.as_array_mut().unwrap() {
+            (command["key"], command["consistency"]) = ("k".into(), level.into());
+        }
+        let owner = Owner::start().await;
+        let response = batch::run(&owner.client, commands.to_string().as_bytes(), 1 << 20).await.unwrap();
+        // A routed `get-or-set` that finds the entry uses up a version, and the short path's does not.
+        let mut response: Value = serde_json::from_slice(&response).unwrap();
+        for answer in response["answers"].as_array_mut().unwrap() {
+            answer.as_object_mut().unwrap().remove("version");
+        }
+        assert_eq!(owner.recorded_writes().last(), Some(&true), "an append is always routed");
+        responses.push(response);
+    }
+    assert_eq!(responses[0], responses[1]);
+}

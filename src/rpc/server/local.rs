@@ -20,12 +20,14 @@ pub(crate) struct LocalExecution<'a> {
 }
 
 impl<'a> LocalExecution<'a> {
-    /// Returns `None` if a request for the partition would have to wait, move or be rejected. The router handles those.
+    /// Returns `None` if a request for the partition would have to move, be rejected, or wait, as for a disk or for
+    /// lagging replicas. The router handles those.
     pub(crate) fn begin(server: &'a Server, partition: PartitionId) -> Option<Self> {
         // Parked requests go first.
         let mut slot = server.slot(partition).filter(|slot| slot.resuming.is_none())?;
         let PartitionMode::Serving(grant) = &slot.mode else { return None };
-        if !grant.is_current() || server.running.load(Ordering::Relaxed) >= server.parts.limits.running {
+        let must_wait = grant.log().is_some_and(|log| log.has_write_ahead_log() || log.is_far_ahead());
+        if must_wait || !grant.is_current() || server.running.load(Ordering::Relaxed) >= server.parts.limits.running {
             return None;
         }
         let grant = grant.clone();
@@ -38,16 +40,12 @@ impl<'a> LocalExecution<'a> {
         &self.grant
     }
 
-    /// Waits until the results so far may be returned: the write-ahead log has their writes, and this node was still
-    /// the owner after they were executed. Rarely waits without such a log.
+    /// Checks that this node was still the owner after the commands so far. Waits only if the lease has just been
+    /// suspended.
     ///
     /// # Errors
     /// Another node may have taken over. The reads then count as not executed, and the writes have an unknown outcome.
     pub(crate) async fn confirm(&self, deadline: Time) -> Result<(), String> {
-        // The write-ahead log bounds this wait itself.
-        if let Some(logged) = self.grant.log().and_then(|log| log.logged()) {
-            logged.await;
-        }
         if self.grant.is_current() {
             return Ok(());
         }

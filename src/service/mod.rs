@@ -481,7 +481,7 @@ pub trait Service: Send + Sync + 'static {
         let _ = required_bytes;
     }
 
-    /// What the service's typed client calls in place of `perform` for the partitions of its own node.
+    /// An interface that the service's typed client calls instead of `perform` for the partitions of its own node.
     #[doc(hidden)]
     fn local_api(&self) -> Option<&dyn std::any::Any> {
         None

@@ -52,7 +52,7 @@ pub(super) struct Hurry {
     pub(super) min_pause: Duration,
 }
 
-/// What shortens the back-off of held keys.
+/// Limits on the back-off of held keys.
 #[derive(Clone, Copy)]
 pub(super) struct RetryPace {
     pub(super) max_backoff: Duration,

@@ -1,4 +1,4 @@
-//! What waits for pending writes: new writes (backpressure), write-through callers, and handoffs.
+//! Makes new writes (backpressure), write-through callers and handoffs wait for pending writes.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};

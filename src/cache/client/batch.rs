@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::batch_request::BatchRequest;
 use super::cache_client::{CacheClient, missing_result};
 use super::decode::{decode_response, is_unknown_command};
-use super::key_order::{Placement, StoppedKeys, WavePlanner};
+use super::key_order::{StoppedKeys, WavePlanner, WavePosition};
 use super::local_batch::{self, BatchCommand};
 use crate::cache::model::consistency;
 use crate::cache::model::encoding::json_string;
@@ -214,7 +214,7 @@ pub(crate) fn is_write_with_value(command: &Command<'_>) -> bool {
 
 /// A command that has no result yet.
 struct UnsentCommand<'a> {
-    placement: Placement,
+    placement: WavePosition,
     /// The position in the batch.
     index: usize,
     item: &'a BatchItem<'a>,
@@ -245,7 +245,7 @@ impl<'a> BatchExecution<'a> {
     ) -> Self {
         let valid = items.iter().enumerate().filter_map(|(index, item)| Some((index, item.as_ref().ok()?)));
         let mut unsent = Vec::with_capacity(items.len());
-        unsent.extend(valid.map(|(index, item)| UnsentCommand { placement: Placement::default(), index, item }));
+        unsent.extend(valid.map(|(index, item)| UnsentCommand { placement: WavePosition::default(), index, item }));
         let mut batch = Self {
             client,
             unsent: unsent.into(),

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::decode::is_unknown_command;
-use super::key_order::{Placement, StoppedKeys, WavePlanner};
+use super::key_order::{StoppedKeys, WavePlanner, WavePosition};
 use super::local;
 #[cfg(feature = "http")]
 use super::near::NearListener;
@@ -364,7 +364,7 @@ impl CacheClient {
         let mut results: Vec<_> = calls.iter().map(|call| call.as_ref().err().cloned().map(Err)).collect();
         let valid = calls.into_iter().enumerate().filter_map(|(index, call)| Some((index, call.ok()?)));
         let (mut calls_by_wave, mut copies) = (BTreeMap::<usize, Vec<_>>::new(), Vec::new());
-        for (Placement { wave, copy_of }, (index, call)) in placements.into_iter().zip(valid) {
+        for (WavePosition { wave, copy_of }, (index, call)) in placements.into_iter().zip(valid) {
             match copy_of {
                 Some(original) => copies.push((index, original)),
                 None => calls_by_wave.entry(wave).or_default().push((index, call)),

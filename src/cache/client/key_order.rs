@@ -15,7 +15,7 @@ use crate::types::{ErrorCode, Executed};
 
 /// When a command of a batch gets its result. Sorting by this gives a valid order of execution.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Placement {
+pub(super) struct WavePosition {
     /// Waves count from 0.
     pub(super) wave: usize,
     /// The index of an identical read in the same wave, whose result this command copies.
@@ -34,16 +34,16 @@ impl<'k, R: PartialEq> WavePlanner<'k, R> {
     }
 
     /// Places a command in the earliest possible wave. `read` is `None` for a write.
-    pub(super) fn place(&mut self, index: usize, key: &'k [u8], read: Option<R>) -> Placement {
+    pub(super) fn place(&mut self, index: usize, key: &'k [u8], read: Option<R>) -> WavePosition {
         let wave = match self.last_sent.get(key) {
             Some((wave, original, last_read)) if read.is_some() && read == *last_read => {
-                return Placement { wave: *wave, copy_of: Some(*original) };
+                return WavePosition { wave: *wave, copy_of: Some(*original) };
             }
             Some((wave, ..)) => wave + 1,
             None => 0,
         };
         self.last_sent.insert(key, (wave, index, read));
-        Placement { wave, copy_of: None }
+        WavePosition { wave, copy_of: None }
     }
 }
 
@@ -105,7 +105,7 @@ mod tests {
         ];
         let mut planner = WavePlanner::new();
         for (index, (key, read, wave, copy_of)) in commands.into_iter().enumerate() {
-            assert_eq!(planner.place(index, key.as_bytes(), read), Placement { wave, copy_of }, "command {index}");
+            assert_eq!(planner.place(index, key.as_bytes(), read), WavePosition { wave, copy_of }, "command {index}");
         }
     }
 

@@ -38,7 +38,7 @@ struct TouchedPartition<'s> {
     is_written: bool,
 }
 
-struct Executed<'a> {
+struct LocalOutcome<'a> {
     index: usize,
     operation: &'static str,
     key: &'a [u8],
@@ -112,7 +112,7 @@ pub(super) async fn run<'a>(
                 Err(Box::new(error))
             }
         };
-        executed.push(Executed { index, operation: command.name(), key, partition: position, result });
+        executed.push(LocalOutcome { index, operation: command.name(), key, partition: position, result });
     }
     let results = Bytes::from(results.into_inner());
     let mut confirmations = Vec::with_capacity(partitions.len());
@@ -125,7 +125,7 @@ pub(super) async fn run<'a>(
     }
     let elapsed = node.server.now().since(started_at) / executed.len().max(1) as u32;
     let mut successes = Vec::<(&str, u64)>::new();
-    for Executed { index, operation, key, partition: position, result } in executed {
+    for LocalOutcome { index, operation, key, partition: position, result } in executed {
         let TouchedPartition { id, execution: Some(execution), is_written, .. } = &partitions[position] else {
             continue;
         };

@@ -12,8 +12,8 @@ use super::peer::Peer;
 use crate::types::Version;
 use crate::types::guard::{Guard, holds};
 
-/// A request for confirmation by all members.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// A request for confirmation by all members. A later ticket is never less than an earlier one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket {
     /// Number of the last message sent before the ticket was taken.
     number: u64,

@@ -197,55 +197,75 @@ impl Leader {
             return Err(OutOfOrder { given: change.version, epoch: self.epoch, tail: self.log.tail() });
         }
         self.log.push(change);
-        self.recompute();
+        // A write moves no follower, so little of `recompute` applies.
+        if !self.peers.values().any(Peer::required_for_commit) {
+            self.committed = self.log.tail();
+        }
+        if self.log.has_outgrown_pin() {
+            self.update_log_pin();
+        }
         Ok(())
     }
 
     /// Returns the work to send now.
     pub fn due(&mut self, now: Time) -> Vec<ScheduledSend> {
+        let mut nodes = Vec::new();
+        self.queue_due(now, |node| nodes.push(node.clone()));
+        let take = |to| self.take_queued(now, &to).map(|(number, send)| ScheduledSend { to, number, send });
+        nodes.into_iter().filter_map(take).collect()
+    }
+
+    /// The first half of [`Leader::due`]: passes each follower that is due a message to `queue`. Nothing more is due to
+    /// it until [`Leader::take_queued`] is called. The time in the queue counts towards its silence.
+    pub(crate) fn queue_due(&mut self, now: Time, mut queue: impl FnMut(&NodeId)) {
         if self.replaced {
-            return Vec::new();
+            return;
         }
         if self.offline.expire(now, self.bounds.return_delay) {
             self.update_log_pin();
         }
         self.check_silence(now);
         let (tail, confirm_after) = (self.log.tail(), self.confirming.requested);
-        let due = self.peers.iter().filter(|(_, peer)| peer.sends_at(tail, confirm_after).is_some_and(|at| now >= at));
-        let nodes: Vec<NodeId> = due.map(|(node, _)| node.clone()).collect();
-        nodes.into_iter().filter_map(|node| self.due_for(now, node)).collect()
+        for (node, peer) in &mut self.peers {
+            if peer.sends_at(tail, confirm_after).is_some_and(|at| now >= at) {
+                peer.in_flight = Some(InFlightRequest::Queued);
+                if peer.position != PeerPosition::NeedsFullSync {
+                    peer.unacked_since.get_or_insert(now);
+                }
+                queue(node);
+            }
+        }
     }
 
-    fn due_for(&mut self, now: Time, to: NodeId) -> Option<ScheduledSend> {
-        let (tail, confirm_after) = (self.log.tail(), self.confirming.requested);
-        let peer = self.peers.get_mut(&to)?;
-        if peer.sends_at(tail, confirm_after).is_none_or(|at| now < at) {
-            return None;
-        }
+    /// Returns the number and the work for a queued follower, with all writes up to now.
+    pub(crate) fn take_queued(&mut self, now: Time, to: &NodeId) -> Option<(u64, SendKind)> {
+        let peer = self.peers.get_mut(to).filter(|_| !self.replaced)?;
+        peer.in_flight.take_if(|request| *request == InFlightRequest::Queued)?;
         let number = self.last_number + 1;
-        let (prev, changes) = match peer.position {
+        let writes = match peer.position {
             // Probe the follower's position with an empty append.
-            PeerPosition::Unknown => (tail, Vec::new()),
-            PeerPosition::NeedsFullSync => {
-                peer.in_flight = Some(InFlightRequest::FullSync { stream: number, since: None });
-                self.last_number = number;
-                return Some(ScheduledSend { to, number, send: SendKind::Copy });
-            }
-            PeerPosition::At(version) => match self.log.after(version, self.bounds.batch_max_bytes) {
-                Some(changes) => (version, changes),
-                None => {
-                    self.mark_needs_full_sync(&to);
-                    return self.due_for(now, to);
-                }
-            },
+            PeerPosition::Unknown => Some((self.log.tail(), Vec::new())),
+            PeerPosition::At(at) => self.log.after(at, self.bounds.batch_max_bytes).map(|changes| (at, changes)),
+            PeerPosition::NeedsFullSync => None,
         };
+        let Some((prev, changes)) = writes else { return self.start_full_sync(now, to) };
         peer.in_flight = Some(InFlightRequest::Append { number });
         peer.unacked_since.get_or_insert(now);
         self.last_number = number;
         // Until the set is known, report the log's base: followers need not retain writes that this node no longer has.
         let committed = if self.committed == Version::default() { self.log.base() } else { self.committed };
         let request = ReplicationRequest::Append { epoch: self.epoch, number, prev, changes, committed };
-        Some(ScheduledSend { to, number, send: SendKind::Append(request) })
+        Some((number, SendKind::Append(request)))
+    }
+
+    /// Starts a full sync to a follower that cannot resume from the log, if its replica may be cleared now.
+    fn start_full_sync(&mut self, now: Time, to: &NodeId) -> Option<(u64, SendKind)> {
+        self.mark_needs_full_sync(to);
+        let peer = self.peers.get_mut(to)?;
+        peer.sends_at(self.log.tail(), None).filter(|at| now >= *at)?;
+        self.last_number += 1;
+        peer.in_flight = Some(InFlightRequest::FullSync { stream: self.last_number, since: None });
+        Some((self.last_number, SendKind::Copy))
     }
 
     /// Handles the outcome of a [`SendKind::Append`]. Ignores a response that is no longer awaited.
@@ -384,9 +404,13 @@ impl Leader {
         ))
     }
 
-    /// Whether every peer is in the settled in-sync set.
-    pub(crate) fn all_peers_in_sync(&self) -> bool {
-        self.peers.values().all(|peer| peer.in_sync)
+    /// Whether a new write makes a message due, because some follower is neither queued nor awaited.
+    pub(crate) fn has_idle_peer(&self) -> bool {
+        self.peers.values().any(|peer| peer.in_flight.is_none() && peer.acknowledged().is_some())
+    }
+
+    pub(crate) fn bounds(&self) -> &Bounds {
+        &self.bounds
     }
 
     /// Whether the node is in the current or the pending set.
@@ -481,7 +505,7 @@ impl Leader {
         }
     }
 
-    /// Recomputes the committed version, the caught-up learners and the log's retention. Called after every change.
+    /// Recomputes the committed version, the caught-up learners and the log's retention. Called after every change of a peer.
     fn recompute(&mut self) {
         let required = self.peers.values().filter(|peer| peer.required_for_commit());
         let acked_by_all =

@@ -132,6 +132,11 @@ impl Log {
         self.trim();
     }
 
+    /// Whether a pinned write was dropped, because the log outgrew the pin's bound.
+    pub(super) fn has_outgrown_pin(&self) -> bool {
+        self.pin.is_some_and(|pin| pin.after < self.base)
+    }
+
     fn trim(&mut self) {
         while self.bytes() > self.max_bytes && self.entries.len() > 1 {
             let Some(oldest) = self.entries.front() else { return };

@@ -21,6 +21,8 @@ pub(super) enum PeerPosition {
 /// The request in flight to a follower. There is at most one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum InFlightRequest {
+    /// A message is due and waits for the link to the follower. Its content is chosen when it leaves.
+    Queued,
     /// An append or a probe.
     Append { number: u64 },
     /// A full sync. `since` is its starting version, set once it has begun.

@@ -16,11 +16,14 @@ pub enum Capability {
     Renewals,
     /// Replicates the requeueing of a pending database write.
     Requeue,
+    /// Applies the appends of several partitions from one replication message.
+    GroupedAppends,
 }
 
 impl Capability {
     /// The capabilities of this build.
-    pub(crate) const ALL: [Self; 4] = [Self::Tags, Self::DatabaseWrites, Self::Renewals, Self::Requeue];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Tags, Self::DatabaseWrites, Self::Renewals, Self::Requeue, Self::GroupedAppends];
     /// The capabilities of release 0.2, which announces none. Release 0.1 has none.
     const OF_RELEASE_0_2: [Self; 2] = [Self::Tags, Self::DatabaseWrites];
 
@@ -31,6 +34,7 @@ impl Capability {
             Self::DatabaseWrites => "db-writes",
             Self::Renewals => "renewals",
             Self::Requeue => "db-requeue",
+            Self::GroupedAppends => "grouped-appends",
         }
     }
 

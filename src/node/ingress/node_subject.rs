@@ -19,7 +19,8 @@ use super::read_failover::LIVENESS_PROBE;
 use super::state::{Ingress, has_response_room, is_marked_overloaded, wait_for_response_room};
 use crate::node::handoff::{PendingOffer, seal_verdict, transfer};
 use crate::node::replication::{
-    DISK_SYNC_TIMEOUT, HandoffHeader, decode_request, encode_response, is_disk_sync_request, replica_spans,
+    DISK_SYNC_TIMEOUT, HandoffHeader, ReplicationMessage, decode_message, encode_group_response, encode_response,
+    is_disk_sync_request, replica_spans,
 };
 use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::ring::{Input, Offer, OpId};
@@ -293,18 +294,24 @@ impl Ingress {
         let _spans = replica_spans(&message);
         let Some(subject) = message.reply else { return };
         let now = self.clock.now();
-        let (partition, request) = match decode_request(&message.payload, now) {
-            Ok(opened) => opened,
+        let mut wants_disk_sync = false;
+        let response = match decode_message(&message.payload, now) {
+            Ok(ReplicationMessage::Group(appends)) => {
+                encode_group_response(&self.replica_manager.handle_group(appends))
+            }
+            Ok(ReplicationMessage::Single(partition, request)) => {
+                let is_sync_start = matches!(request, ReplicationRequest::CopyBegin { .. });
+                wants_disk_sync = is_disk_sync_request(&request);
+                let response = self.replica_manager.handle_request(partition, request);
+                if is_sync_start && response.response == ReplicationResponse::Accepted {
+                    let _ = self.inputs.send(Input::CopyBegun { partition }).await;
+                }
+                encode_response(partition, &response, now)
+            }
             // Send no response. The owner treats this replica as silent, and keeps it out of the in-sync set.
-            Err(error) => return self.log_undecodable(&error),
+            Err(error) => Err(error),
         };
-        let is_sync_start = matches!(request, ReplicationRequest::CopyBegin { .. });
-        let wants_disk_sync = is_disk_sync_request(&request);
-        let response = self.replica_manager.handle_request(partition, request);
-        if is_sync_start && response.response == ReplicationResponse::Accepted {
-            let _ = self.inputs.send(Input::CopyBegun { partition }).await;
-        }
-        let response = match encode_response(partition, &response, now) {
+        let response = match response {
             Ok(payload) => Message { subject, payload, ..Message::default() },
             Err(error) => return self.log_undecodable(&error),
         };

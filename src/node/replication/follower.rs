@@ -33,6 +33,14 @@ impl ReplicaManager {
         WireResponse { response, shortage }
     }
 
+    /// Handles the appends of several partitions. Each has its own outcome.
+    pub(in crate::node) fn handle_group(
+        &self,
+        appends: Vec<(PartitionId, ReplicationRequest)>,
+    ) -> Vec<ReplicationResponse> {
+        appends.into_iter().map(|(partition, request)| self.respond(partition, request)).collect()
+    }
+
     /// Completes when the write-ahead log has the requests handled so far. `None` if there is nothing to wait for.
     pub(in crate::node) fn logged(&self) -> Option<BoxFuture<'static, ()>> {
         self.wal.as_ref().and_then(|wal| wal.written(wal.last_ticket()))

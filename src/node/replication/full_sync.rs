@@ -69,10 +69,7 @@ impl FullSyncSender<'_> {
     async fn request(&self, request: &ReplicationRequest) -> Result<Option<WireResponse>, ReplicationFailure> {
         self.tail()?;
         let context = self.context;
-        match context
-            .request_with_timeout(self.leader.partition(), self.to, request, Vec::new(), context.chunk_timeout)
-            .await
-        {
+        match context.request_with_timeout(self.leader.partition(), self.to, request, context.chunk_timeout).await {
             Ok(response) => Ok(Some(response)),
             Err(ReplicationFailure::Timeout) => {
                 context.full_sync_permits.congested();

@@ -1,7 +1,7 @@
-//! Shares the pure `Leader` of an owned partition between the service and the replication task.
+//! Shares the pure `Leader` of an owned partition between the service and the replicator.
 //!
-//! The service appends writes and waits for commits through `LeaderChangeLog`. The replication task calls
-//! `LeaderHandle::step` and `LeaderHandle::on_outcome`.
+//! The service appends writes and waits for commits through `LeaderChangeLog`. The replicator calls
+//! `LeaderHandle::step`, `LeaderHandle::take_queued` and `LeaderHandle::on_response`.
 //!
 //! The *members* are the in-sync set, and the *replica set* is the members and the learners. A write is *committed*
 //! once every member has it. While a change of the in-sync set is *pending*, commits wait for both the current
@@ -10,53 +10,39 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, join, join_all};
+use futures::future::{BoxFuture, join, join_all, ready};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::linger::{FULL_BATCH_BYTES, ReplicaWaiters};
 use super::progress::{FullSyncProgress, MemoryShortage};
 use super::ring_facts::RingFacts;
+use super::step_queue::StepQueue;
 use super::traces::WriteTraces;
-use super::watermark::Watermark;
+use super::waiters::Waiters;
 use crate::node::persistence::Wal;
 use crate::replica::{
-    Confirmed, Leader, LeaderReport, Members, Progress, ReplicatedChange, ReplicationFailure, ReplicationRequest,
-    ReplicationResponse, ScheduledSend, SendKind,
+    Leader, LeaderReport, Members, Progress, ReplicatedChange, ReplicationFailure, ReplicationRequest,
+    ReplicationResponse, SendKind, Ticket,
 };
 use crate::ring::{CopySet, OpId};
 use crate::service::{ChangeLog, Grant, NotCommitted, ReplicationState};
 use crate::types::{Capability, Epoch, NodeId, NodeName, PartitionId, Time, Version};
 
-/// The result of a message sent to a follower.
-pub(super) struct SendOutcome {
-    pub(super) to: NodeId,
-    /// The number that the leader gave the message or full sync.
-    pub(super) number: u64,
-    pub(super) result: SendResult,
-}
+/// A change in a log's size is reported to the budget once it reaches the log's normal bound divided by this.
+const LOG_CHANGE_DIVISOR: usize = 8;
 
-pub(super) enum SendResult {
-    Response(Result<ReplicationResponse, ReplicationFailure>),
-    FullSync(Result<(), ReplicationFailure>),
-}
-
-/// The work for one step of the replication task.
+/// The result of one step of a leader.
 pub(super) struct LeaderStep {
-    /// The messages and full syncs to send now.
-    pub(super) due: Vec<ScheduledSend>,
     /// Each report with the ID of the replica set that it refers to.
     pub(super) reports: Vec<(LeaderReport, Option<OpId>)>,
     /// When the next step is due, if nothing happens earlier.
     pub(super) wake_at: Option<Time>,
-    /// Bytes of writes in `due` for replicas outside the in-sync set.
-    pub(super) catch_up_bytes: u64,
-    /// Number of writes since the previous step.
-    pub(super) writes: u64,
+    /// Whether the log budget needs an update.
+    pub(super) has_log_changed: bool,
 }
 
 /// Memory used by a partition's replication log.
@@ -69,6 +55,22 @@ pub(super) struct LogUsage {
     /// For writes retained only for offline nodes: the earliest deadline for one of those nodes to return, and the size
     /// of the writes.
     pub(super) offline_retention: Option<(Time, usize)>,
+}
+
+impl LogUsage {
+    fn of(leader: &Leader) -> Self {
+        Self {
+            log_bytes: leader.memory_bytes(),
+            lacking_bytes: leader.lacking_bytes(),
+            offline_retention: leader.retained_for_absent(),
+        }
+    }
+
+    fn differs_from(&self, other: &Self, min_bytes: usize) -> bool {
+        let deadline = |usage: &Self| usage.offline_retention.map(|(until, _)| until);
+        self.log_bytes.abs_diff(other.log_bytes).max(self.lacking_bytes.abs_diff(other.lacking_bytes)) >= min_bytes
+            || deadline(self) != deadline(other)
+    }
 }
 
 struct LeaderState {
@@ -87,8 +89,39 @@ struct LeaderState {
     /// Nodes that the pending set adds. The ring state machine waits for each to be reported as caught up once more,
     /// now that commits wait for that node too.
     awaiting_catch_up: BTreeSet<NodeId>,
-    /// Number of writes since the last step.
-    writes: u64,
+    /// Set with `ended`, and cheaper to read.
+    is_stopped: bool,
+    /// Whether the leader is in the step queue.
+    is_scheduled: bool,
+    /// The usage that the log budget knows, and the weight of the writes since.
+    reported_usage: LogUsage,
+    unreported_bytes: usize,
+    commit_waiters: Waiters<Version, ReplicationState>,
+    confirm_waiters: Waiters<Ticket, ()>,
+    /// The error that made further replication impossible.
+    fatal_error: Option<String>,
+}
+
+impl LeaderState {
+    /// Number of replicas that have the committed writes. Includes members that a pending change removes, since commits
+    /// still wait for them.
+    fn committed_replicas(&self) -> ReplicationState {
+        ReplicationState { in_sync: self.settled_replicas, ..self.replication }
+    }
+
+    /// Wakes the requests whose commit or confirmation has arrived.
+    fn release_waiters(&mut self) {
+        let Some(leader) = &self.leader else { return };
+        let replicas = self.committed_replicas();
+        self.commit_waiters.release(|version| *version <= leader.committed(), replicas);
+        if !self.confirm_waiters.is_empty() {
+            let confirmed = leader.confirmed();
+            self.confirm_waiters.release(|ticket| confirmed.covers(*ticket), ());
+            if confirmed.is_replaced() {
+                self.confirm_waiters = Waiters::default();
+            }
+        }
+    }
 }
 
 /// Makes a follower sync its write-ahead log, and completes when it has.
@@ -99,19 +132,15 @@ pub(in crate::node) struct LeaderHandle {
     /// The grant without its change log, for the service's snapshots.
     pub(super) grant: Grant,
     state: Mutex<LeaderState>,
-    /// Wakes the replication task.
-    pub(super) wakeup: Notify,
+    this: Weak<Self>,
+    steps: Arc<StepQueue>,
+    /// The smallest change in the log's size that is reported to the budget.
+    log_change_bytes: usize,
     /// Notified at each change of the replica set.
     members_changed: Notify,
-    /// The committed version. Waiters must also watch `ended`.
-    committed: Watermark<Version>,
-    /// The latest confirmation by all members.
-    confirmed: Watermark<Confirmed>,
     pub(super) ended: CancellationToken,
     /// Progress of the current or last full sync to each learner.
     full_syncs: Mutex<BTreeMap<NodeId, FullSyncProgress>>,
-    /// The error that made further replication impossible.
-    fatal_error: OnceLock<String>,
     /// Whether unreplicated writes use too much memory.
     is_far_ahead: AtomicBool,
     /// Receives each write before it is acknowledged.
@@ -123,7 +152,6 @@ pub(in crate::node) struct LeaderHandle {
     /// Ring-wide settings, readable without locking the state machine.
     facts: OnceLock<Arc<RingFacts>>,
     pub(super) traces: WriteTraces,
-    pub(super) waiters: ReplicaWaiters,
 }
 
 impl fmt::Debug for LeaderHandle {
@@ -136,8 +164,9 @@ impl fmt::Debug for LeaderHandle {
 }
 
 impl LeaderHandle {
-    pub(super) fn new(grant: Grant, leader: Leader) -> Arc<Self> {
-        Arc::new(Self {
+    pub(super) fn new(grant: Grant, leader: Leader, steps: Arc<StepQueue>) -> Arc<Self> {
+        let log_change_bytes = leader.bounds().log_bytes / LOG_CHANGE_DIVISOR;
+        Arc::new_cyclic(|this| Self {
             grant,
             state: Mutex::new(LeaderState {
                 leader: Some(leader),
@@ -146,22 +175,26 @@ impl LeaderHandle {
                 set_op: None,
                 pending_reports: Vec::new(),
                 awaiting_catch_up: BTreeSet::new(),
-                writes: 0,
+                is_stopped: false,
+                is_scheduled: false,
+                reported_usage: LogUsage::default(),
+                unreported_bytes: log_change_bytes,
+                commit_waiters: Waiters::default(),
+                confirm_waiters: Waiters::default(),
+                fatal_error: None,
             }),
-            wakeup: Notify::new(),
+            this: this.clone(),
+            steps,
+            log_change_bytes,
             members_changed: Notify::new(),
-            committed: Watermark::new(Version::default()),
-            confirmed: Watermark::new(Confirmed::default()),
             ended: CancellationToken::new(),
             full_syncs: Mutex::default(),
-            fatal_error: OnceLock::new(),
             is_far_ahead: AtomicBool::new(false),
             wal: OnceLock::new(),
             wal_ticket: AtomicU64::new(0),
             sync_follower: OnceLock::new(),
             facts: OnceLock::new(),
             traces: WriteTraces::default(),
-            waiters: ReplicaWaiters::default(),
         })
     }
 
@@ -221,8 +254,30 @@ impl LeaderHandle {
 
     /// Ends ownership and returns the leader, or `None` if it had already ended.
     pub(super) fn end(&self) -> Option<Leader> {
+        let mut state = self.state();
+        self.stop(&mut state);
+        state.leader.take()
+    }
+
+    /// Fails all waits, and has the replicator forget this leader.
+    fn stop(&self, state: &mut LeaderState) {
         self.ended.cancel();
-        self.state().leader.take()
+        state.is_stopped = true;
+        (state.commit_waiters, state.confirm_waiters) = Default::default();
+        self.schedule(state);
+    }
+
+    /// Makes the replicator step this leader soon.
+    pub(super) fn schedule_step(&self) {
+        self.schedule(&mut self.state());
+    }
+
+    fn schedule(&self, state: &mut LeaderState) {
+        if !std::mem::replace(&mut state.is_scheduled, true)
+            && let Some(this) = self.this.upgrade()
+        {
+            self.steps.push(this);
+        }
     }
 
     /// Sets the partition's replica set.
@@ -260,47 +315,79 @@ impl LeaderHandle {
             }
             leader.set_members(members);
         }
-        self.publish(state);
+        state.release_waiters();
+        self.schedule(state);
         drop(guard);
         self.members_changed.notify_waiters();
-        self.wakeup.notify_one();
     }
 
-    /// Returns the work that is due, or `None` once ownership has ended.
-    pub(super) fn step(&self, now: Time) -> Option<LeaderStep> {
-        let mut state = self.state();
-        let LeaderState { leader, set_op, awaiting_catch_up, pending_reports, writes, .. } = &mut *state;
-        let leader = leader.as_mut()?;
-        let due = leader.due(now);
-        let missed = due.iter().filter(|due| !leader.is_member(&due.to)).map(|due| written_bytes(&due.send));
-        let catch_up_bytes = missed.sum();
-        let mut reports = std::mem::take(pending_reports);
-        reports.extend(leader.reports().into_iter().map(|report| (report, *set_op)));
-        for node in leader.joined() {
-            reports.extend(awaiting_catch_up.take(node).map(|node| (LeaderReport::CaughtUp(node), *set_op)));
+    /// Passes each peer that has become due a message to `queue`. Returns `None` once ownership has ended.
+    pub(super) fn step(&self, now: Time, queue: impl FnMut(&NodeId)) -> Option<LeaderStep> {
+        let state = &mut *self.state();
+        state.is_scheduled = false;
+        let leader = state.leader.as_mut().filter(|_| !state.is_stopped)?;
+        leader.queue_due(now, queue);
+        let mut reports = std::mem::take(&mut state.pending_reports);
+        reports.extend(leader.reports().into_iter().map(|report| (report, state.set_op)));
+        if !state.awaiting_catch_up.is_empty() {
+            let joined = leader.joined().filter_map(|node| state.awaiting_catch_up.take(node));
+            reports.extend(joined.map(|node| (LeaderReport::CaughtUp(node), state.set_op)));
         }
-        let step =
-            LeaderStep { due, reports, wake_at: leader.next_wake(), catch_up_bytes, writes: std::mem::take(writes) };
-        self.publish(&state);
-        Some(step)
+        let usage = LogUsage::of(leader);
+        // Only an update clears the far-ahead flag, and other partitions may have caused it.
+        let has_log_changed = state.unreported_bytes >= self.log_change_bytes
+            || usage.differs_from(&state.reported_usage, self.log_change_bytes)
+            || self.is_far_ahead();
+        if has_log_changed {
+            (state.reported_usage, state.unreported_bytes) = (usage, 0);
+        }
+        Some(LeaderStep { reports, wake_at: leader.next_wake(), has_log_changed })
     }
 
-    pub(super) fn on_outcome(&self, now: Time, SendOutcome { to, number, result }: SendOutcome) {
-        let mut state = self.state();
-        let Some(leader) = state.leader.as_mut() else { return };
-        match result {
-            SendResult::Response(response) => leader.on_response(now, &to, number, response),
-            SendResult::FullSync(result) => leader.finish_full_sync(now, &to, number, result),
+    /// Builds the message for a peer that `step` has queued, and returns it with its number. Adds the writes in it to
+    /// `catch_up_bytes` if the peer is outside the in-sync set.
+    pub(super) fn take_queued(&self, now: Time, to: &NodeId, catch_up_bytes: &AtomicU64) -> Option<(u64, SendKind)> {
+        let state = &mut *self.state();
+        let leader = state.leader.as_mut()?;
+        let due = leader.take_queued(now, to);
+        match &due {
+            Some((_, SendKind::Append(ReplicationRequest::Append { changes, .. }))) if !leader.is_member(to) => {
+                catch_up_bytes
+                    .fetch_add(changes.iter().map(|change| change.body.len() as u64).sum(), Ordering::Relaxed);
+            }
+            Some((_, SendKind::Append(_))) => {}
+            // The peer may have turned out to need a full sync, which is reported or has a deadline.
+            _ => self.schedule(state),
         }
-        self.publish(&state);
+        due
     }
 
-    /// Wakes the requests that are waiting for a commit or a confirmation.
-    fn publish(&self, state: &LeaderState) {
-        if let Some(leader) = &state.leader {
-            self.committed.set(leader.committed());
-            self.confirmed.set(leader.confirmed());
-        }
+    pub(super) fn on_response(
+        &self,
+        now: Time,
+        from: &NodeId,
+        number: u64,
+        response: Result<ReplicationResponse, ReplicationFailure>,
+    ) {
+        self.advance(|leader| leader.on_response(now, from, number, response));
+    }
+
+    pub(super) fn on_full_sync_result(
+        &self,
+        now: Time,
+        to: &NodeId,
+        stream: u64,
+        result: Result<(), ReplicationFailure>,
+    ) {
+        self.advance(|leader| leader.finish_full_sync(now, to, stream, result));
+    }
+
+    fn advance(&self, change: impl FnOnce(&mut Leader)) {
+        let state = &mut *self.state();
+        let Some(leader) = &mut state.leader else { return };
+        change(leader);
+        state.release_waiters();
+        self.schedule(state);
     }
 
     pub(super) fn begin_full_sync(&self, to: &NodeId, stream: u64) -> Option<Version> {
@@ -375,24 +462,8 @@ impl LeaderHandle {
         self.full_syncs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the next message may be delayed to collect more writes: no request is waiting, all replicas are in sync,
-    /// and the batch is still small.
-    pub(super) fn may_linger(&self) -> bool {
-        !self.waiters.has_waiters()
-            && self
-                .state()
-                .leader
-                .as_ref()
-                .is_some_and(|leader| leader.all_peers_in_sync() && leader.lacking_bytes() < FULL_BATCH_BYTES)
-    }
-
     pub(super) fn log_usage(&self) -> LogUsage {
-        let usage_of = |leader: &Leader| LogUsage {
-            log_bytes: leader.memory_bytes(),
-            lacking_bytes: leader.lacking_bytes(),
-            offline_retention: leader.retained_for_absent(),
-        };
-        self.state().leader.as_ref().map(usage_of).unwrap_or_default()
+        self.state().leader.as_ref().map(LogUsage::of).unwrap_or_default()
     }
 
     /// Sets whether unreplicated writes use too much memory.
@@ -412,8 +483,8 @@ impl LeaderHandle {
     }
 
     /// The error that made further replication impossible, if any.
-    pub(super) fn fatal_error(&self) -> Option<&str> {
-        self.fatal_error.get().map(String::as_str)
+    pub(super) fn take_fatal_error(&self) -> Option<String> {
+        self.state().fatal_error.take()
     }
 
     /// Version of the last write, or `None` once ownership has ended.
@@ -437,45 +508,33 @@ impl LeaderHandle {
     /// Waits until all members have every write so far. Fails if ownership ends first.
     pub(in crate::node) async fn wait_until_replicated(&self) -> Result<Version, NotCommitted> {
         let tail = self.tail().ok_or(NotCommitted)?;
-        self.wait_committed(tail).await.map(|()| tail)
+        self.wait_committed(tail).await.map(|_| tail)
     }
 
-    /// Number of replicas that have the committed writes. Includes members that a pending change removes, since commits
-    /// still wait for them.
+    /// See `LeaderState::committed_replicas`.
     pub(super) fn committed_replicas(&self) -> ReplicationState {
-        let state = self.state();
-        ReplicationState { in_sync: state.settled_replicas, ..state.replication }
+        self.state().committed_replicas()
     }
 
-    async fn wait_committed(&self, version: Version) -> Result<(), NotCommitted> {
-        let _waiter = self.waiters.register();
-        let reached = self.committed.wait_for(|committed| *committed >= version);
-        self.ended.run_until_cancelled(reached).await.map(|_| ()).ok_or(NotCommitted)
+    fn wait_committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
+        let state = &mut *self.state();
+        match state.leader.as_ref().filter(|_| !state.is_stopped) {
+            None => ready(Err(NotCommitted)).boxed(),
+            Some(leader) if leader.committed() >= version => ready(Ok(state.committed_replicas())).boxed(),
+            Some(_) => state.commit_waiters.add(version).map(|sent| sent.map_err(|_| NotCommitted)).boxed(),
+        }
     }
 
     /// Asks all members to confirm that they still follow this owner, which a suspended node needs for each response.
     /// The ticket, which marks the moment of asking, is taken before the future is polled. Only later confirmations
     /// count.
-    fn confirm(self: Arc<Self>) -> BoxFuture<'static, Result<(), NotCommitted>> {
-        let ticket = self.state().leader.as_mut().and_then(Leader::ticket);
-        self.wakeup.notify_one();
-        async move {
-            let ticket = ticket.ok_or(NotCommitted)?;
-            let _waiter = self.waiters.register();
-            let confirmed = self.confirmed.wait_for(|confirmed| confirmed.covers(ticket) || confirmed.is_replaced());
-            let confirmed = self.ended.run_until_cancelled(confirmed).await;
-            confirmed.filter(|confirmed| confirmed.covers(ticket)).map(|_| ()).ok_or(NotCommitted)
-        }
-        .boxed()
-    }
-}
-
-fn written_bytes(send: &SendKind) -> u64 {
-    match send {
-        SendKind::Append(ReplicationRequest::Append { changes, .. }) => {
-            changes.iter().map(|change| change.body.len() as u64).sum()
-        }
-        _ => 0,
+    fn confirm(&self) -> BoxFuture<'static, Result<(), NotCommitted>> {
+        let state = &mut *self.state();
+        let Some(ticket) = state.leader.as_mut().filter(|_| !state.is_stopped).and_then(Leader::ticket) else {
+            return ready(Err(NotCommitted)).boxed();
+        };
+        self.schedule(state);
+        state.confirm_waiters.add(ticket).map(|sent| sent.map_err(|_| NotCommitted)).boxed()
     }
 }
 
@@ -486,20 +545,25 @@ pub(in crate::node) struct LeaderChangeLog(pub(in crate::node) Arc<LeaderHandle>
 impl ChangeLog for LeaderChangeLog {
     fn append(&self, change: ReplicatedChange) {
         self.0.traces.record(change.version);
-        let mut state = self.0.state();
+        let mut guard = self.0.state();
+        let state = &mut *guard;
         // Ownership has ended. A request that is still running has lost its grant, and its response is withheld.
         let Some(leader) = &mut state.leader else { return };
         let wal = self.0.wal.get().map(|wal| (wal, change.clone()));
+        state.unreported_bytes += change.weight();
         if let Err(error) = leader.append(change) {
             // A gap would propagate to every replica, so stop leading.
-            let _ = self.0.fatal_error.set(format!("partition {}: {error}", self.0.partition()));
-            self.0.ended.cancel();
-            return;
+            state.fatal_error.get_or_insert_with(|| format!("partition {}: {error}", self.0.partition()));
+            return self.0.stop(state);
         }
-        state.writes += 1;
-        self.0.publish(&state);
-        drop(state);
-        self.0.wakeup.notify_one();
+        // A peer that is queued or awaited gets the write with its next message anyway.
+        if !state.is_scheduled && (state.unreported_bytes >= self.0.log_change_bytes || leader.has_idle_peer()) {
+            self.0.schedule(state);
+        }
+        if !state.commit_waiters.is_empty() {
+            state.release_waiters();
+        }
+        drop(guard);
         // The service serialises writes to a partition, so the log order is correct even outside the lock.
         if let Some((wal, change)) = wal {
             self.0.wal_ticket.store(wal.log_changes(self.0.partition(), &[change]), Ordering::SeqCst);
@@ -527,12 +591,7 @@ impl ChangeLog for LeaderChangeLog {
     }
 
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
-        let leader = Arc::clone(&self.0);
-        async move {
-            leader.wait_committed(version).await?;
-            Ok(leader.committed_replicas())
-        }
-        .boxed()
+        self.0.wait_committed(version)
     }
 
     fn is_far_ahead(&self) -> bool {
@@ -556,6 +615,6 @@ impl ChangeLog for LeaderChangeLog {
     }
 
     fn confirm(&self) -> BoxFuture<'static, Result<(), NotCommitted>> {
-        Arc::clone(&self.0).confirm()
+        self.0.confirm()
     }
 }

@@ -1,6 +1,6 @@
 //! Keeps the replication logs of all partitions on this node within the memory that the service leaves for them.
 //!
-//! Log sizes are reported after each change. Under pressure, the logs retained for offline nodes are dropped first,
+//! Log sizes are reported as they change. Under pressure, the logs retained for offline nodes are dropped first,
 //! oldest first, so that a node that never returns cannot take memory from live ones. Owners that are far ahead of
 //! their followers are also flagged, so that their writes wait. The logs that running nodes need cannot be dropped, so
 //! the service makes room for them. Start at `update`.
@@ -32,7 +32,7 @@ struct OfflineRetention {
     bytes: usize,
 }
 
-/// Per-partition sizes with running totals, because every step of every partition's replication task reads the totals.
+/// Per-partition sizes with running totals, because every update reads the totals.
 #[derive(Default)]
 struct LogBudgetUsage {
     offline: BTreeMap<PartitionId, OfflineRetention>,
@@ -222,8 +222,12 @@ mod tests {
             incarnation: Incarnation { start: 1, id: Uuid::nil() },
         };
         let gate = Gate::closed(Arc::new(ManualClock::default()));
-        let handle = LeaderHandle::new(Grant::new(PartitionId::new(partition), token, Validity::new(gate)), leader);
-        handle.step(Time::ZERO + Duration::from_millis(started_ms));
+        let handle = LeaderHandle::new(
+            Grant::new(PartitionId::new(partition), token, Validity::new(gate)),
+            leader,
+            Arc::default(),
+        );
+        handle.step(Time::ZERO + Duration::from_millis(started_ms), |_| {});
         handle
     }
 

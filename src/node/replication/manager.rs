@@ -10,12 +10,12 @@ use tokio::sync::mpsc;
 
 use super::context::ReplicationContext;
 use super::leader::LeaderHandle;
-use super::leader_task::drive;
 use super::log_budget::LogBudget;
 use super::progress::FullSyncProgress;
 use super::rate_limit::{SyncPermits, SyncRateLimiter};
+use super::replicator::Replicator;
 use super::ring_facts::RingFacts;
-use crate::node::base::{NodeParts, Supervisor, catch_panic, catch_panic_sync, replica_bounds};
+use crate::node::base::{NodeParts, Supervisor, catch_panic_sync, replica_bounds};
 use crate::node::events::EventSender;
 use crate::node::persistence::{RetainedReplicas, Wal};
 use crate::replica::{Bounds, Follower, Leader, Log};
@@ -120,9 +120,11 @@ impl ReplicaManager {
             rate_limiter: SyncRateLimiter::new(parts.copying.bytes_per_second, Arc::clone(&parts.clock)),
             full_sync_bytes: AtomicU64::new(0),
             catch_up_bytes: AtomicU64::new(0),
-            write_rate: Default::default(),
+            steps: Arc::default(),
             log_budget: LogBudget::new(parts.returning.max_bytes),
         });
+        let facts = Arc::<RingFacts>::default();
+        Replicator::spawn(Arc::clone(&context), &supervisor, Arc::clone(&facts), bounds.batch_max_bytes);
         let restored = if retained.is_from_files() { retained.partitions() } else { BTreeSet::new() };
         let inherited = Mutex::new(retained.partitions());
         let mut followers = retained.followers;
@@ -143,7 +145,7 @@ impl ReplicaManager {
             restored: Mutex::new(restored),
             inherited,
             wal,
-            facts: Arc::default(),
+            facts,
         })
     }
 
@@ -233,7 +235,7 @@ impl ReplicaManager {
                 None => return Err(format!("this node no longer has its previous data for partition {partition}")),
             },
         };
-        let handle = LeaderHandle::new(grant.clone(), leader);
+        let handle = LeaderHandle::new(grant.clone(), leader, Arc::clone(&self.context.steps));
         handle.set_ring_facts(Arc::clone(&self.facts));
         if let Some(wal) = &self.wal {
             if initial_state == InitialState::None {
@@ -250,13 +252,7 @@ impl ReplicaManager {
         if let Some(pending) = self.pending_sets().remove(&partition).filter(|pending| pending.epoch == epoch) {
             handle.set_replicas(pending.op, &pending.set, &self.me);
         }
-        let (task_handle, context) = (Arc::clone(&handle), Arc::clone(&self.context));
-        self.supervisor.spawn(async move {
-            if let Err(panic) = catch_panic(drive(task_handle, Arc::clone(&context))).await {
-                let reason = format!("replication of partition {partition} stopped: {panic}");
-                let _ = context.inputs.send(Input::GiveUp(reason)).await;
-            }
-        });
+        handle.schedule_step();
         Ok(handle)
     }
 

@@ -4,7 +4,7 @@
 //! updates to the service, messages to other nodes, and reports to the state machine about replicas that have caught up
 //! or gone silent. The protocol rules are in [`crate::replica`]; this module provides their tasks and I/O.
 //!
-//! A partition's role changes only under the lock of its `ReplicaSlot`. Start at `manager`, then `leader_task` for the
+//! A partition's role changes only under the lock of its `ReplicaSlot`. Start at `manager`, then `replicator` for the
 //! owner's side and `follower` for the other.
 //!
 //! The *leader* is the owner's side of a partition's replication, and a *follower* is any other node's side. The
@@ -16,21 +16,22 @@ mod context;
 mod follower;
 mod full_sync;
 mod leader;
-mod leader_task;
-mod linger;
+mod link;
 mod log_budget;
 mod manager;
 mod progress;
 mod rate_limit;
 mod reads;
+mod replicator;
 mod ring_facts;
+mod step_queue;
 mod takeover;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests;
 mod traces;
 mod unassigned;
-mod watermark;
+mod waiters;
 mod wire;
 
 pub(super) use context::DISK_SYNC_TIMEOUT;
@@ -41,4 +42,6 @@ pub(super) use reads::ReplicaReads;
 pub(super) use takeover::recover;
 pub(super) use traces::replica_spans;
 pub(super) use unassigned::DropDecision;
-pub(super) use wire::{HandoffHeader, decode_request, encode_response, is_disk_sync_request};
+pub(super) use wire::{
+    HandoffHeader, ReplicationMessage, decode_message, encode_group_response, encode_response, is_disk_sync_request,
+};

@@ -1,18 +1,20 @@
 //! Ring-wide settings and state that owned partitions read on each write. Updated from the ring state machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::ring::Machine;
-use crate::types::{Capability, Consistency, NodeName};
+use crate::types::{Capability, Consistency, NodeId, NodeName};
 
 /// A copy of ring-wide state that can be read without locking the state machine. `StatePublisher` refreshes it.
 #[derive(Debug, Default)]
 pub(in crate::node) struct RingFacts {
     /// For each capability that the ring cannot use, a member that lacks it.
     lacking: Mutex<BTreeMap<Capability, NodeName>>,
+    /// The members that take the appends of several partitions in one message.
+    grouping_peers: Mutex<BTreeSet<NodeId>>,
     /// Zero means no default TTL.
     default_ttl_ms: AtomicU64,
     /// Whether reads renew the default TTL.
@@ -30,6 +32,7 @@ impl RingFacts {
         self.check_initial_sync(machine);
         let lacking_member = |capability| Some((capability, machine.member_without(capability)?));
         let lacking: BTreeMap<_, _> = Capability::ALL.into_iter().filter_map(lacking_member).collect();
+        self.set_grouping_peers(machine.members_with(Capability::GroupedAppends).collect());
         let (default_ttl, is_sliding) = machine.default_ttl();
         // A sliding TTL is marked by a tag.
         self.is_sliding.store(is_sliding && !lacking.contains_key(&Capability::Tags), Ordering::Relaxed);
@@ -54,6 +57,14 @@ impl RingFacts {
     /// A member that lacks `capability`, if any.
     pub(super) fn member_without(&self, capability: Capability) -> Option<NodeName> {
         self.lacking.lock().unwrap_or_else(PoisonError::into_inner).get(&capability).cloned()
+    }
+
+    pub(super) fn set_grouping_peers(&self, peers: BTreeSet<NodeId>) {
+        *self.grouping_peers.lock().unwrap_or_else(PoisonError::into_inner) = peers;
+    }
+
+    pub(super) fn takes_grouped_appends(&self, peer: &NodeId) -> bool {
+        self.grouping_peers.lock().unwrap_or_else(PoisonError::into_inner).contains(peer)
     }
 
     pub(super) fn sliding_ttl(&self) -> Option<Duration> {

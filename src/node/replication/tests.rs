@@ -10,14 +10,17 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::context::ReplicationContext;
-use super::leader::{LeaderChangeLog, LeaderStep, SendOutcome, SendResult};
+use super::leader::{LeaderChangeLog, LeaderHandle, LeaderStep};
+use super::link::MAX_HOLD;
 use super::log_budget::LogBudget;
 use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
 use super::rate_limit::{SyncPermits, SyncRateLimiter};
+use super::replicator::Replicator;
 use super::takeover::recover;
 use super::unassigned::DropDecision;
 use super::wire::{
-    WireResponse, decode_request, disk_sync_request, encode_request, encode_response, is_disk_sync_request,
+    ReplicationMessage, WireResponse, decode_message, disk_sync_request, encode_group_response, encode_request,
+    encode_response, is_disk_sync_request,
 };
 use crate::cache::{CacheConfig, CacheService};
 use crate::node::base::{Supervisor, replica_bounds};
@@ -29,7 +32,7 @@ use crate::replica::{
 use crate::ring::{CopySet, OpId, Timing};
 use crate::rpc::mem::MemSwitch;
 use crate::rpc::subject::{self, Intent};
-use crate::rpc::{Bus, Message};
+use crate::rpc::{Bus, Message, Subscription};
 use crate::service::{BoxError, ChangeLog, Form, Gate, Grant, Release, Request, Service, ServiceError, Validity};
 use crate::types::{
     Clock, Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, PartitionCount, PartitionId,
@@ -65,9 +68,12 @@ fn node(service: Arc<dyn Service>) -> ReplicaManager {
 
 /// Like `node`, but also returns the network.
 fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
+    node_with_clock(service, Arc::new(ManualClock::default()))
+}
+
+fn node_with_clock(service: Arc<dyn Service>, clock: Arc<dyn Clock>) -> (ReplicaManager, MemSwitch) {
     let network = MemSwitch::new(1);
     let (inputs, _) = mpsc::channel(8);
-    let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
     let events = EventSender::new(NodeName::new("me").unwrap());
     let stop = tokio_util::sync::CancellationToken::new();
     let supervisor = Supervisor::new(Process::real(), stop, clock.clone(), inputs.clone(), events.clone());
@@ -80,13 +86,13 @@ fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
         clock: clock.clone(),
         inputs,
         events,
-        response_timeout: Duration::from_millis(10),
+        response_timeout: Duration::from_millis(100),
         chunk_timeout: Duration::from_millis(10),
         full_sync_permits: SyncPermits::new(1, lease, clock.clone()),
         rate_limiter: SyncRateLimiter::new(u64::MAX, clock.clone()),
         full_sync_bytes: AtomicU64::new(0),
         catch_up_bytes: AtomicU64::new(0),
-        write_rate: Default::default(),
+        steps: Arc::default(),
         log_budget: LogBudget::new(0),
     };
     let node = ReplicaManager {
@@ -179,6 +185,17 @@ fn full_sync_empty(node: &ReplicaManager, epoch: u64, at: Version) {
     );
 }
 
+/// Steps the leader, and takes the messages that are due.
+fn due(leader: &LeaderHandle) -> Vec<ScheduledSend> {
+    let mut peers = Vec::new();
+    leader.step(Time::ZERO, |peer| peers.push(peer.clone())).unwrap();
+    let take = |to| {
+        let (number, send) = leader.take_queued(Time::ZERO, &to, &AtomicU64::new(0))?;
+        Some(ScheduledSend { to, number, send })
+    };
+    peers.into_iter().filter_map(take).collect()
+}
+
 fn replica_version(node: &ReplicaManager) -> Option<Version> {
     match &*node.slot(PARTITION).unwrap() {
         ReplicaSlot::Follows(follower) => follower.at(),
@@ -209,7 +226,7 @@ async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
         let node = node(Arc::<PanickingService>::default());
         let leader = node.lead(&grant(3), initial_state).unwrap();
         leader.set_survivors(std::iter::once(id("other")).collect());
-        let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("the node should be the leader") };
+        let due = due(&leader);
         let [ScheduledSend { number, send: SendKind::Append(request), .. }] = &due[..] else { panic!("{due:?}") };
         let epoch = Epoch::new(3);
         let mut follower = Follower::restored(Epoch::new(1), Version::default(), node.bounds);
@@ -219,9 +236,12 @@ async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
             ReplicationResponse::Elsewhere { at: Some(Version::default()) },
             "an empty replica lacks the transferred state"
         );
-        let outcome =
-            |response| SendOutcome { to: id("other"), number: *number, result: SendResult::Response(Ok(response)) };
-        leader.on_outcome(Time::ZERO, outcome(ReplicationResponse::At(Version { epoch, sequence: 0 })));
+        leader.on_response(
+            Time::ZERO,
+            &id("other"),
+            *number,
+            Ok(ReplicationResponse::At(Version { epoch, sequence: 0 })),
+        );
         let log: Arc<dyn ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
         // Transferred entries keep the versions of earlier owners.
         let committed = log.committed(version(2, 900)).now_or_never();
@@ -309,10 +329,9 @@ async fn abandoned_handoff_keeps_the_log_for_lagging_members() {
     }
     let leader = node.lead(&grant(2), InitialState::Replica).unwrap();
     leader.set_survivors(std::iter::once(id("other")).collect());
-    let next = || leader.step(Time::ZERO).unwrap().due.pop().unwrap();
+    let next = || due(&leader).pop().unwrap();
     let ScheduledSend { to, number, .. } = next();
-    let behind = SendResult::Response(Ok(ReplicationResponse::Elsewhere { at: Some(version(1, 100)) }));
-    leader.on_outcome(Time::ZERO, SendOutcome { to, number, result: behind });
+    leader.on_response(Time::ZERO, &to, number, Ok(ReplicationResponse::Elsewhere { at: Some(version(1, 100)) }));
     let due = next();
     let SendKind::Append(ReplicationRequest::Append { prev, changes, .. }) = &due.send else { panic!("{due:?}") };
     assert_eq!((*prev, changes[0].version), (version(1, 100), version(1, 101)), "the member resumes from its position");
@@ -361,21 +380,14 @@ async fn catch_up_messages_fit_the_server_payload_limit() {
         }
         let mut acknowledged = version(1, 100);
         while acknowledged != version(1, 1000) {
-            let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("the node should be the leader") };
+            let due = due(&leader);
             let [ScheduledSend { number, send: SendKind::Append(request), .. }] = &due[..] else { panic!("{due:?}") };
             let message = encode_request(PARTITION, request, Time::ZERO).unwrap();
             assert!(message.len() < MAX_PAYLOAD_BYTES - 1024, "{} bytes with bodies of {body_bytes}", message.len());
             if let ReplicationRequest::Append { changes, .. } = request {
                 acknowledged = changes.last().map_or(acknowledged, |last| last.version);
             }
-            leader.on_outcome(
-                Time::ZERO,
-                SendOutcome {
-                    to: id("other"),
-                    number: *number,
-                    result: SendResult::Response(Ok(ReplicationResponse::At(acknowledged))),
-                },
-            );
+            leader.on_response(Time::ZERO, &id("other"), *number, Ok(ReplicationResponse::At(acknowledged)));
         }
         leader.end();
     }
@@ -395,13 +407,14 @@ async fn caught_up_report_refers_to_the_set_in_which_it_was_made() {
     };
     let (first, second, third) = (OpId(1), OpId(2), OpId(3));
     leader.set_replicas(first, &set(std::slice::from_ref(&other)), &id("me"));
-    let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("the node should be the leader") };
-    let outcome = SendResult::Response(Ok(ReplicationResponse::At(version(1, 0))));
-    leader.on_outcome(Time::ZERO, SendOutcome { to: other.clone(), number: due[0].number, result: outcome });
+    let due = due(&leader);
+    leader.on_response(Time::ZERO, &other, due[0].number, Ok(ReplicationResponse::At(version(1, 0))));
     // The learner is removed and re-added before the report is delivered. The report must not count for the new set.
     leader.set_replicas(second, &set(&[]), &id("me"));
     leader.set_replicas(third, &set(std::slice::from_ref(&other)), &id("me"));
-    let Some(LeaderStep { reports, .. }) = leader.step(Time::ZERO) else { panic!("the node should be the leader") };
+    let Some(LeaderStep { reports, .. }) = leader.step(Time::ZERO, |_| {}) else {
+        panic!("the node should be the leader")
+    };
     assert_eq!(reports, [(LeaderReport::CaughtUp(other), Some(first))]);
     leader.end();
 }
@@ -427,12 +440,9 @@ async fn write_during_a_set_shrink_commits_on_both_sets() {
     set(2, &["me", "one", "two"], Some(&["me", "new"]));
     assert_eq!(log.copies().in_sync, 2, "a new request may commit on the smaller set");
     let reached = || log.committed(version(1, 1)).now_or_never().map(|replication| replication.unwrap().in_sync);
-    for ScheduledSend { to, number, .. } in leader.step(Time::ZERO).unwrap().due {
+    for ScheduledSend { to, number, .. } in due(&leader) {
         assert_eq!(reached(), None, "{to:?} does not have it");
-        leader.on_outcome(
-            Time::ZERO,
-            SendOutcome { to, number, result: SendResult::Response(Ok(ReplicationResponse::At(version(1, 1)))) },
-        );
+        leader.on_response(Time::ZERO, &to, number, Ok(ReplicationResponse::At(version(1, 1))));
     }
     assert_eq!(reached(), Some(3));
     set(3, &["me", "new"], None);
@@ -485,7 +495,7 @@ async fn a_disk_sync_waits_for_the_owner_and_for_each_member_until_it_responds_o
     let mut synced = log.synced().unwrap();
     assert!(is_waiting(&mut synced).await && wal.sync());
     assert!(is_waiting(&mut synced).await, "the member has not synced");
-    let is_sync = |message: &Message| is_disk_sync_request(&decode_request(&message.payload, Time::ZERO).unwrap().1);
+    let is_sync = |message: &Message| matches!(decode_message(&message.payload, Time::ZERO), Ok(ReplicationMessage::Single(_, request)) if is_disk_sync_request(&request));
     let request = std::iter::from_fn(|| requests.next().now_or_never().flatten()).find(is_sync).unwrap();
     let payload = encode_response(PARTITION, &ReplicationResponse::Fetched(Vec::new()).into(), Time::ZERO).unwrap();
     bus.publish(Message { subject: request.reply.unwrap(), payload, ..Message::default() }).await.unwrap();
@@ -515,4 +525,130 @@ async fn a_disk_sync_request_changes_nothing_and_waits_for_the_log_of_the_follow
     let mut synced = follower.synced().unwrap();
     assert!(synced.as_mut().now_or_never().is_none() && wal.sync());
     assert!(synced.now_or_never().is_some());
+}
+
+/// An owner of three partitions with a running replicator, and the peer "other", whose replies the test writes.
+struct LinkFixture {
+    clock: Arc<ManualClock>,
+    logs: Vec<LeaderChangeLog>,
+    peer: Arc<dyn Bus>,
+    messages: Subscription,
+    _node: ReplicaManager,
+}
+
+/// A message's reply subject, and the partition and last version of each append in it.
+type ReceivedAppends = (String, Vec<(u16, Version)>);
+
+impl LinkFixture {
+    async fn start(takes_groups: bool) -> Self {
+        let clock = Arc::new(ManualClock::default());
+        let (mut node, network) = node_with_clock(Arc::<PanickingService>::default(), clock.clone());
+        node.slots.resize_with(3, || Mutex::new(ReplicaSlot::follows(Follower::new(Epoch::ZERO, node.bounds))));
+        node.facts.set_grouping_peers(takes_groups.then(|| id("other")).into_iter().collect());
+        let (context, facts) = (Arc::clone(&node.context), Arc::clone(&node.facts));
+        Replicator::spawn(context, &node.supervisor, facts, node.bounds.batch_max_bytes);
+        let (peer, subject) = (network.bus(), Intent::Copy.at(&subject::node(&node.context.ring, &id("other"))));
+        let messages = peer.subscribe(&subject, None, 64).await.unwrap();
+        let lead = |partition| {
+            let mut grant = grant(1);
+            grant.partition = PartitionId::new(partition);
+            let leader = node.lead(&grant, InitialState::None).unwrap();
+            leader.set_survivors(std::iter::once(id("other")).collect());
+            LeaderChangeLog(leader)
+        };
+        let mut fixture = Self { clock, logs: (0..3).map(lead).collect(), peer: Arc::new(peer), messages, _node: node };
+        for probes in fixture.receive().await {
+            fixture.acknowledge(probes).await;
+        }
+        assert_eq!(fixture.receive().await, []);
+        fixture
+    }
+
+    fn write(&self, partition: usize, sequence: u64) {
+        self.logs[partition].append(ReplicatedChange {
+            version: version(1, sequence),
+            made: Time::ZERO,
+            body: Bytes::new(),
+        });
+    }
+
+    fn is_committed(&self, partition: usize, sequence: u64) -> bool {
+        self.logs[partition].committed(version(1, sequence)).now_or_never().is_some()
+    }
+
+    /// The messages that arrive before the replicator is idle.
+    async fn receive(&mut self) -> Vec<ReceivedAppends> {
+        let mut received = Vec::new();
+        while let Ok(Some(message)) = tokio::time::timeout(2 * MAX_HOLD, self.messages.next()).await {
+            let appends = match decode_message(&message.payload, Time::ZERO).unwrap() {
+                ReplicationMessage::Single(partition, request) => vec![(partition, request)],
+                ReplicationMessage::Group(appends) => appends,
+            };
+            let last_version = |(partition, request): (PartitionId, _)| match request {
+                ReplicationRequest::Append { prev, changes, .. } => {
+                    (partition.get(), changes.last().map_or(prev, |change| change.version))
+                }
+                other => panic!("{other:?}"),
+            };
+            received.push((message.reply.unwrap(), appends.into_iter().map(last_version).collect()));
+        }
+        received
+    }
+
+    async fn receive_one(&mut self, expected: &[(u16, u64)]) -> ReceivedAppends {
+        let [message] = <[_; 1]>::try_from(self.receive().await).unwrap();
+        assert_eq!(message.1.iter().map(|(partition, at)| (*partition, at.sequence)).collect::<Vec<_>>(), expected);
+        message
+    }
+
+    async fn reply(&self, subject: String, responses: &[ReplicationResponse]) {
+        let payload = match responses {
+            [response] => encode_response(PARTITION, &response.clone().into(), Time::ZERO),
+            responses => encode_group_response(responses),
+        };
+        self.peer.publish(Message { subject, payload: payload.unwrap(), ..Message::default() }).await.unwrap();
+    }
+
+    async fn acknowledge(&self, (subject, appends): ReceivedAppends) {
+        self.reply(subject, &appends.iter().map(|(_, at)| ReplicationResponse::At(*at)).collect::<Vec<_>>()).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_made_while_a_message_is_in_flight_leave_together_when_it_is_acknowledged() {
+    for takes_groups in [true, false] {
+        let mut link = LinkFixture::start(takes_groups).await;
+        link.write(0, 1);
+        let first = link.receive_one(&[(0, 1)]).await;
+        for (partition, sequence) in [(1, 1), (2, 1), (0, 2), (1, 2)] {
+            link.write(partition, sequence);
+            assert_eq!(link.receive().await, []);
+        }
+        link.acknowledge(first).await;
+        let messages = link.receive().await;
+        assert_eq!(messages.len(), if takes_groups { 1 } else { 3 });
+        assert!(link.is_committed(0, 1) && !link.is_committed(0, 2) && !link.is_committed(2, 1));
+        for message in messages {
+            link.acknowledge(message).await;
+        }
+        assert_eq!(link.receive().await, []);
+        assert!(link.is_committed(0, 2) && link.is_committed(1, 2) && link.is_committed(2, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_message_or_a_rejected_append_does_not_stall_the_other_partitions() {
+    let mut link = LinkFixture::start(true).await;
+    link.write(0, 1);
+    let _lost = link.receive_one(&[(0, 1)]).await;
+    link.write(1, 1);
+    link.write(2, 1);
+    link.clock.advance(MAX_HOLD);
+    let (subject, _) = link.receive_one(&[(1, 1), (2, 1)]).await;
+    link.reply(subject, &[ReplicationResponse::Refused(String::new()), ReplicationResponse::At(version(1, 1))]).await;
+    link.write(2, 2);
+    let next = link.receive_one(&[(2, 2)]).await;
+    link.acknowledge(next).await;
+    assert_eq!(link.receive().await, []);
+    assert!(link.is_committed(2, 2) && !link.is_committed(0, 1) && !link.is_committed(1, 1));
 }

@@ -29,15 +29,14 @@ impl WriteTraces {
         }
     }
 
-    /// Trace headers for the writes in the request.
-    pub(super) fn headers(&self, request: &ReplicationRequest) -> Headers {
-        let (true, ReplicationRequest::Append { changes, .. }) = (Span::is_recording(), request) else {
-            return Headers::new();
-        };
+    /// Adds trace headers for the writes in the request, as far as the message has room for them.
+    pub(super) fn add_headers(&self, request: &ReplicationRequest, headers: &mut Headers) {
+        let (true, ReplicationRequest::Append { changes, .. }) = (Span::is_recording(), request) else { return };
         let traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let sent =
             traces.iter().filter(|(version, _)| changes.binary_search_by_key(version, |change| change.version).is_ok());
-        sent.map(|(_, trace_context)| (HEADER.to_owned(), trace_context.clone())).collect()
+        let sent = sent.take(MAX_TRACED_WRITES.saturating_sub(headers.len()));
+        headers.extend(sent.map(|(_, trace_context)| (HEADER.to_owned(), trace_context.clone())));
     }
 }
 

@@ -1,5 +1,7 @@
 //! Wire format of replication messages: an envelope whose header names the partition, and a postcard payload.
 //!
+//! A *group* is a message with the appends of several partitions. Its reply has a response for each.
+//!
 //! Clocks are never compared across nodes. A write is sent with its age, from which the receiver derives a local
 //! timestamp. New fields are appended after the body, where earlier releases ignore them.
 
@@ -16,6 +18,26 @@ use crate::types::{Epoch, NodeId, PartitionId, Time, Version};
 
 /// Buffer space reserved for the overhead of the message and of each change. Usually more than enough.
 const OVERHEAD_BYTES_HINT: usize = 32;
+
+/// The partition in the header of a group and of its reply. No ring has that many partitions.
+const GROUP: PartitionId = PartitionId::new(u16::MAX);
+/// Upper bound on the bytes of an append apart from its changes, and on those of its response.
+const APPEND_OVERHEAD_BYTES: usize = 192;
+
+/// A received replication message.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::node) enum ReplicationMessage {
+    Single(PartitionId, ReplicationRequest),
+    Group(Vec<(PartitionId, ReplicationRequest)>),
+}
+
+/// One append in a group.
+#[derive(Serialize, Deserialize)]
+struct GroupedAppend<R> {
+    partition: PartitionId,
+    request: R,
+    committed: Version,
+}
 
 /// Header of every replication message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,13 +93,52 @@ pub(in crate::node) fn is_disk_sync_request(request: &ReplicationRequest) -> boo
     matches!(request, ReplicationRequest::Fetch { after: Version { sequence: u64::MAX, .. }, .. })
 }
 
+fn changes_in(request: &ReplicationRequest) -> &[ReplicatedChange] {
+    if let ReplicationRequest::Append { changes, .. } = request { changes } else { &[] }
+}
+
+/// Upper bound on the bytes that an append adds to a group, or to its reply.
+pub(super) fn append_bytes(request: &ReplicationRequest) -> usize {
+    APPEND_OVERHEAD_BYTES + changes_in(request).iter().map(ReplicatedChange::weight).sum::<usize>()
+}
+
+pub(super) fn encode_group(appends: &[(PartitionId, ReplicationRequest)], now: Time) -> Result<Bytes, EnvelopeError> {
+    let content: Vec<_> = appends
+        .iter()
+        .map(|&(partition, ref request)| match *request {
+            ReplicationRequest::Append { committed, .. } => Ok(GroupedAppend { partition, request, committed }),
+            _ => Err(not_an_append()),
+        })
+        .collect::<Result<_, _>>()?;
+    let changes = appends.iter().flat_map(|(_, request)| changes_in(request));
+    seal(&ReplicationHeader { partition: GROUP }, &encode_body(&content, changes, now)?)
+}
+
+pub(in crate::node) fn encode_group_response(responses: &[ReplicationResponse]) -> Result<Bytes, EnvelopeError> {
+    let body = postcard::to_io(responses, Vec::with_capacity(responses.len() * OVERHEAD_BYTES_HINT));
+    seal(&ReplicationHeader { partition: GROUP }, &body.map_err(malformed)?)
+}
+
+/// Decodes the reply to a group of `count` appends.
+pub(super) fn decode_group_response(message: &Bytes, count: usize) -> Result<Vec<ReplicationResponse>, EnvelopeError> {
+    let (ReplicationHeader { partition }, payload) = open(message)?;
+    let (responses, _) = postcard::take_from_bytes::<Vec<ReplicationResponse>>(&payload).map_err(malformed)?;
+    if partition != GROUP || responses.len() != count {
+        return Err(EnvelopeError::Malformed(format!("expected responses to {count} appends")));
+    }
+    Ok(responses)
+}
+
+fn not_an_append() -> EnvelopeError {
+    EnvelopeError::Malformed("a group may contain only appends".to_owned())
+}
+
 pub(super) fn encode_request(
     partition: PartitionId,
     request: &ReplicationRequest,
     now: Time,
 ) -> Result<Bytes, EnvelopeError> {
-    let changes = if let ReplicationRequest::Append { changes, .. } = request { &changes[..] } else { &[] };
-    let mut body = encode_body(request, changes, now)?;
+    let mut body = encode_body(request, changes_in(request).iter(), now)?;
     if let ReplicationRequest::Append { committed, .. } = request {
         body = postcard::to_extend(committed, body).map_err(malformed)?;
     }
@@ -90,7 +151,7 @@ pub(in crate::node) fn encode_response(
     now: Time,
 ) -> Result<Bytes, EnvelopeError> {
     let changes = if let ReplicationResponse::Fetched(changes) = &response.response { &changes[..] } else { &[] };
-    let mut body = encode_body(&response.response, changes, now)?;
+    let mut body = encode_body(&response.response, changes.iter(), now)?;
     if let Some(shortage) = &response.shortage {
         // Appended after the original fields, so that earlier releases ignore it.
         body = postcard::to_extend(shortage, body).map_err(malformed)?;
@@ -98,10 +159,14 @@ pub(in crate::node) fn encode_response(
     seal(&ReplicationHeader { partition }, &body)
 }
 
-fn encode_body<T: Serialize>(content: &T, changes: &[ReplicatedChange], now: Time) -> Result<Vec<u8>, EnvelopeError> {
+fn encode_body<'a, T: Serialize>(
+    content: &T,
+    changes: impl Iterator<Item = &'a ReplicatedChange> + Clone,
+    now: Time,
+) -> Result<Vec<u8>, EnvelopeError> {
     let age = |change: &ReplicatedChange| u32::try_from(now.since(change.made).as_millis()).unwrap_or(u32::MAX);
-    let body = WireBody { content, ages_ms: changes.iter().map(age).collect() };
-    let bytes: usize = changes.iter().map(|change| change.body.len() + OVERHEAD_BYTES_HINT).sum();
+    let body = WireBody { content, ages_ms: changes.clone().map(age).collect() };
+    let bytes: usize = changes.map(|change| change.body.len() + OVERHEAD_BYTES_HINT).sum();
     postcard::to_io(&body, Vec::with_capacity(OVERHEAD_BYTES_HINT + bytes)).map_err(malformed)
 }
 
@@ -109,11 +174,11 @@ fn malformed(error: postcard::Error) -> EnvelopeError {
     EnvelopeError::Malformed(error.to_string())
 }
 
-pub(in crate::node) fn decode_request(
-    message: &Bytes,
-    now: Time,
-) -> Result<(PartitionId, ReplicationRequest), EnvelopeError> {
+pub(in crate::node) fn decode_message(message: &Bytes, now: Time) -> Result<ReplicationMessage, EnvelopeError> {
     let (ReplicationHeader { partition }, payload) = open(message)?;
+    if partition == GROUP {
+        return decode_group(&payload, now).map(ReplicationMessage::Group);
+    }
     let (WireBody { mut content, ages_ms }, rest) = decode_body::<ReplicationRequest>(&payload)?;
     if let ReplicationRequest::Append { changes, committed, .. } = &mut content {
         set_write_times(changes, &ages_ms, now);
@@ -121,7 +186,20 @@ pub(in crate::node) fn decode_request(
             *committed = postcard::take_from_bytes(rest).map_err(malformed)?.0;
         }
     }
-    Ok((partition, content))
+    Ok(ReplicationMessage::Single(partition, content))
+}
+
+fn decode_group(payload: &[u8], now: Time) -> Result<Vec<(PartitionId, ReplicationRequest)>, EnvelopeError> {
+    let (WireBody { content, ages_ms }, _) = decode_body::<Vec<GroupedAppend<ReplicationRequest>>>(payload)?;
+    let mut ages_ms = &ages_ms[..];
+    let complete = |GroupedAppend { partition, mut request, committed: version }| {
+        let ReplicationRequest::Append { changes, committed, .. } = &mut request else { return Err(not_an_append()) };
+        *committed = version;
+        set_write_times(changes, ages_ms, now);
+        ages_ms = ages_ms.get(changes.len()..).unwrap_or_default();
+        Ok((partition, request))
+    };
+    content.into_iter().map(complete).collect()
 }
 
 pub(super) fn decode_response(message: &Bytes, now: Time) -> Result<WireResponse, EnvelopeError> {
@@ -166,13 +244,67 @@ mod tests {
         };
         let (partition, now) = (PartitionId::new(3), Time::ZERO);
         let message = encode_request(partition, &request(version(6)), now).unwrap();
-        assert_eq!(decode_request(&message, now), Ok((partition, request(version(6)))));
+        assert_eq!(decode_message(&message, now), Ok(ReplicationMessage::Single(partition, request(version(6)))));
         // Decode and encode as a release that does not know the field.
         let (ReplicationHeader { .. }, payload) = open(&message).unwrap();
         assert_eq!(decode_body::<ReplicationRequest>(&payload).unwrap().0.content, request(Version::default()));
         let old_format =
-            seal(&ReplicationHeader { partition }, &encode_body(&request(version(6)), &[], now).unwrap()).unwrap();
-        assert_eq!(decode_request(&old_format, now), Ok((partition, request(Version::default()))));
+            seal(&ReplicationHeader { partition }, &encode_body(&request(version(6)), [].iter(), now).unwrap())
+                .unwrap();
+        assert_eq!(
+            decode_message(&old_format, now),
+            Ok(ReplicationMessage::Single(partition, request(Version::default())))
+        );
+    }
+
+    fn group_of_two() -> Vec<(PartitionId, ReplicationRequest)> {
+        let version = |sequence| Version { epoch: Epoch::new(2), sequence };
+        let append = |partition: u16, made_ms: &[u64]| {
+            let change = |(sequence, made_ms): (u64, &u64)| ReplicatedChange {
+                version: version(sequence),
+                made: Time::ZERO + Duration::from_millis(*made_ms),
+                body: Bytes::from_static(b"b"),
+            };
+            let (changes, committed) = ((8..).zip(made_ms).map(change).collect(), version(partition.into()));
+            let epoch = Epoch::new(2);
+            (
+                PartitionId::new(partition),
+                ReplicationRequest::Append { epoch, number: 9, prev: version(7), changes, committed },
+            )
+        };
+        vec![append(3, &[10, 20]), append(5, &[30])]
+    }
+
+    #[test]
+    fn a_group_keeps_each_appends_partition_committed_version_and_write_times() {
+        let now = Time::ZERO + Duration::from_millis(100);
+        let message = encode_group(&group_of_two(), now).unwrap();
+        let first = b"\x03\x00\x02\x09\x02\x07\x02\x02\x08\x01b\x02\x09\x01b\x02\x03";
+        let second = b"\x05\x00\x02\x09\x02\x07\x01\x02\x08\x01b\x02\x05";
+        assert_eq!(message, [&b"\x01\x03\x00\xff\xff\x03\x02"[..], first, second, b"\x03\x5a\x50\x46"].concat());
+        assert_eq!(decode_message(&message, now), Ok(ReplicationMessage::Group(group_of_two())));
+        for length in 0..message.len() {
+            assert!(decode_message(&message.slice(..length), now).is_err(), "{length}");
+        }
+    }
+
+    #[test]
+    fn the_reply_to_a_group_must_have_one_response_per_append() {
+        let responses = [ReplicationResponse::At(Version::default()), ReplicationResponse::Elsewhere { at: None }];
+        let reply = encode_group_response(&responses).unwrap();
+        assert_eq!(decode_group_response(&reply, 2).unwrap(), responses);
+        assert!(decode_group_response(&reply, 3).is_err());
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_damaged_group_is_decoded_without_a_panic(index in 0..40_usize, byte: u8) {
+            let mut message = encode_group(&group_of_two(), Time::ZERO).unwrap().to_vec();
+            message[index] = byte;
+            if let Ok(ReplicationMessage::Group(appends)) = decode_message(&message.into(), Time::ZERO) {
+                assert!(appends.iter().all(|(_, request)| matches!(request, ReplicationRequest::Append { .. })));
+            }
+        }
     }
 
     /// An earlier release ignores the trailing field, and does not send it.

@@ -205,6 +205,12 @@ impl Machine {
         plan.record.members.iter().map(|member| &member.id.node).find(lacks_it).cloned()
     }
 
+    /// The members whose records announce `capability`.
+    pub(crate) fn members_with(&self, capability: Capability) -> impl Iterator<Item = NodeId> {
+        let members = self.state.view.members.iter().filter(move |(_, seen)| capability.is_in(&seen.record.version));
+        members.map(|(node, seen)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
+    }
+
     /// The default consistency level.
     pub(crate) fn consistency(&self) -> Consistency {
         self.state.view.config_in_force().consistency

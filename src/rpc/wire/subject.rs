@@ -90,10 +90,10 @@ pub(crate) fn is_single_node_pattern(pattern: &str) -> bool {
     matches!(tokens[..], [ring, "node", node, incarnation, _] if ![ring, node, incarnation].contains(&"*"))
 }
 
-/// Whether this is a high-volume subject (`Intent::Call` or `Intent::Copy`) whose requests may be bundled: sent several
-/// to one NATS message, if the receiver supports that.
+/// Whether requests to this subject (`Intent::Call`) may be bundled: sent several to one NATS message, if the receiver
+/// supports that.
 pub(crate) fn takes_bundles(subject: &str) -> bool {
-    subject.ends_with(".call") || subject.ends_with(".copy")
+    subject.ends_with(".call")
 }
 
 /// `<ring>.node.identity`: every node replies with its ring's identity, whatever the state of its lease.

@@ -1,0 +1,231 @@
+//! The task that replicates all partitions that this node owns, over one link per peer.
+//!
+//! It steps the leaders that have work, sends each peer's appends together, and feeds the replies back. Full syncs run
+//! in tasks of their own. Start at `Replicator::run`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+
+use super::context::ReplicationContext;
+use super::full_sync::full_sync;
+use super::leader::{LeaderHandle, LeaderStep};
+use super::link::{Link, split_into_messages};
+use super::ring_facts::RingFacts;
+use super::wire::append_bytes;
+use crate::node::base::{Supervisor, catch_panic};
+use crate::replica::{LeaderReport, ReplicationFailure, ReplicationRequest, ReplicationResponse, SendKind};
+use crate::ring::Input;
+use crate::rpc::Headers;
+use crate::types::{NodeId, PartitionId, Time};
+
+/// One partition's part of a message.
+struct Append {
+    leader: Arc<LeaderHandle>,
+    number: u64,
+    request: ReplicationRequest,
+}
+
+/// A message that has its reply, or has failed.
+struct Exchange {
+    peer: NodeId,
+    sent_at: Time,
+    /// The leader and message number of each append.
+    senders: Vec<(Arc<LeaderHandle>, u64)>,
+    /// One response for each sender.
+    responses: Result<Vec<ReplicationResponse>, ReplicationFailure>,
+}
+
+pub(super) struct Replicator {
+    context: Arc<ReplicationContext>,
+    supervisor: Supervisor,
+    facts: Arc<RingFacts>,
+    max_message_bytes: usize,
+    /// Each leader, with the time of its next step if nothing happens earlier.
+    leaders: BTreeMap<PartitionId, (Arc<LeaderHandle>, Option<Time>)>,
+    /// No leader's time is earlier than this.
+    earliest_step: Option<Time>,
+    /// The links that are not idle.
+    links: BTreeMap<NodeId, Link<Arc<LeaderHandle>>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, Exchange>>,
+    /// Reports that the ring state machine has not received yet.
+    inputs: Vec<Input>,
+}
+
+impl Replicator {
+    /// Starts the task, which ends with the supervisor.
+    pub(super) fn spawn(
+        context: Arc<ReplicationContext>,
+        supervisor: &Supervisor,
+        facts: Arc<RingFacts>,
+        max_message_bytes: usize,
+    ) {
+        let replicator = Self {
+            context: Arc::clone(&context),
+            supervisor: supervisor.clone(),
+            facts,
+            max_message_bytes,
+            leaders: BTreeMap::new(),
+            earliest_step: None,
+            links: BTreeMap::new(),
+            in_flight: FuturesUnordered::new(),
+            inputs: Vec::new(),
+        };
+        supervisor.spawn(give_up_on_panic(context, replicator.run()));
+    }
+
+    async fn run(mut self) {
+        let context = Arc::clone(&self.context);
+        loop {
+            let now = context.clock.now();
+            self.schedule_overdue(now);
+            for leader in context.steps.take() {
+                self.step(leader, now);
+            }
+            self.send_due(now);
+            for input in std::mem::take(&mut self.inputs) {
+                let _ = context.inputs.send(input).await;
+            }
+            let wake_at = self.links.values().filter_map(Link::sends_at).chain(self.earliest_step).min();
+            let sleep = async {
+                let remaining = wake_at?.since(context.clock.now());
+                tokio::time::sleep(remaining.min(context.clock.longest_sleep())).await;
+                Some(())
+            };
+            tokio::select! {
+                biased;
+                Some(exchange) = self.in_flight.next() => {
+                    self.on_reply(exchange);
+                    // Peers tend to reply at the same time, and a partition then needs only one step.
+                    while let Some(Some(exchange)) = self.in_flight.next().now_or_never() {
+                        self.on_reply(exchange);
+                    }
+                }
+                // Tokio runs a newly woken task next. Yield, so that the requests that are ready write first.
+                () = context.steps.added() => tokio::task::yield_now().await,
+                Some(()) = sleep => {}
+            }
+        }
+    }
+
+    fn schedule_overdue(&mut self, now: Time) {
+        if self.earliest_step.is_some_and(|at| at <= now) {
+            for (leader, step_at) in self.leaders.values_mut() {
+                if step_at.take_if(|at| *at <= now).is_some() {
+                    leader.schedule_step();
+                }
+            }
+            self.earliest_step = self.leaders.values().filter_map(|(_, step_at)| *step_at).min();
+        }
+    }
+
+    /// Queues the leader on the links that it has something for, and collects its reports.
+    fn step(&mut self, leader: Arc<LeaderHandle>, now: Time) {
+        let (partition, epoch) = (leader.partition(), leader.epoch());
+        let queue = |peer: &NodeId| self.links.entry(peer.clone()).or_default().queue(Arc::clone(&leader));
+        let Some(LeaderStep { reports, wake_at, has_log_changed }) = leader.step(now, queue) else {
+            return self.forget(&leader);
+        };
+        if has_log_changed {
+            self.context.log_budget.update(&leader, self.context.service.as_ref());
+        }
+        self.inputs.extend(reports.into_iter().filter_map(|report| match report {
+            (LeaderReport::CaughtUp(node), Some(op)) => Some(Input::CaughtUp { partition, epoch, node, op }),
+            (LeaderReport::Silent(node), Some(_)) => Some(Input::Silent { partition, epoch, node }),
+            (LeaderReport::Heard(node), Some(_)) => Some(Input::Heard { partition, epoch, node }),
+            // Without a set ID, a takeover is in progress and handles its own reports. `Stale` means that a newer
+            // owner exists, and its claim will reach the state machine without any action here.
+            (_, None) | (LeaderReport::Stale(_), _) => None,
+        }));
+        self.earliest_step = self.earliest_step.into_iter().chain(wake_at).min();
+        self.leaders.insert(partition, (leader, wake_at));
+    }
+
+    /// Removes a leader whose ownership has ended, unless its successor has already taken its place.
+    fn forget(&mut self, leader: &Arc<LeaderHandle>) {
+        let partition = leader.partition();
+        if self.leaders.get(&partition).is_some_and(|(known, _)| Arc::ptr_eq(known, leader)) {
+            self.leaders.remove(&partition);
+            self.context.log_budget.remove(partition, self.context.service.as_ref());
+        }
+        self.inputs.extend(leader.take_fatal_error().map(Input::GiveUp));
+    }
+
+    /// Starts a round on each link that may send.
+    fn send_due(&mut self, now: Time) {
+        let Self { context, supervisor, links, .. } = self;
+        for (peer, link) in &mut *links {
+            let mut round = Vec::new();
+            for leader in link.take_due(now) {
+                match leader.take_queued(now, peer, &context.catch_up_bytes) {
+                    Some((number, SendKind::Append(request))) => round.push(Append { leader, number, request }),
+                    Some((stream, SendKind::Copy)) => {
+                        let sync = run_full_sync(Arc::clone(context), leader, peer.clone(), stream);
+                        supervisor.spawn(give_up_on_panic(Arc::clone(context), sync));
+                    }
+                    None => {}
+                }
+            }
+            if round.is_empty() {
+                continue;
+            }
+            link.on_sent(now);
+            // Releases 0.1 and 0.2 take one append per message.
+            let max_bytes = if self.facts.takes_grouped_appends(peer) { self.max_message_bytes } else { 0 };
+            for appends in split_into_messages(round, max_bytes, |append| append_bytes(&append.request)) {
+                self.in_flight.push(exchange(Arc::clone(context), peer.clone(), appends, now).boxed());
+            }
+        }
+        links.retain(|_, link| !link.is_idle());
+    }
+
+    fn on_reply(&mut self, Exchange { peer, sent_at, senders, responses }: Exchange) {
+        if let Some(link) = self.links.get_mut(&peer) {
+            link.on_reply(sent_at);
+        }
+        let (now, mut responses) = (self.context.clock.now(), responses.map(Vec::into_iter));
+        for (leader, number) in senders {
+            let response = match &mut responses {
+                Ok(responses) => responses.next().ok_or(ReplicationFailure::Timeout),
+                Err(failure) => Err(failure.clone()),
+            };
+            leader.on_response(now, &peer, number, response);
+        }
+    }
+}
+
+impl Drop for Replicator {
+    fn drop(&mut self) {
+        self.context.steps.close();
+    }
+}
+
+async fn exchange(context: Arc<ReplicationContext>, peer: NodeId, appends: Vec<Append>, sent_at: Time) -> Exchange {
+    let mut headers = Headers::new();
+    let (senders, requests): (Vec<_>, Vec<_>) = appends
+        .into_iter()
+        .map(|Append { leader, number, request }| {
+            leader.traces.add_headers(&request, &mut headers);
+            let partition = leader.partition();
+            ((leader, number), (partition, request))
+        })
+        .unzip();
+    let responses = context.append(&peer, requests, headers).await;
+    Exchange { peer, sent_at, senders, responses }
+}
+
+async fn run_full_sync(context: Arc<ReplicationContext>, leader: Arc<LeaderHandle>, peer: NodeId, stream: u64) {
+    if let Some(result) = leader.ended.run_until_cancelled(full_sync(&leader, &context, &peer, stream)).await {
+        leader.on_full_sync_result(context.clock.now(), &peer, stream, result);
+    }
+}
+
+/// Replicas would silently fall behind after a panic, so the node leaves the ring instead.
+async fn give_up_on_panic(context: Arc<ReplicationContext>, task: impl Future<Output = ()> + Send) {
+    if let Err(panic) = catch_panic(task).await {
+        let _ = context.inputs.send(Input::GiveUp(format!("replication stopped: {panic}"))).await;
+    }
+}

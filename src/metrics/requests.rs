@@ -16,9 +16,12 @@ use crate::types::Striped;
 /// Label for unregistered operations.
 const OTHER: &str = "other";
 /// Times are summed in tenths of a microsecond: nanoseconds would overflow within a busy year.
-const TICKS_PER_SECOND: f64 = 1e7;
-const BUCKETS_SECONDS: [f64; 16] =
-    [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, f64::INFINITY];
+const TICK_NANOS: u64 = 100;
+/// The upper bounds of the latency buckets, apart from the last bucket, which has none.
+const BOUNDS_MICROS: [u64; 15] = [
+    100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000, 5_000_000,
+];
+const BUCKETS: usize = BOUNDS_MICROS.len() + 1;
 const REQUESTS_HELP: &str = "Requests by operation and outcome; the outcome is ok or the error code.";
 const LATENCY_HELP: &str = "Time from a request's arrival to its response, by operation.";
 
@@ -26,8 +29,8 @@ const LATENCY_HELP: &str = "Time from a request's arrival to its response, by op
 struct RequestCounts {
     outcomes: [AtomicU64; RequestOutcome::ALL.len()],
     /// Requests per latency bucket, not cumulative.
-    buckets: [AtomicU64; BUCKETS_SECONDS.len()],
-    /// The sum of all latencies. See `TICKS_PER_SECOND`.
+    buckets: [AtomicU64; BUCKETS],
+    /// The sum of all latencies. See `TICK_NANOS`.
     total_ticks: AtomicU64,
 }
 
@@ -50,12 +53,14 @@ impl RequestMetrics {
         else {
             return;
         };
-        let (counts, seconds) = (counts.local(), elapsed.as_secs_f64());
+        let (counts, nanos) = (counts.local(), u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX));
         counts.outcomes[outcome as usize].fetch_add(count, Ordering::Relaxed);
-        counts.buckets[BUCKETS_SECONDS.partition_point(|upper_bound| *upper_bound < seconds)]
-            .fetch_add(count, Ordering::Relaxed);
+        // Most requests fall into the first buckets, so a linear search is fastest.
+        let bucket = BOUNDS_MICROS.iter().take_while(|bound| **bound * 1000 < nanos).count();
+        counts.buckets[bucket].fetch_add(count, Ordering::Relaxed);
         // Adding a half rounds to the nearest tick.
-        counts.total_ticks.fetch_add((count as f64 * seconds * TICKS_PER_SECOND + 0.5) as u64, Ordering::Relaxed);
+        let ticks = nanos.saturating_mul(count).saturating_add(TICK_NANOS / 2) / TICK_NANOS;
+        counts.total_ticks.fetch_add(ticks, Ordering::Relaxed);
     }
 }
 
@@ -76,9 +81,10 @@ impl Collector for RequestMetrics {
         let mut latency =
             encoder.encode_descriptor("request_duration", LATENCY_HELP, Some(&Unit::Seconds), MetricType::Histogram)?;
         for (operation, counts) in self.by_operation.iter() {
-            let buckets: [_; BUCKETS_SECONDS.len()] =
-                std::array::from_fn(|index| (BUCKETS_SECONDS[index], sum(counts, |counts| &counts.buckets[index])));
-            let seconds = sum(counts, |counts| &counts.total_ticks) as f64 / TICKS_PER_SECOND;
+            let bound = |index: usize| BOUNDS_MICROS.get(index).map_or(f64::INFINITY, |micros| *micros as f64 / 1e6);
+            let buckets: [_; BUCKETS] =
+                std::array::from_fn(|index| (bound(index), sum(counts, |counts| &counts.buckets[index])));
+            let seconds = sum(counts, |counts| &counts.total_ticks) as f64 / (1e9 / TICK_NANOS as f64);
             let (labels, count) = ([("operation", *operation)], buckets.iter().map(|(_, count)| count).sum());
             latency.encode_family(&labels)?.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)?;
         }

@@ -72,6 +72,8 @@ pub struct CacheClient {
     /// Encoded tags, appended to the content type of stored values.
     tags: Bytes,
     pub(in crate::cache) near: Option<Arc<NearCache>>,
+    /// Whether every command is routed, even to this node. See `local::after_local_attempt`.
+    pub(super) is_routed: bool,
 }
 
 impl fmt::Debug for CacheClient {
@@ -84,9 +86,9 @@ impl CacheClient {
     /// Creates a client with the default timeouts. Requests that exceed `limits` are rejected before they are sent.
     pub fn new(caller: Arc<dyn Caller>, limits: Limits) -> Self {
         let (read_timeout, write_timeout) = (READ_TIMEOUT, WRITE_TIMEOUT);
-        let (consistency, read_from) = (None, None);
+        let (consistency, read_from, is_routed) = (None, None, false);
         let (request_id, tags, near) = (None, Bytes::new(), None);
-        Self { caller, limits, read_timeout, write_timeout, consistency, read_from, request_id, tags, near }
+        Self { caller, limits, read_timeout, write_timeout, consistency, read_from, request_id, tags, near, is_routed }
     }
 
     /// Overrides the ring's consistency level for this client's reads and writes.

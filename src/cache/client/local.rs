@@ -11,7 +11,9 @@ use super::cache_client::CacheClient;
 use super::decode::copy_entry;
 use crate::cache::engine::local::LocalEngine;
 #[cfg(feature = "http")]
-use crate::cache::model::{limits::check_key, replies::GetReply};
+use crate::cache::model::replies::{GetReply, NewEntry, SetReply};
+#[cfg(feature = "http")]
+use crate::cache::model::{condition::Condition, limits::check_key};
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::native;
 use crate::rpc::server::{LocalExecution, Server};
@@ -76,6 +78,38 @@ pub(crate) async fn get_local(client: &CacheClient, key: &[u8]) -> Option<Result
     run_as(client, key, &Command::Get, client.read_timeout, reply).await
 }
 
+/// Like `get_local` for a `put`. Also leaves an invalid entry to the caller, whose `put` reports the error.
+#[cfg(feature = "http")]
+pub(crate) async fn put_local(
+    client: &CacheClient,
+    key: &[u8],
+    entry: &NewEntry,
+    condition: &Condition,
+) -> Option<Result<SetReply, CallError>> {
+    let is_valid = check_key(key).is_ok() && client.limits.check_value(&entry.value).is_ok();
+    if client.near.is_some() || !is_valid || condition.check_size().is_err() {
+        return None;
+    }
+    let (content_type, ttl_ms) = (client.content_type_with_tags(&entry.content_type), entry.ttl_ms().ok()?);
+    let command =
+        Command::Set { value: &entry.value, content_type: &content_type, ttl_ms, condition: condition.clone() };
+    let reply = |node: &NodeName, _: &Grant, response: &CacheResponse<'_>| match *response {
+        CacheResponse::Stored { version, created } => Ok(SetReply { node: node.clone(), version, created }),
+        _ => Err(ServiceError::internal("not a write's response")),
+    };
+    run_as(client, key, &command, client.write_timeout, reply).await
+}
+
+/// The client for a command that `get_local` or `put_local` has declined. It does not hash the key and ask this node a
+/// second time.
+#[cfg(feature = "http")]
+pub(crate) fn after_local_attempt(client: &CacheClient) -> CacheClient {
+    let mut client = client.clone();
+    // With a near cache, the node has not been asked yet.
+    client.is_routed = client.near.is_none();
+    client
+}
+
 /// `convert` builds the result from the response, which borrows from the locked partition.
 async fn run_as<T>(
     client: &CacheClient,
@@ -84,7 +118,10 @@ async fn run_as<T>(
     timeout: Duration,
     convert: impl Fn(&NodeName, &Grant, &CacheResponse<'_>) -> Result<T, ServiceError>,
 ) -> Option<Result<T, CallError>> {
-    let node = LocalNode::of(client).filter(|_| !needs_dedup(client, command))?;
+    if client.is_routed || needs_dedup(client, command) {
+        return None;
+    }
+    let node = LocalNode::of(client)?;
     let engine = node.engine()?;
     // Nothing below need yield, and a caller's loop must not starve the node's other tasks.
     tokio::task::coop::consume_budget().await;

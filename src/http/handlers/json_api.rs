@@ -102,7 +102,7 @@ pub(in crate::http) async fn get(
     reject_unsupported(find("get")?, &uri, &headers, &["key", "cacheable", "if_version"])?;
     let (condition, cacheable_for) = (condition(&uri, &headers)?, seconds_parameter(&uri, "cacheable")?);
     let AdmittedRead { reply, staleness, permit } =
-        state.read(Some(state.reader(&uri, &headers)?), Bytes::from(key)).await?;
+        state.read(Some(&state.reader(&uri, &headers)?), key.as_bytes()).await?;
     let (status, body) = match &reply.found {
         Some(entry) => (StatusCode::OK, plain::found(entry, &reply.node)),
         None => (StatusCode::NOT_FOUND, plain::not_found(&reply.node)),

@@ -1,12 +1,13 @@
 //! The REST interface at `/v1/keys/{key}`: raw values with their content type, and standard HTTP preconditions and
 //! cache headers.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
+use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, ETAG, LOCATION};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
@@ -16,15 +17,16 @@ use super::actions::{actions, run_action};
 use super::state::{AdmittedRead, AppState};
 use crate::cache::json::BodyOptions;
 use crate::cache::table::find;
-use crate::cache::{Condition, NewEntry, Version, decode_inspect_reply};
-use crate::http::protocol::ApiError;
+use crate::cache::{Condition, NewEntry, Version, after_local_attempt, decode_inspect_reply, put_local};
 use crate::http::protocol::headers::{
-    MERGE_PATCH, allow_downstream_caching, mark_stale, preconditions, set_entry_headers, with_stale_window,
+    MERGE_PATCH, allow_downstream_caching, content_type_value, etag, mark_stale, preconditions, set_entry_headers,
+    with_stale_window,
 };
 use crate::http::protocol::parameters::{
     condition, has_options, key_in_path, reject_unsupported, seconds_parameter, ttl, value,
 };
-use crate::http::protocol::response::{empty_response, key_not_found, typed_response, with_permit};
+use crate::http::protocol::response::{key_not_found, response_to, typed_response, with_permit};
+use crate::http::protocol::{ApiError, RequestBody};
 use crate::types::ErrorCode;
 
 /// Path prefix of an entry.
@@ -33,21 +35,30 @@ pub(in crate::http) const KEYS_PREFIX: &str = "/v1/keys/";
 /// Content types accepted for a patch. The last is the default of `curl -d`.
 const PATCH_CONTENT_TYPES: [&str; 3] = [MERGE_PATCH, "application/json", "application/x-www-form-urlencoded"];
 
-/// Returns the value, or 304 if the client already has this version.
+/// Takes the whole request, because extractor arguments would clone the URI and headers.
 pub(in crate::http) async fn get(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
-    // Destructure the request here, because extractor arguments would clone the URI and headers.
-    let (Parts { method, uri, headers, .. }, _) = request.into_parts();
-    let key = key_of(&uri)?;
-    let (condition, cacheable_for, cache) = match has_options(&uri, &headers) {
-        true => (condition(&uri, &headers)?, check_read(&uri, &headers)?, Some(state.reader(&uri, &headers)?)),
-        false => (Condition::NONE, None, None),
-    };
-    let AdmittedRead { reply, staleness, permit } = state.read(cache, key).await?;
+    get_entry(&state, &mut request.into_parts().0).await
+}
+
+/// Returns the value, or 304 if the client already has this version.
+pub(in crate::http) async fn get_entry(state: &AppState, head: &mut Parts) -> Result<Response, ApiError> {
+    let Parts { method, uri, headers, .. } = head;
+    let key = key_of(uri)?;
+    let (mut wanted, mut cacheable_for, mut reader) = (Condition::NONE, None, None);
+    if has_options(uri, headers) {
+        wanted = condition(uri, headers)?;
+        cacheable_for = check_read(uri, headers)?;
+        reader = Some(state.reader(uri, headers)?);
+    }
+    let AdmittedRead { reply, staleness, permit } = state.read(reader.as_ref(), key.as_bytes()).await?;
     let Some(entry) = reply.found else { return Ok(not_found(staleness)) };
-    let mut response = match is_modified(condition, entry.version)? {
-        true => typed_response(Body::from(entry.value), entry.content_type),
-        false => not_modified(&method, entry.value.len() as u64),
-    };
+    let mut response;
+    if is_modified(wanted, entry.version)? {
+        response = response_to(headers, StatusCode::OK, Body::from(entry.value));
+        response.headers_mut().insert(CONTENT_TYPE, content_type_value(entry.content_type));
+    } else {
+        response = not_modified(method, entry.value.len() as u64);
+    }
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
     Ok(finish_read(with_permit(response, permit), cacheable_for, entry.remaining_ttl, staleness))
 }
@@ -60,7 +71,7 @@ pub(in crate::http) async fn head(
 ) -> Result<Response, ApiError> {
     let (key, condition) = (key_of(&uri)?, condition(&uri, &headers)?);
     let cacheable_for = check_read(&uri, &headers)?;
-    let (reply, staleness) = state.reader(&uri, &headers)?.head(key).await?;
+    let (reply, staleness) = state.reader(&uri, &headers)?.head(owned(key)).await?;
     let Some(entry) = decode_inspect_reply(reply)?.found else {
         // Only a read loads the key from a backing database. The router removes the response's body.
         let mut request = Request::new(Body::empty());
@@ -98,27 +109,44 @@ pub(super) fn finish_read(
 }
 
 pub(in crate::http) async fn put(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
-    let (Parts { uri, headers, .. }, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
+    put_entry(&state, &mut head, body).await
+}
+
+/// Stores the body as the value.
+pub(in crate::http) async fn put_entry(
+    state: &AppState,
+    head: &mut Parts,
+    body: impl RequestBody,
+) -> Result<Response, ApiError> {
+    let Parts { uri, headers, .. } = head;
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
-    let body = state.body_reader.read(&headers, body).await?;
-    let (key, has_options) = (key_of(&uri)?, has_options(&uri, &headers));
+    let body = state.body_reader.read(headers, body).await?;
+    let (key, has_options) = (key_of(uri)?, has_options(uri, headers));
     let (mut condition, mut entry_ttl, mut writer) = (Condition::NONE, None, None);
     if has_options {
-        condition = preconditions(&headers)?;
-        reject_unsupported(find("set")?, &uri, &headers, &[])?;
+        condition = preconditions(headers)?;
+        reject_unsupported(find("set")?, uri, headers, &[])?;
     }
-    let (value, content_type) = value(&uri, &headers, &body.bytes)?;
+    let (value, content_type) = value(uri, headers, &body.bytes)?;
     if has_options {
-        entry_ttl = with_stale_window(ttl(&uri, &headers, "ttl")?, &condition, &headers)?;
-        writer = Some(state.writer(&uri, &headers, &BodyOptions::default())?);
+        entry_ttl = with_stale_window(ttl(uri, headers, "ttl")?, &condition, headers)?;
+        writer = Some(state.writer(uri, headers, &BodyOptions::default())?);
     }
     let is_stored_as_sent = value.len() == body.bytes.len();
-    let entry = NewEntry { value, content_type, ttl: entry_ttl };
-    let reply = writer.as_ref().unwrap_or(&state.cache).put(key, entry, condition).await?;
+    let (cache, entry) = (writer.as_ref().unwrap_or(&state.cache), NewEntry { value, content_type, ttl: entry_ttl });
+    let reply = match put_local(cache, key.as_bytes(), &entry, &condition).await {
+        Some(reply) => reply?,
+        None => after_local_attempt(cache).put(owned(key), entry, condition).await?,
+    };
     let status = if reply.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
+    let mut response = response_to(headers, status, Body::empty());
     // JSON is stored without a byte order mark, and base64 is decoded. An ETag would claim that the client has the
     // stored bytes (RFC 9110, 9.3.4).
-    Ok(if is_stored_as_sent { empty_response(status, reply.version) } else { status.into_response() })
+    if is_stored_as_sent {
+        response.headers_mut().insert(ETAG, etag(reply.version));
+    }
+    Ok(response)
 }
 
 pub(in crate::http) async fn delete(
@@ -131,7 +159,7 @@ pub(in crate::http) async fn delete(
     let in_body = BodyOptions::parse(spec, &state.body_reader.read(&headers, body).await?.bytes)?;
     reject_unsupported(spec, &uri, &headers, &[])?;
     let cache = state.writer(&uri, &headers, &in_body)?;
-    let reply = cache.delete_if(key_of(&uri)?, in_body.add_conditions_to(preconditions(&headers)?)).await?;
+    let reply = cache.delete_if(owned(key_of(&uri)?), in_body.add_conditions_to(preconditions(&headers)?)).await?;
     if reply.existed { Ok(StatusCode::NO_CONTENT) } else { Err(key_not_found()) }
 }
 
@@ -150,7 +178,7 @@ pub(in crate::http) async fn post(
         return Ok(post_not_allowed(path));
     };
     let key = key_in_path(&resource[KEYS_PREFIX.len()..])?;
-    let mut response = run_action(&state, spec, key, &uri, &headers, &body.bytes).await?;
+    let mut response = run_action(&state, spec, owned(key), &uri, &headers, &body.bytes).await?;
     // `Location` must name the entry, not the command URL.
     let last_segment = resource.rsplit('/').next().unwrap_or_default();
     if response.status() == StatusCode::CREATED
@@ -176,10 +204,14 @@ pub(in crate::http) async fn patch(
             return Err(unsupported_patch_type(&media_type));
         }
     }
-    run_action(&state, find("merge")?, key, &uri, &headers, &body.bytes).await
+    run_action(&state, find("merge")?, owned(key), &uri, &headers, &body.bytes).await
 }
 
-fn key_of(uri: &Uri) -> Result<Bytes, ApiError> {
+fn owned(key: Cow<'_, str>) -> Bytes {
+    key.into_owned().into()
+}
+
+fn key_of(uri: &Uri) -> Result<Cow<'_, str>, ApiError> {
     key_in_path(uri.path().strip_prefix(KEYS_PREFIX).unwrap_or_default())
 }
 

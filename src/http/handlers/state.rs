@@ -13,7 +13,7 @@ use super::read_window::ReadWindow;
 use super::watch_hub::WatchHub;
 use crate::cache::command::Command;
 use crate::cache::json::BodyOptions;
-use crate::cache::{CacheClient, GetReply, MAX_KEY_BYTES, get_local};
+use crate::cache::{CacheClient, GetReply, MAX_KEY_BYTES, after_local_attempt, get_local};
 use crate::http::introspection::NodeView;
 use crate::http::protocol::headers::tags;
 use crate::http::protocol::parameters::{consistency, read_from, request_id};
@@ -114,18 +114,22 @@ impl AppState {
     /// read again when it does.
     ///
     /// `reader` is the request's own client, if it has options.
-    pub(super) async fn read(&self, reader: Option<CacheClient>, key: Bytes) -> Result<AdmittedRead, ApiError> {
+    pub(super) async fn read(&self, reader: Option<&CacheClient>, key: &[u8]) -> Result<AdmittedRead, ApiError> {
+        let client = reader.unwrap_or(&self.cache);
         // A local value is copied and counted without a wait in between, so it needs no slot in the window.
-        if let Some(reply) = get_local(reader.as_ref().unwrap_or(&self.cache), &key).await.transpose()? {
+        let cache = if let Some(reply) = get_local(client, key).await.transpose()? {
             let bytes = value_bytes(&reply);
             let permit = (bytes > UNCOUNTED_BYTES).then(|| self.budget().try_reserve(BudgetShare::Responses, bytes));
             if !matches!(permit, Some(None)) {
                 return Ok(AdmittedRead { reply, staleness: None, permit: permit.flatten() });
             }
-        }
-        let cache = reader.unwrap_or_else(|| self.cache.clone().with_reads_from(self.view.reads_from()));
+            client.clone()
+        } else {
+            after_local_attempt(client)
+        };
+        let cache = if reader.is_some() { cache } else { cache.with_reads_from(self.view.reads_from()) };
         // Boxed, so that this larger future is not moved for every local read.
-        Box::pin(self.fetch(cache, key)).await
+        Box::pin(self.fetch(cache, Bytes::copy_from_slice(key))).await
     }
 
     async fn fetch(&self, cache: CacheClient, key: Bytes) -> Result<AdmittedRead, ApiError> {

@@ -3,11 +3,12 @@
 //! A request reserves memory from the admission budget before it reads: for its `Content-Length`, or for the maximum
 //! body size if that is absent. Start at `BodyReader::read`.
 
+use std::error::Error;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody};
+use axum::body::HttpBody;
 use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_LENGTH, EXPECT};
 use bytes::{Bytes, BytesMut};
@@ -24,6 +25,14 @@ const BODY_COPIES: usize = 3;
 /// response.
 const DISCARDED_BYTES_MAX: usize = 16 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The body of a request, either as hyper provides it or boxed by axum.
+pub(in crate::http) trait RequestBody:
+    HttpBody<Data = Bytes, Error: Error + Send + Sync> + Send + Unpin + 'static
+{
+}
+
+impl<B: HttpBody<Data = Bytes, Error: Error + Send + Sync> + Send + Unpin + 'static> RequestBody for B {}
 
 /// Reads bodies within an admission budget.
 #[derive(Debug, Clone)]
@@ -49,7 +58,11 @@ impl BodyReader {
     }
 
     /// Reads the body. An oversized body is rejected, and holds no memory once detected.
-    pub(in crate::http) async fn read(&self, headers: &HeaderMap, mut body: Body) -> Result<BudgetedBody, ApiError> {
+    pub(in crate::http) async fn read(
+        &self,
+        headers: &HeaderMap,
+        mut body: impl RequestBody,
+    ) -> Result<BudgetedBody, ApiError> {
         let content_length =
             headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()).and_then(|value| value.parse().ok());
         if let Some(size) = content_length.filter(|size| *size > self.body_max_bytes) {
@@ -76,9 +89,10 @@ impl BodyReader {
     async fn read_frames(
         &self,
         mut reservation: Option<BudgetPermit>,
-        mut body: Body,
+        mut body: impl RequestBody,
     ) -> Result<BudgetedBody, ApiError> {
-        let mut buffer = BytesMut::with_capacity(self.body_max_bytes.min(body.size_hint().lower() as usize));
+        let expected_bytes = self.body_max_bytes.min(body.size_hint().lower() as usize);
+        let mut buffer = BytesMut::new();
         while let Some(frame) = body.frame().await {
             let frame =
                 frame.map_err(|error| ApiError::bad_request(format!("cannot read the request body: {error}")))?;
@@ -88,6 +102,13 @@ impl BodyReader {
                 drop((buffer, reservation));
                 discard(&mut body).await;
                 return Err(self.too_large("sent in chunks"));
+            }
+            if buffer.is_empty() {
+                // Most bodies arrive in one piece, and need no copy.
+                if reservation.is_none() && body.is_end_stream() {
+                    return Ok(BudgetedBody { bytes: data, _reservation: None });
+                }
+                buffer.reserve(expected_bytes);
             }
             buffer.extend_from_slice(&data);
         }
@@ -104,7 +125,7 @@ impl BodyReader {
 }
 
 /// Drains a body of which nothing has been read.
-async fn discard_unread(headers: &HeaderMap, body: &mut Body) {
+async fn discard_unread(headers: &HeaderMap, body: &mut impl RequestBody) {
     // A client waiting for `100 Continue` has sent nothing, and reading would prompt it to.
     if !headers.contains_key(EXPECT) {
         discard(body).await;
@@ -112,7 +133,7 @@ async fn discard_unread(headers: &HeaderMap, body: &mut Body) {
 }
 
 /// Drains the body, up to the discard limits.
-async fn discard(body: &mut Body) {
+async fn discard(body: &mut impl RequestBody) {
     let drain = async {
         let mut remaining_bytes = DISCARDED_BYTES_MAX;
         while let Some(Ok(frame)) = body.frame().await {
@@ -129,10 +150,21 @@ async fn discard(body: &mut Body) {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use axum::body::Body;
     use axum::http::StatusCode;
     use axum::response::IntoResponse;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_small_body_is_copied_only_if_it_arrives_in_pieces() {
+        let (reader, sent) = (BodyReader::new(RequestLimits::default(), 100), Bytes::from_static(b"abcd"));
+        let headers = HeaderMap::from_iter([(CONTENT_LENGTH, sent.len().into())]);
+        let whole = reader.read(&headers, Body::from(sent.clone())).await.unwrap().bytes;
+        assert_eq!(whole.as_ptr_range(), sent.as_ptr_range());
+        let pieces = futures::stream::iter(["ab", "", "cd"].map(Ok::<_, std::io::Error>));
+        assert_eq!(reader.read(&headers, Body::from_stream(pieces)).await.unwrap().bytes, sent);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn an_exhausted_budget_returns_429_and_a_stalled_body_408() {

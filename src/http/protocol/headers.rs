@@ -311,8 +311,9 @@ pub(super) fn value(
     body: &Bytes,
 ) -> Result<(Bytes, ContentType), ApiError> {
     let declared_type = explicit_type.unwrap_or(content_type(headers)?);
-    let value = body.slice_ref(strip_bom(body));
-    if is_json_text(declared_type.stored(), &value) {
+    let text = strip_bom(body);
+    if is_json_text(declared_type.stored(), text) {
+        let value = if text.len() == body.len() { body.clone() } else { body.slice_ref(text) };
         return Ok((value, if declared_type.is_json() { declared_type } else { ContentType::JSON }));
     }
     Ok((body.clone(), declared_type))
@@ -370,7 +371,7 @@ pub(in crate::http) fn allow_downstream_caching(headers: &mut HeaderMap, cacheab
 }
 
 /// A content type as a header.
-pub(super) fn content_type_value(content_type: ContentType) -> HeaderValue {
+pub(in crate::http) fn content_type_value(content_type: ContentType) -> HeaderValue {
     if content_type == ContentType::JSON {
         return const { HeaderValue::from_static("application/json") };
     }

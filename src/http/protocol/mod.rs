@@ -10,7 +10,7 @@ mod limits;
 pub(super) mod parameters;
 pub(super) mod response;
 
-pub(super) use body::BodyReader;
+pub(super) use body::{BodyReader, RequestBody};
 pub use error::ApiError;
 pub use limits::RequestLimits;
 pub(super) use limits::{ACTIVE_CONNECTION_BYTES, UNCOUNTED_BYTES};

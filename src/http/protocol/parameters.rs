@@ -37,10 +37,10 @@ impl<S: Send + Sync> FromRequestParts<S> for KeyParam {
 }
 
 /// Decodes and validates the key in the rest of a path, which may contain slashes.
-pub(in crate::http) fn key_in_path(rest: &str) -> Result<Bytes, ApiError> {
+pub(in crate::http) fn key_in_path(rest: &str) -> Result<Cow<'_, str>, ApiError> {
     if rest.bytes().all(|byte| byte != b'%') {
         check_key(rest.as_bytes())?;
-        return Ok(Bytes::copy_from_slice(rest.as_bytes()));
+        return Ok(rest.into());
     }
     let is_hex_at = |index: usize| rest.as_bytes().get(index).is_some_and(u8::is_ascii_hexdigit);
     if let Some((index, _)) = rest.match_indices('%').find(|(index, _)| !is_hex_at(index + 1) || !is_hex_at(index + 2))
@@ -53,7 +53,7 @@ pub(in crate::http) fn key_in_path(rest: &str) -> Result<Bytes, ApiError> {
     let key = percent_decode(rest.as_bytes()).decode_utf8();
     let key = key.map_err(|_| ApiError::bad_request("the key in the path is not UTF-8 after percent-decoding"))?;
     check_key(key.as_bytes())?;
-    Ok(key.into_owned().into())
+    Ok(key)
 }
 
 /// Whether a request may have an option. Most have none, and skip the parsing.

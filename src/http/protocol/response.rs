@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody, to_bytes};
-use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, ETAG};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 
 use super::error::ApiError;
@@ -12,6 +12,22 @@ use super::headers::{content_type_value, etag};
 use super::limits::UNCOUNTED_BYTES;
 use crate::cache::{ContentType, Version};
 use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, ErrorCode};
+
+/// The most headers that a request may have for its map to be reused. The connection keeps the map while it is active.
+const REUSED_HEADERS_MAX: usize = 24;
+
+/// A response without headers. It may take over the request's header map, which hyper then uses for the next request,
+/// so that no map is allocated.
+#[inline]
+pub(in crate::http) fn response_to(request_headers: &mut HeaderMap, status: StatusCode, body: Body) -> Response {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    if request_headers.len() <= REUSED_HEADERS_MAX {
+        request_headers.clear();
+        std::mem::swap(response.headers_mut(), request_headers);
+    }
+    response
+}
 
 /// A 200 response with this body and content type.
 pub(in crate::http) fn typed_response(body: Body, content_type: ContentType) -> Response {
@@ -67,4 +83,21 @@ pub(in crate::http) async fn admit_response(
 
 pub(in crate::http) fn key_not_found() -> ApiError {
     ApiError::new(ErrorCode::NotFound, "key not found")
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::header::COOKIE;
+
+    use super::*;
+
+    #[test]
+    fn a_response_has_no_header_of_its_request_and_keeps_only_a_small_map() {
+        for (count, is_reused) in [(REUSED_HEADERS_MAX, true), (REUSED_HEADERS_MAX + 1, false)] {
+            let mut headers: HeaderMap = (0..count).map(|number| (COOKIE, number.into())).collect();
+            let response = response_to(&mut headers, StatusCode::OK, Body::empty());
+            assert!(response.headers().is_empty());
+            assert_eq!(response.headers().capacity() > 0, is_reused);
+        }
+    }
 }

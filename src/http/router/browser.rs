@@ -115,7 +115,7 @@ impl BrowserPolicy {
         app.layer(from_fn_with_state(Arc::new(self), enforce))
     }
 
-    pub(super) fn check(&self, request: &Request) -> BrowserDecision {
+    pub(super) fn check<B>(&self, request: &Request<B>) -> BrowserDecision {
         let respond = |mut response: Response, origin| {
             response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
             self.add_cors_headers(origin, response.headers_mut());
@@ -167,13 +167,13 @@ impl BrowserPolicy {
     }
 
     /// Browsers load images and the like without `Origin`, and name the page in `Referer` only.
-    fn is_embedded_by_allowed_page(&self, request: &Request) -> bool {
+    fn is_embedded_by_allowed_page<B>(&self, request: &Request<B>) -> bool {
         let page = request.headers().get(header::REFERER).and_then(|url| Uri::try_from(url.as_bytes()).ok());
         !request.headers().contains_key(header::ORIGIN)
             && self.allows(page.as_ref().and_then(origin_of).unwrap_or_default().as_bytes())
     }
 
-    fn may_change_state(&self, request: &Request) -> bool {
+    fn may_change_state<B>(&self, request: &Request<B>) -> bool {
         // The routes may be nested under any prefix.
         let path = request.uri().path();
         let is_for_entry = path.contains(KEYS_PREFIX) || path.ends_with("/get");
@@ -181,7 +181,7 @@ impl BrowserPolicy {
             || (is_for_entry && self.reads_change_state.as_ref().is_some_and(|condition| condition()))
     }
 
-    fn host_rejection(&self, request: &Request) -> Option<Response> {
+    fn host_rejection<B>(&self, request: &Request<B>) -> Option<Response> {
         if self.hosts.is_empty() {
             return None;
         }
@@ -250,7 +250,7 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
 }
 
 /// Permits whatever a preflight request asks for. Returns `None` for any other request.
-fn preflight_response(request: &Request) -> Option<Response> {
+fn preflight_response<B>(request: &Request<B>) -> Option<Response> {
     let headers = request.headers();
     let method = headers.get(header::ACCESS_CONTROL_REQUEST_METHOD).filter(|_| request.method() == Method::OPTIONS)?;
     let mut permitted = HeaderMap::new();

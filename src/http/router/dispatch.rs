@@ -20,6 +20,7 @@ use super::fast_path::FastPath;
 use super::routes::unprotected_app;
 #[cfg(feature = "cli")]
 use crate::http::handlers::AppState;
+use crate::http::protocol::RequestBody;
 #[cfg(feature = "cli")]
 use crate::types::AdmissionBudget;
 
@@ -65,25 +66,24 @@ impl App {
         false
     }
 
-    pub(in crate::http) async fn handle(&self, request: Request) -> Response {
+    pub(in crate::http) async fn handle(&self, request: Request<impl RequestBody>) -> Response {
         #[cfg(feature = "cli")]
-        if let Some(policy) = &self.browser_policy {
+        if let (Some(policy), Some(fast_path)) = (&self.browser_policy, &self.fast_path) {
             let origin = match policy.check(&request) {
                 BrowserDecision::Handle(origin) => origin,
                 BrowserDecision::Respond(response) => return *response,
             };
-            let mut response = self.route(request).await;
+            let mut response = match fast_path.accepts(&request) {
+                true => fast_path.handle(request).await,
+                false => self.route(request).await,
+            };
             policy.add_cors_headers(origin, response.headers_mut());
             return response;
         }
         self.route(request).await
     }
 
-    async fn route(&self, request: Request) -> Response {
-        #[cfg(feature = "cli")]
-        if let Some(fast_path) = self.fast_path.as_ref().filter(|fast_path| fast_path.accepts(&request)) {
-            return fast_path.handle(request).await;
-        }
+    async fn route(&self, request: Request<impl RequestBody>) -> Response {
         let Ok::<_, Infallible>(response) = self.routes.clone().call(request).await;
         response
     }

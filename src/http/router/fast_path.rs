@@ -3,13 +3,14 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::Method;
 use axum::response::Response;
 
 use super::auth::Access;
 use super::guard::RequestGuard;
 use crate::http::handlers::{AppState, rest};
+use crate::http::protocol::RequestBody;
 use crate::rpc::trace::Span;
 
 /// The state needed to authenticate a request and call its handler without the router.
@@ -24,9 +25,9 @@ impl FastPath {
         Self { state: Arc::new(state), access }
     }
 
-    /// Returns the handlers' state if the request may take the fast path. Unauthorised requests go through the router,
+    /// Whether the request may take the fast path. Unauthorised requests go through the router,
     /// and so do traced ones, since a span is named after its route.
-    pub(super) fn accepts(&self, request: &Request) -> bool {
+    pub(super) fn accepts<B>(&self, request: &Request<B>) -> bool {
         let is_for_entry = matches!(*request.method(), Method::GET | Method::PUT)
             && request.uri().path().starts_with(rest::KEYS_PREFIX);
         let is_authorised = || self.access.as_ref().is_none_or(|access| access.is_authorised(request.headers()));
@@ -34,13 +35,13 @@ impl FastPath {
     }
 
     /// Handles a request that `accepts` has admitted.
-    pub(super) async fn handle(&self, request: Request) -> Response {
+    pub(super) async fn handle(&self, request: Request<impl RequestBody>) -> Response {
         let guard = RequestGuard::new(&request, self.state.limits.request_timeout);
-        let state = State(Arc::clone(&self.state));
-        if request.method() == Method::GET {
-            guard.run(pin!(rest::get(state, request)), self.state.budget()).await
+        let (state, (mut head, body)) = (&*self.state, request.into_parts());
+        if head.method == Method::GET {
+            guard.run(pin!(rest::get_entry(state, &mut head)), state.budget()).await
         } else {
-            guard.run(pin!(rest::put(state, request)), self.state.budget()).await
+            guard.run(pin!(rest::put_entry(state, &mut head, body)), state.budget()).await
         }
     }
 }

@@ -63,7 +63,7 @@ pub(super) struct RequestGuard {
 }
 
 impl RequestGuard {
-    pub(super) fn new(request: &Request, timeout: Duration) -> Self {
+    pub(super) fn new<B>(request: &Request<B>, timeout: Duration) -> Self {
         let span = request_span(request);
         let headers = Some(request.headers()).filter(|headers| !has_only_common(headers));
         let traceparent = span.context().or_else(|| parse_traceparent(headers?.get(TRACE_HEADER)?.to_str().ok()?));
@@ -77,10 +77,15 @@ impl RequestGuard {
         budget: &Arc<AdmissionBudget>,
     ) -> Response {
         let Self { span, traceparent, timeout, may_reject } = self;
-        let guarded = pin!(AssertUnwindSafe(with_trace_context(traceparent, handler)).catch_unwind());
-        let mut response = match lazy_timeout(timeout, guarded).await {
-            Some(Ok(output)) => output.into_response(),
-            Some(Err(_)) => {
+        // A response is large, so it is stored here instead of being returned through each wrapper.
+        let mut output = None;
+        let ended = {
+            let handled = pin!(async { output = Some(handler.await) });
+            lazy_timeout(timeout, pin!(AssertUnwindSafe(with_trace_context(traceparent, handled)).catch_unwind())).await
+        };
+        let mut response = match output {
+            Some(output) => output.into_response(),
+            None if ended.is_some() => {
                 tracing::error!("an HTTP request handler panicked");
                 let message = "outcome unknown: internal error on this node; the request may have been executed";
                 ApiError::new(ErrorCode::Internal, message).into_response()
@@ -105,7 +110,7 @@ impl RequestGuard {
 }
 
 /// The span is named after the route, because the path contains the key, which may be personal data.
-fn request_span(request: &Request) -> Span {
+fn request_span<B>(request: &Request<B>) -> Span {
     let route =
         Span::is_recording().then(|| request.extensions().get::<MatchedPath>()).flatten().map(MatchedPath::as_str);
     let Some(route) = route.filter(|route| !PROBE_PATHS.contains(route)) else { return Span::NONE };

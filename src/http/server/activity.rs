@@ -7,7 +7,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
@@ -37,6 +37,8 @@ pub(super) enum Awaited {
 #[derive(Default)]
 pub(super) struct Activity {
     awaits_head: AtomicBool,
+    /// Whether a read has returned `Pending` since the task was last woken.
+    is_read_blocked: AtomicBool,
     is_write_blocked: AtomicBool,
     /// Whether the current response is a stream of server-sent events.
     is_event_stream: AtomicBool,
@@ -54,6 +56,11 @@ fn add(counter: &AtomicUsize, amount: usize) -> usize {
 }
 
 impl Activity {
+    /// Must be called each time before hyper is polled.
+    pub(super) fn record_wake(&self) {
+        self.is_read_blocked.store(false, Ordering::Relaxed);
+    }
+
     pub(super) fn record_request(&self) {
         self.awaits_head.store(false, Ordering::Relaxed);
         self.head_bytes.store(0, Ordering::Relaxed);
@@ -87,12 +94,26 @@ impl Activity {
 }
 
 /// A timer for hyper that never fires, and records that hyper is waiting for a request head.
-pub(super) struct HeadSignal(pub(super) Arc<Activity>);
+pub(super) struct HeadSignal {
+    activity: Arc<Activity>,
+    created_at: Instant,
+}
+
+impl HeadSignal {
+    pub(super) fn new(activity: Arc<Activity>) -> Self {
+        Self { activity, created_at: Instant::now() }
+    }
+}
 
 impl Timer for HeadSignal {
+    /// The deadline that hyper computes from this is ignored, so the clock need not be read for every request.
+    fn now(&self) -> Instant {
+        self.created_at
+    }
+
     fn sleep(&self, _: Duration) -> Pin<Box<dyn Sleep>> {
-        self.0.awaits_head.store(true, Ordering::Relaxed);
-        self.0.is_event_stream.store(false, Ordering::Relaxed);
+        self.activity.awaits_head.store(true, Ordering::Relaxed);
+        self.activity.is_event_stream.store(false, Ordering::Relaxed);
         Box::pin(NeverWakes)
     }
 
@@ -168,7 +189,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for ObservedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let filled_before = buffer.filled().len();
         if self.unread.is_empty() {
-            ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+            // hyper tries twice after each response. The first attempt has already arranged for the task to be woken.
+            if self.activity.is_read_blocked.load(Ordering::Relaxed)
+                || Pin::new(&mut self.stream).poll_read(cx, buffer)?.is_pending()
+            {
+                self.activity.is_read_blocked.store(true, Ordering::Relaxed);
+                return Poll::Pending;
+            }
         } else {
             let count = self.unread.len().min(buffer.remaining());
             buffer.put_slice(&self.unread[..count]);

@@ -8,10 +8,10 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody as _};
+use axum::body::HttpBody as _;
 use axum::response::Response;
 use bytes::Bytes;
 use hyper::Request;
@@ -22,6 +22,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -45,7 +46,6 @@ const IDLE_AFTER: Duration = Duration::from_millis(250);
 /// How long a client may accept nothing of a response, normally and while other work is waiting for memory.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONTENDED_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-const WRITE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of the first read of a request, which is enough to recognise a probe.
 const FIRST_READ_BYTES: usize = 32;
 
@@ -217,7 +217,7 @@ impl HttpConnections {
         let service = service_fn(move |request: Request<Incoming>| {
             observed.record_request();
             async move {
-                let mut response = app.handle(request.map(Body::new)).await;
+                let mut response = app.handle(request).await;
                 if closing.is_cancelled() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
@@ -229,20 +229,23 @@ impl HttpConnections {
             }
         });
         let mut connection = http1::Builder::new()
-            .timer(HeadSignal(Arc::clone(&activity)))
+            .timer(HeadSignal::new(Arc::clone(&activity)))
             .header_read_timeout(self.head_timeout)
             .keep_alive(keep_alive)
             // A client that has finished sending may still be waiting for the response (RFC 9112, 9.6).
             .half_close(true)
             .serve_connection(TokioIo::new(ErrorBodyStream::new(stream, app.is_builtin())), service);
-        let (mut stopped, mut is_stopping) = (pin!(stopping.cancelled()), false);
+        let (mut stopped, mut is_registered, mut is_stopping) = (pin!(stopping.cancelled()), false, false);
         let mut watchdog = ConnectionWatchdog::new(&self.budget);
         let end = poll_fn(|cx| {
+            observed.record_wake();
             if let Poll::Ready(result) = Pin::new(&mut connection).poll(cx) {
                 _ = result.inspect_err(|error| tracing::debug!(%error, "HTTP connection closed with an error"));
                 return Poll::Ready(ActiveEnd::Closed);
             }
-            if !is_stopping && stopped.as_mut().poll(cx).is_ready() {
+            // A task keeps its waker, so registering it once is enough.
+            let is_due = !std::mem::replace(&mut is_registered, true) || stopping.is_cancelled();
+            if is_due && !is_stopping && stopped.as_mut().poll(cx).is_ready() {
                 is_stopping = true;
                 Pin::new(&mut connection).graceful_shutdown();
                 cx.waker().wake_by_ref();
@@ -263,45 +266,65 @@ impl HttpConnections {
     }
 }
 
-/// Times the waits of an active connection, with one timer that is only ever moved, which is cheap.
+/// Times the waits of an active connection. A request only notes when its wait began. The timer, which is never more
+/// than `IDLE_AFTER` away, is moved when it fires.
 struct ConnectionWatchdog<'a> {
     budget: &'a AdmissionBudget,
     awaited: Awaited,
     since: Instant,
     timer: Pin<Box<Sleep>>,
+    /// Whether the timer has the task's waker.
+    is_armed: bool,
 }
 
 impl<'a> ConnectionWatchdog<'a> {
     fn new(budget: &'a AdmissionBudget) -> Self {
-        Self { budget, awaited: Awaited::Handler, since: Instant::now(), timer: Box::pin(sleep(IDLE_AFTER)) }
+        let timer = Box::pin(sleep(IDLE_AFTER));
+        Self { budget, awaited: Awaited::Handler, since: Instant::now(), timer, is_armed: false }
     }
 
     /// Completes when the connection has waited too long for `awaited`.
     fn poll(&mut self, cx: &mut Context<'_>, awaited: Awaited) -> Poll<ActiveEnd> {
         if std::mem::replace(&mut self.awaited, awaited) != awaited && awaited != Awaited::Handler {
             self.since = Instant::now();
-            self.timer.as_mut().reset(self.since + IDLE_AFTER);
         }
         match awaited {
             Awaited::Handler => Poll::Pending,
             Awaited::Head { requests } => {
                 // While other connections wait for buffers, they take turns request by request.
-                if requests == 0 || !self.budget.has_waiters(BudgetShare::Connections) {
-                    ready!(self.timer.as_mut().poll(cx));
+                let must_yield = requests > 0 && self.budget.has_waiters(BudgetShare::Connections);
+                match must_yield || self.has_waited(cx, IDLE_AFTER) {
+                    true => Poll::Ready(ActiveEnd::Silent((requests > 0).then_some(self.since))),
+                    false => Poll::Pending,
                 }
-                Poll::Ready(ActiveEnd::Silent((requests > 0).then_some(self.since)))
             }
-            Awaited::Reader { .. } => loop {
-                ready!(self.timer.as_mut().poll(cx));
+            Awaited::Reader { .. } => {
                 let limit = if self.budget.is_contended() { CONTENDED_WRITE_TIMEOUT } else { WRITE_TIMEOUT };
-                if self.since.elapsed() >= limit {
-                    traffic::record_close(CloseReason::Stalled);
-                    tracing::debug!(?limit, "closing an HTTP connection whose client does not read");
-                    return Poll::Ready(ActiveEnd::Closed);
+                if !self.has_waited(cx, limit) {
+                    return Poll::Pending;
                 }
-                self.timer.as_mut().reset(Instant::now() + WRITE_CHECK_INTERVAL);
-            },
+                traffic::record_close(CloseReason::Stalled);
+                tracing::debug!(?limit, "closing an HTTP connection whose client does not read");
+                Poll::Ready(ActiveEnd::Closed)
+            }
         }
+    }
+
+    /// Whether the current wait has lasted for `limit`. If not, the task is woken in time to ask again.
+    fn has_waited(&mut self, cx: &mut Context<'_>, limit: Duration) -> bool {
+        while !self.is_armed || self.timer.is_elapsed() {
+            // A task that has used up its budget would otherwise get `Pending` without its waker being stored.
+            self.is_armed = pin!(unconstrained(self.timer.as_mut())).poll(cx).is_pending();
+            if self.is_armed {
+                break;
+            }
+            let (now, deadline) = (Instant::now(), self.since + limit);
+            if now >= deadline {
+                return true;
+            }
+            self.timer.as_mut().reset(deadline.min(now + IDLE_AFTER));
+        }
+        false
     }
 }
 
@@ -419,6 +442,32 @@ mod tests {
         let answered_at = Instant::now();
         serving.await.unwrap();
         assert_eq!(answered_at.elapsed().as_secs(), HEAD_TIMEOUT.as_secs());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_keeps_its_buffers_until_it_has_been_silent_since_its_last_request() {
+        let connections = connections(1 << 20);
+        let (mut client, _serving) = connect(&connections, "").await;
+        for path in ["/a", "/b", "/slow", "/c"] {
+            client.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).await.unwrap();
+            assert!(response(&mut client).await.starts_with("HTTP/1.1 200"));
+            sleep(IDLE_AFTER * 9 / 10).await;
+            assert_eq!(connections.budget.used_bytes(BudgetShare::Connections), ACTIVE_CONNECTION_BYTES, "{path}");
+        }
+        sleep(IDLE_AFTER / 5).await;
+        assert_eq!(connections.budget.used_bytes(BudgetShare::Connections), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stopping_closes_an_active_connection_between_requests_at_once() {
+        let connections = connections(1 << 20);
+        let (mut client, serving) = connect(&connections, "").await;
+        for _ in 0..3 {
+            client.write_all(b"GET /a HTTP/1.1\r\n\r\n").await.unwrap();
+            assert!(response(&mut client).await.ends_with("done"));
+        }
+        connections.stopping.cancel();
+        timeout(IDLE_AFTER / 2, serving).await.unwrap().unwrap();
     }
 
     #[tokio::test(start_paused = true)]

@@ -135,6 +135,18 @@ async fn a_batch_keeps_its_order_when_only_some_commands_can_take_the_short_path
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_local_put_has_no_effect_if_it_is_declined_and_is_then_routed() {
+    use crate::cache::{Condition, ContentType, NewEntry, after_local_attempt, put_local};
+    let owner = Owner::start().await;
+    let entry = |value: &'static [u8]| NewEntry { value: value.into(), content_type: ContentType::JSON, ttl: None };
+    let put = async |value| put_local(&owner.client, b"k", &entry(value), &Condition::NONE).await;
+    assert!(put(b"{").await.is_none() && put(&[b'1'; 1001]).await.is_none());
+    assert!(put(b"1").await.unwrap().unwrap().created);
+    assert!(!after_local_attempt(&owner.client).put("k".into(), entry(b"2"), Condition::NONE).await.unwrap().created);
+    assert_eq!(owner.recorded_writes(), [false, true]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn nothing_is_executed_without_a_lease() {
     let owner = Owner::start().await;
     owner.clock.gate.close();

@@ -5,17 +5,24 @@
 //! - `bare respond NATS NUMBER` responds on one subject.
 //! - `bare ask NATS IN_FLIGHT SECONDS` sends requests to three responders in turn, and prints results like
 //!   `nats-ring bench --json`.
+//! - `bare node NATS NODES NUMBER PORT` is a node of the stand-in for a ring that `ceiling` describes.
+//! - `bare load NATS NODES get|eventual|quorum IN_FLIGHT SECONDS` is the stand-in's client, and prints like `ask`.
 #![allow(clippy::print_stdout, clippy::disallowed_methods)]
 
+mod ceiling;
+
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use axum::routing::get;
-use axum::serve::ListenerExt;
+use axum::serve::{Listener, ListenerExt};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::try_join_all;
 use tokio::runtime::{Builder, Runtime};
+
+use crate::ceiling::wire::Operation;
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -34,15 +41,26 @@ fn main() -> Done {
             let asking = ask(nats, in_flight.parse()?, Duration::from_secs(seconds.parse()?));
             Builder::new_current_thread().enable_all().build()?.block_on(asking)
         }
+        ["node", nats, nodes, number, port] => {
+            Runtime::new()?.block_on(ceiling::node::serve(nats, number.parse()?, nodes.parse()?, port.parse()?))
+        }
+        ["load", nats, nodes, operation, in_flight, seconds] => {
+            let operation = Operation::named(operation).ok_or("unknown operation")?;
+            let during = Duration::from_secs(seconds.parse()?);
+            let load = ceiling::load::run(nats, nodes.parse()?, operation, in_flight.parse()?, during);
+            Builder::new_current_thread().enable_all().build()?.block_on(load)
+        }
         _ => Err("run by make table".into()),
     }
 }
 
+async fn listen(port: u16) -> Done<impl Listener<Addr = SocketAddr>> {
+    Ok(tokio::net::TcpListener::bind(("127.0.0.1", port)).await?.tap_io(|stream| drop(stream.set_nodelay(true))))
+}
+
 async fn http(port: u16) -> Done {
     let entry = get(async || VALUE).put(async |_: Bytes| StatusCode::NO_CONTENT);
-    let listener =
-        tokio::net::TcpListener::bind(("127.0.0.1", port)).await?.tap_io(|stream| drop(stream.set_nodelay(true)));
-    Ok(axum::serve(listener, axum::Router::new().route("/v1/keys/{*key}", entry)).await?)
+    Ok(axum::serve(listen(port).await?, axum::Router::new().route("/v1/keys/{*key}", entry)).await?)
 }
 
 async fn respond(nats: &str, number: &str) -> Done {

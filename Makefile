@@ -19,6 +19,7 @@ BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: features openapi monitoring explore install clients previous faults busy sim sim-guards model deny-version
+.PHONY: instructions build-release
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
 # `##` describes a common target, and `###` any other.
@@ -67,8 +68,7 @@ fix: ## format the code and apply clippy's fixes
 	$(CARGO) clippy --fix --allow-dirty --allow-staged --all-targets
 	$(CARGO) fmt
 
-memory: install ### resident memory of release nodes under write and client load; MEMORY_MIB=1024 FILL_SECONDS=20
-	$(CARGO) build --release --locked --bin nats-ring
+memory: install build-release ### resident memory of release nodes under write and client load; MEMORY_MIB=1024 FILL_SECONDS=20
 	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' MEMORY_MIB='$(or $(MEMORY_MIB),1024)' FILL_SECONDS='$(or $(FILL_SECONDS),20)' \
 		$(TEST_CARGO) test --locked --test node_memory -- --nocapture
 	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' FULL_SIZE=1 \
@@ -92,18 +92,28 @@ explore: ### model-check a small ring; EXPLORE=<scenario> EXPLORE_LIMIT=<states>
 bench: table ## `make table`, then all other benchmarks
 	$(CARGO) bench --benches
 
-bench-check: install ### fail if requests need more allocations, messages or instructions than recorded
+bench-check: install instructions ### fail if requests need more allocations, messages or instructions than recorded
 	$(TEST_CARGO) test --locked --test allocations
 	$(TEST_CARGO) test --locked --test memory costs::
 	NATS_RING_BENCH_SHORT=1 $(TEST_CARGO) bench --profile test --locked $(BENCHES_CHECKED:%=--bench %)
 
-table: install ## benchmark against baselines and peers, into docs/reference/performance.md; ONLY='http writes' ROUNDS=5 SECONDS_EACH=2
+# The targets are defined for the program as it is shipped, so this needs a release build.
+instructions: install ### fail if the release program takes more instructions per command than its targets
+ifneq ($(shell command -v valgrind 2>/dev/null),)
+	@$(MAKE) --no-print-directory build-release
+	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' python3 -B benches/table/table.py --check
+else ifdef NATS_RING_REQUIRE_VALGRIND
+	@echo 'valgrind is required, and missing'; exit 1
+else
+	@echo '**** SKIPPED: instructions are counted by valgrind, which is not installed ****'
+endif
+
+table: install ## benchmark against baselines and peers, into docs/reference/performance.md; ONLY='http writes' WRITE=1 ROUNDS=5
 	$(CARGO) build $(RELEASE) --features baselines --bins
-	@scripts/olric.sh
+	@$(if $(filter olric,$(or $(ONLY),olric)),scripts/olric.sh)
 	python3 -B benches/table/table.py $(ONLY)
 
-large: install ### start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 IDLE=30
-	$(CARGO) build $(RELEASE) --bin nats-ring
+large: install build-release ### start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 IDLE=30
 	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' \
 		BUSY='$(BUSY)' IDLE='$(IDLE)' $(TEST_CARGO) bench --profile test --locked --bench large_rings
 
@@ -158,6 +168,9 @@ deny:
 	@$(CARGO) deny --version >/dev/null 2>&1 || \
 		{ echo "cargo-deny is missing: cargo install --debug --locked cargo-deny --version $(DENY_VERSION)"; exit 1; }
 	$(CARGO) deny --log-level error check bans licenses sources
+
+build-release:
+	$(CARGO) build $(RELEASE) --bin nats-ring
 
 build-tests:
 	$(TEST_CARGO) test --locked --no-run

@@ -5,11 +5,12 @@ import http.client
 import json
 import os
 import re
+import signal
 import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +19,9 @@ ROOT = HERE.parent.parent
 BUILT = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release"
 PROGRAM = os.environ.get("NATS_RING_PROGRAM", str(BUILT / "nats-ring"))
 BARE = str(BUILT / "bare")
-SECONDS = int(os.environ.get("SECONDS_EACH") or 2)
+SECONDS = int(os.environ.get("SECONDS_EACH") or 1)
 VALUE = "v" * 98
+LIBRARY_KEYS = 2000
 
 os.environ["PATH"] = os.pathsep.join(map(str, [ROOT / "nats/.bin", BUILT.parent / "tools/bin", os.environ["PATH"]]))
 
@@ -54,6 +56,21 @@ def resident_bytes(pid: int) -> int:
     return int(output("ps", "-o", "rss=", "-p", pid)) * 1024
 
 
+def redis_cli(port: int, *flags: object, given: str = "") -> str:
+    return output("redis-cli", "-h", "127.0.0.1", "-p", port, *flags, given=given)
+
+
+def wait_for_redis_replicas(port: int) -> None:
+    """Returns once both replicas have acknowledged all earlier writes."""
+    wait_for("Redis has two replicas in sync", lambda: redis_cli(port, given="SET barrier 1\nWAIT 2 1000\n").split() == ["OK", "2"])
+
+
+def batch_bodies(keys: list[str], size: int, **fields: Any) -> list[bytes]:
+    """Bodies for `POST /v1/batch`, with one command for each key."""
+    batches = (keys[first : first + size] for first in range(0, len(keys), size))
+    return [json.dumps([{**fields, "key": key} for key in batch], separators=(",", ":")).encode() for batch in batches]
+
+
 class Ground(contextlib.ExitStack):
     """A NATS server and a folder; all that was started ends with it."""
 
@@ -76,8 +93,17 @@ class Ground(contextlib.ExitStack):
         wait_for(str(command), lambda: socket.create_connection(("127.0.0.1", port)).close() is None)
         return port, pid
 
-    def redis(self) -> tuple[int, int]:
-        return self.listening("redis-server", "--bind", "127.0.0.1", "--save", "", "--dir", self.folder, "--port")
+    def redis(self, *flags: object) -> tuple[int, int]:
+        folder = tempfile.mkdtemp(dir=self.folder)
+        return self.listening("redis-server", "--bind", "127.0.0.1", "--save", "", "--dir", folder, *flags, "--port")
+
+    def replicated_redis(self) -> int:
+        """The port of a Redis server with two replicas that are in sync."""
+        port, _ = self.redis("--repl-diskless-sync-delay", 0)
+        for _ in range(2):
+            self.redis("--replicaof", "127.0.0.1", port)
+        wait_for_redis_replicas(port)
+        return port
 
     def olric(self, copies: int) -> int:
         """The port of one of three nodes, whose copies are asynchronous."""
@@ -92,7 +118,7 @@ class Ground(contextlib.ExitStack):
             }
             (self.folder / f"{port}.yaml").write_text(json.dumps(settings))
             self.start("olric-server", "-c", self.folder / f"{port}.yaml")
-            wait_for("Olric has joined", lambda: f":{port}" in output("redis-cli", "-h", "127.0.0.1", "-p", ports[0], "cluster.routingtable"))
+            wait_for("Olric has joined", lambda: f":{port}" in redis_cli(ports[0], "cluster.routingtable"))
         return ports[0]
 
 
@@ -111,7 +137,7 @@ class Ring:
         status = json.loads(output(PROGRAM, "status", "--json", *self.flags))
         return status["healthy"] and status["at_rest"] and sum(node["owned"] > 0 for node in status["nodes"]) == len(self.ports)
 
-    def bench(self, in_flight: int, *flags: object, writes: bool = False, keys: int = 2000) -> dict[str, float]:
+    def bench(self, in_flight: int, *flags: object, writes: bool = False, keys: int = LIBRARY_KEYS) -> dict[str, float]:
         load = ["--duration", f"{SECONDS}s", "--in-flight", in_flight, "--writes", 100 * writes, "--keys", keys]
         measured = json.loads(output(PROGRAM, "bench", "--json", *self.flags, *load, *flags))
         if measured["errors"] or measured["not_found"]:
@@ -126,10 +152,92 @@ class Ring:
             raise OSError(f"{method} {path}: {answer.status} {text[:300]!r}")
         return text
 
-    def fill(self, keys: Iterable[str], **fields: Any) -> None:
-        commands = [{"command": "set", "key": key, "value": VALUE, **fields} for key in keys]
-        for first in range(0, len(commands), 2000):
-            self.ask("POST", "/v1/batch", json.dumps(commands[first : first + 2000]).encode())
+    def send_batches(self, bodies: list[bytes]) -> None:
+        for body in bodies:
+            self.ask("POST", "/v1/batch", body)
+
+    def fill(self, keys: list[str], **fields: Any) -> None:
+        self.send_batches(batch_bodies(keys, 2000, command="set", value=VALUE, **fields))
+
+    def wait_for_entries(self, entries: int) -> None:
+        """Returns once every node holds exactly so many entries, as owner or replica."""
+
+        def held(port: int) -> int:
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+                connection.request("GET", "/stats")
+                return json.load(connection.getresponse())["cache"]["entries"]
+
+        wait_for(f"each node holds {entries} entries", lambda: all(held(port) == entries for port in self.ports))
+
+
+class CountedNode(Ring):
+    """A ring of one node under callgrind, with a load whose instruction count does not depend on timing."""
+
+    CONNECTIONS = 64
+
+    def __init__(self, ground: Ground) -> None:
+        self.counts, self.dumps, self.pipes = ground.folder / "counts", 0, f"--vgdb-prefix={ground.folder}/vgdb"
+        callgrind = ["valgrind", "--tool=callgrind", "--fair-sched=yes", self.pipes, f"--callgrind-out-file={self.counts}"]
+        # The thread count would otherwise follow the machine. The long lease survives a busy machine.
+        super().__init__(ground, 1, "--lease", "30s", under=["env", "TOKIO_WORKER_THREADS=2", *callgrind])
+        connect = (http.client.HTTPConnection("127.0.0.1", self.ports[0], timeout=30) for _ in range(self.CONNECTIONS))
+        self.connections = [ground.enter_context(contextlib.closing(connection)) for connection in connect]
+
+    def dump(self) -> tuple[float, float]:
+        """The instructions since the previous dump, and the time of this one."""
+        # Without --max-invoke-ms=0, vgdb would use ptrace, which containers may forbid.
+        output("vgdb", self.pipes, "--max-invoke-ms=0", f"--pid={self.pids[0]}", "dump")
+        self.dumps += 1
+        return number_in(r"(?m)^totals: (\d+)", Path(f"{self.counts}.{self.dumps}").read_text()), time.monotonic()
+
+    def count(self, load: Callable[[], object]) -> tuple[float, float]:
+        """The instructions of all threads during `load`, and the seconds in which they were counted."""
+        _, began = self.dump()
+        load()
+        instructions, ended = self.dump()
+        return instructions, ended - began
+
+    @contextlib.contextmanager
+    def stopped(self) -> Iterator[None]:
+        os.kill(self.pids[0], signal.SIGSTOP)
+        try:
+            os.waitpid(self.pids[0], os.WUNTRACED)
+            yield
+        finally:
+            os.kill(self.pids[0], signal.SIGCONT)
+
+    def send_in_waves(self, method: str, keys: list[str]) -> None:
+        """Sends one request for each key, with the headers of keys.lua, and one at a time on each connection.
+
+        The node is stopped while a wave is sent. It therefore finds a request on every connection when it wakes,
+        however the processes are scheduled, and the number of requests that share a poll of the sockets is fixed.
+        """
+        body = json.dumps(VALUE).encode() if method == "PUT" else None
+        for first in range(0, len(keys), self.CONNECTIONS):
+            wave = list(zip(self.connections, keys[first:]))
+            with self.stopped():
+                for connection, key in wave:
+                    connection.putrequest(method, f"/v1/keys/{key}", skip_accept_encoding=True)
+                    if body:
+                        connection.putheader("Content-Type", "application/json")
+                        connection.putheader("Content-Length", str(len(body)))
+                    connection.endheaders(body)
+            for connection, key in wave:
+                response = connection.getresponse()
+                text = response.read()
+                if response.status >= 300:
+                    raise OSError(f"{method} {key}: {response.status} {text[:300]!r}")
+
+
+class StandIn:
+    """The processes and messages of a ring, with an empty handler. See ceiling/mod.rs."""
+
+    def __init__(self, ground: Ground, nodes: int) -> None:
+        self.arguments = [ground.nats, nodes]
+        self.ports = [ground.listening(BARE, "node", *self.arguments, number)[0] for number in range(nodes)]
+
+    def bench(self, in_flight: int, operation: str) -> dict[str, float]:
+        return json.loads(output(BARE, "load", *self.arguments, operation, in_flight, SECONDS))
 
 
 def wrk(port: int, method: str) -> dict[str, float]:

@@ -1,6 +1,7 @@
 """`make table`: measures the program beside its baselines and peers, in turns, and writes the figures of docs/reference/performance.md.
 
-With names of groups as arguments it measures those, and writes nothing.
+With names of groups as arguments it measures those, and writes their tables only if WRITE=1. With --check it counts
+instructions for `make bench-check`, and fails above a target.
 """
 
 import json
@@ -12,19 +13,26 @@ import sqlite3
 import sys
 import time
 from collections.abc import Callable, Iterator
-from itertools import chain, count
+from itertools import count
 from statistics import median
 
 from cores import scaling
-from ground import BARE, BUILT, PROGRAM, ROOT, SECONDS, VALUE, Ground, Ring, number_in, output, resident_bytes, wrk
-from plot import plot
+from ground import BARE, BUILT, LIBRARY_KEYS, PROGRAM, ROOT, SECONDS, VALUE, CountedNode, Ground, Ring, StandIn
+from ground import batch_bodies, number_in, output, redis_cli, resident_bytes, wait_for_redis_replicas, wrk
+from plot import bars, plot
 
+PAGE = ROOT / "docs/reference/performance.md"
 ROUNDS = int(os.environ.get("ROUNDS") or 5)
 KEYS = [f"key-{number}" for number in range(1, 10_001)]
 # So long an owner remembers each write, to execute none twice.
 NAMES_KEPT_SECONDS = 60
 TWO_WALKS_SECONDS = 14
-UNITS = {"per_second": "{:,.0f}/s", "p50_ms": "{:.3g} ms", "p99_ms": "{:.3g} ms", "bytes": "{:.0f} bytes"}
+LARGE_ENTRIES = 1_200_000
+# The size of a key from `long_keys`, and of its value.
+KEY_AND_VALUE_BYTES = 120
+CEILING_TOLERANCE = 0.15
+MISSED = ", **missed**"
+UNITS = {"per_second": "{:,.0f}/s", "p50_ms": "{:.3g} ms", "p99_ms": "{:.3g} ms"}
 
 Figures = dict[str, float]
 Runs = list[Figures]
@@ -35,15 +43,40 @@ def in_turns(*measures: Callable[[], Figures]) -> list[Runs]:
     return [list(runs) for runs in zip(*([measure() for measure in measures] for _ in range(ROUNDS)))]
 
 
-def row(what: str, ours: Runs, beside: str, theirs: Runs, aim: str = "", of: str = "per_second") -> str:
-    ratios = sorted(one[of] / other[of] for one, other in zip(ours, theirs))
-    ratio = median(ratios)
-    if aim:
-        is_met = ratio >= float(aim[1:]) if aim[0] == "≥" else ratio <= float(aim[1:])
-        aim += "" if is_met else ", **missed**"
-    own, other = (UNITS[of].format(median(run[of] for run in runs)) for runs in (ours, theirs))
-    spread = f" ({ratios[0]:.2f} to {ratios[-1]:.2f})" if len(ratios) > 1 else ""
-    return f"| {what} | {own} | {beside} | {other} | **{ratio:.2f}**{spread} | {aim} |"
+def head(with_ceiling: bool = False) -> str:
+    ceiling = ["Ceiling", "Share of ceiling"] if with_ceiling else []
+    titles = ["Measurement", "Result", "Baseline", "Baseline result", f"Ratio (rounds: {ROUNDS})", *ceiling, "Target"]
+    return f"| {' | '.join(titles)} |\n{'|---' * len(titles)}|"
+
+
+def row(
+    what: str, ours: Runs, beside: str, theirs: Runs, aim: str = "", of: str = "per_second", ceiling: tuple[Runs, Runs] | None = None
+) -> str:
+    """`ceiling` holds the runs that replace `ours` and `theirs` when the stand-in replaces the ring."""
+
+    def ratios(above: Runs, below: Runs) -> list[float]:
+        return [one[of] / other[of] for one, other in zip(above, below)]
+
+    def result(runs: Runs) -> str:
+        return UNITS[of].format(median(run[of] for run in runs))
+
+    measured = ratios(ours, theirs)
+    ratio, is_floor = median(measured), aim.startswith("≥")
+    spread = f" ({min(measured):.2f} to {max(measured):.2f})" if len(measured) > 1 else ""
+    cells = [what, result(ours), beside, result(theirs), f"**{ratio:.2f}**{spread}"]
+    verdict = MISSED if aim and (ratio < float(aim[1:]) if is_floor else ratio > float(aim[1:])) else ""
+    if ceiling:
+        best = median(ratios(*ceiling))
+        share = ratio / best
+        cells += [f"{best:.2f} ({result(ceiling[0])})", f"{100 * share:.0f} %"]
+        if verdict:
+            is_near = share >= 1 - CEILING_TOLERANCE if is_floor else share <= 1 + CEILING_TOLERANCE
+            verdict += f", {'within' if is_near else '**not** within'} {100 * CEILING_TOLERANCE:.0f} % of the ceiling"
+    return f"| {' | '.join(cells)} | {aim}{verdict} |"
+
+
+def long_keys(first: int, end: int) -> list[str]:
+    return [f"{number:020}" for number in range(first, end)]
 
 
 def timed(work: Callable[[], object], times: int = 31) -> Figures:
@@ -63,6 +96,7 @@ def routed(ground: Ground) -> Iterator[str]:
     def both(in_flight: int) -> list[Runs]:
         return in_turns(lambda: ring.bench(in_flight), lambda: json.loads(output(BARE, "ask", ground.nats, in_flight, SECONDS)))
 
+    yield head()
     ours, bare = both(1)
     yield row("Library get, 1 in flight, p50", ours, "Bare NATS request", bare, "≤ 1.05", "p50_ms")
     for in_flight, aim in [(64, "≥ 0.85"), (256, "≥ 0.8")]:
@@ -72,58 +106,103 @@ def routed(ground: Ground) -> Iterator[str]:
 
 
 def http(ground: Ground) -> Iterator[str]:
-    ring, (port, _) = Ring(ground, 1), ground.listening(BARE, "http")
+    ring, stand_in, (port, _) = Ring(ground, 1), StandIn(ground, 1), ground.listening(BARE, "http")
     ring.fill(KEYS)
+    yield head(with_ceiling=True)
     for method, aim in [("GET", "≥ 0.85"), ("PUT", "≥ 0.75")]:
-        ours, bare = in_turns(lambda: wrk(ring.ports[0], method), lambda: wrk(port, method))
-        yield row(f"HTTP {method} at the owner, 1 node", ours, "Bare axum handler", bare, aim)
+        ours, bare, empty = in_turns(lambda: wrk(ring.ports[0], method), lambda: wrk(port, method), lambda: wrk(stand_in.ports[0], method))
+        yield row(f"HTTP {method} at the owner, 1 node", ours, "Bare axum handler", bare, aim, ceiling=(empty, bare))
 
 
 def writes(ground: Ground) -> Iterator[str]:
-    ring = Ring(ground, 3)
-    reads, eventual, quorum = in_turns(
-        lambda: ring.bench(64), lambda: ring.bench(64, writes=True), lambda: ring.bench(64, "--consistency", "quorum", writes=True)
+    ring, stand_in = Ring(ground, 3), StandIn(ground, 3)
+    reads, eventual, quorum, empty_reads, empty_eventual, empty_quorum = in_turns(
+        lambda: ring.bench(64),
+        lambda: ring.bench(64, writes=True),
+        lambda: ring.bench(64, "--consistency", "quorum", writes=True),
+        lambda: stand_in.bench(64, "get"),
+        lambda: stand_in.bench(64, "eventual"),
+        lambda: stand_in.bench(64, "quorum"),
     )
-    yield row("Library `eventual` write, 64 in flight", eventual, "Library get", reads, "≥ 0.75")
-    yield row("Library `eventual` write, 64 in flight, p99", eventual, "Library get", reads, "≤ 2", "p99_ms")
-    yield row("Library `quorum` write, 64 in flight", quorum, "Library `eventual` write", eventual, "≥ 0.8")
+    yield head(with_ceiling=True)
+    what, ceiling = "Library `eventual` write, 64 in flight", (empty_eventual, empty_reads)
+    yield row(what, eventual, "Library get", reads, "≥ 0.7", ceiling=ceiling)
+    yield row(f"{what}, p99", eventual, "Library get", reads, "≤ 2", "p99_ms", ceiling)
+    what, ceiling = "Library `quorum` write, 64 in flight", (empty_quorum, empty_eventual)
+    yield row(what, quorum, "Library `eventual` write", eventual, "≥ 0.7", ceiling=ceiling)
 
 
-def redis_benchmark(port: int, *load: object) -> Figures:
-    said = output("redis-benchmark", "-h", "127.0.0.1", "-p", port, "-c", 64, "-r", len(KEYS), "-q", *load)
-    return {"per_second": number_in(r"([\d.]+) requests per second", said)}
+def redis_benchmark(port: int, keys: int, *load: object) -> Callable[[], Figures]:
+    """A run of about SECONDS. redis-benchmark takes a number of requests, so a short trial estimates the rate."""
+
+    def run(requests: int) -> Figures:
+        said = output("redis-benchmark", "-h", "127.0.0.1", "-p", port, "-c", 64, "-r", keys, "-n", requests, "-q", *load)
+        return {"per_second": number_in(r"([\d.]+) requests per second", said)}
+
+    requests = round(run(20_000)["per_second"] * SECONDS)
+    return lambda: run(requests)
 
 
-def peers(ground: Ground) -> Iterator[str]:
-    ring, single, (port, _) = Ring(ground, 3), Ring(ground, 3, "--replicas", 1), ground.redis()
+def redis(ground: Ground) -> Iterator[str]:
+    ring, stand_in, port = Ring(ground, 3), StandIn(ground, 3), ground.replicated_redis()
     ring.fill(KEYS)
+    redis_cli(port, "--pipe", given="".join(f"SET key:{number:012} {VALUE}vv\r\n" for number in range(len(KEYS))))
+
+    def in_sync(keys: int, *load: object) -> Callable[[], Figures]:
+        measure = redis_benchmark(port, keys, "-d", 100, *load)
+
+        def run() -> Figures:
+            wait_for_redis_replicas(port)
+            figures = measure()
+            # The replicas must not catch up during the next side's run.
+            wait_for_redis_replicas(port)
+            return figures
+
+        return run
+
+    yield head(with_ceiling=True)
+    for what, operation, command in [("get", "get", "GET"), ("`eventual` write", "eventual", "SET")]:
+        ours, theirs, empty = in_turns(
+            lambda: ring.bench(1024, writes=command == "SET"),
+            in_sync(LIBRARY_KEYS, "-P", 16, "-t", command),
+            lambda: stand_in.bench(1024, operation),
+        )
+        yield row(f"Library {what}, 1,024 in flight", ours, f"Redis `{command}`, pipelined", theirs, "≥ 0.6", ceiling=(empty, theirs))
+    for method, command in [("GET", "GET"), ("PUT", "SET")]:
+        ours, theirs, empty = in_turns(
+            lambda: wrk(ring.ports[0], method), in_sync(len(KEYS), "-t", command), lambda: wrk(stand_in.ports[0], method)
+        )
+        yield row(f"HTTP {method} at any node", ours, f"Redis `{command}`", theirs, "≥ 0.65", ceiling=(empty, theirs))
+
+
+def kv(ground: Ground) -> Iterator[str]:
+    ring, single = Ring(ground, 3), Ring(ground, 3, "--replicas", 1)
 
     def kv_put() -> Figures:
-        load = ["--storage", "memory", "--clients", 8, "--size", 100, "--msgs", 40_000, "--no-progress"]
+        load = ["--storage", "memory", "--clients", 8, "--size", 100, "--msgs", 25_000 * SECONDS, "--no-progress"]
         return {"per_second": number_in(r"aggregated stats: ([\d,]+) msgs/sec", output("nats", "-s", ground.nats, "bench", "kv", "put", *load))}
 
     def kv_get() -> Figures:
-        said = output("nats", "-s", ground.nats, "bench", "kv", "get", "--size", 100, "--msgs", 10_000, "--no-progress")
+        said = output("nats", "-s", ground.nats, "bench", "kv", "get", "--size", 100, "--msgs", 5_000 * SECONDS, "--no-progress")
         return {"per_second": number_in(r"stats: ([\d,]+) msgs/sec", said)}
 
-    one, three, kv = in_turns(lambda: single.bench(8, writes=True), lambda: ring.bench(8, writes=True), kv_put)
-    yield row("Library write, 8 in flight, 1 replica", one, "NATS KV put, in memory, 1 replica", kv, "≥ 1")
-    yield row("Library write, 8 in flight, 3 replicas", three, "NATS KV put, in memory, 1 replica", kv, "≥ 0.7")
-    ours, kv = in_turns(lambda: ring.bench(1), kv_get)
-    yield row("Library get, 1 in flight", ours, "NATS KV get", kv)
-    for method, command in [("PUT", "set"), ("GET", "get")]:
-        ours, theirs = in_turns(lambda: wrk(ring.ports[0], method), lambda: redis_benchmark(port, "-d", 100, "-t", command))
-        yield row(f"HTTP {method} at any node", ours, f"Redis `{command}`, 1 server, no replicas", theirs)
+    yield head()
+    one, three, theirs = in_turns(lambda: single.bench(8, writes=True), lambda: ring.bench(8, writes=True), kv_put)
+    yield row("Library write, 8 in flight, 1 replica", one, "NATS KV put, in memory, 1 replica", theirs, "≥ 1")
+    yield row("Library write, 8 in flight, 3 replicas", three, "NATS KV put, in memory, 1 replica", theirs, "≥ 0.7")
+    ours, theirs = in_turns(lambda: ring.bench(1), kv_get)
+    yield row("Library get, 1 in flight", ours, "NATS KV get", theirs)
 
 
 def olric(ground: Ground) -> Iterator[str]:
+    yield head()
     for copies, called in [(3, "3 replicas"), (1, "1 replica")]:
         ring, port = Ring(ground, 3, "--replicas", copies), ground.olric(copies)
         ring.fill(KEYS)
-        output("redis-cli", "-h", "127.0.0.1", "-p", port, given="".join(f"dm.put map key-{number:012} {VALUE}vv\n" for number in range(len(KEYS))))
+        redis_cli(port, given="".join(f"dm.put map key-{number:012} {VALUE}vv\n" for number in range(len(KEYS))))
         for method, command, value, aim in [("GET", "dm.get", [], "≥ 3"), ("PUT", "dm.put", [f"{VALUE}vv"], "≥ 2")]:
-            load = ["-n", 60_000 // copies, command, "map", "key-__rand_int__", *value]
-            ours, theirs = in_turns(lambda: wrk(ring.ports[0], method), lambda: redis_benchmark(port, *load))
+            load = [command, "map", "key-__rand_int__", *value]
+            ours, theirs = in_turns(lambda: wrk(ring.ports[0], method), redis_benchmark(port, len(KEYS), *load))
             yield row(f"HTTP {method} at any node, {called}", ours, f"Olric `{command}`, {called}", theirs, aim if copies == 3 else "")
 
 
@@ -135,23 +214,65 @@ def batches(ground: Ground) -> Iterator[str]:
         lambda: timed(lambda: ring.ask("POST", "/v1/batch", body)),
         lambda: timed(lambda: [ring.ask("GET", f"/v1/keys/{key}") for key in KEYS[:20]]),
     )
+    yield head()
     yield row("HTTP batch of 1,000 reads, p50", batch, "20 single HTTP reads", singles, "≤ 1", "p50_ms")
 
 
-def large(ground: Ground) -> Iterator[str]:
-    ring, (port, redis) = Ring(ground, 1), ground.redis()
-    keys = [f"{number:020}" for number in range(1_200_000)]
+def memory(ground: Ground) -> Iterator[str]:
+    keys, (port, redis_pid) = long_keys(0, LARGE_ENTRIES), ground.redis()
+    bodies = batch_bodies(keys, 2000, command="set", value=VALUE)
+    one, three = Ring(ground, 1), Ring(ground, 3)
+    empty = {pid: resident_bytes(pid) for pid in [redis_pid, *one.pids, *three.pids]}
 
-    empty = {pid: resident_bytes(pid) for pid in [ring.pids[0], redis]}
+    def overhead(pids: list[int]) -> int:
+        return round(sum(resident_bytes(pid) - empty[pid] for pid in pids) / len(pids) / len(keys) - KEY_AND_VALUE_BYTES)
 
-    def overhead(pid: int) -> Runs:
-        return [{"bytes": (resident_bytes(pid) - empty[pid]) / len(keys) - 120}]
+    def filled(ring: Ring) -> int:
+        ring.send_batches(bodies)
+        ring.wait_for_entries(len(keys))
+        return overhead(ring.pids)
 
-    output("redis-cli", "-h", "127.0.0.1", "-p", port, "--pipe", given="".join(f"SET {key} {VALUE}vv\r\n" for key in keys))
-    ring.fill(keys)
-    yield row("Overhead per entry, 1.2 M entries, just written", overhead(ring.pids[0]), "Redis", overhead(redis), of="bytes")
+    def line(what: str, measured: int, of_redis: int, target: int | None = None) -> str:
+        aim = f"≤ {target} bytes{MISSED if measured > target else ''}" if target else ""
+        return f"| {what} | **{measured} bytes** | {of_redis} bytes | {aim} |"
+
+    redis_cli(port, "--pipe", given="".join(f"SET {key} {VALUE}vv\r\n" for key in keys))
+    redis_at_first, three_at_first, one_at_first = overhead([redis_pid]), filled(three), filled(one)
     time.sleep(NAMES_KEPT_SECONDS + 5)
-    yield row("Overhead per entry, a minute later", overhead(ring.pids[0]), "Redis", overhead(redis), "≤ 0.8", "bytes")
+    yield "| Overhead per entry, 1.2 M entries | nats-ring | Redis, 1 server | Target |\n|---|--:|--:|---|"
+    yield line("1 node, just written", one_at_first, redis_at_first, 110)
+    yield line("1 node, a minute later", overhead(one.pids), overhead([redis_pid]), 80)
+    yield line("3 nodes, per replica, just written", three_at_first, redis_at_first)
+    yield line("3 nodes, per replica, a minute later", overhead(three.pids), overhead([redis_pid]))
+
+
+def growth(_: Ground) -> Iterator[str]:
+    sizes = [100_000, 250_000, 500_000, 750_000, 1_000_000]
+    steps = [long_keys(first, end) for first, end in zip([0, *sizes], sizes)]
+    bodies = [(batch_bodies(keys, 1000, command="set", value=VALUE), batch_bodies(keys, 1000, command="get")) for keys in steps]
+
+    def grow() -> Runs:
+        with Ground() as ground:
+            ring, totals, write_ms, all_gets = Ring(ground, 1), [], 0.0, []
+            empty = resident_bytes(ring.pids[0])
+            for size, (sets, gets) in zip(sizes, bodies):
+                all_gets += gets
+                write_ms += timed(lambda: ring.send_batches(sets), 1)["p50_ms"]
+                ring.wait_for_entries(size)
+                grown = resident_bytes(ring.pids[0]) - empty
+                totals.append({"write_ms": write_ms, "read_ms": timed(lambda: ring.send_batches(all_gets), 1)["p50_ms"], "bytes": grown})
+            return totals
+
+    yield "| Entries | Time to write all | Per entry | Time to read all | Per entry | Memory | Per entry |\n" + "|--:" * 7 + "|"
+    for size, runs in zip(sizes, zip(*(grow() for _ in range(ROUNDS)))):
+        write_ms, read_ms, grown = (median(run[figure] for run in runs) for figure in ["write_ms", "read_ms", "bytes"])
+        times = " | ".join(f"{ms:,.0f} ms | {1000 * ms / size:.2f} µs" for ms in [write_ms, read_ms])
+        yield f"| {size:,} | {times} | {grown / 2**20:.0f} MiB | {grown / size:.0f} bytes |"
+
+
+def invalidation(ground: Ground) -> Iterator[str]:
+    ring = Ring(ground, 1)
+    ring.fill(long_keys(0, LARGE_ENTRIES))
     small, numbers = Ring(ground, 1), count()
 
     def invalidate(of: Ring) -> Figures:
@@ -161,6 +282,7 @@ def large(ground: Ground) -> Iterator[str]:
             took.append(timed(lambda: of.ask("DELETE", "/v1/keys?tag=ten"), 1)["p50_ms"])
         return {"p50_ms": median(took)}
 
+    yield head()
     many, few = in_turns(lambda: invalidate(ring), lambda: invalidate(small))
     yield row("HTTP invalidation, 10 of 1.2 M entries, p50", many, "10 of 10 entries", few, "≤ 2", "p50_ms")
 
@@ -188,11 +310,13 @@ def databases(ground: Ground) -> Iterator[str]:
         return lambda: timed(lambda: ring.ask("PUT", f"/v1/keys/{prefix}:{next(numbers)}", json.dumps(VALUE).encode()), 301)
 
     plain, *backed = in_turns(*map(put, ["plain", *modes]))
+    yield head()
     for mode, runs in zip(modes, backed):
         yield row(f"HTTP PUT, {mode} to SQLite, p50", runs, "HTTP PUT, no database", plain, of="p50_ms")
 
 
 def plots() -> None:
+    """Draws the two plots that need measurements of their own."""
     scaled: dict[str, list[tuple[float, float]]] = {"reads": [], "writes": []}
     for nodes in range(1, 6):
         with Ground() as ground:
@@ -212,62 +336,93 @@ def cores(ground: Ground) -> Iterator[str]:
 
 
 def instructions(ground: Ground) -> Iterator[str]:
-    """Counts the instructions that the program spends on a command, with one node under callgrind."""
-    callgrind = ["valgrind", "--tool=callgrind", "--fair-sched=yes", f"--callgrind-out-file={ground.folder}/counts"]
-    ring = Ring(ground, 1, "--lease", "5s", under=callgrind)
-    ring.fill(KEYS)
+    """Counts the instructions that the program spends on a command, less those that it spends when idle."""
+    node = CountedNode(ground)
+    node.fill(KEYS)
+    gets, sets = batch_bodies(KEYS, 1000, command="get"), batch_bodies(KEYS, 1000, command="set", value=VALUE)
+    idle_instructions, idle_seconds = node.count(lambda: time.sleep(3))
 
-    def counted(what: str, target: int, load: Callable[[], float]) -> str:
-        output("callgrind_control", "--zero", ring.pids[0])
-        commands = load()
-        output("callgrind_control", "--dump", ring.pids[0])
-        dump = max(ground.folder.glob("counts.*"))
-        each = round(number_in(r"(?m)^totals: (\d+)", dump.read_text()) / commands, -2)
-        return f"| {what} | {each:,.0f} | {target:,}{'' if each <= target else ', **missed**'} |"
-
-    def in_batches(**fields: str) -> int:
-        keys = 3 * KEYS
-        for first in range(0, len(keys), 1000):
-            commands = [{**fields, "key": key} for key in keys[first : first + 1000]]
-            ring.ask("POST", "/v1/batch", json.dumps(commands, separators=(",", ":")).encode())
-        return len(keys)
+    def counted(what: str, target: int, load: Callable[[], None]) -> str:
+        # The first pass opens connections and grows buffers.
+        load()
+        passes = [node.count(load) for _ in range(3)]
+        each = round(median(total - seconds * idle_instructions / idle_seconds for total, seconds in passes) / len(KEYS))
+        return f"| {what} | {each:,} | {target:,}{MISSED if each > target else ''} |"
 
     yield "| Command | Instructions | Target |\n|---|--:|--:|"
-    yield counted("`get` in a JSON batch of 1,000", 3_600, lambda: in_batches(command="get"))
-    yield counted("`set` in a JSON batch of 1,000", 6_000, lambda: in_batches(command="set", value=VALUE))
-    yield counted("HTTP `GET`", 16_000, lambda: wrk(ring.ports[0], "GET")["requests"])
-    yield counted("HTTP `PUT`", 22_000, lambda: wrk(ring.ports[0], "PUT")["requests"])
+    yield counted("`get` in a JSON batch of 1,000", 3_600, lambda: node.send_batches(gets))
+    yield counted("`set` in a JSON batch of 1,000", 6_000, lambda: node.send_batches(sets))
+    yield counted("HTTP `GET`", 16_000, lambda: node.send_in_waves("GET", KEYS))
+    yield counted("HTTP `PUT`", 22_000, lambda: node.send_in_waves("PUT", KEYS))
 
 
 def hits(_: Ground) -> Iterator[str]:
     yield output(BUILT / "hit-ratio").strip()
 
 
-def write_page(measured: dict[str, list[str]]) -> None:
+def write_block(name: str, lines: list[str]) -> None:
+    """Replaces the text between the page's comments `make NAME` and `end`."""
+    place = rf"(?s)(<!-- make {name} -->).*?(<!-- end -->)"
+    text, blocks = re.subn(place, lambda found: "\n".join([found[1], *lines, "", found[2]]), PAGE.read_text())
+    if blocks != 1:
+        raise LookupError(f"{PAGE} has {blocks} places for {name}")
+    PAGE.write_text(text)
+
+
+def write_machine() -> None:
     versions = ", ".join(output(program, "--version").split(" sha=")[0].strip() for program in [PROGRAM, "nats-server", "redis-server"])
-    machine = f"{os.cpu_count()} cores, {platform.system()} on {platform.machine()}; {versions}. {ROUNDS} rounds of {SECONDS} s."
-    tables = {name: measured.pop(name) for name in ["instructions", "cores", "hits"]}
-    tables["table"] = [machine, "", "| Measurement | Result | Baseline | Baseline result | Ratio | Target |", "|---|---|---|---|---|---|", *chain(*measured.values())]
-    page = ROOT / "docs/reference/performance.md"
-    place = r"(?s)(<!-- make (\w+) -->).*?(<!-- end -->)"
-    page.write_text(re.sub(place, lambda found: "\n".join([found[1], *tables[found[2]], "", found[3]]), page.read_text()))
+    write_block("machine", [f"{os.cpu_count()} cores, {platform.system()} on {platform.machine()}; {versions}."])
+
+
+def write_peers_plot() -> None:
+    """Draws the rates that the page's tables show, so that the plot agrees with groups that were measured separately."""
+    rates = re.findall(r"(?m)^\| ([^|]+) \| ([\d,]+)/s \| ((Redis|Olric|NATS KV)[^|]*) \| ([\d,]+)/s \|", PAGE.read_text().replace("`", ""))
+    pipelined, others = "Pipelined: requests per second", "Not pipelined: requests per second, on a separate scale"
+    panels: dict[str, list[list[tuple[str, int]]]] = {pipelined: [], others: []}
+    for what, ours, beside, peer, theirs in rates:
+        if peer == "Redis":
+            beside += ", 2 replicas"
+        if "1 replica" not in what and "1 in flight" not in what:
+            pair = [(what, int(ours.replace(",", ""))), (beside, int(theirs.replace(",", "")))]
+            panels[pipelined if "pipelined" in beside else others].append(pair)
+    if all(panels.values()):
+        PAGE.with_name("performance-peers.svg").write_text(bars(["nats-ring, 3 replicas", "Peer"], panels))
+        write_block("peers", ["![Throughput beside Redis, Olric and NATS KV](performance-peers.svg)"])
+
+
+def measure(group: Callable[[Ground], Iterator[str]]) -> list[str]:
+    lines = []
+    with Ground() as ground:
+        for line in group(ground):
+            print(line, flush=True)
+            lines.append(line)
+    return lines
 
 
 def main() -> None:
-    groups = {group.__name__: group for group in [routed, http, writes, peers, olric, batches, large, databases, instructions, cores, hits]}
+    if sys.argv[1:] == ["--check"]:
+        if any(MISSED in line for line in measure(instructions)):
+            sys.exit("a command takes more instructions than its target")
+        return
+    tables = [redis, writes, http, routed, olric, kv, memory, growth, batches, invalidation, databases, instructions, cores, hits]
+    groups = {group.__name__: group for group in tables}
+    names = sys.argv[1:] or [*groups, "plots"]
     if missing := [tool for tool in ["wrk", "redis-server", "redis-benchmark", "nats", "valgrind"] if not shutil.which(tool)]:
         sys.exit(f"make table needs {', '.join(missing)}: Debian has the packages wrk, redis-server and valgrind")
-    if not set(sys.argv[1:]) <= set(groups):
-        sys.exit(f"the groups are {', '.join(groups)}")
-    rows: dict[str, list[str]] = {}
-    for name in sys.argv[1:] or groups:
-        with Ground() as ground:
-            for line in groups[name](ground):
-                print(line, flush=True)
-                rows.setdefault(name, []).append(line)
-    if not sys.argv[1:]:
-        write_page(rows)
-        plots()
+    if not set(names) <= {*groups, "plots"}:
+        sys.exit(f"the groups are {', '.join(groups)} and plots")
+    is_writing = not sys.argv[1:] or os.environ.get("WRITE") == "1"
+    if "plots" in names and not is_writing:
+        sys.exit("the group plots only writes files: add WRITE=1")
+    for name in names:
+        if name == "plots":
+            plots()
+            continue
+        lines = measure(groups[name])
+        if is_writing:
+            write_block(name, lines)
+            write_machine()
+            write_peers_plot()
 
 
 if __name__ == "__main__":

@@ -363,7 +363,7 @@ impl Spec {
     ///
     /// # Errors
     /// `bad_request` if a required argument is missing, or the command cannot honour an argument that was given.
-    #[inline]
+    #[inline(always)] // Most checks disappear for a request without options.
     pub(crate) fn command<'a>(&self, input: CommandInput<'a>) -> Result<Command<'a>, ServiceError> {
         let name = self.name;
         if self.takes == Takes::Value && input.value.is_none() {

@@ -64,7 +64,8 @@ pub(super) fn set(
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let loaded = LoadedValue { key, content_type: value.content_type, now };
-    if !condition.is_none() || context.may_be_repeat() {
+    let is_conditional = !condition.is_none();
+    if is_conditional || context.may_be_repeat() {
         // Check early to avoid evicting entries for a write that will be rejected. The check below is
         // authoritative.
         let data = partition.read();
@@ -81,7 +82,9 @@ pub(super) fn set(
         return Ok(Stored::replayed(version, outcome));
     }
     let current_version = live_version(&data, key, now);
-    check_condition_or_permit(&data, loaded, condition, current_version)?;
+    if is_conditional {
+        check_condition_or_permit(&data, loaded, condition, current_version)?;
+    }
     let created = current_version.is_none();
     let version = replace(store, &mut data, context, value, now, DedupOutcome::Stored { created })?;
     Ok(Stored { version, created })

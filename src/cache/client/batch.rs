@@ -8,7 +8,6 @@
 //!
 //! Start at `run_until`.
 
-use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,22 +17,21 @@ use bytes::Bytes;
 use futures::future::poll_immediate;
 use tokio::time::Instant;
 
-use super::batch_request::BatchRequest;
+use super::batch_request::{BatchItem, BatchRequest, parse_items};
+use super::batch_results::{BatchResults, overflow, render_error};
 use super::cache_client::{CacheClient, missing_result};
 use super::decode::{decode_response, is_unknown_command};
 use super::key_order::{StoppedKeys, WavePlanner, WavePosition};
-use super::local_batch::{self, BatchCommand};
+use super::local_batch;
 use crate::cache::model::consistency;
-use crate::cache::model::encoding::json_string;
-use crate::cache::model::limits::{bad_request, too_large};
 use crate::cache::protocol::command::Command;
-use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
+use crate::cache::protocol::json::{self, ResponseOrigin};
 use crate::cache::protocol::keyed::CONSISTENCY_HEADER;
 use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
 use crate::cache::protocol::table;
 use crate::rpc::{CallError, OneCall, REQUEST_ID_HEADER, Reply};
 use crate::service::{ReplicationState, ServiceError};
-use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, ErrorCode, RequestId};
+use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, ErrorCode};
 
 /// The memory of an executing command, about thirty times the size of its JSON.
 const COMMAND_BYTES: usize = 1200;
@@ -51,29 +49,10 @@ const ROUND_BYTES_PER_COMMAND: usize = 256;
 const SLICE_CALLS: usize = 2048;
 /// Once the results, including those that did not fit in the response, exceed this, no further read is executed.
 const RESULTS_MAX_BYTES: usize = 64 * 1024 * 1024;
-/// Space that must remain in the response after each result, for an error that follows and the closing brackets.
-const RESPONSE_RESERVE_BYTES: usize = 200;
 /// How long a batch starts commands. The last one ends before the front end's own limit, of 20 s over HTTP and 60 s
 /// over NATS, would replace all results by one unknown outcome.
 const HTTP_TIME_LIMIT: Duration = Duration::from_secs(14);
 const NATS_TIME_LIMIT: Duration = Duration::from_secs(54);
-/// The JSON around the results.
-const RESPONSE_START: &[u8] = br#"{"answers":["#;
-const RESPONSE_END: &[u8] = b"]}";
-
-/// A parsed command of a batch.
-struct BatchItem<'a> {
-    command: Command<'a>,
-    /// The client to use if the command has its own consistency level or request ID. Boxed because few commands do.
-    own_client: Option<Box<CacheClient>>,
-    key: Cow<'a, [u8]>,
-}
-
-impl BatchItem<'_> {
-    fn client<'c>(&'c self, batch_client: &'c CacheClient) -> &'c CacheClient {
-        self.own_client.as_deref().unwrap_or(batch_client)
-    }
-}
 
 /// Applies a batch message's consistency and request ID headers to the client.
 pub(crate) fn client_for_headers(
@@ -158,10 +137,9 @@ async fn run_until(
     // As for a single command, a request ID in a header takes precedence over the one in the body.
     let own_client = request_id.filter(|_| client.request_id().is_none()).map(|id| client.clone().with_request_id(id));
     let client = own_client.as_ref().unwrap_or(client);
-    let items = fields.iter().enumerate().map(|(index, fields)| parse_item(client, index, fields));
-    let items: Vec<Result<BatchItem<'_>, ServiceError>> = items.collect();
+    let items = parse_items(client, &fields);
     let only_reads = items.iter().flatten().all(|item| item.command.is_read_only());
-    let round_bytes = ROUND_BYTES + items.len() * ROUND_BYTES_PER_COMMAND;
+    let round_bytes = round_bytes(items.len());
     // The results of a batch with writes are delivered whatever their size, so it waits for their memory beforehand.
     let has_value = |item: &BatchItem<'_>| item.command == Command::Get || is_write_with_value(&item.command);
     let must_wait =
@@ -173,37 +151,52 @@ async fn run_until(
         false => None,
     };
     let mut batch = BatchExecution::new(client, &items, response_max_bytes, deadline);
-    batch.run_round(round_bytes).await;
+    batch.start(round_bytes).await;
     drop(first_round_memory);
     if batch.unsent.is_empty() || response_max_bytes <= round_bytes {
         while !batch.unsent.is_empty() {
             batch.run_round(round_bytes).await;
         }
         // Writes have been executed, so their results must be delivered.
-        let must_respond = !only_reads || batch.response_bytes <= items.len() * ROUND_BYTES_PER_COMMAND;
-        if must_respond || budget.has_room(BudgetShare::Responses, batch.response_bytes) {
-            let permit = budget.charge(BudgetShare::Responses, batch.response_bytes);
-            return Ok((batch.into_response(), permit));
+        let held_bytes = batch.results.held_bytes();
+        let must_respond = !only_reads || held_bytes <= items.len() * ROUND_BYTES_PER_COMMAND;
+        if must_respond || budget.has_room(BudgetShare::Responses, held_bytes) {
+            let response = batch.results.into_response();
+            let permit = budget.charge(BudgetShare::Responses, response.len());
+            return Ok((response, permit));
         }
     }
+    let local_bytes = batch.results.local_bytes();
     // Reads are repeated, so that a waiting batch holds no results.
     if only_reads {
         batch = BatchExecution::new(client, &items, response_max_bytes, deadline);
     }
-    let first_results = budget.charge(BudgetShare::Responses, batch.response_bytes);
+    let mut first_results = budget.charge(BudgetShare::Responses, batch.results.held_bytes());
     memory.resize(commands_bytes);
     let Some(permit) = budget.reserve(BudgetShare::BatchResponses, response_max_bytes, ADMISSION_TIMEOUT).await else {
         if only_reads {
             return Err(overloaded());
         }
         batch.fail_unsent(&overloaded());
-        return Ok((batch.into_response(), first_results));
+        let response = batch.results.into_response();
+        first_results.resize(response.len());
+        return Ok((response, first_results));
     };
+    // The other results can fill the permit, and the buffer of local results is held beside them.
+    memory.resize(commands_bytes + local_bytes);
     drop(first_results);
-    while !batch.unsent.is_empty() {
-        batch.run_round(round_bytes.max(response_max_bytes.saturating_sub(batch.response_bytes))).await;
+    if only_reads {
+        batch.start(round_bytes.max(response_max_bytes)).await;
     }
-    Ok((batch.into_response(), permit))
+    while !batch.unsent.is_empty() {
+        batch.run_round(round_bytes.max(response_max_bytes.saturating_sub(batch.results.held_bytes()))).await;
+    }
+    Ok((batch.results.into_response(), permit))
+}
+
+/// The size of the results after which the first round of a batch ends.
+fn round_bytes(command_count: usize) -> usize {
+    ROUND_BYTES + command_count * ROUND_BYTES_PER_COMMAND
 }
 
 /// Whether the command is a write whose response may contain a stored value.
@@ -223,17 +216,12 @@ struct UnsentCommand<'a> {
 /// The progress of one batch.
 struct BatchExecution<'a> {
     client: &'a CacheClient,
-    /// Sorted by placement, once the batch has started.
+    items: &'a [Result<BatchItem<'a>, ServiceError>],
+    /// Sorted by placement.
     unsent: VecDeque<UnsentCommand<'a>>,
-    has_started: bool,
     stopped_keys: StoppedKeys,
     deadline: Instant,
-    /// The JSON result of each command.
-    results: Vec<Bytes>,
-    response_bytes: usize,
-    response_max_bytes: usize,
-    /// The size of all results, including those that did not fit.
-    fetched_bytes: usize,
+    results: BatchResults,
 }
 
 impl<'a> BatchExecution<'a> {
@@ -243,58 +231,42 @@ impl<'a> BatchExecution<'a> {
         response_max_bytes: usize,
         deadline: Instant,
     ) -> Self {
-        let valid = items.iter().enumerate().filter_map(|(index, item)| Some((index, item.as_ref().ok()?)));
-        let mut unsent = Vec::with_capacity(items.len());
-        unsent.extend(valid.map(|(index, item)| UnsentCommand { placement: WavePosition::default(), index, item }));
-        let mut batch = Self {
-            client,
-            unsent: unsent.into(),
-            has_started: false,
-            stopped_keys: StoppedKeys::default(),
-            deadline,
-            results: vec![Bytes::new(); items.len()],
-            response_bytes: 0,
-            response_max_bytes,
-            fetched_bytes: 0,
-        };
-        for (index, item) in items.iter().enumerate() {
-            if let Err(error) = item {
-                batch.set_result(index, render_error(&error.code, &error.message));
-            }
-        }
-        batch
+        let results = BatchResults::new(items.len(), response_max_bytes);
+        Self { client, items, unsent: VecDeque::new(), stopped_keys: StoppedKeys::default(), deadline, results }
     }
 
-    /// Executes the commands that need no routing, and places the others in waves. Returns the size of the results.
-    async fn start(&mut self, max_bytes: usize) -> usize {
-        let (client, mut unsent) = (self.client, std::mem::take(&mut self.unsent));
-        let fetched_before = self.fetched_bytes;
-        let commands = unsent.iter().map(|&UnsentCommand { index, item, .. }| BatchCommand {
-            index,
-            key: &item.key,
-            command: &item.command,
-            client: item.client(client),
-        });
-        // These results share a buffer, which is freed only after the response has been built.
-        let max_bytes = max_bytes.min(ROUND_BYTES + unsent.len() * ROUND_BYTES_PER_COMMAND);
-        local_batch::run(client, commands, max_bytes, |index, key, result| self.finish(index, key, result)).await;
-        unsent.retain(|command| self.results[command.index].is_empty());
-        let mut planner = WavePlanner::new();
-        for UnsentCommand { placement, index, item } in &mut unsent {
-            let read = item.command.is_read_only().then(|| (&item.command, item.client(client).consistency));
-            *placement = planner.place(*index, &item.key, read);
+    /// Executes the commands that need no routing, places the others in waves, and runs the rest of the first round.
+    async fn start(&mut self, max_bytes: usize) {
+        let (client, items) = (self.client, self.items);
+        if now() < self.deadline {
+            // These results share a buffer, which is freed only after the response has been built.
+            let failures = local_batch::run(client, items, round_bytes(items.len()), &mut self.results).await;
+            for (index, (key, error)) in failures.unwrap_or_default() {
+                self.fail(index, key, &error);
+            }
         }
-        unsent.make_contiguous().sort_by_key(|command| command.placement);
-        (self.unsent, self.has_started) = (unsent, true);
-        self.fetched_bytes - fetched_before
+        let (local_bytes, mut planner) = (self.results.fetched_bytes(), WavePlanner::new());
+        for (index, item) in items.iter().enumerate() {
+            match item {
+                Err(error) => self.results.set(index, render_error(&error.code, &error.message)),
+                Ok(item) if self.results.is_missing(index) => {
+                    let read = item.command.is_read_only().then(|| (&item.command, item.client(client).consistency));
+                    let placement = planner.place(index, &item.key, read);
+                    self.unsent.push_back(UnsentCommand { placement, index, item });
+                }
+                Ok(_) => {}
+            }
+        }
+        drop(planner);
+        self.unsent.make_contiguous().sort_by_key(|command| command.placement);
+        if let Some(free_bytes) = max_bytes.checked_sub(local_bytes) {
+            self.run_round(free_bytes).await;
+        }
     }
 
     /// Makes calls until their responses exceed `max_bytes`. The others remain for the next round.
     async fn run_round(&mut self, max_bytes: usize) {
         let (client, mut slice_calls, mut received_bytes) = (self.client, SLICE_CALLS, 0);
-        if !self.has_started && now() < self.deadline {
-            received_bytes = self.start(max_bytes).await;
-        }
         while let Some(free_bytes) = max_bytes.checked_sub(received_bytes).filter(|_| !self.unsent.is_empty()) {
             if let Some(copied_bytes) = self.copy_next_result() {
                 received_bytes += copied_bytes;
@@ -330,9 +302,9 @@ impl<'a> BatchExecution<'a> {
 
     /// Completes the next command if it repeats a read, and returns the size of its result.
     fn copy_next_result(&mut self) -> Option<usize> {
-        let result = self.results[self.unsent.front()?.placement.copy_of?].clone();
+        let result = self.results.copy(self.unsent.front()?.placement.copy_of?);
         let (index, bytes) = (self.unsent.pop_front()?.index, result.len());
-        self.set_result(index, result);
+        self.results.set(index, result);
         Some(bytes)
     }
 
@@ -346,7 +318,9 @@ impl<'a> BatchExecution<'a> {
             let item = command.item;
             let call = match self.stopped_keys.error(&item.key) {
                 Some(error) => Err(error),
-                None if self.fetched_bytes > RESULTS_MAX_BYTES && item.command.is_read_only() => Err(overflow().into()),
+                None if self.results.fetched_bytes() > RESULTS_MAX_BYTES && item.command.is_read_only() => {
+                    Err(overflow().into())
+                }
                 None => item.client(self.client).batch_call(Bytes::copy_from_slice(&item.key), &item.command),
             };
             match call {
@@ -362,69 +336,23 @@ impl<'a> BatchExecution<'a> {
 
     fn complete(&mut self, command: &UnsentCommand<'_>, reply: Result<Reply, CallError>) {
         let UnsentCommand { index, item, .. } = *command;
-        self.finish(index, &item.key, reply.and_then(|reply| render_reply(&item.command, &reply)));
+        match reply.and_then(|reply| render_reply(&item.command, &reply)) {
+            Ok(result) => self.results.set(index, result),
+            Err(error) => self.fail(index, &item.key, &error),
+        }
     }
 
-    #[inline]
-    fn finish(&mut self, index: usize, key: &[u8], result: Result<Bytes, CallError>) {
-        let result = result.unwrap_or_else(|error| {
-            self.stopped_keys.record(key, &error);
-            render_error(error.code(), &error.to_string())
-        });
-        self.set_result(index, result);
-    }
-
-    fn set_result(&mut self, index: usize, result: Bytes) {
-        self.fetched_bytes += result.len();
-        let fits = self.response_bytes + result.len() + RESPONSE_RESERVE_BYTES <= self.response_max_bytes;
-        self.results[index] = if fits { result } else { shortened(result) };
-        self.response_bytes += self.results[index].len() + ",".len();
+    fn fail(&mut self, index: usize, key: &[u8], error: &CallError) {
+        self.stopped_keys.record(key, error);
+        self.results.set(index, render_error(error.code(), &error.to_string()));
     }
 
     fn fail_unsent(&mut self, error: &ServiceError) {
         let result = render_error(&error.code, &error.message);
         for command in std::mem::take(&mut self.unsent) {
-            self.set_result(command.index, result.clone());
+            self.results.set(command.index, result.clone());
         }
     }
-
-    /// Frees each result as it is copied, so that the response is never held twice.
-    fn into_response(mut self) -> Bytes {
-        // The errors for the results that did not fit need room too. Results at the end give way to them.
-        for result in self.results.iter_mut().rev() {
-            if RESPONSE_START.len() + self.response_bytes + RESPONSE_END.len() <= self.response_max_bytes {
-                break;
-            }
-            self.response_bytes -= result.len();
-            *result = shortened(std::mem::take(result));
-            self.response_bytes += result.len();
-        }
-        let mut response = Vec::with_capacity(self.response_bytes + RESPONSE_RESERVE_BYTES);
-        response.extend_from_slice(RESPONSE_START);
-        for (index, result) in self.results.into_iter().enumerate() {
-            response.extend_from_slice(if index > 0 { b"," } else { b"" });
-            response.extend_from_slice(&result);
-        }
-        response.extend_from_slice(RESPONSE_END);
-        response.into()
-    }
-}
-
-/// The replacement for a result that does not fit in the response, unless the result is shorter than any. A failure
-/// keeps its code, because `too_large` in place of a result says that the command was executed.
-fn shortened(result: Bytes) -> Bytes {
-    #[derive(serde::Deserialize)]
-    struct Failure {
-        error: ServiceError,
-    }
-    let failure = result.starts_with(br#"{"error""#).then(|| serde_json::from_slice::<Failure>(&result).ok());
-    let replacement = match failure.flatten() {
-        Some(Failure { error }) if error.code != overflow().code => {
-            render_error(&error.code, "no room for the message")
-        }
-        _ => render_error(&overflow().code, &overflow().message),
-    };
-    if replacement.len() < result.len() { replacement } else { result }
 }
 
 /// Returns one reply per call, which is `None` if the call was not made because the responses exceeded `max_bytes`.
@@ -439,51 +367,12 @@ async fn send_slice(
     replies
 }
 
-fn overflow() -> ServiceError {
-    // Short enough that one for each command of the largest batch fits in a NATS message.
-    too_large("no room for the result; send this command separately")
-}
-
 fn overloaded() -> ServiceError {
     let message = "not executed: this node is busy with other batches; retry, or send smaller batches";
     ServiceError::new(ErrorCode::Overloaded, message)
 }
 
-/// The client for the command at this index. If the batch has a request ID, each command derives its own from it.
-fn client_for_index(client: &CacheClient, index: usize) -> Result<CacheClient, ServiceError> {
-    let Some(batch_id) = client.request_id() else { return Ok(client.clone()) };
-    let id = RequestId::named(batch_id, "batch", &index.to_le_bytes());
-    let id = id.map_err(|error| bad_request(error.to_string()))?;
-    Ok(client.clone().with_request_id(id.to_string()))
-}
-
-/// Parses one command of a batch.
-fn parse_item<'a>(
-    batch_client: &'a CacheClient,
-    index: usize,
-    fields: &'a Result<RequestFields<'a>, ServiceError>,
-) -> Result<BatchItem<'a>, ServiceError> {
-    let fields = fields.as_ref().map_err(Clone::clone)?;
-    let spec = table::find(&fields.command()?)?;
-    if !spec.is_batchable {
-        return Err(bad_request(format!("{}: not allowed in a batch; send it as a separate request", spec.name)));
-    }
-    let (key, parsed) = (fields.borrowed_key(spec.name)?, fields.parse_arguments(spec, &batch_client.limits())?);
-    let mut own_client = None;
-    if parsed.consistency.is_some() || parsed.request_id.is_some() || batch_client.request_id().is_some() {
-        let mut client = client_for_index(batch_client, index)?;
-        client.consistency = parsed.consistency.or(client.consistency);
-        client.request_id = parsed.request_id.or(client.request_id);
-        own_client = Some(Box::new(client));
-    }
-    Ok(BatchItem { command: parsed.command, own_client, key })
-}
-
 fn render_reply(command: &Command<'_>, reply: &Reply) -> Result<Bytes, CallError> {
     let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, replicas: ReplicationState::ONE };
     Ok(json::render_response(command, &decode_response(reply)?, &origin))
-}
-
-fn render_error(code: &str, message: &str) -> Bytes {
-    format!(r#"{{"error":{{"code":{},"message":{}}}}}"#, json_string(code), json_string(message)).into()
 }

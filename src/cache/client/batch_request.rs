@@ -1,20 +1,25 @@
-//! Parses the body of a JSON batch into its commands' fields.
+//! Parses the body of a JSON batch: first into its commands' fields, then into the commands, which borrow from them.
 
-use std::fmt;
+use std::borrow::Cow;
 
-use serde::de::{DeserializeSeed, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
+use serde::de::Error as _;
+use serde_json::Error;
 
+use super::cache_client::CacheClient;
 use crate::cache::model::encoding::{strip_bom, wrong_encoding_hint};
 use crate::cache::model::limits::{MAX_BATCH, bad_request, too_large};
-use crate::cache::protocol::json::RequestFields;
+use crate::cache::protocol::command::Command;
+use crate::cache::protocol::json::{RequestFields, Scanner};
 use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
 use crate::cache::protocol::table;
 use crate::service::ServiceError;
+use crate::types::RequestId;
+
+const EXPECTED: &str = r#"{"commands":[{"command":"get","key":…},…]}"#;
 
 /// A batch whose commands are split into fields, but not yet validated.
 pub(super) struct BatchRequest<'a> {
+    /// A malformed command fails alone.
     pub(super) commands: Vec<Result<RequestFields<'a>, ServiceError>>,
     pub(super) request_id: Option<String>,
 }
@@ -26,120 +31,124 @@ impl<'a> BatchRequest<'a> {
     /// `bad_request` if the body is malformed, `too_large` if it has too many commands.
     pub(super) fn parse(body: &'a [u8]) -> Result<Self, ServiceError> {
         let body = strip_bom(body);
-        let in_one_pass = std::str::from_utf8(body).ok().and_then(|text| {
-            // Every command is an object, so this bounds their number and the list is never moved.
-            let capacity = memchr::memchr_iter(b'{', body).count().min(MAX_BATCH);
-            let mut deserializer = serde_json::Deserializer::from_str(text);
-            let parsed = deserializer.deserialize_any(BodyVisitor(Vec::with_capacity(capacity))).ok()?;
-            deserializer.end().ok().map(|()| parsed)
-        });
-        match in_one_pass {
-            Some(parsed) => Body::<WellFormed<'a>>::into_request(parsed, |WellFormed(fields)| fields),
-            // A malformed command fails alone, so each is parsed by itself.
-            None => serde_json::from_slice::<Body<&RawValue>>(body)
-                .map_err(|error| {
-                    let reason = wrong_encoding_hint(body).map_or_else(|| error.to_string(), str::to_owned);
-                    bad_request(format!("batch: expected {EXPECTED}: {reason}"))
-                })?
-                .into_request(|command| RequestFields::read("batch", command.get().as_bytes())),
-        }
-    }
-}
-
-const EXPECTED: &str = r#"{"commands":[{"command":"get","key":…},…]}"#;
-
-/// A command in the form that [`BatchRequest`] holds, so that the list is not copied.
-struct WellFormed<'a>(Result<RequestFields<'a>, ServiceError>);
-
-impl<'de> Deserialize<'de> for WellFormed<'de> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        RequestFields::deserialize(deserializer).map(|fields| Self(Ok(fields)))
-    }
-}
-
-/// The body of a batch with commands of type `C`.
-struct Body<C> {
-    /// The first `MAX_BATCH` commands.
-    commands: Vec<C>,
-    command_count: usize,
-    request_id: Option<String>,
-    other_fields: Vec<String>,
-}
-
-impl<C> Body<C> {
-    fn into_request<'a>(
-        self,
-        read: impl Fn(C) -> Result<RequestFields<'a>, ServiceError>,
-    ) -> Result<BatchRequest<'a>, ServiceError> {
+        // Every valid command is an object, so this bounds their number and the list is never moved.
+        let capacity = memchr::memchr_iter(b'{', body).count().min(MAX_BATCH);
+        let mut request = Self { commands: Vec::with_capacity(capacity), request_id: None };
+        let mut other_fields = Vec::new();
+        let count = request.scan_body(&mut Scanner::new(body), &mut other_fields).map_err(|error| {
+            let reason = wrong_encoding_hint(body).map_or_else(|| error.to_string(), str::to_owned);
+            bad_request(format!("batch: expected {EXPECTED}: {reason}"))
+        })?;
         // Reject options, such as a TTL, that are set on the batch instead of in a command and would be ignored. The
         // check needs a command, and `set` stands for any.
-        let other_fields = self.other_fields.iter().map(|name| ("batch: field", name.as_str()));
+        let other_fields = other_fields.iter().map(|name| ("batch: field", name.as_str()));
         reject_options_outside_body(table::find("set")?, b"", other_fields)?;
-        if self.command_count > MAX_BATCH {
-            return Err(too_large(format!("batch: {} commands are over the limit of {MAX_BATCH}", self.command_count)));
+        if count > MAX_BATCH {
+            return Err(too_large(format!("batch: {count} commands are over the limit of {MAX_BATCH}")));
         }
-        let request_id = self.request_id.filter(|id| !id.is_empty());
-        let mut commands: Vec<_> = self.commands.into_iter().map(read).collect();
+        request.request_id.take_if(|id| id.is_empty());
         // Values that are objects make the estimate too high, and the admission budget counts only the commands.
-        if commands.capacity() > 2 * commands.len() {
-            commands.shrink_to_fit();
+        if request.commands.capacity() > 2 * count {
+            request.commands.shrink_to_fit();
         }
-        Ok(BatchRequest { commands, request_id })
-    }
-}
-
-impl<'de, C: Deserialize<'de>> Deserialize<'de> for Body<C> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(BodyVisitor(Vec::new()))
-    }
-}
-
-/// Reads a body, or as a seed the value of its field `commands`, into this empty list.
-struct BodyVisitor<C>(Vec<C>);
-
-impl<'de, C: Deserialize<'de>> DeserializeSeed<'de> for BodyVisitor<C> {
-    type Value = Body<C>;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Body<C>, D::Error> {
-        deserializer.deserialize_seq(self)
-    }
-}
-
-impl<'de, C: Deserialize<'de>> Visitor<'de> for BodyVisitor<C> {
-    type Value = Body<C>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a list of commands")
+        Ok(request)
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Body<C>, A::Error> {
-        let Self(mut commands) = self;
-        while commands.len() < MAX_BATCH
-            && let Some(command) = list.next_element()?
-        {
-            commands.push(command);
-        }
-        let mut command_count = commands.len();
-        while command_count >= MAX_BATCH && list.next_element::<IgnoredAny>()?.is_some() {
-            command_count += 1;
-        }
-        Ok(Body { commands, command_count, request_id: None, other_fields: Vec::new() })
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Body<C>, A::Error> {
-        let (mut list, mut request_id, mut other_fields) = (None, None, Vec::new());
-        while let Some(name) = map.next_key::<String>()? {
-            match name.as_str() {
-                "commands" if list.is_some() => return Err(A::Error::duplicate_field("commands")),
-                "commands" => list = Some(map.next_value_seed(Self(std::mem::take(&mut self.0)))?),
-                "request_id" if request_id.is_some() => return Err(A::Error::duplicate_field("request_id")),
-                "request_id" => request_id = map.next_value()?,
-                _ => {
-                    map.next_value::<IgnoredAny>()?;
-                    other_fields.push(name);
+    /// Returns the number of commands.
+    fn scan_body(&mut self, scanner: &mut Scanner<'a>, other_fields: &mut Vec<String>) -> Result<usize, Error> {
+        let mut count = None;
+        if scanner.peek() == Some(b'{') {
+            scanner.object(|scanner, name| {
+                match name {
+                    "commands" if count.is_some() => return Err(Error::duplicate_field("commands")),
+                    "commands" => count = Some(self.scan_commands(scanner)?),
+                    "request_id" if self.request_id.is_some() => return Err(Error::duplicate_field("request_id")),
+                    "request_id" => {
+                        let id = serde_json::from_str(scanner.value()?);
+                        self.request_id = id.map_err(|_| Error::custom("field \"request_id\" must be a string"))?;
+                    }
+                    _ => scanner.skip_value().map(|_| other_fields.push(name.to_owned()))?,
                 }
-            }
+                Ok(())
+            })?;
+        } else {
+            count = Some(self.scan_commands(scanner)?);
         }
-        Ok(Body { request_id, other_fields, ..list.ok_or_else(|| A::Error::missing_field("commands"))? })
+        scanner.end()?;
+        count.ok_or_else(|| Error::missing_field("commands"))
     }
+
+    /// Keeps the first `MAX_BATCH` commands, and returns the number of all.
+    fn scan_commands(&mut self, scanner: &mut Scanner<'a>) -> Result<usize, Error> {
+        if scanner.peek() != Some(b'[') {
+            return scanner.skip_value().and(Err(Error::custom("invalid type, expected a list of commands")));
+        }
+        let mut count = 0;
+        scanner.array(|scanner| {
+            count += 1;
+            if count > MAX_BATCH {
+                return scanner.skip_value().map(drop);
+            }
+            let mut fields = RequestFields::default();
+            let accepted = fields.scan("batch", scanner)?;
+            self.commands.push(accepted.map(|()| fields));
+            Ok(())
+        })?;
+        Ok(count)
+    }
+}
+
+/// A parsed command of a batch.
+pub(super) struct BatchItem<'a> {
+    pub(super) command: Command<'a>,
+    /// The client to use if the command has its own consistency level or request ID. Boxed because few commands do.
+    own_client: Option<Box<CacheClient>>,
+    pub(super) key: Cow<'a, [u8]>,
+}
+
+impl BatchItem<'_> {
+    pub(super) fn client<'c>(&'c self, batch_client: &'c CacheClient) -> &'c CacheClient {
+        self.own_client.as_deref().unwrap_or(batch_client)
+    }
+}
+
+/// Builds and validates each command.
+pub(super) fn parse_items<'a>(
+    batch_client: &CacheClient,
+    commands: &'a [Result<RequestFields<'a>, ServiceError>],
+) -> Vec<Result<BatchItem<'a>, ServiceError>> {
+    let limits = batch_client.limits();
+    let parse = |(index, fields): (usize, &'a Result<RequestFields<'a>, ServiceError>)| {
+        let fields = fields.as_ref().map_err(Clone::clone)?;
+        let spec = table::find(&fields.command()?)?;
+        if !spec.is_batchable {
+            return Err(bad_request(format!("{}: not allowed in a batch; send it as a separate request", spec.name)));
+        }
+        let (key, command) = (fields.borrowed_key(spec.name)?, fields.parse_arguments(spec, &limits)?);
+        let may_differ = fields.has_rare_fields() || batch_client.request_id.is_some();
+        let own_client = if may_differ { own_client(batch_client, index, fields)? } else { None };
+        Ok(BatchItem { command, own_client, key })
+    };
+    commands.iter().enumerate().map(parse).collect()
+}
+
+/// The client for the command at this index, unless it is the batch's. If the batch has a request ID, each command
+/// derives its own from it.
+fn own_client(
+    batch_client: &CacheClient,
+    index: usize,
+    fields: &RequestFields<'_>,
+) -> Result<Option<Box<CacheClient>>, ServiceError> {
+    let (consistency, request_id) = (fields.consistency()?, fields.request_id()?);
+    let mut client = match batch_client.request_id() {
+        Some(batch_id) => {
+            let id = RequestId::named(batch_id, "batch", &index.to_le_bytes());
+            batch_client.clone().with_request_id(id.map_err(|error| bad_request(error.to_string()))?.to_string())
+        }
+        None if consistency.is_none() && request_id.is_none() => return Ok(None),
+        None => batch_client.clone(),
+    };
+    client.consistency = consistency.or(client.consistency);
+    client.request_id = request_id.or(client.request_id);
+    Ok(Some(Box::new(client)))
 }

@@ -4,48 +4,50 @@
 //! later ones, which keeps the order on each key. Start at `run`.
 
 use std::cell::RefCell;
-use std::ops::Range;
+use std::collections::BTreeMap;
+use std::mem::{Discriminant, discriminant};
 
 use bytes::Bytes;
+use futures::future::join_all;
 
+use super::batch_request::BatchItem;
+use super::batch_results::BatchResults;
 use super::cache_client::CacheClient;
 use super::key_order::stops_key;
 use super::local::{LocalNode, needs_dedup};
+use crate::cache::model::consistency::replica_status;
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::json::{self, ResponseOrigin};
 use crate::rpc::CallError;
-use crate::rpc::server::LocalExecution;
+use crate::rpc::server::{LocalExecution, Server};
 use crate::service::{ReplicationState, ServiceError};
-use crate::types::PartitionId;
+use crate::types::{Consistency, PartitionId, Time};
 
-const TYPICAL_RESULT_BYTES: usize = 256;
+/// The key and the error of each command that failed, by its position in the batch.
+type Failures<'a> = BTreeMap<usize, (&'a [u8], CallError)>;
 
-/// A valid command of a batch.
-pub(super) struct BatchCommand<'a> {
-    /// The position in the batch.
-    pub(super) index: usize,
-    pub(super) key: &'a [u8],
-    pub(super) command: &'a Command<'a>,
-    pub(super) client: &'a CacheClient,
-}
-
-/// A partition that the batch has a command for.
-struct TouchedPartition<'s> {
-    id: PartitionId,
-    execution: Option<LocalExecution<'s>>,
+/// A partition that the batch has a command for, and that this node serves.
+struct EnteredPartition<'s> {
+    execution: LocalExecution<'s>,
+    default_level: Consistency,
     /// Whether its next command may be executed here.
     is_open: bool,
     is_written: bool,
 }
 
-struct LocalOutcome<'a> {
-    index: usize,
-    operation: &'static str,
-    key: &'a [u8],
-    /// The position of its partition among the touched ones.
-    partition: usize,
-    /// The place of the JSON result in the buffer of results.
-    result: Result<Range<usize>, Box<ServiceError>>,
+impl<'s> EnteredPartition<'s> {
+    fn enter(server: &'s Server, id: PartitionId) -> Option<Self> {
+        let execution = LocalExecution::begin(server, id)?;
+        let default_level = replica_status(execution.grant()).consistency;
+        Some(Self { execution, default_level, is_open: true, is_written: false })
+    }
+
+    /// Returns `None` if the results stand. Otherwise returns the partition, and the error of its commands if they
+    /// cannot be executed again because one of them may have changed it.
+    async fn confirm(&self, deadline: Time) -> Option<(PartitionId, Option<CallError>)> {
+        let (partition, reason) = (self.execution.grant().partition, self.execution.confirm(deadline).await.err()?);
+        Some((partition, self.is_written.then_some(CallError::Unknown { partition, reason })))
+    }
 }
 
 /// Whether the command's cost is bounded by its own size and that of its result. The others replicate the whole entry,
@@ -54,100 +56,95 @@ fn has_bounded_cost(command: &Command<'_>) -> bool {
     !matches!(command, Command::Append { .. } | Command::Merge { .. } | Command::Touch { .. } | Command::Persist { .. })
 }
 
-/// Executes commands until their results exceed `max_bytes`, and passes each one's index, key and JSON result to
-/// `complete`. The other commands have had no effect, and must be routed.
+/// Executes commands until their results exceed `max_bytes`. The commands that neither get a result nor fail have had
+/// no effect, and must be routed. Returns `None` if the client has no node.
 pub(super) async fn run<'a>(
     client: &CacheClient,
-    commands: impl ExactSizeIterator<Item = BatchCommand<'a>>,
+    items: &'a [Result<BatchItem<'a>, ServiceError>],
     max_bytes: usize,
-    mut complete: impl FnMut(usize, &[u8], Result<Bytes, CallError>),
-) -> Option<()> {
+    results: &mut BatchResults,
+) -> Option<Failures<'a>> {
     let node = LocalNode::of(client)?;
     let (engine, node_name, started_at) = (node.engine()?, node.server.node_name(), node.server.now());
     // For each partition, its position in `partitions` plus one.
     let mut positions = vec![0_u32; usize::from(client.partition_count()?.get())];
-    let (mut partitions, mut executed) = (Vec::<TouchedPartition<'_>>::new(), Vec::with_capacity(commands.len()));
-    let results = RefCell::new(Vec::with_capacity(max_bytes.min(commands.len() * TYPICAL_RESULT_BYTES)));
-    let mut near_guards = Vec::new();
-    for BatchCommand { index, key, command, client } in commands {
-        let start = results.borrow().len();
-        if start > max_bytes {
+    let (mut partitions, mut failures, mut near_guards) = (Vec::new(), Failures::new(), Vec::new());
+    let mut executed_count = 0;
+    for (index, item) in items.iter().enumerate() {
+        let Ok(item) = item else { continue };
+        if results.local_bytes() > max_bytes {
             break;
         }
+        let (key, command, client) = (&*item.key, &item.command, item.client(client));
         let id = node.router.partition(key);
         let Some(position) = positions.get_mut(id.index()) else { break };
         if *position == 0 {
-            partitions.push(TouchedPartition {
-                id,
-                execution: LocalExecution::begin(&node.server, id),
-                is_open: true,
-                is_written: false,
-            });
+            partitions.push(EnteredPartition::enter(&node.server, id));
             *position = partitions.len() as u32;
         }
-        let position = *position as usize - 1;
-        let partition = &mut partitions[position];
-        let Some(grant) = partition.execution.as_ref().map(LocalExecution::grant) else { continue };
+        let Some(partition) = &mut partitions[*position as usize - 1] else { continue };
+        let (grant, level) = (partition.execution.grant(), client.consistency.unwrap_or(partition.default_level));
         partition.is_open &= has_bounded_cost(command)
             && !needs_dedup(client, command)
-            && engine.accepts(grant, key, command, client.consistency);
+            && engine.accepts(grant, key, command, Some(level));
         if !partition.is_open {
             continue;
         }
         if client.near.is_some() {
             near_guards.extend(client.invalidate_near_on_drop(&Bytes::copy_from_slice(key)));
         }
-        let origin = ResponseOrigin { node: node_name, partition: id, replicas: ReplicationState::ONE };
-        let respond = |response: &CacheResponse<'_>| {
-            let results = &mut *results.borrow_mut();
-            results.truncate(start);
-            json::write_response(results, command, &response.without_tags(), &origin);
-            Ok(())
-        };
         partition.is_written |= !command.is_read_only();
-        let result = match engine.execute(grant, key, command, &respond) {
-            Ok(()) => Ok(start..results.borrow().len()),
-            Err(error) => {
-                partition.is_open = !stops_key(&error.code);
-                Err(Box::new(error))
-            }
-        };
-        executed.push(LocalOutcome { index, operation: command.name(), key, partition: position, result });
-    }
-    let results = Bytes::from(results.into_inner());
-    let mut confirmations = Vec::with_capacity(partitions.len());
-    let deadline = started_at + client.write_timeout;
-    for TouchedPartition { execution, .. } in &partitions {
-        confirmations.push(match execution {
-            Some(execution) => execution.confirm(deadline).await,
-            None => Ok(()),
+        executed_count += 1;
+        let origin = ResponseOrigin { node: node_name, partition: id, replicas: ReplicationState::ONE };
+        let executed = results.write_local(index, |buffer| {
+            let (start, buffer) = (buffer.len(), RefCell::new(buffer));
+            engine.execute(grant, key, command, &|response: &CacheResponse<'_>| {
+                let buffer = &mut **buffer.borrow_mut();
+                buffer.truncate(start);
+                json::write_response(buffer, command, &response.without_tags(), &origin);
+                Ok(())
+            })
         });
-    }
-    let elapsed = node.server.now().since(started_at) / executed.len().max(1) as u32;
-    let mut successes = Vec::<(&str, u64)>::new();
-    for LocalOutcome { index, operation, key, partition: position, result } in executed {
-        let TouchedPartition { id, execution: Some(execution), is_written, .. } = &partitions[position] else {
-            continue;
-        };
-        let result = match (&confirmations[position], result) {
-            (Ok(()), Ok(range)) => Ok(results.slice(range)),
-            (Ok(()), Err(error)) => Err(CallError::Service(*error)),
-            // Nothing was changed, so the commands can be executed again.
-            (Err(_), _) if !is_written => continue,
-            (Err(reason), _) => Err(CallError::Unknown { partition: *id, reason: reason.clone() }),
-        };
-        match (&result, successes.iter_mut().find(|(name, _)| *name == operation)) {
-            (Ok(_), Some((_, count))) => *count += 1,
-            (Ok(_), None) => successes.push((operation, 1)),
-            (Err(error), _) => execution.observe(operation, Some(error), elapsed),
+        if let Err(error) = executed {
+            partition.is_open = !stops_key(&error.code);
+            failures.insert(index, (key, CallError::Service(error)));
         }
-        complete(index, key, result);
     }
-    for (operation, count) in successes {
+    results.end_local();
+
+    let deadline = started_at + client.write_timeout;
+    let suspended = partitions.iter().flatten().filter(|partition| !partition.execution.grant().is_current());
+    let confirmations = join_all(suspended.map(|partition| partition.confirm(deadline)).collect::<Vec<_>>());
+    let unconfirmed: BTreeMap<_, _> = confirmations.await.into_iter().flatten().collect();
+
+    // Names are slow to compare.
+    let mut successes = Vec::<(Discriminant<Command<'_>>, &str, u64)>::new();
+    for (index, item) in items.iter().enumerate() {
+        let Ok(BatchItem { key, command, .. }) = item else { continue };
+        if !unconfirmed.is_empty()
+            && let Some(error) = unconfirmed.get(&node.router.partition(key))
+        {
+            let was_executed = results.discard_local(index) || failures.remove(&index).is_some();
+            failures.extend(error.clone().filter(|_| was_executed).map(|error| (index, (&**key, error))));
+        } else if !results.is_missing(index) {
+            match successes.iter_mut().find(|(kind, ..)| *kind == discriminant(command)) {
+                Some((.., count)) => *count += 1,
+                None => successes.push((discriminant(command), command.name(), 1)),
+            }
+        }
+    }
+    let elapsed = node.server.now().since(started_at) / executed_count.max(1);
+    for (_, operation, count) in successes {
         node.server.observer().answered_many(operation, "ok", elapsed, count);
+    }
+    for (index, (key, error)) in &failures {
+        let position = positions[node.router.partition(key).index()] as usize - 1;
+        if let (Some(partition), Ok(item)) = (&partitions[position], &items[*index]) {
+            partition.execution.observe(item.command.name(), Some(error), elapsed);
+        }
     }
     drop((partitions, near_guards));
     // Nothing above need yield, and a caller's loop must not starve the node's other tasks.
     tokio::task::coop::consume_budget().await;
-    Some(())
+    Some(failures)
 }

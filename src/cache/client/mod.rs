@@ -7,13 +7,15 @@
 //!   `decode`, `key_order` (the order within a batch), `load` (single-flight loading), `near` (the near cache),
 //!   `local` (commands for its own node).
 //! - Built on it: `selection_params` (whole-cache operations as JSON), `replicated_map`.
-//! - JSON batches: `batch`, `batch_request` (parsing), `local_batch` (commands for its own node).
+//! - JSON batches: `batch`, `batch_request` (parsing), `batch_results`, `local_batch` (commands for its own node).
 //! - `watch` receives the change feed.
 
 #[cfg(feature = "http")]
 pub(crate) mod batch;
 #[cfg(feature = "http")]
 mod batch_request;
+#[cfg(feature = "http")]
+mod batch_results;
 pub(super) mod cache_client;
 pub(super) mod decode;
 mod key_order;

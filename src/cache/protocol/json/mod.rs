@@ -6,18 +6,16 @@
 //! Unknown fields are ignored unless they look like a misnamed option that affects the command.
 
 mod response;
+mod scanner;
 
 use std::borrow::Cow;
-use std::fmt;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
-use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
+use serde::Deserialize;
 
 use super::command::Command;
 use super::fields::{Field, is_unset};
@@ -36,6 +34,7 @@ use crate::types::{Consistency, Decimal, Version};
 #[cfg(feature = "http")]
 pub(in crate::cache) use self::response::write_response;
 pub(crate) use self::response::{ResponseOrigin, render_response};
+pub(in crate::cache) use self::scanner::Scanner;
 pub(crate) use crate::cache::model::encoding::{strip_bom, wrong_encoding_hint};
 pub(crate) use crate::cache::model::number::parse_number;
 
@@ -44,15 +43,15 @@ const MISNAMED_MAX: usize = 8;
 /// Longest value that an error message quotes.
 const QUOTED_MAX_BYTES: usize = 40;
 
-/// A request's raw fields. They are parsed one by one later, so that an error can name its field.
+/// The JSON text of a request's fields. They are parsed one by one later, so that an error can name its field.
 #[derive(Default)]
 pub(crate) struct RequestFields<'a> {
-    command: Option<&'a RawValue>,
-    key: Option<&'a RawValue>,
-    value: Option<&'a RawValue>,
-    ttl: Option<&'a RawValue>,
+    command: Option<&'a str>,
+    key: Option<&'a str>,
+    value: Option<&'a str>,
+    ttl: Option<&'a str>,
     /// The other fields of the table. Few requests have any, and a batch holds thousands of requests.
-    rare: Vec<(&'static Field, &'a RawValue)>,
+    rare: Vec<(&'static Field, &'a str)>,
     /// Built on first use, and kept here so that the command can borrow it.
     stored_form: OnceLock<Box<StoredForm>>,
     /// Unknown fields that look like misnamed options.
@@ -93,14 +92,15 @@ impl BodyOptions {
     /// # Errors
     /// `bad_request` if an option is invalid, or the command does not take it.
     pub(crate) fn parse(spec: &Spec, body: &[u8]) -> Result<Self, ServiceError> {
-        if !body.trim_ascii_start().starts_with(b"{") || serde_json::from_slice::<IgnoredAny>(body).is_err() {
+        if !body.trim_ascii_start().starts_with(b"{") || serde_json::from_slice::<serde::de::IgnoredAny>(body).is_err()
+        {
             return Ok(Self::default());
         }
         // Some clients send the entry along with the request to delete it.
         let mut fields = RequestFields { command: None, value: None, ..RequestFields::read(spec.name, body)? };
         fields.reject_inapplicable(spec)?;
-        fields.ttl.take_if(|raw| is_unset(raw.get()));
-        fields.rare.retain(|(_, raw)| !is_unset(raw.get()));
+        fields.ttl.take_if(|raw| is_unset(raw));
+        fields.rare.retain(|(_, raw)| !is_unset(raw));
         Ok(Self {
             ttl: fields.ttl.map_or(Ok(None), |raw| parse_ttl("ttl", raw))?,
             refresh: fields.rare("refresh").map_or(Ok(None), |raw| parse_ttl("refresh", raw))?,
@@ -126,14 +126,60 @@ impl<'a> RequestFields<'a> {
     /// `bad_request` if the body is not a JSON object.
     pub(crate) fn read(operation: &str, body: &'a [u8]) -> Result<Self, ServiceError> {
         let body = strip_bom(body);
-        let malformed =
-            |detail: &str| bad_request(format!("{operation}: expected a JSON object with a field \"key\"{detail}"));
-        match body.trim_ascii_start().first() {
-            Some(b'{') => {}
-            // Only objects are accepted, never a positional array.
-            _ => return Err(malformed(&wrong_encoding_hint(body).map_or(String::new(), |hint| format!(": {hint}")))),
+        // Only objects are accepted, never a positional array.
+        if !body.trim_ascii_start().starts_with(b"{") {
+            let hint = wrong_encoding_hint(body).map_or(String::new(), |hint| format!(": {hint}"));
+            return Err(malformed(operation, &hint));
         }
-        serde_json::from_slice(body).map_err(|error| malformed(&format!(": {error}")))
+        let (mut fields, mut scanner) = (Self::default(), Scanner::new(body));
+        let scanned = fields.scan(operation, &mut scanner).and_then(|accepted| scanner.end().map(|()| accepted));
+        scanned.map_err(|error| malformed(operation, &format!(": {error}")))?.map(|()| fields)
+    }
+
+    /// Takes the fields from the scanner's next value. After the inner error, which rejects only this request, the
+    /// scanner can continue.
+    #[inline]
+    pub(in crate::cache) fn scan(
+        &mut self,
+        operation: &str,
+        scanner: &mut Scanner<'a>,
+    ) -> serde_json::Result<Result<(), ServiceError>> {
+        if scanner.peek() != Some(b'{') {
+            return scanner.skip_value().map(|_| Err(malformed(operation, "")));
+        }
+        let mut duplicate = None;
+        scanner.object(|scanner, name| {
+            let slot = match name {
+                "command" => &mut self.command,
+                "key" => &mut self.key,
+                "value" => &mut self.value,
+                _ if name.eq_ignore_ascii_case("ttl") => &mut self.ttl,
+                _ => return self.scan_rare(name, scanner, &mut duplicate),
+            };
+            if slot.replace(scanner.value()?).is_some() {
+                duplicate.get_or_insert_with(|| name.to_ascii_lowercase());
+            }
+            Ok(())
+        })?;
+        Ok(duplicate.map_or(Ok(()), |name| Err(malformed(operation, &format!(": duplicate field `{name}`")))))
+    }
+
+    #[inline(never)]
+    fn scan_rare(
+        &mut self,
+        name: &str,
+        scanner: &mut Scanner<'a>,
+        duplicate: &mut Option<String>,
+    ) -> serde_json::Result<()> {
+        match Field::named(name) {
+            Some(field) if self.rare(name).is_none() => return scanner.value().map(|raw| self.rare.push((field, raw))),
+            Some(_) => _ = duplicate.get_or_insert_with(|| name.to_owned()),
+            None => {
+                let intended = IntendedOption::from_name(name).filter(|_| self.misnamed.len() < MISNAMED_MAX);
+                self.misnamed.extend(intended.map(|intended| (name.to_owned(), intended)));
+            }
+        }
+        scanner.skip_value().map(drop)
     }
 
     /// Like `read`, for a request whose key is given elsewhere. The body may be empty.
@@ -143,8 +189,8 @@ impl<'a> RequestFields<'a> {
 
     /// Sets `content_type` or `encoding`, unless the body has that field.
     #[cfg(feature = "http")]
-    pub(crate) fn set_default(&mut self, name: &str, value: &'a RawValue) {
-        self.rare.extend(Field::named(name).map(|field| (field, value)));
+    pub(crate) fn set_default(&mut self, name: &str, value: &'a serde_json::value::RawValue) {
+        self.rare.extend(Field::named(name).map(|field| (field, value.get())));
     }
 
     /// The command name of a batch item.
@@ -180,28 +226,30 @@ impl<'a> RequestFields<'a> {
     /// # Errors
     /// `bad_request` or `too_large`, naming field, value and limit.
     pub(crate) fn parse_command(&self, spec: &Spec, limits: &Limits) -> Result<ParsedRequest<'_>, ServiceError> {
-        if let Some(raw) = self.command.filter(|raw| !is_unset(raw.get()))
+        if let Some(raw) = self.command.filter(|raw| !is_unset(raw))
             && !borrow_string("command", raw)?.eq_ignore_ascii_case(spec.name)
         {
             return Err(bad_request(format!("{}: field \"command\" names another command", spec.name)));
         }
-        self.parse_arguments(spec, limits)
+        let command = self.parse_arguments(spec, limits)?;
+        Ok(ParsedRequest { command, consistency: self.consistency()?, request_id: self.request_id()? })
     }
 
-    /// Like `parse_command`, if `spec` was chosen by the field `command`.
+    /// Builds and validates the command alone, if `spec` was chosen by the field `command`.
     #[inline]
-    pub(in crate::cache) fn parse_arguments(
-        &self,
-        spec: &Spec,
-        limits: &Limits,
-    ) -> Result<ParsedRequest<'_>, ServiceError> {
-        if self.is_plain(spec) {
-            let value = self.value.map(|value| value.get().as_bytes());
-            let command = spec.command(CommandInput { value, ..CommandInput::default() })?;
-            value.map_or(Ok(()), |value| limits.check_value(value))?;
-            return Ok(ParsedRequest { command, consistency: None, request_id: None });
+    pub(in crate::cache) fn parse_arguments(&self, spec: &Spec, limits: &Limits) -> Result<Command<'_>, ServiceError> {
+        if !self.is_plain(spec) {
+            return self.parse_with_options(spec, limits);
         }
-        self.parse_with_options(spec, limits)
+        let value = self.value.map(str::as_bytes);
+        value.map_or(Ok(()), |value| limits.check_value(value))?;
+        spec.command(CommandInput { value, ..CommandInput::default() })
+    }
+
+    /// Whether the request may have a consistency level or a request ID.
+    #[cfg(feature = "http")]
+    pub(in crate::cache) fn has_rare_fields(&self) -> bool {
+        !self.rare.is_empty()
     }
 
     /// Whether the request has a key, a value if it stores one, and nothing else to validate.
@@ -213,16 +261,17 @@ impl<'a> RequestFields<'a> {
             && (self.value.is_none() || spec.takes == Takes::Value)
     }
 
-    fn parse_with_options(&self, spec: &Spec, limits: &Limits) -> Result<ParsedRequest<'_>, ServiceError> {
+    #[inline(never)]
+    fn parse_with_options(&self, spec: &Spec, limits: &Limits) -> Result<Command<'_>, ServiceError> {
         self.reject_misnamed(spec)?;
         self.reject_inapplicable(spec)?;
         // Only validates the field; the read preference is applied elsewhere.
         self.reads_from_nearest()?;
-        let ttl = |field, raw: Option<&RawValue>| raw.map_or(Ok(None), |raw| parse_ttl(field, raw));
+        let ttl = |field, raw: Option<&str>| raw.map_or(Ok(None), |raw| parse_ttl(field, raw));
         let form = if spec.takes == Takes::Value { self.stored_form()? } else { None };
         let decoded = form.and_then(|form| form.decoded.as_deref());
         let command = spec.command(CommandInput {
-            value: decoded.or(self.value.map(|value| value.get().as_bytes())),
+            value: decoded.or(self.value.map(str::as_bytes)),
             content_type: form.map_or(&[], |form| &form.content_type),
             by: self.rare("by").filter(|_| spec.takes == Takes::Number).map_or(Ok(None), parse_amount)?,
             ttl: ttl("ttl", self.ttl.filter(|_| spec.ttl != TakesTtl::No))?,
@@ -238,7 +287,7 @@ impl<'a> RequestFields<'a> {
             }
             ensure_object(value)?;
         }
-        Ok(ParsedRequest { command, consistency: self.consistency()?, request_id: self.request_id()? })
+        Ok(command)
     }
 
     /// Rejects the fields that the command would ignore.
@@ -251,9 +300,7 @@ impl<'a> RequestFields<'a> {
         let common = common.into_iter().filter_map(|(name, raw)| raw.and_then(|raw| Some((Field::named(name)?, raw))));
         common
             .chain(self.rare.iter().copied())
-            .filter(|(field, raw)| {
-                !field.is_taken_by(spec) && (!field.is_default(raw.get()) || is_amount(field.name, raw.get()))
-            })
+            .filter(|(field, raw)| !field.is_taken_by(spec) && (!field.is_default(raw) || is_amount(field.name, raw)))
             .try_for_each(|(field, _)| field.check(spec, "field", field.name))
     }
 
@@ -271,25 +318,25 @@ impl<'a> RequestFields<'a> {
         Err(bad_request(format!("{}: unsupported field \"{name}\"; {advice}", spec.name)))
     }
 
-    fn rare(&self, name: &str) -> Option<&'a RawValue> {
+    fn rare(&self, name: &str) -> Option<&'a str> {
         self.rare.iter().find(|(field, _)| field.name == name).map(|(_, raw)| *raw)
     }
 
     /// Parses a string among the rare fields.
     fn rare_string(&self, name: &str) -> Result<Option<String>, ServiceError> {
-        let given = self.rare.iter().find(|(field, raw)| field.name == name && raw.get() != "null");
+        let given = self.rare.iter().find(|(field, raw)| field.name == name && *raw != "null");
         given.map(|(_, raw)| parse_string(name, raw)).transpose()
     }
 
     /// Decodes the value and its type and tags. Returns `None` for plain JSON without tags.
     fn stored_form(&self) -> Result<Option<&StoredForm>, ServiceError> {
-        let raw_tags = self.rare("tags").filter(|raw| raw.get() != "null");
+        let raw_tags = self.rare("tags").filter(|raw| *raw != "null");
         let describes_value = |name| ["value_base64", "content_type", "encoding"].contains(&name);
         if raw_tags.is_none() && !self.rare.iter().any(|(field, _)| describes_value(field.name)) {
             return Ok(None);
         }
-        let parse_tags = |raw: &RawValue| {
-            serde_json::from_str::<Vec<String>>(raw.get())
+        let parse_tags = |raw: &str| {
+            serde_json::from_str::<Vec<String>>(raw)
                 .map_err(|_| bad_request(format!("field \"tags\": expected a list of strings, got {}", describe(raw))))
         };
         let tags = raw_tags.map(parse_tags).transpose()?.unwrap_or_default();
@@ -307,7 +354,7 @@ impl<'a> RequestFields<'a> {
     /// The field `value`, where it stands for text or bytes.
     fn string_value(&self) -> Result<Option<String>, ServiceError> {
         match self.value {
-            Some(raw) if !raw.get().starts_with('"') => Err(bad_request(format!(
+            Some(raw) if !raw.starts_with('"') => Err(bad_request(format!(
                 "field \"value\": expected a string with this \"content_type\" or \"encoding\", got {}",
                 describe(raw)
             ))),
@@ -320,7 +367,7 @@ impl<'a> RequestFields<'a> {
     fn base64_value(&self) -> Result<Option<Vec<u8>>, ServiceError> {
         let encoding = self.rare_string("encoding")?.unwrap_or_default().to_ascii_lowercase();
         let text = match (self.rare_string("value_base64")?, &*encoding) {
-            (Some(_), _) if self.value.is_some_and(|raw| raw.get() != "null") => {
+            (Some(_), _) if self.value.is_some_and(|raw| raw != "null") => {
                 return Err(bad_request("specify either \"value\" or \"value_base64\", not both"));
             }
             (Some(text), "" | "base64") => Some(text),
@@ -350,8 +397,8 @@ impl<'a> RequestFields<'a> {
     }
 
     pub(in crate::cache) fn consistency(&self) -> Result<Option<Consistency>, ServiceError> {
-        let Some(raw) = self.rare("consistency").filter(|raw| raw.get() != "null") else { return Ok(None) };
-        let text: String = serde_json::from_str(raw.get()).map_err(|_| {
+        let Some(raw) = self.rare("consistency").filter(|raw| *raw != "null") else { return Ok(None) };
+        let text: String = serde_json::from_str(raw).map_err(|_| {
             let got = describe(raw);
             bad_request(format!("field \"consistency\": expected \"eventual\", \"quorum\" or \"strong\", got {got}"))
         })?;
@@ -360,69 +407,21 @@ impl<'a> RequestFields<'a> {
 
     /// Whether the request allows the nearest replica to serve the read.
     pub(in crate::cache) fn reads_from_nearest(&self) -> Result<bool, ServiceError> {
-        match self.rare("read_from").map(RawValue::get) {
+        match self.rare("read_from") {
             None | Some("null") => Ok(false),
             Some("\"nearest\"") => Ok(true),
             Some(_) => Err(bad_request("field \"read_from\": expected \"nearest\", or omit the field")),
         }
     }
 
-    pub(super) fn request_id(&self) -> Result<Option<Bytes>, ServiceError> {
-        let raw_id = self.rare("request_id").filter(|raw| raw.get() != "null");
+    pub(in crate::cache) fn request_id(&self) -> Result<Option<Bytes>, ServiceError> {
+        let raw_id = self.rare("request_id").filter(|raw| *raw != "null");
         raw_id.map(|raw| parse_string("request_id", raw).map(Bytes::from)).transpose()
     }
 }
 
-impl<'de> Deserialize<'de> for RequestFields<'de> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(FieldsVisitor)
-    }
-}
-
-struct FieldsVisitor;
-
-/// A field name, copied only if it contains an escape.
-#[derive(Deserialize)]
-struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
-
-impl<'de> Visitor<'de> for FieldsVisitor {
-    type Value = RequestFields<'de>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<RequestFields<'de>, A::Error> {
-        let mut fields = RequestFields::default();
-        while let Some(FieldName(name)) = map.next_key()? {
-            let (slot, canonical_name) = match &*name {
-                "command" => (&mut fields.command, "command"),
-                "key" => (&mut fields.key, "key"),
-                "value" => (&mut fields.value, "value"),
-                other if other.eq_ignore_ascii_case("ttl") => (&mut fields.ttl, "ttl"),
-                other => {
-                    if let Some(field) = Field::named(other) {
-                        if fields.rare.iter().any(|(earlier, _)| earlier.name == field.name) {
-                            return Err(A::Error::duplicate_field(field.name));
-                        }
-                        fields.rare.push((field, map.next_value()?));
-                        continue;
-                    }
-                    if let Some(intended) =
-                        IntendedOption::from_name(other).filter(|_| fields.misnamed.len() < MISNAMED_MAX)
-                    {
-                        fields.misnamed.push((other.to_owned(), intended));
-                    }
-                    map.next_value::<IgnoredAny>()?;
-                    continue;
-                }
-            };
-            if slot.replace(map.next_value()?).is_some() {
-                return Err(A::Error::duplicate_field(canonical_name));
-            }
-        }
-        Ok(fields)
-    }
+fn malformed(operation: &str, detail: &str) -> ServiceError {
+    bad_request(format!("{operation}: expected a JSON object with a field \"key\"{detail}"))
 }
 
 /// Parses a version such as `4.17`.
@@ -435,47 +434,46 @@ pub fn parse_version(text: &str) -> Result<Version, ServiceError> {
 
 /// Like `parse_string`, but copies the text only if it contains an escape.
 #[inline]
-fn borrow_string<'a>(field: &str, raw: &'a RawValue) -> Result<Cow<'a, str>, ServiceError> {
-    match raw.get().strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
+fn borrow_string<'a>(field: &str, raw: &'a str) -> Result<Cow<'a, str>, ServiceError> {
+    match raw.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
         Some(text) if text.bytes().all(|byte| byte != b'\\') => Ok(Cow::Borrowed(text)),
         _ => parse_string(field, raw).map(Cow::Owned),
     }
 }
 
-fn parse_string(field: &str, raw: &RawValue) -> Result<String, ServiceError> {
-    serde_json::from_str(raw.get()).map_err(|error| {
-        let (got, is_text) = (describe(raw), raw.get().starts_with('"'));
-        let has_lone_surrogate = is_text && raw.get().to_ascii_lowercase().contains("\\ud");
+fn parse_string(field: &str, raw: &str) -> Result<String, ServiceError> {
+    serde_json::from_str(raw).map_err(|error| {
+        let (got, is_text) = (describe(raw), raw.starts_with('"'));
+        let has_lone_surrogate = is_text && raw.to_ascii_lowercase().contains("\\ud");
         let reason = if has_lone_surrogate { "an unpaired UTF-16 surrogate".to_owned() } else { error.to_string() };
         let got = if is_text { format!("an invalid one: {reason}") } else { got };
         bad_request(format!("field \"{field}\": expected a string, got {got}"))
     })
 }
 
-fn parse_ttl(field: &str, raw: &RawValue) -> Result<Option<Duration>, ServiceError> {
-    let text = raw.get();
-    if text == "null" {
+fn parse_ttl(field: &str, raw: &str) -> Result<Option<Duration>, ServiceError> {
+    if raw == "null" {
         return Ok(None);
     }
     // Every JSON number parses as an `f64`; out-of-range ones become infinite.
-    match text.parse::<f64>() {
+    match raw.parse::<f64>() {
         Ok(seconds) => named_ttl_from_seconds("field", field, seconds),
         Err(_) => Err(bad_request(format!("field \"{field}\": expected a number of seconds, got {}", describe(raw)))),
     }
 }
 
-fn parse_amount(raw: &RawValue) -> Result<Option<Decimal>, ServiceError> {
-    if raw.get() == "null" {
+fn parse_amount(raw: &str) -> Result<Option<Decimal>, ServiceError> {
+    if raw == "null" {
         return Ok(None);
     }
-    parse_number(raw.get()).map(Some).ok_or_else(|| {
-        let (expected, got) = (expected_number(raw.get()), describe(raw));
+    parse_number(raw).map(Some).ok_or_else(|| {
+        let (expected, got) = (expected_number(raw), describe(raw));
         bad_request(format!("field \"by\": expected {expected}, got {got}"))
     })
 }
 
 /// Parses one version or a list of them.
-fn parse_if_version(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
+fn parse_if_version(raw: &str) -> Result<Option<Matching>, ServiceError> {
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Versions {
@@ -483,7 +481,7 @@ fn parse_if_version(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
         One(String),
         Several(Vec<String>),
     }
-    let parsed = serde_json::from_str(raw.get()).map_err(|_| {
+    let parsed = serde_json::from_str(raw).map_err(|_| {
         let got = describe(raw);
         bad_request(format!("field \"if_version\": expected a version such as \"4.17\", or a list of them, got {got}"))
     })?;
@@ -496,8 +494,8 @@ fn parse_if_version(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
     Ok(Some(Matching::OneOf(versions?)))
 }
 
-fn parse_if_absent(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
-    match raw.get() {
+fn parse_if_absent(raw: &str) -> Result<Option<Matching>, ServiceError> {
+    match raw {
         "true" => Ok(Some(Matching::Any)),
         "false" | "null" => Ok(None),
         _ => Err(bad_request(format!("field \"if_absent\": expected true or false, got {}", describe(raw)))),
@@ -505,8 +503,7 @@ fn parse_if_absent(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
 }
 
 /// Describes a value for an error message: its JSON type, and its text if short.
-fn describe(raw: &RawValue) -> String {
-    let text = raw.get();
+fn describe(text: &str) -> String {
     let name = match text.as_bytes().first() {
         Some(b'"') => "a string",
         Some(b'{') => "an object",

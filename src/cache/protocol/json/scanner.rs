@@ -1,0 +1,227 @@
+//! Splits a JSON request into the text of its values, in one pass and without copying.
+//!
+//! The scanner reads the punctuation of the outer objects and arrays, and strings without escapes. `serde_json`
+//! validates every other value and describes syntax errors. A `serde` visitor does the same job at twice the cost,
+//! which would be a third of a command in a batch.
+
+use std::ops::Range;
+
+use serde::de::{Error as _, IgnoredAny};
+use serde_json::value::RawValue;
+use serde_json::{Deserializer, Error, Result};
+
+/// A position in a JSON document. Every method skips leading whitespace, and fails on invalid JSON.
+pub(in crate::cache) struct Scanner<'a> {
+    body: &'a [u8],
+    /// The body if all of it is UTF-8, so that its parts need no further check. Otherwise empty.
+    text: &'a str,
+    position: usize,
+}
+
+impl<'a> Scanner<'a> {
+    pub(in crate::cache) fn new(body: &'a [u8]) -> Self {
+        Self { body, text: std::str::from_utf8(body).unwrap_or_default(), position: 0 }
+    }
+
+    /// The next byte, which is not consumed.
+    #[inline(always)]
+    pub(in crate::cache) fn peek(&mut self) -> Option<u8> {
+        loop {
+            let byte = *self.body.get(self.position)?;
+            if byte > b' ' || !matches!(byte, b' ' | b'\t' | b'\n' | b'\r') {
+                return Some(byte);
+            }
+            self.position += 1;
+        }
+    }
+
+    /// Reads an array. `element` must consume one value.
+    #[cfg(any(test, feature = "http"))]
+    pub(in crate::cache) fn array(&mut self, element: impl FnMut(&mut Self) -> Result<()>) -> Result<()> {
+        self.list(b'[', b']', element)
+    }
+
+    /// Reads an object. `field` gets each name, and must consume its value.
+    #[inline(always)]
+    pub(in crate::cache) fn object(&mut self, mut field: impl FnMut(&mut Self, &str) -> Result<()>) -> Result<()> {
+        self.list(b'{', b'}', |scanner| {
+            let unescaped: String;
+            let name = match scanner.plain_string() {
+                Some(quoted) => scanner.text_at(quoted.start + 1..quoted.end - 1)?,
+                None if scanner.peek() == Some(b'"') => {
+                    // A name with an unpaired surrogate is no known one.
+                    let quoted = scanner.value()?;
+                    unescaped = serde_json::from_str(quoted).unwrap_or_else(|_| quoted.to_owned());
+                    &unescaped
+                }
+                None => return Err(scanner.syntax_error()),
+            };
+            scanner.expect(b':')?;
+            field(scanner, name)
+        })
+    }
+
+    /// Reads a value and returns its JSON text.
+    #[inline(always)]
+    pub(in crate::cache) fn value(&mut self) -> Result<&'a str> {
+        let range = match self.plain_string() {
+            Some(range) => range,
+            None => self.skip_value()?,
+        };
+        self.text_at(range)
+    }
+
+    /// Reads a value whose strings need not be UTF-8, and returns its place.
+    #[inline(never)]
+    pub(in crate::cache) fn skip_value(&mut self) -> Result<Range<usize>> {
+        self.peek();
+        let start = self.position;
+        let mut values = Deserializer::from_slice(&self.body[start..]).into_iter::<IgnoredAny>();
+        let Some(Ok(_)) = values.next() else { return Err(self.syntax_error()) };
+        self.position += values.byte_offset();
+        Ok(start..self.position)
+    }
+
+    /// Checks that nothing follows.
+    pub(in crate::cache) fn end(&mut self) -> Result<()> {
+        self.peek().map_or(Ok(()), |_| Err(self.syntax_error()))
+    }
+
+    #[inline(always)]
+    fn list(&mut self, open: u8, close: u8, mut element: impl FnMut(&mut Self) -> Result<()>) -> Result<()> {
+        self.expect(open)?;
+        let mut has_more = self.peek() != Some(close);
+        while has_more {
+            element(self)?;
+            has_more = self.consume(b',');
+            if has_more && self.peek() == Some(close) {
+                return Err(Error::custom(format_args!("trailing comma before byte {}", self.position + 1)));
+            }
+        }
+        self.expect(close)
+    }
+
+    #[inline(always)]
+    fn consume(&mut self, byte: u8) -> bool {
+        let is_next = self.peek() == Some(byte);
+        self.position += usize::from(is_next);
+        is_next
+    }
+
+    #[inline(always)]
+    fn expect(&mut self, byte: u8) -> Result<()> {
+        if self.consume(byte) { Ok(()) } else { Err(self.syntax_error()) }
+    }
+
+    /// If the next value is a string without escapes, reads it and returns its place, including the quotes.
+    #[inline(always)]
+    fn plain_string(&mut self) -> Option<Range<usize>> {
+        self.peek().filter(|byte| *byte == b'"')?;
+        let start = self.position;
+        let last = start + 1 + plain_len(&self.body[start + 1..]);
+        self.body.get(last).filter(|byte| **byte == b'"')?;
+        self.position = last + 1;
+        Some(start..self.position)
+    }
+
+    #[inline(always)]
+    fn text_at(&self, range: Range<usize>) -> Result<&'a str> {
+        match self.text.get(range.clone()) {
+            Some(text) => Ok(text),
+            None => std::str::from_utf8(&self.body[range]).map_err(|_| self.syntax_error()),
+        }
+    }
+
+    #[cold]
+    fn syntax_error(&self) -> Error {
+        let error = serde_json::from_slice::<&RawValue>(self.body).err();
+        error.unwrap_or_else(|| Error::custom(format_args!("unexpected value at byte {}", self.position + 1)))
+    }
+}
+
+/// The number of bytes before the first quote, backslash or control character.
+#[inline(always)]
+fn plain_len(bytes: &[u8]) -> usize {
+    // Most names end within one word.
+    let Some(word) = bytes.first_chunk().map(|word| u64::from_le_bytes(*word)) else { return long_plain_len(bytes) };
+    match special_bytes(word) {
+        0 => 8 + long_plain_len(&bytes[8..]),
+        found => found.trailing_zeros() as usize / 8,
+    }
+}
+
+/// Sets the high bit of the first byte that ends a plain string, and perhaps of later ones.
+#[inline(always)]
+fn special_bytes(word: u64) -> u64 {
+    let repeated = |byte: u8| u64::from_le_bytes([byte; 8]);
+    // A subtraction sets the high bit of each ASCII byte that is too small, and its borrow affects only later bytes.
+    // Flipping one bit puts the quote next to the control characters.
+    let is_quote_or_control = (word ^ repeated(2)).wrapping_sub(repeated((b'"' ^ 2) + 1));
+    let is_backslash = (word ^ repeated(b'\\')).wrapping_sub(repeated(1));
+    (is_quote_or_control | is_backslash) & !word & repeated(0x80)
+}
+
+#[inline(never)]
+fn long_plain_len(bytes: &[u8]) -> usize {
+    let (words, tail) = bytes.as_chunks();
+    for (index, word) in words.iter().enumerate() {
+        let found = special_bytes(u64::from_le_bytes(*word));
+        if found != 0 {
+            return 8 * index + found.trailing_zeros() as usize / 8;
+        }
+    }
+    8 * words.len() + tail.iter().take_while(|byte| !matches!(byte, b'"' | b'\\' | ..b' ')).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    type Objects<'a> = Vec<BTreeMap<String, &'a str>>;
+
+    fn scan(body: &[u8]) -> Result<Objects<'_>> {
+        let (mut scanner, mut objects) = (Scanner::new(body), Vec::new());
+        scanner.array(|scanner| {
+            let mut fields = BTreeMap::new();
+            scanner.object(|scanner, name| scanner.value().map(|value| _ = fields.insert(name.to_owned(), value)))?;
+            objects.push(fields);
+            Ok(())
+        })?;
+        scanner.end().map(|()| objects)
+    }
+
+    fn deserialize(body: &[u8]) -> Result<Objects<'_>> {
+        let objects: Vec<BTreeMap<String, &RawValue>> = serde_json::from_slice(body)?;
+        Ok(objects
+            .into_iter()
+            .map(|fields| fields.into_iter().map(|(name, raw)| (name, raw.get())).collect())
+            .collect())
+    }
+
+    #[test]
+    fn the_scanner_agrees_with_serde_json_after_any_change_of_one_byte() {
+        let body = r#" [{"k\n":"é, and more than two words", "n" : -1.5e3,"o":{"a":[null]}},{},{"":"\"","z":"y"}] "#;
+        assert_eq!(scan(body.as_bytes()).unwrap().len(), 3);
+        for position in 0..body.len() {
+            let (before, after) = body.as_bytes().split_at(position);
+            let replaced = (0..=u8::MAX).map(|byte| [before, &[byte], &after[1..]].concat());
+            let inserted = b",:\"\\{}[] 0".iter().map(|byte| [before, &[*byte], after].concat());
+            for changed in replaced.chain(inserted).chain([before.to_vec(), [before, &after[1..]].concat()]) {
+                assert_eq!(scan(&changed).ok(), deserialize(&changed).ok(), "{}", changed.escape_ascii());
+            }
+        }
+    }
+
+    #[test]
+    fn an_error_gives_its_reason_and_its_place_in_the_whole_body() {
+        for (body, expected) in [
+            (r#"[{"a":1,}]"#, "trailing comma before byte 9"),
+            ("[{\"a\":1},\n{\"b\":[1 2]}]", "expected `,` or `]` at line 2 column 9"),
+            ("[7]", "unexpected value at byte 2"),
+        ] {
+            assert_eq!(scan(body.as_bytes()).unwrap_err().to_string(), expected);
+        }
+    }
+}

@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -12,9 +13,11 @@ use super::*;
 use crate::cache::CacheClient;
 use crate::cache::client::batch;
 use crate::cache::storage::change::Effect;
+use crate::replica::ReplicatedChange;
 use crate::rpc::mem::MemSwitch;
 use crate::rpc::server::{LocalExecution, Notice, Notices, Server, ServerLimits, ServerParts, Unobserved};
 use crate::rpc::{RouteTable, Router, RouterParts};
+use crate::service::{ChangeLog, NotCommitted, ReplicationState};
 use crate::types::{Consistency, KeyHash, NodeId, PartitionCount, Process, RandomSource, RingName, Time};
 
 const PARTITION: PartitionId = PartitionId::new(0);
@@ -42,7 +45,7 @@ impl Clock for TrippingClock {
     }
 }
 
-/// A node that owns the only partition, and a client in its process.
+/// A node that owns all partitions, and a client in its process.
 struct Owner {
     client: CacheClient,
     server: Arc<Server>,
@@ -53,16 +56,27 @@ struct Owner {
 
 impl Owner {
     async fn start() -> Self {
+        Self::with_partitions(1, |_, log| log).await
+    }
+
+    /// `wrap_log` may replace the log that the partitions share.
+    async fn with_partitions(
+        count: u16,
+        wrap_log: impl FnOnce(Arc<Gate>, Arc<dyn ChangeLog>) -> Arc<dyn ChangeLog>,
+    ) -> Self {
         let ring_clock: Arc<dyn Clock> = Arc::new(RuntimeClock(Instant::now()));
-        let (gate, log, token) = (Gate::closed(Arc::clone(&ring_clock)), FakeChangeLog::new(1, 1), grant(0, 1).token);
+        let gate = Gate::with_suspension(Arc::clone(&ring_clock), Duration::from_secs(60));
+        let (log, token) = (FakeChangeLog::new(1, 1), grant(0, 1).token);
         log.commit(version(1, u64::MAX));
         let clock = Arc::new(TrippingClock { gate: Arc::clone(&gate), is_armed: AtomicBool::new(false) });
         let me = NodeId { node: NodeName::new("node-1").unwrap(), incarnation: token.incarnation };
         let config = CacheConfig { memory_bytes: 1 << 20, max_value_bytes: 1000, node: me.node.clone() };
         let service = Arc::new(CacheService::new(config, clock.clone()));
-        let grant = Grant::new(PARTITION, token, Validity::new(Arc::clone(&gate))).with_log(log.clone());
-        service.on_own(std::slice::from_ref(&grant)).await.unwrap();
-        let (partitions, bus) = (PartitionCount::new(1).unwrap(), Arc::new(MemSwitch::new(1).bus()));
+        let shared_log = wrap_log(Arc::clone(&gate), log.clone());
+        let new_grant = |id| Grant::new(PartitionId::new(id), grant(id, 1).token, Validity::new(Arc::clone(&gate)));
+        let grants: Vec<_> = (0..count).map(|id| new_grant(id).with_log(Arc::clone(&shared_log))).collect();
+        service.on_own(&grants).await.unwrap();
+        let (partitions, bus) = (PartitionCount::new(count).unwrap(), Arc::new(MemSwitch::new(1).bus()));
         let (table, notices) = (RouteTable::new(RingName::new("r").unwrap(), partitions), Arc::<Notices>::default());
         let server = Server::new(ServerParts {
             me,
@@ -77,7 +91,9 @@ impl Owner {
             notices: Arc::clone(&notices),
             observer: Arc::new(Unobserved),
         });
-        server.serve_partition(grant);
+        for grant in grants {
+            server.serve_partition(grant);
+        }
         let (chance, key_hash) = (RandomSource::seeded(1), KeyHash::Xxh3);
         let router = Router::new(RouterParts { bus, table, clock: ring_clock, chance, key_hash, partitions });
         router.set_server(Some(Arc::clone(&server)));
@@ -168,6 +184,56 @@ async fn no_result_is_returned_if_the_lease_ends_during_the_execution() {
     assert_eq!(owner.batch(json!([command("incr"), command("get")])).await, ["unknown", "unknown"]);
     owner.renew_lease();
     assert_eq!(owner.batch(json!([command("get")])).await, [2], "each write was executed once");
+}
+
+const CONFIRMATION_TIME: Duration = Duration::from_millis(100);
+
+/// A log whose first write suspends the lease, and whose follower takes `CONFIRMATION_TIME` to confirm the owner.
+#[derive(Debug)]
+struct SuspendingLog(Arc<Gate>);
+
+impl ChangeLog for SuspendingLog {
+    fn append(&self, _change: ReplicatedChange) {
+        self.0.open_until(Time::from_nanos(1));
+    }
+
+    fn copies(&self) -> ReplicationState {
+        ReplicationState { in_sync: 2, factor: 2, consistency: Consistency::Eventual }
+    }
+
+    fn committed(&self, _version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
+        std::future::ready(Ok(self.copies())).boxed()
+    }
+
+    fn confirm(&self) -> BoxFuture<'static, Result<(), NotCommitted>> {
+        tokio::time::sleep(CONFIRMATION_TIME).map(Ok).boxed()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_partitions_of_a_batch_are_confirmed_at_the_same_time() {
+    let owner = Owner::with_partitions(8, |gate, _| Arc::new(SuspendingLog(gate))).await;
+    tokio::time::advance(Duration::from_secs(1)).await;
+    let reads = (0..40).map(|number| json!({ "command": "get", "key": format!("key:{number}") }));
+    let started_at = Instant::now();
+    let values = owner.batch(reads.chain([command("incr")]).collect()).await;
+    assert_eq!(values, [vec![Value::Null; 40], vec![json!(1)]].concat());
+    assert!((CONFIRMATION_TIME..2 * CONFIRMATION_TIME).contains(&started_at.elapsed()), "{:?}", started_at.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_with_a_duplicate_field_fails_alone_and_a_syntax_error_fails_the_batch() {
+    let owner = Owner::start().await;
+    let run = async |body: &[u8]| batch::run(&owner.client, body, 1 << 20).await;
+    let body = br#"[{"command":"incr","key":"k","by":1,"by":2},{"k\u0065y":"k","command":"incr"}]"#;
+    let response: Value = serde_json::from_slice(&run(body).await.unwrap()).unwrap();
+    assert!(response["answers"][0]["error"]["message"].as_str().unwrap().contains("duplicate field `by`"));
+    assert_eq!((&response["answers"][1]["value"], owner.log.take().len()), (&json!(1), 1));
+    for rest in [&b",]"[..], b"]]", b",{\"key\":\"\xff\"}]", b",{\"value\":01}]"] {
+        let body = [br#"[{"command":"incr","key":"k"}"#, rest].concat();
+        assert_eq!(run(&body).await.unwrap_err().code, "bad_request", "{}", body.escape_ascii());
+    }
+    assert_eq!(owner.log.take(), []);
 }
 
 #[tokio::test(start_paused = true)]

@@ -73,6 +73,11 @@ impl RequestId {
         Ok(Self(hash.digest128()))
     }
 
+    /// The inverse of [`Self::get`].
+    pub(crate) const fn from_u128(number: u128) -> Self {
+        Self(number)
+    }
+
     /// The ID as a number.
     pub const fn get(self) -> u128 {
         self.0

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use super::store::CacheStore;
 use crate::cache::model::item::{Item, max_weight};
 use crate::cache::model::limits::too_large;
-use crate::cache::storage::bounded_map::BoundedMap;
+use crate::cache::storage::bounded_map::{BoundedMap, KeyLookup};
 use crate::cache::storage::budget::MemoryBudget;
 use crate::cache::storage::partition::{Partition, PartitionData};
 use crate::cache::storage::stats::add;
@@ -40,7 +40,19 @@ impl CacheStore {
         item: &Item<'_>,
         now: Time,
     ) -> Result<(), ServiceError> {
-        let (removals, admitted) = data.map.insert(item, now);
+        self.insert_at(&data.map.look_up(item.key, now), data, item, now)
+    }
+
+    /// Like [`CacheStore::insert`], given the lookup of the item's key under the same lock.
+    #[inline]
+    pub(super) fn insert_at(
+        &self,
+        lookup: &KeyLookup,
+        data: &mut PartitionData,
+        item: &Item<'_>,
+        now: Time,
+    ) -> Result<(), ServiceError> {
+        let (removals, admitted) = data.map.insert_at(lookup, item, now);
         self.counters.record_removals(removals);
         if admitted {
             return Ok(());
@@ -54,34 +66,38 @@ impl CacheStore {
 
     /// Rejects an entry that would not fit even with the node's whole memory. `content_len` is the total length of its
     /// key, content type and value.
+    #[inline]
     pub(super) fn ensure_can_ever_fit(&self, content_len: usize, value_len: usize) -> Result<(), ServiceError> {
         let needed = BoundedMap::min_capacity_for(max_weight(content_len));
-        if needed <= self.limit_bytes {
-            return Ok(());
-        }
+        if needed <= self.limit_bytes { Ok(()) } else { Err(self.never_fits(value_len, needed)) }
+    }
+
+    #[cold]
+    fn never_fits(&self, value_len: usize, needed: u64) -> ServiceError {
         let limit = self.limit_bytes;
-        Err(too_large(format!(
+        too_large(format!(
             "field \"value\": a value of {value_len} bytes needs {needed} bytes of memory, over the limit of {limit} \
              bytes for this node's cache (--memory)"
-        )))
+        ))
     }
 
     /// Prepares a partition for an entry of this weight by sweeping it and then growing it. The insertion covers any
     /// shortfall by eviction.
+    #[inline]
     pub(in crate::cache) fn ensure_capacity(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
-        let required = BoundedMap::min_capacity_for(weight);
-        let fits = |data: &PartitionData| {
-            let capacity = data.map.capacity();
-            data.map.weight() + weight <= capacity && required <= capacity
-        };
-        if fits(&partition.read()) {
-            return;
+        if !partition.read().map.has_room_for(weight) {
+            self.make_room(partition, weight, now);
         }
+    }
+
+    /// [`CacheStore::ensure_capacity`] for a partition that is known to lack room. It must not be locked.
+    pub(super) fn make_room(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
+        let required = BoundedMap::min_capacity_for(weight);
         let mut data = partition.write();
         let swept = data.map.sweep(now, SWEPT_BEFORE_EVICTION);
         add(&self.counters.expired, swept as u64);
         let (fits, wanted, entry_exceeds_capacity) =
-            (fits(&data), data.map.weight() + weight, required > data.map.capacity());
+            (data.map.has_room_for(weight), data.map.weight() + weight, required > data.map.capacity());
         drop(data);
         // Asking again is pointless if the last request was denied and no memory has been released since. An entry that
         // exceeds the whole capacity is the exception, because `required` is taken even from smaller partitions.

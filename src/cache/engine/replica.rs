@@ -4,15 +4,16 @@
 //! Writes continue during a snapshot, so an entry in it may be newer than the snapshot's start. All writes since that
 //! start are then applied in order, skipping any that are older than the stored entry. No tombstones are needed.
 
-use std::sync::Arc;
+use std::sync::{Arc, RwLockWriteGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::store::CacheStore;
-use crate::cache::model::item::{Item, WrittenAt, deadline};
+use crate::cache::model::item::{Item, NEVER, WrittenAt};
 use crate::cache::model::limits::UNAVAILABLE;
 use crate::cache::protocol::command::{CacheResponse, Command, Encode, entry_metadata, found_entry};
+use crate::cache::storage::bounded_map::KeyLookup;
 use crate::cache::storage::change::{ChangeDecodeError, DedupUnsupported, Effect};
 use crate::cache::storage::dedup::{DEDUP_RETENTION, DedupRecord};
 use crate::cache::storage::outbox::Outbox;
@@ -27,6 +28,12 @@ use crate::types::{PartitionId, Time, Version, guard};
 /// How long after one snapshot chunk another may still arrive. A full sync that stalls fails sooner than this.
 const CHUNK_IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Maximum changes applied per lock acquisition, which bounds how long they block reads.
+const APPLY_BATCH_CHANGES: usize = 256;
+
+/// A partition's write lock. A function that may release it for a while takes it, and returns it.
+type Locked<'a> = RwLockWriteGuard<'a, PartitionData>;
+
 /// Applies the owner's changes to a replica, in order.
 pub(in crate::cache) fn apply_changes(
     store: &CacheStore,
@@ -35,79 +42,70 @@ pub(in crate::cache) fn apply_changes(
 ) -> Result<(), ChangeDecodeError> {
     let now = store.now();
     let partition = replica_partition(store, id);
-    for ReplicatedChange { version, made: made_at, body } in changes {
-        let (effect, dedup, backing_prefix_len) = Effect::decode(body)?;
-        let renewed_version = Effect::renewed_version(body, backing_prefix_len);
-        if let (Some(prefix_len), None) = (backing_prefix_len, renewed_version) {
-            record_pending(&mut partition.write().outbox, &effect, usize::from(prefix_len), *version);
+    for batch in changes.chunks(APPLY_BATCH_CHANGES) {
+        let mut data = partition.write();
+        for change in batch {
+            data = apply_change(store, &partition, data, change, now)?;
         }
-        apply_change(store, &partition, effect, *version, renewed_version, now.since(*made_at), now);
-        let records = &mut partition.write().dedup;
-        match dedup {
-            Ok(executed) => {
-                // The owner supports request IDs, although this write may have had none.
-                records.mark_ids_from(*made_at);
-                if let Some(executed) = executed {
-                    records.record(DedupRecord { version: *version, at: *made_at, executed });
-                }
-            }
-            Err(DedupUnsupported) => records.mark_no_ids_until(*made_at),
-        }
+        data.dedup.expire(now);
     }
-    partition.write().dedup.expire(now);
     Ok(())
 }
 
-/// Applies one change that the owner made `age` ago. `renewed_version` is the version that a renewed entry keeps.
-fn apply_change(
+fn apply_change<'a>(
     store: &CacheStore,
-    partition: &Arc<Partition>,
-    effect: Effect<'_>,
-    version: Version,
-    renewed_version: Option<Version>,
-    age: Duration,
+    partition: &'a Arc<Partition>,
+    mut data: Locked<'a>,
+    &ReplicatedChange { version, made: made_at, ref body }: &ReplicatedChange,
     now: Time,
-) {
+) -> Result<Locked<'a>, ChangeDecodeError> {
+    let (effect, dedup, backing_prefix_len) = Effect::decode(body)?;
+    // The version that a renewed entry keeps.
+    let renewed_version = Effect::renewed_version(body, backing_prefix_len);
+    if let (Some(prefix_len), None) = (backing_prefix_len, renewed_version) {
+        record_pending(&mut data.outbox, &effect, usize::from(prefix_len), version);
+    }
     // Record the version before applying the change. Replica repair relies on this: if no write of a key is
     // recorded, none was applied, even partly.
-    partition.write().record_replicated(version, &effect);
-    let expiry = |ttl_ns: Option<u64>| deadline(ttl_ns.map(|ns| Duration::from_nanos(ns).saturating_sub(age)), now);
+    data.record_replicated(version, &effect);
+    // A change that is dated after `now` counts as just made.
+    let made_ns = made_at.min(now).as_nanos();
+    let expiry = |ttl_ns: Option<u64>| ttl_ns.map_or(NEVER, |ns| Time::from_nanos(made_ns.saturating_add(ns)).max(now));
+    let is_older = |data: &PartitionData, key| live_version(data, key, now).is_some_and(|stored| stored < version);
     match effect {
         Effect::Set { key, value, content_type, ttl_ns, age_ns } => {
-            let value_age = age.saturating_add(Duration::from_nanos(age_ns));
-            let (deadline, written) = (expiry(ttl_ns), WrittenAt::before(now, value_age));
+            let written = WrittenAt::nanos_before(Time::from_nanos(made_ns), age_ns);
             let version = renewed_version.unwrap_or(version);
-            let item = Item { key, value, content_type, version, deadline, written };
-            if renewed_version.is_none() || !extend_expiry(store, partition, &item, now) {
-                apply_item(store, partition, &item, now);
+            let item = Item { key, value, content_type, version, deadline: expiry(ttl_ns), written };
+            if renewed_version.is_none() || !extend_expiry(store, &mut data, &item, now) {
+                data = apply_item(store, partition, data, &item, now);
             }
         }
-        Effect::Delete { key } => {
-            let mut data = partition.write();
-            if live_version(&data, key, now).is_some_and(|stored_version| stored_version < version) {
-                data.map.remove(key, now);
-            }
+        Effect::Delete { key } if is_older(&data, key) => _ = data.map.remove(key, now),
+        Effect::Lifetime { key, ttl_ns } if is_older(&data, key) => {
+            store.counters.record_removals(data.map.change_expiry(key, version, expiry(ttl_ns), now));
         }
         // The guard always holds, except in simulations that disable it to show that this rule is needed.
-        Effect::Invalidate(selector) if guard::holds(Guard::InvalidateCopies) => {
-            partition.write().map.invalidate(selector, version);
-        }
-        Effect::Invalidate(_) => {}
-        Effect::Flushed { prefix, upto } => partition.write().outbox.mark_flushed(prefix, upto),
-        Effect::Requeued { write, .. } => partition.write().outbox.add_synced(&write),
-        Effect::Lifetime { key, ttl_ns } => {
-            let mut data = partition.write();
-            if live_version(&data, key, now).is_some_and(|stored_version| stored_version < version) {
-                let removals = data.map.change_expiry(key, version, expiry(ttl_ns), now);
-                store.counters.record_removals(removals);
+        Effect::Invalidate(selector) if guard::holds(Guard::InvalidateCopies) => data.map.invalidate(selector, version),
+        Effect::Delete { .. } | Effect::Lifetime { .. } | Effect::Invalidate(_) => {}
+        Effect::Flushed { prefix, upto } => data.outbox.mark_flushed(prefix, upto),
+        Effect::Requeued { write, .. } => data.outbox.add_synced(&write),
+    }
+    match dedup {
+        Ok(executed) => {
+            // The owner supports request IDs, although this write may have had none.
+            data.dedup.mark_ids_from(made_at);
+            if let Some(executed) = executed {
+                data.dedup.record(DedupRecord { version, at: made_at, executed });
             }
         }
+        Err(DedupUnsupported) => data.dedup.mark_no_ids_until(made_at),
     }
+    Ok(data)
 }
 
 /// Applies a renewal to the stored entry. Returns `false` if the replica has no live entry with that version.
-fn extend_expiry(store: &CacheStore, partition: &Partition, item: &Item<'_>, now: Time) -> bool {
-    let mut data = partition.write();
+fn extend_expiry(store: &CacheStore, data: &mut PartitionData, item: &Item<'_>, now: Time) -> bool {
     let Some(stored) = data.map.peek_key(item.key, now).filter(|stored| stored.version == item.version) else {
         return false;
     };
@@ -118,19 +116,35 @@ fn extend_expiry(store: &CacheStore, partition: &Partition, item: &Item<'_>, now
 }
 
 /// Stores a replicated entry unless a newer one exists. An entry that does not fit in memory counts as evicted.
-fn apply_item(store: &CacheStore, partition: &Arc<Partition>, item: &Item<'_>, now: Time) {
-    let is_superseded =
-        live_version(&partition.read(), item.key, now).is_some_and(|stored_version| stored_version >= item.version);
-    if is_superseded {
-        return;
+fn apply_item<'a>(
+    store: &CacheStore,
+    partition: &'a Arc<Partition>,
+    mut data: Locked<'a>,
+    item: &Item<'_>,
+    now: Time,
+) -> Locked<'a> {
+    let is_superseded = |lookup: &KeyLookup| lookup.live_version.is_some_and(|stored| stored >= item.version);
+    let mut lookup = data.map.look_up(item.key, now);
+    if is_superseded(&lookup) {
+        return data;
     }
-    if item.is_expired(now) {
-        partition.write().map.remove(item.key, now);
-    } else if store.insert_versioned(partition, item).is_err() {
+    if item.is_expired(now) || store.ensure_can_ever_fit(item.content_len(), item.value.len()).is_err() {
         // Remove the previous value, so that a stale one is never served.
-        partition.write().map.remove(item.key, now);
+        data.map.remove(item.key, now);
+        add(&store.counters.evicted, u64::from(!item.is_expired(now)));
+        return data;
+    }
+    if !data.map.has_room_for(item.weight()) {
+        // Making room locks the budget and other partitions.
+        drop(data);
+        store.make_room(partition, item.weight(), now);
+        data = partition.write();
+        lookup = data.map.look_up(item.key, now);
+    }
+    if !is_superseded(&lookup) && store.insert_at(&lookup, &mut data, item, now).is_err() {
         add(&store.counters.evicted, 1);
     }
+    data
 }
 
 /// Applies one chunk of an owner's snapshot to a replica. `age` is the time since the chunk was made.
@@ -157,8 +171,9 @@ pub(in crate::cache) fn apply_chunk(
     // Later chunks may hold entries that an invalidation covers, so keep invalidations active until those have arrived.
     partition.write().map.defer_sweep_until(now + CHUNK_IN_FLIGHT_TIMEOUT);
     snapshot::each_entry(chunk, now, age, |item| {
-        partition.write().record_synced(item.version);
-        apply_item(store, &partition, &item, now);
+        let mut data = partition.write();
+        data.record_synced(item.version);
+        drop(apply_item(store, &partition, data, &item, now));
         Ok(())
     })
 }
@@ -180,7 +195,7 @@ pub(in crate::cache) fn restore_evicted(
         data.is_replica() && data.has_received(item.version) && live_version(data, item.key, now).is_none()
     };
     let is_held = store.partition(partition.id).is_some_and(|current| Arc::ptr_eq(&current, partition));
-    let content_len = item.key.len() + item.content_type.len() + item.value.len();
+    let content_len = item.content_len();
     if !is_held || !is_wanted(&partition.read()) || store.ensure_can_ever_fit(content_len, item.value.len()).is_err() {
         return true;
     }

@@ -13,6 +13,14 @@ pub(in crate::cache) fn as_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> 
     serializer.serialize_bytes(bytes)
 }
 
+/// Copies `bytes` to the start of `out`, and returns the rest of `out`.
+#[inline(always)] // Compiles to a single store when the length is constant.
+pub(in crate::cache) fn put<'o>(out: &'o mut [u8], bytes: &[u8]) -> &'o mut [u8] {
+    let (target, rest) = out.split_at_mut(bytes.len());
+    target.copy_from_slice(bytes);
+    rest
+}
+
 /// A duration in nanoseconds, saturating at `u64::MAX`.
 pub(in crate::cache) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)

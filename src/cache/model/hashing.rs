@@ -3,7 +3,7 @@
 
 use std::hash::Hasher;
 
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Identifies a key between nodes, in near cache polls and replica comparisons. A near cache invalidates colliding keys
 /// together.
@@ -11,26 +11,28 @@ pub(in crate::cache) fn key_hash(key: &[u8]) -> u64 {
     xxh3_64(key)
 }
 
-/// The key of a `BoundedMap`'s hash table: 96 bits of the key's hash, seeded per map. Lookups also compare the full
-/// key, which is stored with the entry. On a collision, the later write replaces the other entry.
+/// Names an entry of a `BoundedMap` in 48 bits, for scans and for the expiry index.
+///
+/// It starts as the key's hash, seeded per map. If another entry already has that digest, the new entry gets a
+/// different `tag`. An entry keeps its digest until it is removed. After that the digest may name another key's entry,
+/// so whoever keeps a digest must check the entry that it finds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(in crate::cache) struct KeyDigest([u32; 3]);
+pub(in crate::cache) struct KeyDigest {
+    /// Selects the hash bucket. Different keys may share it, so a lookup by key also compares the stored key.
+    pub(in crate::cache) hash: u32,
+    pub(in crate::cache) tag: u16,
+}
 
 impl KeyDigest {
     #[inline]
     pub(in crate::cache) fn of(key: &[u8], seed: u64) -> Self {
-        let hash = xxh3_128_with_seed(key, seed);
-        Self([hash as u32, (hash >> 32) as u32, (hash >> 64) as u32])
-    }
-
-    /// Bits that select a hash bucket.
-    pub(in crate::cache) fn bucket_bits(self) -> u32 {
-        self.0[0]
+        let hash = xxh3_64_with_seed(key, seed);
+        Self { hash: hash as u32, tag: (hash >> 32) as u16 }
     }
 
     /// Bits that tell apart the keys of one bucket, with rare collisions.
     pub(in crate::cache) fn fingerprint(self) -> u32 {
-        self.0[1]
+        self.hash ^ u32::from(self.tag)
     }
 }
 

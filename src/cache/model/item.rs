@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::encoding::{nanos, put};
 use crate::types::{Epoch, Time, Version};
 
 /// Per-entry overhead beyond the record: its hash table slots, including slack after growth, and its share of the
@@ -23,8 +24,12 @@ pub(in crate::cache) struct WrittenAt(i64);
 impl WrittenAt {
     /// The time `age` before `now`.
     pub(in crate::cache) fn before(now: Time, age: Duration) -> Self {
-        let age = i64::try_from(age.as_nanos()).unwrap_or(i64::MAX);
-        Self((now.as_nanos() as i64).saturating_sub(age))
+        Self::nanos_before(now, nanos(age))
+    }
+
+    /// The time `age_ns` nanoseconds before `now`.
+    pub(in crate::cache) fn nanos_before(now: Time, age_ns: u64) -> Self {
+        Self((now.as_nanos() as i64).saturating_sub(i64::try_from(age_ns).unwrap_or(i64::MAX)))
     }
 
     /// The time elapsed until `now`; zero if the write happened just after `now` was read.
@@ -48,10 +53,14 @@ const HEADER_MAX_BYTES: usize = header_len(IS_WIDE | HAS_DEADLINE);
 /// The widths in bytes of the epoch, the sequence, and the lengths of the key, content type and value.
 type Widths = [usize; 5];
 
-/// The length of a header with these flags: the flags byte, the variable-width fields, the write time and the deadline.
+/// The length of a header with these flags.
 const fn header_len(flags: u8) -> usize {
-    let [epoch, sequence, key, content_type, value] = if flags & IS_WIDE == 0 { NARROW } else { WIDE };
-    1 + epoch + sequence + key + content_type + value + 8 + if flags & HAS_DEADLINE == 0 { 0 } else { 8 }
+    fields_len(if flags & IS_WIDE == 0 { NARROW } else { WIDE }) + if flags & HAS_DEADLINE == 0 { 0 } else { 8 }
+}
+
+/// The length of a header without a deadline: the flags byte, the variable-width fields and the write time.
+const fn fields_len([epoch, sequence, key, content_type, value]: Widths) -> usize {
+    1 + epoch + sequence + key + content_type + value + 8
 }
 
 /// Reads a little-endian number of `width` bytes, and advances `bytes` past it.
@@ -63,13 +72,17 @@ fn take_number(bytes: &mut &[u8], width: usize) -> u64 {
     u64::from_le_bytes(number)
 }
 
+/// Reads the variable-width fields and the write time, and advances `record` past them.
 #[inline(always)]
-fn take_numbers(bytes: &mut &[u8], widths: Widths) -> [u64; 5] {
-    let mut numbers = [0; 5];
+fn take_fields(record: &mut &[u8], widths: Widths) -> ([u64; 5], WrittenAt) {
+    // One bounds check covers all fields.
+    let (fields, rest) = record.split_at(fields_len(widths));
+    let (mut fields, mut numbers) = (&fields[1..], [0; 5]);
     for (number, width) in numbers.iter_mut().zip(widths) {
-        *number = take_number(bytes, width);
+        *number = take_number(&mut fields, width);
     }
-    numbers
+    *record = rest;
+    (numbers, WrittenAt(take_number(&mut fields, 8) as i64))
 }
 
 /// An entry that borrows its bytes from a request, a snapshot or the log.
@@ -101,65 +114,70 @@ impl<'a> Item<'a> {
         [version.epoch.get(), version.sequence, key.len() as u64, content_type.len() as u64, value.len() as u64]
     }
 
+    #[inline]
     fn flags(&self) -> u8 {
-        let is_wide = self.header_numbers().into_iter().zip(NARROW).any(|(number, width)| number >> (8 * width) != 0);
-        u8::from(is_wide) * IS_WIDE + u8::from(self.deadline != NEVER) * HAS_DEADLINE
+        let numbers = self.header_numbers();
+        let overflow = (0..NARROW.len()).fold(0, |bits, field| bits | numbers[field] >> (8 * NARROW[field]));
+        u8::from(overflow != 0) * IS_WIDE + u8::from(self.deadline != NEVER) * HAS_DEADLINE
     }
 
+    /// The total length of the key, content type and value.
+    pub(in crate::cache) fn content_len(&self) -> usize {
+        self.key.len() + self.content_type.len() + self.value.len()
+    }
+
+    #[inline]
     pub(in crate::cache) fn record_len(&self) -> usize {
-        header_len(self.flags()) + self.key.len() + self.content_type.len() + self.value.len()
+        header_len(self.flags()) + self.content_len()
     }
 
-    /// Encodes the header. Only the first `header_len` bytes are valid.
-    fn header(&self) -> [u8; HEADER_MAX_BYTES] {
-        let mut header = [self.flags(); HEADER_MAX_BYTES];
-        if header[0] & IS_WIDE == 0 {
-            self.fill_header(&mut header, NARROW)
-        } else {
-            self.fill_header(&mut header, WIDE)
-        }
-        header
+    /// Writes the header to the start of `record`, and returns the rest of `record`.
+    #[inline(always)]
+    fn put_header<'r>(&self, record: &'r mut [u8]) -> &'r mut [u8] {
+        let flags = self.flags();
+        let rest = match flags & IS_WIDE {
+            0 => self.put_fields(record, flags, NARROW),
+            _ => self.put_fields(record, flags, WIDE),
+        };
+        if flags & HAS_DEADLINE == 0 { rest } else { put(rest, &self.deadline.as_nanos().to_le_bytes()) }
     }
 
     #[inline(always)] // Compiles to a few stores when the widths are constant.
-    fn fill_header(&self, header: &mut [u8; HEADER_MAX_BYTES], widths: Widths) {
-        let mut offset = 1;
-        let mut put = |number: u64, width: usize| {
-            // The next field overwrites the bytes beyond this one's width.
-            header[offset..offset + 8].copy_from_slice(&number.to_le_bytes());
-            offset += width;
-        };
+    fn put_fields<'r>(&self, record: &'r mut [u8], flags: u8, widths: Widths) -> &'r mut [u8] {
+        let (fields, rest) = record.split_at_mut(fields_len(widths));
+        let mut fields = put(fields, &[flags]);
         for (number, width) in self.header_numbers().into_iter().zip(widths) {
-            put(number, width);
+            fields = put(fields, &number.to_le_bytes()[..width]);
         }
-        put(self.written.0 as u64, 8);
-        put(self.deadline.as_nanos(), 8);
+        put(fields, &self.written.0.to_le_bytes());
+        rest
     }
 
     /// Appends the entry to `out` as a record.
     pub(in crate::cache) fn write(&self, out: &mut Vec<u8>) {
-        let header = self.header();
-        for part in [&header[..header_len(header[0])], self.key, self.content_type, self.value] {
+        let mut header = [0; HEADER_MAX_BYTES];
+        let len = HEADER_MAX_BYTES - self.put_header(&mut header).len();
+        for part in [&header[..len], self.key, self.content_type, self.value] {
             out.extend_from_slice(part);
         }
     }
 
     /// Writes the record over another of the same length.
+    #[inline(always)] // The caller has just computed the flags.
     pub(in crate::cache) fn overwrite(&self, record: &mut [u8]) {
-        let (header, mut rest) = (self.header(), record);
-        for part in [&header[..header_len(header[0])], self.key, self.content_type, self.value] {
-            let (target, after) = rest.split_at_mut(part.len());
-            target.copy_from_slice(part);
-            rest = after;
+        let mut rest = put(self.put_header(record), self.key);
+        if !self.content_type.is_empty() {
+            rest = put(rest, self.content_type);
         }
+        put(rest, self.value);
     }
 
     /// Decodes the record at the start of `record`, as written by [`Item::write`].
+    #[inline(always)] // Most callers use only a few fields.
     pub(in crate::cache) fn read(record: &'a [u8]) -> Self {
-        let (flags, mut rest) = (record[0], &record[1..]);
-        let [epoch, sequence, key_len, type_len, value_len] =
-            if flags & IS_WIDE == 0 { take_numbers(&mut rest, NARROW) } else { take_numbers(&mut rest, WIDE) };
-        let written = WrittenAt(take_number(&mut rest, 8) as i64);
+        let (flags, mut rest) = (record[0], record);
+        let ([epoch, sequence, key_len, type_len, value_len], written) =
+            if flags & IS_WIDE == 0 { take_fields(&mut rest, NARROW) } else { take_fields(&mut rest, WIDE) };
         let deadline = if flags & HAS_DEADLINE == 0 { NEVER } else { Time::from_nanos(take_number(&mut rest, 8)) };
         let (key, rest) = rest.split_at(key_len as usize);
         let (content_type, rest) = rest.split_at(type_len as usize);
@@ -176,10 +194,11 @@ impl<'a> Item<'a> {
 /// Rewrites a record's version and deadline in place. Returns `false`, changing nothing, if the header's length would
 /// change.
 pub(in crate::cache) fn rewrite_expiry(record: &mut [u8], version: Version, deadline: Time) -> bool {
-    let header = Item { version, deadline, ..Item::read(record) }.header();
-    let (fits, len) = (header[0] == record[0], header_len(header[0]));
+    let mut header = [0; HEADER_MAX_BYTES];
+    let len = HEADER_MAX_BYTES - Item { version, deadline, ..Item::read(record) }.put_header(&mut header).len();
+    let fits = header[0] == record[0];
     if fits {
-        record[..len].copy_from_slice(&header[..len]);
+        put(record, &header[..len]);
     }
     fits
 }

@@ -5,7 +5,7 @@
 //! - Entries: `item` (record format), `content_type`, `tags`, `hashing` (key hashes), `replies` (the client API's
 //!   types).
 //! - Requests: `limits`, `condition` (preconditions), `consistency` (levels), `selector`, `rejection`.
-//! - Values: `merge` (merge patch and append), `number`, `encoding`.
+//! - Values: `merge` (merge patch and append), `number`, `encoding`, `varint`.
 
 pub(super) mod condition;
 pub(super) mod consistency;
@@ -20,3 +20,4 @@ pub(super) mod rejection;
 pub(super) mod replies;
 pub(super) mod selector;
 pub(crate) mod tags;
+pub(super) mod varint;

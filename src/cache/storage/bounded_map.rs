@@ -8,7 +8,7 @@ use std::fmt;
 use std::ops::Range;
 
 use super::deadlines::Deadlines;
-use super::entry_table::EntryTable;
+use super::entry_table::{EntryTable, SlotIndex};
 use super::invalidations::Invalidations;
 use super::segment_log::{RecordLocation, SegmentLog};
 use crate::cache::model::hashing::{KeyDigest, key_hash};
@@ -60,6 +60,16 @@ pub(in crate::cache) struct BoundedMap {
     has_evicted: bool,
 }
 
+/// The result of [`BoundedMap::look_up`], with which a write need not search for its key again. It is valid until the
+/// map changes.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::cache) struct KeyLookup {
+    key_digest: KeyDigest,
+    /// The key's entry, live or not.
+    index: Option<SlotIndex>,
+    pub(in crate::cache) live_version: Option<Version>,
+}
+
 /// An incremental pass over all entries that removes the invalidated ones.
 struct InvalidationPass {
     unscanned: Vec<KeyDigest>,
@@ -88,6 +98,11 @@ impl BoundedMap {
         weight + weight / 8 + 1
     }
 
+    /// Whether an entry of this weight fits without more capacity and without evictions.
+    pub(in crate::cache) fn has_room_for(&self, weight: u64) -> bool {
+        self.weight() + weight <= self.capacity && Self::min_capacity_for(weight) <= self.capacity
+    }
+
     pub(in crate::cache) fn capacity(&self) -> u64 {
         self.capacity
     }
@@ -106,13 +121,42 @@ impl BoundedMap {
 
     /// The live entry with this key. Counts as a read, which delays its eviction.
     pub(in crate::cache) fn get(&self, key: &[u8], now: Time) -> Option<Item<'_>> {
-        let location = self.entries.get(self.digest(key))?;
-        Some(self.log.read(location)).filter(|item| item.key == key && !self.is_dead(item, now))
+        let (index, item) = self.find(key).1?;
+        self.entries.count_read(index);
+        (!self.is_dead(&item, now)).then_some(item)
     }
 
     /// The live entry with this key; does not count as a use of it.
     pub(in crate::cache) fn peek_key(&self, key: &[u8], now: Time) -> Option<Item<'_>> {
-        self.peek(self.digest(key), now).filter(|item| item.key == key)
+        let (_, item) = self.find(key).1?;
+        (!self.is_dead(&item, now)).then_some(item)
+    }
+
+    /// Finds the key's entry, for [`BoundedMap::insert_at`]; does not count as a use of it.
+    pub(in crate::cache) fn look_up(&self, key: &[u8], now: Time) -> KeyLookup {
+        let (key_digest, found) = self.find(key);
+        let Some((index, item)) = found else { return KeyLookup { key_digest, index: None, live_version: None } };
+        KeyLookup { key_digest, index: Some(index), live_version: (!self.is_dead(&item, now)).then_some(item.version) }
+    }
+
+    /// The digest of the key's entry, if it is stored.
+    pub(super) fn digest_of(&self, key: &[u8]) -> Option<KeyDigest> {
+        self.find(key).1.map(|(index, _)| self.entries.digest(index))
+    }
+
+    /// Returns the key's hash, and its entry, live or not.
+    #[inline(always)] // Callers then decode only the fields that they use.
+    fn find(&self, key: &[u8]) -> (KeyDigest, Option<(SlotIndex, Item<'_>)>) {
+        let key_digest = KeyDigest::of(key, self.seed);
+        let found = self.entries.find_map(
+            key_digest.hash,
+            #[inline(always)]
+            |index, location| {
+                let item = self.log.read(location);
+                (item.key == key).then_some((index, item))
+            },
+        );
+        (key_digest, found)
     }
 
     /// The digests of all entries, for [`BoundedMap::peek`], in no particular order.
@@ -144,11 +188,12 @@ impl BoundedMap {
 
     /// The live entry with this digest; does not count as a use of it.
     pub(in crate::cache) fn peek(&self, digest: KeyDigest, now: Time) -> Option<Item<'_>> {
-        let location = self.entries.peek(digest)?;
+        let (_, location) = self.entries.find(digest)?;
         Some(self.log.read(location)).filter(|item| !self.is_dead(item, now))
     }
 
     /// Whether a stored entry is expired or invalidated.
+    #[inline(always)]
     fn is_dead(&self, item: &Item<'_>, now: Time) -> bool {
         item.is_expired(now) || self.invalidations.covers(item)
     }
@@ -185,11 +230,10 @@ impl BoundedMap {
             .unwrap_or_else(|| InvalidationPass { unscanned: self.digests(), upto: self.invalidations.newest() });
         let scanned = max_scanned.min(pass.unscanned.len());
         for digest in pass.unscanned.split_off(pass.unscanned.len() - scanned) {
-            if let Some(location) = self.entries.peek(digest)
+            if let Some((index, location)) = self.entries.find(digest)
                 && self.invalidations.covers(&self.log.read(location))
             {
-                self.entries.remove(digest);
-                self.release_entry(location, now);
+                self.remove_at(index, now);
             }
         }
         if pass.unscanned.is_empty() {
@@ -203,39 +247,64 @@ impl BoundedMap {
 
     /// Inserts or replaces an entry. Returns the counts of entries removed for it, and whether it was admitted.
     pub(in crate::cache) fn insert(&mut self, item: &Item<'_>, now: Time) -> (RemovalCounts, bool) {
-        let mut removals = RemovalCounts::default();
-        let digest = self.digest(item.key);
-        if let Some(removals) = self.overwrite(digest, item, now) {
-            return (removals, true);
-        }
-        let admitted = item.weight() <= self.capacity;
-        let previous =
-            if admitted { self.entries.insert(digest, self.log.append(item)) } else { self.entries.remove(digest) };
-        // A live entry counts as evicted only if nothing replaces it.
-        match previous.map(|location| self.release_entry(location, now)) {
-            Some(liveness) if liveness != Liveness::Live || !admitted => removals.count(liveness),
-            _ => {}
-        }
-        if admitted && item.deadline != NEVER {
-            self.deadlines.add(item.deadline, digest);
-        }
-        self.has_evicted |= !admitted;
-        (self.evict_excess(removals, Some(digest), now), admitted)
+        self.insert_at(&self.look_up(item.key, now), item, now)
     }
 
-    /// Stores `item` in the place of the key's entry, if that has the same size.
-    fn overwrite(&mut self, digest: KeyDigest, item: &Item<'_>, now: Time) -> Option<RemovalCounts> {
-        let location = self.entries.peek(digest).filter(|location| location.fits(item))?;
-        let mut removals = RemovalCounts::default();
-        removals.expired += u64::from(location.has_deadline() && self.log.read(location).is_expired(now));
+    /// Like [`BoundedMap::insert`], given the lookup of the item's key. Overwrites a record of the same size.
+    pub(in crate::cache) fn insert_at(
+        &mut self,
+        lookup: &KeyLookup,
+        item: &Item<'_>,
+        now: Time,
+    ) -> (RemovalCounts, bool) {
+        let KeyLookup { key_digest, index, .. } = *lookup;
+        debug_assert_eq!(index, self.look_up(item.key, now).index, "the lookup is out of date");
+        let Some(index) = index.filter(|index| self.entries.location(*index).fits(item)) else {
+            return self.append(key_digest, index, item, now);
+        };
+        let location = self.entries.location(index);
+        let was_expired = location.has_deadline() && self.log.read(location).is_expired(now);
+        self.entries.count_use(index);
         self.log.overwrite(location, item);
-        self.entries.insert(digest, location);
         if location.has_deadline() {
             self.deadlines.mark_one_stale();
-            self.deadlines.add(item.deadline, digest);
+            self.deadlines.add(item.deadline, self.entries.digest(index));
             self.compact();
         }
-        Some(removals)
+        (RemovalCounts { evicted: 0, expired: was_expired.into() }, true)
+    }
+
+    /// Stores `item` in a new record. `index` is the key's entry, if it has one.
+    #[inline(never)] // Keeps the registers that this needs out of an overwrite.
+    fn append(
+        &mut self,
+        key_digest: KeyDigest,
+        index: Option<SlotIndex>,
+        item: &Item<'_>,
+        now: Time,
+    ) -> (RemovalCounts, bool) {
+        let mut removals = RemovalCounts::default();
+        if item.weight() > self.capacity {
+            if let Some(index) = index {
+                removals.count(self.remove_at(index, now));
+            }
+            self.has_evicted = true;
+            return (self.evict_excess(removals, None, now), false);
+        }
+        let location = self.log.append(item);
+        let digest = if let Some(index) = index {
+            self.entries.count_use(index);
+            let previous = self.entries.relocate(index, location);
+            // A live entry that is replaced does not count as evicted.
+            removals.expired += u64::from(self.release_entry(previous, now) == Liveness::Expired);
+            self.entries.digest(index)
+        } else {
+            self.entries.add(key_digest, location)
+        };
+        if item.deadline != NEVER {
+            self.deadlines.add(item.deadline, digest);
+        }
+        (self.evict_excess(removals, Some(digest), now), true)
     }
 
     /// Whether a live entry was ever evicted, in which case a missing key may once have been stored.
@@ -245,13 +314,8 @@ impl BoundedMap {
 
     /// Removes an entry, if stored, and returns the state it was in.
     pub(in crate::cache) fn remove(&mut self, key: &[u8], now: Time) -> Option<Liveness> {
-        let digest = self.digest(key);
-        let location = self.entries.peek(digest)?;
-        if self.log.read(location).key != key {
-            return None;
-        }
-        self.entries.remove(digest);
-        let liveness = self.release_entry(location, now);
+        let (index, _) = self.find(key).1?;
+        let liveness = self.remove_at(index, now);
         self.compact();
         Some(liveness)
     }
@@ -261,10 +325,10 @@ impl BoundedMap {
         let is_target = |item: &Item<'_>| item.version == version && key_hash(item.key) == hash;
         let found =
             self.digests().into_iter().find(|digest| self.peek(*digest, now).is_some_and(|item| is_target(&item)));
-        let Some(location) = found.and_then(|digest| self.entries.remove(digest)) else {
+        let Some((index, _)) = found.and_then(|digest| self.entries.find(digest)) else {
             return false;
         };
-        self.release_entry(location, now);
+        self.remove_at(index, now);
         self.compact();
         true
     }
@@ -278,16 +342,15 @@ impl BoundedMap {
         deadline: Time,
         now: Time,
     ) -> RemovalCounts {
-        if self.peek_key(key, now).is_none() {
+        let Some((index, _)) = self.find(key).1.filter(|(_, item)| !self.is_dead(item, now)) else {
             return RemovalCounts::default();
+        };
+        let (digest, location) = (self.entries.digest(index), self.entries.location(index));
+        if location.has_deadline() {
+            self.deadlines.mark_one_stale();
         }
-        let digest = self.digest(key);
-        if let Some(location) = self.entries.peek(digest) {
-            if location.has_deadline() {
-                self.deadlines.mark_one_stale();
-            }
-            self.entries.insert(digest, self.log.rewrite_expiry(location, version, deadline));
-        }
+        self.entries.count_use(index);
+        self.entries.relocate(index, self.log.rewrite_expiry(location, version, deadline));
         if deadline != NEVER {
             self.deadlines.add(deadline, digest);
         }
@@ -301,11 +364,10 @@ impl BoundedMap {
             let Some((deadline, digest)) = self.deadlines.pop_due(now) else { break };
             // The index keeps the deadlines of entries that have since been removed or changed, so check that this one
             // is current.
-            if let Some(location) = self.entries.peek(digest)
+            if let Some((index, location)) = self.entries.find(digest)
                 && self.log.read(location).deadline == deadline
             {
-                self.entries.remove(digest);
-                self.release_entry(location, now);
+                self.remove_at(index, now);
                 swept += 1;
             }
         }
@@ -337,6 +399,11 @@ impl BoundedMap {
         removals
     }
 
+    fn remove_at(&mut self, index: SlotIndex, now: Time) -> Liveness {
+        let location = self.entries.remove(index);
+        self.release_entry(location, now)
+    }
+
     /// Releases an entry that has left the table from the expiry index and the log.
     fn release_entry(&mut self, location: RecordLocation, now: Time) -> Liveness {
         let liveness = match self.log.read(location) {
@@ -356,26 +423,81 @@ impl BoundedMap {
         if self.deadlines.is_mostly_stale() {
             let (entries, log) = (&self.entries, &self.log);
             self.deadlines.retain(|deadline, digest| {
-                entries.peek(digest).is_some_and(|location| log.read(location).deadline == deadline)
+                entries.find(digest).is_some_and(|(_, location)| log.read(location).deadline == deadline)
             });
         }
         while let Some(segment) = self.log.take_sparse() {
             for (location, item) in segment.records() {
-                let digest = self.digest(item.key);
-                if self.entries.peek(digest) == Some(location) {
-                    self.entries.relocate(digest, self.log.append(&item));
+                let hash = KeyDigest::of(item.key, self.seed).hash;
+                if let Some(index) = self.entries.find_map(hash, |index, used| (used == location).then_some(index)) {
+                    self.entries.relocate(index, self.log.append(&item));
                 }
             }
+            self.log.free(segment);
         }
-    }
-
-    pub(super) fn digest(&self, key: &[u8]) -> KeyDigest {
-        KeyDigest::of(key, self.seed)
     }
 }
 
 impl fmt::Debug for BoundedMap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BoundedMap").field("entries", &self.len()).field("weight", &self.weight()).finish()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+    use crate::cache::model::item::WrittenAt;
+
+    /// With seed 0, XXH3 ignores the 8 bytes that follow the start of its default secret. There are three such hashes.
+    fn colliding_key(number: u8) -> Vec<u8> {
+        [&0xb8fe_6c39_23a4_4bbe_u64.to_be_bytes()[..], &[number; 8], &[number % 3; 16]].concat()
+    }
+
+    #[test]
+    fn keys_with_the_same_hash_behave_as_in_a_plain_map() {
+        assert_eq!(KeyDigest::of(&colliding_key(1), 0), KeyDigest::of(&colliding_key(4), 0));
+        for seed in 0..4 {
+            let (mut rng, mut map) = (SmallRng::seed_from_u64(seed), BoundedMap::new(0));
+            let mut model = BTreeMap::<Vec<u8>, (Vec<u8>, Version, Time)>::new();
+            map.resize(200_000, Time::ZERO);
+            for step in 1..1000 {
+                let (now, key) = (Time::from_nanos(step), colliding_key(rng.random_range(0..40)));
+                let value = vec![step as u8; [0, 200, 200, 400, 900][rng.random_range(0..5)]];
+                let version = Version { sequence: step, ..Version::default() };
+                let deadline = if rng.random() { NEVER } else { Time::from_nanos(step + rng.random_range(1..90)) };
+                let written = WrittenAt::before(now, Duration::ZERO);
+                let item = Item { key: &key, value: &value, content_type: b"", version, deadline, written };
+                let len_before = model.len();
+                model.retain(|_, (_, _, deadline)| *deadline > now);
+                assert_eq!(map.sweep(now, usize::MAX), len_before - model.len(), "seed {seed}, step {step}");
+                match rng.random_range(0..6) {
+                    0 => assert_eq!(map.remove(&key, now).is_some(), model.remove(&key).is_some()),
+                    1 => {
+                        map.change_expiry(&key, version, deadline, now);
+                        model.entry(key).and_modify(|entry| (entry.1, entry.2) = (version, deadline));
+                    }
+                    _ => {
+                        let lookup = map.look_up(&key, now);
+                        assert_eq!(lookup.live_version, model.get(&key).map(|entry| entry.1));
+                        assert_eq!(map.insert_at(&lookup, &item, now), (RemovalCounts::default(), true));
+                        model.insert(key, (value, version, deadline));
+                    }
+                }
+                let scanned = map.digests().into_iter().map(|digest| {
+                    let item = map.peek(digest, now).unwrap();
+                    assert_eq!((map.get(item.key, now), map.digest_of(item.key)), (Some(item), Some(digest)));
+                    (item.key.to_vec(), (item.value.to_vec(), item.version, item.deadline))
+                });
+                assert_eq!((BTreeMap::from_iter(scanned), map.len()), (model.clone(), model.len()), "seed {seed}");
+            }
+        }
     }
 }

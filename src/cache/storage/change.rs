@@ -27,12 +27,16 @@ use serde::{Deserialize, Serialize};
 
 use super::dedup::{DedupOutcome, ExecutedWrite};
 use super::outbox::PendingWrite;
-use crate::cache::model::content_type;
-use crate::cache::model::encoding::as_bytes;
+use crate::cache::model::encoding::{as_bytes, put};
 use crate::cache::model::selector::Selector;
-use crate::types::{Epoch, Version};
+use crate::cache::model::{content_type, varint};
+use crate::types::{Epoch, RequestId, Version};
 
 const FORMAT: u8 = 1;
+/// Postcard's number for `Effect::Set`.
+const SET_VARIANT: u8 = 0;
+/// Room for a TTL and the values that follow an effect, with every integer at its longest.
+const TAIL_MAX_BYTES: usize = 96;
 /// Longer than any key, so release 0.2 finds no database prefix, and applies a renewal as an ordinary `Set`.
 const RENEWAL_MARKER: u16 = u16::MAX;
 /// Also longer than any key. Release 0.2 holds one pending write per key, and must not replace it with an earlier one.
@@ -110,40 +114,46 @@ impl<'a> Effect<'a> {
     /// Encodes the change. `executed` is its dedup record, and `backing_prefix_len` is the prefix length of the backing
     /// store that must receive the write.
     pub(in crate::cache) fn encode(&self, executed: Option<ExecutedWrite>, backing_prefix_len: Option<u16>) -> Bytes {
-        if let (&Self::Set { key, value, content_type, ttl_ns, age_ns: 0 }, None, None) =
-            (self, executed, backing_prefix_len)
-        {
-            return encode_plain_set([key, value, content_type], ttl_ns);
-        }
-        let content_len = match self {
-            Self::Set { key, value, content_type, .. } => key.len() + value.len() + content_type.len(),
-            Self::Delete { key } | Self::Lifetime { key, .. } => key.len(),
-            Self::Invalidate(_) | Self::Flushed { .. } => 0,
-            Self::Requeued { write, is_latest } => return Self::encode_requeue(write, *is_latest),
-        };
-        // The extra bytes are estimates for the fixed fields, with and without a dedup record.
-        let mut out = Vec::with_capacity(content_len + if executed.is_some() { 72 } else { 24 });
-        out.push(FORMAT);
         // Earlier releases cannot decode the record of a no-op, so it goes in the third value, which they ignore.
-        let no_op_record = executed.filter(|executed| matches!(executed.outcome, DedupOutcome::Nothing { .. }));
-        let legacy_record = executed.filter(|_| no_op_record.is_none());
+        let (legacy_record, no_op_record) = match &executed {
+            Some(no_op @ ExecutedWrite { outcome: DedupOutcome::Nothing { .. }, .. }) => (None, Some(no_op)),
+            other => (other.as_ref(), None),
+        };
+        let mut tail = [0; TAIL_MAX_BYTES];
+        let mut rest = match self {
+            Self::Requeued { write, is_latest } => return Self::encode_requeue(write, *is_latest),
+            Self::Set { ttl_ns: Some(ttl_ns), .. } => varint::put(put(&mut tail, &[1]), (*ttl_ns).into()),
+            Self::Set { ttl_ns: None, .. } => put(&mut tail, &[0]),
+            _ => &mut tail[..],
+        };
+        rest = put_record(rest, legacy_record);
+        rest = match *self {
+            Self::Set { age_ns, .. } if age_ns > 0 || backing_prefix_len.is_some() => varint::put(rest, age_ns.into()),
+            Self::Set { .. } => rest,
+            _ if no_op_record.is_some() || backing_prefix_len.is_some() => put_record(rest, no_op_record),
+            _ => rest,
+        };
+        if let Some(prefix_len) = backing_prefix_len {
+            rest = varint::put(rest, prefix_len.into());
+        }
+        let tail_len = TAIL_MAX_BYTES - rest.len();
+        let tail = &tail[..tail_len];
+        match *self {
+            Self::Set { key, value, content_type, .. } => encode_set(key, value, content_type, tail),
+            _ => self.encode_other(tail),
+        }
+    }
+
+    /// Encodes an effect other than `Set`, followed by `tail`.
+    #[inline(never)]
+    fn encode_other(&self, tail: &[u8]) -> Bytes {
         // Serialising bytes and numbers to memory cannot fail. If it did, the reader would reject the empty change.
-        let encoded = postcard::to_io(&(self, legacy_record), out);
-        let encoded = match self {
-            Self::Set { age_ns, .. } if *age_ns > 0 || backing_prefix_len.is_some() => {
-                encoded.and_then(|out| postcard::to_extend(age_ns, out))
-            }
-            Self::Set { .. } => encoded,
-            _ if no_op_record.is_some() || backing_prefix_len.is_some() => {
-                encoded.and_then(|out| postcard::to_extend(&no_op_record, out))
-            }
-            _ => encoded,
-        };
-        let encoded = match backing_prefix_len {
-            Some(prefix_len) => encoded.and_then(|out| postcard::to_extend(&prefix_len, out)),
-            None => encoded,
-        };
-        encoded.unwrap_or_default().into()
+        let effect_len = postcard::serialize_with_flavor(self, postcard::ser_flavors::Size::default()).unwrap_or(0);
+        let mut out = Vec::with_capacity(1 + effect_len + tail.len());
+        out.push(FORMAT);
+        let Ok(mut out) = postcard::to_io(self, out) else { return Bytes::new() };
+        out.extend_from_slice(tail);
+        out.into()
     }
 
     fn encode_requeue(write: &PendingWrite<'a>, is_latest: bool) -> Bytes {
@@ -184,6 +194,7 @@ impl<'a> Effect<'a> {
     }
 
     /// Returns the effect, the dedup record, and the prefix length of the backing store that must receive the write.
+    #[inline]
     pub(in crate::cache) fn decode(body: &'a [u8]) -> Result<(Self, ChangeDedup, Option<u16>), ChangeDecodeError> {
         let Some((format, rest)) = body.split_first() else {
             return Err(ChangeDecodeError("the change is empty".to_owned()));
@@ -192,18 +203,18 @@ impl<'a> Effect<'a> {
             return Err(ChangeDecodeError(format!("unsupported format {format}; supported: {FORMAT}")));
         }
         let decode_error = |error: postcard::Error| ChangeDecodeError(error.to_string());
+        let malformed_record = || ChangeDecodeError("malformed deduplication record".to_owned());
         let (mut effect, rest) = postcard::take_from_bytes(rest).map_err(decode_error)?;
         let (mut dedup, rest) = match rest {
             [] => (Err(DedupUnsupported), rest),
-            _ => postcard::take_from_bytes(rest).map(|(dedup, rest)| (Ok(dedup), rest)).map_err(decode_error)?,
+            _ => take_record(rest).map(|(dedup, rest)| (Ok(dedup), rest)).ok_or_else(malformed_record)?,
         };
         let mut tail = rest;
         if !rest.is_empty() {
             if let Self::Set { age_ns, .. } = &mut effect {
                 (*age_ns, tail) = postcard::take_from_bytes(rest).map_err(decode_error)?;
             } else {
-                let (no_op_record, after_record) =
-                    postcard::take_from_bytes::<Option<ExecutedWrite>>(rest).map_err(decode_error)?;
+                let (no_op_record, after_record) = take_record(rest).ok_or_else(malformed_record)?;
                 dedup = no_op_record.map_or(dedup, |executed| Ok(Some(executed)));
                 tail = after_record;
             }
@@ -212,7 +223,7 @@ impl<'a> Effect<'a> {
             [] => (None, tail),
             _ => postcard::take_from_bytes::<u16>(tail).map(|(len, tail)| (Some(len), tail)).map_err(decode_error)?,
         };
-        if let Self::Set { content_type, .. } = &effect {
+        if let Self::Set { content_type: content_type @ [_, ..], .. } = effect {
             content_type::check_stored(content_type).map_err(|error| ChangeDecodeError(error.message))?;
         }
         // A renewal's version may start with the same bytes as the tag.
@@ -224,37 +235,65 @@ impl<'a> Effect<'a> {
     }
 }
 
-/// The most frequent change: a `Set` without trailing values. Gives the same bytes as postcard in a third of the time.
-fn encode_plain_set(fields: [&[u8]; 3], ttl_ns: Option<u64>) -> Bytes {
-    const SET_VARIANT: u8 = 0;
-    let varint_len = |number: u64| (number | 1).ilog2() as usize / 7 + 1;
-    let put_varint = |out: &mut Vec<u8>, mut number: u64| {
-        while number >= 0x80 {
-            out.push(number as u8 | 0x80);
-            number >>= 7;
-        }
-        out.push(number as u8);
-    };
-    let fields_len: usize = fields.iter().map(|field| varint_len(field.len() as u64) + field.len()).sum();
+/// Encodes a `Set`, the most frequent effect, as postcard would but more cheaply. `tail` starts with the TTL.
+#[inline(always)]
+fn encode_set(key: &[u8], value: &[u8], content_type: &[u8], tail: &[u8]) -> Bytes {
+    let encoded_len = |field: &[u8]| varint::len(field.len() as u64) + field.len();
     // With the exact capacity, `Bytes` needs no second allocation.
-    let mut out = Vec::with_capacity(4 + fields_len + ttl_ns.map_or(0, varint_len));
+    let mut out =
+        Vec::with_capacity(2 + encoded_len(key) + encoded_len(value) + encoded_len(content_type) + tail.len());
     out.extend_from_slice(&[FORMAT, SET_VARIANT]);
-    for field in fields {
-        put_varint(&mut out, field.len() as u64);
+    push_field(&mut out, key);
+    push_field(&mut out, value);
+    push_field(&mut out, content_type);
+    out.extend_from_slice(tail);
+    out.into_boxed_slice().into()
+}
+
+#[inline(always)]
+fn push_field(out: &mut Vec<u8>, field: &[u8]) {
+    let mut len = field.len();
+    while len >= 0x80 {
+        out.push(len as u8 | 0x80);
+        len >>= 7;
+    }
+    out.push(len as u8);
+    if !field.is_empty() {
         out.extend_from_slice(field);
     }
-    out.push(ttl_ns.is_some().into());
-    ttl_ns.inspect(|ttl_ns| put_varint(&mut out, *ttl_ns));
-    // No deduplication record.
-    out.push(0);
-    out.into()
+}
+
+/// Writes an optional dedup record as postcard would, and returns the rest of `out`.
+#[inline(always)]
+fn put_record<'o>(out: &'o mut [u8], executed: Option<&ExecutedWrite>) -> &'o mut [u8] {
+    let out = put(out, &[executed.is_some().into()]);
+    let Some(ExecutedWrite { id, fingerprint, outcome }) = executed else { return out };
+    let out = varint::put(varint::put(out, id.get()), (*fingerprint).into());
+    // `TAIL_MAX_BYTES` leaves room for the longest outcome.
+    let outcome_len = postcard::to_slice(outcome, out).map_or(0, |written| written.len());
+    &mut out[outcome_len..]
+}
+
+/// Reads what `put_record` wrote, and returns the bytes after it.
+#[inline]
+fn take_record(bytes: &[u8]) -> Option<(Option<ExecutedWrite>, &[u8])> {
+    let (id, rest) = match bytes {
+        [0, rest @ ..] => return Some((None, rest)),
+        [1, rest @ ..] => varint::take(rest)?,
+        _ => return None,
+    };
+    let (fingerprint, rest) = varint::take(rest)?;
+    let (outcome, rest) = postcard::take_from_bytes(rest).ok()?;
+    Some((
+        Some(ExecutedWrite { id: RequestId::from_u128(id), fingerprint: fingerprint.try_into().ok()?, outcome }),
+        rest,
+    ))
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::types::{Epoch, RequestId};
 
     #[test]
     fn a_plain_set_has_the_bytes_that_postcard_gives_it() {
@@ -266,6 +305,22 @@ mod tests {
                 assert_eq!(effect.encode(None, None), expected);
             }
         }
+    }
+
+    #[test]
+    fn the_longest_trailing_values_have_the_bytes_that_postcard_gives_them() {
+        let (id, max) = (RequestId::from_u128(u128::MAX), u64::MAX);
+        let record = |outcome| Some(ExecutedWrite { id, fingerprint: max, outcome });
+        let set = Effect::Set { key: b"k", value: b"1", content_type: b"", ttl_ns: Some(max), age_ns: max };
+        let increment = record(DedupOutcome::Incremented(i64::MIN));
+        let expected = postcard::to_stdvec(&(FORMAT, &set, increment, max, u16::MAX)).unwrap();
+        assert_eq!(set.encode(increment, Some(u16::MAX)), expected);
+        let no_op = record(DedupOutcome::Nothing { entry: Some(Version { epoch: Epoch::new(max), sequence: max }) });
+        let expected = postcard::to_stdvec(&(FORMAT, Effect::NOTHING, None::<ExecutedWrite>, no_op, u16::MAX)).unwrap();
+        assert_eq!(Effect::NOTHING.encode(no_op, Some(u16::MAX)), expected);
+        let body = Effect::NOTHING.encode(no_op, None);
+        // The first five bytes end with the tag of the record.
+        assert!((5..body.len()).all(|len| Effect::decode(&body[..len]).is_err()));
     }
 
     #[test]

@@ -14,7 +14,7 @@ const STALE_TOLERATED: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
-    /// Each deadline with the `KeyDigest` (hash of the key) that identifies its entry, earliest first.
+    /// Each deadline with the `KeyDigest` that identifies its entry, earliest first.
     heap: BinaryHeap<Reverse<(Time, KeyDigest)>>,
     /// Number of deadlines in the heap that are not stale.
     live: usize,

@@ -5,25 +5,28 @@
 //! by age, so the outcome of a request first sent before the newest dropped record is unknown. Start at
 //! `DedupTable::look_up`.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+use super::dedup_queue::DedupQueue;
+use super::dedup_record::PackedRecord;
+pub(in crate::cache) use super::dedup_record::{DedupOutcome, DedupRecord, ExecutedWrite};
+use crate::cache::model::encoding::put;
 use crate::rpc::WRITE_TIMEOUT;
 use crate::service::{Form, REQUEST_ID_REUSED, Request, ServiceError, UNKNOWN};
-use crate::types::{DedupInfo, RequestId, Time, Version};
+use crate::types::{DedupInfo, Time, Version};
 
 /// Maximum number of records per partition, memory permitting.
 pub(in crate::cache) const DEDUP_RECORDS_MAX: usize = 8192;
 /// Record limit under memory pressure. Must exceed the number of requests that can be parked for a partition, or the
 /// longest-waiting ones would be rejected as too old.
 const DEDUP_RECORDS_MIN: usize = 3072;
-/// The queue is not shrunk below this capacity.
-const SHRINK_THRESHOLD: usize = 64;
-/// Estimated size of a record, including its index entry and the index's spare capacity.
-const DEDUP_RECORD_BYTES: usize = size_of::<DedupRecord>() + 64;
+/// The bytes that a record counts against the memory limit. This allows for a record that cannot be packed, and for
+/// vacant slots.
+const DEDUP_RECORD_BYTES: usize = 144;
+/// Content up to this length is hashed in one call, which costs much less than setting up a streaming hash.
+const SHORT_CONTENT_BYTES: usize = 256;
 /// Maximum time a record is retained.
 pub(in crate::cache) const DEDUP_RETENTION: Duration = Duration::from_secs(60);
 /// Upper bound on a request's time in transit, provided that no caller raises its timeout. `DedupInfo::first_sent` is
@@ -43,62 +46,35 @@ impl DedupKey {
     /// `body` is the request's content other than operation and key. It must exclude the consistency level, which may
     /// differ in a retry.
     pub(in crate::cache) fn of(request: &Request, dedup_info: DedupInfo, body: &[u8]) -> Self {
-        let mut hash = Xxh3::new();
-        for part in [request.operation.as_bytes(), &request.key, body] {
-            hash.update(&(part.len() as u64).to_le_bytes());
-            hash.update(part);
-        }
-        hash.update(&[u8::from(request.form == Form::Plain)]);
-        Self { dedup: dedup_info, fingerprint: hash.digest() }
+        let parts = [request.operation.as_bytes(), &request.key, body];
+        Self { dedup: dedup_info, fingerprint: fingerprint(parts, request.form == Form::Plain) }
     }
 }
 
-/// The outcome of a write, from which the response to a retry is rebuilt. It omits what the retry itself contains, such
-/// as the value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::cache) enum DedupOutcome {
-    Stored {
-        created: bool,
-    },
-    Deleted {
-        existed: bool,
-    },
-    /// The write changed a TTL, or was an invalidation.
-    Lifetime,
-    Incremented(i64),
-    /// The write changed nothing. `entry` is the version of the existing entry, if any.
-    ///
-    /// Earlier releases cannot decode this variant, so `change` and `snapshot` encode such records in a separate
-    /// trailing field, which those releases ignore.
-    Nothing {
-        entry: Option<Version>,
-    },
-}
-
-/// An executed write, as replicated with its change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::cache) struct ExecutedWrite {
-    pub(in crate::cache) id: RequestId,
-    /// See [`DedupKey::fingerprint`].
-    pub(in crate::cache) fingerprint: u64,
-    pub(in crate::cache) outcome: DedupOutcome,
-}
-
-/// An executed write with its version and time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::cache) struct DedupRecord {
-    pub(in crate::cache) version: Version,
-    /// Time of execution, on the local clock.
-    pub(in crate::cache) at: Time,
-    pub(in crate::cache) executed: ExecutedWrite,
+/// Hashes each part after its length, and then the form. Nodes of all releases compare these values.
+fn fingerprint(parts: [&[u8]; 3], is_plain: bool) -> u64 {
+    let lens = parts.map(|part| (part.len() as u64).to_le_bytes());
+    let mut short = [0; SHORT_CONTENT_BYTES];
+    let content_len = size_of_val(&lens) + parts.iter().map(|part| part.len()).sum::<usize>() + 1;
+    if let Some(content) = short.get_mut(..content_len) {
+        let rest = lens.iter().zip(parts).fold(&mut *content, |rest, (len, part)| put(put(rest, len), part));
+        put(rest, &[is_plain.into()]);
+        return xxh3_64(content);
+    }
+    let mut hash = Xxh3::new();
+    for (len, part) in lens.iter().zip(parts) {
+        hash.update(len);
+        hash.update(part);
+    }
+    hash.update(&[is_plain.into()]);
+    hash.digest()
 }
 
 /// The deduplication records of one partition, in version order.
 #[derive(Debug)]
 pub(in crate::cache) struct DedupTable {
     max_records: usize,
-    records: VecDeque<DedupRecord>,
-    by_id: BTreeMap<RequestId, Version>,
+    records: DedupQueue,
     /// Records of writes executed up to this time may have been dropped. `None` if none were.
     dropped_until: Option<Time>,
     /// Writes executed up to this time were never recorded here.
@@ -107,24 +83,21 @@ pub(in crate::cache) struct DedupTable {
     owner_lacks_ids: bool,
 }
 
-impl Default for DedupTable {
-    fn default() -> Self {
-        let (records, by_id) = (VecDeque::new(), BTreeMap::new());
+impl DedupTable {
+    /// Creates a table for a partition without earlier writes. `seed` seeds the hashes of the request IDs.
+    pub(in crate::cache) fn new(seed: u64) -> Self {
         Self {
             max_records: DEDUP_RECORDS_MAX,
-            records,
-            by_id,
+            records: DedupQueue::new(seed),
             dropped_until: None,
             unrecorded_until: None,
             owner_lacks_ids: false,
         }
     }
-}
 
-impl DedupTable {
     /// Creates a table for a partition whose history before `now` is unknown.
-    pub(in crate::cache) fn with_unknown_history(now: Time) -> Self {
-        Self { unrecorded_until: Some(now), owner_lacks_ids: true, ..Self::default() }
+    pub(in crate::cache) fn with_unknown_history(seed: u64, now: Time) -> Self {
+        Self { unrecorded_until: Some(now), owner_lacks_ids: true, ..Self::new(seed) }
     }
 
     /// Returns the recorded outcome of the request, or `None` if it has not been executed.
@@ -136,7 +109,7 @@ impl DedupTable {
         dedup_key: &DedupKey,
     ) -> Result<Option<(Version, DedupOutcome)>, ServiceError> {
         let DedupKey { dedup: DedupInfo { id, first_sent, again: is_retry }, fingerprint } = *dedup_key;
-        if let Some(record) = self.by_id.get(&id).and_then(|version| self.find(*version)) {
+        if let Some(record) = self.records.get(id).map(PackedRecord::unpack) {
             if record.executed.fingerprint == fingerprint {
                 return Ok(Some((record.version, record.executed.outcome)));
             }
@@ -160,27 +133,18 @@ impl DedupTable {
 
     /// Records a write that was executed here or replicated from the owner.
     pub(in crate::cache) fn record(&mut self, record: DedupRecord) {
-        if let Some(recorded_version) = self.by_id.get(&record.executed.id).copied() {
-            if recorded_version >= record.version {
+        if let Some(recorded) = self.records.get(record.executed.id) {
+            if recorded.version() >= record.version {
                 return;
             }
             // The owner had dropped its record and executed the request again.
-            if let Ok(index) = self.records.binary_search_by(|other| other.version.cmp(&recorded_version)) {
-                self.records.remove(index);
-            }
+            self.records.remove(record.executed.id);
         }
         // Evict before inserting, because one extra element would double the queue's capacity.
         while self.records.len() >= self.max_records {
             self.drop_oldest();
         }
-        match self.records.back() {
-            Some(newest) if newest.version >= record.version => {
-                let index = self.records.partition_point(|other| other.version < record.version);
-                self.records.insert(index, record);
-            }
-            _ => self.records.push_back(record),
-        }
-        self.by_id.insert(record.executed.id, record.version);
+        self.records.insert(PackedRecord::of(record));
     }
 
     /// Sets the record limit from a memory budget.
@@ -227,31 +191,43 @@ impl DedupTable {
 
     /// Drops expired records.
     pub(in crate::cache) fn expire(&mut self, now: Time) {
-        while self.records.front().is_some_and(|oldest| now.since(oldest.at) > DEDUP_RETENTION) {
+        while self.records.oldest_time().is_some_and(|at| at + DEDUP_RETENTION < now) {
             self.drop_oldest();
         }
-        if self.records.capacity() > SHRINK_THRESHOLD.max(4 * self.records.len()) {
-            self.records.shrink_to(2 * self.records.len());
-        }
+        self.records.shrink();
     }
 
     /// Returns up to `max_records` of the newest records, oldest first, and the time up to which executed writes may be
     /// missing from them.
-    pub(in crate::cache) fn newest(&self, max_records: usize) -> (impl Iterator<Item = &DedupRecord>, Option<Time>) {
+    pub(in crate::cache) fn newest(&self, max_records: usize) -> (impl Iterator<Item = DedupRecord>, Option<Time>) {
         let skipped = self.records.len().saturating_sub(max_records);
-        let last_skipped = skipped.checked_sub(1).and_then(|index| self.records.get(index)).map(|record| record.at);
-        (self.records.range(skipped..), self.dropped_until.max(self.unrecorded_until).max(last_skipped))
+        let last_skipped = skipped.checked_sub(1).and_then(|position| self.records.iter_from(position).next());
+        let missing_until = self.dropped_until.max(self.unrecorded_until).max(last_skipped.map(|record| record.at));
+        (self.records.iter_from(skipped), missing_until)
     }
 
+    #[inline]
     fn drop_oldest(&mut self) {
-        if let Some(oldest) = self.records.pop_front() {
-            self.by_id.remove(&oldest.executed.id);
-            self.dropped_until = self.dropped_until.max(Some(oldest.at));
-        }
+        self.dropped_until = self.dropped_until.max(self.records.pop_oldest());
     }
+}
 
-    fn find(&self, version: Version) -> Option<&DedupRecord> {
-        let index = self.records.binary_search_by(|other| other.version.cmp(&version)).ok()?;
-        self.records.get(index)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_and_long_requests_have_the_fingerprint_that_earlier_releases_compute() {
+        let bytes = Vec::from_iter((0..2 * SHORT_CONTENT_BYTES).map(|byte| byte as u8));
+        for body_len in 0..bytes.len() {
+            let (parts, is_plain) = ([&b"set"[..], b"key", &bytes[..body_len]], body_len % 2 == 0);
+            let mut hash = Xxh3::new();
+            for part in parts {
+                hash.update(&(part.len() as u64).to_le_bytes());
+                hash.update(part);
+            }
+            hash.update(&[u8::from(is_plain)]);
+            assert_eq!(fingerprint(parts, is_plain), hash.digest(), "{body_len}");
+        }
     }
 }

@@ -78,7 +78,7 @@ impl Partition {
     /// The digests under which these keys are stored, if they are.
     pub(in crate::cache) fn with_keys(&self, keys: &[Vec<u8>]) -> Vec<KeyDigest> {
         let data = self.read();
-        keys.iter().map(|key| data.map.digest(key)).collect()
+        keys.iter().filter_map(|key| data.map.digest_of(key)).collect()
     }
 
     /// Returns up to `max_bytes` of the keys read in `period` or later, and the period to ask for next time.

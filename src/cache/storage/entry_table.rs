@@ -18,6 +18,8 @@ use crate::cache::model::hashing::KeyDigest;
 const PROBATION_DIVISOR: u64 = 10;
 /// Uses counted per entry. Each lets it pass the front of a queue once.
 const MAX_USES: u8 = 2;
+/// Set in `Slot::state` while the entry is in the protected queue.
+const IS_PROTECTED: u8 = 0x80;
 /// An entry that was not read for this many read periods counts as new when it is read again.
 const UNREAD_PERIODS_MAX: u32 = 64;
 /// The tables keep room for at least this many entries.
@@ -31,8 +33,13 @@ enum QueueKind {
     Protected,
 }
 
+/// The position of an entry in the table. It is valid until any entry is removed.
+pub(super) type SlotIndex = u32;
+
 struct Slot {
-    digest: KeyDigest,
+    /// The fields of the entry's `KeyDigest`, which as one field would be padded.
+    hash: u32,
+    tag: u16,
     location: RecordLocation,
     /// The next slot in the same hash bucket.
     chain: u32,
@@ -42,9 +49,11 @@ struct Slot {
     read_in: AtomicU32,
     /// The number of periods in which the entry was read, since its last long pause. Saturates.
     periods_read: AtomicU8,
-    uses: AtomicU8,
-    kind: QueueKind,
+    /// The number of uses, and `IS_PROTECTED`.
+    state: AtomicU8,
 }
+
+const _: () = assert!(size_of::<Slot>() == 32, "each entry has a slot, so its size shows in resident memory");
 
 /// A doubly linked list of slots.
 struct Queue {
@@ -104,14 +113,43 @@ impl EntryTable {
         self.queues[0].weight + self.queues[1].weight
     }
 
-    /// Finds an entry without counting a use.
-    pub(super) fn peek(&self, digest: KeyDigest) -> Option<RecordLocation> {
-        self.find(digest).map(|(_, slot)| slot.location)
+    /// Passes the entries whose keys have this hash to `select`, until that returns a result.
+    #[inline(always)]
+    pub(super) fn find_map<T>(&self, hash: u32, select: impl Fn(SlotIndex, RecordLocation) -> Option<T>) -> Option<T> {
+        let mut index = self.buckets[self.bucket(hash)];
+        loop {
+            let slot = self.slots.get(index as usize)?;
+            if slot.hash == hash
+                && let Some(found) = select(index, slot.location)
+            {
+                return Some(found);
+            }
+            index = slot.chain;
+        }
     }
 
-    /// Finds an entry and counts a read.
-    pub(super) fn get(&self, digest: KeyDigest) -> Option<RecordLocation> {
-        let (_, slot) = self.find(digest)?;
+    /// Finds the entry with this digest.
+    pub(super) fn find(&self, digest: KeyDigest) -> Option<(SlotIndex, RecordLocation)> {
+        self.find_map(digest.hash, |index, location| (self.digest(index) == digest).then_some((index, location)))
+    }
+
+    pub(super) fn digest(&self, index: SlotIndex) -> KeyDigest {
+        self.slots[index as usize].digest()
+    }
+
+    pub(super) fn location(&self, index: SlotIndex) -> RecordLocation {
+        self.slots[index as usize].location
+    }
+
+    /// Counts a write to an existing entry.
+    pub(super) fn count_use(&self, index: SlotIndex) {
+        self.slots[index as usize].count_use();
+    }
+
+    /// Counts a read, which is also a use.
+    #[inline]
+    pub(super) fn count_read(&self, index: SlotIndex) {
+        let slot = &self.slots[index as usize];
         slot.count_use();
         let period = self.period.load(Relaxed);
         let previous = slot.read_in.load(Relaxed);
@@ -122,41 +160,26 @@ impl EntryTable {
             slot.read_in.store(period, Relaxed);
             self.last_read_in.store(period, Relaxed);
         }
-        Some(slot.location)
     }
 
-    /// Adds an entry, or replaces it and returns its previous location. Replacing counts as a use. Evicts nothing.
-    pub(super) fn insert(&mut self, digest: KeyDigest, location: RecordLocation) -> Option<RecordLocation> {
-        if let Some((index, slot)) = self.find(digest) {
-            slot.count_use();
-            return Some(self.set_location(index, location));
-        }
-        let kind = if self.was_evicted_recently(digest) { QueueKind::Protected } else { QueueKind::Probation };
+    /// Adds an entry for a key that has none, and returns the entry's digest. Evicts nothing.
+    pub(super) fn add(&mut self, key_digest: KeyDigest, location: RecordLocation) -> KeyDigest {
+        let kind = if self.was_evicted_recently(key_digest) { QueueKind::Protected } else { QueueKind::Probation };
+        let mut candidates = (0..=u16::MAX).map(|bits| KeyDigest { tag: key_digest.tag ^ bits, ..key_digest });
+        let digest @ KeyDigest { hash, tag } = candidates.find(|free| self.find(*free).is_none()).unwrap_or(key_digest);
         if self.len() == self.slots.capacity() {
             // Doubling would exceed the overhead that an entry's weight allows for.
             self.slots.reserve_exact(self.len() / 4 + MIN_SLOTS);
         }
-        let (index, bucket) = (self.len() as u32, self.bucket(digest));
+        let (index, bucket) = (self.len() as u32, self.bucket(hash));
         let chain = std::mem::replace(&mut self.buckets[bucket], index);
-        let (read_in, periods_read, uses) = Default::default();
-        self.slots.push(Slot { digest, location, chain, older: NONE, newer: NONE, read_in, periods_read, uses, kind });
+        let (read_in, periods_read, state) = Default::default();
+        self.slots.push(Slot { hash, tag, location, chain, older: NONE, newer: NONE, read_in, periods_read, state });
         self.enqueue(index, kind);
         if self.len() > self.buckets.len() {
             self.rehash();
         }
-        None
-    }
-
-    /// Points an entry at a copy of its record, without counting a use.
-    pub(super) fn relocate(&mut self, digest: KeyDigest, location: RecordLocation) {
-        if let Some((index, _)) = self.find(digest) {
-            self.set_location(index, location);
-        }
-    }
-
-    pub(super) fn remove(&mut self, digest: KeyDigest) -> Option<RecordLocation> {
-        let (index, _) = self.find(digest)?;
-        Some(self.remove_slot(index))
+        digest
     }
 
     /// Evicts one entry if the entries weigh more than `capacity`. `spared` is evicted only if it is the last entry.
@@ -171,14 +194,14 @@ impl EntryTable {
             let from_protected = probation.oldest == NONE || is_over_share && protected.oldest != protected.newest;
             let index = if from_protected { protected.oldest } else { probation.oldest };
             let slot = &mut self.slots[index as usize];
-            let (digest, uses) = (slot.digest, slot.uses.get_mut());
-            if *uses == 0 && Some(digest) != spared {
+            let (digest, uses) = (slot.digest(), slot.uses());
+            if uses == 0 && Some(digest) != spared {
                 if !from_protected {
                     self.remember_evicted(digest);
                 }
-                return Some(self.remove_slot(index));
+                return Some(self.remove(index));
             }
-            *uses = uses.saturating_sub(1);
+            *slot.state.get_mut() -= u8::from(uses > 0);
             self.dequeue(index);
             self.enqueue(index, QueueKind::Protected);
         }
@@ -197,7 +220,7 @@ impl EntryTable {
 
     /// All digests, in no particular order.
     pub(super) fn digests(&self) -> Vec<KeyDigest> {
-        self.slots.iter().map(|slot| slot.digest).collect()
+        self.slots.iter().map(Slot::digest).collect()
     }
 
     /// All digests, the entries most worth keeping first: by uses, then protected before probation, then newest first.
@@ -206,7 +229,7 @@ impl EntryTable {
         for queue in self.queues.iter().rev() {
             let mut index = queue.newest;
             while let Some(slot) = self.slots.get(index as usize) {
-                by_uses[usize::from(MAX_USES - slot.uses.load(Relaxed))].push(slot.digest);
+                by_uses[usize::from(MAX_USES - slot.uses())].push(slot.digest());
                 index = slot.older;
             }
         }
@@ -241,35 +264,26 @@ impl EntryTable {
         slots.iter().filter(is_new).map(|slot| slot.location)
     }
 
-    fn bucket(&self, digest: KeyDigest) -> usize {
-        digest.bucket_bits() as usize & (self.buckets.len() - 1)
+    fn bucket(&self, hash: u32) -> usize {
+        hash as usize & (self.buckets.len() - 1)
     }
 
-    fn find(&self, digest: KeyDigest) -> Option<(u32, &Slot)> {
-        let mut index = self.buckets[self.bucket(digest)];
-        loop {
-            let slot = self.slots.get(index as usize)?;
-            if slot.digest == digest {
-                return Some((index, slot));
-            }
-            index = slot.chain;
-        }
-    }
-
-    fn set_location(&mut self, index: u32, location: RecordLocation) -> RecordLocation {
+    /// Points an entry at another record, and returns its previous location. Does not count as a use.
+    pub(super) fn relocate(&mut self, index: SlotIndex, location: RecordLocation) -> RecordLocation {
         let slot = &mut self.slots[index as usize];
-        let queue = &mut self.queues[slot.kind as usize];
+        let queue = &mut self.queues[slot.kind() as usize];
         queue.weight = queue.weight - slot.location.weight() + location.weight();
         std::mem::replace(&mut slot.location, location)
     }
 
-    fn remove_slot(&mut self, index: u32) -> RecordLocation {
+    pub(super) fn remove(&mut self, index: SlotIndex) -> RecordLocation {
         self.dequeue(index);
         self.redirect_chain(index, self.slots[index as usize].chain);
         let last = self.len() as u32 - 1;
         if index != last {
             self.redirect_chain(last, index);
-            let Slot { older, newer, kind, .. } = self.slots[last as usize];
+            let Slot { older, newer, .. } = self.slots[last as usize];
+            let kind = self.slots[last as usize].kind();
             self.join(kind, older, index);
             self.join(kind, index, newer);
         }
@@ -278,7 +292,7 @@ impl EntryTable {
 
     /// Makes the hash chain's link to slot `from` point to `to`.
     fn redirect_chain(&mut self, from: u32, to: u32) {
-        let bucket = self.bucket(self.slots[from as usize].digest);
+        let bucket = self.bucket(self.slots[from as usize].hash);
         let mut link = &mut self.buckets[bucket];
         while *link != from {
             let next = *link as usize;
@@ -298,12 +312,13 @@ impl EntryTable {
         self.join(kind, self.queues[kind as usize].newest, index);
         self.join(kind, index, NONE);
         let slot = &mut self.slots[index as usize];
-        slot.kind = kind;
+        *slot.state.get_mut() = slot.uses() | if kind == QueueKind::Protected { IS_PROTECTED } else { 0 };
         self.queues[kind as usize].weight += slot.location.weight();
     }
 
     fn dequeue(&mut self, index: u32) {
-        let Slot { older, newer, kind, location, .. } = self.slots[index as usize];
+        let Slot { older, newer, location, .. } = self.slots[index as usize];
+        let kind = self.slots[index as usize].kind();
         self.join(kind, older, newer);
         self.queues[kind as usize].weight -= location.weight();
     }
@@ -313,7 +328,7 @@ impl EntryTable {
         self.buckets = vec![NONE; self.len().max(MIN_SLOTS).next_power_of_two()];
         self.ghosts = Vec::new();
         for index in 0..self.len() {
-            let bucket = self.bucket(self.slots[index].digest);
+            let bucket = self.bucket(self.slots[index].hash);
             self.slots[index].chain = std::mem::replace(&mut self.buckets[bucket], index as u32);
         }
     }
@@ -321,7 +336,7 @@ impl EntryTable {
     fn remember_evicted(&mut self, digest: KeyDigest) {
         self.ghosts.resize(self.buckets.len(), Ghost::default());
         self.evictions = self.evictions.wrapping_add(1);
-        let bucket = self.bucket(digest);
+        let bucket = self.bucket(digest.hash);
         self.ghosts[bucket] = Ghost { fingerprint: digest.fingerprint(), evicted_at: self.evictions };
     }
 
@@ -330,7 +345,7 @@ impl EntryTable {
     fn was_evicted_recently(&self, digest: KeyDigest) -> bool {
         let is_protected_full = self.queues[QueueKind::Probation as usize].weight < self.weight() / 8;
         let max_evictions = if is_protected_full { self.len() / 3 } else { self.len() };
-        self.ghosts.get(self.bucket(digest)).is_some_and(|ghost| {
+        self.ghosts.get(self.bucket(digest.hash)).is_some_and(|ghost| {
             let evictions_since = self.evictions.wrapping_sub(ghost.evicted_at) as usize;
             ghost.fingerprint == digest.fingerprint() && evictions_since <= max_evictions
         })
@@ -338,11 +353,23 @@ impl EntryTable {
 }
 
 impl Slot {
+    fn digest(&self) -> KeyDigest {
+        KeyDigest { hash: self.hash, tag: self.tag }
+    }
+
+    fn kind(&self) -> QueueKind {
+        if self.state.load(Relaxed) & IS_PROTECTED == 0 { QueueKind::Probation } else { QueueKind::Protected }
+    }
+
+    fn uses(&self) -> u8 {
+        self.state.load(Relaxed) & !IS_PROTECTED
+    }
+
     /// Concurrent uses may count as one. A frequently read entry is not written to, so its readers do not contend.
     fn count_use(&self) {
-        let uses = self.uses.load(Relaxed);
-        if uses < MAX_USES {
-            self.uses.store(uses + 1, Relaxed);
+        let state = self.state.load(Relaxed);
+        if state & !IS_PROTECTED < MAX_USES {
+            self.state.store(state + 1, Relaxed);
         }
     }
 }

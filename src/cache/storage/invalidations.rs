@@ -60,19 +60,21 @@ impl Invalidations {
     }
 
     /// Whether an entry is invalidated. The common case, an entry newer than all invalidations, costs one comparison.
+    #[inline(always)] // Most entries are newer than every invalidation.
     pub(super) fn covers(&self, item: &Item<'_>) -> bool {
-        item.version < self.newest && (self.covers_key(item) || self.covers_tag(item))
+        let Item { key, content_type, version, .. } = *item;
+        version < self.newest && (self.covers_key(key, version) || self.covers_tag(content_type, version))
     }
 
-    fn covers_key(&self, item: &Item<'_>) -> bool {
-        let mut prefixes = self.prefix_lengths.iter().map_while(|length| item.key.get(..*length));
-        prefixes.any(|prefix| self.prefixes.get(prefix).is_some_and(|version| item.version < *version))
+    fn covers_key(&self, key: &[u8], written: Version) -> bool {
+        let mut prefixes = self.prefix_lengths.iter().map_while(|length| key.get(..*length));
+        prefixes.any(|prefix| self.prefixes.get(prefix).is_some_and(|version| written < *version))
     }
 
-    fn covers_tag(&self, item: &Item<'_>) -> bool {
+    fn covers_tag(&self, content_type: &[u8], written: Version) -> bool {
         // An entry's tags are stored after its content type, in the same field.
         !self.tags.is_empty()
-            && tags_of(item.content_type).any(|tag| self.tags.get(tag).is_some_and(|version| item.version < *version))
+            && tags_of(content_type).any(|tag| self.tags.get(tag).is_some_and(|version| written < *version))
     }
 
     /// Drops the invalidations up to `upto`. The entries that they cover must already have been removed.

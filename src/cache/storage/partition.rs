@@ -198,7 +198,8 @@ impl PartitionData {
         self.record_write(version);
         match *effect {
             Effect::Flushed { .. } | Effect::Requeued { .. } => {}
-            _ if *effect == Effect::NOTHING => {}
+            // `Effect::NOTHING`.
+            Effect::Delete { key: [] } => {}
             Effect::Set { key, .. } | Effect::Delete { key } | Effect::Lifetime { key, .. } => {
                 self.recent_writes.record_write(version, key);
             }
@@ -238,9 +239,9 @@ impl Partition {
         pending_writes: &Arc<PendingWrites>,
     ) -> Self {
         let dedup = if matches!(role, PartitionRole::Owned(_)) {
-            DedupTable::default()
+            DedupTable::new(seed)
         } else {
-            DedupTable::with_unknown_history(now)
+            DedupTable::with_unknown_history(seed, now)
         };
         let (map, last_version) = (BoundedMap::new(seed), Version::default());
         let (permits, recent) = Default::default();
@@ -276,7 +277,7 @@ impl Partition {
 
 /// The version of the key's live entry, if there is one.
 pub(in crate::cache) fn live_version(data: &PartitionData, key: &[u8], now: Time) -> Option<Version> {
-    data.map.peek_key(key, now).map(|item| item.version)
+    data.map.look_up(key, now).live_version
 }
 
 /// Fails with `unavailable` unless this node owns the partition at the grant's epoch.

@@ -6,6 +6,8 @@
 //!
 //! A record is *live* until it is released, and *dead* from then until its segment is freed. Start at `SegmentLog`.
 
+use std::ops::Range;
+
 use crate::cache::model::item::{Item, NEVER, rewrite_expiry, weight_of_record};
 use crate::types::{Time, Version};
 
@@ -14,34 +16,45 @@ use crate::types::{Time, Version};
 const SEGMENTS: u64 = 64;
 const MIN_SEGMENT_BYTES: u64 = 4 * 1024;
 const MAX_SEGMENT_BYTES: u64 = 256 * 1024;
-/// A record larger than this fraction (1/n) of a segment gets its own segment, so that shared segments fill well.
+/// The least segment size for a log of over `LARGE_LOG_BYTES`. jemalloc adds a page to each allocation of 16 KiB or
+/// more, which is 3% of this size.
+const LARGE_LOG_SEGMENT_BYTES: u64 = 128 * 1024;
+const LARGE_LOG_BYTES: u64 = 1024 * 1024;
+/// A record of at least this fraction (1/n) of a segment gets its own segment, so that shared segments fill well.
 const OWN_SEGMENT_DIVISOR: usize = 8;
 /// Dead bytes are tolerated up to this fraction (1/n) of the live bytes. Tolerating more means less copying.
 const DEAD_BYTES_DIVISOR: u64 = 12;
 
-/// The location of a record in the log.
+/// The bits for the length and for the offset of a record in a shared segment.
+const LEN_BITS: u32 = (MAX_SEGMENT_BYTES / OWN_SEGMENT_DIVISOR as u64).ilog2();
+const OFFSET_BITS: u32 = MAX_SEGMENT_BYTES.ilog2();
+const IS_LONG: u64 = 1 << (LEN_BITS + OFFSET_BITS);
+const HAS_DEADLINE: u64 = IS_LONG << 1;
+const SEGMENT_SHIFT: u32 = HAS_DEADLINE.ilog2() + 1;
+
+/// The location of a record in the log, packed because there is one per entry.
+///
+/// From the lowest bit: the length, the offset, `IS_LONG`, `HAS_DEADLINE` and the segment. A long record has its own
+/// segment and needs no offset, so its length uses those bits too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct RecordLocation {
-    segment: u32,
-    offset: u32,
-    /// The record length shifted left by one, with bit 0 set if the entry has a deadline. Packed because there is one
-    /// per entry.
-    len_and_flag: u32,
-}
+pub(super) struct RecordLocation(u64);
 
 impl RecordLocation {
     fn of(item: &Item<'_>, segment: u32, offset: usize) -> Self {
-        let len_and_flag = (item.record_len() as u32) << 1 | u32::from(item.deadline != NEVER);
-        Self { segment, offset: offset as u32, len_and_flag }
+        let len = item.record_len() as u64;
+        let start = if len >> LEN_BITS == 0 { (offset as u64) << LEN_BITS } else { IS_LONG };
+        let deadline = if item.deadline == NEVER { 0 } else { HAS_DEADLINE };
+        Self(u64::from(segment) << SEGMENT_SHIFT | deadline | start | len)
     }
 
     /// Whether the item's record has the same length and weight as this one.
+    #[inline]
     pub(super) fn fits(self, item: &Item<'_>) -> bool {
-        Self::of(item, self.segment, self.offset as usize) == self
+        self.len() == item.record_len() as u64 && self.has_deadline() == (item.deadline != NEVER)
     }
 
     pub(super) fn has_deadline(self) -> bool {
-        self.len_and_flag & 1 == 1
+        self.0 & HAS_DEADLINE != 0
     }
 
     /// The bytes that the entry counts against the memory limit.
@@ -49,9 +62,19 @@ impl RecordLocation {
         weight_of_record(self.len(), self.has_deadline())
     }
 
+    fn segment(self) -> u32 {
+        (self.0 >> SEGMENT_SHIFT) as u32
+    }
+
     /// Length of the record.
     fn len(self) -> u64 {
-        u64::from(self.len_and_flag >> 1)
+        self.0 & if self.0 & IS_LONG == 0 { (1 << LEN_BITS) - 1 } else { IS_LONG - 1 }
+    }
+
+    /// The record's bytes within its segment.
+    fn range(self) -> Range<usize> {
+        let start = if self.0 & IS_LONG == 0 { (self.0 & (IS_LONG - 1)) >> LEN_BITS } else { 0 };
+        start as usize..(start + self.len()) as usize
     }
 }
 
@@ -78,7 +101,8 @@ pub(super) struct SegmentLog {
 impl SegmentLog {
     /// Sizes future segments for a log that holds up to `capacity` bytes.
     pub(super) fn size_for(&mut self, capacity: u64) {
-        let size = (capacity / SEGMENTS).clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES);
+        let min_bytes = if capacity > LARGE_LOG_BYTES { LARGE_LOG_SEGMENT_BYTES } else { MIN_SEGMENT_BYTES };
+        let size = (capacity / SEGMENTS).clamp(min_bytes, MAX_SEGMENT_BYTES);
         self.segment_bytes = size.next_power_of_two() as usize;
     }
 
@@ -94,15 +118,15 @@ impl SegmentLog {
     }
 
     /// Replaces the record at `location` with an item that `fits` there, which leaves nothing to compact.
+    #[inline(always)]
     pub(super) fn overwrite(&mut self, location: RecordLocation, item: &Item<'_>) {
-        let start = location.offset as usize;
-        item.overwrite(&mut self.segments[location.segment as usize].bytes[start..start + location.len() as usize]);
+        item.overwrite(&mut self.segments[location.segment() as usize].bytes[location.range()]);
     }
 
     /// Reads a record, which must not have been released.
+    #[inline(always)]
     pub(super) fn read(&self, location: RecordLocation) -> Item<'_> {
-        let start = location.offset as usize;
-        Item::read(&self.segments[location.segment as usize].bytes[start..start + location.len() as usize])
+        Item::read(&self.segments[location.segment() as usize].bytes[location.range()])
     }
 
     /// Changes a record's version and deadline, and returns its possibly new location.
@@ -112,8 +136,7 @@ impl SegmentLog {
         version: Version,
         deadline: Time,
     ) -> RecordLocation {
-        let start = location.offset as usize;
-        let record = &mut self.segments[location.segment as usize].bytes[start..start + location.len() as usize];
+        let record = &mut self.segments[location.segment() as usize].bytes[location.range()];
         if rewrite_expiry(record, version, deadline) {
             return location;
         }
@@ -125,17 +148,19 @@ impl SegmentLog {
 
     /// Marks a record as dead, and frees its segment if no live records remain.
     pub(super) fn release(&mut self, location: RecordLocation) {
-        let segment = &mut self.segments[location.segment as usize];
+        let segment = &mut self.segments[location.segment() as usize];
         segment.live_bytes -= location.len() as usize;
         self.live_bytes -= location.len();
         self.dead_bytes += location.len();
         if segment.live_bytes == 0 {
-            self.vacate(location.segment);
+            self.take_bytes(location.segment());
+            self.vacant.push(location.segment());
         }
     }
 
     /// If there are too many dead bytes, removes the segment with the most and returns it. The locations of all its
-    /// records become invalid; the caller must re-add the live ones with [`SegmentLog::append`].
+    /// records become invalid; the caller must re-add the live ones with [`SegmentLog::append`], and then call
+    /// [`SegmentLog::free`]. Until then, no new location equals one of the invalid ones.
     pub(super) fn take_sparse(&mut self) -> Option<DetachedSegment> {
         // Count dead records and not unused space, so that each step makes progress and compaction terminates.
         if self.dead_bytes <= self.live_bytes / DEAD_BYTES_DIVISOR + self.segment_bytes as u64 {
@@ -145,9 +170,14 @@ impl SegmentLog {
             .filter(|index| Some(*index) != self.open && self.dead_bytes_in(*index) > 0)
             .max_by_key(|index| self.dead_bytes_in(*index))?;
         let live_bytes = self.segments[index as usize].live_bytes as u64;
-        let bytes = self.vacate(index);
+        let bytes = self.take_bytes(index);
         self.live_bytes -= live_bytes;
         Some(DetachedSegment { segment: index, bytes })
+    }
+
+    /// Frees a compacted segment, and makes its index available for reuse.
+    pub(super) fn free(&mut self, segment: DetachedSegment) {
+        self.vacant.push(segment.segment);
     }
 
     fn dead_bytes_in(&self, index: u32) -> usize {
@@ -155,20 +185,19 @@ impl SegmentLog {
         segment.bytes.len() - segment.live_bytes
     }
 
-    /// Takes a segment's bytes, and makes its index available for reuse.
-    fn vacate(&mut self, index: u32) -> Vec<u8> {
+    /// Empties a segment, and returns its bytes.
+    fn take_bytes(&mut self, index: u32) -> Vec<u8> {
         self.dead_bytes -= self.dead_bytes_in(index) as u64;
         let segment = std::mem::take(&mut self.segments[index as usize]);
         if self.open == Some(index) {
             self.open = None;
         }
-        self.vacant.push(index);
         segment.bytes
     }
 
     /// A segment with room for a record of this length.
     fn segment_for(&mut self, len: usize) -> u32 {
-        if len > self.segment_bytes / OWN_SEGMENT_DIVISOR {
+        if len >= self.segment_bytes / OWN_SEGMENT_DIVISOR {
             return self.add_segment(len);
         }
         if let Some(open) = self.open {
@@ -241,6 +270,22 @@ mod tests {
                     *current = log.append(&item);
                 }
             }
+            log.free(segment);
+        }
+    }
+
+    #[test]
+    fn records_on_both_sides_of_the_longest_shared_length_are_read_back() {
+        let (mut log, bytes) = (SegmentLog::default(), vec![7; 1 << 20]);
+        log.size_for(u64::MAX);
+        let header_and_key_len = item(b"k", b"").record_len();
+        // The first nine records fill the largest segment almost to its last offset.
+        let lens = [[32_767; 7].as_slice(), &[32_755, 20, 20, 32_768, 32_769, 1 << 20]].concat();
+        let items: Vec<_> = lens.iter().map(|len| item(b"k", &bytes[..len - header_and_key_len])).collect();
+        let locations: Vec<_> = items.iter().map(|item| log.append(item)).collect();
+        assert_eq!(locations[8].range().end as u64, MAX_SEGMENT_BYTES);
+        for (item, location) in items.iter().zip(locations) {
+            assert!(log.read(location) == *item && location.fits(item) && location.weight() == item.weight());
         }
     }
 

@@ -285,11 +285,10 @@ impl SnapshotWriter {
         let (mut remaining_records, dropped_until) = self.dedup.take().unwrap_or_else(|| {
             let data = self.partition.read();
             let (newest, dropped_until) = data.dedup.newest(if self.for_replica { usize::MAX } else { max_records });
-            let records = newest.copied();
             // A flush in progress may still deliver an abandoned write, so the outcome of its retry must be unknown.
             let abandoned_from = data.outbox.oldest_unflushed().filter(|_| self.for_handoff);
             let (kept, dropped): (VecDeque<_>, VecDeque<_>) =
-                records.partition(|record| abandoned_from.is_none_or(|from| record.version < from));
+                newest.partition(|record| abandoned_from.is_none_or(|from| record.version < from));
             (kept, dropped.iter().map(|record| record.at).chain(dropped_until).max())
         });
         let batch = remaining_records.drain(..remaining_records.len().min(max_records.max(1)));

@@ -412,7 +412,7 @@ async fn a_late_retry_does_not_take_effect_after_the_first_attempt_changed_nothi
 
 #[test]
 fn an_attempt_delayed_for_seconds_is_not_mistaken_for_a_new_request() {
-    let mut table = DedupTable::default();
+    let mut table = DedupTable::new(1);
     let micros = |micros| Time::ZERO + Duration::from_micros(micros);
     // 5000 writes per second for two seconds, so the records of the first 360 ms are dropped.
     for sequence in 0..10_000 {
@@ -429,7 +429,7 @@ fn an_attempt_delayed_for_seconds_is_not_mistaken_for_a_new_request() {
 
 #[test]
 fn a_reexecuted_request_keeps_its_latest_record() {
-    let mut table = DedupTable::default();
+    let mut table = DedupTable::new(1);
     let reexecuted = DedupRecord { version: version(1, 9), ..record(1, at(70)) };
     for entry in [record(1, at(1)), reexecuted, record(1, at(1))] {
         table.record(entry);
@@ -442,7 +442,7 @@ fn a_reexecuted_request_keeps_its_latest_record() {
 
 #[test]
 fn records_are_bounded_and_requests_older_than_the_dropped_ones_are_unknown() {
-    let mut table = DedupTable::default();
+    let mut table = DedupTable::new(1);
     assert!(table.look_up(&retry_key(1, at(0))).unwrap().is_none(), "no record has been dropped yet");
     for sequence in 1..=DEDUP_RECORDS_MAX as u64 + 10 {
         table.record(record(sequence, at(sequence)));
@@ -466,7 +466,7 @@ fn records_are_bounded_and_requests_older_than_the_dropped_ones_are_unknown() {
 
 #[test]
 fn records_last_a_minute_and_are_ordered_by_version() {
-    let mut table = DedupTable::with_unknown_history(at(3));
+    let mut table = DedupTable::with_unknown_history(1, at(3));
     assert_eq!(table.look_up(&retry_key(1, at(4))).unwrap_err().code, "unknown");
     for sequence in [30, 10, 20, 20] {
         table.record(record(sequence, at(sequence)));

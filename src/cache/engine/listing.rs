@@ -46,7 +46,11 @@ pub(super) fn list(
     let (mut keys, mut bytes, mut last_hash) = (Vec::new(), 0, None);
     let remaining = entries[start..].chunks(SCAN_BATCH_ENTRIES).flat_map(|chunk| {
         let data = partition.read();
-        let live = |(hash, digest): &(u64, KeyDigest)| Some((*hash, data.map.peek(*digest, now)?.key.to_vec()));
+        let live = |(hash, digest): &(u64, KeyDigest)| {
+            // The digest of a removed entry may since have been given to another key.
+            let item = data.map.peek(*digest, now).filter(|item| selector.matches(item))?;
+            Some((*hash, item.key.to_vec()))
+        };
         chunk.iter().filter_map(live).collect::<Vec<_>>()
     });
     // Keys with equal hashes must share a page, because the next page starts after that hash.

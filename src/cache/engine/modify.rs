@@ -275,7 +275,8 @@ pub(super) fn modify(
         Evaluation::Replayed(response, version) => return Ok((response, version)),
     };
     let value = NewValue { bytes: &modified.value, content_type: &modified.content_type, ttl: modified.ttl };
-    let version = writes::replace(store, &mut data, context, value, now, outcome)?;
+    let lookup = data.map.look_up(context.key, now);
+    let version = writes::replace(store, &mut data, context, &lookup, value, now, outcome)?;
     Ok((response, version))
 }
 

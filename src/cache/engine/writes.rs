@@ -16,7 +16,7 @@ use crate::cache::model::encoding::nanos;
 use crate::cache::model::item::{Item, WrittenAt, deadline, max_weight};
 use crate::cache::model::rejection::RejectedRequest;
 use crate::cache::protocol::command::{CacheResponse, Encode};
-use crate::cache::storage::bounded_map::Liveness;
+use crate::cache::storage::bounded_map::{KeyLookup, Liveness};
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::DedupOutcome;
 use crate::cache::storage::outbox::PendingWrite;
@@ -81,12 +81,12 @@ pub(super) fn set(
     if let Some((version, outcome)) = context.recorded_outcome(&data)? {
         return Ok(Stored::replayed(version, outcome));
     }
-    let current_version = live_version(&data, key, now);
+    let lookup @ KeyLookup { live_version: current_version, .. } = data.map.look_up(key, now);
     if is_conditional {
         check_condition_or_permit(&data, loaded, condition, current_version)?;
     }
     let created = current_version.is_none();
-    let version = replace(store, &mut data, context, value, now, DedupOutcome::Stored { created })?;
+    let version = replace(store, &mut data, context, &lookup, value, now, DedupOutcome::Stored { created })?;
     Ok(Stored { version, created })
 }
 
@@ -95,6 +95,7 @@ pub(super) fn replace(
     store: &CacheStore,
     data: &mut PartitionData,
     context: &CommandContext<'_>,
+    lookup: &KeyLookup,
     value: NewValue<'_>,
     now: Time,
     outcome: DedupOutcome,
@@ -103,7 +104,7 @@ pub(super) fn replace(
     let version = data.next_version(grant.epoch());
     let NewValue { bytes: value, content_type, ttl } = value;
     let (deadline, written) = (deadline(ttl, now), WrittenAt::before(now, Duration::ZERO));
-    store.insert(data, &Item { key, value, content_type, version, deadline, written }, now)?;
+    store.insert_at(lookup, data, &Item { key, value, content_type, version, deadline, written }, now)?;
     let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: 0 };
     context.finish(data, version, now, outcome, &effect);
     data.permits.revoke(key);
@@ -178,7 +179,8 @@ pub(super) fn get_or_set<T>(
         return Ok(count_hit(store, found, no_op_version.unwrap_or(version)));
     }
     add(store.counters.misses.local(), 1);
-    Ok((None, replace(store, &mut data, context, value, now, DedupOutcome::Stored { created: true })?))
+    let lookup = data.map.look_up(key, now);
+    Ok((None, replace(store, &mut data, context, &lookup, value, now, DedupOutcome::Stored { created: true })?))
 }
 
 /// Counts a hit if an entry was found.

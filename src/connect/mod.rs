@@ -36,6 +36,6 @@ pub use options::{ConnectError, ConnectOptions, Credentials, SERVER_VERSION_MIN,
 pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
 pub(crate) use raw::protocol::RawMessage;
 pub(crate) use request::{
-    Bundler, ExpectedResponder, InboxError, Outbound, Reassembly, SEND_TIMEOUT, split_into_parts,
+    BundledRequest, Bundler, ExpectedResponder, InboxError, Outbound, Reassembly, SEND_TIMEOUT, split_into_parts,
     subject_of_response_parts,
 };

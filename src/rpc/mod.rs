@@ -47,7 +47,7 @@ pub use wire::{Bus, BusError};
 pub use wire::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
 pub(crate) use wire::{FINAL_REJECTION_SUFFIX, RETRY_AGE_HEADER};
 #[doc(hidden)]
-pub use wire::{Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
+pub use wire::{Headers, Message, QueuedRequest, RequestError, Source, Subscription, UNREADABLE_HEADER};
 #[doc(hidden)]
 pub use wire::{drain, envelope, subject};
 

@@ -143,6 +143,18 @@ async fn a_subscriber_without_bundle_support_receives_no_bundles() {
 }
 
 #[tokio::test]
+async fn a_queued_request_without_a_response_becomes_late_and_can_still_be_answered() {
+    let Pair { server: _server, caller, node, mut requests } = Pair::agreed().await;
+    assert!(caller.queue_request("ring.node.b.1.call", b"").is_none(), "this subject has accepted no offer");
+    let mut request = caller.queue_request(CALL, b"slow").unwrap();
+    let until_late = std::future::poll_fn(|context| request.poll_until_late(context));
+    assert_eq!(timeout(LIMIT, until_late).await.unwrap(), None);
+    echo(&node, take(&mut requests, 1).await).await;
+    assert_eq!(request.into_response(CALL.into(), Duration::ZERO, LIMIT).await.unwrap().payload, "slow");
+    assert_eq!(caller.pending(), 0);
+}
+
+#[tokio::test]
 async fn bundling_is_renegotiated_after_a_response_times_out() {
     let Pair { server: _server, caller, mut requests, .. } = Pair::agreed().await;
     for word in [".bundled-", ".offer-"] {

@@ -7,6 +7,7 @@
 //! - `call`: the `Caller` trait, and the options and results of a call.
 //! - `subject`: the subjects of a ring.
 //! - `envelope`: the binary format between nodes.
+//! - `outgoing_head`: encodes a request in that format from borrowed fields.
 //! - `batch`, `replica_read`: the payloads of batched calls and of reads from replicas.
 //! - `reply_relay`: the subjects for responses to clients that the owner cannot reach.
 //! - `drain`, `status`: operators' requests, in JSON.
@@ -16,13 +17,14 @@ mod bus;
 mod call;
 pub mod drain;
 pub mod envelope;
+pub(super) mod outgoing_head;
 mod replica_read;
 pub(crate) mod reply_relay;
 pub mod status;
 pub mod subject;
 
 pub(crate) use batch::BATCH_OPERATION;
-pub use bus::{Bus, BusError, Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
+pub use bus::{Bus, BusError, Headers, Message, QueuedRequest, RequestError, Source, Subscription, UNREADABLE_HEADER};
 pub(crate) use call::REQUEST_ID_HEADER;
 pub use call::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
 pub(crate) use call::{FINAL_REJECTION_SUFFIX, RESPONSES_MAX_BYTES, RETRY_AGE_HEADER};

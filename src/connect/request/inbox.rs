@@ -14,9 +14,9 @@ use futures::StreamExt;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::bundle::{ACCEPTANCE, Bundler, FRAMES_MAX, Outbound, ReplyTo, SendMode, frames};
+use super::bundle::{ACCEPTANCE, BundledRequest, Bundler, FRAMES_MAX, Outbound, ReplyTo, frames};
 use super::parts::Reassembly;
-use super::pending::{ExpectedResponder, InboxError, PendingRequest, PendingRequests};
+use super::pending::{ExpectedResponder, InboxError, InboxResponse, LateRequestSweeper, PendingRequests};
 use super::stream_ack::acknowledging_stream;
 use crate::connect::link::{ConnectionEvents, PayloadLimit, is_connected};
 use crate::types::{lazy_timeout, run_catching_panic};
@@ -26,9 +26,6 @@ use crate::types::{lazy_timeout, run_catching_panic};
 const BUNDLING_THRESHOLD: usize = 4;
 /// Requests come in bursts, so bundling continues for this many requests after the threshold was last reached.
 const BUSY_FOR_REQUESTS: u64 = 128;
-/// Delay after which a bundled response is overdue, and bundling to that subject stops until the node accepts it again.
-/// Short enough for an unbundled retry within the request's deadline.
-const OVERDUE_AFTER: Duration = Duration::from_millis(500);
 
 /// Sends one connection's requests and matches their replies.
 pub(crate) struct Inbox {
@@ -43,6 +40,7 @@ pub(crate) struct Inbox {
     pending: Arc<PendingRequests>,
     bundler: Bundler,
     _reader: AbortOnDropHandle<()>,
+    _sweeper: AbortOnDropHandle<()>,
 }
 
 /// Routes an inbox message to the pending requests that it completes.
@@ -57,16 +55,19 @@ fn deliver(
     let no_responders = message.status == Some(StatusCode::NO_RESPONDERS);
     match reply_to {
         ReplyTo::Responses => {
+            // Collected first, because the table is locked while it takes the responses.
+            let mut responses = Vec::with_capacity(FRAMES_MAX as usize);
             for (token, payload) in frames(message.payload) {
                 match token {
                     ACCEPTANCE => bundler.accepted(&payload),
-                    token => pending.complete(token, Ok(bare_message(payload))),
+                    token => responses.push((token, Ok(InboxResponse::Payload(payload)))),
                 }
             }
+            pending.complete(responses);
         }
         ReplyTo::Part(token) => {
             if let Some(payload) = parts.add(&message.subject, message.payload) {
-                pending.complete(token, Ok(bare_message(payload)));
+                pending.complete([(token, Ok(InboxResponse::Payload(payload)))]);
             }
         }
         ReplyTo::Bundle(first) if no_responders => {
@@ -81,16 +82,11 @@ fn deliver(
             let is_for_subscriber = pending.responder(token) == Some(ExpectedResponder::Subscriber);
             match is_for_subscriber.then(|| acknowledging_stream(&message.payload)).flatten() {
                 Some(stream) => events.log_stream_capture(&stream),
-                None if no_responders => pending.complete(token, Err(InboxError::NoResponders)),
-                None => pending.complete(token, Ok(message)),
+                None if no_responders => pending.complete([(token, Err(InboxError::NoResponders))]),
+                None => pending.complete([(token, Ok(InboxResponse::Message(Box::new(message))))]),
             }
         }
     }
-}
-
-fn bare_message(payload: Bytes) -> Message {
-    let (subject, length) = (Subject::from_static(""), payload.len());
-    Message { subject, reply: None, payload, headers: None, status: None, description: None, length }
 }
 
 impl Inbox {
@@ -115,6 +111,7 @@ impl Inbox {
                 while run_catching_panic("response reader", replies.by_ref().for_each(&mut on_message)).await {}
             }
         });
+        let sweeper = tokio::spawn(LateRequestSweeper(Arc::clone(&pending)).run());
         let (requests, responses, busy_until) = Default::default();
         Ok(Self {
             client,
@@ -125,6 +122,7 @@ impl Inbox {
             pending,
             bundler,
             _reader: AbortOnDropHandle::new(reader),
+            _sweeper: AbortOnDropHandle::new(sweeper),
         })
     }
 
@@ -147,6 +145,13 @@ impl Inbox {
         self.exchange(responder, ReplyTo::Single, timeout, send).await
     }
 
+    /// Queues a request to a node in a bundle. Returns `None`, and sends nothing, if it cannot be bundled now.
+    pub(crate) fn queue_request(&self, subject: &str, payload: &[u8]) -> Option<BundledRequest> {
+        let request = self.bundler.queue_request(subject, payload, || self.is_busy())?;
+        self.requests.fetch_add(1, Ordering::Relaxed);
+        Some(request)
+    }
+
     /// Sends a request to a node, in a bundle if the connection is busy.
     pub(crate) async fn request_node(
         &self,
@@ -154,34 +159,21 @@ impl Inbox {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Message, InboxError> {
-        let is_busy = self.is_busy_at(self.requests.fetch_add(1, Ordering::Relaxed));
-        let reply_to = match if is_busy { self.bundler.request(subject, &payload) } else { SendMode::Single } {
-            SendMode::Bundled(request) => return self.bundled_response(request, subject, timeout).await,
-            SendMode::WithOffer => ReplyTo::Offer,
-            SendMode::Single => ReplyTo::Single,
-        };
+        if let Some(request) = self.queue_request(subject, &payload) {
+            return request.response(subject, Duration::ZERO, timeout).await;
+        }
+        let offers = self.is_busy() && self.bundler.is_offer_due(subject);
+        let reply_to = if offers { ReplyTo::Offer } else { ReplyTo::Single };
+        self.requests.fetch_add(1, Ordering::Relaxed);
         let message = |reply| Outbound { subject: subject.into(), reply: Some(reply), headers: None, payload };
         let send = |reply| self.bundler.send_single(message(reply), Some(timeout));
         // Boxed, because this future is several times larger than the bundled path's.
         Box::pin(self.exchange(ExpectedResponder::Subscriber, reply_to, timeout, send)).await
     }
 
-    async fn bundled_response(
-        &self,
-        mut request: PendingRequest<'_>,
-        subject: &str,
-        timeout: Duration,
-    ) -> Result<Message, InboxError> {
-        let sent_at = Instant::now();
-        match request.response(sent_at + timeout.min(OVERDUE_AFTER)).await {
-            Err(InboxError::Timeout) => self.bundler.reset_support(subject),
-            response => return response,
-        }
-        request.response(sent_at + timeout).await
-    }
-
-    /// Whether the request with this sequence number should be bundled.
-    fn is_busy_at(&self, request_number: u64) -> bool {
+    /// Whether the next request should be bundled.
+    fn is_busy(&self) -> bool {
+        let request_number = self.requests.load(Ordering::Relaxed);
         if self.pending() >= BUNDLING_THRESHOLD {
             self.busy_until.store(request_number + BUSY_FOR_REQUESTS, Ordering::Relaxed);
         }

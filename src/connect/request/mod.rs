@@ -4,7 +4,7 @@
 //! overtakes one that was queued earlier. Start at `Inbox::request`.
 //!
 //! - `inbox`: sends requests and matches their replies.
-//! - `pending`: the requests that await a response.
+//! - `pending`: the requests that await a response, and the sweep that finds the late ones.
 //! - `bundle`: the send path, which batches small messages to one node.
 //! - `parts`: splits and joins messages that exceed the payload limit.
 //! - `stream_ack`: recognises the acknowledgement of a stream that captures a request's subject.
@@ -15,7 +15,7 @@ mod parts;
 mod pending;
 mod stream_ack;
 
-pub(crate) use bundle::{Bundler, Outbound, SEND_TIMEOUT, subject_of_response_parts};
+pub(crate) use bundle::{BundledRequest, Bundler, Outbound, SEND_TIMEOUT, subject_of_response_parts};
 pub(crate) use inbox::Inbox;
 pub(crate) use parts::{Reassembly, split_into_parts};
 pub(crate) use pending::{ExpectedResponder, InboxError};

@@ -1,16 +1,29 @@
 //! The pending requests of one connection, indexed by reply token.
 //!
 //! A *reply token* is the number in the last token of a reply subject. It is unique within the connection.
+//!
+//! Most responses arrive within milliseconds, so a request need not start a timer when it is sent. One task *sweeps*
+//! the table while it has such requests, and tells each one that is still there after several sweeps that it is *late*.
+//! Only then does the request need a timer for its deadline.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
-use async_nats::{Message, PublishError};
+use async_nats::{Message, PublishError, Subject};
+use bytes::Bytes;
 use foldhash::fast::RandomState;
-use tokio::sync::oneshot;
+use tokio::sync::Notify;
 use tokio::time::Instant;
+
+const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
+/// A request is late after this many sweeps, which take 30 to 40 ms.
+const SWEEPS_UNTIL_LATE: u8 = 4;
 
 /// The expected sender of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,17 +55,69 @@ impl InboxError {
     }
 }
 
-type Waiters = HashMap<u64, (ExpectedResponder, oneshot::Sender<Result<Message, InboxError>>), RandomState>;
+/// The response to a request.
+pub(super) enum InboxResponse {
+    /// From a bundle or from parts, which carry nothing but the payload.
+    Payload(Bytes),
+    /// Boxed, because a message would make every entry of the table several times larger.
+    Message(Box<Message>),
+}
+
+impl InboxResponse {
+    fn into_payload(self) -> Bytes {
+        match self {
+            Self::Payload(payload) => payload,
+            Self::Message(message) => message.payload,
+        }
+    }
+
+    fn into_message(self) -> Message {
+        match self {
+            Self::Payload(payload) => {
+                let (subject, length) = (Subject::from_static(""), payload.len());
+                Message { subject, reply: None, payload, headers: None, status: None, description: None, length }
+            }
+            Self::Message(message) => *message,
+        }
+    }
+}
+
+type InboxResult = Result<InboxResponse, InboxError>;
+
+struct RequestEntry {
+    responder: ExpectedResponder,
+    /// Zero if the request is late, or has a timer from the start.
+    sweeps_left: u8,
+    result: Option<InboxResult>,
+    waker: Option<Waker>,
+}
+
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+enum SweepState {
+    #[default]
+    Idle,
+    Running,
+    /// The task has ended, for example with its runtime, so every request is late from the start.
+    Stopped,
+}
+
+/// Wakers are called and dropped only after the table is unlocked, because either may drop a request.
+#[derive(Default)]
+struct PendingTable {
+    entries: HashMap<u64, RequestEntry, RandomState>,
+    sweep: SweepState,
+}
 
 #[derive(Default)]
 pub(super) struct PendingRequests {
     next_token: AtomicU64,
-    waiters: Mutex<Waiters>,
+    table: Mutex<PendingTable>,
+    sweep_needed: Notify,
 }
 
 impl PendingRequests {
-    fn waiters(&self) -> MutexGuard<'_, Waiters> {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+    fn table(&self) -> MutexGuard<'_, PendingTable> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reserves `tokens` consecutive tokens and returns the first.
@@ -60,51 +125,196 @@ impl PendingRequests {
         self.next_token.fetch_add(tokens, Ordering::Relaxed)
     }
 
-    pub(super) fn add(&self, token: u64, responder: ExpectedResponder) -> PendingRequest<'_> {
-        let (sender, response) = oneshot::channel();
-        self.waiters().insert(token, (responder, sender));
-        PendingRequest { table: self, token, response }
+    /// Adds a request that is late from the start, and so does not start the sweeps.
+    pub(super) fn add(self: &Arc<Self>, token: u64, responder: ExpectedResponder) -> PendingRequest {
+        self.table().entries.insert(token, RequestEntry { responder, sweeps_left: 0, result: None, waker: None });
+        PendingRequest { requests: Arc::clone(self), token, has_entry: true }
+    }
+
+    /// Adds a request to a subscriber that can wait with [`PendingRequest::poll_until_late`].
+    pub(super) fn add_swept(self: &Arc<Self>, token: u64) -> PendingRequest {
+        let mut table = self.table();
+        let sweeps_left = if table.sweep == SweepState::Stopped { 0 } else { SWEEPS_UNTIL_LATE };
+        let entry = RequestEntry { responder: ExpectedResponder::Subscriber, sweeps_left, result: None, waker: None };
+        table.entries.insert(token, entry);
+        if table.sweep == SweepState::Idle {
+            table.sweep = SweepState::Running;
+            drop(table);
+            self.sweep_needed.notify_one();
+        }
+        PendingRequest { requests: Arc::clone(self), token, has_entry: true }
     }
 
     pub(super) fn responder(&self, token: u64) -> Option<ExpectedResponder> {
-        self.waiters().get(&token).map(|(responder, _)| *responder)
+        self.table().entries.get(&token).map(|entry| entry.responder)
     }
 
-    pub(super) fn complete(&self, token: u64, result: Result<Message, InboxError>) {
-        let waiter = self.waiters().remove(&token);
-        if let Some((_, sender)) = waiter {
-            // The requester may have just given up.
-            let _ = sender.send(result);
+    /// Gives requests their results. A request keeps its first result, and one that has given up gets none.
+    pub(super) fn complete(&self, results: impl IntoIterator<Item = (u64, InboxResult)>) {
+        let (mut table, mut wakers) = (self.table(), Vec::new());
+        for (token, result) in results {
+            if let Some(entry) = table.entries.get_mut(&token).filter(|entry| entry.result.is_none()) {
+                entry.result = Some(result);
+                wakers.extend(entry.waker.take());
+            }
         }
+        drop(table);
+        wakers.into_iter().for_each(Waker::wake);
     }
 
     pub(super) fn fail(&self, tokens: Range<u64>, error: &InboxError) {
-        tokens.for_each(|token| self.complete(token, Err(error.clone())));
+        self.complete(tokens.map(|token| (token, Err(error.clone()))));
     }
 
     pub(super) fn len(&self) -> usize {
-        self.waiters().len()
+        self.table().entries.len()
+    }
+
+    /// Counts `sweeps` against every request and wakes those that become late. Returns whether any can still do so.
+    fn sweep(&self, sweeps: u8) -> bool {
+        let (mut table, mut wakers, mut any_left) = (self.table(), Vec::new(), false);
+        for entry in table.entries.values_mut().filter(|entry| entry.sweeps_left > 0) {
+            entry.sweeps_left = entry.sweeps_left.saturating_sub(sweeps);
+            match entry.sweeps_left {
+                0 => wakers.extend(entry.waker.take()),
+                _ => any_left = true,
+            }
+        }
+        if !any_left && table.sweep == SweepState::Running {
+            table.sweep = SweepState::Idle;
+        }
+        drop(table);
+        wakers.into_iter().for_each(Waker::wake);
+        any_left
+    }
+}
+
+/// Sweeps a table. Dropping it, also after a panic, makes all present and future requests late, so that no request
+/// waits without a deadline.
+pub(super) struct LateRequestSweeper(pub(super) Arc<PendingRequests>);
+
+impl LateRequestSweeper {
+    pub(super) async fn run(self) {
+        loop {
+            self.0.sweep_needed.notified().await;
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            while self.0.sweep(1) {
+                tokio::time::sleep(SWEEP_INTERVAL).await;
+            }
+        }
+    }
+}
+
+impl Drop for LateRequestSweeper {
+    fn drop(&mut self) {
+        self.0.table().sweep = SweepState::Stopped;
+        self.0.sweep(SWEEPS_UNTIL_LATE);
     }
 }
 
 /// A pending request. Dropping it removes its table entry.
-pub(super) struct PendingRequest<'a> {
-    table: &'a PendingRequests,
+pub(super) struct PendingRequest {
+    requests: Arc<PendingRequests>,
     token: u64,
-    response: oneshot::Receiver<Result<Message, InboxError>>,
+    has_entry: bool,
 }
 
-impl PendingRequest<'_> {
+impl PendingRequest {
+    /// Waits for the response's payload without a timer. Returns `None` if the request is late or has failed, in which
+    /// case [`Self::response`] gives its result.
+    pub(super) fn poll_until_late(&mut self, context: &Context<'_>) -> Poll<Option<Bytes>> {
+        let gives_up = |entry: &RequestEntry| entry.result.as_ref().map_or(entry.sweeps_left == 0, Result::is_err);
+        self.poll_result(context, gives_up).map(|result| Some(result?.ok()?.into_payload()))
+    }
+
     pub(super) async fn response(&mut self, deadline: Instant) -> Result<Message, InboxError> {
-        let response = tokio::time::timeout_at(deadline, &mut self.response).await;
-        response.ok().and_then(Result::ok).unwrap_or(Err(InboxError::Timeout))
+        let result = tokio::time::timeout_at(deadline, poll_fn(|context| self.poll_result(context, |_| false))).await;
+        result.ok().flatten().unwrap_or(Err(InboxError::Timeout)).map(InboxResponse::into_message)
+    }
+
+    fn poll_result(
+        &mut self,
+        context: &Context<'_>,
+        gives_up: impl FnOnce(&RequestEntry) -> bool,
+    ) -> Poll<Option<InboxResult>> {
+        let mut table = self.requests.table();
+        let Entry::Occupied(mut entry) = table.entries.entry(self.token) else { return Poll::Ready(None) };
+        if gives_up(entry.get()) {
+            return Poll::Ready(None);
+        }
+        if entry.get().result.is_some() {
+            self.has_entry = false;
+            return Poll::Ready(entry.remove().result);
+        }
+        let _previous_waker = entry.get_mut().waker.replace(context.waker().clone());
+        drop(table);
+        Poll::Pending
     }
 }
 
-impl Drop for PendingRequest<'_> {
+impl Drop for PendingRequest {
     fn drop(&mut self) {
-        if !self.response.is_terminated() {
-            self.table.waiters().remove(&self.token);
+        if self.has_entry {
+            let _entry = self.requests.table().entries.remove(&self.token);
         }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_secs(1);
+
+    fn swept_table() -> (Arc<PendingRequests>, tokio::task::JoinHandle<()>) {
+        let requests = Arc::new(PendingRequests::default());
+        (Arc::clone(&requests), tokio::spawn(LateRequestSweeper(requests).run()))
+    }
+
+    fn respond(requests: &PendingRequests, token: u64, payload: &'static str) {
+        requests.complete([(token, Ok(InboxResponse::Payload(payload.into())))]);
+    }
+
+    /// Also returns the milliseconds waited.
+    async fn until_late(request: &mut PendingRequest) -> (Option<Bytes>, u128) {
+        let started = Instant::now();
+        let payload = tokio::time::timeout(LIMIT, poll_fn(|context| request.poll_until_late(context))).await;
+        (payload.unwrap(), started.elapsed().as_millis())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unanswered_request_becomes_late_and_still_gets_its_response() {
+        let (requests, _sweeper) = swept_table();
+        for token in 0..2 {
+            let mut request = requests.add_swept(token);
+            assert_eq!(until_late(&mut request).await, (None, 40));
+            assert!(requests.table().sweep == SweepState::Idle);
+            respond(&requests, token, "late");
+            assert_eq!(request.response(Instant::now() + LIMIT).await.unwrap().payload, "late");
+        }
+        assert_eq!(requests.len(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_keeps_its_first_result() {
+        let (requests, _sweeper) = swept_table();
+        let (mut answered, mut failed) = (requests.add_swept(0), requests.add_swept(1));
+        respond(&requests, 0, "first");
+        requests.fail(0..2, &InboxError::NoResponders);
+        respond(&requests, 1, "second");
+        assert_eq!(until_late(&mut answered).await, (Some("first".into()), 0));
+        assert_eq!(until_late(&mut failed).await, (None, 0));
+        assert_eq!(failed.response(Instant::now() + LIMIT).await.unwrap_err(), InboxError::NoResponders);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn every_request_is_late_once_the_sweeper_has_stopped() {
+        let (requests, sweeper) = swept_table();
+        let mut earlier = requests.add_swept(0);
+        sweeper.abort();
+        assert_eq!(until_late(&mut earlier).await, (None, 0));
+        assert_eq!(until_late(&mut requests.add_swept(1)).await, (None, 0));
+        assert_eq!(requests.len(), 1);
     }
 }

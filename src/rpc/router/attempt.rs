@@ -1,15 +1,22 @@
-//! Classifies the outcome of one call attempt: done, definitely not executed, or possibly executed.
+//! One attempt of a call, and its outcome: done, definitely not executed, or possibly executed.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
-use crate::rpc::server::Refusal;
+use super::retry::AttemptPath;
+use crate::rpc::routes::PreparedRoute;
+use crate::rpc::server::{Refusal, Server};
 use crate::rpc::wire::envelope::{ReplyHead, open};
-use crate::rpc::wire::{CallError, Message, Reply, RequestError};
+use crate::rpc::wire::subject::Intent;
+use crate::rpc::wire::{CallError, Message, QueuedRequest, Reply, RequestError};
 use crate::service::{NOT_ENOUGH_REPLICAS, ServiceError};
-use crate::types::PartitionId;
 use crate::types::guard::{self, Guard};
+use crate::types::{PartitionId, Time};
 
 /// A request that is awaiting its response.
 pub(super) type ResponseFuture = BoxFuture<'static, Result<Message, RequestError>>;
@@ -27,6 +34,31 @@ impl EarlierAttempts {
     pub(super) async fn next(&mut self) -> Option<Result<Message, RequestError>> {
         self.0.as_mut()?.next().await
     }
+}
+
+/// An attempt that has been started.
+pub(super) enum StartedAttempt {
+    Ended(AttemptOutcome),
+    /// To be submitted to this process's server.
+    Local(Arc<Server>),
+    Remote(RemoteAttempt),
+}
+
+/// An attempt on another node.
+pub(super) struct RemoteAttempt {
+    pub(super) route: Arc<PreparedRoute>,
+    pub(super) path: AttemptPath,
+    pub(super) sent_at: Time,
+    /// How long to wait before a retry, without jitter. `None` means until the deadline.
+    pub(super) response_timeout: Option<Duration>,
+    pub(super) request: RemoteRequest,
+}
+
+/// The request of a [`RemoteAttempt`].
+pub(super) enum RemoteRequest {
+    Queued(Box<dyn QueuedRequest>),
+    /// To be sent with `Bus::request`.
+    Unsent(Intent, Vec<u8>),
 }
 
 /// The outcome of one attempt.
@@ -73,8 +105,8 @@ pub(super) fn outcome_of_rejection(rejection: Refusal) -> AttemptOutcome {
 }
 
 /// Decodes and classifies a node's response. One that cannot be decoded ends the call with an unknown outcome.
-pub(super) fn read_reply(partition: PartitionId, message: &Message) -> AttemptOutcome {
-    match open::<ReplyHead>(&message.payload) {
+pub(super) fn read_reply(partition: PartitionId, response: &Bytes) -> AttemptOutcome {
+    match open::<ReplyHead>(response) {
         Ok((ReplyHead::Ok { node, epoch }, payload)) => {
             AttemptOutcome::Done(Ok(Reply { partition, node, epoch, payload }))
         }

@@ -14,7 +14,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
 use super::Router;
-use super::attempt::{AttemptOutcome, no_response, outcome_of_rejection, read_reply};
+use super::attempt::{AttemptOutcome, StartedAttempt, no_response, outcome_of_rejection, read_reply};
 use super::call_state::CallState;
 use crate::rpc::routes::Route;
 use crate::rpc::server::Refusal;
@@ -22,7 +22,7 @@ use crate::rpc::trace::trace_context;
 use crate::rpc::wire::batch::{BATCH_OPERATION, BatchFrames, split_frames};
 use crate::rpc::wire::envelope::{CallHead, ReplyHead, open, seal};
 use crate::rpc::wire::subject::Intent;
-use crate::rpc::wire::{CallError, CallOptions, Message, OneCall, RESPONSES_MAX_BYTES, Reply, RequestError, Resend};
+use crate::rpc::wire::{CallError, CallOptions, OneCall, RESPONSES_MAX_BYTES, Reply, RequestError, Resend};
 use crate::types::{Epoch, PartitionId};
 
 /// Maximum number of calls in one message.
@@ -146,11 +146,12 @@ impl Router {
         }
         // The usual cause is a response that did not fit in the batch's reply, so retry at once. A backoff for each
         // such call would use up the time of a large batch.
-        let outcome = outcome.map(|outcome| match outcome {
-            AttemptOutcome::Unknown(reason) => AttemptOutcome::NoResponse(reason),
-            outcome => outcome,
-        });
-        let result = self.finish(&mut call, outcome).await;
+        let attempt = match outcome {
+            Some(AttemptOutcome::Unknown(reason)) => StartedAttempt::Ended(AttemptOutcome::NoResponse(reason)),
+            Some(outcome) => StartedAttempt::Ended(outcome),
+            None => self.start_attempt(&mut call, self.now()),
+        };
+        let result = self.finish(&mut call, attempt).await;
         sizes.add(&result);
         Some(result)
     }
@@ -200,11 +201,11 @@ impl Router {
     }
 
     /// Encodes a call exactly as if it were sent individually.
-    fn encode_frame(&self, call: &mut CallState<'_>) -> Option<Bytes> {
+    fn encode_frame(&self, call: &mut CallState<'_>) -> Option<Vec<u8>> {
         let epoch = self.table().route(call.partition).map_or(Epoch::ZERO, |route| route.epoch);
         let now = self.now();
         let dedup = self.record_attempt(call, now);
-        seal(&call.head(epoch, now, dedup, None), &call.payload).ok()
+        call.seal(epoch, now, dedup, None).ok()
     }
 
     fn seal_batch(
@@ -264,8 +265,6 @@ impl Router {
             });
         }
         let responses = batch.calls.iter().zip(frames);
-        responses
-            .map(|((_, partition), payload)| read_reply(*partition, &Message { payload, ..Message::default() }))
-            .collect()
+        responses.map(|((_, partition), payload)| read_reply(*partition, &payload)).collect()
     }
 }

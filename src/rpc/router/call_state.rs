@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use super::attempt::{AttemptOutcome, EarlierAttempts, read_reply};
 use super::retry::RetryState;
-use crate::rpc::wire::envelope::{CallHead, DedupHead};
+use crate::rpc::wire::envelope::{DedupHead, EnvelopeError};
+use crate::rpc::wire::outgoing_head::OutgoingHead;
 use crate::rpc::wire::{Message, Reply, RequestError};
 use crate::service::UNKNOWN;
 use crate::types::{DedupInfo, Epoch, PartitionId, Time};
@@ -17,6 +18,7 @@ pub(super) struct CallState<'a> {
     pub(super) key: Bytes,
     pub(super) operation: &'a str,
     pub(super) payload: Bytes,
+    pub(super) started_at: Time,
     pub(super) timeout: Duration,
     pub(super) deadline: Time,
     pub(super) retry: RetryState,
@@ -49,19 +51,26 @@ impl UnreachableCount {
 }
 
 impl CallState<'_> {
-    /// The head for an attempt that is sent at `now` to the owner at `epoch`.
-    pub(super) fn head(&self, epoch: Epoch, now: Time, dedup: Option<DedupInfo>, trace: Option<String>) -> CallHead {
-        CallHead {
+    /// The message for an attempt that is sent at `now` to the owner at `epoch`.
+    pub(super) fn seal(
+        &self,
+        epoch: Epoch,
+        now: Time,
+        dedup: Option<DedupInfo>,
+        trace: Option<&str>,
+    ) -> Result<Vec<u8>, EnvelopeError> {
+        let head = OutgoingHead {
             partition: self.partition,
             epoch,
             hops: 0,
             plain: false,
             remaining_ms: u32::try_from(self.deadline.since(now).as_millis()).unwrap_or(u32::MAX),
-            operation: self.operation.to_owned(),
-            key: self.key.to_vec(),
+            operation: self.operation,
+            key: &self.key,
             trace,
             once: dedup.map(|dedup| DedupHead::leaving(dedup, now)),
-        }
+        };
+        head.seal(&self.payload)
     }
 
     pub(super) fn record_unreachable(&mut self, epoch: Epoch) {
@@ -73,7 +82,7 @@ impl CallState<'_> {
     /// executed stops counting as unresolved.
     pub(super) fn resolve_earlier(&mut self, response: Result<Message, RequestError>) -> Option<Reply> {
         let outcome = match response {
-            Ok(message) => read_reply(self.partition, &message),
+            Ok(message) => read_reply(self.partition, &message.payload),
             Err(RequestError::Timeout(..)) => return None,
             Err(RequestError::NoResponders(_) | RequestError::NotSent(_)) => AttemptOutcome::Retry(String::new()),
         };

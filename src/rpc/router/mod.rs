@@ -2,9 +2,9 @@
 //!
 //! A request that was definitely not executed is retried until the caller's deadline. A request without a response has
 //! an unknown outcome: it is retried, with the same request ID, only if the caller declared that safe, and otherwise
-//! fails as unknown. Start at `Router::finish`.
+//! fails as unknown. Start at `Router::call_owner`.
 //!
-//! - `call_state`, `attempt`, `retry`: the state of a call, the outcome of one attempt, and the retry policy.
+//! - `call_state`, `attempt`, `retry`: the state of a call, one attempt and its outcome, and the retry policy.
 //! - `batch`: several calls in one message.
 //! - `replica_read`: reads served by replicas.
 //! - `routed_call`: the builder with which applications make a call.
@@ -15,7 +15,10 @@ mod call_state;
 mod replica_read;
 mod retry;
 mod routed_call;
+#[cfg(test)]
+mod tests;
 
+use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
@@ -28,7 +31,7 @@ use crate::health::HealthBoard;
 use crate::rpc::routes::{Route, RouteTable};
 use crate::rpc::server::{Job, ResponseTarget, Server};
 use crate::rpc::trace::trace_context;
-use crate::rpc::wire::envelope::{EnvelopeError, seal};
+use crate::rpc::wire::envelope::EnvelopeError;
 use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{Bus, BusError, CallError, CallOptions, Caller, Message, OneCall, Reply, RequestError, Resend};
 use crate::service::{Form, JournalBuffer, Request, ServiceError, UNKNOWN};
@@ -38,7 +41,8 @@ use crate::types::{
 };
 
 use attempt::{
-    AttemptOutcome, EarlierAttempts, ResponseFuture, no_response, outcome_of_rejection, read_reply, unknown_error,
+    AttemptOutcome, EarlierAttempts, RemoteAttempt, RemoteRequest, ResponseFuture, StartedAttempt, no_response,
+    outcome_of_rejection, read_reply, unknown_error,
 };
 use call_state::{CallState, UnreachableCount};
 use replica_read::ReplicaSources;
@@ -58,6 +62,8 @@ const UNANSWERED_BEFORE_FALLBACK: u32 = 3;
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a waiting attempt checks for a new owner or a reconnect.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// An attempt with less time left needs a timer from the start, or it might pass its deadline before it is late.
+const QUEUED_MIN_TIME_LEFT: Duration = Duration::from_millis(100);
 
 /// The dependencies of a router.
 pub struct RouterParts {
@@ -178,7 +184,9 @@ impl Router {
         payload: Bytes,
         options: CallOptions,
     ) -> Result<Reply, CallError> {
-        self.finish(&mut self.begin(key, operation, payload, options), None).await
+        let call = &mut self.begin(key, operation, payload, options);
+        let attempt = self.start_attempt(call, call.started_at);
+        self.finish(call, attempt).await
     }
 
     /// Creates the state of a call that starts now.
@@ -193,6 +201,7 @@ impl Router {
             key,
             operation,
             payload,
+            started_at: now,
             timeout,
             deadline,
             retry,
@@ -203,19 +212,31 @@ impl Router {
         }
     }
 
-    /// Retries until the call has a result. `first_outcome` is given if the first attempt was already made.
-    async fn finish(
-        &self,
-        call: &mut CallState<'_>,
-        first_outcome: Option<AttemptOutcome>,
-    ) -> Result<Reply, CallError> {
-        let outcome = match first_outcome {
-            Some(outcome) => outcome,
-            None => self.attempt(call).await,
+    /// Completes the call's first attempt, and retries until the call has a result.
+    ///
+    /// A queued request that is answered in time needs no timer and no allocation here. Everything else is boxed, so
+    /// that it does not enlarge every call's future.
+    async fn finish(&self, call: &mut CallState<'_>, mut attempt: StartedAttempt) -> Result<Reply, CallError> {
+        if let StartedAttempt::Remote(RemoteAttempt { request: RemoteRequest::Queued(request), route, sent_at, .. }) =
+            &mut attempt
+            && let Some(mut payload) = poll_fn(|context| request.poll_until_late(context)).await
+        {
+            let Route { owner, epoch, .. } = &route.route;
+            if route.take_sample(*sent_at) {
+                self.replicas.latencies.record(owner, *sent_at, self.now());
+            }
+            if route.strip_success_head(&mut payload) {
+                return Ok(Reply { partition: call.partition, node: owner.node.clone(), epoch: *epoch, payload });
+            }
+            attempt = StartedAttempt::Ended(read_reply(call.partition, &payload));
+        }
+        let outcome = match attempt {
+            StartedAttempt::Ended(outcome) => outcome,
+            StartedAttempt::Local(server) => Box::pin(self.call_local(server, call)).await,
+            StartedAttempt::Remote(attempt) => Box::pin(self.call_remote(attempt, call)).await,
         };
         match outcome {
             AttemptOutcome::Done(Ok(reply)) => Ok(reply),
-            // Boxed, so that the rare retry path does not enlarge every call's future.
             outcome => Box::pin(self.retry_loop(call, Some(outcome))).await,
         }
     }
@@ -231,7 +252,7 @@ impl Router {
         loop {
             let outcome = match first_outcome.take() {
                 Some(outcome) => outcome,
-                None => self.attempt(call).await,
+                None => self.retry(call).await,
             };
             let (reason, delay) = match self.next_step(call, outcome, backoff) {
                 RetryDecision::End(result) => return result,
@@ -288,31 +309,58 @@ impl Router {
         error
     }
 
-    /// Makes one attempt, unless an earlier one has succeeded meanwhile.
-    async fn attempt(&self, call: &mut CallState<'_>) -> AttemptOutcome {
+    /// Makes another attempt, unless an earlier one has succeeded meanwhile.
+    async fn retry(&self, call: &mut CallState<'_>) -> AttemptOutcome {
         while let Some(Some(response)) = call.earlier_attempts.next().now_or_never() {
             if let Some(reply) = call.resolve_earlier(response) {
                 return AttemptOutcome::Done(Ok(reply));
             }
         }
-        let server = self.server();
-        if let Some(server) = server.filter(|server| server.is_here(call.partition)) {
-            return self.call_local(&server, call).await;
+        match self.start_attempt(call, self.now()) {
+            StartedAttempt::Ended(outcome) => outcome,
+            StartedAttempt::Local(server) => self.call_local(server, call).await,
+            StartedAttempt::Remote(attempt) => self.call_remote(attempt, call).await,
         }
-        match self.parts.table.route(call.partition) {
-            Some(route) => Box::pin(self.call_remote(&route, call)).await,
-            None => {
-                call.record_unreachable(Epoch::ZERO);
-                AttemptOutcome::Retry("the partition has no owner".to_owned())
+    }
+
+    /// Finds the owner. For a remote one, encodes the request, and queues it if the bus can bundle it.
+    fn start_attempt(&self, call: &mut CallState<'_>, now: Time) -> StartedAttempt {
+        if let Some(server) = self.server().filter(|server| server.is_here(call.partition)) {
+            return StartedAttempt::Local(server);
+        }
+        let Some(route) = self.parts.table.prepared_route(call.partition) else {
+            call.record_unreachable(Epoch::ZERO);
+            return StartedAttempt::Ended(AttemptOutcome::Retry("the partition has no owner".to_owned()));
+        };
+        let (epoch, dedup) = (route.route.epoch, self.record_attempt(call, now));
+        let message = match call.seal(epoch, now, dedup, trace_context().as_deref()) {
+            Ok(message) => message,
+            Err(error) => {
+                return StartedAttempt::Ended(AttemptOutcome::Done(Err(match error {
+                    EnvelopeError::HeadTooLarge(size) => CallError::TooLarge { size, limit: usize::from(u16::MAX) },
+                    error => unknown_error(call.partition, error.to_string()),
+                })));
             }
-        }
+        };
+        let path = AttemptPath { epoch, connects: self.parts.bus.connects() };
+        let request = if dedup.is_some_and(|dedup| dedup.again) {
+            RemoteRequest::Unsent(Intent::Again, message)
+        } else if call.deadline >= now + QUEUED_MIN_TIME_LEFT
+            && let Some(request) = self.parts.bus.queue_request(&route.call_subject, &message)
+        {
+            RemoteRequest::Queued(request)
+        } else {
+            RemoteRequest::Unsent(Intent::Call, message)
+        };
+        let response_timeout = call.retry.response_timeout(path);
+        StartedAttempt::Remote(RemoteAttempt { route, path, sent_at: now, response_timeout, request })
     }
 
     fn time_left(&self, call: &CallState<'_>) -> Duration {
         call.deadline.since(self.parts.clock.now())
     }
 
-    async fn call_local(&self, server: &Arc<Server>, call: &mut CallState<'_>) -> AttemptOutcome {
+    async fn call_local(&self, server: Arc<Server>, call: &mut CallState<'_>) -> AttemptOutcome {
         let now = self.parts.clock.now();
         let may_be_isolated = call.replica_fallback && server.is_suspended(call.partition);
         let max_wait = if may_be_isolated { CONFIRM_TIMEOUT } else { Duration::MAX };
@@ -356,36 +404,30 @@ impl Router {
         call.retry.record_attempt(now)
     }
 
-    async fn call_remote(&self, route: &Route, call: &mut CallState<'_>) -> AttemptOutcome {
-        let now = self.parts.clock.now();
-        let (remaining, dedup) = (call.deadline.since(now), self.record_attempt(call, now));
-        let head = call.head(route.epoch, now, dedup, trace_context());
-        let message = match seal(&head, &call.payload) {
-            Ok(message) => message,
-            Err(EnvelopeError::HeadTooLarge(size)) => {
-                return AttemptOutcome::Done(Err(CallError::TooLarge { size, limit: usize::from(u16::MAX) }));
-            }
-            Err(error) => return AttemptOutcome::Done(Err(unknown_error(call.partition, error.to_string()))),
-        };
-        let intent = if dedup.is_some_and(|dedup| dedup.again) { Intent::Again } else { Intent::Call };
-        let subject = intent.at(&route.subject);
-        let path = AttemptPath { epoch: route.epoch, connects: self.parts.bus.connects() };
+    async fn call_remote(&self, attempt: RemoteAttempt, call: &mut CallState<'_>) -> AttemptOutcome {
+        let RemoteAttempt { route: prepared, path, sent_at, response_timeout, request } = attempt;
+        let (route, remaining) = (&prepared.route, call.deadline.since(sent_at));
         // Jitter yields half to all of its argument, so 4/3 centres the result on the nominal timeout.
-        let response_timeout = call
-            .retry
-            .response_timeout(path)
+        let response_timeout = response_timeout
             .map_or(remaining, |response_timeout| self.parts.chance.jittered(response_timeout * 4 / 3).min(remaining));
-        let bus = Arc::clone(&self.parts.bus);
-        let in_flight = async move { bus.request(&subject, Vec::new(), message, remaining).await }.boxed();
-        let response = match self.await_response(in_flight, path, response_timeout, call).await {
+        let in_flight = match request {
+            RemoteRequest::Queued(request) => {
+                request.into_response(prepared.call_subject.clone(), self.now().since(sent_at), remaining)
+            }
+            RemoteRequest::Unsent(intent, message) => {
+                let (bus, subject) = (Arc::clone(&self.parts.bus), intent.at(&route.subject));
+                async move { bus.request(&subject, Vec::new(), message.into(), remaining).await }.boxed()
+            }
+        };
+        let response = match self.await_response(in_flight, path, sent_at, response_timeout, call).await {
             AttemptWait::Current(response) => response,
             AttemptWait::Earlier(reply) => return AttemptOutcome::Done(Ok(reply)),
             AttemptWait::NoResponse => return no_response(format!("owner {} did not respond", route.owner)),
         };
         match response {
             Ok(message) => {
-                self.replicas.latencies.record(&route.owner, now, self.now());
-                read_reply(call.partition, &message)
+                self.replicas.latencies.record(&route.owner, sent_at, self.now());
+                read_reply(call.partition, &message.payload)
             }
             Err(RequestError::NoResponders(_)) => {
                 call.record_unreachable(route.epoch);
@@ -404,20 +446,22 @@ impl Router {
     }
 
     /// Waits for a response to this or an earlier attempt. Returns `AttemptWait::NoResponse` once a retry is better:
-    /// `response_timeout` has passed, the owner has changed, or a reconnect has lost the request.
+    /// `response_timeout` has passed since `sent_at`, the owner has changed, or a reconnect has lost the request.
     async fn await_response(
         &self,
         mut in_flight: ResponseFuture,
         path: AttemptPath,
+        sent_at: Time,
         response_timeout: Duration,
         call: &mut CallState<'_>,
     ) -> AttemptWait {
         if !call.retry.may_resend() {
             return AttemptWait::Current(in_flight.await);
         }
-        let retry_at = self.parts.clock.now() + response_timeout;
+        let (retry_at, mut waiting_since) = (sent_at + response_timeout, Some(sent_at));
         loop {
-            let remaining = retry_at.since(self.parts.clock.now());
+            let now = self.parts.clock.now();
+            let check_at = waiting_since.take().unwrap_or(now) + POLL_INTERVAL;
             let earlier_attempts = &mut call.earlier_attempts;
             let response = async {
                 tokio::select! {
@@ -426,7 +470,7 @@ impl Router {
                     Some(response) = earlier_attempts.next() => Err(response),
                 }
             };
-            match tokio::time::timeout(remaining.min(POLL_INTERVAL), response).await {
+            match tokio::time::timeout(retry_at.min(check_at).since(now), response).await {
                 Ok(Ok(response)) => return AttemptWait::Current(response),
                 Ok(Err(earlier_response)) => match call.resolve_earlier(earlier_response) {
                     Some(reply) => return AttemptWait::Earlier(reply),
@@ -437,7 +481,7 @@ impl Router {
             }
             let epoch = self.parts.table.route(call.partition).map(|route| route.epoch);
             let owner_changed = epoch.is_some_and(|epoch| epoch != path.epoch);
-            if remaining <= POLL_INTERVAL || owner_changed || self.parts.bus.connects() != path.connects {
+            if retry_at <= check_at || owner_changed || self.parts.bus.connects() != path.connects {
                 call.earlier_attempts.push(in_flight);
                 return AttemptWait::NoResponse;
             }

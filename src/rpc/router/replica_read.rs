@@ -123,7 +123,8 @@ impl Router {
             return Ok((reply, Some(age)));
         }
         call.replica_fallback = from != ReadFrom::Owner;
-        let reply = self.finish(&mut call, None).await?;
+        let attempt = self.start_attempt(&mut call, self.now());
+        let reply = self.finish(&mut call, attempt).await?;
         Ok((reply, call.staleness))
     }
 
@@ -248,7 +249,7 @@ impl Router {
         let sent_at = self.now();
         let response = self.parts.bus.request(&subject, Vec::new(), message, remaining).await.ok()?;
         self.replicas.latencies.record(replica, sent_at, self.now());
-        let AttemptOutcome::Done(Ok(reply)) = read_reply(query.partition, &response) else { return None };
+        let AttemptOutcome::Done(Ok(reply)) = read_reply(query.partition, &response.payload) else { return None };
         let ReplicaResponse { payload, staleness: age } = ReplicaResponse::decode(&reply.payload)?;
         Some((Reply { payload, ..reply }, age))
     }

@@ -8,4 +8,5 @@ mod table;
 
 pub(super) use latency::LatencyTracker;
 pub(crate) use table::Loss;
+pub(super) use table::PreparedRoute;
 pub use table::{Route, RouteChanges, RouteTable};

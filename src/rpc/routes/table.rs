@@ -1,13 +1,19 @@
 //! The routing table: this process's view of partition owners. Every request reads it, and observed claims update it.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
 
+use bytes::{Buf, Bytes};
 use tokio::sync::Notify;
 
-use crate::rpc::wire::subject;
+use crate::rpc::wire::envelope::{ReplyHead, seal};
+use crate::rpc::wire::subject::{self, Intent};
 use crate::types::{Epoch, NodeId, PartitionCount, PartitionId, ReadFrom, RingName, Time};
+
+/// Minimum time between two latency samples from the bundled requests to one partition.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The owner of one partition, as returned by [`RingClient::route`](crate::RingClient::route).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,6 +24,44 @@ pub struct Route {
     pub epoch: Epoch,
     /// The prefix of the owner's NATS subjects: `<ring>.node.<node>.<incarnation>`.
     pub subject: Arc<str>,
+}
+
+/// A route, with the values that every call along it would otherwise compute.
+#[derive(Debug)]
+pub(in crate::rpc) struct PreparedRoute {
+    pub(in crate::rpc) route: Route,
+    pub(in crate::rpc) call_subject: String,
+    /// The start of every successful response from this owner at this epoch.
+    success_head: Option<Bytes>,
+    sampled_at_nanos: AtomicU64,
+}
+
+impl PreparedRoute {
+    fn new(ring: &RingName, owner: NodeId, epoch: Epoch) -> Self {
+        let subject = subject::node(ring, &owner);
+        Self {
+            call_subject: Intent::Call.at(&subject),
+            success_head: seal(&ReplyHead::Ok { node: owner.node.clone(), epoch }, &[]).ok(),
+            sampled_at_nanos: AtomicU64::new(0),
+            route: Route { owner, epoch, subject: subject.into() },
+        }
+    }
+
+    /// Removes the head of `response` if it reports success from this owner at this epoch, and returns whether it did.
+    pub(in crate::rpc) fn strip_success_head(&self, response: &mut Bytes) -> bool {
+        let head = self.success_head.as_ref().filter(|head| response.starts_with(head));
+        head.inspect(|head| response.advance(head.len())).is_some()
+    }
+
+    /// Whether to measure the latency of a bundled request sent at `sent_at`. Requests that travel together have the
+    /// same latency, so a few of them are enough.
+    pub(in crate::rpc) fn take_sample(&self, sent_at: Time) -> bool {
+        let is_due = sent_at.since(Time::from_nanos(self.sampled_at_nanos.load(Ordering::Relaxed))) >= SAMPLE_INTERVAL;
+        if is_due {
+            self.sampled_at_nanos.store(sent_at.as_nanos(), Ordering::Relaxed);
+        }
+        is_due
+    }
 }
 
 /// A partition that is unavailable because all its replicas are lost.
@@ -66,7 +110,7 @@ struct VersionedRoutes {
     /// Incremented by every update.
     version: u64,
     /// Indexed by partition.
-    rows: Vec<Option<Route>>,
+    rows: Vec<Option<Arc<PreparedRoute>>>,
 }
 
 impl RouteTableState {
@@ -139,7 +183,11 @@ impl RouteTable {
 
     /// The route of one partition.
     pub fn route(&self, partition: PartitionId) -> Option<Route> {
-        self.shared.read().rows.get(partition.index()).cloned().flatten()
+        self.shared.read().rows.get(partition.index())?.as_ref().map(|prepared| prepared.route.clone())
+    }
+
+    pub(in crate::rpc) fn prepared_route(&self, partition: PartitionId) -> Option<Arc<PreparedRoute>> {
+        self.shared.read().rows.get(partition.index())?.clone()
     }
 
     /// Applies the ownership changes atomically and wakes subscribers.
@@ -147,11 +195,7 @@ impl RouteTable {
         let mut table = self.shared.routes.write().unwrap_or_else(PoisonError::into_inner);
         for (partition, owner) in changes {
             if let Some(row) = table.rows.get_mut(partition.index()) {
-                *row = owner.map(|(owner, epoch)| Route {
-                    subject: subject::node(&self.ring, &owner).into(),
-                    owner,
-                    epoch,
-                });
+                *row = owner.map(|(owner, epoch)| Arc::new(PreparedRoute::new(&self.ring, owner, epoch)));
             }
         }
         table.version += 1;
@@ -180,7 +224,7 @@ impl RouteTable {
     pub fn epochs(&self) -> Vec<(PartitionId, Epoch)> {
         let table = self.shared.read();
         let rows = (0u16..).zip(table.rows.iter());
-        rows.filter_map(|(number, row)| Some((PartitionId::new(number), row.as_ref()?.epoch))).collect()
+        rows.filter_map(|(number, row)| Some((PartitionId::new(number), row.as_ref()?.route.epoch))).collect()
     }
 
     /// Waits until each of these partitions has a route at the given epoch or later. Cancel safe.
@@ -194,7 +238,10 @@ impl RouteTable {
     fn has_reached(&self, epochs: &[(PartitionId, Epoch)]) -> bool {
         let table = self.shared.read();
         epochs.iter().all(|(partition, epoch)| {
-            table.rows.get(partition.index()).is_some_and(|row| row.as_ref().is_some_and(|route| route.epoch >= *epoch))
+            table
+                .rows
+                .get(partition.index())
+                .is_some_and(|row| row.as_ref().is_some_and(|row| row.route.epoch >= *epoch))
         })
     }
 
@@ -207,8 +254,6 @@ impl RouteTable {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

@@ -1,10 +1,12 @@
 //! The `Bus` trait: the parts of core NATS that the ring uses (publish, request-reply and queue groups).
 
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::Stream;
+use futures::future::BoxFuture;
 
 /// Header names and values, in order.
 pub type Headers = Vec<(String, String)>;
@@ -70,6 +72,21 @@ pub enum RequestError {
     Timeout(String, Duration),
 }
 
+/// A request that [`Bus::queue_request`] has accepted. Dropping it discards the response.
+pub trait QueuedRequest: Send + Sync {
+    /// Waits for the response's payload without a timer. Returns `None` if the request has failed or is *late*: it has
+    /// no response after at most about 50 ms. Continue with `into_response` in both cases.
+    fn poll_until_late(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>>;
+
+    /// Waits like [`Bus::request`], until `timeout` after the request to `subject` was queued, which was `waited` ago.
+    fn into_response(
+        self: Box<Self>,
+        subject: String,
+        waited: Duration,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Message, RequestError>>;
+}
+
 /// Core NATS, as the ring uses it. Embedders only pass on the one from [`Ring::bus`](crate::Ring::bus).
 #[async_trait]
 pub trait Bus: Send + Sync + 'static {
@@ -84,6 +101,14 @@ pub trait Bus: Send + Sync + 'static {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Message, RequestError>;
+
+    /// Queues a request to be sent together with others, in order with those of `request`. Returns `None`, and sends
+    /// nothing, if the caller must use `request`.
+    #[doc(hidden)]
+    fn queue_request(&self, subject: &str, payload: &[u8]) -> Option<Box<dyn QueuedRequest>> {
+        let _ = (subject, payload);
+        None
+    }
 
     /// Subscribes, optionally in a queue group. At most `capacity` unread messages are buffered; the excess is dropped
     /// and counted. Only a later round trip on the same connection proves that the server has registered the

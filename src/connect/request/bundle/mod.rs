@@ -16,14 +16,15 @@ mod wire;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use async_nats::{Client, HeaderMap, Statistics, Subject};
+use async_nats::{Client, HeaderMap, Message, Statistics, Subject};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::pending::{ExpectedResponder, InboxError, PendingRequest, PendingRequests};
+use super::pending::{InboxError, PendingRequest, PendingRequests};
 use crate::connect::link::{PayloadLimit, is_connected};
 use crate::connect::raw::protocol::fits_control_line;
 use crate::types::{lazy_timeout, run_catching_panic};
@@ -34,6 +35,9 @@ pub(super) use wire::{ACCEPTANCE, ReplyTo, frames};
 
 /// Maximum wait for space in the NATS client's send queue, which stays full only if the server is stuck.
 pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay after which a bundled response is overdue, and bundling to that subject stops until the node accepts it again.
+/// Short enough for an unbundled retry within the request's deadline.
+const OVERDUE_AFTER: Duration = Duration::from_millis(500);
 
 /// A message to publish.
 pub(crate) struct Outbound {
@@ -46,14 +50,34 @@ pub(crate) struct Outbound {
 /// An unbundled message, and the channel that reports whether it was sent.
 type SingleMessage = (Outbound, oneshot::Sender<Result<(), InboxError>>);
 
-/// How a request is sent.
-pub(super) enum SendMode<'a> {
-    /// Already queued in a bundle.
-    Bundled(PendingRequest<'a>),
-    /// To be sent unbundled, with an offer to bundle later requests.
-    WithOffer,
-    /// To be sent unbundled.
-    Single,
+/// A request that was queued in a bundle. Dropping it discards the response.
+pub(crate) struct BundledRequest {
+    request: PendingRequest,
+    sender: Arc<BundleSender>,
+}
+
+impl BundledRequest {
+    /// Waits for the response's payload without a timer. Returns `None` if the request has failed, or has no response
+    /// after about 40 ms. [`Self::response`] then gives its result.
+    pub(crate) fn poll_until_late(&mut self, context: &Context<'_>) -> Poll<Option<Bytes>> {
+        self.request.poll_until_late(context)
+    }
+
+    /// Waits for the response until `timeout` after the request was queued, which was `waited` ago.
+    pub(crate) async fn response(
+        mut self,
+        subject: &str,
+        waited: Duration,
+        timeout: Duration,
+    ) -> Result<Message, InboxError> {
+        let now = Instant::now();
+        match self.request.response(now + timeout.min(OVERDUE_AFTER).saturating_sub(waited)).await {
+            // The node may have lost permission to send bundles, so it must accept a new offer.
+            Err(InboxError::Timeout) => lock(&self.sender.peers).forget(subject),
+            response => return response,
+        }
+        self.request.response(now + timeout.saturating_sub(waited)).await
+    }
 }
 
 /// Bundles the messages of one connection. Messages still queued when the last clone is dropped are sent.
@@ -96,22 +120,36 @@ impl Bundler {
         Self { sender, wake }
     }
 
-    /// Queues a request in a bundle if the subject accepts bundles. Otherwise returns how the caller must send it.
-    pub(super) fn request(&self, subject: &str, payload: &[u8]) -> SendMode<'_> {
-        let BundleSender { statistics, pending, peers, .. } = &*self.sender;
-        let support = lock(peers).support(subject, statistics.connects.load(Ordering::Relaxed));
-        let add = |bundle: &mut Bundle| {
-            let token = bundle.next_token(|| pending.reserve(FRAMES_MAX));
-            bundle.add(token, payload);
-            SendMode::Bundled(pending.add(token, ExpectedResponder::Subscriber))
-        };
-        match support {
-            BundleSupport::Accepted => self.add_to_bundle(subject, payload.len(), add).unwrap_or(SendMode::Single),
-            // Offer on the 1st, 2nd, 4th, 8th... request only. If the node lacks permission to publish its acceptance,
-            // the server logs every attempt.
-            BundleSupport::Unknown(requests) if requests.is_power_of_two() => SendMode::WithOffer,
-            BundleSupport::Unknown(_) => SendMode::Single,
-        }
+    /// Queues a request in a bundle. A new bundle is started only if `is_busy` and the subject accepts bundles.
+    pub(super) fn queue_request(
+        &self,
+        subject: &str,
+        payload: &[u8],
+        is_busy: impl FnOnce() -> bool,
+    ) -> Option<BundledRequest> {
+        let BundleSender { client, payload_limit, pending, peers, .. } = &*self.sender;
+        // A request that joins a bundle needs no such checks: the bundle fails as a whole if the connection is down.
+        let may_start = || is_busy() && is_connected(client) && lock(peers).is_accepted(subject, self.connects());
+        let mut queue = lock(&self.sender.queue);
+        let bundle = queue.bundle_for(subject, payload.len(), payload_limit.bytes(), may_start)?;
+        let token = bundle.next_token(|| pending.reserve(FRAMES_MAX));
+        bundle.add(token, payload);
+        let request = pending.add_swept(token);
+        self.wake_sender();
+        Some(BundledRequest { request, sender: Arc::clone(&self.sender) })
+    }
+
+    /// Counts an unbundled request on a busy connection, and returns whether it should offer to bundle later ones.
+    pub(super) fn is_offer_due(&self, subject: &str) -> bool {
+        // Offer on the 1st, 2nd, 4th, 8th... request only. If the node lacks permission to publish its acceptance, the
+        // server logs every attempt.
+        let support = lock(&self.sender.peers).support(subject, self.connects());
+        matches!(support, BundleSupport::Unknown(requests) if requests.is_power_of_two())
+    }
+
+    /// Number of times the connection has been established.
+    pub(crate) fn connects(&self) -> u64 {
+        self.sender.statistics.connects.load(Ordering::Relaxed)
     }
 
     /// Records that the subscriber of `subject` has accepted an offer.
@@ -119,15 +157,9 @@ impl Bundler {
         lock(&self.sender.peers).accepted(&String::from_utf8_lossy(subject));
     }
 
-    /// Called when a bundled response is overdue. The node may have lost permission to send bundles, so it must accept
-    /// a new offer.
-    pub(super) fn reset_support(&self, subject: &str) {
-        lock(&self.sender.peers).forget(subject);
-    }
-
     /// Splits a bundle into requests with their reply subjects. Returns `None` if the message is not a bundle. Accepts
     /// the message's offer, if it has one.
-    pub(crate) fn unbundle(&self, message: &async_nats::Message) -> Option<impl Iterator<Item = (String, Bytes)>> {
+    pub(crate) fn unbundle(&self, message: &Message) -> Option<impl Iterator<Item = (String, Bytes)>> {
         let (inbox, reply_to) = ReplyTo::parse(message.reply.as_ref()?)?;
         if let ReplyTo::Offer(_) = reply_to {
             let subject = message.subject.as_bytes();
@@ -151,7 +183,7 @@ impl Bundler {
         add: impl FnOnce(&mut Bundle) -> T,
     ) -> Option<T> {
         let mut queue = lock(&self.sender.queue);
-        let added = add(queue.bundle_for(destination, payload_bytes, self.sender.payload_limit.bytes())?);
+        let added = add(queue.bundle_for(destination, payload_bytes, self.sender.payload_limit.bytes(), || true)?);
         self.wake_sender();
         Some(added)
     }
@@ -178,7 +210,8 @@ impl Bundler {
 
     /// Wakes the send task unless it is already running. Must be called with the queue locked.
     fn wake_sender(&self) {
-        if !self.sender.has_unsent.swap(true, Ordering::AcqRel) {
+        if !self.sender.has_unsent.load(Ordering::Relaxed) {
+            self.sender.has_unsent.store(true, Ordering::Release);
             let _ = self.wake.try_send(());
         }
     }

@@ -62,12 +62,14 @@ pub(super) struct SendQueue<S>(pub(super) Vec<Queued<S>>);
 
 impl<S> SendQueue<S> {
     /// Returns a bundle for `destination` that has room for the payload within `max_bytes` (the server's `max_payload`)
-    /// and is behind all single messages. Returns `None` if the payload is too large or the queue is full.
+    /// and is behind all single messages. Returns `None` if the payload is too large, or if it needs a new bundle and
+    /// the queue is full or `may_start` returns false.
     pub(super) fn bundle_for(
         &mut self,
         destination: &str,
         payload_bytes: usize,
         max_bytes: usize,
+        may_start: impl FnOnce() -> bool,
     ) -> Option<&mut Bundle> {
         let max_used_bytes = max_bytes.min(BUNDLE_MAX_BYTES).checked_sub(FRAME_HEAD_BYTES + payload_bytes)?;
         if payload_bytes > PAYLOAD_MAX_BYTES {
@@ -83,7 +85,7 @@ impl<S> SendQueue<S> {
             Some((index, Queued::Bundle(last))) if last.frames < FRAMES_MAX && last.bytes.len() <= max_used_bytes => {
                 index
             }
-            _ if self.0.len() >= BUNDLES_MAX => return None,
+            _ if self.0.len() >= BUNDLES_MAX || !may_start() => return None,
             _ => {
                 let bytes = Vec::with_capacity(BUNDLE_INITIAL_CAPACITY);
                 self.0.push(Queued::Bundle(Bundle {
@@ -131,6 +133,10 @@ impl PeerSupport {
         *support
     }
 
+    pub(super) fn is_accepted(&self, subject: &str, connects: u64) -> bool {
+        self.connects == connects && self.subjects.get(subject) == Some(&BundleSupport::Accepted)
+    }
+
     pub(super) fn forget(&mut self, subject: &str) {
         self.subjects.remove(subject);
     }
@@ -149,8 +155,8 @@ mod tests {
     #[test]
     fn bundles_fit_max_payload_and_the_queue_is_bounded() {
         let mut queue = SendQueue::<()>(Vec::new());
-        assert!(queue.bundle_for("a", 989, 1000).is_none());
-        while let Some(bundle) = queue.bundle_for("a", 488, 1000) {
+        assert!(queue.bundle_for("a", 989, 1000, || true).is_none());
+        while let Some(bundle) = queue.bundle_for("a", 488, 1000, || true) {
             bundle.add(0, &[0; 488]);
         }
         assert_eq!(queue.0.len(), BUNDLES_MAX);
@@ -162,7 +168,9 @@ mod tests {
         let mut peers = PeerSupport::default();
         peers.accepted("a");
         assert_eq!(peers.support("a", 0), BundleSupport::Unknown(1));
+        assert!(!peers.is_accepted("a", 0));
         peers.accepted("a");
+        assert!(peers.is_accepted("a", 0) && !peers.is_accepted("a", 1));
         assert_eq!(
             (peers.support("a", 0), peers.support("a", 1)),
             (BundleSupport::Accepted, BundleSupport::Unknown(1))

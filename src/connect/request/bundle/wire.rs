@@ -37,18 +37,18 @@ pub(in crate::connect::request) enum ReplyTo {
 impl ReplyTo {
     /// Parses a subject into its inbox prefix, including the trailing dot, and its last token.
     pub(in crate::connect::request) fn parse(subject: &str) -> Option<(&str, Self)> {
-        let (inbox, last) = subject.split_at(subject.bytes().rposition(|byte| byte == b'.')? + 1);
-        let (kind, digits) = last.split_at(last.bytes().position(|byte| byte.is_ascii_digit()).unwrap_or(last.len()));
-        let reply_to = match (kind, digits.parse()) {
-            ("", Ok(token)) => Self::Single(token),
-            ("offer-", Ok(token)) => Self::Offer(token),
-            ("bundle-", Ok(token)) => Self::Bundle(token),
-            ("bundled-", Ok(token)) => Self::Bundled(token),
-            ("part-", Ok(token)) => Self::Part(token),
-            _ if last == "answers" => Self::Responses,
-            _ => return None,
-        };
-        Some((inbox, reply_to))
+        let (start, digits) = subject.split_at(subject.bytes().rposition(|byte| !byte.is_ascii_digit())? + 1);
+        let inbox_before = |kind: &str| start.strip_suffix(kind).filter(|inbox| inbox.ends_with('.'));
+        if digits.is_empty() {
+            return Some((inbox_before("answers")?, Self::Responses));
+        }
+        let token = digits.parse().ok()?;
+        let parse_as = |kind, reply_to| Some((inbox_before(kind)?, reply_to));
+        parse_as("bundled-", Self::Bundled(token))
+            .or_else(|| parse_as("", Self::Single(token)))
+            .or_else(|| parse_as("bundle-", Self::Bundle(token)))
+            .or_else(|| parse_as("offer-", Self::Offer(token)))
+            .or_else(|| parse_as("part-", Self::Part(token)))
     }
 
     /// Builds the subject, given the inbox prefix with its trailing dot.
@@ -61,7 +61,13 @@ impl ReplyTo {
             Self::Part(token) => ("part-", token),
             Self::Responses => return [inbox, "answers"].concat(),
         };
-        [inbox, kind, itoa::Buffer::new().format(token)].concat()
+        let mut buffer = itoa::Buffer::new();
+        let digits = buffer.format(token);
+        let mut subject = String::with_capacity(inbox.len() + kind.len() + digits.len());
+        subject.push_str(inbox);
+        subject.push_str(kind);
+        subject.push_str(digits);
+        subject
     }
 }
 
@@ -106,9 +112,18 @@ mod tests {
             (ReplyTo::Offer(7), "in.x.offer-7"),
             (ReplyTo::Bundle(7), "in.x.bundle-7"),
             (ReplyTo::Bundled(7), "in.x.bundled-7"),
+            (ReplyTo::Part(7), "in.x.part-7"),
             (ReplyTo::Responses, "in.x.answers"),
         ] {
             assert_eq!((&*reply_to.at("in.x."), ReplyTo::parse(subject)), (subject, Some(("in.x.", reply_to))));
+        }
+    }
+
+    #[test]
+    fn other_subjects_are_not_reply_subjects() {
+        let too_large = "in.18446744073709551616";
+        for subject in ["", "7", "answers", "in.", "in.x7", "in.bundled-", "in.unbundled-7", "in.answers7", too_large] {
+            assert_eq!(ReplyTo::parse(subject), None, "{subject}");
         }
     }
 

@@ -13,17 +13,21 @@ mod subscription;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_nats::{HeaderMap, StatusCode};
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 
 use crate::connect::{
-    Bundler, Connection, Connections, ExpectedResponder, InboxError, Listener, Outbound, SEND_TIMEOUT,
+    BundledRequest, Bundler, Connection, Connections, ExpectedResponder, InboxError, Listener, Outbound, SEND_TIMEOUT,
     split_into_parts, subject_of_response_parts,
 };
-use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Subscription, reply_relay, subject};
+use crate::rpc::wire::{
+    Bus, BusError, Headers, Message, QueuedRequest, RequestError, Subscription, reply_relay, subject,
+};
 use crate::types::{AdmissionBudget, BudgetShare};
 use listener_source::ListenerSource;
 use parts::{JoiningSource, subject_of_parts};
@@ -162,6 +166,35 @@ fn from_nats(message: async_nats::Message) -> Message {
     }
 }
 
+fn request_error(error: InboxError, subject: &str, timeout: Duration) -> RequestError {
+    match error {
+        InboxError::Disconnected => BusError::Disconnected.into(),
+        InboxError::NotSent(reason) => BusError::Client(reason).into(),
+        InboxError::NoResponders => RequestError::NoResponders(subject.to_owned()),
+        InboxError::Timeout => RequestError::Timeout(subject.to_owned(), timeout),
+    }
+}
+
+struct NatsQueuedRequest(BundledRequest);
+
+impl QueuedRequest for NatsQueuedRequest {
+    fn poll_until_late(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        self.0.poll_until_late(context)
+    }
+
+    fn into_response(
+        self: Box<Self>,
+        subject: String,
+        waited: Duration,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Message, RequestError>> {
+        Box::pin(async move {
+            let response = self.0.response(&subject, waited, timeout).await;
+            response.map(from_nats).map_err(|error| request_error(error, &subject, timeout))
+        })
+    }
+}
+
 #[async_trait]
 impl Bus for NatsBus {
     async fn publish(&self, message: Message) -> Result<(), BusError> {
@@ -198,12 +231,12 @@ impl Bus for NatsBus {
             None if subject::takes_bundles(subject) => inbox.request_node(subject, payload, timeout).await,
             map => Box::pin(inbox.request(ExpectedResponder::Subscriber, subject.into(), map, payload, timeout)).await,
         };
-        match response {
-            Ok(message) => Ok(from_nats(message)),
-            Err(InboxError::NoResponders) => Err(RequestError::NoResponders(subject.to_owned())),
-            Err(InboxError::Timeout) => Err(RequestError::Timeout(subject.to_owned(), timeout)),
-            Err(error) => Err(RequestError::NotSent(self.to_bus_error(error))),
-        }
+        response.map(from_nats).map_err(|error| request_error(error, subject, timeout))
+    }
+
+    fn queue_request(&self, subject: &str, payload: &[u8]) -> Option<Box<dyn QueuedRequest>> {
+        // The inbox bundles only for subjects that accepted an offer, which `request` makes only where it may.
+        Some(Box::new(NatsQueuedRequest(self.connection.inbox().queue_request(subject, payload)?)))
     }
 
     async fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
@@ -249,7 +282,7 @@ impl Bus for NatsBus {
     }
 
     fn connects(&self) -> u64 {
-        self.connection.client().statistics().connects.load(Ordering::Relaxed)
+        self.bundler().connects()
     }
 
     fn domain(&self) -> Option<String> {

@@ -1,0 +1,72 @@
+//! Encodes a caller's request without first copying its operation and key into a `CallHead`.
+
+use serde::{Serialize, Serializer};
+
+use super::envelope::{DedupHead, EnvelopeError, FORMAT};
+use crate::types::{Epoch, PartitionId};
+
+/// The envelope's format and the length of its head.
+const PREFIX_BYTES: usize = 3;
+/// Upper bound on a head without the contents of its operation, key and trace.
+const FIXED_FIELDS_MAX_BYTES: usize = 80;
+
+/// The borrowed form of [`CallHead`](super::envelope::CallHead), with the same fields and encoding.
+#[derive(Serialize)]
+pub(in crate::rpc) struct OutgoingHead<'a> {
+    pub(in crate::rpc) partition: PartitionId,
+    pub(in crate::rpc) epoch: Epoch,
+    pub(in crate::rpc) hops: u8,
+    pub(in crate::rpc) plain: bool,
+    pub(in crate::rpc) remaining_ms: u32,
+    pub(in crate::rpc) operation: &'a str,
+    #[serde(serialize_with = "serialize_bytes")]
+    pub(in crate::rpc) key: &'a [u8],
+    pub(in crate::rpc) trace: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::rpc) once: Option<DedupHead>,
+}
+
+fn serialize_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
+}
+
+impl OutgoingHead<'_> {
+    /// Like [`seal`](super::envelope::seal). The head's size has a bound, so it is written into a slice, which is
+    /// faster than extending a vector field by field.
+    pub(in crate::rpc) fn seal(&self, payload: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
+        let text_bytes = self.operation.len() + self.key.len() + self.trace.map_or(0, str::len);
+        let max_bytes = PREFIX_BYTES + FIXED_FIELDS_MAX_BYTES + text_bytes;
+        let mut message = Vec::with_capacity(max_bytes + payload.len());
+        message.resize(max_bytes, 0);
+        let head = postcard::to_slice(self, &mut message[PREFIX_BYTES..]);
+        let head_bytes = head.map_err(|error| EnvelopeError::Malformed(error.to_string()))?.len();
+        let [low, high] = u16::try_from(head_bytes).map_err(|_| EnvelopeError::HeadTooLarge(head_bytes))?.to_le_bytes();
+        message[..PREFIX_BYTES].copy_from_slice(&[FORMAT, low, high]);
+        message.truncate(PREFIX_BYTES + head_bytes);
+        message.extend_from_slice(payload);
+        Ok(message)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::rpc::wire::envelope::{CallHead, seal};
+    use crate::types::RequestId;
+
+    #[test]
+    fn the_encoding_is_that_of_a_call_head_with_the_largest_fields() {
+        let (partition, epoch, remaining_ms) = (PartitionId::new(u16::MAX), Epoch::new(u64::MAX), u32::MAX);
+        let dedup = DedupHead { id: RequestId::named(b"n", "set", b"k").unwrap(), age_ms: u32::MAX };
+        for (bytes, once) in [(0, None), (5, Some(dedup)), (20_000, Some(dedup)), (40_000, None)] {
+            let text = "x".repeat(bytes);
+            let (operation, key, trace) = (text.as_str(), text.as_bytes(), once.map(|_| text.as_str()));
+            let (hops, plain) = (2, true);
+            let borrowed = OutgoingHead { partition, epoch, hops, plain, remaining_ms, operation, key, trace, once };
+            let (operation, key, trace) = (operation.to_owned(), key.to_vec(), trace.map(str::to_owned));
+            let owned = CallHead { partition, epoch, hops, plain, remaining_ms, operation, key, trace, once };
+            assert_eq!(borrowed.seal(b"payload"), seal(&owned, b"payload").map(Vec::from));
+        }
+    }
+}

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 
 use super::decode::is_unknown_command;
 use super::key_order::{StoppedKeys, WavePlanner, WavePosition};
@@ -202,7 +203,10 @@ impl CacheClient {
     /// `decode_response`.
     pub(crate) async fn run(&self, key: Bytes, command: &Command<'_>) -> Result<Reply, CallError> {
         let timeout = if command.is_read_only() { self.read_timeout } else { self.write_timeout };
-        match self.call(key.clone(), command, timeout).await {
+        let near_guard = self.invalidate_near_on_drop(&key);
+        let reply = self.request_owner(key.clone(), command, timeout).await;
+        drop(near_guard);
+        match reply {
             Err(CallError::Service(error)) if error.code == LOADING => {
                 Box::pin(self.retry_while_loading(key, command, timeout, error)).await
             }
@@ -281,24 +285,28 @@ impl CacheClient {
         if let Some(reply) = local::run(self, &key, command, false, timeout).await {
             return reply;
         }
-        let reply = self.send(key.clone(), command, timeout).await;
-        match (reply, command.legacy_equivalent()) {
-            (Err(CallError::Service(error)), Some(legacy)) if is_unknown_command(&error) => {
-                Box::pin(self.send(key, &legacy, timeout)).await
+        // Cloning a key may allocate, so it is kept only for the few commands that have an equivalent.
+        let kept_key = command.legacy_equivalent().map(|_| key.clone());
+        match self.send(key, command, timeout)?.await {
+            Err(CallError::Service(error)) if is_unknown_command(&error) => {
+                let Some((key, legacy)) = kept_key.zip(command.legacy_equivalent()) else {
+                    return Err(unsupported_by_owner(command).into());
+                };
+                self.send(key, &legacy, timeout)?.await
             }
-            (Err(CallError::Service(error)), None) if is_unknown_command(&error) => Err(bad_request(format!(
-                "{}: the key's owner runs an older release that does not support this command{}; upgrade all nodes",
-                command.name(),
-                if command.adds_tags() { " with tags" } else { "" }
-            ))
-            .into()),
-            (reply, _) => reply,
+            reply => reply,
         }
     }
 
-    async fn send(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
+    /// Returns the caller's own future, because each `async fn` around it adds to the cost of every poll.
+    fn send(
+        &self,
+        key: Bytes,
+        command: &Command<'_>,
+        timeout: Duration,
+    ) -> Result<BoxFuture<'_, Result<Reply, CallError>>, ServiceError> {
         let (payload, resend) = self.prepare_payload(&key, command)?;
-        self.caller.call_with(key, command.name(), payload, CallOptions { timeout, resend }).await
+        Ok(self.caller.call_with(key, command.name(), payload, CallOptions { timeout, resend }))
     }
 
     /// Encodes a command and returns its retry policy.
@@ -457,6 +465,14 @@ impl CacheClient {
     pub(crate) fn near_listener(&self) -> Option<NearListener> {
         self.near.as_ref().map(|near| NearListener(Arc::downgrade(near)))
     }
+}
+
+fn unsupported_by_owner(command: &Command<'_>) -> ServiceError {
+    bad_request(format!(
+        "{}: the key's owner runs an older release that does not support this command{}; upgrade all nodes",
+        command.name(),
+        if command.adds_tags() { " with tags" } else { "" }
+    ))
 }
 
 /// The error for a `Caller` that returned fewer results than it was given calls.

@@ -31,6 +31,9 @@ impl CacheClient {
     /// # Errors
     /// Any routing error, or [`CallError::Service`] if the key is invalid.
     pub async fn get(&self, key: Bytes) -> Result<GetReply, CallError> {
+        if self.near.is_none() {
+            return decode_get_reply(self.request_owner(key, &Command::Get, self.read_timeout).await?);
+        }
         // Fast path: a near cache hit costs one map lookup and awaits nothing.
         if let Some((reply, _)) = self.read_near(&key) {
             return Ok(reply);
@@ -105,16 +108,8 @@ impl CacheClient {
         self.check_entry(&entry)?;
         let NewEntry { value, content_type, ttl } = entry;
         let ttl_ms = ttl.map(checked_ttl_ms).transpose()?;
-        self.run_store(
-            key,
-            &Command::Set {
-                value: &value,
-                content_type: &self.content_type_with_tags(&content_type),
-                ttl_ms,
-                condition,
-            },
-        )
-        .await
+        let content_type = &self.content_type_with_tags(&content_type);
+        decode_set_reply(self.run(key, &Command::Set { value: &value, content_type, ttl_ms, condition }).await?)
     }
 
     /// Deletes an entry.
@@ -250,7 +245,7 @@ impl CacheClient {
         self.check_entry(&new_entry)?;
         let (value, content_type, ttl_ms) =
             (&new_entry.value[..], &self.content_type_with_tags(&new_entry.content_type)[..], new_entry.ttl_ms()?);
-        self.run_store(key, &Command::Append { value, content_type, ttl_ms, condition }).await
+        decode_set_reply(self.run(key, &Command::Append { value, content_type, ttl_ms, condition }).await?)
     }
 
     /// Applies a JSON merge patch (RFC 7396) to an entry, or to an empty object if there is none.
@@ -260,7 +255,7 @@ impl CacheClient {
     pub async fn merge(&self, key: Bytes, patch: Bytes, condition: Condition) -> Result<SetReply, CallError> {
         self.limits.check_value(&patch)?;
         let content_type = &self.content_type_with_tags(&ContentType::JSON)[..];
-        self.run_store(key, &Command::Merge { value: &patch, content_type, ttl_ms: None, condition }).await
+        decode_set_reply(self.run(key, &Command::Merge { value: &patch, content_type, ttl_ms: None, condition }).await?)
     }
 
     /// Reads an entry, or stores `new_entry` if there is none. Of several concurrent callers, one stores and all get
@@ -412,13 +407,7 @@ impl CacheClient {
             self.batch_call(key, &Command::Set { value, content_type, ttl_ms, condition })
         };
         let calls = entries.into_iter().map(call).collect();
-        let decode = |reply: Reply| {
-            let CacheResponse::Stored { version, created } = decode_response(&reply)? else {
-                return Err(unexpected(&reply));
-            };
-            Ok(SetReply { node: reply.node, version, created })
-        };
-        self.call_all(calls).await.into_iter().map(|reply| reply.and_then(decode)).collect()
+        self.call_all(calls).await.into_iter().map(|reply| reply.and_then(decode_set_reply)).collect()
     }
 
     /// Deletes several entries. Results are in the order of the keys.
@@ -444,15 +433,6 @@ impl CacheClient {
         self.limits.check_value(value)
     }
 
-    /// Runs a command that stores a value.
-    async fn run_store(&self, key: Bytes, command: &Command<'_>) -> Result<SetReply, CallError> {
-        let reply = self.run(key, command).await?;
-        let CacheResponse::Stored { version, created } = decode_response(&reply)? else {
-            return Err(unexpected(&reply));
-        };
-        Ok(SetReply { node: reply.node, version, created })
-    }
-
     /// Runs a command that returns the entry that it replaces or removes.
     async fn run_replace(&self, key: Bytes, command: &Command<'_>) -> Result<GetReply, CallError> {
         let reply = self.run(key, command).await?;
@@ -467,4 +447,9 @@ impl CacheClient {
         let CacheResponse::Changed(version) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
         Ok(ChangeReply { node: reply.node, version })
     }
+}
+
+fn decode_set_reply(reply: Reply) -> Result<SetReply, CallError> {
+    let CacheResponse::Stored { version, created } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+    Ok(SetReply { node: reply.node, version, created })
 }

@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::measurements::BenchOutcome;
-use super::workload::BenchRequest;
+use super::workload::BenchOperation;
 use crate::cache::{CacheClient, Limits};
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
@@ -84,17 +84,25 @@ impl BenchClient {
     /// Sends one request. A written entry expires after `ttl`.
     pub(super) async fn send(
         &self,
-        request: &BenchRequest,
+        operation: BenchOperation,
+        key: String,
         value: &Bytes,
         ttl: Duration,
     ) -> Result<BenchOutcome, String> {
         match self {
-            Self::Library(cache) => send_with_library(cache, request, value, ttl).await,
+            Self::Library(cache) if operation == BenchOperation::Read => match cache.get(key.into()).await {
+                Ok(reply) => Ok(if reply.found.is_some() { BenchOutcome::Success } else { BenchOutcome::NotFound }),
+                Err(error) => Err(error.to_string()),
+            },
+            Self::Library(cache) => match cache.set(key.into(), value.clone(), Some(ttl)).await {
+                Ok(_) => Ok(BenchOutcome::Success),
+                Err(error) => Err(error.to_string()),
+            },
             Self::Nats { bus, ring, consistency } => {
                 let raw_value = || serde_json::from_slice::<&RawValue>(value).map_err(|error| error.to_string());
-                let (operation, body) = match request {
-                    BenchRequest::Read(key) => ("get", json!({ "key": key, "consistency": consistency })),
-                    BenchRequest::Write(key) => {
+                let (operation, body) = match operation {
+                    BenchOperation::Read => ("get", json!({ "key": key, "consistency": consistency })),
+                    BenchOperation::Write => {
                         let value = raw_value()?;
                         let body =
                             json!({ "key": key, "value": value, "ttl": ttl.as_secs(), "consistency": consistency });
@@ -107,9 +115,9 @@ impl BenchClient {
             }
             Self::Http { http, nodes, next_node } => {
                 let node = &nodes[next_node.fetch_add(1, Ordering::Relaxed) % nodes.len()];
-                let response = match request {
-                    BenchRequest::Read(key) => http.get(node, &format!("/v1/keys/{key}")).await,
-                    BenchRequest::Write(key) => {
+                let response = match operation {
+                    BenchOperation::Read => http.get(node, &format!("/v1/keys/{key}")).await,
+                    BenchOperation::Write => {
                         let path = format!("/v1/keys/{key}?ttl={}", ttl.as_secs());
                         http.put(node, &path, value.clone()).await
                     }
@@ -147,24 +155,6 @@ async fn check_address(http: &NodeHttpClient, address: &str, client: &ClientArgs
          --http-at, and the token with --http-token or --http-token-file if the nodes require one"
     );
     Err(CliError::new(Code::NoRing, message))
-}
-
-async fn send_with_library(
-    cache: &CacheClient,
-    request: &BenchRequest,
-    value: &Bytes,
-    ttl: Duration,
-) -> Result<BenchOutcome, String> {
-    match request {
-        BenchRequest::Read(key) => {
-            let reply = cache.get(key.clone().into()).await.map_err(|error| error.to_string())?;
-            Ok(if reply.found.is_some() { BenchOutcome::Success } else { BenchOutcome::NotFound })
-        }
-        BenchRequest::Write(key) => {
-            cache.set(key.clone().into(), value.clone(), Some(ttl)).await.map_err(|error| error.to_string())?;
-            Ok(BenchOutcome::Success)
-        }
-    }
 }
 
 fn parse_nats_response(payload: &[u8]) -> Result<BenchOutcome, String> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::workload::BenchRequest;
+use super::workload::BenchOperation;
 
 /// Significant digits of the recorded latencies.
 const SIGNIFICANT_DIGITS: u8 = 3;
@@ -63,10 +63,15 @@ impl Measurements {
         Ok(Self { reads: histogram()?, writes: histogram()?, not_found, errors, elapsed })
     }
 
-    pub(super) fn record(&mut self, request: &BenchRequest, latency: Duration, outcome: Result<BenchOutcome, String>) {
-        let histogram = match request {
-            BenchRequest::Read(_) => &mut self.reads,
-            BenchRequest::Write(_) => &mut self.writes,
+    pub(super) fn record(
+        &mut self,
+        operation: BenchOperation,
+        latency: Duration,
+        outcome: Result<BenchOutcome, String>,
+    ) {
+        let histogram = match operation {
+            BenchOperation::Read => &mut self.reads,
+            BenchOperation::Write => &mut self.writes,
         };
         match outcome {
             Ok(outcome) => {
@@ -114,15 +119,15 @@ mod tests {
 
     #[test]
     fn measurements_combine_all_clients_and_failures_have_no_latency() {
-        let (read, write) = (BenchRequest::Read("k".to_owned()), BenchRequest::Write("k".to_owned()));
+        let (read, write) = (BenchOperation::Read, BenchOperation::Write);
         let mut measurements = Measurements::new().unwrap();
         for client in 0..10 {
             for ms in 1..=100 {
-                measurements.record(&read, Duration::from_millis(ms), Ok(BenchOutcome::Success));
+                measurements.record(read, Duration::from_millis(ms), Ok(BenchOutcome::Success));
             }
-            measurements.record(&write, Duration::from_secs(7), Ok(BenchOutcome::Success));
-            measurements.record(&read, Duration::from_secs(9), Err(format!("error {client}")));
-            measurements.record(&read, Duration::from_millis(1), Ok(BenchOutcome::NotFound));
+            measurements.record(write, Duration::from_secs(7), Ok(BenchOutcome::Success));
+            measurements.record(read, Duration::from_secs(9), Err(format!("error {client}")));
+            measurements.record(read, Duration::from_millis(1), Ok(BenchOutcome::NotFound));
         }
         measurements.elapsed = Duration::from_secs(2);
         let results = measurements.results();
@@ -137,7 +142,7 @@ mod tests {
     fn excess_distinct_errors_are_counted_together() {
         let mut measurements = Measurements::new().unwrap();
         for number in 0..100 {
-            measurements.record(&BenchRequest::Read("k".to_owned()), Duration::ZERO, Err(format!("error {number}")));
+            measurements.record(BenchOperation::Read, Duration::ZERO, Err(format!("error {number}")));
         }
         assert_eq!((measurements.errors.len(), measurements.errors["other errors"]), (DISTINCT_ERRORS_MAX + 1, 80));
     }

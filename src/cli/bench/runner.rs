@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::client::BenchClient;
 use super::measurements::Measurements;
-use super::workload::{BenchRequest, Workload};
+use super::workload::{BenchOperation, Workload};
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::CommandResult;
 
@@ -46,7 +46,7 @@ pub(super) async fn fill(
     let filling = stream::iter((0..workload.keys).map(Ok)).try_for_each_concurrent(FILL_CONCURRENCY, |number| {
         let stored = &stored;
         async move {
-            client.send(&BenchRequest::Write(workload.key(number)), &workload.value, ttl).await?;
+            client.send(BenchOperation::Write, workload.key(number), &workload.value, ttl).await?;
             stored.fetch_add(1, Ordering::Relaxed);
             Ok::<(), String>(())
         }
@@ -91,22 +91,25 @@ async fn send_until_end(
 ) {
     let mut rng = SmallRng::from_rng(&mut rand::rng());
     let (end, ttl) = (started + pace.duration, pace.duration + TTL_MARGIN);
+    let mut now = Instant::now();
     loop {
         let due = match pace.rate {
             Some(rate) => {
                 let number = sent.fetch_add(1, Ordering::Relaxed);
                 let due = started + Duration::from_secs_f64(number as f64 / f64::from(rate));
                 tokio::time::sleep_until(due.min(end)).await;
+                now = Instant::now();
                 due
             }
-            None => Instant::now(),
+            None => now,
         };
-        if due >= end || Instant::now() >= end {
+        if due >= end || now >= end {
             return;
         }
-        let request = workload.next_request(&mut rng);
-        let outcome = client.send(&request, &workload.value, ttl).await;
-        measurements.borrow_mut().record(&request, due.elapsed(), outcome);
+        let (operation, key) = workload.next_request(&mut rng);
+        let outcome = client.send(operation, key, &workload.value, ttl).await;
+        now = Instant::now();
+        measurements.borrow_mut().record(operation, now - due, outcome);
     }
 }
 

@@ -16,10 +16,10 @@ pub(super) struct Workload {
     zipf: Option<Zipf<f64>>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum BenchRequest {
-    Read(String),
-    Write(String),
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BenchOperation {
+    Read,
+    Write,
 }
 
 impl Workload {
@@ -33,18 +33,22 @@ impl Workload {
 
     /// The key with this index, from 0.
     pub(super) fn key(&self, index: u64) -> String {
-        format!("{}{index}", self.prefix)
+        // `format!` would cost a fifth as much as the request itself.
+        let mut buffer = itoa::Buffer::new();
+        let digits = buffer.format(index);
+        String::with_capacity(self.prefix.len() + digits.len()) + &self.prefix + digits
     }
 
-    /// Generates a random request.
-    pub(super) fn next_request(&self, rng: &mut impl Rng) -> BenchRequest {
+    /// Generates a random request: its operation and key.
+    pub(super) fn next_request(&self, rng: &mut impl Rng) -> (BenchOperation, String) {
         let index = match &self.zipf {
             // Zipf ranks start at 1.
             Some(zipf) => zipf.sample(rng) as u64 - 1,
             None => rng.random_range(0..self.keys),
         };
         let key = self.key(index.min(self.keys - 1));
-        if rng.random_range(0..100) < self.write_percent { BenchRequest::Write(key) } else { BenchRequest::Read(key) }
+        let is_write = rng.random_range(0..100) < self.write_percent;
+        (if is_write { BenchOperation::Write } else { BenchOperation::Read }, key)
     }
 }
 
@@ -66,11 +70,10 @@ mod tests {
     fn sample(workload: &Workload, count: usize) -> (BTreeMap<String, usize>, usize) {
         let (mut rng, mut keys, mut writes) = (StdRng::seed_from_u64(1), BTreeMap::new(), 0);
         for _ in 0..count {
-            let (BenchRequest::Read(key) | BenchRequest::Write(key)) = &workload.next_request(&mut rng).clone();
-            *keys.entry(key.clone()).or_default() += 1;
+            *keys.entry(workload.next_request(&mut rng).1).or_default() += 1;
         }
         for _ in 0..count {
-            writes += usize::from(matches!(workload.next_request(&mut rng), BenchRequest::Write(_)));
+            writes += usize::from(workload.next_request(&mut rng).0 == BenchOperation::Write);
         }
         (keys, writes)
     }

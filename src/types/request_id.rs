@@ -38,8 +38,7 @@ impl RequestId {
     }
 
     /// Like `generate`, but replaces 32 of the 112 random bits with the time in milliseconds. One sender's IDs then
-    /// sort by age, so the owner's sorted index of executed requests changes only at its two ends, which stay in the
-    /// CPU cache.
+    /// sort by age. Release 0.2 keeps executed requests in a sorted index, which then changes only at its two ends.
     pub(crate) fn generate_at(rng: &RandomSource, now: Time) -> Self {
         const RANDOM_BITS: u32 = 80;
         let millisecond = u128::from(now.as_nanos() / 1_000_000) & u128::from(u32::MAX);

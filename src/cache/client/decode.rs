@@ -32,7 +32,10 @@ pub(crate) fn decode_inspect_reply(reply: Reply) -> Result<InspectReply, CallErr
 
 /// Converts a found entry without copying: the result shares the reply's buffer.
 pub(super) fn cache_entry(reply: &Reply, found: &FoundEntry<'_>) -> Result<CacheEntry, CallError> {
-    let content_type = ContentType::from_stored(reply.payload.slice_ref(found.content_type));
+    let content_type = match found.content_type {
+        [] => Ok(ContentType::JSON),
+        stored => ContentType::from_stored(reply.payload.slice_ref(stored)),
+    };
     Ok(CacheEntry {
         value: reply.payload.slice_ref(found.value),
         content_type: content_type.map_err(|error| undecodable(reply, &error.message))?,

@@ -37,6 +37,10 @@ pub trait Source: Stream<Item = Message> + Send + Unpin {
     /// server unsubscribes after `extra_messages` beyond those read so far. That number must exceed the number that can
     /// be in flight, and the stream may yield that many before it ends.
     fn let_go(&mut self, extra_messages: u64);
+
+    /// Lets the stream yield a bundle of calls as one message, which the reader must split.
+    #[doc(hidden)]
+    fn keep_bundles(&mut self) {}
 }
 
 /// Why a bus operation failed.
@@ -126,6 +130,13 @@ pub trait Bus: Send + Sync + 'static {
     /// messages.
     async fn answer(&self, message: Message) -> Result<(), BusError> {
         self.publish(message).await
+    }
+
+    /// Queues the response to the bundled request with this token, in order with published messages. Returns false if
+    /// the caller must publish it instead.
+    #[doc(hidden)]
+    fn queue_bundled_response(&self, _inbox: &str, _token: u64, _payload: &[u8]) -> bool {
+        false
     }
 
     /// Makes a round trip to the server, after which all earlier subscriptions are active.

@@ -11,6 +11,7 @@
 //! Each request has a *token*: a number, unique within the sending connection, that matches the response to it.
 
 mod queue;
+mod received;
 mod wire;
 
 use std::pin::pin;
@@ -30,6 +31,7 @@ use crate::connect::raw::protocol::fits_control_line;
 use crate::types::{lazy_timeout, run_catching_panic};
 pub(super) use queue::FRAMES_MAX;
 use queue::{Bundle, BundleSupport, PeerSupport, Queued, SendQueue};
+pub(crate) use received::{BundledReply, RequestBundle};
 pub(crate) use wire::subject_of_response_parts;
 pub(super) use wire::{ACCEPTANCE, ReplyTo, frames};
 

@@ -269,6 +269,11 @@ impl Bus for NatsBus {
         self.publish(message).await
     }
 
+    fn queue_bundled_response(&self, inbox: &str, token: u64, payload: &[u8]) -> bool {
+        // While disconnected, the bundle is dropped when its turn comes.
+        self.bundler().queue_response_to(inbox, token, payload)
+    }
+
     async fn flush(&self) -> Result<(), BusError> {
         if let Some(listener) = self.response_listener().filter(|listener| listener.is_connected()) {
             // If the server is down, the round trip below reports it.

@@ -159,6 +159,16 @@ pub struct Memory {
 /// [`Service::prepare`] and [`Service::perform`].
 pub type Preparation = BoxFuture<'static, Result<(), ServiceError>>;
 
+/// The result of [`Service::execute_now`].
+#[doc(hidden)]
+#[non_exhaustive]
+pub enum ExecutedNow {
+    /// The result is final.
+    Finished(Result<(), ServiceError>),
+    /// The response must wait, as for replicas, and an error replaces it. The request counts as running meanwhile.
+    Waiting(Preparation),
+}
+
 /// An in-flight read through the near cache. Resolves to the response and, if that may be stale, a bound on its
 /// staleness.
 #[doc(hidden)]
@@ -280,6 +290,15 @@ pub trait Service: Send + Sync + 'static {
     /// may move.
     async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {
         (self.handle(grant, request).await, None)
+    }
+
+    /// Executes a request synchronously, in place of `prepare` and `perform`, and appends the response to `response`.
+    /// Returns `None`, the default, if it has changed nothing and the request needs those methods.
+    ///
+    /// The key may be a part of a much larger buffer, so it must not be retained.
+    #[doc(hidden)]
+    fn execute_now(&self, _grant: &Grant, _request: &Request, _response: &mut Vec<u8>) -> Option<ExecutedNow> {
+        None
     }
 
     /// The operations available to plain NATS clients, on `<ring>.<operation>` and `<ring>.key.<operation>.<key>`.

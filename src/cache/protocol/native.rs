@@ -87,19 +87,62 @@ pub(in crate::cache) fn encode_response(
     wants_ttl: bool,
     response: &CacheResponse<'_>,
 ) -> Result<Bytes, ServiceError> {
+    let mut out = Vec::new();
+    append_response(&mut out, command, wants_ttl, response).map(|()| out.into())
+}
+
+/// Like `encode_response`, but appends the response to `out`.
+pub(in crate::cache) fn append_response(
+    out: &mut Vec<u8>,
+    command: &Command<'_>,
+    wants_ttl: bool,
+    response: &CacheResponse<'_>,
+) -> Result<(), ServiceError> {
     match wants_ttl || matches!(command, Command::InspectWithTags) {
-        true => encode(response, 0),
-        false => encode(&response.without_tags(), response.value_len()),
+        true => append(out, &[FORMAT], response, 0),
+        false => append(out, &[FORMAT], &*response.without_tags(), response.value_len()),
     }
 }
 
 fn encode_with_prefix<T: Serialize>(prefix: &[u8], message: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
+    let mut out = Vec::new();
+    append(&mut out, prefix, message, size_hint).map(|()| out.into())
+}
+
+#[inline]
+fn append<T: Serialize>(out: &mut Vec<u8>, prefix: &[u8], message: &T, size_hint: usize) -> Result<(), ServiceError> {
     // `size_hint` is the length of the message's value. The extra bytes are for its other fields.
-    let mut out = Vec::with_capacity(size_hint + 64);
+    out.reserve_exact(size_hint + 64);
     out.extend_from_slice(prefix);
-    let out = postcard::to_io(message, out)
-        .map_err(|e| ServiceError::new(ErrorCode::Internal, format!("cannot encode a cache message: {e}")))?;
-    Ok(out.into())
+    postcard::serialize_with_flavor(message, Appender(out))
+        .map_err(|e| ServiceError::new(ErrorCode::Internal, format!("cannot encode a cache message: {e}")))
+}
+
+/// Makes postcard append to a vector.
+struct Appender<'a>(&'a mut Vec<u8>);
+
+impl postcard::ser_flavors::Flavor for Appender<'_> {
+    type Output = ();
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        match bytes {
+            // Most numbers take one byte, which is not worth a call of `memcpy`.
+            [byte] => self.0.push(*byte),
+            _ => self.0.extend_from_slice(bytes),
+        }
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
 }
 
 /// Decodes a [`Command`] or a response, borrowing from `payload`.

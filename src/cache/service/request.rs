@@ -1,9 +1,11 @@
 //! The path of a request through the service: decodes a native or plain request, executes it on the store and encodes
-//! the response. Start at `CacheService::execute`.
+//! the response. Start at `CacheService::try_execute`, or at `CacheService::execute` for a request that must wait
+//! before it executes.
 //!
 //! A *native* request comes from the Rust client, in the binary encoding. A *plain* request is JSON, from any NATS
 //! client.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,16 +24,17 @@ use crate::cache::model::condition::PRECONDITION_FAILED;
 use crate::cache::model::consistency;
 use crate::cache::model::limits::{UNAVAILABLE, bad_request, check_key};
 use crate::cache::model::rejection::RejectedRequest;
-use crate::cache::protocol::command::{CacheResponse, Command};
+use crate::cache::protocol::command::{CacheResponse, Command, Encode};
 use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
 use crate::cache::protocol::native;
 #[cfg(feature = "http")]
 use crate::cache::protocol::plain;
 use crate::cache::protocol::table;
 use crate::cache::storage::dedup::DedupKey;
+use crate::cache::storage::stats::add;
 #[cfg(feature = "http")]
 use crate::service::ReadThrough;
-use crate::service::{Form, Grant, Request, ServiceError};
+use crate::service::{ExecutedNow, Form, Grant, Request, ServiceError};
 use crate::types::{Capability, Consistency, DedupInfo, ErrorCode, RequestId, Version};
 
 /// Time limit for reloading an entry while its request is in flight.
@@ -52,6 +55,43 @@ pub(super) struct DecodedRequest<'r> {
     pub(super) consistency: Option<Consistency>,
     pub(super) dedup: Option<DedupInfo>,
     pub(super) body: &'r [u8],
+}
+
+/// The outcome of a command, before the replicas have confirmed it.
+struct AppliedCommand {
+    /// The response, and the write that it depends on.
+    result: Result<(Bytes, Version), RejectedRequest>,
+    level: Consistency,
+    is_write: bool,
+    is_queued_for_database: bool,
+}
+
+impl AppliedCommand {
+    /// Whether `confirm` would return the result at once.
+    fn is_final(&self, grant: &Grant) -> bool {
+        grant.log().is_none_or(|log| self.level == Consistency::Eventual && !(self.is_write && log.is_far_ahead()))
+    }
+
+    /// Returns the result once the replicas have the write that it depends on, if the level requires that.
+    async fn confirm(self, grant: &Grant) -> Result<(Bytes, Version), ServiceError> {
+        let level = self.level;
+        match self.result {
+            Ok((response, version)) => {
+                if self.is_write {
+                    consistency::throttle_for_replicas(grant, version).await;
+                }
+                consistency::await_replication(grant, level, version).await.map(|()| (response, version))
+            }
+            // This reports an earlier attempt's success, so it needs the same confirmation.
+            Err(RejectedRequest { error, based_on: Some(version) }) if error.code == ErrorCode::AnswerGone.as_str() => {
+                Box::pin(consistency::await_replication(grant, level, version)).await.and(Err(error))
+            }
+            Err(RejectedRequest { error, based_on: Some(version) }) => {
+                Err(Box::pin(consistency::confirm_rejection(grant, level, version, error)).await)
+            }
+            Err(RejectedRequest { error, based_on: None }) => Err(error),
+        }
+    }
 }
 
 impl CacheService {
@@ -133,32 +173,120 @@ impl CacheService {
         }
     }
 
-    /// Executes a request if enough replicas are in sync, and responds once they have the write that the response
-    /// depends on. Also returns the write's version if the write is queued for a backing database.
-    pub(super) async fn execute(
+    /// Executes a request for one key, unless it has to wait for a database or for another caller's load.
+    /// Implements [`crate::service::Service::execute_now`].
+    pub(super) fn try_execute(
         &self,
         grant: &Grant,
         request: &Request,
-    ) -> Result<(Bytes, Option<Version>), ServiceError> {
-        let source = self.backing.source_of(&request.key);
-        let is_written_through = source.is_some_and(|source| source.is_written_through());
+        out: &mut Vec<u8>,
+    ) -> Result<Option<ExecutedNow>, ServiceError> {
+        if self.backing.backs(&request.key) {
+            return Ok(None);
+        }
+        let fields = self.parse_fields(request)?;
+        let decoded = self.decode(request, &fields)?;
+        let command = &decoded.command;
+        if command.targets_partition() {
+            return Ok(None);
+        }
+        check_key(&request.key)?;
+        let (start, out) = (out.len(), RefCell::new(out));
+        let encode = |response: &CacheResponse<'_>| {
+            let out = &mut **out.borrow_mut();
+            // If the engine encodes several responses, the last one counts.
+            out.truncate(start);
+            match request.form {
+                Form::Native => native::append_response(out, command, native::wants_ttl(&request.payload), response)?,
+                Form::Plain if start == 0 => *out = self.render_plain(grant, command, response)?.into(),
+                Form::Plain => out.extend_from_slice(&self.render_plain(grant, command, response)?),
+            }
+            Ok(Bytes::new())
+        };
+        let applied = self.apply(grant, request, &decoded, &encode);
+        if applied.as_ref().is_ok_and(|applied| load::is_loading(&applied.result)) {
+            return Ok(None);
+        }
+        self.store.hot_keys.record_request(grant.partition, &request.key, || self.now());
+        let applied = applied?;
+        if applied.is_final(grant) {
+            return Ok(Some(ExecutedNow::Finished(applied.result.map(drop).map_err(|rejected| rejected.error))));
+        }
+        let (grant, store) = (grant.clone(), Arc::clone(&self.store));
+        Ok(Some(ExecutedNow::Waiting(Box::pin(async move {
+            applied.confirm(&grant).await.map(drop).inspect_err(|_| add(&store.counters.failures, 1))
+        }))))
+    }
+
+    /// Executes any request, and responds once the replicas have the write that the response depends on. Also returns
+    /// the write's version if the write is queued for a backing database.
+    async fn execute(&self, grant: &Grant, request: &Request) -> Result<(Bytes, Option<Version>), ServiceError> {
+        let is_written_through = self.backing.source_of(&request.key).is_some_and(|source| source.is_written_through());
         let turn = if is_written_through { self.backing.turns.held_by(request) } else { None };
         let fields = self.parse_fields(request)?;
-        let DecodedRequest { command, consistency, dedup, body } = self.decode(request, &fields)?;
-        // Rare paths are boxed, because this future is created and moved for every request.
+        let decoded = self.decode(request, &fields)?;
+        let command = &decoded.command;
+        // Rare paths are boxed, because this future is created and moved for each request.
         if command.is_anti_entropy()
             && let Some(result) =
-                Box::pin(serve_comparison(&self.store, &self.process, self.limits, grant, &command)).await
+                Box::pin(serve_comparison(&self.store, &self.process, self.limits, grant, command)).await
         {
             return result.map(|response| (response, None));
         }
-        if let Command::Backlog { upto } = command {
+        if let Command::Backlog { upto } = *command {
             return Ok((self.flusher().encode_backlog(grant, upto)?, None));
         }
         if !command.targets_partition() {
             check_key(&request.key)?;
             self.store.hot_keys.record_request(grant.partition, &request.key, || self.now());
         }
+        let encode = |response: &CacheResponse<'_>| match request.form {
+            Form::Native => native::encode_response(command, native::wants_ttl(&request.payload), response),
+            Form::Plain => self.render_plain(grant, command, response),
+        };
+        let mut applied = self.apply(grant, request, &decoded, &encode)?;
+        drop(turn);
+        // Another caller is loading the key: wait briefly for that load, and try once more.
+        if load::is_loading(&applied.result) {
+            Box::pin(load::wait_for_load(&self.store, &CommandContext::new(grant, &request.key))).await;
+            applied = self.apply(grant, request, &decoded, &encode)?;
+        }
+        let based_on = applied.result.as_ref().err().and_then(|rejected| rejected.based_on);
+        let is_queued_for_database = applied.is_queued_for_database;
+        let result = applied.confirm(grant).await;
+        // The earlier attempt has succeeded only once a write-through has reached the database.
+        if let (Err(error), Some(version)) = (&result, based_on)
+            && error.code == ErrorCode::AnswerGone.as_str()
+            && let Some(verdict) = self.flusher().await_write_through(grant.partition, &request.key, version)
+        {
+            verdict.await?;
+        }
+        result.map(|(response, version)| (response, is_queued_for_database.then_some(version)))
+    }
+
+    fn render_plain(
+        &self,
+        grant: &Grant,
+        command: &Command<'_>,
+        response: &CacheResponse<'_>,
+    ) -> Result<Bytes, ServiceError> {
+        let replicas = consistency::replica_status(grant);
+        let origin = ResponseOrigin { node: &self.node, partition: grant.partition, replicas };
+        let text = json::render_response(command, response, &origin);
+        self.limits.check_response(&text).map(|()| text)
+    }
+
+    /// Executes a command on the store, if enough replicas are in sync and all members support it.
+    fn apply(
+        &self,
+        grant: &Grant,
+        request: &Request,
+        decoded: &DecodedRequest<'_>,
+        encode: &Encode<'_>,
+    ) -> Result<AppliedCommand, ServiceError> {
+        let DecodedRequest { ref command, consistency, dedup, body } = *decoded;
+        let source = self.backing.source_of(&request.key);
+        let is_written_through = source.is_some_and(|source| source.is_written_through());
         let backing_prefix_len = self.backing.writer_prefix_len(&request.key).filter(|_| command.needs_backing_write());
         if command.needs_upgraded_members() {
             require_capability(grant, Capability::Tags, "tags and invalidation")?;
@@ -180,55 +308,17 @@ impl CacheService {
                 && require_capability(grant, Capability::Tags, "tags").is_ok(),
         };
         let level = self.effective_level(&context, consistency)?;
-        let encode = |response: &CacheResponse<'_>| match request.form {
-            Form::Native => native::encode_response(&command, native::wants_ttl(&request.payload), response),
-            Form::Plain => {
-                let origin = ResponseOrigin {
-                    node: &self.node,
-                    partition: grant.partition,
-                    replicas: consistency::replica_status(grant),
-                };
-                let text = json::render_response(&command, response, &origin);
-                self.limits.check_response(&text).map(|()| text)
-            }
-        };
-        let mut executed = execute::execute(&self.store, &context, &command, &self.limits, &encode);
-        drop(turn);
+        let result = execute::execute(&self.store, &context, command, &self.limits, encode);
         // A loaded value was rejected. If its load permit is still held, release it so that the next caller can reload.
-        if let Err(RejectedRequest { error, .. }) = &executed
+        if let Err(RejectedRequest { error, .. }) = &result
             && error.code == PRECONDITION_FAILED
             && command.value().is_some()
             && command.condition().has_permit()
         {
             load::release_rejected_permit(&self.store, &context, command.condition());
         }
-        // Another caller is loading the key: wait briefly for that load, and try once more.
-        if load::is_loading(&executed) {
-            Box::pin(load::wait_for_load(&self.store, &context)).await;
-            executed = execute::execute(&self.store, &context, &command, &self.limits, &encode);
-        }
-        if let Ok((_, version)) = &executed
-            && !command.is_read_only()
-        {
-            consistency::throttle_for_replicas(grant, *version).await;
-        }
-        match executed {
-            Ok((response, version)) => consistency::await_replication(grant, level, version)
-                .await
-                .map(|()| (response, backing_prefix_len.map(|_| version))),
-            // This reports an earlier attempt's success, so it needs the same confirmation.
-            Err(RejectedRequest { error, based_on: Some(version) }) if error.code == ErrorCode::AnswerGone.as_str() => {
-                Box::pin(consistency::await_replication(grant, level, version)).await?;
-                if let Some(verdict) = self.flusher().await_write_through(grant.partition, &request.key, version) {
-                    verdict.await?;
-                }
-                Err(error)
-            }
-            Err(RejectedRequest { error, based_on: Some(version) }) => {
-                Err(Box::pin(consistency::confirm_rejection(grant, level, version, error)).await)
-            }
-            Err(RejectedRequest { error, based_on: None }) => Err(error),
-        }
+        let (is_write, is_queued_for_database) = (!command.is_read_only(), backing_prefix_len.is_some());
+        Ok(AppliedCommand { result, level, is_write, is_queued_for_database })
     }
 
     /// Parses the JSON fields of a plain request. A native request has none.

@@ -27,8 +27,8 @@ use crate::cache::storage::stats::{CacheStats, add};
 use crate::health::Vitals;
 use crate::replica::ReplicatedChange;
 use crate::service::{
-    BoxError, Chunks, CopyChunks, Form, Grant, JournalBuffer, Memory, Preparation, Release, ReplicationState, Request,
-    Service, ServiceError,
+    BoxError, Chunks, CopyChunks, ExecutedNow, Form, Grant, JournalBuffer, Memory, Preparation, Release,
+    ReplicationState, Request, Service, ServiceError,
 };
 use crate::types::{Consistency, PartitionId, Time};
 
@@ -78,6 +78,15 @@ impl Service for CacheService {
             }
             Err(error) => (Err(error), None),
         }
+    }
+
+    fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
+        let executed = self.try_execute(grant, request, response);
+        let executed = executed.unwrap_or_else(|error| Some(ExecutedNow::Finished(Err(error))));
+        if let Some(ExecutedNow::Finished(Err(_))) = executed {
+            add(&self.store.counters.failures, 1);
+        }
+        executed
     }
 
     fn local_api(&self) -> Option<&dyn std::any::Any> {

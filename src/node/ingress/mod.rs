@@ -4,7 +4,8 @@
 //! never blocks a reader. Start at `plain` for *plain* clients, which use NATS directly, and at `node_subject` for
 //! other nodes and *native* clients, which use this library.
 
-mod held_calls;
+mod calls;
+mod lanes;
 mod node_subject;
 mod plain;
 mod read_failover;

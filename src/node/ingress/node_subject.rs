@@ -1,22 +1,21 @@
 //! Handles the messages that other nodes and native clients (those that use this library) send to this node's own
 //! subject.
 //!
-//! A single task handles them in arrival order. Only a backlog of reads is spread over other threads, and calls are
-//! overtaken while they wait in `held_calls`. Start at `Ingress::read_own` and `Ingress::handle_node_message`.
+//! One task reads them in arrival order. It executes routed calls itself or passes them to `lanes`, where other
+//! messages can overtake them. Start at `Ingress::read_own` and `Ingress::handle_node_message`.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::future::BoxFuture;
-use futures::stream::Fuse;
-use futures::{FutureExt, StreamExt};
-use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 
-use super::held_calls::{HeldCalls, NextMessage};
+use super::calls::ReceivedCall;
+use super::lanes::{CallDispatcher, CallHandler, Lanes};
 use super::read_failover::LIVENESS_PROBE;
-use super::state::{Ingress, has_response_room, is_marked_overloaded, wait_for_response_room};
+use super::state::{Ingress, is_marked_overloaded};
 use crate::node::handoff::{PendingOffer, seal_verdict, transfer};
 use crate::node::replication::{
     DISK_SYNC_TIMEOUT, HandoffHeader, ReplicationMessage, decode_message, encode_group_response, encode_response,
@@ -26,9 +25,9 @@ use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::ring::{Input, Offer, OpId};
 use crate::rpc::drain::{DrainAnswer, DrainRequest};
 use crate::rpc::envelope::{
-    CallHead, ChunkHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead, open, operation_of, seal,
+    BorrowedCallHead, CallHead, ChunkHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead, open, seal,
 };
-use crate::rpc::server::{Job, Refusal, ResponseTarget, plain_message};
+use crate::rpc::server::{CallScratch, Job, Refusal, ResponseTarget, plain_message};
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{
     BATCH_OPERATION, LocalReplicaReader, Message, REPLICA_READ_PREFIX, Subscription, parse_relay_token,
@@ -37,126 +36,43 @@ use crate::rpc::{
 use crate::service::{Form, Request};
 use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeId, Time};
 
-/// Minimum number of worker threads at which a backlog of reads is spread over other tasks. With fewer, the NATS
-/// connection and the reader task already keep all threads busy.
-const MIN_THREADS_TO_SPREAD: usize = 3;
-/// Number of reads that justifies spawning a task. The reads that one such task executes are a *group*.
-const READS_PER_GROUP: usize = 16;
-/// Limit on running groups per thread. Beyond it the reader task executes the reads itself, so further messages wait in
-/// the subscription's bounded buffer.
-const GROUPS_PER_THREAD: usize = 4;
-/// Maximum number of messages that one call of `spread_backlog` takes, which bounds how long a read waits for its group
-/// to fill.
-const MESSAGES_PER_PASS: usize = 256;
 /// How long to wait for the routing table to reach the epochs in a leave notification. The leaving node stops waiting
 /// after the same time.
 const LEAVE_NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Whether a routed request has been sent before.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Attempt {
-    First,
-    /// An earlier attempt may already have been executed.
-    Retry,
-}
 
 // Reading and dispatch.
 impl Ingress {
     /// Reads this node's own subject, and handles its messages until the subscription ends.
     #[inline(never)] // With the box, this preserves the symbol that benches/table/cores.py looks for in profiles.
-    pub(in crate::node) fn read_own(self: Arc<Self>, messages: Subscription) -> BoxFuture<'static, ()> {
-        let threads = Handle::current().metrics().num_workers();
-        let (mut messages, group_permits) = (messages.fuse(), Arc::new(Semaphore::new(threads * GROUPS_PER_THREAD)));
+    pub(in crate::node) fn read_own(self: Arc<Self>, mut messages: Subscription) -> BoxFuture<'static, ()> {
+        messages.keep_bundles();
+        let budget = Arc::clone(AdmissionBudget::process());
+        let mut calls = CallDispatcher::new(Arc::clone(&self), budget, self.server.lane_count());
         Box::pin(async move {
-            let mut held = HeldCalls::new(AdmissionBudget::process());
-            while let Some(message) = messages.next().await {
-                self.handle_node_message(message, &mut held).await;
-                if threads >= MIN_THREADS_TO_SPREAD {
-                    self.spread_backlog(&mut messages, &group_permits, &mut held).await;
-                }
-                if !held.is_empty() {
-                    Box::pin(self.read_while_holding(&mut messages, &mut held)).await;
-                }
+            loop {
+                let next = poll_fn(|context| {
+                    let polled = messages.poll_next_unpin(context);
+                    if polled.is_pending() {
+                        calls.end_backlog();
+                    }
+                    polled
+                });
+                let Some(message) = next.await else { return };
+                self.handle_node_message(message, &mut calls).await;
             }
         })
     }
 
-    /// Handles the held calls as room for their responses appears, and new messages meanwhile.
-    async fn read_while_holding(&self, messages: &mut Fuse<Subscription>, held: &mut HeldCalls<'_>) {
-        while let Some(next) = held.next(messages).await {
-            match next {
-                NextMessage::Arrived(message) => self.handle_node_message(message, held).await,
-                NextMessage::Admitted(call) => {
-                    let is_retry = subject::last_token(&call.subject) == Intent::Again.token();
-                    self.handle_call(call, if is_retry { Attempt::Retry } else { Attempt::First }).await;
-                }
-                NextMessage::TimedOut(call) => self.reject_for_memory(call).await,
-            }
-        }
-    }
-
-    /// Takes the messages that are already queued. Reads are spawned in groups, and the rest are handled here in order.
-    async fn spread_backlog(
-        self: &Arc<Self>,
-        messages: &mut Fuse<Subscription>,
-        group_permits: &Arc<Semaphore>,
-        held: &mut HeldCalls<'_>,
-    ) {
-        let mut reads = Vec::new();
-        for _ in 0..MESSAGES_PER_PASS {
-            let Some(Some(message)) = messages.next().now_or_never() else { break };
-            if self.is_read(&message) {
-                reads.push(message)
-            } else {
-                self.handle_node_message(message, held).await
-            }
-            if reads.len() >= READS_PER_GROUP
-                && let Ok(permit) = Arc::clone(group_permits).try_acquire_owned()
-            {
-                let (ingress, group) =
-                    (Arc::clone(self), std::mem::replace(&mut reads, Vec::with_capacity(READS_PER_GROUP)));
-                self.server.spawn(async move {
-                    ingress.execute_reads(group).await;
-                    drop(permit);
-                });
-            }
-        }
-        for read in reads {
-            match held.must_hold() {
-                true => Box::pin(self.hold_call(read, held)).await,
-                false => self.handle_call(read, Attempt::First).await,
-            }
-        }
-    }
-
-    fn is_read(&self, message: &Message) -> bool {
-        subject::last_token(&message.subject) == Intent::Call.token()
-            && operation_of(&message.payload).is_some_and(|operation| self.service.only_reads(operation))
-    }
-
-    /// Executes a group. It has its own task, and may therefore wait for room.
-    async fn execute_reads(&self, reads: Vec<Message>) {
-        let budget = AdmissionBudget::process();
-        for read in reads {
-            match has_response_room(budget) || wait_for_response_room(budget).await {
-                true => self.handle_call(read, Attempt::First).await,
-                false => Box::pin(self.reject_for_memory(read)).await,
-            }
-        }
-    }
-
     /// Handles a message on this node's own subject.
-    async fn handle_node_message(&self, message: Message, held: &mut HeldCalls<'_>) {
+    async fn handle_node_message(&self, message: Message, calls: &mut CallDispatcher<Self>) {
         match Intent::parse(subject::last_token(&message.subject)) {
-            Some(_) if message.payload == LIVENESS_PROBE => self.handle_liveness_probe(message).await,
-            Some(Intent::Call | Intent::Again) if held.must_hold() => Box::pin(self.hold_call(message, held)).await,
-            Some(Intent::Call) => self.handle_call(message, Attempt::First).await,
-            Some(Intent::Again) => self.handle_call(message, Attempt::Retry).await,
+            Some(_) if message.payload == LIVENESS_PROBE => self.handle_liveness_probe(message.reply).await,
+            Some(Intent::Call | Intent::Again) => calls.dispatch(message).await,
             Some(Intent::Chunk) => self.handle_chunk(message).await,
             Some(Intent::Offer) => self.handle_offer(message).await,
             Some(Intent::Copy) => self.handle_replication(message).await,
             Some(Intent::Switch) => self.handle_handoff(message).await,
-            Some(Intent::Farewell) => self.handle_leave_notification(message),
+            Some(Intent::Farewell) => self.handle_leave_notification(message, Arc::clone(&calls.shared)),
             Some(Intent::Drain) => self.handle_drain(message).await,
             Some(Intent::Status) => self.handle_status(message).await,
             None => self.relay_reply(message).await,
@@ -164,45 +80,55 @@ impl Ingress {
     }
 }
 
-// Routed requests.
-impl Ingress {
-    /// Handles a routed request.
-    async fn handle_call(&self, message: Message, attempt: Attempt) {
-        let is_retry = attempt == Attempt::Retry;
-        let (head, payload) = match open::<CallHead>(&message.payload) {
+impl CallHandler for Ingress {
+    #[inline]
+    fn try_call(&self, call: &ReceivedCall<'_>, scratch: &mut CallScratch) -> bool {
+        let Some(reply) = call.bundled else { return false };
+        let Some((head, payload)) = BorrowedCallHead::open(call.envelope) else { return false };
+        let is_for_service = head.operation != BATCH_OPERATION && !head.operation.starts_with(REPLICA_READ_PREFIX);
+        is_for_service && self.server.try_call(&call.message.payload, &head, payload, reply, scratch)
+    }
+
+    async fn handle_call(&self, call: ReceivedCall<'_>) {
+        let (reply, is_retry) = (call.reply_subject(), call.is_retry());
+        if call.envelope == LIVENESS_PROBE {
+            return self.handle_liveness_probe(reply).await;
+        }
+        let (head, payload) = match open::<CallHead>(&call.shared_envelope()) {
             Ok(opened) => opened,
-            Err(error) => return self.reject_undecodable(message.reply, &error).await,
+            Err(error) => return self.reject_undecodable(reply, &error).await,
         };
-        if is_marked_overloaded(&message) {
-            return Box::pin(self.reject_call(message.reply, head, Refusal::no_memory())).await;
+        if is_marked_overloaded(call.message) {
+            return Box::pin(self.reject_call(reply, head, Refusal::no_memory())).await;
         }
         if head.operation == BATCH_OPERATION {
-            return Box::pin(self.handle_batch(message.reply, head, payload)).await;
+            return Box::pin(self.handle_batch(reply, head, payload)).await;
         }
         if let Some(operation) = head.operation.strip_prefix(REPLICA_READ_PREFIX).map(str::to_owned) {
-            return self.read_replica(message.reply, operation, head, payload).await;
+            return self.read_replica(reply, operation, head, payload).await;
         }
         let form = head.form();
         if is_retry && head.once.is_none() {
-            return self.reject_retry_without_id(message.reply, form).await;
+            return self.reject_retry_without_id(reply, form).await;
         }
-        let job = Job::from_head(head, payload, self.clock.now(), is_retry, response_target(message.reply, form));
+        let job = Job::from_head(head, payload, self.clock.now(), is_retry, response_target(reply, form));
         self.server.dispatch(job).await;
     }
 
-    async fn hold_call(&self, call: Message, held: &mut HeldCalls<'_>) {
-        if let Some(call) = held.push(call) {
-            self.reject_for_memory(call).await;
+    async fn reject_for_memory(&self, call: ReceivedCall<'_>) {
+        match open::<CallHead>(&call.shared_envelope()) {
+            Ok((head, _)) => Box::pin(self.reject_call(call.reply_subject(), head, Refusal::no_memory())).await,
+            Err(error) => self.reject_undecodable(call.reply_subject(), &error).await,
         }
     }
 
-    async fn reject_for_memory(&self, call: Message) {
-        match open::<CallHead>(&call.payload) {
-            Ok((head, _)) => self.reject_call(call.reply, head, Refusal::no_memory()).await,
-            Err(error) => self.reject_undecodable(call.reply, &error).await,
-        }
+    fn spawn_lane(&self, task: BoxFuture<'static, ()>) {
+        self.server.spawn(task);
     }
+}
 
+// Routed requests.
+impl Ingress {
     async fn reject_call(&self, reply: Option<String>, head: CallHead, rejection: Refusal) {
         let (target, is_retry) = (response_target(reply, head.form()), false);
         self.server.reject(Job::from_head(head, Bytes::new(), self.clock.now(), is_retry, target), rejection).await;
@@ -386,7 +312,7 @@ impl Ingress {
 
     /// Acknowledges a leave notification once the routing table has the listed epochs or later ones. From then on, this
     /// node sends nothing to the leaving node.
-    fn handle_leave_notification(&self, message: Message) {
+    fn handle_leave_notification(&self, message: Message, lanes: Arc<Lanes<Self>>) {
         let Some(reply) = message.reply else { return };
         let head = match open::<FarewellHead>(&message.payload) {
             Ok((head, _)) => head,
@@ -395,7 +321,11 @@ impl Ingress {
         };
         let (table, bus) = (self.table.clone(), Arc::clone(&self.bus));
         self.tasks.spawn(async move {
-            if tokio::time::timeout(LEAVE_NOTIFICATION_TIMEOUT, table.reached(&head.epochs)).await.is_ok() {
+            let routes_are_current = async {
+                table.reached(&head.epochs).await;
+                lanes.finish_current_calls().await;
+            };
+            if tokio::time::timeout(LEAVE_NOTIFICATION_TIMEOUT, routes_are_current).await.is_ok() {
                 let message = Message { subject: reply, payload: seal_verdict(&Ok(())), ..Message::default() };
                 let _ = bus.publish(message).await;
             }
@@ -413,8 +343,8 @@ impl Ingress {
         self.send(Message { subject: reply, payload, ..Message::default() }).await;
     }
 
-    async fn handle_liveness_probe(&self, message: Message) {
-        if let Some(subject) = message.reply {
+    async fn handle_liveness_probe(&self, reply: Option<String>) {
+        if let Some(subject) = reply {
             self.send(Message { subject, ..Message::default() }).await;
         }
     }

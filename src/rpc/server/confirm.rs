@@ -17,7 +17,7 @@ use crate::types::guard::{self, Guard};
 /// How often to check whether the gate has reopened.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-type Confirmation = BoxFuture<'static, Result<(), NotCommitted>>;
+pub(super) type Confirmation = BoxFuture<'static, Result<(), NotCommitted>>;
 
 fn request_confirmation(grant: &Grant) -> Option<Confirmation> {
     let log = grant.log().filter(|_| grant.may_be_confirmed())?;

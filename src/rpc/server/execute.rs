@@ -1,36 +1,247 @@
 //! Executes a request that has passed the *gate*, which is open while the node's lease is valid, and checks the gate
 //! again before responding.
 //!
+//! The service is first offered the request as a synchronous call. If its response must wait, it does so in `waiting`.
+//! A request that the service declines is executed as a future, and gets a task if it must wait. Both end in
+//! `Server::conclude`, unless the response can be queued at once.
+//!
 //! A request may wait for a dependency of the service, such as a backing database, before execution or before its
 //! response. It does not count as running meanwhile, so it does not delay a handoff of its partition.
 
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 
-use super::confirm::{await_confirmation, premature_confirmation, unconfirmed_error};
-use super::job::{Job, charge_waiting};
+use super::confirm::{Confirmation, await_confirmation, premature_confirmation, unconfirmed_error};
+use super::job::{Job, charge_waiting, waiting_bytes};
 use super::notice::Notice;
-use super::response::Refusal;
+use super::response::{Refusal, ResponseTarget};
+use super::waiting::{drive_responses, until_swept};
 use super::{PartitionMode, Server};
+use crate::connect::BundledReply;
 use crate::rpc::trace::{Span, SpanRole, trace_context, with_trace_context};
-use crate::service::{Grant, Preparation, Request};
+use crate::rpc::wire::Message;
+use crate::rpc::wire::envelope::{BorrowedCallHead, begin_ok_reply};
+use crate::service::{ExecutedNow, Form, Grant, Preparation, Request, ServiceError};
 use crate::types::guard::{self, Guard};
 use crate::types::{PartitionId, Time, http_status_of, lazy_timeout};
 
 /// Maximum margin by which a request times out before its caller does.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
+/// A larger response buffer is not reused.
+const SCRATCH_MAX_BYTES: usize = 16 * 1024;
+
+/// Buffers that a task reuses from one call to the next.
+#[derive(Default)]
+pub(crate) struct CallScratch {
+    operation: String,
+    response: Vec<u8>,
+    /// The end of the previous call, which is the start of the next.
+    now: Option<Time>,
+}
+
+impl CallScratch {
+    /// Call this before the task waits.
+    pub(crate) fn pause(&mut self) {
+        self.now = None;
+        if self.response.capacity() > SCRATCH_MAX_BYTES {
+            self.response = Vec::new();
+        }
+    }
+
+    /// Takes the response from `start` on. A short one is copied, so that it does not hold a long buffer.
+    fn take_response(&mut self, start: usize) -> Bytes {
+        if self.response.len() < self.response.capacity() / 2 {
+            return Bytes::copy_from_slice(&self.response[start..]);
+        }
+        Bytes::from(std::mem::take(&mut self.response)).slice(start..)
+    }
+}
+
+/// The state of a request after the service's synchronous call.
+enum FirstStep {
+    Finished(Result<(), ServiceError>),
+    Waiting(Preparation),
+    Panicked,
+}
+
+/// The service's result and the dependency that the response must wait for, or the reason why there is no result.
+type ServiceOutcome = Result<(Result<Bytes, ServiceError>, Option<Preparation>), Refusal>;
+
+/// An executed request that has yet to get its response.
+struct PendingResponse {
+    grant: Grant,
+    operation: String,
+    target: ResponseTarget,
+    started: Time,
+    deadline: Time,
+}
 
 impl Server {
-    /// Polls the execution once inline, and spawns a task only if it has to wait.
+    /// Executes a first attempt that arrived in a bundle, from the buffer `message`. Returns false, having changed
+    /// nothing, unless the partition is served here and the service executes the call synchronously. The caller must
+    /// then pass it to [`Server::dispatch`].
+    pub(crate) fn try_call(
+        self: &Arc<Self>,
+        message: &Bytes,
+        head: &BorrowedCallHead<'_>,
+        payload: &[u8],
+        reply: BundledReply<'_>,
+        scratch: &mut CallScratch,
+    ) -> bool {
+        if head.plain || head.trace.is_some() || head.remaining_ms == 0 {
+            return false;
+        }
+        let (partition, bytes) = (head.partition, Some(waiting_bytes(payload)));
+        // Parked requests go first.
+        let slot = self.slot(partition).filter(|slot| slot.resuming.is_none());
+        let started = slot.and_then(|mut slot| self.start_running(&mut slot, head.epoch, head.operation, bytes));
+        let Some(Ok(grant)) = started else { return false };
+        let started = scratch.now.take().unwrap_or_else(|| self.parts.clock.now());
+        let mut request = Request {
+            operation: std::mem::take(&mut scratch.operation),
+            key: message.slice_ref(head.key),
+            payload: message.slice_ref(payload),
+            form: Form::Native,
+            remaining: Duration::from_millis(u64::from(head.remaining_ms)),
+            once: head.once.map(|dedup| dedup.arrived(started, false)),
+        };
+        request.operation.clear();
+        request.operation.push_str(head.operation);
+        begin_ok_reply(&mut scratch.response, &self.parts.me.node, grant.epoch());
+        let head_bytes = scratch.response.len();
+        let step = self.execute_now(&grant, &request, &mut scratch.response);
+        scratch.operation = request.operation;
+        match step {
+            None => {
+                self.execution_ended(partition);
+                return false;
+            }
+            Some(FirstStep::Finished(Ok(()))) if log_wait(&grant).is_none() && is_still_owner(&grant) => {
+                self.respond_in_bundle(head, bytes, reply, started, scratch);
+            }
+            Some(step) => {
+                let (operation, target) = (head.operation.to_owned(), ResponseTarget::Native(reply.subject()));
+                let pending =
+                    PendingResponse { grant, operation, target, started, deadline: started + request.remaining };
+                self.respond_after_step(pending, step, scratch.take_response(head_bytes), bytes);
+            }
+        }
+        true
+    }
+
+    /// Sends the successful response in `scratch`, and ends the execution.
+    #[inline]
+    fn respond_in_bundle(
+        self: &Arc<Self>,
+        head: &BorrowedCallHead<'_>,
+        waiting_bytes: Option<usize>,
+        reply: BundledReply<'_>,
+        started: Time,
+        scratch: &mut CallScratch,
+    ) {
+        let (partition, now) = (head.partition, self.parts.clock.now());
+        let running = RunningGuard { server: self, partition };
+        self.parts.observer.answered(head.operation, "ok", now.since(started));
+        if self.parts.bus.queue_bundled_response(reply.inbox, reply.token, &scratch.response) {
+            scratch.now = Some(now);
+            return;
+        }
+        // The future below ends the execution.
+        std::mem::forget(running);
+        let message = Message { subject: reply.subject(), payload: scratch.take_response(0), ..Message::default() };
+        let server = Arc::clone(self);
+        let send = async move {
+            let _running = RunningGuard { server: &server, partition };
+            if let Err(error) = server.parts.bus.publish(message).await {
+                tracing::debug!(%partition, %error, "failed to send a response");
+            }
+        };
+        self.poll_or_queue(partition, send.boxed(), waiting_bytes);
+    }
+
+    /// Offers the request to the service as a synchronous call. `None` if the service declines.
+    #[inline]
+    fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<FirstStep> {
+        // A test that disables this rule needs `premature_confirmation`, which `execute` calls.
+        if !guard::holds(Guard::ConfirmAfterExecution) {
+            return None;
+        }
+        let execute = || {
+            Some(match self.parts.service.execute_now(grant, request, response)? {
+                ExecutedNow::Finished(result) => FirstStep::Finished(result),
+                // The replicas usually have the write that a read depends on.
+                ExecutedNow::Waiting(mut wait) => match (&mut wait).now_or_never() {
+                    Some(result) => FirstStep::Finished(result),
+                    None => FirstStep::Waiting(wait),
+                },
+            })
+        };
+        catch_unwind(AssertUnwindSafe(execute)).unwrap_or(Some(FirstStep::Panicked))
+    }
+
+    /// Responds to a request that `execute_now` has executed, once nothing is left to wait for.
+    fn respond_after_step(
+        self: &Arc<Self>,
+        pending: PendingResponse,
+        step: FirstStep,
+        response: Bytes,
+        waiting_bytes: Option<usize>,
+    ) {
+        let (server, partition) = (Arc::clone(self), pending.grant.partition);
+        let is_waiting = matches!(step, FirstStep::Waiting(_));
+        let rest = async move {
+            let running = RunningGuard { server: &server, partition };
+            let result = match step {
+                FirstStep::Finished(result) => Ok(result),
+                FirstStep::Panicked => Err(panic_error()),
+                FirstStep::Waiting(wait) => {
+                    let (clock, limit) = (&*server.parts.clock, server.parts.limits.execution);
+                    let wait = AssertUnwindSafe(wait).catch_unwind();
+                    finished_within(limit, until_swept(clock, pending.started + limit, wait).await)
+                }
+            };
+            let outcome = result.map(|result| (result.map(|()| response), None));
+            server.conclude(pending, running, outcome, None, Span::NONE).await;
+        };
+        match is_waiting {
+            true => self.queue_waiting(partition, rest.boxed(), waiting_bytes),
+            false => self.poll_or_queue(partition, rest.boxed(), waiting_bytes),
+        }
+    }
+
+    fn poll_or_queue(&self, partition: PartitionId, mut rest: BoxFuture<'static, ()>, waiting_bytes: Option<usize>) {
+        if (&mut rest).now_or_never().is_none() {
+            self.queue_waiting(partition, rest, waiting_bytes);
+        }
+    }
+
+    fn queue_waiting(&self, partition: PartitionId, rest: BoxFuture<'static, ()>, waiting_bytes: Option<usize>) {
+        let lane = &self.waiting[partition.index() % self.waiting.len()];
+        if let Some(queue) = lane.push((rest, charge_waiting(waiting_bytes))) {
+            self.spawn(drive_responses(queue));
+        }
+    }
+
+    /// Executes a job that counts as running. If the service declines the synchronous call, polls the execution once
+    /// inline, and spawns a task only if it has to wait.
     pub(super) fn run(self: &Arc<Self>, grant: Grant, job: Job) {
-        let waiting_bytes = job.waiting_bytes();
+        let (waiting_bytes, started, mut response) = (job.waiting_bytes(), self.parts.clock.now(), Vec::new());
+        if job.trace.is_none()
+            && started < job.deadline
+            && let Some(step) = self.execute_now(&grant, &job.request, &mut response)
+        {
+            let Job { request: Request { operation, .. }, answer: target, deadline, .. } = job;
+            let pending = PendingResponse { grant, operation, target, started, deadline };
+            return self.respond_after_step(pending, step, response.into(), waiting_bytes);
+        }
         let mut execution = match &job.trace {
-            None => Arc::clone(self).execute(grant, job, Span::NONE).boxed(),
+            None => Arc::clone(self).execute(grant, job, started, Span::NONE).boxed(),
             Some(trace) => {
                 let span = Span::child_of(Some(trace), SpanRole::Internal, || {
                     format!("{:.64} at owner", job.request.operation)
@@ -38,7 +249,7 @@ impl Server {
                 span.set_number("nats_ring.partition", job.partition.get().into());
                 span.set_text("nats_ring.epoch", &grant.epoch());
                 let context = span.context().unwrap_or_else(|| trace.clone());
-                with_trace_context(Some(context), Arc::clone(self).execute(grant, job, span)).boxed()
+                with_trace_context(Some(context), Arc::clone(self).execute(grant, job, started, span)).boxed()
             }
         };
         if (&mut execution).now_or_never().is_none() {
@@ -50,11 +261,10 @@ impl Server {
         }
     }
 
-    // Rare paths are boxed: this future is created and moved for every request, and is as large as the largest future
+    // Rare paths are boxed: this future is created and moved for each request, and is as large as the largest future
     // it awaits.
-    async fn execute(self: Arc<Self>, grant: Grant, job: Job, span: Span) {
+    async fn execute(self: Arc<Self>, grant: Grant, job: Job, started: Time, span: Span) {
         let partition = job.partition;
-        let started = self.parts.clock.now();
         let remaining = job.deadline.since(started);
         let running = RunningGuard { server: &self, partition };
         if remaining.is_zero() {
@@ -67,12 +277,43 @@ impl Server {
         }
         let Job { request, answer: target, deadline, .. } = job;
         let operation = request.operation.clone();
-        let (running, result) = match self.perform(&grant, &operation, request, deadline).await {
-            (result, None) => (Some(running), result),
-            (result, Some(dependency)) => {
+        // `None`, unless a test deliberately breaks the rule that a suspended owner asks its followers for confirmation
+        // only after the execution.
+        let (test_only_confirmation, limit) = (premature_confirmation(&grant), self.parts.limits.execution);
+        let work = AssertUnwindSafe(self.parts.service.perform(&grant, request)).catch_unwind();
+        let outcome = finished_within(limit, lazy_timeout(limit, work).await);
+        let pending = PendingResponse { grant, operation, target, started, deadline };
+        self.conclude(pending, running, outcome, test_only_confirmation, span).await;
+    }
+
+    /// Waits for the write-ahead log, checks the gate again, waits for the response's dependency, and responds.
+    async fn conclude(
+        &self,
+        pending: PendingResponse,
+        running: RunningGuard<'_>,
+        mut outcome: ServiceOutcome,
+        test_only_confirmation: Option<Confirmation>,
+        span: Span,
+    ) {
+        let PendingResponse { grant, operation, target, started, deadline } = pending;
+        let partition = grant.partition;
+        if let Some(logged) = log_wait(&grant) {
+            logged.await;
+        }
+        if outcome.is_ok()
+            && !is_still_owner(&grant)
+            && let Err(reason) =
+                Box::pin(await_confirmation(&self.parts, &grant, test_only_confirmation, deadline)).await
+        {
+            outcome = Err(unconfirmed_error(&self.parts, &operation, reason));
+        }
+        let (running, result) = match outcome {
+            Err(rejection) => (Some(running), Err(rejection)),
+            Ok((result, None)) => (Some(running), result.map_err(Refusal::Service)),
+            Ok((result, Some(dependency))) => {
                 drop(running);
                 let remaining = deadline.since(self.parts.clock.now());
-                (None, Box::pin(respond_after(dependency, result, remaining)).await)
+                (None, Box::pin(respond_after(dependency, result.map_err(Refusal::Service), remaining)).await)
             }
         };
         let elapsed = self.parts.clock.now().since(started);
@@ -89,39 +330,6 @@ impl Server {
         let is_read = || self.parts.service.only_reads(&operation);
         target.send(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result, is_read).await;
         drop(running);
-    }
-
-    /// Runs the service. Returns its result and anything that the response must still wait for.
-    async fn perform(
-        &self,
-        grant: &Grant,
-        operation: &str,
-        request: Request,
-        deadline: Time,
-    ) -> (Result<Bytes, Refusal>, Option<Preparation>) {
-        // `None`, unless a test deliberately breaks the rule that a suspended owner asks its followers for confirmation
-        // only after the execution.
-        let (test_only_confirmation, limit) = (premature_confirmation(grant), self.parts.limits.execution);
-        let work = AssertUnwindSafe(self.parts.service.perform(grant, request)).catch_unwind();
-        let outcome = lazy_timeout(limit, work).await;
-        // The write-ahead log bounds this wait itself.
-        if let Some(logged) = grant.log().and_then(|log| log.logged()) {
-            logged.await;
-        }
-        match outcome {
-            // Respond directly only while the gate is open; otherwise this node may no longer be the owner.
-            Some(Ok((result, dependency))) if grant.is_current() || !guard::holds(Guard::GateAfter) => {
-                (result.map_err(Refusal::Service), dependency)
-            }
-            Some(Ok((result, dependency))) => {
-                match Box::pin(await_confirmation(&self.parts, grant, test_only_confirmation, deadline)).await {
-                    Ok(()) => (result.map_err(Refusal::Service), dependency),
-                    Err(reason) => (Err(unconfirmed_error(&self.parts, operation, reason)), None),
-                }
-            }
-            Some(Err(_)) => (Err(Refusal::Unknown("the service panicked while executing the request".into())), None),
-            None => (Err(Refusal::Unknown(format!("the service did not respond within {limit:?}"))), None),
-        }
     }
 
     /// Continues apart from the execution, so that the request's memory counts as parked and not as executing.
@@ -171,6 +379,26 @@ impl Server {
     }
 }
 
+/// The wait for the write-ahead log, if a response needs one. The log bounds this wait itself.
+fn log_wait(grant: &Grant) -> Option<BoxFuture<'static, ()>> {
+    grant.log()?.logged()
+}
+
+/// The check of the gate after an execution. If it fails, this node may no longer be the owner.
+fn is_still_owner(grant: &Grant) -> bool {
+    grant.is_current() || !guard::holds(Guard::GateAfter)
+}
+
+/// Converts a panic of the service, or its timeout (`None`), to an unknown outcome.
+fn finished_within<T>(limit: Duration, outcome: Option<std::thread::Result<T>>) -> Result<T, Refusal> {
+    let timed_out = || Refusal::Unknown(format!("the service did not respond within {limit:?}"));
+    outcome.ok_or_else(timed_out)?.map_err(|_| panic_error())
+}
+
+fn panic_error() -> Refusal {
+    Refusal::Unknown("the service panicked while executing the request".into())
+}
+
 /// Returns `result` once `dependency` completes. On timeout, the outcome is reported as unknown.
 async fn respond_after(
     dependency: Preparation,
@@ -199,3 +427,6 @@ impl Drop for RunningGuard<'_> {
         self.server.execution_ended(self.partition);
     }
 }
+
+#[cfg(test)]
+mod tests;

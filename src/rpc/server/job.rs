@@ -58,20 +58,8 @@ impl Job {
     pub(super) fn waiting_bytes(&self) -> Option<usize> {
         match self.answer {
             ResponseTarget::Here(_) => None,
-            _ => Some(WAITING_JOB_BYTES + 2 * self.request.payload.len()),
+            _ => Some(waiting_bytes(&self.request.payload)),
         }
-    }
-
-    /// Whether the admission budget would let the request wait during its execution. Counts a rejection if not.
-    pub(super) fn is_admissible(&self, service: &dyn Service) -> bool {
-        let Some(bytes) = self.waiting_bytes() else { return true };
-        let budget = AdmissionBudget::process();
-        let has_room = budget.has_room(BudgetShare::Calls, bytes + READ_ROOM_BYTES)
-            || (service.only_reads(&self.request.operation) && budget.has_room(BudgetShare::Calls, bytes));
-        if !has_room {
-            budget.record_rejection(BudgetShare::Calls);
-        }
-        has_room
     }
 
     /// Reserves the memory for a wait before the execution.
@@ -100,6 +88,18 @@ impl Job {
         };
         seal(&head, payload)
     }
+}
+
+/// The [`Job::waiting_bytes`] of a request from another process.
+pub(super) fn waiting_bytes(payload: &[u8]) -> usize {
+    WAITING_JOB_BYTES + 2 * payload.len()
+}
+
+/// Whether the admission budget would let a request wait during its execution.
+pub(super) fn is_admissible(service: &dyn Service, operation: &str, waiting_bytes: usize) -> bool {
+    let budget = AdmissionBudget::process();
+    budget.has_room(BudgetShare::Calls, waiting_bytes + READ_ROOM_BYTES)
+        || (service.only_reads(operation) && budget.has_room(BudgetShare::Calls, waiting_bytes))
 }
 
 /// Counts the [`Job::waiting_bytes`] of an execution that has begun to wait.

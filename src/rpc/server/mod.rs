@@ -4,7 +4,8 @@
 //! Requests come from the network or from this process. Each gets exactly one response, from the node that executes or
 //! rejects it. The *gate*, which is open while the node's lease is valid, is checked before a request executes and
 //! again before its response is sent. Start at `Server::dispatch`. An admitted request continues in `execute`, and in
-//! `confirm` if the node is suspended. A caller in this process can take the shorter way in `local`.
+//! `confirm` if the node is suspended. A call that arrived in a bundle starts at `Server::try_call`, and becomes a
+//! job only if it cannot be executed at once. A caller in this process can take the shorter way in `local`.
 //!
 //! An application needs only [`RequestObserver`], to collect its own metrics, and [`ServerLimits`].
 
@@ -17,6 +18,8 @@ mod notice;
 mod observer;
 mod parts;
 mod response;
+mod waiting;
+mod work_queue;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -35,8 +38,9 @@ use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{Message, Reply, reply_relay};
 use crate::service::{Grant, Service};
 use crate::types::guard::{self, Guard};
-use crate::types::{BudgetPermit, Epoch, NodeName, PartitionId, Time};
+use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, Epoch, NodeName, PartitionId, Time};
 
+pub(crate) use execute::CallScratch;
 pub use job::Job;
 pub(crate) use local::LocalExecution;
 pub use notice::{Notice, Notices};
@@ -44,6 +48,14 @@ pub use observer::{RequestObserver, Unobserved};
 pub use parts::{ServerLimits, ServerParts};
 pub use response::{Refusal, ResponseTarget, error_body, plain_message};
 pub(crate) use response::{relayed_response, respond_plain};
+use waiting::WaitingResponse;
+pub(crate) use work_queue::{QueueConsumer, WorkQueue};
+
+/// Minimum number of worker threads for more than one lane. With fewer, the NATS connection and the task that reads
+/// the requests already keep all threads busy.
+const MIN_THREADS_FOR_LANES: usize = 3;
+/// With more lanes, each would get too few of a bundle's calls to justify waking it.
+const LANES_MAX: usize = 8;
 
 /// How this node handles a partition's requests.
 #[derive(Debug, Default)]
@@ -79,6 +91,13 @@ enum DispatchDecision {
     Parked,
 }
 
+/// Why a request for a partition that is served here may not run.
+enum RunDenial {
+    Suspended,
+    NoMemory,
+    TooManyRunning,
+}
+
 /// The server of one incarnation.
 #[doc(hidden)]
 pub struct Server {
@@ -86,6 +105,8 @@ pub struct Server {
     slots: Vec<Mutex<RequestSlot>>,
     /// Number of requests executing, across all partitions.
     running: AtomicUsize,
+    /// The responses that wait, for each lane. The limit on running requests bounds them.
+    waiting: Vec<Arc<WorkQueue<WaitingResponse>>>,
     closed: AtomicBool,
     /// Notified when a request is parked.
     request_parked: Notify,
@@ -98,15 +119,23 @@ impl Server {
     /// Creates a server that initially forwards every request.
     pub fn new(parts: ServerParts) -> Arc<Self> {
         let slots = parts.partitions.ids().map(|_| Mutex::default()).collect();
+        let threads = tokio::runtime::Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
+        let lanes = if threads < MIN_THREADS_FOR_LANES { 1 } else { threads.min(LANES_MAX) };
         Arc::new(Self {
             parts,
             slots,
             running: AtomicUsize::new(0),
+            waiting: (0..lanes).map(|_| WorkQueue::new()).collect(),
             closed: AtomicBool::new(false),
             request_parked: Notify::new(),
             tasks: TaskTracker::new(),
             micro: OnceLock::new(),
         })
+    }
+
+    /// The number of *lanes*: groups of partitions whose requests are handled by separate tasks.
+    pub(crate) fn lane_count(&self) -> usize {
+        self.waiting.len()
     }
 
     /// Sets the micro service whose statistics count the errors returned to plain clients.
@@ -157,7 +186,7 @@ impl Server {
         self.slots.get(partition.index()).map(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Accepts one request. Returns promptly: an execution that has to wait continues in its own task.
+    /// Accepts one request. Returns promptly: an execution that has to wait continues in another task.
     pub async fn dispatch(self: &Arc<Self>, job: Job) {
         if let Some(send) = self.admit(job) {
             send.await;
@@ -195,30 +224,57 @@ impl Server {
         }
     }
 
+    /// Counts a request as running and returns its grant. `None` if the partition is not served here at `epoch`, the
+    /// epoch known to the sender.
+    #[inline]
+    fn start_running(
+        &self,
+        slot: &mut RequestSlot,
+        epoch: Epoch,
+        operation: &str,
+        waiting_bytes: Option<usize>,
+    ) -> Option<Result<Grant, RunDenial>> {
+        let PartitionMode::Serving(grant) = &slot.mode else { return None };
+        if epoch > grant.epoch() && guard::holds(Guard::EpochOfRequest) {
+            return None;
+        }
+        let may_act = grant.is_current() || grant.may_be_confirmed();
+        if guard::holds(Guard::GateBefore) && !may_act {
+            return Some(Err(RunDenial::Suspended));
+        }
+        if waiting_bytes.is_some_and(|bytes| !job::is_admissible(&*self.parts.service, operation, bytes)) {
+            return Some(Err(RunDenial::NoMemory));
+        }
+        if self.running.fetch_add(1, Ordering::Relaxed) >= self.parts.limits.running {
+            self.running.fetch_sub(1, Ordering::Relaxed);
+            return Some(Err(RunDenial::TooManyRunning));
+        }
+        slot.running += 1;
+        Some(Ok(grant.clone()))
+    }
+
+    fn rejection_for(&self, denial: RunDenial) -> Refusal {
+        match denial {
+            RunDenial::Suspended => Refusal::NotExecuted("the owner's lease is suspended".into()),
+            RunDenial::NoMemory => {
+                AdmissionBudget::process().record_rejection(BudgetShare::Calls);
+                Refusal::no_memory()
+            }
+            RunDenial::TooManyRunning => {
+                let limit = self.parts.limits.running;
+                Refusal::Overloaded(format!("the node is already executing its limit of {limit} requests"))
+            }
+        }
+    }
+
     fn decide_by_mode(&self, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
         let partition = job.partition;
+        match self.start_running(slot, job.epoch, &job.request.operation, job.waiting_bytes()) {
+            Some(Ok(grant)) => return DispatchDecision::Run(grant, job),
+            Some(Err(denial)) => return DispatchDecision::Reject(job, self.rejection_for(denial)),
+            None => {}
+        }
         match &slot.mode {
-            PartitionMode::Serving(grant) if job.epoch <= grant.epoch() || !guard::holds(Guard::EpochOfRequest) => {
-                let grant = grant.clone();
-                let may_act = grant.is_current() || grant.may_be_confirmed();
-                if guard::holds(Guard::GateBefore) && !may_act {
-                    return DispatchDecision::Reject(
-                        job,
-                        Refusal::NotExecuted("the owner's lease is suspended".into()),
-                    );
-                }
-                if !job.is_admissible(&*self.parts.service) {
-                    return DispatchDecision::Reject(job, Refusal::no_memory());
-                }
-                let limit = self.parts.limits.running;
-                if self.running.fetch_add(1, Ordering::Relaxed) >= limit {
-                    self.running.fetch_sub(1, Ordering::Relaxed);
-                    let reason = format!("the node is already executing its limit of {limit} requests");
-                    return DispatchDecision::Reject(job, Refusal::Overloaded(reason));
-                }
-                slot.running += 1;
-                DispatchDecision::Run(grant, job)
-            }
             // A serving node also parks a request whose sender knows a later epoch, because its own view is then stale.
             PartitionMode::Serving(_) | PartitionMode::Parked(_) => self.park(slot, job),
             PartitionMode::Remote => match self.destination(partition, job.epoch) {

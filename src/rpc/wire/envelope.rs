@@ -102,12 +102,56 @@ impl CallHead {
     }
 }
 
-/// Reads the operation of a sealed request from the first fields of its [`CallHead`], without allocating.
-pub(crate) fn operation_of(message: &[u8]) -> Option<&str> {
+/// A [`CallHead`] that borrows from its message.
+#[derive(Debug, Deserialize)]
+pub(crate) struct BorrowedCallHead<'a> {
+    pub(crate) partition: PartitionId,
+    pub(crate) epoch: Epoch,
+    _hops: u8,
+    pub(crate) plain: bool,
+    pub(crate) remaining_ms: u32,
+    pub(crate) operation: &'a str,
+    pub(crate) key: &'a [u8],
+    pub(crate) trace: Option<&'a str>,
+    #[serde(default, deserialize_with = "or_missing")]
+    pub(crate) once: Option<DedupHead>,
+}
+
+impl<'a> BorrowedCallHead<'a> {
+    /// Splits a sealed request into its head and payload. If this fails, [`open`] gives the reason.
+    #[inline]
+    pub(crate) fn open(message: &'a [u8]) -> Option<(Self, &'a [u8])> {
+        let [FORMAT, low, high, rest @ ..] = message else { return None };
+        let (head, payload) = rest.split_at_checked(usize::from(u16::from_le_bytes([*low, *high])))?;
+        Some((postcard::from_bytes(head).ok()?, payload))
+    }
+}
+
+/// Reads the partition of a sealed request, which is the first field of its [`CallHead`].
+#[inline]
+pub(crate) fn partition_of(message: &[u8]) -> Option<PartitionId> {
     let [FORMAT, _, _, head @ ..] = message else { return None };
-    // The fields are `partition`, `epoch`, `hops`, `plain`, `remaining_ms` and `operation`.
-    let ((.., operation), _) = postcard::take_from_bytes::<(PartitionId, Epoch, u8, bool, u32, &str)>(head).ok()?;
-    Some(operation)
+    postcard::from_bytes(head).ok()
+}
+
+/// Replaces `message` by a sealed [`ReplyHead::Ok`], to which the caller appends the payload.
+pub(crate) fn begin_ok_reply(message: &mut Vec<u8>, node: &NodeName, epoch: Epoch) {
+    const OK_VARIANT: u8 = 0;
+    fn push_varint(message: &mut Vec<u8>, mut number: u64) {
+        while number >= 0x80 {
+            message.push(number as u8 | 0x80);
+            number >>= 7;
+        }
+        message.push(number as u8);
+    }
+    message.clear();
+    message.extend_from_slice(&[FORMAT, 0, 0, OK_VARIANT]);
+    push_varint(message, node.as_str().len() as u64);
+    message.extend_from_slice(node.as_str().as_bytes());
+    push_varint(message, epoch.get());
+    // A node's name is short.
+    let length = (message.len() - PREFIX_BYTES) as u16;
+    message[1..PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
 }
 
 /// Head of a response to a native request.
@@ -253,7 +297,29 @@ mod tests {
         let message = seal(&head(), b"payload").unwrap();
         let (opened, payload) = open::<CallHead>(&message).unwrap();
         assert_eq!((opened, &payload[..]), (head(), &b"payload"[..]));
-        assert_eq!(operation_of(&message), Some("get"));
+        assert_eq!(partition_of(&message), Some(head().partition));
+    }
+
+    #[test]
+    fn a_borrowed_head_has_the_fields_of_the_owned_one() {
+        let dedup = DedupHead { id: RequestId::named(b"n", "set", b"k").unwrap(), age_ms: 300 };
+        for sent in [head(), CallHead { trace: Some("00-1".to_owned()), once: Some(dedup), ..head() }] {
+            let message = seal(&sent, b"\x01payload").unwrap();
+            let (read, payload) = BorrowedCallHead::open(&message).unwrap();
+            assert_eq!((read.partition, read.epoch, read.plain), (sent.partition, sent.epoch, sent.plain));
+            assert_eq!((read.remaining_ms, read.operation, read.key), (2000, "get", &sent.key[..]));
+            assert_eq!((read.trace, read.once, payload), (sent.trace.as_deref(), sent.once, &b"\x01payload"[..]));
+            assert!((0..message.len() - payload.len()).all(|end| BorrowedCallHead::open(&message[..end]).is_none()));
+        }
+    }
+
+    #[test]
+    fn a_reply_that_is_built_in_place_equals_a_sealed_one() {
+        let (node, mut message) = (NodeName::new("node-1").unwrap(), Vec::new());
+        for epoch in [0, 127, 128, 16_384, u64::MAX].map(Epoch::new) {
+            begin_ok_reply(&mut message, &node, epoch);
+            assert_eq!(message, seal(&ReplyHead::Ok { node: node.clone(), epoch }, &[]).unwrap());
+        }
     }
 
     #[test]

@@ -37,6 +37,10 @@ impl Source for JoiningSource {
     fn let_go(&mut self, extra_messages: u64) {
         self.messages.let_go(extra_messages);
     }
+
+    fn keep_bundles(&mut self) {
+        self.messages.keep_bundles();
+    }
 }
 
 impl Stream for JoiningSource {

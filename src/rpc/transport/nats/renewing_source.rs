@@ -32,7 +32,8 @@ impl Interest {
             let messages = until_ok(|| interest.subscribe_once()).await;
             Some((messages, (requests, interest)))
         });
-        Ok(Box::new(RenewingSource { messages, replacements: replacements.chain(stream::pending()).boxed() }))
+        let replacements = replacements.chain(stream::pending()).boxed();
+        Ok(Box::new(RenewingSource { messages, replacements, keeps_bundles: false }))
     }
 
     async fn subscribe_once(&self) -> Result<Subscription, BusError> {
@@ -57,12 +58,18 @@ struct RenewingSource {
     messages: Subscription,
     /// Never ends.
     replacements: BoxStream<'static, Subscription>,
+    keeps_bundles: bool,
 }
 
 impl Source for RenewingSource {
     fn let_go(&mut self, extra_messages: u64) {
         self.replacements = stream::pending().boxed();
         self.messages.let_go(extra_messages);
+    }
+
+    fn keep_bundles(&mut self) {
+        self.keeps_bundles = true;
+        self.messages.keep_bundles();
     }
 }
 
@@ -77,6 +84,9 @@ impl Stream for RenewingSource {
             }
             let Some(replacement) = ready!(self.replacements.poll_next_unpin(cx)) else { return Poll::Pending };
             self.messages = replacement;
+            if self.keeps_bundles {
+                self.messages.keep_bundles();
+            }
         }
     }
 }

@@ -18,11 +18,14 @@ use tokio::sync::watch;
 use tokio::task::unconstrained;
 
 use super::{NatsBus, from_nats};
-use crate::connect::{Bundler, SEND_TIMEOUT};
+use crate::connect::{Bundler, RequestBundle, SEND_TIMEOUT};
 use crate::rpc::wire::envelope::{CallHead, open as open_envelope, seal};
 use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{BusError, Headers, Message, Source, Subscription, subject};
-use crate::types::{AdmissionBudget, BudgetPermit, OVERLOADED_HEADER};
+use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, OVERLOADED_HEADER};
+
+/// The memory of a queued bundle, apart from its payload.
+const QUEUED_BUNDLE_BYTES: usize = 512;
 
 pub(super) async fn open(
     bus: &NatsBus,
@@ -43,7 +46,7 @@ pub(super) async fn open(
         _ => Senders::Other,
     };
     let dropped = Arc::clone(&bus.dropped);
-    let unread = UnreadBuffer { messages: VecDeque::new(), capacity, dropped, bundler, senders };
+    let unread = UnreadBuffer { messages: VecDeque::new(), capacity, dropped, bundler, senders, keeps_bundles: false };
     let link_changed = next_link_change(bus.connection.connected());
     Ok(Box::new(BoundedSubscription {
         subscriber,
@@ -262,10 +265,25 @@ struct UnreadBuffer {
     dropped: Arc<AtomicU64>,
     /// Set if the subject accepts *bundles*: several requests packed into one NATS message.
     bundler: Option<Bundler>,
+    /// Whether the reader splits bundles of calls itself.
+    keeps_bundles: bool,
 }
 
 impl UnreadBuffer {
+    /// Admits a bundle of calls as a whole. If it does not fit, it is split, and each call is admitted or rejected.
+    fn admit_bundle(&self, message: &async_nats::Message) -> Option<BudgetPermit> {
+        let is_call = subject::last_token(&message.subject) == Intent::Call.token();
+        if !self.keeps_bundles || !is_call || self.messages.len() >= self.capacity {
+            return None;
+        }
+        RequestBundle::parse(message.reply.as_ref()?, &message.payload)?;
+        AdmissionBudget::process().try_reserve(BudgetShare::Incoming, QUEUED_BUNDLE_BYTES + message.payload.len())
+    }
+
     fn add(&mut self, message: async_nats::Message) {
+        if let Some(permit) = self.admit_bundle(&message) {
+            return self.messages.push_back((from_nats(message), Some(permit)));
+        }
         let mut push = |message| match self.messages.len() < self.capacity {
             true => self.messages.push_back(self.senders.admit(message)),
             false => _ = self.dropped.fetch_add(1, Ordering::Relaxed),
@@ -285,6 +303,10 @@ impl Source for BoundedSubscription {
         self.unsubscribe_state = UnsubscribeState::After(extra_messages);
         // Whatever cannot be done immediately is done on the reader's next poll.
         self.advance_unsubscribe(&mut Context::from_waker(Waker::noop()));
+    }
+
+    fn keep_bundles(&mut self) {
+        self.unread.keeps_bundles = true;
     }
 }
 

@@ -1,0 +1,135 @@
+//! Tests that a synchronous execution obeys the gate, the handoff and the time limit.
+
+use async_trait::async_trait;
+use futures::StreamExt;
+use uuid::Uuid;
+
+use super::*;
+use crate::rpc::routes::RouteTable;
+use crate::rpc::server::{Notices, ServerLimits, ServerParts, Unobserved};
+use crate::rpc::transport::mem::MemSwitch;
+use crate::rpc::wire::envelope::{CallHead, ReplyHead, open, seal};
+use crate::rpc::wire::{Bus, Subscription};
+use crate::service::{Gate, Service, Validity};
+use crate::types::{
+    Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, PartitionCount, Process, RingName,
+};
+
+const PARTITION: PartitionId = PartitionId::new(0);
+const EPOCH: Epoch = Epoch::new(1);
+
+/// Responds with the key, after doing what the operation names.
+struct ScriptedService(Arc<Gate>);
+
+#[async_trait]
+impl Service for ScriptedService {
+    fn execute_now(&self, _: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
+        response.extend_from_slice(&request.key);
+        match request.operation.as_str() {
+            "decline" => return None,
+            "sleep" => return Some(ExecutedNow::Waiting(tokio::time::sleep(Duration::from_secs(1)).map(Ok).boxed())),
+            "hang" => return Some(ExecutedNow::Waiting(std::future::pending().boxed())),
+            "close-gate" => self.0.close(),
+            "panic" => panic!("injected"),
+            _ => {}
+        }
+        Some(ExecutedNow::Finished(Ok(())))
+    }
+
+    async fn handle(&self, _: &Grant, request: Request) -> Result<Bytes, ServiceError> {
+        Ok(request.key)
+    }
+}
+
+struct Owner {
+    server: Arc<Server>,
+    clock: Arc<ManualClock>,
+    responses: Subscription,
+    scratch: CallScratch,
+}
+
+impl Owner {
+    async fn start() -> Self {
+        let (bus, clock) = (Arc::new(MemSwitch::new(1).bus()), Arc::new(ManualClock::default()));
+        let responses = bus.subscribe("in.*", None, 256).await.unwrap();
+        let gate = Gate::closed(clock.clone());
+        gate.open_until(Time::from_nanos(u64::MAX));
+        let (incarnation, partitions) = (Incarnation { start: 1, id: Uuid::nil() }, PartitionCount::new(1).unwrap());
+        let server = Server::new(ServerParts {
+            me: NodeId { node: NodeName::new("a").unwrap(), incarnation },
+            partitions,
+            service: Arc::new(ScriptedService(Arc::clone(&gate))),
+            bus,
+            gate: Arc::clone(&gate),
+            clock: clock.clone(),
+            process: Process::simulated(),
+            table: RouteTable::new(RingName::new("r").unwrap(), partitions),
+            limits: ServerLimits::default(),
+            notices: Arc::new(Notices::default()),
+            observer: Arc::new(Unobserved),
+        });
+        let token = FencingToken { ring: Uuid::nil(), generation: Generation::new(1), epoch: EPOCH, incarnation };
+        server.serve_partition(Grant::new(PARTITION, token, Validity::new(gate)));
+        Self { server, clock, responses, scratch: CallScratch::default() }
+    }
+
+    fn try_call(&mut self, operation: &str) -> bool {
+        let head = CallHead {
+            partition: PARTITION,
+            epoch: EPOCH,
+            hops: 0,
+            plain: false,
+            remaining_ms: 5000,
+            operation: operation.to_owned(),
+            key: b"key".to_vec(),
+            trace: None,
+            once: None,
+        };
+        let message = seal(&head, &[]).unwrap();
+        let (head, payload) = BorrowedCallHead::open(&message).unwrap();
+        self.server.try_call(&message, &head, payload, BundledReply { inbox: "in.", token: 7 }, &mut self.scratch)
+    }
+
+    async fn response(&mut self) -> (ReplyHead, Bytes) {
+        let message = tokio::time::timeout(Duration::from_secs(5), self.responses.next()).await.unwrap().unwrap();
+        assert_eq!(message.subject, "in.bundled-7");
+        open(&message.payload).unwrap()
+    }
+}
+
+fn success() -> (ReplyHead, Bytes) {
+    (ReplyHead::Ok { node: NodeName::new("a").unwrap(), epoch: EPOCH }, Bytes::from("key"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_synchronous_call_needs_the_gate_open_before_and_after_it() {
+    let mut owner = Owner::start().await;
+    assert!(!owner.try_call("decline") && owner.try_call("get"));
+    assert_eq!(owner.response().await, success());
+    for (operation, expected) in [("panic", "panicked"), ("close-gate", "lease expired during execution")] {
+        assert!(owner.try_call(operation));
+        let (head, _) = owner.response().await;
+        assert!(matches!(&head, ReplyHead::Unknown(reason) if reason.contains(expected)), "{head:?}");
+    }
+    assert!(!owner.try_call("get"));
+    assert_eq!((owner.server.running.load(Ordering::Relaxed), owner.server.parts.process.tasks()), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_responses_share_a_task_and_delay_a_handoff_until_their_time_limit() {
+    let mut owner = Owner::start().await;
+    assert!(owner.try_call("hang") && (0..200).all(|_| owner.try_call("sleep")));
+    assert_eq!(owner.server.parts.process.tasks(), 1);
+    owner.server.park_partition(PARTITION, EPOCH);
+    assert!(!owner.try_call("get"));
+    for _ in 0..200 {
+        assert_eq!(owner.response().await, success());
+    }
+    assert_eq!(owner.server.parts.notices.next().now_or_never(), None);
+    owner.clock.advance(ServerLimits::default().execution);
+    let (head, _) = owner.response().await;
+    assert!(matches!(&head, ReplyHead::Unknown(reason) if reason.contains("did not respond")), "{head:?}");
+    assert_eq!(owner.server.parts.notices.next().now_or_never(), Some(vec![Notice::Idle(PARTITION, EPOCH)]));
+    owner.server.close(Duration::from_secs(1)).await;
+    assert_eq!(owner.server.parts.process.tasks(), 0);
+}

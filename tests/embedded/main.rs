@@ -26,6 +26,7 @@ mod connect;
 mod hook_faults;
 mod hooks;
 mod install;
+mod lanes;
 mod micro;
 mod ring_client;
 mod ring_client_faults;

@@ -35,8 +35,7 @@ pub(crate) use options::key_loss_warning;
 pub use options::{ConnectError, ConnectOptions, Credentials, SERVER_VERSION_MIN, Tls};
 pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
 pub(crate) use raw::protocol::RawMessage;
-pub(crate) use request::{BundledReply, RequestBundle};
 pub(crate) use request::{
-    BundledRequest, Bundler, ExpectedResponder, InboxError, Outbound, Reassembly, SEND_TIMEOUT, split_into_parts,
-    subject_of_response_parts,
+    BundledReply, BundledRequest, Bundler, ExpectedResponder, InboxError, Outbound, Reassembly, RequestBundle,
+    SEND_TIMEOUT, split_into_parts, subject_of_response_parts,
 };

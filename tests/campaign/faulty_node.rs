@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use nats_ring::cache::{CacheConfig, CacheService, Limits};
 use nats_ring::health::Vitals;
-use nats_ring::service::{CopyChunks, Memory, Preparation, ReplicatedChange};
+use nats_ring::service::{CopyChunks, ExecutedNow, Memory, Preparation, ReplicatedChange};
 use nats_ring::types::{BootClock, Consistency};
 use nats_ring::{
     BoxError, Bytes, Chunks, ConnectOptions, Connections, Grant, NodeBuilder, NodeName, PartitionId, Release, Request,
@@ -118,6 +118,10 @@ impl Service for FaultyCache {
 
     async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {
         self.cache.perform(grant, request).await
+    }
+
+    fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
+        self.cache.execute_now(grant, request, response)
     }
 
     fn operations(&self) -> Vec<&'static str> {

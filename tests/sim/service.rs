@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use nats_ring::cache::CacheService;
 use nats_ring::replica::ReplicatedChange;
-use nats_ring::service::{BoxError, Chunks, Grant, Release, Request, Service, ServiceError};
+use nats_ring::service::{BoxError, Chunks, ExecutedNow, Grant, Release, Request, Service, ServiceError};
 use nats_ring::testing::NodeProcess;
 use nats_ring::types::{Clock, Consistency, PartitionId};
 
@@ -138,6 +138,25 @@ impl Recorded {
 }
 
 impl Recorded {
+    /// Records an execution, and returns the grant through which its writes are recorded.
+    fn record_execution(&self, grant: &Grant, request: &Request) -> Grant {
+        let (process, partition, term) = (self.process, grant.partition, Term::from(&grant.token));
+        self.witness.note(Some(process), || What::Executed { partition, term });
+        let local = self.clock.now();
+        let (of, token) = (&self.of, &grant.token);
+        let execution = Execution { process, of, partition, token, local, request: request.once };
+        self.witness.judge(|judge, at| judge.executed(&execution, at));
+        let (key, deletes) = match &*request.operation {
+            "invalidate" => (tag(&request.payload), true),
+            operation => (request.key.clone(), operation == "delete"),
+        };
+        Told { grant: grant.clone(), process, witness: Arc::clone(&self.witness), key, deletes }.seen()
+    }
+
+    fn execution_ms(&self, request: &Request) -> u64 {
+        request.key.first().map_or(0, |byte| u64::from(*byte)) % (self.execution_ms + 1)
+    }
+
     /// Records a replica operation.
     fn copy(&self, partition: PartitionId, done: CopyDone) {
         self.witness.note(Some(self.process), || What::Copy { partition, done });
@@ -178,23 +197,29 @@ impl Service for Recorded {
     }
 
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
-        let (process, partition, term) = (self.process, grant.partition, Term::from(&grant.token));
-        self.witness.note(Some(process), || What::Executed { partition, term });
-        let local = self.clock.now();
-        let (of, token) = (&self.of, &grant.token);
-        let execution = Execution { process, of, partition, token, local, request: request.once };
-        self.witness.judge(|judge, at| judge.executed(&execution, at));
-        let (key, deletes) = match &*request.operation {
-            "invalidate" => (tag(&request.payload), true),
-            operation => (request.key.clone(), operation == "delete"),
-        };
-        let seen = Told { grant: grant.clone(), process, witness: Arc::clone(&self.witness), key, deletes }.seen();
-        let takes = request.key.first().map_or(0, |byte| u64::from(*byte)) % (self.execution_ms + 1);
+        let (seen, takes) = (self.record_execution(grant, &request), self.execution_ms(&request));
         let answer = self.cache.handle(&seen, request).await;
         if takes > 0 {
             tokio::time::sleep(Duration::from_millis(takes)).await;
         }
         answer
+    }
+
+    fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
+        // The cache declines invalidations, which must not be recorded twice. Half of the keys exercise `handle`.
+        let takes = self.execution_ms(request);
+        if takes % 2 == 1 || request.operation == "invalidate" {
+            return None;
+        }
+        let executed = self.cache.execute_now(&self.record_execution(grant, request), request, response);
+        let Some(ExecutedNow::Waiting(replicated)) = executed else { return executed };
+        Some(ExecutedNow::Waiting(Box::pin(async move {
+            let result = replicated.await;
+            if takes > 0 {
+                tokio::time::sleep(Duration::from_millis(takes)).await;
+            }
+            result
+        })))
     }
 
     fn operations(&self) -> Vec<&'static str> {

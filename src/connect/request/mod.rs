@@ -15,7 +15,9 @@ mod parts;
 mod pending;
 mod stream_ack;
 
-pub(crate) use bundle::{BundledReply, BundledRequest, Bundler, Outbound, RequestBundle, SEND_TIMEOUT, subject_of_response_parts};
+pub(crate) use bundle::{
+    BundledReply, BundledRequest, Bundler, Outbound, RequestBundle, SEND_TIMEOUT, subject_of_response_parts,
+};
 pub(crate) use inbox::Inbox;
 pub(crate) use parts::{Reassembly, split_into_parts};
 pub(crate) use pending::{ExpectedResponder, InboxError};

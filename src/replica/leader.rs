@@ -196,12 +196,14 @@ impl Leader {
         if change.version != self.next_version() {
             return Err(OutOfOrder { given: change.version, epoch: self.epoch, tail: self.log.tail() });
         }
+        let is_first = change.version == Version::first_of(self.epoch);
         self.log.push(change);
         // A write moves no follower, so little of `recompute` applies.
         if !self.peers.values().any(Peer::required_for_commit) {
             self.committed = self.log.tail();
         }
-        if self.log.has_outgrown_pin() {
+        // Until the first write or the first set, the log has the pin of its previous role.
+        if is_first || self.log.has_outgrown_pin() {
             self.update_log_pin();
         }
         Ok(())

@@ -9,6 +9,7 @@ mod measurements;
 mod runner;
 mod workload;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -111,7 +112,7 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
     }
     let (token, mut output) = (args.token()?, args.client.output());
     let mut signals = Signals::listen()?;
-    let workload = Workload::new(args.keys, args.value_size as usize, args.writes, args.zipf);
+    let workload = Arc::new(Workload::new(args.keys, args.value_size as usize, args.writes, args.zipf));
     let client = BenchClient::open(args.by, &args.client, args.consistency, &args.http_at, token.as_deref()).await?;
     if let Some(notice) = BUILD_NOTICE {
         eprintln!("{notice}");
@@ -120,7 +121,7 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
     let mut progress = |text: &str| if output.redraws() { output.progress(text) } else { Ok(()) };
     let benchmark = async {
         runner::fill(&client, &workload, args.duration, &mut progress).await?;
-        runner::measure(&client, &workload, &pace, &mut progress).await
+        runner::measure(client, Arc::clone(&workload), pace, &mut progress).await
     };
     let measurements = tokio::select! {
         measurements = benchmark => measurements?,

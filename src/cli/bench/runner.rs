@@ -4,13 +4,14 @@
 //! Otherwise one slow response would hide all the requests that should have been sent meanwhile (coordinated omission).
 #![allow(clippy::disallowed_methods)] // Benchmark timing does not affect the ring's decisions.
 
-use std::cell::RefCell;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::client::BenchClient;
@@ -26,6 +27,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 const FILL_CONCURRENCY: usize = 128;
 
 /// The concurrency, rate and duration of a run.
+#[derive(Clone, Copy)]
 pub(super) struct BenchPace {
     pub(super) in_flight: u32,
     /// Requests per second; `None` for as many as possible.
@@ -56,39 +58,50 @@ pub(super) async fn fill(
     filled.map_err(|error| CliError::new(Code::TryAgain, format!("cannot store the benchmark's keys: {error}")).into())
 }
 
+/// The state that the tasks of a run share.
+struct BenchRun {
+    client: BenchClient,
+    workload: Arc<Workload>,
+    pace: BenchPace,
+    started: Instant,
+    sent: AtomicU64,
+    measurements: Mutex<Measurements>,
+}
+
+impl BenchRun {
+    fn measurements(&self) -> MutexGuard<'_, Measurements> {
+        self.measurements.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// Sends requests for the duration of the run and returns their measurements.
 pub(super) async fn measure(
-    client: &BenchClient,
-    workload: &Workload,
-    pace: &BenchPace,
+    client: BenchClient,
+    workload: Arc<Workload>,
+    pace: BenchPace,
     progress: ProgressFn<'_>,
 ) -> CommandResult<Measurements> {
-    // Shared by all clients and created before the clock starts: histograms are large, and allocating them would count
-    // as the ring's latency.
-    let measurements = RefCell::new(
-        Measurements::new().map_err(|error| CliError::internal("cannot create the latency histograms", error))?,
-    );
-    let (started, sent) = (Instant::now(), AtomicU64::new(0));
-    let clients = stream::iter(0..pace.in_flight)
-        .for_each_concurrent(None, |_| send_until_end(client, workload, pace, started, &sent, &measurements));
+    // Created before the clock starts: histograms are large, and allocating them would count as the ring's latency.
+    let new_measurements =
+        || Measurements::new().map_err(|error| CliError::internal("cannot create the latency histograms", error));
+    let measurements = Mutex::new(new_measurements()?);
+    let run =
+        Arc::new(BenchRun { client, workload, pace, started: Instant::now(), sent: AtomicU64::new(0), measurements });
+    // With a task for each caller, as in a server, the connection sends while other callers are still running.
+    let callers: JoinSet<()> = (0..pace.in_flight).map(|_| send_until_end(Arc::clone(&run))).collect();
     let progress_text = || {
-        let (seconds, succeeded) = (started.elapsed().as_secs_f64(), measurements.borrow().succeeded());
+        let (seconds, succeeded) = (run.started.elapsed().as_secs_f64(), run.measurements().succeeded());
         format!("{seconds:.0} s  {:.0} requests/s", succeeded as f64 / seconds)
     };
-    with_progress(clients, progress, progress_text).await?;
-    measurements.borrow_mut().elapsed = started.elapsed();
-    Ok(measurements.into_inner())
+    with_progress(callers.join_all(), progress, progress_text).await?;
+    run.measurements().elapsed = run.started.elapsed();
+    let empty = new_measurements()?;
+    Ok(std::mem::replace(&mut run.measurements(), empty))
 }
 
 /// Sends requests one at a time until the run ends.
-async fn send_until_end(
-    client: &BenchClient,
-    workload: &Workload,
-    pace: &BenchPace,
-    started: Instant,
-    sent: &AtomicU64,
-    measurements: &RefCell<Measurements>,
-) {
+async fn send_until_end(run: Arc<BenchRun>) {
+    let BenchRun { ref client, ref workload, pace, started, ref sent, .. } = *run;
     let mut rng = SmallRng::from_rng(&mut rand::rng());
     let (end, ttl) = (started + pace.duration, pace.duration + TTL_MARGIN);
     let mut now = Instant::now();
@@ -109,7 +122,7 @@ async fn send_until_end(
         let (operation, key) = workload.next_request(&mut rng);
         let outcome = client.send(operation, key, &workload.value, ttl).await;
         now = Instant::now();
-        measurements.borrow_mut().record(operation, now - due, outcome);
+        run.measurements().record(operation, now - due, outcome);
     }
 }
 

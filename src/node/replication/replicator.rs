@@ -4,7 +4,9 @@
 //! in tasks of their own. Start at `Replicator::run`.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -79,6 +81,7 @@ impl Replicator {
 
     async fn run(mut self) {
         let context = Arc::clone(&self.context);
+        let (mut timer, mut timer_at) = (pin!(tokio::time::sleep(Duration::ZERO)), None);
         loop {
             let now = context.clock.now();
             self.schedule_overdue(now);
@@ -90,11 +93,13 @@ impl Replicator {
                 let _ = context.inputs.send(input).await;
             }
             let wake_at = self.links.values().filter_map(Link::sends_at).chain(self.earliest_step).min();
-            let sleep = async {
-                let remaining = wake_at?.since(context.clock.now());
-                tokio::time::sleep(remaining.min(context.clock.longest_sleep())).await;
-                Some(())
-            };
+            // Setting a timer may wake another thread, so one that is too early is left to fire.
+            if let Some(at) = wake_at.filter(|at| timer_at.is_none_or(|timer_at| *at < timer_at)) {
+                let now = context.clock.now();
+                let remaining = at.since(now).min(context.clock.longest_sleep());
+                timer.set(tokio::time::sleep(remaining));
+                timer_at = Some(now + remaining);
+            }
             tokio::select! {
                 biased;
                 Some(exchange) = self.in_flight.next() => {
@@ -106,7 +111,7 @@ impl Replicator {
                 }
                 // Tokio runs a newly woken task next. Yield, so that the requests that are ready write first.
                 () = context.steps.added() => tokio::task::yield_now().await,
-                Some(()) = sleep => {}
+                () = &mut timer, if timer_at.is_some() => timer_at = None,
             }
         }
     }

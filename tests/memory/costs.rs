@@ -197,33 +197,30 @@ async fn a_join_takes_one_plan_and_few_compare_and_sets_of_claims() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn busy_node_batches_ten_milliseconds_of_writes_without_delaying_quorum_writes() {
-    const MILLISECOND: Duration = Duration::from_millis(1);
+async fn a_burst_of_writes_reaches_each_peer_in_one_message_without_a_delay() {
     let (ring, counter, node) = ring_of(3).await;
-    let (cache, [own, _]) = (CacheClient::new(Arc::new(node.clone()), LIMITS), keys(&node));
-    let write_for = async |milliseconds: usize| {
-        for _ in 0..milliseconds {
-            for _ in 0..5 {
-                cache.increment(own.clone().into(), 1, None).await.unwrap();
-            }
-            tokio::time::sleep(MILLISECOND).await;
-        }
-    };
-    write_for(300).await;
+    // The nodes learn of each other's capabilities.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let cache = CacheClient::new(Arc::new(node.clone()), LIMITS);
+    let own_keys = (0..).map(|number| Bytes::from(format!("key-{number}"))).filter(|key| node.owns_key(key));
+    let own_keys: Vec<_> = own_keys.take(20).collect();
     let _ = counter.messages();
-    write_for(100).await;
-    assert_eq!(counter.messages()["copy"], 2 * 10, "500 writes, to two copies");
-
     let began = ring.elapsed();
-    for _ in 0..20 {
-        cache.clone().with_consistency(Consistency::Quorum).increment(own.clone().into(), 1, None).await.unwrap();
+    for _ in 0..100 {
+        for key in &own_keys {
+            cache.increment(key.clone(), 1, None).await.unwrap();
+        }
+        // The paused clock advances only once every task is idle.
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert_eq!(ring.elapsed(), began);
+    assert_eq!(counter.messages()["copy"], 2 * 100, "100 bursts over four partitions, to two peers");
 
-    write_for(5).await;
-    tokio::time::sleep(MILLISECOND * 10).await;
+    cache.clone().with_consistency(Consistency::Quorum).increment(own_keys[0].clone(), 0, None).await.unwrap();
+    assert_eq!(ring.elapsed() - began, Duration::from_millis(100), "a quorum write waits for no timer");
+
     ring.crash("node-1").await;
     ring.settled().await;
-    let left = CacheClient::new(ring.caller(), LIMITS).get(own.clone().into()).await.unwrap();
-    assert_eq!(left.found.unwrap().value, "2045", "no write waits for longer");
+    for key in own_keys {
+        assert_eq!(CacheClient::new(ring.caller(), LIMITS).get(key).await.unwrap().found.unwrap().value, "100");
+    }
 }

@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::TaskTracker;
 
@@ -111,6 +112,8 @@ pub struct Server {
     /// Notified when a request is parked.
     request_parked: Notify,
     tasks: TaskTracker,
+    /// Runs the tasks. A local caller's own runtime may stop at any time, and other requests depend on them.
+    runtime: Option<Handle>,
     /// Counts the errors returned to plain clients.
     micro: OnceLock<Arc<MicroService>>,
 }
@@ -119,7 +122,8 @@ impl Server {
     /// Creates a server that initially forwards every request.
     pub fn new(parts: ServerParts) -> Arc<Self> {
         let slots = parts.partitions.ids().map(|_| Mutex::default()).collect();
-        let threads = tokio::runtime::Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
+        let runtime = Handle::try_current().ok();
+        let threads = runtime.as_ref().map_or(1, |runtime| runtime.metrics().num_workers());
         let lanes = if threads < MIN_THREADS_FOR_LANES { 1 } else { threads.min(LANES_MAX) };
         Arc::new(Self {
             parts,
@@ -129,6 +133,7 @@ impl Server {
             closed: AtomicBool::new(false),
             request_parked: Notify::new(),
             tasks: TaskTracker::new(),
+            runtime,
             micro: OnceLock::new(),
         })
     }
@@ -497,6 +502,7 @@ impl Server {
 
     /// Spawns a task that [`Server::close`] waits for.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let _entered = self.runtime.as_ref().map(Handle::enter);
         self.parts.process.spawn_on(&self.tasks, task);
     }
 

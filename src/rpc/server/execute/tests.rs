@@ -133,3 +133,19 @@ async fn waiting_responses_share_a_task_and_delay_a_handoff_until_their_time_lim
     owner.server.close(Duration::from_secs(1)).await;
     assert_eq!(owner.server.parts.process.tasks(), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn waiting_responses_do_not_depend_on_the_runtime_of_the_first_caller() {
+    let mut owner = Owner::start().await;
+    let idle_runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    {
+        let _entered = idle_runtime.enter();
+        assert!(owner.try_call("hang"));
+    }
+    idle_runtime.shutdown_background();
+    assert!(owner.try_call("sleep"));
+    assert_eq!(owner.response().await, success());
+    assert_eq!(owner.server.running.load(Ordering::Relaxed), 1);
+    owner.clock.advance(ServerLimits::default().execution);
+    assert!(matches!(owner.response().await.0, ReplyHead::Unknown(_)));
+}

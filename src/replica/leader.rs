@@ -406,6 +406,13 @@ impl Leader {
         ))
     }
 
+    /// Does not count `stall`, during which this node could neither send nor read replies, as its followers' silence.
+    pub(crate) fn discount_stall(&mut self, now: Time, stall: Duration) {
+        for since in self.peers.values_mut().filter_map(|peer| peer.unacked_since.as_mut()) {
+            *since = now.min(*since + stall);
+        }
+    }
+
     /// Whether a new write makes a message due, because some follower is neither queued nor awaited.
     pub(crate) fn has_idle_peer(&self) -> bool {
         self.peers.values().any(|peer| peer.in_flight.is_none() && peer.acknowledged().is_some())

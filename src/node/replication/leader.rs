@@ -69,6 +69,7 @@ impl LogUsage {
     fn differs_from(&self, other: &Self, min_bytes: usize) -> bool {
         let deadline = |usage: &Self| usage.offline_retention.map(|(until, _)| until);
         self.log_bytes.abs_diff(other.log_bytes).max(self.lacking_bytes.abs_diff(other.lacking_bytes)) >= min_bytes
+            || self.lacking_bytes == 0 && other.lacking_bytes > 0
             || deadline(self) != deadline(other)
     }
 }
@@ -360,6 +361,11 @@ impl LeaderHandle {
             _ => self.schedule(state),
         }
         due
+    }
+
+    /// See [`Leader::discount_stall`].
+    pub(super) fn discount_stall(&self, now: Time, stall: Duration) {
+        self.advance(|leader| leader.discount_stall(now, stall));
     }
 
     pub(super) fn on_response(

@@ -24,6 +24,9 @@ use crate::ring::Input;
 use crate::rpc::Headers;
 use crate::types::{NodeId, PartitionId, Time};
 
+/// A timer that is this late shows that the node was frozen or starved.
+const STALL_MIN: Duration = Duration::from_millis(50);
+
 /// One partition's part of a message.
 struct Append {
     leader: Arc<LeaderHandle>,
@@ -81,9 +84,14 @@ impl Replicator {
 
     async fn run(mut self) {
         let context = Arc::clone(&self.context);
-        let (mut timer, mut timer_at) = (pin!(tokio::time::sleep(Duration::ZERO)), None);
+        let (mut timer, mut timer_at) = (pin!(tokio::time::sleep(Duration::ZERO)), None::<Time>);
         loop {
             let now = context.clock.now();
+            if let Some(stall) = timer_at.take_if(|at| *at <= now).map(|at| now.since(at))
+                && stall >= STALL_MIN
+            {
+                self.leaders.values().for_each(|(leader, _)| leader.discount_stall(now, stall));
+            }
             self.schedule_overdue(now);
             for leader in context.steps.take() {
                 self.step(leader, now);
@@ -95,10 +103,9 @@ impl Replicator {
             let wake_at = self.links.values().filter_map(Link::sends_at).chain(self.earliest_step).min();
             // Setting a timer may wake another thread, so one that is too early is left to fire.
             if let Some(at) = wake_at.filter(|at| timer_at.is_none_or(|timer_at| *at < timer_at)) {
-                let now = context.clock.now();
-                let remaining = at.since(now).min(context.clock.longest_sleep());
-                timer.set(tokio::time::sleep(remaining));
-                timer_at = Some(now + remaining);
+                let at = at.clamp(now, now + context.clock.longest_sleep());
+                timer.set(tokio::time::sleep(at.since(context.clock.now())));
+                timer_at = Some(at);
             }
             tokio::select! {
                 biased;
@@ -111,7 +118,8 @@ impl Replicator {
                 }
                 // Tokio runs a newly woken task next. Yield, so that the requests that are ready write first.
                 () = context.steps.added() => tokio::task::yield_now().await,
-                () = &mut timer, if timer_at.is_some() => timer_at = None,
+                // The timer may run ahead of the node's clock.
+                () = &mut timer, if timer_at.is_some() => _ = timer_at.take_if(|at| *at > context.clock.now()),
             }
         }
     }

@@ -29,7 +29,7 @@ use crate::node::persistence::Wal;
 use crate::replica::{
     Follower, LeaderReport, ReplicatedChange, ReplicationRequest, ReplicationResponse, ScheduledSend, SendKind,
 };
-use crate::ring::{CopySet, OpId, Timing};
+use crate::ring::{CopySet, Input, OpId, Timing};
 use crate::rpc::mem::MemSwitch;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, Message, Subscription};
@@ -68,12 +68,15 @@ fn node(service: Arc<dyn Service>) -> ReplicaManager {
 
 /// Like `node`, but also returns the network.
 fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
-    node_with_clock(service, Arc::new(ManualClock::default()))
+    node_with(service, Arc::new(ManualClock::default()), mpsc::channel(8).0)
 }
 
-fn node_with_clock(service: Arc<dyn Service>, clock: Arc<dyn Clock>) -> (ReplicaManager, MemSwitch) {
+fn node_with(
+    service: Arc<dyn Service>,
+    clock: Arc<dyn Clock>,
+    inputs: mpsc::Sender<Input>,
+) -> (ReplicaManager, MemSwitch) {
     let network = MemSwitch::new(1);
-    let (inputs, _) = mpsc::channel(8);
     let events = EventSender::new(NodeName::new("me").unwrap());
     let stop = tokio_util::sync::CancellationToken::new();
     let supervisor = Supervisor::new(Process::real(), stop, clock.clone(), inputs.clone(), events.clone());
@@ -533,7 +536,8 @@ struct LinkFixture {
     logs: Vec<LeaderChangeLog>,
     peer: Arc<dyn Bus>,
     messages: Subscription,
-    _node: ReplicaManager,
+    node: ReplicaManager,
+    inputs: mpsc::Receiver<Input>,
 }
 
 /// A message's reply subject, and the partition and last version of each append in it.
@@ -542,7 +546,8 @@ type ReceivedAppends = (String, Vec<(u16, Version)>);
 impl LinkFixture {
     async fn start(takes_groups: bool) -> Self {
         let clock = Arc::new(ManualClock::default());
-        let (mut node, network) = node_with_clock(Arc::<PanickingService>::default(), clock.clone());
+        let (reports, inputs) = mpsc::channel(8);
+        let (mut node, network) = node_with(Arc::<PanickingService>::default(), clock.clone(), reports);
         node.slots.resize_with(3, || Mutex::new(ReplicaSlot::follows(Follower::new(Epoch::ZERO, node.bounds))));
         node.facts.set_grouping_peers(takes_groups.then(|| id("other")).into_iter().collect());
         let (context, facts) = (Arc::clone(&node.context), Arc::clone(&node.facts));
@@ -556,7 +561,8 @@ impl LinkFixture {
             leader.set_survivors(std::iter::once(id("other")).collect());
             LeaderChangeLog(leader)
         };
-        let mut fixture = Self { clock, logs: (0..3).map(lead).collect(), peer: Arc::new(peer), messages, _node: node };
+        let mut fixture =
+            Self { clock, logs: (0..3).map(lead).collect(), peer: Arc::new(peer), messages, node, inputs };
         for probes in fixture.receive().await {
             fixture.acknowledge(probes).await;
         }
@@ -651,4 +657,38 @@ async fn a_lost_message_or_a_rejected_append_does_not_stall_the_other_partitions
     link.acknowledge(next).await;
     assert_eq!(link.receive().await, []);
     assert!(link.is_committed(2, 2) && !link.is_committed(0, 1) && !link.is_committed(1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_time_for_which_the_owner_was_frozen_does_not_count_as_a_followers_silence() {
+    let mut link = LinkFixture::start(true).await;
+    let (leader, silent_after) = (Arc::clone(&link.logs[0].0), link.node.bounds.silent_after);
+    let (in_sync, consistency) = (vec![id("me"), id("other")], crate::types::Consistency::Eventual);
+    let set = CopySet { in_sync, pending: None, learners: Vec::new(), factor: 2, consistency };
+    leader.set_replicas(OpId(1), &set, &id("me"));
+    link.write(0, 1);
+    link.receive_one(&[(0, 1)]).await;
+    link.clock.advance(2 * silent_after);
+    let step = silent_after / 50;
+    let mut waited = Duration::ZERO;
+    while link.inputs.try_recv().is_err() {
+        assert!(waited < 2 * silent_after, "a follower that stays silent is reported");
+        tokio::time::sleep(step).await;
+        link.clock.advance(step);
+        waited += step;
+    }
+    assert!(waited > silent_after / 2, "{waited:?}");
+}
+
+#[tokio::test]
+async fn the_log_budget_learns_that_a_follower_has_caught_up_however_little_it_lacked() {
+    let node = node(Arc::<PanickingService>::default());
+    let leader = node.lead(&grant(1), InitialState::None).unwrap();
+    leader.set_survivors(std::iter::once(id("other")).collect());
+    let change = ReplicatedChange { version: version(1, 1), made: Time::ZERO, body: Bytes::new() };
+    LeaderChangeLog(Arc::clone(&leader)).append(change);
+    let ScheduledSend { to, number, .. } = due(&leader).remove(0);
+    leader.on_response(Time::ZERO, &to, number, Ok(ReplicationResponse::At(version(1, 1))));
+    assert!(leader.step(Time::ZERO, |_| {}).unwrap().has_log_changed);
+    assert!(!leader.step(Time::ZERO, |_| {}).unwrap().has_log_changed);
 }

@@ -39,9 +39,8 @@ pub(super) fn list(
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), ServiceError> {
     let (now, partition) = (store.now(), store.owned(grant)?);
-    let cached =
-        after.and_then(|cursor| Some((cursor.listing, store.listings.find(cursor.listing, grant.partition, now)?)));
-    let (listing, entries) = cached.map_or_else(|| start_listing(store, &partition, selector, now), Ok)?;
+    let cached = after.and_then(|cursor| Some((cursor.listing, store.listings.find(cursor.listing, grant, now)?)));
+    let (listing, entries) = cached.map_or_else(|| start_listing(store, grant, &partition, selector, now), Ok)?;
     let start = after.map_or(0, |cursor| entries.partition_point(|(hash, _)| *hash <= cursor.hash));
     let (mut keys, mut bytes, mut last_hash) = (Vec::new(), 0, None);
     let remaining = entries[start..].chunks(SCAN_BATCH_ENTRIES).flat_map(|chunk| {
@@ -82,6 +81,7 @@ fn encode_page(
 /// Scans the partition, caches the matching entries, and returns them with the new listing's ID.
 fn start_listing(
     store: &CacheStore,
+    grant: &Grant,
     partition: &Partition,
     selector: Selector<'_>,
     now: Time,
@@ -94,7 +94,13 @@ fn start_listing(
     });
     entries.sort_unstable();
     let (id, entries) = (store.random_u64(), Arc::new(entries));
-    store.listings.insert(CachedListing { id, partition: partition.id, last_used: now, entries: Arc::clone(&entries) });
+    store.listings.insert(CachedListing {
+        id,
+        partition: partition.id,
+        token: grant.token.clone(),
+        last_used: now,
+        entries: Arc::clone(&entries),
+    });
     Ok((id, entries))
 }
 

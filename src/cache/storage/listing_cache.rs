@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::cache::model::hashing::KeyDigest;
-use crate::types::{PartitionId, Time};
+use crate::service::Grant;
+use crate::types::{FencingToken, PartitionId, Time};
 
 /// Maximum number of listings cached for their next page.
 const MAX_CACHED_LISTINGS: usize = 8;
@@ -20,6 +21,8 @@ pub(in crate::cache) type ListingEntries = Arc<Vec<(u64, KeyDigest)>>;
 pub(in crate::cache) struct CachedListing {
     pub(in crate::cache) id: u64,
     pub(in crate::cache) partition: PartitionId,
+    /// The digests are valid only within one grant, because a partition that returns may have been rebuilt.
+    pub(in crate::cache) token: FencingToken,
     pub(in crate::cache) last_used: Time,
     pub(in crate::cache) entries: ListingEntries,
 }
@@ -28,10 +31,12 @@ pub(in crate::cache) struct CachedListing {
 pub(in crate::cache) struct ListingCache(Mutex<VecDeque<CachedListing>>);
 
 impl ListingCache {
-    pub(in crate::cache) fn find(&self, id: u64, partition: PartitionId, now: Time) -> Option<ListingEntries> {
+    pub(in crate::cache) fn find(&self, id: u64, grant: &Grant, now: Time) -> Option<ListingEntries> {
         let mut listings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         listings.retain(|listing| now.since(listing.last_used) < LISTING_TTL);
-        let listing = listings.iter_mut().find(|listing| (listing.id, listing.partition) == (id, partition))?;
+        let listing = listings
+            .iter_mut()
+            .find(|listing| (listing.id, listing.partition, &listing.token) == (id, grant.partition, &grant.token))?;
         listing.last_used = now;
         Some(Arc::clone(&listing.entries))
     }

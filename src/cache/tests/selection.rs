@@ -181,3 +181,18 @@ async fn merge_keeps_the_tags_of_json_that_was_stored_as_a_form() {
     node.native(&grant, b"cart", &merge).await.unwrap();
     assert_eq!(node.count(&grant, Selector::Tag(b"shop")).await, 1);
 }
+
+#[tokio::test]
+async fn a_listing_resumes_after_its_partition_has_left_the_node_and_returned() {
+    let (node, before, after) = (node(), grant(0, 1), grant(0, 3));
+    node.own(&before).await;
+    for n in 0..500 {
+        node.set(&before, format!("key:{n}").as_bytes(), b"1", None).await;
+    }
+    let (_, next) = node.list(&before, None, 200).await;
+    let chunks = futures::TryStreamExt::try_collect(node.cache.snapshot(&before, 16_384).await.unwrap()).await.unwrap();
+    node.cache.discard(before.partition).await;
+    node.cache.restore(&after, chunks, Duration::ZERO).await.unwrap();
+    node.own(&after).await;
+    assert_eq!(node.list(&after, next, 500).await.0.len(), 300);
+}

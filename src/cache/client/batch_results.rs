@@ -1,7 +1,8 @@
 //! Collects the results of a JSON batch, and builds its response within a size limit.
 //!
 //! Local commands write their results into one buffer, in the form of a response. If all commands are local, that
-//! buffer is the response. Results take their space in request order, whether they are local or not.
+//! buffer is the response. Results take their space in request order, whether they are local or not, except that one
+//! which arrives when the response is already full does not displace later ones.
 
 use std::ops::Range;
 
@@ -123,13 +124,28 @@ impl BatchResults {
     /// Stores a result that is not local. One that cannot fit is replaced at once, which bounds the memory.
     pub(super) fn set(&mut self, index: usize, result: Bytes) {
         self.received_bytes += result.len();
-        let fits = self.separate_bytes + result.len() + RESPONSE_RESERVE_BYTES <= self.response_max_bytes;
+        let fits = self.kept_local_bytes_before(index) + self.separate_bytes + result.len() + RESPONSE_RESERVE_BYTES
+            <= self.response_max_bytes;
         let mut result = ResultText::Separate(result);
         if !fits {
             result.shorten(&[]);
         }
         self.separate_bytes += result.bytes(&[]).len() + ",".len();
         self.results[index] = result;
+    }
+
+    /// The size of the local results that precede `index`, if they will all be in the response. Otherwise zero.
+    fn kept_local_bytes_before(&self, index: usize) -> usize {
+        // The scan matters only once the response is about to overflow.
+        if self.fetched_bytes() + RESPONSE_RESERVE_BYTES <= self.response_max_bytes
+            || self.local.len() == RESPONSE_START.len()
+        {
+            return 0;
+        }
+        let local_end =
+            |result: &ResultText| if let ResultText::Local(range) = result { Some(range.end) } else { None };
+        let end = self.results[..index].iter().rev().find_map(local_end);
+        end.filter(|end| end + RESPONSE_RESERVE_BYTES <= self.response_max_bytes).unwrap_or(0)
     }
 
     pub(super) fn copy(&self, index: usize) -> Bytes {
@@ -226,6 +242,13 @@ mod tests {
             }
         }
         assert_eq!(collect(&[], 1000).into_response(), r#"{"answers":[]}"#);
+    }
+
+    #[test]
+    fn a_result_that_cannot_follow_a_local_one_leaves_its_space_to_the_next() {
+        let response = collect(&[(300, true), (780, false), (300, false)], 1050).into_response();
+        let answers = serde_json::from_slice::<Value>(&response).unwrap()["answers"].take();
+        assert_eq!([0, 1, 2].map(|index| answers[index].is_string()), [true, false, true]);
     }
 
     #[test]

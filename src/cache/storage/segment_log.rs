@@ -16,10 +16,6 @@ use crate::types::{Time, Version};
 const SEGMENTS: u64 = 64;
 const MIN_SEGMENT_BYTES: u64 = 4 * 1024;
 const MAX_SEGMENT_BYTES: u64 = 256 * 1024;
-/// The least segment size for a log of over `LARGE_LOG_BYTES`. jemalloc adds a page to each allocation of 16 KiB or
-/// more, which is 3% of this size.
-const LARGE_LOG_SEGMENT_BYTES: u64 = 128 * 1024;
-const LARGE_LOG_BYTES: u64 = 1024 * 1024;
 /// A record of at least this fraction (1/n) of a segment gets its own segment, so that shared segments fill well.
 const OWN_SEGMENT_DIVISOR: usize = 8;
 /// Dead bytes are tolerated up to this fraction (1/n) of the live bytes. Tolerating more means less copying.
@@ -101,8 +97,7 @@ pub(super) struct SegmentLog {
 impl SegmentLog {
     /// Sizes future segments for a log that holds up to `capacity` bytes.
     pub(super) fn size_for(&mut self, capacity: u64) {
-        let min_bytes = if capacity > LARGE_LOG_BYTES { LARGE_LOG_SEGMENT_BYTES } else { MIN_SEGMENT_BYTES };
-        let size = (capacity / SEGMENTS).clamp(min_bytes, MAX_SEGMENT_BYTES);
+        let size = (capacity / SEGMENTS).clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES);
         self.segment_bytes = size.next_power_of_two() as usize;
     }
 
@@ -163,7 +158,7 @@ impl SegmentLog {
     /// [`SegmentLog::free`]. Until then, no new location equals one of the invalid ones.
     pub(super) fn take_sparse(&mut self) -> Option<DetachedSegment> {
         // Count dead records and not unused space, so that each step makes progress and compaction terminates.
-        if self.dead_bytes <= self.live_bytes / DEAD_BYTES_DIVISOR + self.segment_bytes as u64 {
+        if self.dead_bytes <= (self.live_bytes / DEAD_BYTES_DIVISOR).max(self.segment_bytes as u64) {
             return None;
         }
         let index = (0..self.segments.len() as u32)

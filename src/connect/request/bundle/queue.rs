@@ -18,8 +18,7 @@ const BUNDLE_MAX_BYTES: usize = 32 * 1024;
 const BUNDLE_INITIAL_CAPACITY: usize = 1024;
 /// Queue length beyond which no bundle is added. Further messages are sent singly, behind the queued ones.
 const BUNDLES_MAX: usize = 64;
-/// Maximum number of subjects remembered. Each incarnation of a node has two that take bundles: one for client requests
-/// and one for replication.
+/// Maximum number of subjects remembered. Each incarnation of a node has one that takes bundles.
 const SUBJECTS_MAX: usize = 4096;
 
 #[derive(Debug)]

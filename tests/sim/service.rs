@@ -206,20 +206,11 @@ impl Service for Recorded {
     }
 
     fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
-        // The cache declines invalidations, which must not be recorded twice. Half of the keys exercise `handle`.
-        let takes = self.execution_ms(request);
-        if takes % 2 == 1 || request.operation == "invalidate" {
+        // The cache declines invalidations, which must not be recorded twice. Only `handle` can be slow.
+        if self.execution_ms(request) > 0 || request.operation == "invalidate" {
             return None;
         }
-        let executed = self.cache.execute_now(&self.record_execution(grant, request), request, response);
-        let Some(ExecutedNow::Waiting(replicated)) = executed else { return executed };
-        Some(ExecutedNow::Waiting(Box::pin(async move {
-            let result = replicated.await;
-            if takes > 0 {
-                tokio::time::sleep(Duration::from_millis(takes)).await;
-            }
-            result
-        })))
+        self.cache.execute_now(&self.record_execution(grant, request), request, response)
     }
 
     fn operations(&self) -> Vec<&'static str> {

@@ -184,3 +184,39 @@ async fn ready_returns_once_the_node_has_joined_or_reports_why_it_never_will() {
     let left = tokio::time::timeout(SOON, one.ready()).await.unwrap();
     assert!(left.is_err(), "a node that has left never takes part");
 }
+
+/// Reports that a query has arrived, and responds later.
+struct Slow(tokio::sync::Notify);
+
+impl Queries for Slow {
+    fn answer(&self, _: &Ring, _: &str, _: &[u8]) -> Result<Bytes, ServiceError> {
+        Ok(Bytes::new())
+    }
+
+    fn answer_later(&self, _: &Ring, _: &str, _: &nats_ring::rpc::Message) -> Option<nats_ring::node::LaterAnswer> {
+        self.0.notify_one();
+        Some(Box::pin(async {
+            // Longer than the rest of the drain.
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            Ok(Bytes::from("done"))
+        }))
+    }
+}
+
+#[tokio::test]
+async fn a_draining_node_finishes_the_slow_queries_that_it_has_accepted() {
+    let server = NatsServer::start();
+    let nats = connections(&server).await;
+    let node = NodeBuilder::new(&nats, RingName::new("asked").unwrap(), NodeName::new("one").unwrap());
+    let ring = node.queries(vec!["slow"]).start(Arc::new(Named("one"))).await.unwrap();
+    let slow = Arc::new(Slow(tokio::sync::Notify::new()));
+    ring.answer_queries(slow.clone());
+    settled(&ring, 1, SOON).await;
+    let plain = async_nats::connect(server.url()).await.unwrap();
+    let drain = async {
+        tokio::time::timeout(SOON, slow.0.notified()).await.unwrap();
+        ring.shutdown().await.unwrap();
+    };
+    let (response, ()) = tokio::join!(plain.request("asked.slow", "".into()), drain);
+    assert_eq!(response.unwrap().payload, "done");
+}

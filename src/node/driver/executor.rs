@@ -493,16 +493,18 @@ impl Executor {
         self.hooks.discard(&self.parts.process, partition);
     }
 
-    /// The last step of a drain: ends the subscriptions, and waits until `peers` no longer route to this node.
+    /// The last step of a drain: ends the subscriptions, and waits until `peers` no longer route to this node and
+    /// accepted queries have their responses. The state machine limits the wait.
     fn disconnect(&self, peers: Vec<NodeId>) {
         let (subscriptions, parts) = (Arc::clone(&self.subscriptions), Arc::clone(&self.parts));
-        let epochs = self.table.epochs();
+        let (epochs, ingress) = (self.table.epochs(), Arc::clone(&self.ingress));
         self.spawn_input(async move {
             subscriptions.unsubscribe_all().await;
             let peers = peers.iter().filter(|_| guard::holds(Guard::Farewell));
             let notifications =
                 peers.map(|peer| transfer::notify_leave(&*parts.bus, subject::node(&parts.ring, peer), &epochs));
             futures::future::join_all(notifications).await;
+            ingress.finish_queries().await;
             Input::LetGone
         });
     }

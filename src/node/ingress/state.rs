@@ -118,6 +118,11 @@ pub(in crate::node) struct Ingress {
 }
 
 impl Ingress {
+    /// Waits until the asynchronous queries accepted so far, such as batches, have their responses.
+    pub(in crate::node) async fn finish_queries(&self) {
+        let _ = self.query_permits.acquire_many(MAX_ASYNC_QUERIES as u32).await;
+    }
+
     /// Sends a response to a plain client.
     pub(super) async fn respond(&self, message: Message) {
         respond_plain(&*self.bus, message, || false).await;

@@ -34,7 +34,7 @@ use crate::cache::storage::dedup::DedupKey;
 use crate::cache::storage::stats::add;
 #[cfg(feature = "http")]
 use crate::service::ReadThrough;
-use crate::service::{ExecutedNow, Form, Grant, Request, ServiceError};
+use crate::service::{ExecutedNow, Form, Grant, REQUEST_ID_REUSED, Request, ServiceError};
 use crate::types::{Capability, Consistency, DedupInfo, ErrorCode, RequestId, Version};
 
 /// Time limit for reloading an entry while its request is in flight.
@@ -308,7 +308,15 @@ impl CacheService {
                 && require_capability(grant, Capability::Tags, "tags").is_ok(),
         };
         let level = self.effective_level(&context, consistency)?;
-        let result = execute::execute(&self.store, &context, command, &self.limits, encode);
+        let mut result = execute::execute(&self.store, &context, command, &self.limits, encode);
+        // An earlier attempt may have reached an owner of release 0.1, in the older form of the command.
+        if result.as_ref().is_err_and(|rejected| rejected.error.code == REQUEST_ID_REUSED)
+            && let (Some(dedup), Some(legacy)) = (dedup, command.legacy_equivalent())
+        {
+            let legacy_key = DedupKey::of(request, dedup, native::body(&native::encode_command(&legacy, None, 0)?));
+            let context = CommandContext { dedup_key: Some(&legacy_key), ..context };
+            result = execute::execute(&self.store, &context, command, &self.limits, encode);
+        }
         // A loaded value was rejected. If its load permit is still held, release it so that the next caller can reload.
         if let Err(RejectedRequest { error, .. }) = &result
             && error.code == PRECONDITION_FAILED

@@ -7,6 +7,7 @@
 //! replace it. A *member* is a follower in either. A *peer* is a member or a learner.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::bounds::Bounds;
 use super::confirm::ConfirmationState;

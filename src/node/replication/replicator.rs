@@ -119,7 +119,7 @@ impl Replicator {
                 // Tokio runs a newly woken task next. Yield, so that the requests that are ready write first.
                 () = context.steps.added() => tokio::task::yield_now().await,
                 // The timer may run ahead of the node's clock.
-                () = &mut timer, if timer_at.is_some() => _ = timer_at.take_if(|at| *at > context.clock.now()),
+                () = &mut timer, if timer_at.is_some() => timer_at = timer_at.filter(|at| *at <= context.clock.now()),
             }
         }
     }

@@ -145,7 +145,7 @@ impl BatchResults {
         let local_end =
             |result: &ResultText| if let ResultText::Local(range) = result { Some(range.end) } else { None };
         let end = self.results[..index].iter().rev().find_map(local_end);
-        end.filter(|end| end + RESPONSE_RESERVE_BYTES <= self.response_max_bytes).unwrap_or(0)
+        end.filter(|end| end + self.separate_bytes + RESPONSE_RESERVE_BYTES <= self.response_max_bytes).unwrap_or(0)
     }
 
     pub(super) fn copy(&self, index: usize) -> Bytes {
@@ -245,10 +245,19 @@ mod tests {
     }
 
     #[test]
-    fn a_result_that_cannot_follow_a_local_one_leaves_its_space_to_the_next() {
-        let response = collect(&[(300, true), (780, false), (300, false)], 1050).into_response();
-        let answers = serde_json::from_slice::<Value>(&response).unwrap()["answers"].take();
-        assert_eq!([0, 1, 2].map(|index| answers[index].is_string()), [true, false, true]);
+    fn a_result_that_does_not_fit_leaves_its_space_to_the_next_wherever_each_was_executed() {
+        for (lengths, expected) in [
+            ([300, 780, 300], [true, false, true]),
+            ([500, 600, 1], [true, false, true]),
+            ([500, 600, 200], [true, false, true]),
+        ] {
+            for local_mask in 0..8 {
+                let results: Vec<_> = (0..3).map(|index| (lengths[index], local_mask >> index & 1 == 1)).collect();
+                let response = collect(&results, 1050).into_response();
+                let answers = serde_json::from_slice::<Value>(&response).unwrap()["answers"].take();
+                assert_eq!([0, 1, 2].map(|index| answers[index].is_string()), expected, "{results:?}");
+            }
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use super::leader::LeaderHandle;
 use super::log_budget::LogBudget;
 use super::rate_limit::{SyncPermits, SyncRateLimiter};
 use super::step_queue::StepQueue;
@@ -46,7 +47,7 @@ pub(super) struct ReplicationContext {
     pub(super) catch_up_bytes: AtomicU64,
     /// Limits the memory of all partitions' replication logs.
     pub(super) log_budget: LogBudget,
-    pub(super) steps: Arc<StepQueue>,
+    pub(super) steps: Arc<StepQueue<LeaderHandle>>,
 }
 
 impl ReplicationContext {

@@ -134,7 +134,7 @@ pub(in crate::node) struct LeaderHandle {
     pub(super) grant: Grant,
     state: Mutex<LeaderState>,
     this: Weak<Self>,
-    steps: Arc<StepQueue>,
+    steps: Arc<StepQueue<Self>>,
     /// The smallest change in the log's size that is reported to the budget.
     log_change_bytes: usize,
     /// Notified at each change of the replica set.
@@ -165,7 +165,7 @@ impl fmt::Debug for LeaderHandle {
 }
 
 impl LeaderHandle {
-    pub(super) fn new(grant: Grant, leader: Leader, steps: Arc<StepQueue>) -> Arc<Self> {
+    pub(super) fn new(grant: Grant, leader: Leader, steps: Arc<StepQueue<Self>>) -> Arc<Self> {
         let log_change_bytes = leader.bounds().log_bytes / LOG_CHANGE_DIVISOR;
         Arc::new_cyclic(|this| Self {
             grant,

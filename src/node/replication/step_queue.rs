@@ -5,27 +5,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::FutureExt;
 use tokio::sync::Notify;
 
-use super::leader::LeaderHandle;
-
 /// Holds each leader at most once, which the leader ensures.
-pub(super) struct StepQueue {
+pub(super) struct StepQueue<L> {
     /// `None` once closed.
-    leaders: Mutex<Option<Vec<Arc<LeaderHandle>>>>,
+    leaders: Mutex<Option<Vec<Arc<L>>>>,
     added: Notify,
 }
 
-impl Default for StepQueue {
+impl<L> Default for StepQueue<L> {
     fn default() -> Self {
         Self { leaders: Mutex::new(Some(Vec::new())), added: Notify::new() }
     }
 }
 
-impl StepQueue {
-    fn leaders(&self) -> MutexGuard<'_, Option<Vec<Arc<LeaderHandle>>>> {
+impl<L> StepQueue<L> {
+    fn leaders(&self) -> MutexGuard<'_, Option<Vec<Arc<L>>>> {
         self.leaders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn push(&self, leader: Arc<LeaderHandle>) {
+    pub(super) fn push(&self, leader: Arc<L>) {
         if let Some(leaders) = &mut *self.leaders() {
             leaders.push(leader);
             if leaders.len() == 1 {
@@ -34,7 +32,7 @@ impl StepQueue {
         }
     }
 
-    pub(super) fn take(&self) -> Vec<Arc<LeaderHandle>> {
+    pub(super) fn take(&self) -> Vec<Arc<L>> {
         // These leaders must not cause a further wake-up.
         self.added.notified().now_or_never();
         self.leaders().as_mut().map(std::mem::take).unwrap_or_default()

@@ -203,6 +203,10 @@ impl Caller for RingClient {
         Some(self.partition_for(key))
     }
 
+    fn client_router(&self) -> Option<Arc<dyn std::any::Any + Send + Sync>> {
+        if self.inner.stop.is_cancelled() { None } else { Some(self.inner.routing.router()) }
+    }
+
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
         let router = self.inner.routing.router();
         if self.inner.stop.is_cancelled() {

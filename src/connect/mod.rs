@@ -36,6 +36,6 @@ pub use options::{ConnectError, ConnectOptions, Credentials, SERVER_VERSION_MIN,
 pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
 pub(crate) use raw::protocol::RawMessage;
 pub(crate) use request::{
-    BundledReply, BundledRequest, Bundler, ExpectedResponder, InboxError, Outbound, Reassembly, RequestBundle,
-    SEND_TIMEOUT, split_into_parts, subject_of_response_parts,
+    BUNDLED_PAYLOAD_MAX_BYTES, BundledReply, BundledRequest, Bundler, ExpectedResponder, InboxError, Outbound,
+    Reassembly, RequestBundle, SEND_TIMEOUT, split_into_parts, subject_of_response_parts,
 };

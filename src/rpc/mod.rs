@@ -25,7 +25,7 @@ mod transport;
 mod wire;
 
 pub use router::RoutedCall;
-pub(crate) use router::{InSyncLookup, LocalReplicaReader, error_cause};
+pub(crate) use router::{InSyncLookup, LocalReplicaReader, QueuedCall, RouterRef, error_cause};
 #[doc(hidden)]
 pub use router::{Router, RouterParts};
 pub(crate) use routes::Loss;

@@ -8,11 +8,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::TryFutureExt;
 
 use super::decode::is_unknown_command;
 use super::key_order::{StoppedKeys, WavePlanner, WavePosition};
@@ -26,8 +27,10 @@ use crate::cache::model::limits::{LOADING, Limits, bad_request, check_key};
 use crate::cache::model::replies::GetReply;
 use crate::cache::model::tags;
 use crate::cache::protocol::command::Command;
-use crate::cache::protocol::native::encode_command;
-use crate::rpc::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
+use crate::cache::protocol::native::{append_command, encode_command};
+use crate::rpc::{
+    CallError, CallOptions, Caller, OneCall, QueuedCall, READ_TIMEOUT, Reply, Resend, RouterRef, WRITE_TIMEOUT,
+};
 use crate::service::ServiceError;
 use crate::types::{
     BootClock, Clock, Consistency, ErrorCode, PartitionCount, PartitionId, Process, ReadFrom, RequestId,
@@ -204,7 +207,7 @@ impl CacheClient {
     pub(crate) async fn run(&self, key: Bytes, command: &Command<'_>) -> Result<Reply, CallError> {
         let timeout = if command.is_read_only() { self.read_timeout } else { self.write_timeout };
         let near_guard = self.invalidate_near_on_drop(&key);
-        let reply = self.request_owner(key.clone(), command, timeout).await;
+        let reply = self.request_owner(&key, command, timeout).await;
         drop(near_guard);
         match reply {
             Err(CallError::Service(error)) if error.code == LOADING => {
@@ -226,7 +229,7 @@ impl CacheClient {
         let (payload, timeout) = (crate::cache::protocol::native::ask_for_ttl(&payload), self.write_timeout);
         match self.caller.call_with(key.clone(), command.name(), payload, CallOptions { timeout, resend }).await {
             Err(CallError::Service(error)) if is_unknown_command(&error) => {
-                Box::pin(self.request_owner(key, command, timeout)).await
+                Box::pin(self.request_owner(&key, command, timeout)).await
             }
             reply => reply,
         }
@@ -238,11 +241,11 @@ impl CacheClient {
     pub(crate) async fn head(&self, key: Bytes) -> Result<(Reply, Option<Duration>), CallError> {
         use crate::cache::protocol::command::CacheResponse::Inspected;
         let _near_guard = self.invalidate_near_on_drop(&key);
-        let (reply, staleness) = self.request_anywhere(key.clone(), &Command::Inspect).await?;
+        let (reply, staleness) = self.request_anywhere(&key, &Command::Inspect).await?;
         let response = super::decode::decode_response(&reply);
         if matches!(response, Ok(Inspected(Some(entry))) if entry.remaining_ttl_ms.is_some()) {
             // The TTL may be sliding, and `inspect` does not renew it. The response is valid even if this fails.
-            let _ = self.request_anywhere(key, &Command::Exists).await;
+            let _ = self.request_anywhere(&key, &Command::Exists).await;
         }
         Ok((reply, staleness))
     }
@@ -250,77 +253,108 @@ impl CacheClient {
     /// Sends a command to the owner, then invalidates the key in the near cache.
     pub(super) async fn call(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
         let _near_guard = self.invalidate_near_on_drop(&key);
-        self.request_owner(key, command, timeout).await
+        self.request_owner(&key, command, timeout).await
     }
 
     /// Sends a read to the owner or a replica, as the read preference allows. If a replica responds, also returns an
     /// upper bound on its staleness.
-    pub(super) async fn request_anywhere(
+    pub(super) fn request_anywhere(
         &self,
-        key: Bytes,
+        key: &Bytes,
         command: &Command<'_>,
+    ) -> impl Future<Output = Result<(Reply, Option<Duration>), CallError>> {
+        let read_from = self.read_from.filter(|_| self.consistency.is_none_or(|level| level == Consistency::Eventual));
+        self.request(key, command, read_from.unwrap_or(ReadFrom::Owner), self.read_timeout)
+    }
+
+    /// Sends a command to the key's owner.
+    pub(super) fn request_owner(
+        &self,
+        key: &Bytes,
+        command: &Command<'_>,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Reply, CallError>> {
+        self.request(key, command, ReadFrom::Owner, timeout).map_ok(|(reply, _)| reply)
+    }
+
+    /// Runs a command in the cheapest way that is open to it: as a function call, as a queued call, or as any other call.
+    async fn request(
+        &self,
+        key: &Bytes,
+        command: &Command<'_>,
+        from: ReadFrom,
+        timeout: Duration,
     ) -> Result<(Reply, Option<Duration>), CallError> {
-        let read_from = self.read_from.unwrap_or(ReadFrom::Owner);
-        if read_from == ReadFrom::Owner || self.consistency.is_some_and(|level| level > Consistency::Eventual) {
-            return self.request_owner(key, command, self.read_timeout).await.map(|reply| (reply, None));
-        }
-        check_key(&key)?;
-        if let Some(reply) = local::run(self, &key, command, false, self.read_timeout).await {
-            return reply.map(|reply| (reply, None));
-        }
-        let (payload, _) = self.prepare_payload(&key, command)?;
-        self.caller.read_from(key, command.name(), payload, (read_from, self.read_timeout)).await
-    }
-
-    /// Sends a command to the key's owner. If the owner runs an older release that lacks the command, sends an
-    /// equivalent command instead, if there is one.
-    pub(super) async fn request_owner(
-        &self,
-        key: Bytes,
-        command: &Command<'_>,
-        timeout: Duration,
-    ) -> Result<Reply, CallError> {
-        check_key(&key)?;
+        check_key(key)?;
         command.condition().check_size()?;
-        if let Some(reply) = local::run(self, &key, command, false, timeout).await {
-            return reply;
+        if local::is_possible(self)
+            && let Some(reply) = local::run(self, key, command, false, timeout).await
+        {
+            return Ok((reply?, None));
         }
-        // Cloning a key may allocate, so it is kept only for the few commands that have an equivalent.
-        let kept_key = command.legacy_equivalent().map(|_| key.clone());
-        match self.send(key, command, timeout)?.await {
-            Err(CallError::Service(error)) if is_unknown_command(&error) => {
-                let Some((key, legacy)) = kept_key.zip(command.legacy_equivalent()) else {
-                    return Err(unsupported_by_owner(command).into());
-                };
-                self.send(key, &legacy, timeout)?.await
-            }
-            reply => reply,
+        let mut queued = self.queue(key, command, from, timeout);
+        if let Some(call) = &mut queued
+            && let Some(reply) = poll_fn(|context| call.poll_success(context)).await
+        {
+            return Ok((reply, None));
         }
+        // Boxed, so that a queued call's future stays small.
+        Box::pin(self.send(key, command, from, timeout, queued)).await
     }
 
-    /// Returns the caller's own future, because each `async fn` around it adds to the cost of every poll.
-    fn send(
+    fn queue(&self, key: &[u8], command: &Command<'_>, from: ReadFrom, timeout: Duration) -> Option<QueuedCall<'_>> {
+        let router = RouterRef::of(&*self.caller).filter(|_| matches!(from, ReadFrom::Owner | ReadFrom::Available))?;
+        let (options, bytes) =
+            (CallOptions { timeout, resend: self.retry_policy(key, command).ok()? }, value_bytes(command));
+        router.queue(key, command.name(), options, bytes, |out| {
+            append_command(out, command, self.consistency, bytes).ok()
+        })
+    }
+
+    /// Sends a command, or resumes its queued call. If the owner runs an older release that lacks the command, sends an
+    /// equivalent command instead, if there is one.
+    async fn send(
         &self,
-        key: Bytes,
+        key: &Bytes,
         command: &Command<'_>,
+        from: ReadFrom,
         timeout: Duration,
-    ) -> Result<BoxFuture<'_, Result<Reply, CallError>>, ServiceError> {
-        let (payload, resend) = self.prepare_payload(&key, command)?;
-        Ok(self.caller.call_with(key, command.name(), payload, CallOptions { timeout, resend }))
+        queued: Option<QueuedCall<'_>>,
+    ) -> Result<(Reply, Option<Duration>), CallError> {
+        let call_owner = |operation, payload, resend| {
+            let call = self.caller.call_with(key.clone(), operation, payload, CallOptions { timeout, resend });
+            call.map_ok(|reply| (reply, None))
+        };
+        let (payload, resend) = self.prepare_payload(key, command)?;
+        let result = match queued {
+            Some(call) => Box::pin(call.resume(key.clone(), command.name(), payload, from)).await,
+            None if from == ReadFrom::Owner => call_owner(command.name(), payload, resend).await,
+            None => self.caller.read_from(key.clone(), command.name(), payload, (from, timeout)).await,
+        };
+        match result {
+            Err(CallError::Service(error)) if from == ReadFrom::Owner && is_unknown_command(&error) => {
+                let legacy = command.legacy_equivalent().ok_or_else(|| unsupported_by_owner(command))?;
+                let (payload, resend) = self.prepare_payload(key, &legacy)?;
+                call_owner(legacy.name(), payload, resend).await
+            }
+            result => result,
+        }
     }
 
     /// Encodes a command and returns its retry policy.
     pub(super) fn prepare_payload(&self, key: &[u8], command: &Command<'_>) -> Result<(Bytes, Resend), ServiceError> {
-        let payload = encode_command(command, self.consistency, command.value().map_or(0, |(value, _)| value.len()))?;
-        let resend = match &self.request_id {
+        Ok((encode_command(command, self.consistency, value_bytes(command))?, self.retry_policy(key, command)?))
+    }
+
+    fn retry_policy(&self, key: &[u8], command: &Command<'_>) -> Result<Resend, ServiceError> {
+        Ok(match &self.request_id {
             _ if command.is_idempotent() => Resend::Read,
             None => Resend::Once(None),
             Some(request_id) => {
                 let id = RequestId::named(request_id, command.name(), key);
                 Resend::Once(Some(id.map_err(|error| bad_request(error.to_string()))?))
             }
-        };
-        Ok((payload, resend))
+        })
     }
 
     /// Sends the calls with one message per owner. Results are in the order of the calls.
@@ -465,6 +499,10 @@ impl CacheClient {
     pub(crate) fn near_listener(&self) -> Option<NearListener> {
         self.near.as_ref().map(|near| NearListener(Arc::downgrade(near)))
     }
+}
+
+fn value_bytes(command: &Command<'_>) -> usize {
+    command.value().map_or(0, |(value, _)| value.len())
 }
 
 fn unsupported_by_owner(command: &Command<'_>) -> ServiceError {

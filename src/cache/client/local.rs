@@ -42,6 +42,11 @@ impl<'a> LocalNode<'a> {
     }
 }
 
+/// Whether `run` may execute any of this client's commands. Much cheaper than creating its future.
+pub(super) fn is_possible(client: &CacheClient) -> bool {
+    !client.is_routed && client.caller.local_router().is_some()
+}
+
 /// Whether the owner must record the command under the caller's request ID.
 pub(super) fn needs_dedup(client: &CacheClient, command: &Command<'_>) -> bool {
     client.request_id.is_some() && !command.is_idempotent()

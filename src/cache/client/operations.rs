@@ -32,17 +32,22 @@ impl CacheClient {
     /// Any routing error, or [`CallError::Service`] if the key is invalid.
     pub async fn get(&self, key: Bytes) -> Result<GetReply, CallError> {
         if self.near.is_none() {
-            return decode_get_reply(self.request_owner(key, &Command::Get, self.read_timeout).await?);
+            return decode_get_reply(self.request_owner(&key, &Command::Get, self.read_timeout).await?);
         }
         // Fast path: a near cache hit costs one map lookup and awaits nothing.
         if let Some((reply, _)) = self.read_near(&key) {
             return Ok(reply);
         }
+        // Boxed, so that it does not enlarge the future of every other read.
+        Box::pin(self.get_after_near_miss(key)).await
+    }
+
+    async fn get_after_near_miss(&self, key: Bytes) -> Result<GetReply, CallError> {
         let read_guard = match self.begin_read(&key).await {
             NearLookup::Hit(reply, _) => return Ok(reply),
             NearLookup::Miss(read_guard) => read_guard,
         };
-        let response = self.request_owner(key, &Command::Get, self.read_timeout).await;
+        let response = self.request_owner(&key, &Command::Get, self.read_timeout).await;
         let response = response.and_then(decode_get_reply).map(|reply| (reply, None));
         if let Some(read_guard) = read_guard {
             read_guard.finish(&response);
@@ -65,7 +70,7 @@ impl CacheClient {
             NearLookup::Hit(reply, staleness) => return Ok((reply, Some(staleness))),
             NearLookup::Miss(read_guard) => read_guard,
         };
-        let response = self.request_anywhere(key, &Command::Get).await;
+        let response = self.request_anywhere(&key, &Command::Get).await;
         let response = response.and_then(|(reply, staleness)| Ok((decode_get_reply(reply)?, staleness)));
         if let Some(read_guard) = read_guard {
             read_guard.finish(&response);
@@ -96,7 +101,11 @@ impl CacheClient {
     /// # Errors
     /// Any routing error, or [`CallError::Service`] if the key, value or TTL is invalid.
     pub async fn set(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<SetReply, CallError> {
-        self.put(key, NewEntry { value, content_type: ContentType::JSON, ttl }, Condition::NONE).await
+        // Calling `put` would double the size of this future.
+        self.limits.check_value(&value)?;
+        let (ttl_ms, condition) = (ttl.map(checked_ttl_ms).transpose()?, Condition::NONE);
+        let content_type = &self.content_type_with_tags(&ContentType::JSON);
+        decode_set_reply(self.run(key, &Command::Set { value: &value, content_type, ttl_ms, condition }).await?)
     }
 
     /// Stores a value of any content type, if the condition holds.

@@ -30,13 +30,24 @@ pub(in crate::cache) fn encode_command(
     consistency: Option<Consistency>,
     size_hint: usize,
 ) -> Result<Bytes, ServiceError> {
+    let mut out = Vec::new();
+    append_command(&mut out, command, consistency, size_hint).map(|()| out.into())
+}
+
+/// Like `encode_command`, but appends the command to `out`.
+pub(in crate::cache) fn append_command(
+    out: &mut Vec<u8>,
+    command: &Command<'_>,
+    consistency: Option<Consistency>,
+    size_hint: usize,
+) -> Result<(), ServiceError> {
     let prefix: &[u8] = match (consistency, command.adds_tags()) {
         (None, false) => &[FORMAT],
         (None, true) => &[FORMAT, ADDS_TAGS],
         (Some(level), false) => &[FORMAT_WITH_CONSISTENCY, level as u8],
         (Some(level), true) => &[FORMAT_WITH_CONSISTENCY, level as u8, ADDS_TAGS],
     };
-    encode_with_prefix(prefix, command, size_hint)
+    append(out, prefix, command, size_hint)
 }
 
 /// Decodes a [`Command`] and its optional consistency level. The command borrows from `payload`.
@@ -78,7 +89,8 @@ fn split_prefix(payload: &[u8]) -> (&[u8], &[u8]) {
 
 /// Encodes a [`Command`] or a response.
 pub(in crate::cache) fn encode<T: Serialize>(message: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
-    encode_with_prefix(&[FORMAT], message, size_hint)
+    let mut out = Vec::new();
+    append(&mut out, &[FORMAT], message, size_hint).map(|()| out.into())
 }
 
 /// Encodes a response. It has an entry's tags or a sum's TTL only if the request has asked for them.
@@ -102,11 +114,6 @@ pub(in crate::cache) fn append_response(
         true => append(out, &[FORMAT], response, 0),
         false => append(out, &[FORMAT], &*response.without_tags(), response.value_len()),
     }
-}
-
-fn encode_with_prefix<T: Serialize>(prefix: &[u8], message: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
-    let mut out = Vec::new();
-    append(&mut out, prefix, message, size_hint).map(|()| out.into())
 }
 
 #[inline]

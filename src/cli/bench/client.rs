@@ -98,35 +98,42 @@ impl BenchClient {
                 Ok(_) => Ok(BenchOutcome::Success),
                 Err(error) => Err(error.to_string()),
             },
+            // Boxed, so that these large futures do not slow down the library's callers.
             Self::Nats { bus, ring, consistency } => {
-                let raw_value = || serde_json::from_slice::<&RawValue>(value).map_err(|error| error.to_string());
-                let (operation, body) = match operation {
-                    BenchOperation::Read => ("get", json!({ "key": key, "consistency": consistency })),
-                    BenchOperation::Write => {
-                        let value = raw_value()?;
-                        let body =
-                            json!({ "key": key, "value": value, "ttl": ttl.as_secs(), "consistency": consistency });
-                        ("set", body)
-                    }
-                };
-                let (subject, body) = (subject::entry(ring, operation), body.to_string().into());
-                let response = bus.request(&subject, Vec::new(), body, REQUEST_TIMEOUT).await;
-                parse_nats_response(&response.map_err(|error| error.to_string())?.payload)
+                Box::pin(async move {
+                    let raw_value = || serde_json::from_slice::<&RawValue>(value).map_err(|error| error.to_string());
+                    let (operation, body) = match operation {
+                        BenchOperation::Read => ("get", json!({ "key": key, "consistency": consistency })),
+                        BenchOperation::Write => {
+                            let value = raw_value()?;
+                            let body =
+                                json!({ "key": key, "value": value, "ttl": ttl.as_secs(), "consistency": consistency });
+                            ("set", body)
+                        }
+                    };
+                    let (subject, body) = (subject::entry(ring, operation), body.to_string().into());
+                    let response = bus.request(&subject, Vec::new(), body, REQUEST_TIMEOUT).await;
+                    parse_nats_response(&response.map_err(|error| error.to_string())?.payload)
+                })
+                .await
             }
             Self::Http { http, nodes, next_node } => {
-                let node = &nodes[next_node.fetch_add(1, Ordering::Relaxed) % nodes.len()];
-                let response = match operation {
-                    BenchOperation::Read => http.get(node, &format!("/v1/keys/{key}")).await,
-                    BenchOperation::Write => {
-                        let path = format!("/v1/keys/{key}?ttl={}", ttl.as_secs());
-                        http.put(node, &path, value.clone()).await
+                Box::pin(async move {
+                    let node = &nodes[next_node.fetch_add(1, Ordering::Relaxed) % nodes.len()];
+                    let response = match operation {
+                        BenchOperation::Read => http.get(node, &format!("/v1/keys/{key}")).await,
+                        BenchOperation::Write => {
+                            let path = format!("/v1/keys/{key}?ttl={}", ttl.as_secs());
+                            http.put(node, &path, value.clone()).await
+                        }
+                    }?;
+                    match response.status {
+                        200..=299 => Ok(BenchOutcome::Success),
+                        404 => Ok(BenchOutcome::NotFound),
+                        _ => Err(error_text(&response.body)),
                     }
-                }?;
-                match response.status {
-                    200..=299 => Ok(BenchOutcome::Success),
-                    404 => Ok(BenchOutcome::NotFound),
-                    _ => Err(error_text(&response.body)),
-                }
+                })
+                .await
             }
         }
     }

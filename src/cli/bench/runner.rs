@@ -101,15 +101,15 @@ pub(super) async fn measure(
 
 /// Sends requests one at a time until the run ends.
 async fn send_until_end(run: Arc<BenchRun>) {
-    let BenchRun { ref client, ref workload, pace, started, ref sent, .. } = *run;
+    let BenchRun { ref client, ref workload, ref pace, ref started, ref sent, .. } = *run;
     let mut rng = SmallRng::from_rng(&mut rand::rng());
-    let (end, ttl) = (started + pace.duration, pace.duration + TTL_MARGIN);
+    let (end, ttl) = (*started + pace.duration, pace.duration + TTL_MARGIN);
     let mut now = Instant::now();
     loop {
         let due = match pace.rate {
             Some(rate) => {
                 let number = sent.fetch_add(1, Ordering::Relaxed);
-                let due = started + Duration::from_secs_f64(number as f64 / f64::from(rate));
+                let due = *started + Duration::from_secs_f64(number as f64 / f64::from(rate));
                 tokio::time::sleep_until(due.min(end)).await;
                 now = Instant::now();
                 due

@@ -171,6 +171,11 @@ impl Inbox {
         Box::pin(self.exchange(ExpectedResponder::Subscriber, reply_to, timeout, send)).await
     }
 
+    /// Like `is_busy`, but takes no lock unless the connection has stopped being busy.
+    pub(crate) fn is_bundling(&self) -> bool {
+        self.requests.load(Ordering::Relaxed) < self.busy_until.load(Ordering::Relaxed) || self.is_busy()
+    }
+
     /// Whether the next request should be bundled.
     fn is_busy(&self) -> bool {
         let request_number = self.requests.load(Ordering::Relaxed);
@@ -223,7 +228,7 @@ impl Inbox {
             return Err(InboxError::Disconnected);
         }
         let deadline = Instant::now() + timeout;
-        let token = self.pending.reserve(1);
+        let token = self.pending.reserve();
         let mut request = self.pending.add(token, responder);
         send(reply_to(token).at(&self.prefix)).await?;
         request.response(deadline).await

@@ -16,7 +16,8 @@ mod pending;
 mod stream_ack;
 
 pub(crate) use bundle::{
-    BundledReply, BundledRequest, Bundler, Outbound, RequestBundle, SEND_TIMEOUT, subject_of_response_parts,
+    BUNDLED_PAYLOAD_MAX_BYTES, BundledReply, BundledRequest, Bundler, Outbound, RequestBundle, SEND_TIMEOUT,
+    subject_of_response_parts,
 };
 pub(crate) use inbox::Inbox;
 pub(crate) use parts::{Reassembly, split_into_parts};

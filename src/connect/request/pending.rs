@@ -7,7 +7,6 @@
 //! Only then does the request need a timer for its deadline.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,6 +20,8 @@ use foldhash::fast::RandomState;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+/// Tokens are reserved in blocks of this size, one for each message.
+pub(super) const BLOCK_TOKENS: u64 = 64;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 /// A request is late after this many sweeps, which take 30 to 40 ms.
 const SWEEPS_UNTIL_LATE: u8 = 4;
@@ -92,6 +93,52 @@ struct RequestEntry {
     waker: Option<Waker>,
 }
 
+/// The entries by token. Those of one block are adjacent in memory, because they are added and completed together.
+#[derive(Default)]
+struct RequestEntries {
+    blocks: HashMap<u64, TokenBlock, RandomState>,
+    len: usize,
+}
+
+#[derive(Default)]
+struct TokenBlock {
+    entries: Vec<Option<RequestEntry>>,
+    len: usize,
+}
+
+impl RequestEntries {
+    /// The token must be unused.
+    fn insert(&mut self, token: u64, entry: RequestEntry) {
+        let (block, index) = (self.blocks.entry(token / BLOCK_TOKENS).or_default(), (token % BLOCK_TOKENS) as usize);
+        if index > 0 {
+            block.entries.reserve_exact(BLOCK_TOKENS as usize - block.entries.len());
+        }
+        block.entries.resize_with(block.entries.len().max(index + 1), || None);
+        block.entries[index] = Some(entry);
+        block.len += 1;
+        self.len += 1;
+    }
+
+    fn get_mut(&mut self, token: u64) -> Option<&mut RequestEntry> {
+        self.blocks.get_mut(&(token / BLOCK_TOKENS))?.entries.get_mut((token % BLOCK_TOKENS) as usize)?.as_mut()
+    }
+
+    fn remove(&mut self, token: u64) -> Option<RequestEntry> {
+        let block = self.blocks.get_mut(&(token / BLOCK_TOKENS))?;
+        let entry = block.entries.get_mut((token % BLOCK_TOKENS) as usize)?.take()?;
+        block.len -= 1;
+        self.len -= 1;
+        if block.len == 0 {
+            self.blocks.remove(&(token / BLOCK_TOKENS));
+        }
+        Some(entry)
+    }
+
+    fn values_mut(&mut self) -> impl Iterator<Item = &mut RequestEntry> {
+        self.blocks.values_mut().flat_map(|block| block.entries.iter_mut().flatten())
+    }
+}
+
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 enum SweepState {
     #[default]
@@ -104,7 +151,7 @@ enum SweepState {
 /// Wakers are called and dropped only after the table is unlocked, because either may drop a request.
 #[derive(Default)]
 struct PendingTable {
-    entries: HashMap<u64, RequestEntry, RandomState>,
+    entries: RequestEntries,
     sweep: SweepState,
 }
 
@@ -120,9 +167,9 @@ impl PendingRequests {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reserves `tokens` consecutive tokens and returns the first.
-    pub(super) fn reserve(&self, tokens: u64) -> u64 {
-        self.next_token.fetch_add(tokens, Ordering::Relaxed)
+    /// Reserves a block of tokens and returns the first.
+    pub(super) fn reserve(&self) -> u64 {
+        self.next_token.fetch_add(BLOCK_TOKENS, Ordering::Relaxed)
     }
 
     /// Adds a request that is late from the start, and so does not start the sweeps.
@@ -146,14 +193,15 @@ impl PendingRequests {
     }
 
     pub(super) fn responder(&self, token: u64) -> Option<ExpectedResponder> {
-        self.table().entries.get(&token).map(|entry| entry.responder)
+        self.table().entries.get_mut(token).map(|entry| entry.responder)
     }
 
     /// Gives requests their results. A request keeps its first result, and one that has given up gets none.
     pub(super) fn complete(&self, results: impl IntoIterator<Item = (u64, InboxResult)>) {
-        let (mut table, mut wakers) = (self.table(), Vec::new());
+        let results = results.into_iter();
+        let (mut wakers, mut table) = (Vec::with_capacity(results.size_hint().0), self.table());
         for (token, result) in results {
-            if let Some(entry) = table.entries.get_mut(&token).filter(|entry| entry.result.is_none()) {
+            if let Some(entry) = table.entries.get_mut(token).filter(|entry| entry.result.is_none()) {
                 entry.result = Some(result);
                 wakers.extend(entry.waker.take());
             }
@@ -167,7 +215,7 @@ impl PendingRequests {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.table().entries.len()
+        self.table().entries.len
     }
 
     /// Counts `sweeps` against every request and wakes those that become late. Returns whether any can still do so.
@@ -238,15 +286,15 @@ impl PendingRequest {
         gives_up: impl FnOnce(&RequestEntry) -> bool,
     ) -> Poll<Option<InboxResult>> {
         let mut table = self.requests.table();
-        let Entry::Occupied(mut entry) = table.entries.entry(self.token) else { return Poll::Ready(None) };
-        if gives_up(entry.get()) {
+        let Some(entry) = table.entries.get_mut(self.token) else { return Poll::Ready(None) };
+        if gives_up(entry) {
             return Poll::Ready(None);
         }
-        if entry.get().result.is_some() {
+        if entry.result.is_some() {
             self.has_entry = false;
-            return Poll::Ready(entry.remove().result);
+            return Poll::Ready(table.entries.remove(self.token).and_then(|entry| entry.result));
         }
-        let _previous_waker = entry.get_mut().waker.replace(context.waker().clone());
+        let _previous_waker = entry.waker.replace(context.waker().clone());
         drop(table);
         Poll::Pending
     }
@@ -255,7 +303,7 @@ impl PendingRequest {
 impl Drop for PendingRequest {
     fn drop(&mut self) {
         if self.has_entry {
-            let _entry = self.requests.table().entries.remove(&self.token);
+            let _entry = self.requests.table().entries.remove(self.token);
         }
     }
 }

@@ -5,6 +5,7 @@
 //! fails as unknown. Start at `Router::call_owner`.
 //!
 //! - `call_state`, `attempt`, `retry`: the state of a call, one attempt and its outcome, and the retry policy.
+//! - `queued`: the first attempt on a busy connection.
 //! - `batch`: several calls in one message.
 //! - `replica_read`: reads served by replicas.
 //! - `routed_call`: the builder with which applications make a call.
@@ -12,6 +13,7 @@
 mod attempt;
 mod batch;
 mod call_state;
+mod queued;
 mod replica_read;
 mod retry;
 mod routed_call;
@@ -28,7 +30,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 
 use crate::health::HealthBoard;
-use crate::rpc::routes::{Route, RouteTable};
+use crate::rpc::routes::RouteTable;
 use crate::rpc::server::{Job, ResponseTarget, Server};
 use crate::rpc::trace::trace_context;
 use crate::rpc::wire::envelope::EnvelopeError;
@@ -45,6 +47,7 @@ use attempt::{
     outcome_of_rejection, read_reply, unknown_error,
 };
 use call_state::{CallState, UnreachableCount};
+pub(crate) use queued::{QueuedCall, RouterRef};
 use replica_read::ReplicaSources;
 pub(crate) use replica_read::{InSyncLookup, LocalReplicaReader};
 pub(crate) use retry::error_cause;
@@ -62,8 +65,6 @@ const UNANSWERED_BEFORE_FALLBACK: u32 = 3;
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a waiting attempt checks for a new owner or a reconnect.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// An attempt with less time left needs a timer from the start, or it might pass its deadline before it is late.
-const QUEUED_MIN_TIME_LEFT: Duration = Duration::from_millis(100);
 
 /// The dependencies of a router.
 pub struct RouterParts {
@@ -184,6 +185,17 @@ impl Router {
         payload: Bytes,
         options: CallOptions,
     ) -> Result<Reply, CallError> {
+        let append_payload = |message: &mut Vec<u8>| {
+            message.extend_from_slice(&payload);
+            Some(())
+        };
+        if let Some(mut call) = RouterRef::Borrowed(self).queue(&key, operation, options, payload.len(), append_payload)
+        {
+            return match poll_fn(|context| call.poll_success(context)).await {
+                Some(reply) => Ok(reply),
+                None => Ok(Box::pin(call.resume(key, operation, payload, ReadFrom::Owner)).await?.0),
+            };
+        }
         let call = &mut self.begin(key, operation, payload, options);
         let attempt = self.start_attempt(call, call.started_at);
         self.finish(call, attempt).await
@@ -191,8 +203,18 @@ impl Router {
 
     /// Creates the state of a call that starts now.
     fn begin<'a>(&self, key: Bytes, operation: &'a str, payload: Bytes, options: CallOptions) -> CallState<'a> {
+        self.begin_at(self.now(), key, operation, payload, options)
+    }
+
+    fn begin_at<'a>(
+        &self,
+        now: Time,
+        key: Bytes,
+        operation: &'a str,
+        payload: Bytes,
+        options: CallOptions,
+    ) -> CallState<'a> {
         let CallOptions { timeout, resend } = options;
-        let now = self.now();
         let (partition, deadline) = (self.partition(&key), now + timeout);
         let retry = RetryState::new(resend, || RequestId::generate_at(&self.parts.chance, now));
         let (earlier_attempts, replica_fallback) = (EarlierAttempts::default(), false);
@@ -214,22 +236,8 @@ impl Router {
 
     /// Completes the call's first attempt, and retries until the call has a result.
     ///
-    /// A queued request that is answered in time needs no timer and no allocation here. Everything else is boxed, so
-    /// that it does not enlarge every call's future.
-    async fn finish(&self, call: &mut CallState<'_>, mut attempt: StartedAttempt) -> Result<Reply, CallError> {
-        if let StartedAttempt::Remote(RemoteAttempt { request: RemoteRequest::Queued(request), route, sent_at, .. }) =
-            &mut attempt
-            && let Some(mut payload) = poll_fn(|context| request.poll_until_late(context)).await
-        {
-            let Route { owner, epoch, .. } = &route.route;
-            if route.take_sample(*sent_at) {
-                self.replicas.latencies.record(owner, *sent_at, self.now());
-            }
-            if route.strip_success_head(&mut payload) {
-                return Ok(Reply { partition: call.partition, node: owner.node.clone(), epoch: *epoch, payload });
-            }
-            attempt = StartedAttempt::Ended(read_reply(call.partition, &payload));
-        }
+    /// The steps are boxed, so that they do not enlarge every call's future.
+    async fn finish(&self, call: &mut CallState<'_>, attempt: StartedAttempt) -> Result<Reply, CallError> {
         let outcome = match attempt {
             StartedAttempt::Ended(outcome) => outcome,
             StartedAttempt::Local(server) => Box::pin(self.call_local(server, call)).await,
@@ -323,7 +331,7 @@ impl Router {
         }
     }
 
-    /// Finds the owner. For a remote one, encodes the request, and queues it if the bus can bundle it.
+    /// Finds the owner. For a remote one, encodes the request.
     fn start_attempt(&self, call: &mut CallState<'_>, now: Time) -> StartedAttempt {
         if let Some(server) = self.server().filter(|server| server.is_here(call.partition)) {
             return StartedAttempt::Local(server);
@@ -343,15 +351,8 @@ impl Router {
             }
         };
         let path = AttemptPath { epoch, connects: self.parts.bus.connects() };
-        let request = if dedup.is_some_and(|dedup| dedup.again) {
-            RemoteRequest::Unsent(Intent::Again, message)
-        } else if call.deadline >= now + QUEUED_MIN_TIME_LEFT
-            && let Some(request) = self.parts.bus.queue_request(&route.call_subject, &message)
-        {
-            RemoteRequest::Queued(request)
-        } else {
-            RemoteRequest::Unsent(Intent::Call, message)
-        };
+        let intent = if dedup.is_some_and(|dedup| dedup.again) { Intent::Again } else { Intent::Call };
+        let request = RemoteRequest::Unsent(intent, message);
         let response_timeout = call.retry.response_timeout(path);
         StartedAttempt::Remote(RemoteAttempt { route, path, sent_at: now, response_timeout, request })
     }

@@ -47,6 +47,10 @@ impl QueuedRequest for QueueingBus {
 
 #[async_trait]
 impl Bus for QueueingBus {
+    fn is_bundling(&self) -> bool {
+        true
+    }
+
     fn queue_request(&self, _: &str, _: &[u8]) -> Option<Box<dyn QueuedRequest>> {
         Some(Box::new(self.clone()))
     }

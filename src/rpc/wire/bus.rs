@@ -106,6 +106,12 @@ pub trait Bus: Send + Sync + 'static {
         timeout: Duration,
     ) -> Result<Message, RequestError>;
 
+    /// Whether enough requests are in flight for `queue_request` to be worth trying.
+    #[doc(hidden)]
+    fn is_bundling(&self) -> bool {
+        false
+    }
+
     /// Queues a request to be sent together with others, in order with those of `request`. Returns `None`, and sends
     /// nothing, if the caller must use `request`.
     #[doc(hidden)]

@@ -297,6 +297,12 @@ pub trait Caller: Send + Sync + 'static {
         None
     }
 
+    /// Like `local_router`, for a client that is not a node.
+    #[doc(hidden)]
+    fn client_router(&self) -> Option<std::sync::Arc<dyn std::any::Any + Send + Sync>> {
+        None
+    }
+
     /// Makes several calls and returns their results in the same order. Calls to one owner share a message where
     /// possible. The order of execution is unspecified. The default implementation makes each call separately.
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {

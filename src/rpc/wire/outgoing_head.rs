@@ -31,20 +31,28 @@ fn serialize_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, 
 }
 
 impl OutgoingHead<'_> {
-    /// Like [`seal`](super::envelope::seal). The head's size has a bound, so it is written into a slice, which is
-    /// faster than extending a vector field by field.
+    /// Like [`seal`](super::envelope::seal).
     pub(in crate::rpc) fn seal(&self, payload: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
+        let mut message = Vec::new();
+        self.begin(&mut message, payload.len())?;
+        message.extend_from_slice(payload);
+        Ok(message)
+    }
+
+    /// Replaces `message` with the part before the payload. The head's size has a bound, so it is written into a slice,
+    /// which is faster than extending a vector field by field.
+    pub(in crate::rpc) fn begin(&self, message: &mut Vec<u8>, payload_bytes: usize) -> Result<(), EnvelopeError> {
         let text_bytes = self.operation.len() + self.key.len() + self.trace.map_or(0, str::len);
         let max_bytes = PREFIX_BYTES + FIXED_FIELDS_MAX_BYTES + text_bytes;
-        let mut message = Vec::with_capacity(max_bytes + payload.len());
+        message.clear();
+        message.reserve_exact(max_bytes + payload_bytes);
         message.resize(max_bytes, 0);
         let head = postcard::to_slice(self, &mut message[PREFIX_BYTES..]);
         let head_bytes = head.map_err(|error| EnvelopeError::Malformed(error.to_string()))?.len();
         let [low, high] = u16::try_from(head_bytes).map_err(|_| EnvelopeError::HeadTooLarge(head_bytes))?.to_le_bytes();
         message[..PREFIX_BYTES].copy_from_slice(&[FORMAT, low, high]);
         message.truncate(PREFIX_BYTES + head_bytes);
-        message.extend_from_slice(payload);
-        Ok(message)
+        Ok(())
     }
 }
 

@@ -29,6 +29,7 @@ use super::pending::{InboxError, PendingRequest, PendingRequests};
 use crate::connect::link::{PayloadLimit, is_connected};
 use crate::connect::raw::protocol::fits_control_line;
 use crate::types::{lazy_timeout, run_catching_panic};
+pub(crate) use queue::BUNDLED_PAYLOAD_MAX_BYTES;
 pub(super) use queue::FRAMES_MAX;
 use queue::{Bundle, BundleSupport, PeerSupport, Queued, SendQueue};
 pub(crate) use received::{BundledReply, RequestBundle};
@@ -134,7 +135,7 @@ impl Bundler {
         let may_start = || is_busy() && is_connected(client) && lock(peers).is_accepted(subject, self.connects());
         let mut queue = lock(&self.sender.queue);
         let bundle = queue.bundle_for(subject, payload.len(), payload_limit.bytes(), may_start)?;
-        let token = bundle.next_token(|| pending.reserve(FRAMES_MAX));
+        let token = bundle.next_token(|| pending.reserve());
         bundle.add(token, payload);
         let request = pending.add_swept(token);
         self.wake_sender();

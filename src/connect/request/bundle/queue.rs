@@ -9,11 +9,12 @@ use std::ops::Range;
 use foldhash::fast::RandomState;
 
 use super::wire::{FRAME_HEAD_BYTES, add_frame};
+use crate::connect::request::pending::BLOCK_TOKENS;
 
 /// Maximum frames per bundle. A request bundle reserves this many tokens.
-pub(in crate::connect::request) const FRAMES_MAX: u64 = 64;
+pub(in crate::connect::request) const FRAMES_MAX: u64 = BLOCK_TOKENS;
 /// Largest payload that is bundled. For larger ones, the copy costs more than bundling saves.
-const PAYLOAD_MAX_BYTES: usize = 4 * 1024;
+pub(crate) const BUNDLED_PAYLOAD_MAX_BYTES: usize = 4 * 1024;
 const BUNDLE_MAX_BYTES: usize = 32 * 1024;
 const BUNDLE_INITIAL_CAPACITY: usize = 1024;
 /// Queue length beyond which no bundle is added. Further messages are sent singly, behind the queued ones.
@@ -43,6 +44,12 @@ impl Bundle {
     }
 
     pub(super) fn add(&mut self, token: u64, payload: &[u8]) {
+        let frame_bytes = FRAME_HEAD_BYTES + payload.len();
+        if self.bytes.capacity() - self.bytes.len() < frame_bytes {
+            // A bundle that outgrows its first buffer usually fills up, so it grows in one step.
+            let expected_bytes = (FRAMES_MAX - self.frames) as usize * (frame_bytes + frame_bytes / 16);
+            self.bytes.reserve_exact(expected_bytes.min(BUNDLE_MAX_BYTES - self.bytes.len()));
+        }
         add_frame(&mut self.bytes, token, payload);
         self.frames += 1;
     }
@@ -71,7 +78,7 @@ impl<S> SendQueue<S> {
         may_start: impl FnOnce() -> bool,
     ) -> Option<&mut Bundle> {
         let max_used_bytes = max_bytes.min(BUNDLE_MAX_BYTES).checked_sub(FRAME_HEAD_BYTES + payload_bytes)?;
-        if payload_bytes > PAYLOAD_MAX_BYTES {
+        if payload_bytes > BUNDLED_PAYLOAD_MAX_BYTES {
             return None;
         }
         // The last item that is a single message or a bundle for this destination.

@@ -234,6 +234,10 @@ impl Bus for NatsBus {
         response.map(from_nats).map_err(|error| request_error(error, subject, timeout))
     }
 
+    fn is_bundling(&self) -> bool {
+        self.connection.inbox().is_bundling()
+    }
+
     fn queue_request(&self, subject: &str, payload: &[u8]) -> Option<Box<dyn QueuedRequest>> {
         // The inbox bundles only for subjects that accepted an offer, which `request` makes only where it may.
         Some(Box::new(NatsQueuedRequest(self.connection.inbox().queue_request(subject, payload)?)))

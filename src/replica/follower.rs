@@ -298,7 +298,7 @@ impl Follower {
         };
         changes.drain(..already_applied);
         for change in &changes {
-            replica.log.push(change.clone());
+            replica.log.push_copy(change);
         }
         let apply = if changes.is_empty() { Vec::new() } else { vec![Apply::Changes(changes)] };
         (apply, ReplicationResponse::At(last))

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use crate::types::{Time, Version};
@@ -13,6 +13,12 @@ use crate::types::{Time, Version};
 pub(super) const CHANGE_BYTES: usize = 64;
 /// Estimated heap overhead per change: spare queue capacity, and the body's reference count and allocator rounding.
 const HEAP_BYTES: usize = 64;
+/// Short bodies share chunks of this fraction (1/n) of the log's bound. By the time a write is trimmed, its memory has
+/// left the processor's cache, and freeing each body separately would cost more than applying the write did.
+const CHUNK_DIVISOR: usize = 32;
+const CHUNK_MAX_BYTES: usize = 4096;
+/// A body is short if it takes at most this fraction (1/n) of a chunk, so that chunks fill well.
+const SHORT_BODY_DIVISOR: usize = 8;
 /// The queue is not shrunk at or below this capacity.
 const SHRINK_THRESHOLD: usize = 64;
 
@@ -52,6 +58,8 @@ pub struct Log {
     total_at_base: u64,
     max_bytes: usize,
     pin: Option<Pin>,
+    /// The unused end of the newest chunk.
+    chunk: BytesMut,
 }
 
 #[derive(Debug, Clone)]
@@ -71,7 +79,7 @@ struct Pin {
 impl Log {
     /// Creates an empty log for a replica that has every write up to `base`.
     pub fn starting_at(base: Version, max_bytes: usize) -> Self {
-        Self { base, entries: VecDeque::new(), total_at_base: 0, max_bytes, pin: None }
+        Self { base, entries: VecDeque::new(), total_at_base: 0, max_bytes, pin: None, chunk: BytesMut::new() }
     }
 
     /// The newest version, or the base if the log is empty.
@@ -106,6 +114,12 @@ impl Log {
 
     /// Appends a write and trims the oldest ones. The caller must have checked [`Log::accepts`].
     pub fn push(&mut self, change: ReplicatedChange) {
+        self.push_copy(&change);
+    }
+
+    /// Like [`Log::push`], for a caller that still needs the write.
+    pub(super) fn push_copy(&mut self, change: &ReplicatedChange) {
+        let change = ReplicatedChange { body: self.retain_body(&change.body), ..*change };
         let total_bytes = self.total_at_tail() + change.weight() as u64;
         self.entries.push_back(LogEntry { change, total_bytes });
         self.trim();
@@ -116,9 +130,8 @@ impl Log {
     pub fn after(&self, version: Version, max_bytes: usize) -> Option<Vec<ReplicatedChange>> {
         let start = self.index_after(version)?;
         let limit = self.total_before(start).saturating_add(max_bytes as u64);
-        let fits = |(nth, entry): &(usize, &LogEntry)| *nth == 0 || entry.total_bytes <= limit;
-        let batch = self.entries.range(start..).enumerate().take_while(fits);
-        Some(batch.map(|(_, entry)| entry.change.clone()).collect())
+        let fitting = self.entries.range(start..).take_while(|entry| entry.total_bytes <= limit).count();
+        Some(self.entries.range(start..).take(fitting.max(1)).map(|entry| entry.change.clone()).collect())
     }
 
     /// Total weight of the writes after `version`, or `None` if the log does not contain it.
@@ -135,6 +148,18 @@ impl Log {
     /// Whether a pinned write was dropped, because the log outgrew the pin's bound.
     pub(super) fn has_outgrown_pin(&self) -> bool {
         self.pin.is_some_and(|pin| pin.after < self.base)
+    }
+
+    fn retain_body(&mut self, body: &Bytes) -> Bytes {
+        let chunk_bytes = CHUNK_MAX_BYTES.min(self.max_bytes / CHUNK_DIVISOR);
+        if body.len() > chunk_bytes / SHORT_BODY_DIVISOR {
+            return body.clone();
+        }
+        if self.chunk.capacity() < body.len() {
+            self.chunk = BytesMut::with_capacity(chunk_bytes);
+        }
+        self.chunk.extend_from_slice(body);
+        self.chunk.split().freeze()
     }
 
     fn trim(&mut self) {

@@ -93,7 +93,7 @@ pub(in crate::node) fn is_disk_sync_request(request: &ReplicationRequest) -> boo
     matches!(request, ReplicationRequest::Fetch { after: Version { sequence: u64::MAX, .. }, .. })
 }
 
-fn changes_in(request: &ReplicationRequest) -> &[ReplicatedChange] {
+pub(super) fn changes_in(request: &ReplicationRequest) -> &[ReplicatedChange] {
     if let ReplicationRequest::Append { changes, .. } = request { changes } else { &[] }
 }
 
@@ -111,7 +111,10 @@ pub(super) fn encode_group(appends: &[(PartitionId, ReplicationRequest)], now: T
         })
         .collect::<Result<_, _>>()?;
     let changes = appends.iter().flat_map(|(_, request)| changes_in(request));
-    seal(&ReplicationHeader { partition: GROUP }, &encode_body(&content, changes, now)?)
+    // Encoding behind the header spares a copy of all the writes.
+    let mut message = Vec::from(seal(&ReplicationHeader { partition: GROUP }, &[])?);
+    message.reserve_exact(appends.len() * OVERHEAD_BYTES_HINT + size_hint(changes.clone()));
+    Ok(postcard::to_io(&WireBody { content, ages_ms: ages_ms(changes, now) }, message).map_err(malformed)?.into())
 }
 
 pub(in crate::node) fn encode_group_response(responses: &[ReplicationResponse]) -> Result<Bytes, EnvelopeError> {
@@ -164,10 +167,16 @@ fn encode_body<'a, T: Serialize>(
     changes: impl Iterator<Item = &'a ReplicatedChange> + Clone,
     now: Time,
 ) -> Result<Vec<u8>, EnvelopeError> {
-    let age = |change: &ReplicatedChange| u32::try_from(now.since(change.made).as_millis()).unwrap_or(u32::MAX);
-    let body = WireBody { content, ages_ms: changes.clone().map(age).collect() };
-    let bytes: usize = changes.map(|change| change.body.len() + OVERHEAD_BYTES_HINT).sum();
-    postcard::to_io(&body, Vec::with_capacity(OVERHEAD_BYTES_HINT + bytes)).map_err(malformed)
+    let body = WireBody { content, ages_ms: ages_ms(changes.clone(), now) };
+    postcard::to_io(&body, Vec::with_capacity(size_hint(changes))).map_err(malformed)
+}
+
+fn ages_ms<'a>(changes: impl Iterator<Item = &'a ReplicatedChange>, now: Time) -> Vec<u32> {
+    changes.map(|change| u32::try_from(now.since(change.made).as_millis()).unwrap_or(u32::MAX)).collect()
+}
+
+fn size_hint<'a>(changes: impl Iterator<Item = &'a ReplicatedChange>) -> usize {
+    OVERHEAD_BYTES_HINT + changes.map(|change| change.body.len() + OVERHEAD_BYTES_HINT).sum::<usize>()
 }
 
 fn malformed(error: postcard::Error) -> EnvelopeError {

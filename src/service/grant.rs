@@ -184,6 +184,12 @@ impl Grant {
         self.validity.holds()
     }
 
+    /// Like `is_current`, given a reading of the gate's clock.
+    pub(crate) fn is_current_at(&self, now: Time) -> bool {
+        let Validity { revoked, gate } = &*self.validity;
+        !revoked.load(Ordering::SeqCst) && gate.closes_at().is_some_and(|closes_at| now < closes_at)
+    }
+
     /// Whether this node may serve a request while suspended, provided that all in-sync replicas then confirm it
     /// ([`ChangeLog::confirm`]). Requires at least one follower, and that the suspension limit has not passed.
     #[doc(hidden)]

@@ -169,6 +169,16 @@ pub enum ExecutedNow {
     Waiting(Preparation),
 }
 
+/// A key that is about to be used. See [`Service::prefetch_keys`].
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UpcomingKey<'a> {
+    pub(crate) partition: PartitionId,
+    pub(crate) key: &'a [u8],
+    /// The ID that the owner will look up.
+    pub(crate) request_id: Option<crate::types::RequestId>,
+}
+
 /// An in-flight read through the near cache. Resolves to the response and, if that may be stale, a bound on its
 /// staleness.
 #[doc(hidden)]
@@ -300,6 +310,14 @@ pub trait Service: Send + Sync + 'static {
     fn execute_now(&self, _grant: &Grant, _request: &Request, _response: &mut Vec<u8>) -> Option<ExecutedNow> {
         None
     }
+
+    /// Announces the keys of requests that are about to be executed, so that their data can be read from memory together.
+    #[doc(hidden)]
+    fn prefetch_keys(&self, _keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {}
+
+    /// Like `prefetch_keys`, with the bodies of changes that are about to be applied.
+    #[doc(hidden)]
+    fn prefetch_changes(&self, _bodies: &mut dyn Iterator<Item = (PartitionId, &[u8])>) {}
 
     /// The operations available to plain NATS clients, on `<ring>.<operation>` and `<ring>.key.<operation>.<key>`.
     /// Empty by default.

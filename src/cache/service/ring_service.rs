@@ -22,13 +22,15 @@ use crate::cache::protocol::keyed;
 use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
 use crate::cache::protocol::native;
 use crate::cache::protocol::table;
+use crate::cache::storage::change::Effect;
+use crate::cache::storage::prefetch::prefetch;
 use crate::cache::storage::snapshot::{self, SnapshotError};
 use crate::cache::storage::stats::{CacheStats, add};
 use crate::health::Vitals;
 use crate::replica::ReplicatedChange;
 use crate::service::{
     BoxError, Chunks, CopyChunks, ExecutedNow, Form, Grant, JournalBuffer, Memory, Preparation, Release,
-    ReplicationState, Request, Service, ServiceError,
+    ReplicationState, Request, Service, ServiceError, UpcomingKey,
 };
 use crate::types::{Consistency, PartitionId, Time};
 
@@ -87,6 +89,16 @@ impl Service for CacheService {
             add(&self.store.counters.failures, 1);
         }
         executed
+    }
+
+    fn prefetch_keys(&self, keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {
+        prefetch(keys.filter_map(|key| Some((self.store.partition(key.partition)?, key))));
+    }
+
+    fn prefetch_changes(&self, bodies: &mut dyn Iterator<Item = (PartitionId, &[u8])>) {
+        self.prefetch_keys(&mut bodies.filter_map(|(partition, body)| {
+            Some(UpcomingKey { partition, key: Effect::key_of_set(body)?, request_id: None })
+        }));
     }
 
     fn local_api(&self) -> Option<&dyn std::any::Any> {

@@ -139,6 +139,19 @@ impl BoundedMap {
         KeyLookup { key_digest, index: Some(index), live_version: (!self.is_dead(&item, now)).then_some(item.version) }
     }
 
+    pub(super) fn hash_of(&self, key: &[u8]) -> u32 {
+        KeyDigest::of(key, self.seed).hash
+    }
+
+    pub(super) fn table(&self) -> &EntryTable {
+        &self.entries
+    }
+
+    /// Reads the start of a slot's record, if the slot exists, and returns a meaningless byte. See `prefetch`.
+    pub(super) fn sample_record(&self, index: SlotIndex) -> u8 {
+        if (index as usize) < self.len() { self.log.sample(self.entries.location(index)) } else { 0 }
+    }
+
     /// The digest of the key's entry, if it is stored.
     pub(super) fn digest_of(&self, key: &[u8]) -> Option<KeyDigest> {
         self.find(key).1.map(|(index, _)| self.entries.digest(index))
@@ -263,10 +276,12 @@ impl BoundedMap {
             return self.append(key_digest, index, item, now);
         };
         let location = self.entries.location(index);
-        let was_expired = location.has_deadline() && self.log.read(location).is_expired(now);
+        let previous = location.has_deadline().then(|| self.log.read(location));
+        let was_expired = previous.is_some_and(|previous| previous.is_expired(now));
+        let expires_sooner = previous.is_some_and(|previous| item.deadline < previous.deadline);
         self.entries.count_use(index);
         self.log.overwrite(location, item);
-        if location.has_deadline() {
+        if expires_sooner {
             self.deadlines.mark_one_stale();
             self.deadlines.add(item.deadline, self.entries.digest(index));
             self.compact();
@@ -364,11 +379,14 @@ impl BoundedMap {
             let Some((deadline, digest)) = self.deadlines.pop_due(now) else { break };
             // The index keeps the deadlines of entries that have since been removed or changed, so check that this one
             // is current.
-            if let Some((index, location)) = self.entries.find(digest)
-                && self.log.read(location).deadline == deadline
-            {
-                self.remove_at(index, now);
-                swept += 1;
+            let Some((index, location)) = self.entries.find(digest) else { continue };
+            match self.log.read(location).deadline {
+                NEVER => {}
+                current if current > deadline => self.deadlines.reschedule(current, digest),
+                _ => {
+                    self.remove_at(index, now);
+                    swept += 1;
+                }
             }
         }
         self.compact();
@@ -422,9 +440,7 @@ impl BoundedMap {
     fn compact(&mut self) {
         if self.deadlines.is_mostly_stale() {
             let (entries, log) = (&self.entries, &self.log);
-            self.deadlines.retain(|deadline, digest| {
-                entries.find(digest).is_some_and(|(_, location)| log.read(location).deadline == deadline)
-            });
+            self.deadlines.retain(|digest| Some(log.read(entries.find(digest)?.1).deadline).filter(|at| *at != NEVER));
         }
         while let Some(segment) = self.log.take_sparse() {
             for (location, item) in segment.records() {

@@ -193,6 +193,11 @@ impl<'a> Effect<'a> {
         Some(Version { epoch, sequence: u64::from_le_bytes(*sequence) })
     }
 
+    /// The key of an encoded `Set`, without decoding the rest.
+    pub(in crate::cache) fn key_of_set(body: &[u8]) -> Option<&[u8]> {
+        postcard::from_bytes(body.strip_prefix(&[FORMAT, SET_VARIANT])?).ok()
+    }
+
     /// Returns the effect, the dedup record, and the prefix length of the backing store that must receive the write.
     #[inline]
     pub(in crate::cache) fn decode(body: &'a [u8]) -> Result<(Self, ChangeDedup, Option<u16>), ChangeDecodeError> {

@@ -1,7 +1,8 @@
 //! A partition's expiry index: a binary heap of deadlines.
 //!
-//! Deletion is lazy. The deadline of a removed or replaced entry stays in the heap until it is due or until stale
-//! deadlines outnumber live ones. The caller knows which deadlines are still live.
+//! Updates are lazy. The deadline of a removed or replaced entry stays in the heap until it is due or until stale
+//! deadlines outnumber live ones. An entry whose expiry is only extended keeps its earlier deadline here, and is
+//! rescheduled when that is due. The caller knows each entry's current deadline.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -31,6 +32,11 @@ impl Deadlines {
         self.live += 1;
     }
 
+    /// Puts back an entry that `pop_due` returned before its current deadline.
+    pub(super) fn reschedule(&mut self, deadline: Time, digest: KeyDigest) {
+        self.heap.push(Reverse((deadline, digest)));
+    }
+
     /// Notes that an entry's deadline was removed or replaced. The old deadline stays in the heap.
     pub(super) fn mark_one_stale(&mut self) {
         self.live -= 1;
@@ -50,11 +56,12 @@ impl Deadlines {
         self.heap.len() > 2 * self.live + STALE_TOLERATED
     }
 
-    /// Compacts the heap, keeping the deadlines for which `is_live` returns true.
-    pub(super) fn retain(&mut self, is_live: impl Fn(Time, KeyDigest) -> bool) {
+    /// Compacts the heap, keeping the current deadline of each entry that has one.
+    pub(super) fn retain(&mut self, current: impl Fn(KeyDigest) -> Option<Time>) {
         let mut deadlines = std::mem::take(&mut self.heap).into_vec();
-        deadlines.retain(|Reverse((deadline, digest))| is_live(*deadline, *digest));
-        // Setting the same deadline again creates duplicates. If kept, they would trigger another compaction at once.
+        deadlines
+            .retain_mut(|Reverse((deadline, digest))| current(*digest).map(|current| *deadline = current).is_some());
+        // An entry may have had several deadlines. If kept, they would trigger another compaction at once.
         deadlines.sort_unstable();
         deadlines.dedup();
         deadlines.shrink_to_fit();
@@ -75,7 +82,7 @@ mod tests {
         }
         (0..999).for_each(|_| deadlines.mark_one_stale());
         assert!(deadlines.is_mostly_stale());
-        deadlines.retain(|_, _| true);
+        deadlines.retain(|_| Some(deadline));
         assert!(!deadlines.is_mostly_stale());
         assert_eq!((deadlines.pop_due(deadline), deadlines.pop_due(deadline)), (Some((deadline, digest)), None));
     }

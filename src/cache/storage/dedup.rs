@@ -15,7 +15,7 @@ pub(in crate::cache) use super::dedup_record::{DedupOutcome, DedupRecord, Execut
 use crate::cache::model::encoding::put;
 use crate::rpc::WRITE_TIMEOUT;
 use crate::service::{Form, REQUEST_ID_REUSED, Request, ServiceError, UNKNOWN};
-use crate::types::{DedupInfo, Time, Version};
+use crate::types::{DedupInfo, RequestId, Time, Version};
 
 /// Maximum number of records per partition, memory permitting.
 pub(in crate::cache) const DEDUP_RECORDS_MAX: usize = 8192;
@@ -133,18 +133,25 @@ impl DedupTable {
 
     /// Records a write that was executed here or replicated from the owner.
     pub(in crate::cache) fn record(&mut self, record: DedupRecord) {
-        if let Some(recorded) = self.records.get(record.executed.id) {
-            if recorded.version() >= record.version {
-                return;
-            }
-            // The owner had dropped its record and executed the request again.
-            self.records.remove(record.executed.id);
+        // An ID recurs with another version if the owner had dropped its record. Lookups then find the later one.
+        if self.records.contains(record.executed.id, record.version) {
+            return;
         }
         // Evict before inserting, because one extra element would double the queue's capacity.
         while self.records.len() >= self.max_records {
             self.drop_oldest();
         }
         self.records.insert(PackedRecord::of(record));
+    }
+
+    /// Reads the memory that a write with this ID will need, and returns a meaningless number. See `prefetch`.
+    pub(super) fn sample(&self, id: RequestId) -> u16 {
+        self.records.sample(id).unwrap_or(0)
+    }
+
+    /// Frees the memory that only an owner needs.
+    pub(super) fn drop_index(&mut self) {
+        self.records.drop_index();
     }
 
     /// Sets the record limit from a memory budget.

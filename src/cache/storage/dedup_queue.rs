@@ -1,165 +1,182 @@
 //! Compact storage for a partition's deduplication records: a queue in version order, with a hash index by request ID.
 //!
-//! A record stays in one slot, and the queue and the index hold 16-bit slot numbers. A record therefore takes 56 bytes
-//! in all, and one that arrives out of order moves only numbers. `dedup` decides which records to keep.
+//! Only an owner looks up records, so the index is built at the first lookup, and a replica just appends. A record takes
+//! 48 bytes, and 12 more in the index. `dedup` decides which records to keep.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
+use std::sync::OnceLock;
 
 use foldhash::fast::FixedState;
 
 use super::dedup_record::{DedupRecord, PackedRecord};
 use crate::types::{RequestId, Time, Version};
 
-/// The end of a hash chain. It is out of range for any queue.
-const NONE: u16 = u16::MAX;
-/// The queue is not shrunk below this many slots.
-const MIN_SLOTS: usize = 64;
-/// Most lookups are for a new ID. Sparse buckets let them end without loading a record.
-const BUCKETS_PER_SLOT: usize = 2;
+/// The queue is not shrunk below this many records.
+const MIN_CAPACITY: usize = 64;
+/// Most lookups are for a new ID. Sparse buckets let them end without loading a link.
+const BUCKETS_PER_RECORD: usize = 2;
 
-/// Holds fewer than 65,535 records, with distinct IDs.
+/// Holds fewer than 65,535 records.
 #[derive(Debug)]
 pub(super) struct DedupQueue {
     hasher: FixedState,
-    slots: Vec<PackedRecord>,
-    /// The slots in use, oldest version first.
-    order: VecDeque<u16>,
-    /// The other slots.
-    vacant: Vec<u16>,
-    /// The first slot of each hash chain. The length is a power of two.
-    buckets: Vec<u16>,
-    /// For each slot, the next one in its hash chain.
-    chains: Vec<u16>,
+    /// Oldest version first.
+    records: VecDeque<PackedRecord>,
+    index: OnceLock<IdIndex>,
+}
+
+/// Hash chains that lead from newer records to older ones. Records are numbered in order, and a chain ends at a number
+/// that has left the queue, so dropping the oldest record changes no chain.
+#[derive(Debug)]
+struct IdIndex {
+    /// The number of the oldest record. Never zero, which marks an unused bucket.
+    first_number: u32,
+    /// The number of each chain's newest record. The length is a power of two.
+    buckets: Vec<u32>,
+    /// One for each record, in the same order.
+    links: VecDeque<ChainLink>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct ChainLink {
+    /// The top bits of the ID's hash, which spare most comparisons with the record.
+    tag: u16,
+    /// How much older the chain's next record is. Saturates.
+    distance: u16,
+}
+
+impl IdIndex {
+    fn bucket(&self, hash: u64) -> usize {
+        hash as usize & (self.buckets.len() - 1)
+    }
+
+    fn next_number(&self) -> u32 {
+        self.first_number + self.links.len() as u32
+    }
+
+    fn is_full(&self) -> bool {
+        BUCKETS_PER_RECORD * self.links.len() >= self.buckets.len() || self.next_number() == u32::MAX
+    }
+
+    fn push(&mut self, hash: u64) {
+        let (bucket, number) = (self.bucket(hash), self.next_number());
+        let distance = number - std::mem::replace(&mut self.buckets[bucket], number);
+        self.links.push_back(ChainLink { tag: tag_of(hash), distance: distance.try_into().unwrap_or(u16::MAX) });
+    }
+}
+
+fn tag_of(hash: u64) -> u16 {
+    (hash >> 48) as u16
 }
 
 impl DedupQueue {
     /// `seed` seeds the hash index. It does not affect the order of the records.
     pub(super) fn new(seed: u64) -> Self {
-        Self::with_hasher(FixedState::with_seed(seed))
-    }
-
-    fn with_hasher(hasher: FixedState) -> Self {
-        let (slots, order, vacant, chains) = Default::default();
-        Self { hasher, slots, order, vacant, buckets: vec![NONE], chains }
+        Self { hasher: FixedState::with_seed(seed), records: VecDeque::new(), index: OnceLock::new() }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.order.len()
+        self.records.len()
     }
 
+    /// The newest record with this ID.
     #[inline]
     pub(super) fn get(&self, id: RequestId) -> Option<&PackedRecord> {
-        self.find(id).map(|slot| &self.slots[usize::from(slot)])
+        let (index, hash) = (self.index.get_or_init(|| self.build_index()), self.hasher.hash_one(id));
+        let mut position = index.buckets[index.bucket(hash)].checked_sub(index.first_number)? as usize;
+        loop {
+            let ChainLink { tag, distance } = index.links[position];
+            if tag == tag_of(hash) && self.records[position].id == id {
+                return Some(&self.records[position]);
+            }
+            position = position.checked_sub(distance.into())?;
+        }
+    }
+
+    /// Reads the ID's bucket and first link. Does not branch on their content, so that several calls can overlap.
+    pub(super) fn sample(&self, id: RequestId) -> Option<u16> {
+        let index = self.index.get()?;
+        let position = index.buckets[index.bucket(self.hasher.hash_one(id))].saturating_sub(index.first_number);
+        Some(index.links.get(position as usize)?.tag)
+    }
+
+    /// Whether the queue has this very write. Needs no index.
+    #[inline]
+    pub(super) fn contains(&self, id: RequestId, version: Version) -> bool {
+        let up_to_version = self.records.range(..self.position_after(version)).rev();
+        up_to_version.take_while(|record| record.version() == version).any(|record| record.id == id)
     }
 
     /// The records from this position on, oldest first.
     pub(super) fn iter_from(&self, position: usize) -> impl Iterator<Item = DedupRecord> {
-        self.order.range(position..).map(|slot| self.slots[usize::from(*slot)].unpack())
+        self.records.range(position..).map(PackedRecord::unpack)
     }
 
     /// When the write with the oldest version was executed.
     pub(super) fn oldest_time(&self) -> Option<Time> {
-        self.order.front().map(|slot| self.slots[usize::from(*slot)].at)
+        self.records.front().map(|record| record.at)
     }
 
-    /// Adds a record whose ID is not in the queue.
     #[inline]
     pub(super) fn insert(&mut self, record: PackedRecord) {
-        let (id, version) = (record.id, record.version());
-        let slot = if let Some(slot) = self.vacant.pop() {
-            self.slots[usize::from(slot)] = record;
-            slot
-        } else {
-            self.slots.push(record);
-            self.chains.push(NONE);
-            (self.slots.len() - 1) as u16
-        };
-        self.link(id, slot);
-        if self.order.back().is_none_or(|newest| self.version_in(*newest) <= version) {
-            self.order.push_back(slot);
-        } else {
-            self.order.insert(self.order.partition_point(|other| self.version_in(*other) <= version), slot);
+        let position = self.position_after(record.version());
+        if position < self.len() {
+            self.drop_index();
+            return self.records.insert(position, record);
         }
-        if self.buckets.len() < BUCKETS_PER_SLOT * self.slots.len() {
-            self.rehash();
+        match self.index.get_mut() {
+            Some(index) if index.is_full() => self.drop_index(),
+            Some(index) => index.push(self.hasher.hash_one(record.id)),
+            None => {}
         }
-    }
-
-    pub(super) fn remove(&mut self, id: RequestId) {
-        if let Some(slot) = self.find(id) {
-            self.order.retain(|other| *other != slot);
-            self.vacate(slot);
-        }
+        self.records.push_back(record);
     }
 
     /// Removes the record with the oldest version, and returns when its write was executed.
     #[inline]
     pub(super) fn pop_oldest(&mut self) -> Option<Time> {
-        let slot = self.order.pop_front()?;
-        self.vacate(slot);
-        Some(self.slots[usize::from(slot)].at)
+        let oldest = self.records.pop_front()?;
+        if let Some(index) = self.index.get_mut() {
+            index.links.pop_front();
+            index.first_number += 1;
+        }
+        Some(oldest.at)
     }
 
-    /// Releases memory if most slots are vacant.
+    /// Releases memory if most of it is unused.
     #[inline]
     pub(super) fn shrink(&mut self) {
-        if self.slots.len() > MIN_SLOTS.max(4 * self.len()) {
-            self.rebuild();
+        if self.records.capacity() > MIN_CAPACITY.max(4 * self.len()) {
+            // With any other capacity, doubling would overshoot the limit on records.
+            self.records.shrink_to(self.len().next_power_of_two());
+            self.drop_index();
+        }
+    }
+
+    /// Frees the index until the next lookup.
+    #[cold]
+    pub(super) fn drop_index(&mut self) {
+        self.index.take();
+    }
+
+    #[inline]
+    fn position_after(&self, version: Version) -> usize {
+        match self.records.back() {
+            Some(newest) if newest.version() > version => {
+                self.records.partition_point(|other| other.version() <= version)
+            }
+            _ => self.len(),
         }
     }
 
     #[cold]
-    fn rebuild(&mut self) {
-        let mut smaller = Self::with_hasher(self.hasher.clone());
-        self.order.iter().for_each(|slot| smaller.insert(self.slots[usize::from(*slot)].clone()));
-        *self = smaller;
-    }
-
-    fn version_in(&self, slot: u16) -> Version {
-        self.slots[usize::from(slot)].version()
-    }
-
-    #[inline]
-    fn bucket(&self, id: RequestId) -> usize {
-        self.hasher.hash_one(id) as usize & (self.buckets.len() - 1)
-    }
-
-    #[inline]
-    fn find(&self, id: RequestId) -> Option<u16> {
-        let mut slot = self.buckets[self.bucket(id)];
-        while self.slots.get(usize::from(slot))?.id != id {
-            slot = self.chains[usize::from(slot)];
-        }
-        Some(slot)
-    }
-
-    #[inline]
-    fn link(&mut self, id: RequestId, slot: u16) {
-        let bucket = self.bucket(id);
-        self.chains[usize::from(slot)] = std::mem::replace(&mut self.buckets[bucket], slot);
-    }
-
-    /// Takes a slot that has left `order` out of its hash chain, for reuse.
-    #[inline]
-    fn vacate(&mut self, slot: u16) {
-        let (bucket, after) = (self.bucket(self.slots[usize::from(slot)].id), self.chains[usize::from(slot)]);
-        let mut link = &mut self.buckets[bucket];
-        while *link != slot {
-            let next = usize::from(*link);
-            link = &mut self.chains[next];
-        }
-        *link = after;
-        self.vacant.push(slot);
-    }
-
-    #[cold]
-    fn rehash(&mut self) {
-        self.buckets = vec![NONE; (BUCKETS_PER_SLOT * self.slots.len()).next_power_of_two()];
-        for position in 0..self.len() {
-            let slot = self.order[position];
-            self.link(self.slots[usize::from(slot)].id, slot);
-        }
+    fn build_index(&self) -> IdIndex {
+        let capacity = self.len().next_power_of_two();
+        let buckets = vec![0; BUCKETS_PER_RECORD * capacity];
+        let mut index = IdIndex { first_number: 1, buckets, links: VecDeque::with_capacity(capacity) };
+        self.records.iter().for_each(|record| index.push(self.hasher.hash_one(record.id)));
+        index
     }
 }
 
@@ -185,17 +202,14 @@ mod tests {
             let (mut model, mut has_shrunk) = (Vec::<DedupRecord>::new(), false);
             for step in 0..1500 {
                 let id = RequestId::from_u128(rng.random_range(0..300) << (seed * 35));
-                let position = model.iter().position(|record| record.executed.id == id);
+                let position = model.iter().rposition(|record| record.executed.id == id);
                 assert_eq!(queue.get(id).map(PackedRecord::unpack), position.map(|position| model[position]));
                 // Phases of growth alternate with phases of expiry.
-                if step % 500 >= 300 && rng.random_bool(0.9) {
+                if step % 500 >= 250 && rng.random_bool(0.9) {
                     assert_eq!(queue.pop_oldest(), (!model.is_empty()).then(|| model.remove(0).at));
-                    let slots_before = queue.slots.len();
+                    let capacity_before = queue.records.capacity();
                     queue.shrink();
-                    has_shrunk |= queue.slots.len() < slots_before;
-                } else if let Some(position) = position {
-                    queue.remove(id);
-                    model.remove(position);
+                    has_shrunk |= queue.records.capacity() < capacity_before;
                 } else {
                     let outcome = [
                         DedupOutcome::Stored { created: rng.random() },
@@ -207,13 +221,35 @@ mod tests {
                     ][rng.random_range(0..6)];
                     let executed = ExecutedWrite { id, fingerprint: rng.random(), outcome };
                     let record = DedupRecord { version: any_version(&mut rng), at: Time::from_nanos(step), executed };
+                    let is_same = |other: &DedupRecord| (other.executed.id, other.version) == (id, record.version);
+                    assert_eq!(queue.contains(id, record.version), model.iter().any(is_same));
                     queue.insert(PackedRecord::of(record));
+                    assert!(queue.contains(id, record.version));
                     model.insert(model.partition_point(|other| other.version <= record.version), record);
                 }
                 assert_eq!(Vec::from_iter(queue.iter_from(0)), model, "seed {seed}, step {step}");
                 assert_eq!(queue.oldest_time(), model.first().map(|record| record.at));
             }
             assert!(has_shrunk, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn an_owner_finds_exactly_its_retained_records_even_when_their_numbers_run_out() {
+        const RETAINED: u64 = 128;
+        let (mut queue, id) = (DedupQueue::new(1), |sequence: u64| RequestId::from_u128(sequence.into()));
+        let (buckets, links) = (vec![0; BUCKETS_PER_RECORD * RETAINED as usize], VecDeque::new());
+        queue.index = IdIndex { first_number: u32::MAX - 300, buckets, links }.into();
+        for sequence in 0..600 {
+            if sequence >= RETAINED {
+                queue.pop_oldest();
+            }
+            let executed = ExecutedWrite { id: id(sequence), fingerprint: 0, outcome: DedupOutcome::Lifetime };
+            let version = Version { epoch: Epoch::new(1), sequence };
+            queue.insert(PackedRecord::of(DedupRecord { version, at: Time::ZERO, executed }));
+            assert_eq!(queue.index.get().is_none(), sequence == 300, "the index is rebuilt only once");
+            let found = (0..600).filter_map(|other| queue.get(id(other))).map(|record| record.version().sequence);
+            assert!(found.eq(sequence.saturating_sub(RETAINED - 1)..=sequence), "{sequence}");
         }
     }
 }

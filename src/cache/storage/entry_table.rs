@@ -128,6 +128,17 @@ impl EntryTable {
         }
     }
 
+    /// The first slot that `find_map` would look at. It is out of range if there is none.
+    pub(super) fn chain_start(&self, hash: u32) -> SlotIndex {
+        self.buckets[self.bucket(hash)]
+    }
+
+    /// The next slot in the chain, unless this one has the hash.
+    pub(super) fn chain_step(&self, index: SlotIndex, hash: u32) -> SlotIndex {
+        let step = |slot: &Slot| std::hint::select_unpredictable(slot.hash == hash, index, slot.chain);
+        self.slots.get(index as usize).map_or(NONE, step)
+    }
+
     /// Finds the entry with this digest.
     pub(super) fn find(&self, digest: KeyDigest) -> Option<(SlotIndex, RecordLocation)> {
         self.find_map(digest.hash, |index, location| (self.digest(index) == digest).then_some((index, location)))

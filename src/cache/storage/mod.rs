@@ -4,7 +4,7 @@
 //! deduplication records and pending writes change together. Start at `partition`.
 //!
 //! - Entries: `bounded_map`, built on `entry_table` (eviction), `segment_log` (memory), `deadlines` (expiry) and
-//!   `invalidations`.
+//!   `invalidations`. `prefetch` speeds up the lookups of several keys.
 //! - Beside the entries: `dedup` (request IDs, built on `dedup_queue` and `dedup_record`), `permits` (loads), `outbox`
 //!   (database writes), `recent_writes` (for near caches).
 //! - Per node: `partition_table`, `budget` (memory), `listing_cache`, `stats`.
@@ -25,6 +25,7 @@ pub(super) mod outbox;
 pub(super) mod partition;
 pub(super) mod partition_table;
 pub(super) mod permits;
+pub(super) mod prefetch;
 mod recent_writes;
 mod segment_log;
 pub(super) mod snapshot;

@@ -152,6 +152,7 @@ impl PartitionData {
     /// Turns the partition into a replica.
     pub(in crate::cache) fn follow(&mut self) {
         self.role = PartitionRole::Replica;
+        self.dedup.drop_index();
         self.permits.revoke_all();
         self.recent_writes.stop_tracking();
     }
@@ -264,6 +265,11 @@ impl Partition {
 
     pub(in crate::cache) fn read(&self) -> RwLockReadGuard<'_, PartitionData> {
         self.data.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// `None` if the lock is not free at once.
+    pub(super) fn try_read(&self) -> Option<RwLockReadGuard<'_, PartitionData>> {
+        self.data.try_read().ok()
     }
 
     pub(in crate::cache) fn write(&self) -> RwLockWriteGuard<'_, PartitionData> {

@@ -124,6 +124,12 @@ impl SegmentLog {
         Item::read(&self.segments[location.segment() as usize].bytes[location.range()])
     }
 
+    /// Combines a byte from each of the record's first cache lines.
+    pub(super) fn sample(&self, location: RecordLocation) -> u8 {
+        let record = &self.segments[location.segment() as usize].bytes[location.range()];
+        [0, 64, 128, 192].into_iter().fold(0, |bits, offset| bits ^ record[offset.min(record.len() - 1)])
+    }
+
     /// Changes a record's version and deadline, and returns its possibly new location.
     pub(super) fn rewrite_expiry(
         &mut self,

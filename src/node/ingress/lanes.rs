@@ -27,6 +27,9 @@ const CALLS_PER_YIELD: usize = 128;
 
 /// Executes or rejects single calls.
 pub(super) trait CallHandler: Send + Sync + 'static {
+    /// Announces calls that this task is about to execute.
+    fn prefetch<'m>(&self, _calls: impl Iterator<Item = ReceivedCall<'m>>) {}
+
     /// Executes the call synchronously. Returns false, having done nothing, if it needs `handle_call`.
     fn try_call(&self, call: &ReceivedCall<'_>, scratch: &mut CallScratch) -> bool;
 
@@ -86,8 +89,10 @@ impl<H: CallHandler> Lanes<H> {
 
     /// Executes the calls of a message that belong to one lane.
     async fn execute_share(&self, index: usize, queued: &QueuedMessage, executor: &mut CallExecutor) {
+        let is_mine = |call: &ReceivedCall<'_>| self.index_of(call) == Some(index);
+        self.handler.prefetch(ReceivedCalls::of(&queued.message).skip(queued.executed).filter(is_mine));
         for call in ReceivedCalls::of(&queued.message).skip(queued.executed) {
-            if self.index_of(&call) != Some(index) {
+            if !is_mine(&call) {
                 continue;
             }
             if !has_response_room(&self.budget) {
@@ -160,6 +165,7 @@ impl<H: CallHandler> CallDispatcher<H> {
         if self.backlog > BACKLOG_CALLS || !lanes.iter().all(|lane| lane.queue.is_idle()) {
             return self.enqueue(message, 0).await;
         }
+        handler.prefetch(ReceivedCalls::of(&message));
         let mut first_without_room = None;
         for (index, call) in ReceivedCalls::of(&message).enumerate() {
             if !has_response_room(budget) {

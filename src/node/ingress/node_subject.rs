@@ -25,7 +25,7 @@ use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::ring::{Input, Offer, OpId};
 use crate::rpc::drain::{DrainAnswer, DrainRequest};
 use crate::rpc::envelope::{
-    BorrowedCallHead, CallHead, ChunkHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead, open, seal,
+    BorrowedCallHead, CallHead, ChunkHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead, open, seal, upcoming_key,
 };
 use crate::rpc::server::{CallScratch, Job, Refusal, ResponseTarget, plain_message};
 use crate::rpc::subject::{self, Intent};
@@ -81,6 +81,14 @@ impl Ingress {
 }
 
 impl CallHandler for Ingress {
+    fn prefetch<'m>(&self, calls: impl Iterator<Item = ReceivedCall<'m>>) {
+        let mut keys =
+            calls.filter(|call| call.bundled.is_some()).filter_map(|call| upcoming_key(call.envelope)).peekable();
+        if keys.peek().is_some() {
+            self.service.prefetch_keys(&mut keys);
+        }
+    }
+
     #[inline]
     fn try_call(&self, call: &ReceivedCall<'_>, scratch: &mut CallScratch) -> bool {
         let Some(reply) = call.bundled else { return false };

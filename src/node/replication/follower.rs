@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 
 use super::manager::{ReplicaManager, ReplicaSlot};
 use super::progress::MemoryShortage;
-use super::wire::WireResponse;
+use super::wire::{WireResponse, changes_in};
 use crate::node::base::catch_panic_sync;
 use crate::replica::{Apply, ReplicationRequest, ReplicationResponse};
 use crate::service::{BoxError, Memory};
@@ -38,6 +38,11 @@ impl ReplicaManager {
         &self,
         appends: Vec<(PartitionId, ReplicationRequest)>,
     ) -> Vec<ReplicationResponse> {
+        self.service.prefetch_changes(
+            &mut appends
+                .iter()
+                .flat_map(|(partition, request)| changes_in(request).iter().map(|change| (*partition, &*change.body))),
+        );
         appends.into_iter().map(|(partition, request)| self.respond(partition, request)).collect()
     }
 

@@ -117,13 +117,14 @@ impl Server {
         let head_bytes = scratch.response.len();
         let step = self.execute_now(&grant, &request, &mut scratch.response);
         scratch.operation = request.operation;
+        let now = self.parts.clock.now();
         match step {
             None => {
                 self.execution_ended(partition);
                 return false;
             }
-            Some(FirstStep::Finished(Ok(()))) if log_wait(&grant).is_none() && is_still_owner(&grant) => {
-                self.respond_in_bundle(head, bytes, reply, started, scratch);
+            Some(FirstStep::Finished(Ok(()))) if log_wait(&grant).is_none() && grant.is_current_at(now) => {
+                self.respond_in_bundle(head, bytes, reply, started, now, scratch);
             }
             Some(step) => {
                 let (operation, target) = (head.operation.to_owned(), ResponseTarget::Native(reply.subject()));
@@ -143,9 +144,10 @@ impl Server {
         waiting_bytes: Option<usize>,
         reply: BundledReply<'_>,
         started: Time,
+        now: Time,
         scratch: &mut CallScratch,
     ) {
-        let (partition, now) = (head.partition, self.parts.clock.now());
+        let partition = head.partition;
         let running = RunningGuard { server: self, partition };
         self.parts.observer.answered(head.operation, "ok", now.since(started));
         if self.parts.bus.queue_bundled_response(reply.inbox, reply.token, &scratch.response) {

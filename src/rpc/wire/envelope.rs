@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 
-use crate::service::{Form, ServiceError};
+use crate::service::{Form, ServiceError, UpcomingKey};
 use crate::types::{DedupInfo, Epoch, NodeName, PartitionId, RequestId, Time};
 
 /// The format this release writes, and the only one it reads.
@@ -132,6 +132,17 @@ impl<'a> BorrowedCallHead<'a> {
 pub(crate) fn partition_of(message: &[u8]) -> Option<PartitionId> {
     let [FORMAT, _, _, head @ ..] = message else { return None };
     postcard::from_bytes(head).ok()
+}
+
+/// Like `partition_of`, with the call's key and request ID.
+#[inline]
+pub(crate) fn upcoming_key(message: &[u8]) -> Option<UpcomingKey<'_>> {
+    /// The fields of a head before `once`, with texts as bytes, which need no validation.
+    type LeadingFields<'a> = (PartitionId, Epoch, u8, bool, u32, &'a [u8], &'a [u8], Option<&'a [u8]>);
+    let [FORMAT, low, high, rest @ ..] = message else { return None };
+    let head = rest.get(..usize::from(u16::from_le_bytes([*low, *high])))?;
+    let ((partition, .., key, _), once) = postcard::take_from_bytes::<LeadingFields<'_>>(head).ok()?;
+    Some(UpcomingKey { partition, key, request_id: postcard::from_bytes(once).unwrap_or(None) })
 }
 
 /// Replaces `message` by a sealed [`ReplyHead::Ok`], to which the caller appends the payload.

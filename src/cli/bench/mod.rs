@@ -20,6 +20,7 @@ use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use crate::cli::common::signals::Signals;
+use crate::cli::serve::retain_freed_pages;
 use crate::config::secret_or_file;
 use crate::types::Consistency;
 use client::{BenchClient, BenchClientKind};
@@ -111,6 +112,7 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
         return Err(CliError::new(Code::Usage, "--http-at requires --by http").into());
     }
     let (token, mut output) = (args.token()?, args.client.output());
+    retain_freed_pages();
     let mut signals = Signals::listen()?;
     let workload = Arc::new(Workload::new(args.keys, args.value_size as usize, args.writes, args.zipf));
     let client = BenchClient::open(args.by, &args.client, args.consistency, &args.http_at, token.as_deref()).await?;

@@ -42,6 +42,11 @@ pub fn configure_allocator() {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
+/// Lets jemalloc reuse freed pages, for a command that has no memory limit to keep.
+pub(in crate::cli) fn retain_freed_pages() {
+    let _ = set_decays(RETAIN_MS);
+}
+
 /// Lets jemalloc reuse freed pages while the process is well below `memory_bytes` and the entries are not growing.
 /// Never returns.
 pub(super) async fn tune_page_retention(memory_bytes: u64, entries_bytes: impl Fn() -> u64) {

@@ -27,6 +27,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 pub use allocator::configure_allocator;
+pub(super) use allocator::retain_freed_pages;
 pub(super) use args::ServeArgs;
 
 use crate::cli::common::exit::CliError;

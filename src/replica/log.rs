@@ -207,3 +207,23 @@ impl Log {
         self.entries.binary_search_by(|entry| entry.change.version.cmp(&version)).ok().map(|index| index + 1)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_bodies_are_packed_and_all_bodies_are_returned_unchanged() {
+        let (mut log, mut written) = (Log::starting_at(Version::default(), 128 * 1024), Vec::new());
+        for number in 0..1000 {
+            let body = Bytes::from(vec![number as u8; [100, 0, 512, 513, 5000, 7][number % 6]]);
+            let change = ReplicatedChange { version: log.tail().next(), made: Time::ZERO, body };
+            log.push_copy(&change);
+            assert!(change.body.is_empty() || change.body.is_unique() == (change.body.len() <= 512), "{number}");
+            written.push(change);
+        }
+        written.retain(|change| change.version > log.base());
+        assert!((100..200).contains(&written.len()));
+        assert_eq!(log.after(log.base(), usize::MAX), Some(written));
+    }
+}

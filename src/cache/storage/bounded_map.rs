@@ -516,4 +516,19 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn an_overwritten_entry_is_swept_exactly_at_its_last_deadline() {
+        let zigzag = Vec::from_iter((0..300).map(|step| 20 + step % 2 * 30));
+        for deadlines in [&[10, 20, 30][..], &[30, 10], &[10, 30, 20], &zigzag] {
+            let mut map = BoundedMap::new(0);
+            map.resize(10_000, Time::ZERO);
+            let (version, written) = (Version::default(), WrittenAt::before(Time::ZERO, Duration::ZERO));
+            for deadline in deadlines.iter().copied().map(Time::from_nanos) {
+                map.insert(&Item { key: b"k", value: b"1", content_type: b"", version, deadline, written }, Time::ZERO);
+            }
+            let swept_at = (0..100).find(|now| map.sweep(Time::from_nanos(*now), 1) == 1);
+            assert_eq!((swept_at.as_ref(), map.deadline_count()), (deadlines.last(), 0));
+        }
+    }
 }

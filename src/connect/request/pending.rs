@@ -365,4 +365,21 @@ mod tests {
         assert_eq!(until_late(&mut requests.add_swept(1)).await, (None, 0));
         assert_eq!(requests.len(), 1);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_block_whose_requests_have_all_given_up_is_freed_and_can_take_later_ones() {
+        let (requests, _sweeper) = swept_table();
+        let (first, other_block) = (requests.reserve(), requests.reserve());
+        drop(requests.add_swept(first));
+        assert!(requests.table().entries.blocks.is_empty());
+        let (mut second, mut other) = (requests.add_swept(first + 1), requests.add_swept(other_block));
+        for (token, payload) in
+            [(first, "abandoned"), (first + 2, "unused"), (first + 1, "second"), (other_block, "other")]
+        {
+            respond(&requests, token, payload);
+        }
+        assert_eq!(until_late(&mut second).await.0.unwrap(), "second");
+        assert_eq!(until_late(&mut other).await.0.unwrap(), "other");
+        assert!(requests.len() == 0 && requests.table().entries.blocks.is_empty());
+    }
 }

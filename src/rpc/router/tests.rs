@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use futures::future::BoxFuture;
 
 use super::*;
-use crate::rpc::wire::envelope::{ReplyHead, seal};
+use crate::rpc::wire::envelope::{CallHead, ReplyHead, open, seal};
 use crate::rpc::wire::{Headers, QueuedRequest, Subscription};
 use crate::types::{Incarnation, ManualClock, NodeId, NodeName, RingName};
 
@@ -23,6 +23,7 @@ struct QueueingBus {
     clock: Arc<ManualClock>,
     in_time: Option<Bytes>,
     late: Option<Bytes>,
+    sent: Arc<std::sync::Mutex<Vec<Bytes>>>,
 }
 
 impl QueuedRequest for QueueingBus {
@@ -51,11 +52,13 @@ impl Bus for QueueingBus {
         true
     }
 
-    fn queue_request(&self, _: &str, _: &[u8]) -> Option<Box<dyn QueuedRequest>> {
+    fn queue_request(&self, _: &str, message: &[u8]) -> Option<Box<dyn QueuedRequest>> {
+        self.sent.lock().unwrap().push(Bytes::copy_from_slice(message));
         Some(Box::new(self.clone()))
     }
 
-    async fn request(&self, subject: &str, _: Headers, _: Bytes, _: Duration) -> Result<Message, RequestError> {
+    async fn request(&self, subject: &str, _: Headers, message: Bytes, _: Duration) -> Result<Message, RequestError> {
+        self.sent.lock().unwrap().push(message);
         Ok(Message { payload: success("a", 1, crate::rpc::wire::subject::last_token(subject)), ..Message::default() })
     }
 
@@ -138,4 +141,20 @@ async fn a_late_request_notices_a_new_owner_one_poll_interval_after_it_was_sent(
 #[tokio::test(start_paused = true)]
 async fn a_call_with_little_time_is_not_queued() {
     assert_eq!(write(&router(QueueingBus::default()), LATE_AFTER).await.unwrap(), "a 1 call");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_retry_of_a_queued_write_has_its_request_id_payload_and_age() {
+    let bus = QueueingBus::default();
+    let router = router(bus.clone());
+    let options = CallOptions { timeout: TIMEOUT, resend: Resend::Once(None) };
+    let mut call = std::pin::pin!(router.call_owner("k".into(), "set", "value".into(), options));
+    assert!(futures::poll!(&mut call).is_pending());
+    set_owner(&router, 2);
+    tokio::time::timeout(TIMEOUT, call).await.unwrap().unwrap();
+    let sent: Vec<_> = bus.sent.lock().unwrap().iter().map(|message| open::<CallHead>(message).unwrap()).collect();
+    let first = sent[0].0.clone();
+    let mut retry = CallHead { epoch: Epoch::new(2), remaining_ms: first.remaining_ms - 40, ..first.clone() };
+    retry.once.as_mut().unwrap().age_ms = 40;
+    assert_eq!(sent, [(first, "value".into()), (retry, "value".into())]);
 }

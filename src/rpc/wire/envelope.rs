@@ -320,6 +320,9 @@ mod tests {
             assert_eq!((read.partition, read.epoch, read.plain), (sent.partition, sent.epoch, sent.plain));
             assert_eq!((read.remaining_ms, read.operation, read.key), (2000, "get", &sent.key[..]));
             assert_eq!((read.trace, read.once, payload), (sent.trace.as_deref(), sent.once, &b"\x01payload"[..]));
+            let (partition, request_id) = (sent.partition, sent.once.map(|once| once.id));
+            assert_eq!(upcoming_key(&message), Some(UpcomingKey { partition, key: &sent.key, request_id }));
+            assert!((0..message.len() - payload.len()).all(|end| upcoming_key(&message[..end]).is_none()));
             assert!((0..message.len() - payload.len()).all(|end| BorrowedCallHead::open(&message[..end]).is_none()));
         }
     }

@@ -4,7 +4,9 @@ use bytes::Bytes;
 
 use crate::connect::{BundledReply, RequestBundle};
 use crate::rpc::Message;
+use crate::rpc::envelope::BorrowedCallHead;
 use crate::rpc::subject::{self, Intent};
+use crate::types::Time;
 
 /// One routed call.
 #[derive(Clone, Copy)]
@@ -14,6 +16,8 @@ pub(super) struct ReceivedCall<'a> {
     pub(super) envelope: &'a [u8],
     /// Set if the message is a bundle.
     pub(super) bundled: Option<BundledReply<'a>>,
+    /// When the call entered its lane, if it did. The time there counts towards its deadline and its age.
+    pub(super) queued_at: Option<Time>,
 }
 
 impl ReceivedCall<'_> {
@@ -23,6 +27,12 @@ impl ReceivedCall<'_> {
 
     pub(super) fn reply_subject(&self) -> Option<String> {
         self.bundled.map(BundledReply::subject).or_else(|| self.message.reply.clone())
+    }
+
+    /// Whether the caller's deadline has passed while the call was in its lane.
+    pub(super) fn has_expired(&self, now: Time) -> bool {
+        let waited_ms = now.since(self.queued_at.unwrap_or(now)).as_millis();
+        BorrowedCallHead::open(self.envelope).is_some_and(|(head, _)| waited_ms >= head.remaining_ms.into())
     }
 
     /// Whether an earlier attempt may already have been executed.
@@ -57,12 +67,18 @@ impl<'a> Iterator for ReceivedCalls<'a> {
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         match self {
-            Self::Single(message) => {
-                message.take().map(|message| ReceivedCall { message, envelope: &message.payload, bundled: None })
-            }
-            Self::Bundle(message, bundle) => {
-                bundle.next().map(|(reply, envelope)| ReceivedCall { message, envelope, bundled: Some(reply) })
-            }
+            Self::Single(message) => message.take().map(|message| ReceivedCall {
+                message,
+                envelope: &message.payload,
+                bundled: None,
+                queued_at: None,
+            }),
+            Self::Bundle(message, bundle) => bundle.next().map(|(reply, envelope)| ReceivedCall {
+                message,
+                envelope,
+                bundled: Some(reply),
+                queued_at: None,
+            }),
         }
     }
 }

@@ -18,7 +18,7 @@ use super::state::{has_response_room, is_marked_overloaded, wait_for_response_ro
 use crate::rpc::Message;
 use crate::rpc::envelope::partition_of;
 use crate::rpc::server::{CallScratch, QueueConsumer, WorkQueue};
-use crate::types::{AdmissionBudget, BudgetPermit};
+use crate::types::{AdmissionBudget, BudgetPermit, Time};
 
 /// With several lanes, the reader executes at most this many calls in a row. Fewer do not justify waking other threads.
 const BACKLOG_CALLS: usize = 16;
@@ -27,6 +27,8 @@ const CALLS_PER_YIELD: usize = 128;
 
 /// Executes or rejects single calls.
 pub(super) trait CallHandler: Send + Sync + 'static {
+    fn now(&self) -> Time;
+
     /// Announces calls that this task is about to execute.
     fn prefetch<'m>(&self, _calls: impl Iterator<Item = ReceivedCall<'m>>) {}
 
@@ -46,6 +48,7 @@ struct QueuedMessage {
     message: Message,
     /// The number of leading calls that the reader has executed.
     executed: usize,
+    queued_at: Time,
     _memory: BudgetPermit,
 }
 
@@ -95,9 +98,10 @@ impl<H: CallHandler> Lanes<H> {
             if !is_mine(&call) {
                 continue;
             }
+            let call = ReceivedCall { queued_at: Some(queued.queued_at), ..call };
             if !has_response_room(&self.budget) {
                 executor.scratch.pause();
-                if !wait_for_response_room(&self.budget).await {
+                if call.has_expired(self.handler.now()) || !wait_for_response_room(&self.budget).await {
                     self.handler.reject_for_memory(call).await;
                     continue;
                 }
@@ -197,7 +201,7 @@ impl<H: CallHandler> CallDispatcher<H> {
             }
         }
         let Some(memory) = memory else { return };
-        let queued = Arc::new(QueuedMessage { message, executed, _memory: memory });
+        let queued = Arc::new(QueuedMessage { message, executed, queued_at: handler.now(), _memory: memory });
         for (index, lane) in lanes.iter().enumerate().filter(|(index, _)| lane_bits & (1 << index) != 0) {
             if let Some(queue) = lane.queue.push(Arc::clone(&queued)) {
                 handler.spawn_lane(Arc::clone(&self.shared).run(index, queue).boxed());
@@ -213,11 +217,11 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::rpc::envelope::seal;
-    use crate::types::{BudgetShare, PartitionId};
+    use crate::rpc::envelope::{CallHead, seal};
+    use crate::types::{BudgetShare, Clock, Epoch, ManualClock, PartitionId};
 
     /// Reports the token of each call, its outcome and the task that handled it.
-    struct Reporter(mpsc::Sender<(u64, &'static str, Option<tokio::task::Id>)>);
+    struct Reporter(mpsc::Sender<(u64, &'static str, Option<tokio::task::Id>)>, ManualClock);
 
     impl Reporter {
         fn report(&self, call: &ReceivedCall<'_>, outcome: &'static str) {
@@ -226,6 +230,10 @@ mod tests {
     }
 
     impl CallHandler for Reporter {
+        fn now(&self) -> Time {
+            self.1.now()
+        }
+
         fn try_call(&self, _: &ReceivedCall<'_>, _: &mut CallScratch) -> bool {
             false
         }
@@ -259,7 +267,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_backlog_is_spread_over_lanes_and_each_partition_keeps_its_order() {
         let (reports, mut received) = mpsc::channel(64);
-        let mut dispatcher = CallDispatcher::new(Arc::new(Reporter(reports)), AdmissionBudget::new(1 << 20), 3);
+        let mut dispatcher =
+            CallDispatcher::new(Arc::new(Reporter(reports, ManualClock::default())), AdmissionBudget::new(1 << 20), 3);
         for tokens in [0..3, 3..45, 45..48] {
             dispatcher.dispatch(bundle_of(tokens.map(|token| call(token, 0)))).await;
             dispatcher.end_backlog();
@@ -282,7 +291,8 @@ mod tests {
             let (token, outcome, _) = tokio::time::timeout(Duration::from_secs(5), received.recv()).await.ok()??;
             Some((token, outcome))
         };
-        let mut dispatcher = CallDispatcher::new(Arc::new(Reporter(reports)), Arc::clone(&budget), 1);
+        let mut dispatcher =
+            CallDispatcher::new(Arc::new(Reporter(reports, ManualClock::default())), Arc::clone(&budget), 1);
         let unsent = budget.charge(BudgetShare::Outgoing, 1 << 20);
         for frames in [vec![call(1, 0), call(2, 0), (3, b"?".to_vec())], vec![call(4, 1 << 20)]] {
             dispatcher.dispatch(bundle_of(frames)).now_or_never().expect("the reader does not wait");
@@ -296,5 +306,40 @@ mod tests {
             assert_eq!(next().await, expected);
         }
         assert_eq!(budget.used_bytes(BudgetShare::Incoming), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_whose_deadline_passes_in_its_lane_does_not_wait_for_room() {
+        let ((reports, mut received), budget) = (mpsc::channel(64), AdmissionBudget::new(1 << 20));
+        let handler = Arc::new(Reporter(reports, ManualClock::default()));
+        let mut dispatcher = CallDispatcher::new(Arc::clone(&handler), Arc::clone(&budget), 1);
+        let unsent = budget.charge(BudgetShare::Outgoing, 1 << 20);
+        let calls = [4999, 5000, 5001].map(|remaining_ms| {
+            let (partition, epoch, operation, key) = (PartitionId::new(0), Epoch::ZERO, String::new(), Vec::new());
+            let head = CallHead {
+                partition,
+                epoch,
+                hops: 0,
+                plain: false,
+                remaining_ms,
+                operation,
+                key,
+                trace: None,
+                once: None,
+            };
+            (remaining_ms.into(), seal(&head, &[]).unwrap().into())
+        });
+        dispatcher.dispatch(bundle_of(calls)).await;
+        handler.1.advance(Duration::from_secs(5));
+        let mut next = async || {
+            let (token, outcome, _) =
+                tokio::time::timeout(Duration::from_millis(200), received.recv()).await.ok()??;
+            Some((token, outcome))
+        };
+        for expected in [Some((4999, "rejected")), Some((5000, "rejected")), None] {
+            assert_eq!(next().await, expected);
+        }
+        drop(unsent);
+        assert_eq!(next().await, Some((5001, "handled")));
     }
 }

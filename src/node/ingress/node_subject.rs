@@ -81,6 +81,10 @@ impl Ingress {
 }
 
 impl CallHandler for Ingress {
+    fn now(&self) -> Time {
+        self.clock.now()
+    }
+
     fn prefetch<'m>(&self, calls: impl Iterator<Item = ReceivedCall<'m>>) {
         let mut keys =
             calls.filter(|call| call.bundled.is_some()).filter_map(|call| upcoming_key(call.envelope)).peekable();
@@ -94,7 +98,7 @@ impl CallHandler for Ingress {
         let Some(reply) = call.bundled else { return false };
         let Some((head, payload)) = BorrowedCallHead::open(call.envelope) else { return false };
         let is_for_service = head.operation != BATCH_OPERATION && !head.operation.starts_with(REPLICA_READ_PREFIX);
-        is_for_service && self.server.try_call(&call.message.payload, &head, payload, reply, scratch)
+        is_for_service && self.server.try_call(&call.message.payload, &head, payload, reply, call.queued_at, scratch)
     }
 
     async fn handle_call(&self, call: ReceivedCall<'_>) {
@@ -110,7 +114,7 @@ impl CallHandler for Ingress {
             return Box::pin(self.reject_call(reply, head, Refusal::no_memory())).await;
         }
         if head.operation == BATCH_OPERATION {
-            return Box::pin(self.handle_batch(reply, head, payload)).await;
+            return Box::pin(self.handle_batch(reply, head, payload, call.queued_at)).await;
         }
         if let Some(operation) = head.operation.strip_prefix(REPLICA_READ_PREFIX).map(str::to_owned) {
             return self.read_replica(reply, operation, head, payload).await;
@@ -119,7 +123,8 @@ impl CallHandler for Ingress {
         if is_retry && head.once.is_none() {
             return self.reject_retry_without_id(reply, form).await;
         }
-        let job = Job::from_head(head, payload, self.clock.now(), is_retry, response_target(reply, form));
+        let mut job = Job::from_head(head, payload, self.clock.now(), is_retry, response_target(reply, form));
+        self.server.count_time_in_lane(&mut job, call.queued_at);
         self.server.dispatch(job).await;
     }
 
@@ -144,7 +149,7 @@ impl Ingress {
 
     /// Handles a batch of requests in a separate task, so that those waiting for replication do not block the
     /// subscription.
-    async fn handle_batch(&self, reply: Option<String>, head: CallHead, payload: Bytes) {
+    async fn handle_batch(&self, reply: Option<String>, head: CallHead, payload: Bytes, queued_at: Option<Time>) {
         let budget = AdmissionBudget::process();
         // The calls are held as received, and decoded.
         let Some(memory) = budget.try_reserve(BudgetShare::Calls, 2 * payload.len()) else {
@@ -155,7 +160,7 @@ impl Ingress {
         let (server, bus, node) = (Arc::clone(&self.server), Arc::clone(&self.bus), self.me.node.clone());
         self.tasks.spawn(async move {
             let head = ReplyHead::Ok { node, epoch: Epoch::ZERO };
-            let sealed = match server.execute_batch(&payload, trace).await {
+            let sealed = match server.execute_batch(&payload, trace, queued_at).await {
                 Ok(responses) => seal(&head, &responses),
                 Err(error) => seal(&ReplyHead::NotExecuted(error.to_string()), &[]),
             };

@@ -11,7 +11,7 @@ use super::response::{Refusal, ResponseTarget, native_message};
 use crate::rpc::wire::Reply;
 use crate::rpc::wire::batch::{BatchFrames, split_frames};
 use crate::rpc::wire::envelope::{CallHead, EnvelopeError, open};
-use crate::types::{Epoch, NodeId};
+use crate::types::{Epoch, NodeId, Time};
 
 /// Bytes reserved for the envelope of the responses.
 const ENVELOPE_BYTES: usize = 1024;
@@ -61,6 +61,7 @@ impl Server {
         self: &Arc<Self>,
         payload: &Bytes,
         trace: Option<String>,
+        queued_at: Option<Time>,
     ) -> Result<Bytes, EnvelopeError> {
         let max_bytes = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
         let (frames, now) = (split_frames(payload)?, self.parts.clock.now());
@@ -77,7 +78,8 @@ impl Server {
             }
             // A batch carries only first attempts.
             let is_retry = false;
-            let job = Job::from_head(head, payload, now, is_retry, ResponseTarget::Nobody);
+            let mut job = Job::from_head(head, payload, now, is_retry, ResponseTarget::Nobody);
+            self.count_time_in_lane(&mut job, queued_at);
             let mut receiver = self.submit(Job { trace: trace.clone(), ..job }).await;
             match receiver.try_recv() {
                 Err(TryRecvError::Empty) => in_flight.push((index, receiver)),

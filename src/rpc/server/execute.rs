@@ -85,31 +85,37 @@ struct PendingResponse {
 impl Server {
     /// Executes a first attempt that arrived in a bundle, from the buffer `message`. Returns false, having changed
     /// nothing, unless the partition is served here and the service executes the call synchronously. The caller must
-    /// then pass it to [`Server::dispatch`].
+    /// then pass it to [`Server::dispatch`]. `queued_at` is set if the call has waited in a lane.
     pub(crate) fn try_call(
         self: &Arc<Self>,
         message: &Bytes,
         head: &BorrowedCallHead<'_>,
         payload: &[u8],
         reply: BundledReply<'_>,
+        queued_at: Option<Time>,
         scratch: &mut CallScratch,
     ) -> bool {
-        if head.plain || head.trace.is_some() || head.remaining_ms == 0 {
+        let started = scratch.now.take().unwrap_or_else(|| self.parts.clock.now());
+        let arrived_at = queued_at.unwrap_or(started);
+        let remaining = (arrived_at + Duration::from_millis(head.remaining_ms.into())).since(started);
+        if head.plain || head.trace.is_some() || remaining.is_zero() {
             return false;
         }
         let (partition, bytes) = (head.partition, Some(waiting_bytes(payload)));
         // Parked requests go first.
         let slot = self.slot(partition).filter(|slot| slot.resuming.is_none());
-        let started = slot.and_then(|mut slot| self.start_running(&mut slot, head.epoch, head.operation, bytes));
-        let Some(Ok(grant)) = started else { return false };
-        let started = scratch.now.take().unwrap_or_else(|| self.parts.clock.now());
+        let admitted = slot.and_then(|mut slot| self.start_running(&mut slot, head.epoch, head.operation, bytes));
+        let Some(Ok(grant)) = admitted else { return false };
+        // At the sender's epoch, a retry would be behind this call in the same lane. At a later one, another owner may
+        // have executed the retry while this call was waiting.
+        let ages_from = if head.epoch == grant.epoch() { started } else { arrived_at };
         let mut request = Request {
             operation: std::mem::take(&mut scratch.operation),
             key: message.slice_ref(head.key),
             payload: message.slice_ref(payload),
             form: Form::Native,
-            remaining: Duration::from_millis(u64::from(head.remaining_ms)),
-            once: head.once.map(|dedup| dedup.arrived(started, false)),
+            remaining,
+            once: head.once.map(|dedup| dedup.arrived(ages_from, false)),
         };
         request.operation.clear();
         request.operation.push_str(head.operation);
@@ -134,6 +140,20 @@ impl Server {
             }
         }
         true
+    }
+
+    /// Backdates a new job to when it entered its lane, by the same rules as `try_call`.
+    pub(crate) fn count_time_in_lane(&self, job: &mut Job, queued_at: Option<Time>) {
+        let Some(queued_at) = queued_at else { return };
+        let waited = job.deadline.since(queued_at + job.request.remaining);
+        (job.deadline, job.request.remaining) = (job.deadline - waited, job.request.remaining.saturating_sub(waited));
+        let is_served_at_epoch =
+            |mode: &PartitionMode| matches!(mode, PartitionMode::Serving(grant) if grant.epoch() == job.epoch);
+        if let Some(dedup) = &mut job.request.once
+            && !self.slot(job.partition).is_some_and(|slot| is_served_at_epoch(&slot.mode))
+        {
+            dedup.first_sent = dedup.first_sent - waited;
+        }
     }
 
     /// Sends the successful response in `scratch`, and ends the execution.

@@ -216,7 +216,7 @@ async fn no_request_of_a_batch_with_a_malformed_frame_is_submitted() {
     let mut frames = BatchFrames::default();
     frames.add(&seal(&head, b"").unwrap());
     frames.add(b"not an envelope");
-    assert!(node.server.execute_batch(&frames.into_payload(), None).await.is_err());
+    assert!(node.server.execute_batch(&frames.into_payload(), None, None).await.is_err());
     assert_eq!(node.server.slot(PARTITION).unwrap().parked.len(), 0);
 }
 

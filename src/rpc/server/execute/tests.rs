@@ -8,11 +8,12 @@ use super::*;
 use crate::rpc::routes::RouteTable;
 use crate::rpc::server::{Notices, ServerLimits, ServerParts, Unobserved};
 use crate::rpc::transport::mem::MemSwitch;
-use crate::rpc::wire::envelope::{CallHead, ReplyHead, open, seal};
+use crate::rpc::wire::envelope::{CallHead, DedupHead, ReplyHead, open, seal};
 use crate::rpc::wire::{Bus, Subscription};
 use crate::service::{Gate, Service, Validity};
 use crate::types::{
-    Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, PartitionCount, Process, RingName,
+    Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, PartitionCount, Process, RequestId,
+    RingName,
 };
 
 const PARTITION: PartitionId = PartitionId::new(0);
@@ -30,6 +31,10 @@ impl Service for ScriptedService {
             "sleep" => return Some(ExecutedNow::Waiting(tokio::time::sleep(Duration::from_secs(1)).map(Ok).boxed())),
             "hang" => return Some(ExecutedNow::Waiting(std::future::pending().boxed())),
             "close-gate" => self.0.close(),
+            "times" => {
+                let first_sent = request.once?.first_sent.since(Time::ZERO);
+                response.extend(format!(" sent at {first_sent:?}, {:?} left", request.remaining).bytes());
+            }
             "panic" => panic!("injected"),
             _ => {}
         }
@@ -74,26 +79,40 @@ impl Owner {
     }
 
     fn try_call(&mut self, operation: &str) -> bool {
-        let head = CallHead {
-            partition: PARTITION,
-            epoch: EPOCH,
-            hops: 0,
-            plain: false,
-            remaining_ms: 5000,
-            operation: operation.to_owned(),
-            key: b"key".to_vec(),
-            trace: None,
-            once: None,
-        };
-        let message = seal(&head, &[]).unwrap();
+        self.try_queued_call(operation, EPOCH, None)
+    }
+
+    fn try_queued_call(&mut self, operation: &str, epoch: Epoch, queued_at: Option<Time>) -> bool {
+        let message = seal(&call_head(operation, epoch), &[]).unwrap();
         let (head, payload) = BorrowedCallHead::open(&message).unwrap();
-        self.server.try_call(&message, &head, payload, BundledReply { inbox: "in.", token: 7 }, &mut self.scratch)
+        self.server.try_call(
+            &message,
+            &head,
+            payload,
+            BundledReply { inbox: "in.", token: 7 },
+            queued_at,
+            &mut self.scratch,
+        )
     }
 
     async fn response(&mut self) -> (ReplyHead, Bytes) {
         let message = tokio::time::timeout(Duration::from_secs(5), self.responses.next()).await.unwrap().unwrap();
         assert_eq!(message.subject, "in.bundled-7");
         open(&message.payload).unwrap()
+    }
+}
+
+fn call_head(operation: &str, epoch: Epoch) -> CallHead {
+    CallHead {
+        partition: PARTITION,
+        epoch,
+        hops: 0,
+        plain: false,
+        remaining_ms: 5000,
+        operation: operation.to_owned(),
+        key: b"key".to_vec(),
+        trace: None,
+        once: Some(DedupHead { id: RequestId::from_u128(1), age_ms: 0 }),
     }
 }
 
@@ -148,4 +167,21 @@ async fn waiting_responses_do_not_depend_on_the_runtime_of_the_first_caller() {
     assert_eq!(owner.server.running.load(Ordering::Relaxed), 1);
     owner.clock.advance(ServerLimits::default().execution);
     assert!(matches!(owner.response().await.0, ReplyHead::Unknown(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn time_in_a_lane_counts_towards_the_deadline_and_after_a_move_towards_the_age() {
+    let mut owner = Owner::start().await;
+    owner.clock.advance(Duration::from_secs(3));
+    for (epoch, expected) in [(EPOCH, "key sent at 3s, 2s left"), (Epoch::ZERO, "key sent at 0ns, 2s left")] {
+        assert!(owner.try_queued_call("times", epoch, Some(Time::ZERO)));
+        assert_eq!(owner.response().await.1, expected);
+        let mut job =
+            Job::from_head(call_head("times", epoch), Bytes::new(), owner.server.now(), false, ResponseTarget::Nobody);
+        owner.server.count_time_in_lane(&mut job, Some(Time::ZERO));
+        assert_eq!(job.deadline, Time::ZERO + Duration::from_secs(5));
+        assert_eq!(owner.server.submit(job).await.try_recv().unwrap().unwrap().payload, expected);
+    }
+    owner.clock.advance(Duration::from_secs(2));
+    assert!(!owner.try_queued_call("times", EPOCH, Some(Time::ZERO)));
 }

@@ -22,7 +22,7 @@ use crate::cache::storage::stats::add;
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, PartitionId, Time};
 
-/// Maximum expired entries to sweep before evicting live ones.
+/// Maximum due deadlines to sweep before evicting live entries.
 const SWEPT_BEFORE_EVICTION: usize = 32;
 
 /// Ring data is guaranteed this fraction (1/n) of the limit.
@@ -95,7 +95,7 @@ impl CacheStore {
         let required = BoundedMap::min_capacity_for(weight);
         let mut data = partition.write();
         let swept = data.map.sweep(now, SWEPT_BEFORE_EVICTION);
-        add(&self.counters.expired, swept as u64);
+        add(&self.counters.expired, swept.removed as u64);
         let (fits, wanted, entry_exceeds_capacity) =
             (data.map.has_room_for(weight), data.map.weight() + weight, required > data.map.capacity());
         drop(data);

@@ -15,6 +15,7 @@ use super::feed::ChangeFeed;
 use super::hot_keys::HotKeys;
 use super::journal::CacheJournal;
 use crate::cache::model::item::Item;
+use crate::cache::storage::bounded_map::SweepCounts;
 use crate::cache::storage::budget::{MemoryBudget, RingReservation};
 use crate::cache::storage::listing_cache::ListingCache;
 use crate::cache::storage::outbox::PendingWrites;
@@ -163,16 +164,17 @@ impl CacheStore {
         }
     }
 
-    /// Removes up to `max_entries` expired entries, resuming after the partition where the last call stopped, and
-    /// returns their number. Also releases memory that partitions no longer need.
-    pub(in crate::cache) fn sweep(&self, now: Time, max_entries: usize) -> usize {
-        let mut swept = 0;
+    /// Examines up to `max_deadlines` due deadlines and removes the expired entries, resuming after the partition where
+    /// the last call stopped. Also releases memory that partitions no longer need.
+    pub(in crate::cache) fn sweep(&self, now: Time, max_deadlines: usize) -> SweepCounts {
+        let mut swept = SweepCounts::default();
         for partition in self.partitions_to_sweep() {
-            while swept < max_entries {
-                let batch_size = EXPIRY_BATCH_ENTRIES.min(max_entries - swept);
-                let removed = partition.write().map.sweep(now, batch_size);
-                swept += removed;
-                if removed < batch_size {
+            while swept.examined < max_deadlines {
+                let batch_size = EXPIRY_BATCH_ENTRIES.min(max_deadlines - swept.examined);
+                let SweepCounts { examined, removed } = partition.write().map.sweep(now, batch_size);
+                swept.examined += examined;
+                swept.removed += removed;
+                if examined < batch_size {
                     break;
                 }
             }
@@ -184,11 +186,11 @@ impl CacheStore {
             drop(data);
             self.release_unused(&partition, now);
             *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner) = Some(partition.id);
-            if swept >= max_entries {
+            if swept.examined >= max_deadlines {
                 break;
             }
         }
-        add(&self.counters.expired, swept as u64);
+        add(&self.counters.expired, swept.removed as u64);
         self.update_reservation(now);
         self.listings.expire(now);
         swept

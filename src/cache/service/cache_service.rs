@@ -120,7 +120,15 @@ impl CacheService {
     /// may remain. Also releases memory that partitions no longer need. Call it periodically.
     #[doc(hidden)]
     pub fn sweep(&self, now: Time, max_entries: usize) -> usize {
-        self.store.sweep(now, max_entries)
+        let mut removed = 0;
+        loop {
+            let limit = max_entries - removed;
+            let swept = self.store.sweep(now, limit);
+            removed += swept.removed;
+            if swept.examined < limit || removed == max_entries {
+                return removed;
+            }
+        }
     }
 
     /// The names of the key operations, which NATS clients send as JSON to `<ring>.<command>`.

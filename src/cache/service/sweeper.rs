@@ -8,7 +8,7 @@ use crate::cache::engine::store::CacheStore;
 
 /// Interval between sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum entries removed in one slice of work, after which the sweeper yields to other tasks.
+/// Maximum entries examined in one slice of work, after which the sweeper yields to other tasks.
 const ENTRIES_PER_SLICE: usize = 1024;
 const MAX_SLICES_PER_TICK: usize = 64;
 
@@ -19,7 +19,7 @@ pub(super) async fn run(store: &CacheStore) {
     loop {
         ticks.tick().await;
         for _ in 0..MAX_SLICES_PER_TICK {
-            if store.sweep(store.now(), ENTRIES_PER_SLICE) < ENTRIES_PER_SLICE {
+            if store.sweep(store.now(), ENTRIES_PER_SLICE).examined < ENTRIES_PER_SLICE {
                 break;
             }
             tokio::task::yield_now().await;

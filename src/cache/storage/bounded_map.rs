@@ -25,6 +25,13 @@ pub(in crate::cache) struct RemovalCounts {
     pub(in crate::cache) expired: u64,
 }
 
+/// The work of a sweep. A deadline that is examined may have been extended, or belong to a removed entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(in crate::cache) struct SweepCounts {
+    pub(in crate::cache) examined: usize,
+    pub(in crate::cache) removed: usize,
+}
+
 /// An entry's state when it was removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cache) enum Liveness {
@@ -372,11 +379,12 @@ impl BoundedMap {
         self.evict_excess(RemovalCounts::default(), Some(digest), now)
     }
 
-    /// Removes up to `max_entries` expired entries, earliest deadline first, and returns their number.
-    pub(in crate::cache) fn sweep(&mut self, now: Time, max_entries: usize) -> usize {
-        let mut swept = 0;
-        while swept < max_entries {
+    /// Examines up to `max_deadlines` deadlines that are due, earliest first, and removes the entries that have expired.
+    pub(in crate::cache) fn sweep(&mut self, now: Time, max_deadlines: usize) -> SweepCounts {
+        let mut swept = SweepCounts::default();
+        while swept.examined < max_deadlines {
             let Some((deadline, digest)) = self.deadlines.pop_due(now) else { break };
+            swept.examined += 1;
             // The index keeps the deadlines of entries that have since been removed or changed, so check that this one
             // is current.
             let Some((index, location)) = self.entries.find(digest) else { continue };
@@ -385,7 +393,7 @@ impl BoundedMap {
                 current if current > deadline => self.deadlines.reschedule(current, digest),
                 _ => {
                     self.remove_at(index, now);
-                    swept += 1;
+                    swept.removed += 1;
                 }
             }
         }
@@ -493,7 +501,7 @@ mod tests {
                 let item = Item { key: &key, value: &value, content_type: b"", version, deadline, written };
                 let len_before = model.len();
                 model.retain(|_, (_, _, deadline)| *deadline > now);
-                assert_eq!(map.sweep(now, usize::MAX), len_before - model.len(), "seed {seed}, step {step}");
+                assert_eq!(map.sweep(now, usize::MAX).removed, len_before - model.len(), "seed {seed}, step {step}");
                 match rng.random_range(0..6) {
                     0 => assert_eq!(map.remove(&key, now).is_some(), model.remove(&key).is_some()),
                     1 => {
@@ -527,8 +535,22 @@ mod tests {
             for deadline in deadlines.iter().copied().map(Time::from_nanos) {
                 map.insert(&Item { key: b"k", value: b"1", content_type: b"", version, deadline, written }, Time::ZERO);
             }
-            let swept_at = (0..100).find(|now| map.sweep(Time::from_nanos(*now), 1) == 1);
+            let swept_at = (0..100).find(|now| map.sweep(Time::from_nanos(*now), usize::MAX).removed == 1);
             assert_eq!((swept_at.as_ref(), map.deadline_count()), (deadlines.last(), 0));
+        }
+    }
+
+    #[test]
+    fn extended_deadlines_count_against_the_limit_of_a_sweep() {
+        let mut map = BoundedMap::new(0);
+        map.resize(10_000, Time::ZERO);
+        let (version, written) = (Version::default(), WrittenAt::before(Time::ZERO, Duration::ZERO));
+        for number in 0..20_u8 {
+            let (key, deadline) = (&[number % 10], Time::from_nanos(if number < 10 { 5 } else { 50 }));
+            map.insert(&Item { key, value: b"1", content_type: b"", version, deadline, written }, Time::ZERO);
+        }
+        for (now, examined, removed) in [(5, 7, 0), (5, 3, 0), (49, 0, 0), (50, 7, 7), (50, 3, 3)] {
+            assert_eq!(map.sweep(Time::from_nanos(now), 7), SweepCounts { examined, removed });
         }
     }
 }

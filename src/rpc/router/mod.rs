@@ -185,12 +185,7 @@ impl Router {
         payload: Bytes,
         options: CallOptions,
     ) -> Result<Reply, CallError> {
-        let append_payload = |message: &mut Vec<u8>| {
-            message.extend_from_slice(&payload);
-            Some(())
-        };
-        if let Some(mut call) = RouterRef::Borrowed(self).queue(&key, operation, options, payload.len(), append_payload)
-        {
+        if let Some(mut call) = RouterRef::Borrowed(self).queue_encoded(&key, operation, options, &payload) {
             return match poll_fn(|context| call.poll_success(context)).await {
                 Some(reply) => Ok(reply),
                 None => Ok(Box::pin(call.resume(key, operation, payload, ReadFrom::Owner)).await?.0),

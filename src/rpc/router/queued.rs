@@ -25,6 +25,8 @@ use crate::types::{PartitionId, ReadFrom, RequestId, Time};
 
 /// A call with a shorter timeout needs a timer from the start, or it might pass its deadline before it is late.
 const MIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// The typical size of a request without its key and value.
+const OTHER_FIELDS_BYTES: usize = 64;
 
 thread_local! {
     /// Holds a request between its encoding and its copy into a bundle.
@@ -58,6 +60,20 @@ impl<'a> RouterRef<'a> {
         }
     }
 
+    /// Like `queue`, for a payload that is already encoded.
+    pub(super) fn queue_encoded(
+        self,
+        key: &[u8],
+        operation: &str,
+        options: CallOptions,
+        payload: &[u8],
+    ) -> Option<QueuedCall<'a>> {
+        self.queue(key, operation, options, payload.len(), |message| {
+            message.extend_from_slice(payload);
+            Some(())
+        })
+    }
+
     /// Queues the first attempt of a call. `append_payload` adds at least `payload_bytes`. Returns `None`, and sends
     /// nothing, if that fails, if the owner is unknown or local, or if the bus cannot bundle the request now.
     pub(crate) fn queue(
@@ -69,7 +85,8 @@ impl<'a> RouterRef<'a> {
         append_payload: impl FnOnce(&mut Vec<u8>) -> Option<()>,
     ) -> Option<QueuedCall<'a>> {
         let bus = &*self.parts.bus;
-        if !bus.is_bundling() || options.timeout < MIN_TIMEOUT || payload_bytes > BUNDLED_PAYLOAD_MAX_BYTES {
+        let fits = OTHER_FIELDS_BYTES + key.len() + payload_bytes <= BUNDLED_PAYLOAD_MAX_BYTES;
+        if !fits || options.timeout < MIN_TIMEOUT || !bus.is_bundling() {
             return None;
         }
         let partition = self.partition(key);

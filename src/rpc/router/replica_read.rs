@@ -3,6 +3,7 @@
 //! A replica's response carries an upper bound on its staleness. The service that holds the replica decides whether the
 //! consistency level permits the read. Start at `Router::read`.
 
+use std::future::poll_fn;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use super::Router;
 use super::attempt::{AttemptOutcome, read_reply};
 use super::call_state::CallState;
+use super::queued::RouterRef;
 use crate::health::LOAD_STEPS;
 use crate::rpc::routes::LatencyTracker;
 use crate::rpc::trace::trace_context;
@@ -121,6 +123,14 @@ impl Router {
         };
         if let Some((reply, age)) = replica_reply {
             return Ok((reply, Some(age)));
+        }
+        let options = CallOptions { timeout: self.time_left(&call), resend: Resend::Read };
+        if let Some(mut queued) = RouterRef::Borrowed(self).queue_encoded(&call.key, operation, options, &call.payload)
+        {
+            return match poll_fn(|context| queued.poll_success(context)).await {
+                Some(reply) => Ok((reply, None)),
+                None => Box::pin(queued.resume(call.key, operation, call.payload, from)).await,
+            };
         }
         call.replica_fallback = from != ReadFrom::Owner;
         let attempt = self.start_attempt(&mut call, self.now());

@@ -117,6 +117,10 @@ impl CallHandler for Ingress {
             return Box::pin(self.handle_batch(reply, head, payload, call.queued_at)).await;
         }
         if let Some(operation) = head.operation.strip_prefix(REPLICA_READ_PREFIX).map(str::to_owned) {
+            if call.queued_at.is_some() && call.has_expired(self.clock.now()) {
+                let rejection = Refusal::NotExecuted("the request deadline had passed".to_owned());
+                return Box::pin(self.reject_call(reply, head, rejection)).await;
+            }
             return self.read_replica(reply, operation, head, payload).await;
         }
         let form = head.form();
@@ -124,7 +128,8 @@ impl CallHandler for Ingress {
             return self.reject_retry_without_id(reply, form).await;
         }
         let mut job = Job::from_head(head, payload, self.clock.now(), is_retry, response_target(reply, form));
-        self.server.count_time_in_lane(&mut job, call.queued_at);
+        let is_batched = false;
+        self.server.count_time_in_lane(&mut job, call.queued_at, is_batched);
         self.server.dispatch(job).await;
     }
 

@@ -77,9 +77,9 @@ impl Server {
                 break;
             }
             // A batch carries only first attempts.
-            let is_retry = false;
+            let (is_retry, is_batched) = (false, true);
             let mut job = Job::from_head(head, payload, now, is_retry, ResponseTarget::Nobody);
-            self.count_time_in_lane(&mut job, queued_at);
+            self.count_time_in_lane(&mut job, queued_at, is_batched);
             let mut receiver = self.submit(Job { trace: trace.clone(), ..job }).await;
             match receiver.try_recv() {
                 Err(TryRecvError::Empty) => in_flight.push((index, receiver)),

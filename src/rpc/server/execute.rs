@@ -106,9 +106,8 @@ impl Server {
         let slot = self.slot(partition).filter(|slot| slot.resuming.is_none());
         let admitted = slot.and_then(|mut slot| self.start_running(&mut slot, head.epoch, head.operation, bytes));
         let Some(Ok(grant)) = admitted else { return false };
-        // At the sender's epoch, a retry would be behind this call in the same lane. At a later one, another owner may
-        // have executed the retry while this call was waiting.
-        let ages_from = if head.epoch == grant.epoch() { started } else { arrived_at };
+        // See `count_time_in_lane`.
+        let ages_from = if head.hops == 0 && head.epoch == grant.epoch() { started } else { arrived_at };
         let mut request = Request {
             operation: std::mem::take(&mut scratch.operation),
             key: message.slice_ref(head.key),
@@ -142,15 +141,21 @@ impl Server {
         true
     }
 
-    /// Backdates a new job to when it entered its lane, by the same rules as `try_call`.
-    pub(crate) fn count_time_in_lane(&self, job: &mut Job, queued_at: Option<Time>) {
+    /// Backdates a new job's deadline to when it entered its lane, and its age too if another attempt may have been
+    /// executed meanwhile. Otherwise a long backlog for one partition would make its own writes too old.
+    pub(crate) fn count_time_in_lane(&self, job: &mut Job, queued_at: Option<Time>, is_batched: bool) {
         let Some(queued_at) = queued_at else { return };
         let waited = job.deadline.since(queued_at + job.request.remaining);
+        // The retry of a direct call is behind it in the same lane. A batch's calls are retried in other lanes after half
+        // their time, some of which has passed in transit.
+        let may_be_overtaken = job.hops > 0 || is_batched && waited > job.request.remaining / 4;
         (job.deadline, job.request.remaining) = (job.deadline - waited, job.request.remaining.saturating_sub(waited));
         let is_served_at_epoch =
             |mode: &PartitionMode| matches!(mode, PartitionMode::Serving(grant) if grant.epoch() == job.epoch);
         if let Some(dedup) = &mut job.request.once
-            && !self.slot(job.partition).is_some_and(|slot| is_served_at_epoch(&slot.mode))
+            && (may_be_overtaken
+                || dedup.again
+                || !self.slot(job.partition).is_some_and(|slot| is_served_at_epoch(&slot.mode)))
         {
             dedup.first_sent = dedup.first_sent - waited;
         }

@@ -107,7 +107,7 @@ impl CallHead {
 pub(crate) struct BorrowedCallHead<'a> {
     pub(crate) partition: PartitionId,
     pub(crate) epoch: Epoch,
-    _hops: u8,
+    pub(crate) hops: u8,
     pub(crate) plain: bool,
     pub(crate) remaining_ms: u32,
     pub(crate) operation: &'a str,

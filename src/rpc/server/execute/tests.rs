@@ -79,11 +79,11 @@ impl Owner {
     }
 
     fn try_call(&mut self, operation: &str) -> bool {
-        self.try_queued_call(operation, EPOCH, None)
+        self.try_queued_call(&call_head(operation, EPOCH), None)
     }
 
-    fn try_queued_call(&mut self, operation: &str, epoch: Epoch, queued_at: Option<Time>) -> bool {
-        let message = seal(&call_head(operation, epoch), &[]).unwrap();
+    fn try_queued_call(&mut self, head: &CallHead, queued_at: Option<Time>) -> bool {
+        let message = seal(head, &[]).unwrap();
         let (head, payload) = BorrowedCallHead::open(&message).unwrap();
         self.server.try_call(
             &message,
@@ -170,18 +170,28 @@ async fn waiting_responses_do_not_depend_on_the_runtime_of_the_first_caller() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn time_in_a_lane_counts_towards_the_deadline_and_after_a_move_towards_the_age() {
+async fn time_in_a_lane_counts_towards_the_deadline_and_towards_the_age_of_a_call_that_may_be_overtaken() {
     let mut owner = Owner::start().await;
     owner.clock.advance(Duration::from_secs(3));
-    for (epoch, expected) in [(EPOCH, "key sent at 3s, 2s left"), (Epoch::ZERO, "key sent at 0ns, 2s left")] {
-        assert!(owner.try_queued_call("times", epoch, Some(Time::ZERO)));
-        assert_eq!(owner.response().await.1, expected);
-        let mut job =
-            Job::from_head(call_head("times", epoch), Bytes::new(), owner.server.now(), false, ResponseTarget::Nobody);
-        owner.server.count_time_in_lane(&mut job, Some(Time::ZERO));
-        assert_eq!(job.deadline, Time::ZERO + Duration::from_secs(5));
+    let (new, aged, direct) = ("key sent at 3s, 2s left", "key sent at 0ns, 2s left", call_head("times", EPOCH));
+    for (head, is_retry, is_batched, expected) in [
+        (direct.clone(), false, false, new),
+        (call_head("times", Epoch::ZERO), false, false, aged),
+        (CallHead { hops: 1, ..direct.clone() }, false, false, aged),
+        (direct.clone(), true, false, aged),
+        (direct.clone(), false, true, aged),
+        (CallHead { remaining_ms: 60_000, ..direct.clone() }, false, true, "key sent at 3s, 57s left"),
+    ] {
+        if !is_retry && !is_batched {
+            assert!(owner.try_queued_call(&head, Some(Time::ZERO)));
+            assert_eq!(owner.response().await.1, expected);
+        }
+        let deadline = Time::ZERO + Duration::from_millis(head.remaining_ms.into());
+        let mut job = Job::from_head(head, Bytes::new(), owner.server.now(), is_retry, ResponseTarget::Nobody);
+        owner.server.count_time_in_lane(&mut job, Some(Time::ZERO), is_batched);
+        assert_eq!(job.deadline, deadline);
         assert_eq!(owner.server.submit(job).await.try_recv().unwrap().unwrap().payload, expected);
     }
     owner.clock.advance(Duration::from_secs(2));
-    assert!(!owner.try_queued_call("times", EPOCH, Some(Time::ZERO)));
+    assert!(!owner.try_queued_call(&direct, Some(Time::ZERO)));
 }

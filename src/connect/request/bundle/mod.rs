@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use super::pending::{InboxError, PendingRequest, PendingRequests};
 use crate::connect::link::{PayloadLimit, is_connected};
 use crate::connect::raw::protocol::fits_control_line;
-use crate::types::{lazy_timeout, run_catching_panic};
+use crate::types::{AdmissionBudget, lazy_timeout, run_catching_panic};
 pub(crate) use queue::BUNDLED_PAYLOAD_MAX_BYTES;
 pub(super) use queue::FRAMES_MAX;
 use queue::{Bundle, BundleSupport, PeerSupport, Queued, SendQueue};
@@ -252,11 +252,12 @@ impl BundleSender {
 
     async fn send_bundle(&self, bundle: Bundle, timeout: Duration) {
         let tokens = bundle.tokens();
+        let (destination, payload) = bundle.into_message(AdmissionBudget::process());
         let (subject, reply) = match &tokens {
-            Some(tokens) => (bundle.destination, Some(ReplyTo::Bundle(tokens.start).at(&self.inbox))),
-            None => (ReplyTo::Responses.at(&bundle.destination), None),
+            Some(tokens) => (destination, Some(ReplyTo::Bundle(tokens.start).at(&self.inbox))),
+            None => (ReplyTo::Responses.at(&destination), None),
         };
-        let message = Outbound { subject: subject.into(), reply, headers: None, payload: bundle.bytes.into() };
+        let message = Outbound { subject: subject.into(), reply, headers: None, payload };
         if let Err(error) = self.send(message, timeout).await {
             tracing::debug!(?error, "failed to send a batch of messages");
             self.pending.fail(tokens.unwrap_or_default(), &error);

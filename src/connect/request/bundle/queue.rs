@@ -5,11 +5,14 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use foldhash::fast::RandomState;
 
 use super::wire::{FRAME_HEAD_BYTES, add_frame};
 use crate::connect::request::pending::BLOCK_TOKENS;
+use crate::types::{AdmissionBudget, BudgetShare};
 
 /// Maximum frames per bundle. A request bundle reserves this many tokens.
 pub(in crate::connect::request) const FRAMES_MAX: u64 = BLOCK_TOKENS;
@@ -25,11 +28,11 @@ const SUBJECTS_MAX: usize = 4096;
 #[derive(Debug)]
 pub(super) struct Bundle {
     /// The request subject, or the inbox for a bundle of responses.
-    pub(super) destination: String,
+    destination: String,
     /// `None` for a bundle of responses.
     first_token: Option<u64>,
     frames: u64,
-    pub(super) bytes: Vec<u8>,
+    bytes: Vec<u8>,
 }
 
 impl Bundle {
@@ -41,6 +44,17 @@ impl Bundle {
     /// Token for the next request, reserving a range on first use. Only for request bundles.
     pub(super) fn next_token(&mut self, reserve: impl FnOnce() -> u64) -> u64 {
         *self.first_token.get_or_insert_with(reserve) + self.frames
+    }
+
+    /// Returns the destination and the payload. Responses count against `budget` until the payload is dropped, unless
+    /// they are so short that the length of the NATS client's queue bounds them.
+    pub(super) fn into_message(self, budget: &Arc<AdmissionBudget>) -> (String, Bytes) {
+        let (bytes, payload) = (self.bytes.capacity(), Bytes::from(self.bytes));
+        let is_counted = self.first_token.is_none() && bytes > BUNDLE_INITIAL_CAPACITY;
+        (
+            self.destination,
+            if is_counted { budget.charge(BudgetShare::Outgoing, bytes).attach(payload) } else { payload },
+        )
     }
 
     pub(super) fn add(&mut self, token: u64, payload: &[u8]) {
@@ -181,5 +195,16 @@ mod tests {
             (peers.support("a", 0), peers.support("a", 1)),
             (BundleSupport::Accepted, BundleSupport::Unknown(1))
         );
+    }
+
+    #[test]
+    fn bundled_responses_count_against_the_budget_until_they_are_sent() {
+        let budget = AdmissionBudget::new(1 << 20);
+        let mut bundle = Bundle { destination: String::new(), first_token: None, frames: 0, bytes: Vec::new() };
+        bundle.add(0, &[0; 4000]);
+        let message = bundle.into_message(&budget);
+        assert_eq!(budget.used_bytes(BudgetShare::Outgoing), BUNDLE_MAX_BYTES);
+        drop(message);
+        assert_eq!(budget.used_bytes(BudgetShare::Outgoing), 0);
     }
 }

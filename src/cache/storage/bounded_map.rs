@@ -383,14 +383,14 @@ impl BoundedMap {
     pub(in crate::cache) fn sweep(&mut self, now: Time, max_deadlines: usize) -> SweepCounts {
         let mut swept = SweepCounts::default();
         while swept.examined < max_deadlines {
-            let Some((deadline, digest)) = self.deadlines.pop_due(now) else { break };
+            let Some((_, digest)) = self.deadlines.pop_due(now) else { break };
             swept.examined += 1;
             // The index keeps the deadlines of entries that have since been removed or changed, so check that this one
             // is current.
             let Some((index, location)) = self.entries.find(digest) else { continue };
             match self.log.read(location).deadline {
                 NEVER => {}
-                current if current > deadline => self.deadlines.reschedule(current, digest),
+                current if current > now => self.deadlines.reschedule(current, digest),
                 _ => {
                     self.remove_at(index, now);
                     swept.removed += 1;

@@ -49,12 +49,15 @@ impl Bundle {
     /// Returns the destination and the payload. Responses count against `budget` until the payload is dropped, unless
     /// they are so short that the length of the NATS client's queue bounds them.
     pub(super) fn into_message(self, budget: &Arc<AdmissionBudget>) -> (String, Bytes) {
-        let (bytes, payload) = (self.bytes.capacity(), Bytes::from(self.bytes));
-        let is_counted = self.first_token.is_none() && bytes > BUNDLE_INITIAL_CAPACITY;
-        (
-            self.destination,
-            if is_counted { budget.charge(BudgetShare::Outgoing, bytes).attach(payload) } else { payload },
-        )
+        let Self { destination, first_token, mut bytes, .. } = self;
+        if first_token.is_some() || bytes.len() <= BUNDLE_INITIAL_CAPACITY {
+            return (destination, bytes.into());
+        }
+        // The budget counts the length.
+        if bytes.len() < bytes.capacity() / 2 {
+            bytes.shrink_to_fit();
+        }
+        (destination, budget.charge(BudgetShare::Outgoing, bytes.len()).attach(bytes.into()))
     }
 
     pub(super) fn add(&mut self, token: u64, payload: &[u8]) {
@@ -203,7 +206,7 @@ mod tests {
         let mut bundle = Bundle { destination: String::new(), first_token: None, frames: 0, bytes: Vec::new() };
         bundle.add(0, &[0; 4000]);
         let message = bundle.into_message(&budget);
-        assert_eq!(budget.used_bytes(BudgetShare::Outgoing), BUNDLE_MAX_BYTES);
+        assert_eq!(budget.used_bytes(BudgetShare::Outgoing), FRAME_HEAD_BYTES + 4000);
         drop(message);
         assert_eq!(budget.used_bytes(BudgetShare::Outgoing), 0);
     }

@@ -19,6 +19,7 @@ use futures::future::BoxFuture;
 
 use super::confirm::{Confirmation, await_confirmation, premature_confirmation, unconfirmed_error};
 use super::job::{Job, charge_waiting, waiting_bytes};
+use super::lane_wait::LaneWait;
 use super::notice::Notice;
 use super::response::{Refusal, ResponseTarget};
 use super::waiting::{drive_responses, until_swept};
@@ -96,9 +97,9 @@ impl Server {
         scratch: &mut CallScratch,
     ) -> bool {
         let started = scratch.now.take().unwrap_or_else(|| self.parts.clock.now());
-        let arrived_at = queued_at.unwrap_or(started);
-        let remaining = (arrived_at + Duration::from_millis(head.remaining_ms.into())).since(started);
-        if head.plain || head.trace.is_some() || remaining.is_zero() {
+        let waited = queued_at.map(|queued_at| started.since(queued_at));
+        let remaining = Duration::from_millis(head.remaining_ms.into());
+        if head.plain || head.trace.is_some() || remaining <= waited.unwrap_or_default() {
             return false;
         }
         let (partition, bytes) = (head.partition, Some(waiting_bytes(payload)));
@@ -106,16 +107,18 @@ impl Server {
         let slot = self.slot(partition).filter(|slot| slot.resuming.is_none());
         let admitted = slot.and_then(|mut slot| self.start_running(&mut slot, head.epoch, head.operation, bytes));
         let Some(Ok(grant)) = admitted else { return false };
-        // See `count_time_in_lane`.
-        let ages_from = if head.hops == 0 && head.epoch == grant.epoch() { started } else { arrived_at };
         let mut request = Request {
             operation: std::mem::take(&mut scratch.operation),
             key: message.slice_ref(head.key),
             payload: message.slice_ref(payload),
             form: Form::Native,
             remaining,
-            once: head.once.map(|dedup| dedup.arrived(ages_from, false)),
+            once: head.once.map(|dedup| dedup.arrived(started, false)),
         };
+        if let Some(waited) = waited {
+            let is_at_owner = head.epoch == grant.epoch();
+            LaneWait { waited, hops: head.hops, is_batched: false, is_at_owner }.apply(&mut request);
+        }
         request.operation.clear();
         request.operation.push_str(head.operation);
         begin_ok_reply(&mut scratch.response, &self.parts.me.node, grant.epoch());
@@ -139,26 +142,6 @@ impl Server {
             }
         }
         true
-    }
-
-    /// Backdates a new job's deadline to when it entered its lane, and its age too if another attempt may have been
-    /// executed meanwhile. Otherwise a long backlog for one partition would make its own writes too old.
-    pub(crate) fn count_time_in_lane(&self, job: &mut Job, queued_at: Option<Time>, is_batched: bool) {
-        let Some(queued_at) = queued_at else { return };
-        let waited = job.deadline.since(queued_at + job.request.remaining);
-        // The retry of a direct call is behind it in the same lane. A batch's calls are retried in other lanes after half
-        // their time, some of which has passed in transit.
-        let may_be_overtaken = job.hops > 0 || is_batched && waited > job.request.remaining / 4;
-        (job.deadline, job.request.remaining) = (job.deadline - waited, job.request.remaining.saturating_sub(waited));
-        let is_served_at_epoch =
-            |mode: &PartitionMode| matches!(mode, PartitionMode::Serving(grant) if grant.epoch() == job.epoch);
-        if let Some(dedup) = &mut job.request.once
-            && (may_be_overtaken
-                || dedup.again
-                || !self.slot(job.partition).is_some_and(|slot| is_served_at_epoch(&slot.mode)))
-        {
-            dedup.first_sent = dedup.first_sent - waited;
-        }
     }
 
     /// Sends the successful response in `scratch`, and ends the execution.

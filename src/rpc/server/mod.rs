@@ -13,6 +13,7 @@ mod batch;
 mod confirm;
 mod execute;
 mod job;
+mod lane_wait;
 mod local;
 mod notice;
 mod observer;

@@ -174,15 +174,19 @@ async fn time_in_a_lane_counts_towards_the_deadline_and_towards_the_age_of_a_cal
     let mut owner = Owner::start().await;
     owner.clock.advance(Duration::from_secs(3));
     let (new, aged, direct) = ("key sent at 3s, 2s left", "key sent at 0ns, 2s left", call_head("times", EPOCH));
+    let (partly_aged, named) =
+        ("key sent at 1.25s, 2s left", DedupHead { id: RequestId::from_u128(u128::MAX), age_ms: 0 });
     for (head, is_retry, is_batched, expected) in [
         (direct.clone(), false, false, new),
         (call_head("times", Epoch::ZERO), false, false, aged),
         (CallHead { hops: 1, ..direct.clone() }, false, false, aged),
         (direct.clone(), true, false, aged),
-        (direct.clone(), false, true, aged),
+        (direct.clone(), false, true, partly_aged),
+        (CallHead { once: Some(named), ..direct.clone() }, false, false, partly_aged),
+        (CallHead { plain: true, hops: 1, ..direct.clone() }, false, false, partly_aged),
         (CallHead { remaining_ms: 60_000, ..direct.clone() }, false, true, "key sent at 3s, 57s left"),
     ] {
-        if !is_retry && !is_batched {
+        if !is_retry && !is_batched && !head.plain {
             assert!(owner.try_queued_call(&head, Some(Time::ZERO)));
             assert_eq!(owner.response().await.1, expected);
         }

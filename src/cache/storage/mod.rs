@@ -5,8 +5,8 @@
 //!
 //! - Entries: `bounded_map`, built on `entry_table` (eviction), `segment_log` (memory), `deadlines` (expiry) and
 //!   `invalidations`. `prefetch` speeds up the lookups of several keys.
-//! - Beside the entries: `dedup` (request IDs, built on `dedup_queue` and `dedup_record`), `permits` (loads), `outbox`
-//!   (database writes), `recent_writes` (for near caches).
+//! - Beside the entries: `dedup` (request IDs), `permits` (loads), `outbox` (database writes), `recent_writes` (for
+//!   near caches).
 //! - Per node: `partition_table`, `budget` (memory), `listing_cache`, `stats`.
 //! - Replication: `change` (one write), `snapshot` (a whole partition), `digests` (anti-entropy).
 
@@ -15,8 +15,6 @@ pub(super) mod budget;
 pub(super) mod change;
 mod deadlines;
 pub(super) mod dedup;
-mod dedup_queue;
-mod dedup_record;
 mod digests;
 mod entry_table;
 mod invalidations;

@@ -144,6 +144,17 @@ impl Server {
         true
     }
 
+    /// Backdates a job that was built as if it had just arrived, if it entered a lane at `queued_at`.
+    pub(crate) fn count_time_in_lane(&self, job: &mut Job, queued_at: Option<Time>, is_batched: bool) {
+        let Some(queued_at) = queued_at else { return };
+        let waited = job.deadline.since(queued_at + job.request.remaining);
+        let is_at_owner = self
+            .slot(job.partition)
+            .is_some_and(|slot| matches!(&slot.mode, PartitionMode::Serving(grant) if grant.epoch() == job.epoch));
+        LaneWait { waited, hops: job.hops, is_batched, is_at_owner }.apply(&mut job.request);
+        job.deadline = job.deadline - waited;
+    }
+
     /// Sends the successful response in `scratch`, and ends the execution.
     #[inline]
     fn respond_in_bundle(

@@ -6,10 +6,7 @@
 
 use std::time::Duration;
 
-use super::job::Job;
-use super::{PartitionMode, Server};
 use crate::service::{Form, Request};
-use crate::types::Time;
 
 /// How a call reached its lane, and how long it stayed there.
 pub(super) struct LaneWait {
@@ -37,18 +34,5 @@ impl LaneWait {
             dedup.first_sent = dedup.first_sent - self.waited.saturating_sub(uncounted);
         }
         request.remaining = request.remaining.saturating_sub(self.waited);
-    }
-}
-
-impl Server {
-    /// Backdates a job that was built as if it had just arrived, if it entered a lane at `queued_at`.
-    pub(crate) fn count_time_in_lane(&self, job: &mut Job, queued_at: Option<Time>, is_batched: bool) {
-        let Some(queued_at) = queued_at else { return };
-        let waited = job.deadline.since(queued_at + job.request.remaining);
-        let is_at_owner = self
-            .slot(job.partition)
-            .is_some_and(|slot| matches!(&slot.mode, PartitionMode::Serving(grant) if grant.epoch() == job.epoch));
-        LaneWait { waited, hops: job.hops, is_batched, is_at_owner }.apply(&mut job.request);
-        job.deadline = job.deadline - waited;
     }
 }

@@ -5,17 +5,20 @@
 //! by age, so the outcome of a request first sent before the newest dropped record is unknown. Start at
 //! `DedupTable::look_up`.
 
+mod queue;
+mod record;
+
 use std::time::Duration;
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::dedup_queue::DedupQueue;
-use super::dedup_record::PackedRecord;
-pub(in crate::cache) use super::dedup_record::{DedupOutcome, DedupRecord, ExecutedWrite};
 use crate::cache::model::encoding::put;
 use crate::rpc::WRITE_TIMEOUT;
 use crate::service::{Form, REQUEST_ID_REUSED, Request, ServiceError, UNKNOWN};
 use crate::types::{DedupInfo, RequestId, Time, Version};
+use queue::DedupQueue;
+use record::PackedRecord;
+pub(in crate::cache) use record::{DedupOutcome, DedupRecord, ExecutedWrite};
 
 /// Maximum number of records per partition, memory permitting.
 pub(in crate::cache) const DEDUP_RECORDS_MAX: usize = 8192;

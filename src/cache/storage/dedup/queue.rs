@@ -1,7 +1,7 @@
 //! Compact storage for a partition's deduplication records: a queue in version order, with a hash index by request ID.
 //!
 //! Only an owner looks up records, so the index is built at the first lookup, and a replica just appends. A record takes
-//! 48 bytes, and 12 more in the index. `dedup` decides which records to keep.
+//! 48 bytes, and 12 more in the index. `DedupTable` decides which to keep.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 
 use foldhash::fast::FixedState;
 
-use super::dedup_record::{DedupRecord, PackedRecord};
+use super::record::{DedupRecord, PackedRecord};
 use crate::types::{RequestId, Time, Version};
 
 /// The queue is not shrunk below this many records.
@@ -186,7 +186,7 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
-    use crate::cache::storage::dedup_record::{DedupOutcome, ExecutedWrite};
+    use crate::cache::storage::dedup::{DedupOutcome, ExecutedWrite};
     use crate::types::Epoch;
 
     /// A version whose numbers are small, or just fit the narrow form, or do not.

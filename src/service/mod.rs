@@ -311,6 +311,13 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
+    /// If `error` means that an owner of an older release cannot decode `payload`, returns a form that it can decode.
+    /// Deduplication must treat both forms as the same request.
+    #[doc(hidden)]
+    fn payload_for_older_owner(&self, _payload: &[u8], _error: &ServiceError) -> Option<Bytes> {
+        None
+    }
+
     /// Announces the keys of requests that are about to be executed, so that their data can be read from memory together.
     #[doc(hidden)]
     fn prefetch_keys(&self, _keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {}

@@ -15,7 +15,7 @@ use nats_ring::http::{AppState, BrowserPolicy, RequestLimits, app};
 use nats_ring::metrics::Metrics;
 use nats_ring::node::Queries;
 use nats_ring::rpc::{Bus, CallError, Caller, Headers, Message, Reply};
-use nats_ring::service::{BoxError, ServiceError};
+use nats_ring::service::{BoxError, Grant, Service, ServiceError};
 use nats_ring::testing::TestRing;
 use serde_json::{Value, json};
 use tower::ServiceExt;
@@ -205,4 +205,39 @@ async fn embedded_routes_reject_a_forged_post_unless_a_policy_allows_its_origin(
 
     let allowed = BrowserPolicy::default().allow_origin(shop.1).unwrap().protect(routes);
     send(&allowed, "POST /set", &[shop], entry).await.status_is(200);
+}
+
+/// Executes a first attempt and loses its response. Answers retries like a successor that runs release 0.2.
+struct FailoverToOlderOwner(CacheService);
+
+#[async_trait]
+impl Service for FailoverToOlderOwner {
+    async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
+        self.0.on_own(grants).await
+    }
+
+    async fn handle(&self, grant: &Grant, request: nats_ring::Request) -> Result<Bytes, ServiceError> {
+        const WANTS_TTL: u8 = 126;
+        match (request.once.unwrap().again, request.payload[1]) {
+            (false, _) => self.0.handle(grant, request).await.and(Err(ServiceError::new("unknown", "no response"))),
+            (true, WANTS_TTL) => Err(ServiceError::new("bad_request", "unknown operation or malformed")),
+            (true, _) => self.0.handle(grant, request).await,
+        }
+    }
+
+    fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes> {
+        self.0.payload_for_older_owner(payload, error)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_incr_that_fails_over_to_an_older_owner_succeeds_and_counts_once() {
+    let ring = TestRing::builder().partitions(2).build();
+    let config = CacheConfig { memory_bytes: 1 << 24, max_value_bytes: 1000, node: "node-1".parse().unwrap() };
+    let service = FailoverToOlderOwner(CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng()));
+    let routes = routes(Arc::new(ring.add_node("node-1", Arc::new(service)).await)).await;
+    ring.settled().await;
+    for sum in [b"1", b"2"] {
+        send(&routes, "POST /v1/keys/n/incr", &[], "").await.is(200, &[], sum);
+    }
 }

@@ -71,7 +71,7 @@ fn entry_info(metadata: &EntryMetadata<'_>) -> Result<EntryInfo, ServiceError> {
 }
 
 /// Whether an older node rejected the command as unknown. Such a command was certainly not executed.
-pub(super) fn is_unknown_command(error: &ServiceError) -> bool {
+pub(in crate::cache) fn is_unknown_command(error: &ServiceError) -> bool {
     error.code == BAD_REQUEST && error.message.contains(UNKNOWN_COMMAND)
 }
 

@@ -81,6 +81,12 @@ pub(in crate::cache) fn wants_ttl(payload: &[u8]) -> bool {
     split_prefix(payload).1.starts_with(&[WANTS_TTL])
 }
 
+/// Undoes `ask_for_ttl`. `None` if the request has no such mark.
+pub(in crate::cache) fn without_ttl_mark(payload: &[u8]) -> Option<Bytes> {
+    let (prefix, marked) = split_prefix(payload);
+    Some([prefix, marked.strip_prefix(&[WANTS_TTL])?].concat().into())
+}
+
 /// Splits a request after its format and consistency level.
 fn split_prefix(payload: &[u8]) -> (&[u8], &[u8]) {
     let prefix_len = if payload.starts_with(&[FORMAT_WITH_CONSISTENCY]) { 2 } else { 1 };
@@ -227,6 +233,7 @@ mod tests {
         for level in [None, Some(Consistency::Quorum)] {
             let plain = encode_command(&command, level, 0).unwrap();
             let marked = ask_for_ttl(&plain);
+            assert_eq!((without_ttl_mark(&marked), without_ttl_mark(&plain)), (Some(plain.clone()), None));
             assert!(wants_ttl(&marked) && !wants_ttl(&plain));
             assert_eq!((decode_command(&marked).unwrap(), body(&marked)), ((level, command.clone()), body(&plain)));
             let error = decode_body::<Command<'_>>(split_prefix(&marked).1).unwrap_err();

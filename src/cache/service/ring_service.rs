@@ -12,6 +12,7 @@ use futures::future::join_all;
 use super::cache_service::CacheService;
 use super::request::DecodedRequest;
 use super::retention;
+use crate::cache::client::decode::is_unknown_command;
 use crate::cache::engine::replica;
 use crate::cache::engine::store::CacheStore;
 use crate::cache::engine::ttl::is_renewal_due;
@@ -89,6 +90,10 @@ impl Service for CacheService {
             add(&self.store.counters.failures, 1);
         }
         executed
+    }
+
+    fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes> {
+        native::without_ttl_mark(payload).filter(|_| is_unknown_command(error))
     }
 
     fn prefetch_keys(&self, keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {

@@ -278,7 +278,7 @@ impl CacheClient {
     }
 
     /// Runs a command in the cheapest way that is open to it: as a function call, as a queued call, or as any other call.
-    async fn request(
+    pub(super) async fn request(
         &self,
         key: &Bytes,
         command: &Command<'_>,

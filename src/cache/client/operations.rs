@@ -23,7 +23,7 @@ use crate::cache::model::replies::{
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::rpc::{CallError, Reply};
 use crate::service::ServiceError;
-use crate::types::Decimal;
+use crate::types::{Decimal, ReadFrom};
 
 impl CacheClient {
     /// Reads an entry from its owner, or from the near cache (see [`CacheClient::with_near_cache`]).
@@ -32,7 +32,7 @@ impl CacheClient {
     /// Any routing error, or [`CallError::Service`] if the key is invalid.
     pub async fn get(&self, key: Bytes) -> Result<GetReply, CallError> {
         if self.near.is_none() {
-            return decode_get_reply(self.request_owner(&key, &Command::Get, self.read_timeout).await?);
+            return decode_get_reply(self.request(&key, &Command::Get, ReadFrom::Owner, self.read_timeout).await?.0);
         }
         // Fast path: a near cache hit costs one map lookup and awaits nothing.
         if let Some((reply, _)) = self.read_near(&key) {

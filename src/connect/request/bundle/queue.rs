@@ -50,12 +50,12 @@ impl Bundle {
     /// they are so short that the length of the NATS client's queue bounds them.
     pub(super) fn into_message(self, budget: &Arc<AdmissionBudget>) -> (String, Bytes) {
         let Self { destination, first_token, mut bytes, .. } = self;
+        // The message may wait in the NATS client's queue, and the budget counts at most its length.
+        if bytes.capacity() > BUNDLE_INITIAL_CAPACITY.max(2 * bytes.len()) {
+            bytes.shrink_to_fit();
+        }
         if first_token.is_some() || bytes.len() <= BUNDLE_INITIAL_CAPACITY {
             return (destination, bytes.into());
-        }
-        // The budget counts the length.
-        if bytes.len() < bytes.capacity() / 2 {
-            bytes.shrink_to_fit();
         }
         (destination, budget.charge(BudgetShare::Outgoing, bytes.len()).attach(bytes.into()))
     }

@@ -19,7 +19,7 @@ BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: features openapi monitoring explore install clients previous faults busy sim sim-guards model deny-version
-.PHONY: instructions build-release
+.PHONY: instructions build-release bench-workers lint
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
 # `##` describes a common target, and `###` any other.
@@ -89,7 +89,7 @@ guards-table: ### generate the table in docs/internals/guards.md from src/types/
 explore: ### model-check a small ring; EXPLORE=<scenario> EXPLORE_LIMIT=<states>, 20 million by default
 	EXPLORE='$(or $(EXPLORE),every)' $(CARGO) test --release --locked --lib up_to_the_state_limit -- --nocapture
 
-bench: table ## `make table`, then all other benchmarks
+bench: table bench-workers ## `make table`, then all other benchmarks
 	$(CARGO) bench --benches
 
 bench-check: install instructions ### fail if requests need more allocations, messages or instructions than recorded
@@ -112,6 +112,11 @@ table: install ## benchmark against baselines and peers, into docs/reference/per
 	$(CARGO) build $(RELEASE) --features baselines --bins
 	@$(if $(filter olric,$(or $(ONLY),olric)),scripts/olric.sh)
 	python3 -B benches/table/table.py $(ONLY)
+
+bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='throughput calls failover memory' ROUNDS=5
+	$(CARGO) build $(RELEASE) --features baselines --bins
+	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
+	python3 -B benches/table/workers.py $(ONLY)
 
 large: install build-release ### start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 IDLE=30
 	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' \
@@ -155,6 +160,9 @@ format-check:
 # --all-targets leaves out the targets that Cargo.toml marks `test = false`.
 clippy:
 	$(CARGO) clippy --locked --all-targets --features baselines --test campaign --test runner --test installation -- -D warnings
+
+lint: ### lint and type-check the Python, JavaScript and Go code
+	@scripts/lint/run.sh
 
 docs:
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --no-deps --all-features

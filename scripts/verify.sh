@@ -53,7 +53,7 @@ beside() {
     return "$failed"
 }
 
-steps format-check deny build-checks &&
+steps format-check lint deny build-checks &&
     beside "faults-short" "sim-short" &&
     steps clippy docs light bench-short bench-check busy-short || exit 1
 echo "make checks: all passed in $SECONDS s"

@@ -45,6 +45,7 @@
 //! - [`connect`]: NATS connections. [`Connections`] is the pair that a process shares.
 //! - [`rpc`]: the [`Caller`] trait, the results of calls, and tracing.
 //! - [`cache`]: the cache service and its client. [`CacheNode`] runs that service as a node.
+//! - [`consumer`]: consumes a JetStream stream on all nodes, in order per key.
 //! - [`sql`]: SQLite and PostgreSQL as databases behind the cache.
 //! - [`http`] and [`metrics`]: the cache's HTTP API, and its Prometheus metrics.
 //! - [`admin`]: inspects and controls a ring without joining it.
@@ -58,6 +59,7 @@
 //! - `replica`: replication of one partition, as pure state machines for the leader and its followers.
 //! - `coord`: the coordination store (JetStream KV) behind a trait, its records and its watches.
 //! - `cli` and `config`: the `nats-ring` program and its settings.
+//! - `sidecar`: the service behind `nats-ring sidecar`, which calls a worker over HTTP.
 //! - `host`: the container's resource limits, and PEM and text files.
 //!
 //! `docs/internals/architecture.md` shows how the modules are layered.
@@ -88,6 +90,7 @@ pub mod client;
 #[doc(hidden)]
 pub mod config;
 pub mod connect;
+pub mod consumer;
 #[doc(hidden)]
 pub mod coord;
 pub mod health;
@@ -103,6 +106,8 @@ pub mod replica;
 pub mod ring;
 pub mod rpc;
 pub mod service;
+#[cfg(feature = "cli")]
+mod sidecar;
 #[cfg(any(feature = "sqlite", feature = "postgres"))]
 pub mod sql;
 #[cfg(feature = "testing")]

@@ -39,14 +39,16 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ),
     ("cache", &["types", "service", "rpc", "replica", "health::Vitals"]),
     ("cache_node", &["types", "rpc", "node", "cache"]),
+    ("consumer", &["types", "connect", "service", "rpc::trace", "node", "health"]),
+    ("sidecar", &["types", "service", "rpc", "node", "consumer"]),
     ("sql", &["types", "host", "service", "cache"]),
     ("admin", &["types", "connect", "coord", "ring::plan", "rpc"]),
-    ("http", &["types", "host", "metrics", "service", "rpc", "node", "cache", "health", "journal"]),
+    ("http", &["types", "host", "metrics", "service", "rpc", "node", "cache", "health", "journal", "sidecar"]),
     (
         "cli",
         &[
             "types", "host", "metrics", "config", "connect", "coord", "service", "ring", "rpc", "client", "node",
-            "cache", "admin", "http", "sql", "health", "journal",
+            "cache", "admin", "http", "sql", "health", "journal", "consumer", "sidecar",
         ],
     ),
     ("testing", &["types", "coord", "service", "ring", "rpc", "node"]),
@@ -62,7 +64,7 @@ const SUB_LAYERS: &[(&str, &[&str])] = &[
         &["events", "base", "handoff", "persistence", "replication", "membership", "ingress", "driver", "handle", "."],
     ),
     ("cache", &["model", "protocol", "storage", "engine", "client", "backing", "service", "."]),
-    ("cli", &["common", "serve", "data", "bench", "admin", "dev", "."]),
+    ("cli", &["common", "serve", "sidecar", "data", "bench", "admin", "dev", "."]),
 ];
 
 const MAX_FILES_PER_CYCLE: usize = 4;

@@ -7,9 +7,11 @@
 //!   `nats-ring bench --json`.
 //! - `bare node NATS NODES NUMBER PORT` is a node of the stand-in for a ring that `ceiling` describes.
 //! - `bare load NATS NODES get|eventual|quorum IN_FLIGHT SECONDS` is the stand-in's client, and prints like `ask`.
+//! - `bare workers …` runs the programs that `workers` describes.
 #![allow(clippy::print_stdout, clippy::disallowed_methods)]
 
 mod ceiling;
+mod workers;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -50,6 +52,7 @@ fn main() -> Done {
             let load = ceiling::load::run(nats, nodes.parse()?, operation, in_flight.parse()?, during);
             Builder::new_current_thread().enable_all().build()?.block_on(load)
         }
+        ["workers", ref rest @ ..] => workers::run(rest),
         _ => Err("run by make table".into()),
     }
 }

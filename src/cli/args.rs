@@ -6,6 +6,7 @@ use super::commands::ClientCommand;
 use super::dev::{DemoArgs, DevArgs};
 use super::serve::ServeArgs;
 use super::serve::show_config::{self, ConfigArgs};
+use super::sidecar::{self, SidecarArgs};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -48,7 +49,7 @@ Exit codes:
   6    a running node already has this name
   7    the settings conflict with those the ring was created with
   8    the drain did not finish
-  9    the node shut itself down: a hook hung or a task kept failing
+  9    the node shut itself down: a hook hung, a task kept failing, or its worker did not start
   10   key, node or partition not found
   11   a safety or health check failed: safe-to-stop, drain or --check
   12   the ring does not exist, or no node responds
@@ -78,6 +79,9 @@ pub(super) enum CliCommand {
     /// Run a node (the default command)
     #[command(after_help = AFTER_HELP, after_long_help = AFTER_LONG_HELP)]
     Serve(Box<ServeArgs>),
+    /// Run a node on behalf of a worker in any language
+    #[command(after_help = sidecar::EXAMPLES)]
+    Sidecar(Box<SidecarArgs>),
     /// Check a node's settings and show where each comes from
     #[command(after_help = show_config::EXAMPLES)]
     Config(Box<ConfigArgs>),

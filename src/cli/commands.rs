@@ -6,8 +6,8 @@
 use clap::Subcommand;
 
 use super::admin::{
-    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, ready, restore, ring_settings,
-    store, watch,
+    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, prepare_stream, ready, restore,
+    ring_settings, store, watch,
 };
 use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};
@@ -55,6 +55,9 @@ pub(super) enum ClientCommand {
     /// Manage backing databases: rejected writes, cache warming, takeover
     #[command(after_help = store::EXAMPLES)]
     Store(store::StoreArgs),
+    /// Partition a JetStream stream by key, so that a ring can consume it
+    #[command(after_help = prepare_stream::EXAMPLES)]
+    PrepareStream(prepare_stream::PrepareStreamArgs),
     /// Show the partition, owner and replicas of a key
     #[command(after_help = owner::EXAMPLES)]
     Owner(owner::OwnerArgs),
@@ -153,6 +156,7 @@ async fn dispatch(command: ClientCommand) -> CommandResult {
         ClientCommand::Top(args) => keyspace::top(args).await,
         ClientCommand::Bench(args) => bench::bench(args).await,
         ClientCommand::Store(args) => store::store(args).await,
+        ClientCommand::PrepareStream(args) => prepare_stream::run(args).await,
         ClientCommand::Owner(args) => owner::owner(args).await,
         ClientCommand::Drain(args) => maintenance::drain(args).await,
         ClientCommand::Cordon(args) => maintenance::cordon(args).await,

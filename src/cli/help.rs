@@ -5,11 +5,11 @@
 use anstyle::Style;
 use clap::{Arg, Command};
 
-use super::common::help_headings::{HTTP, MEMORY, NATS, OBSERVABILITY, PERSISTENCE, RING};
+use super::common::help_headings::{HTTP, MEMORY, NATS, OBSERVABILITY, PERSISTENCE, RING, STREAM};
 
 /// Heading for flags that do not specify one.
 const GENERAL: &str = "Options";
-const FLAG_GROUPS: [&str; 7] = [GENERAL, NATS, HTTP, RING, MEMORY, PERSISTENCE, OBSERVABILITY];
+const FLAG_GROUPS: [&str; 8] = [GENERAL, STREAM, NATS, HTTP, RING, MEMORY, PERSISTENCE, OBSERVABILITY];
 
 /// The grouped flags that `-h` shows. It always shows those under [`GENERAL`].
 const COMMON_FLAGS: &str = "nats http node platform partitions replicas consistency zone memory data-dir \
@@ -22,7 +22,11 @@ const COMMAND_GROUPS: [(&str, &str); 4] = [
         "get set delete exists incr decr expire ttl touch persist append merge take evict inspect get-or-set \
          get-and-set get-and-touch get-or-load give-up mget mset mdelete keys count invalidate",
     ),
-    ("Cluster", "serve config ready status nodes ring owner replicas consistency on-loss default-ttl read-from"),
+    (
+        "Cluster",
+        "serve sidecar prepare-stream config ready status nodes ring owner replicas consistency on-loss default-ttl \
+         read-from",
+    ),
     (
         "Operations",
         "drain safe-to-stop cordon uncordon pause resume move unpin plan ended forget restore store top watch alerts \

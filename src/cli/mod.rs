@@ -5,7 +5,7 @@
 //! The sub-layers, each of which uses only earlier ones:
 //!
 //! 1. `common`: exit codes, logging, shared flags, requests to the ring and output.
-//! 2. `serve`: runs a node.
+//! 2. `serve` runs a cache node, and `sidecar` a node for a worker.
 //! 3. `data`: the commands that read and write entries.
 //! 4. `bench`: measures a running ring.
 //! 5. `admin`: the commands that show or change the ring itself.
@@ -27,6 +27,7 @@ mod help;
 mod normalise;
 mod secret_args;
 mod serve;
+mod sidecar;
 mod variables;
 
 use std::ffi::OsString;
@@ -46,9 +47,16 @@ use common::logging;
 /// Runs the program and returns its exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
+    if arguments.get(1).is_some_and(|argument| argument == crate::sidecar::REAPER_ARGUMENT) {
+        crate::sidecar::reap();
+        return ExitCode::SUCCESS;
+    }
     let result = match parse(&arguments) {
         Ok((cli, matches)) => match cli.into_command() {
             CliCommand::Serve(args) => serve::run(&arguments, *args, || variables::warnings(&Cli::command(), &matches)),
+            CliCommand::Sidecar(args) => {
+                sidecar::run(&arguments, *args, || variables::warnings(&Cli::command(), &matches))
+            }
             CliCommand::Config(args) => {
                 let warnings = variables::warnings(&Cli::command(), &matches);
                 let matches = matches.subcommand().map_or(&matches, |(_, matches)| matches);

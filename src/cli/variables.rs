@@ -59,7 +59,8 @@ fn is_unset(name: &str) -> bool {
 /// Returns a warning for each variable that looks like a misspelt setting, and for each empty secret of the command
 /// that `matches` selects.
 pub(super) fn warnings(program: &Command, matches: &ArgMatches) -> Vec<String> {
-    let known: Vec<&str> = program.get_arguments().filter_map(variable).collect();
+    let of_sidecar = program.find_subcommand("sidecar").into_iter().flat_map(Command::get_arguments);
+    let known: Vec<&str> = program.get_arguments().chain(of_sidecar).filter_map(variable).collect();
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     names.filter_map(|name| typo_warning(&name, &known)).chain(empty_secret_warnings(program, matches)).collect()
 }

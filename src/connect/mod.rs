@@ -15,6 +15,8 @@
 //! 5. `connection`: one checked connection, and failover from an isolated server.
 //! 6. `listener`: the separate connection that receives requests from NATS clients that do not use this library.
 //! 7. `pair`: all connections of a process.
+//!
+//! `stream_client` gives stream consumers their access to JetStream.
 #![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never decide ownership.
 
 mod connection;
@@ -24,6 +26,7 @@ mod options;
 mod pair;
 mod raw;
 mod request;
+mod stream_client;
 
 /// The NATS client, in the version that [`Connections::from_clients`] takes.
 pub use async_nats;
@@ -35,7 +38,9 @@ pub(crate) use options::key_loss_warning;
 pub use options::{ConnectError, ConnectOptions, Credentials, SERVER_VERSION_MIN, Tls};
 pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
 pub(crate) use raw::protocol::RawMessage;
+pub(crate) use raw::text::{decode_text, read_headers};
 pub(crate) use request::{
     BUNDLED_PAYLOAD_MAX_BYTES, BundledReply, BundledRequest, Bundler, ExpectedResponder, InboxError, Outbound,
     Reassembly, RequestBundle, SEND_TIMEOUT, split_into_parts, subject_of_response_parts,
 };
+pub(crate) use stream_client::{JetStreamError, PullInbox, Pulled, StreamClient, StreamDelivery};

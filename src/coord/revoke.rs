@@ -13,8 +13,8 @@ const ATTEMPTS_MAX: u32 = 8;
 /// Revokes the lease of exactly this incarnation. Returns `false` if the node has already left, was evicted, or has a
 /// newer incarnation.
 ///
-/// Call this only after observing that the process has exited. A live process would keep acting as owner, giving its
-/// partitions two owners.
+/// Call this only after observing that the process has exited, or that the incarnation has ended. A live incarnation
+/// would keep acting as owner, giving its partitions two owners.
 ///
 /// # Errors
 /// [`StoreError`] if the store does not respond or rejects the write. The lease then expires normally.

@@ -64,6 +64,12 @@ pub enum AlertKind {
     SelfProbeFailing,
     /// The service's `restore`, `on_own` or `snapshot` fails on a node.
     HookFailing,
+    /// A node has withdrawn from the ring because its service, such as a sidecar's worker, is down.
+    ServiceDown,
+    /// A partition of a consumed stream has too many messages that are not yet handled.
+    ConsumerLag,
+    /// A failing message blocks its key, or a partition of a consumed stream cannot be read.
+    ConsumerStalled,
 }
 
 impl AlertKind {
@@ -85,6 +91,9 @@ impl AlertKind {
         Self::JournalFailing,
         Self::SelfProbeFailing,
         Self::HookFailing,
+        Self::ServiceDown,
+        Self::ConsumerLag,
+        Self::ConsumerStalled,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -106,6 +115,9 @@ impl AlertKind {
             Self::JournalFailing => "journal-failing",
             Self::SelfProbeFailing => "self-probe-failing",
             Self::HookFailing => "hook-failing",
+            Self::ServiceDown => "service-down",
+            Self::ConsumerLag => "consumer-lag",
+            Self::ConsumerStalled => "consumer-stalled",
         }
     }
 
@@ -127,7 +139,8 @@ impl AlertKind {
             Self::CrashLoop | Self::LeasesDiffer => 0,
             Self::JournalFailing => 10,
             Self::SelfProbeFailing => 1,
-            Self::HookFailing => 0,
+            Self::HookFailing | Self::ServiceDown => 0,
+            Self::ConsumerLag | Self::ConsumerStalled => 10,
         })
     }
 
@@ -155,6 +168,9 @@ impl AlertKind {
             Self::JournalFailing => "check JetStream, the NATS account's storage quota and this user's permissions",
             Self::SelfProbeFailing => "check the permissions and max_subscriptions of the node's NATS user",
             Self::HookFailing => "find the error in the node's log; if a deployment caused it, roll the node back",
+            Self::ServiceDown => "read the worker's log and restart it; the node rejoins when the worker is healthy",
+            Self::ConsumerLag => "add nodes, raise --concurrency, or look for a slow or very busy key",
+            Self::ConsumerStalled => "fix the cause, or use --dead-letter to skip messages that keep failing",
         }
     }
 }

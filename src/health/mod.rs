@@ -8,6 +8,7 @@
 //! node's monitor drives them once a second.
 
 mod alert;
+mod consumer_report;
 mod degradation;
 mod meter;
 mod reports;
@@ -15,6 +16,7 @@ mod rules;
 
 pub use alert::{Alert, AlertKind};
 pub(crate) use alert::{AlertChange, AlertTracker};
+pub use consumer_report::ConsumerReport;
 pub use degradation::DEGRADED_ABOVE;
 pub(crate) use degradation::Degradation;
 pub(crate) use meter::Meter;

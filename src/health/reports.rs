@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::alert::{ALERT_RETENTION, Alert};
+use super::consumer_report::ConsumerReport;
 use super::meter::Usage;
 use crate::types::{NodeName, Time};
 
@@ -30,11 +31,14 @@ pub struct NodeLoad {
     pub utilisation: f64,
     /// The reason that it is degraded, if it is.
     pub degraded: Option<String>,
+    /// Its progress, if it consumes a stream.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub consumer: Option<ConsumerReport>,
 }
 
 impl NodeLoad {
     pub(crate) fn new(node: NodeName, usage: Usage, degraded: Option<String>) -> Self {
-        Self { node, cpu: usage.cpu, memory: usage.memory, utilisation: usage.utilisation(), degraded }
+        Self { node, cpu: usage.cpu, memory: usage.memory, utilisation: usage.utilisation(), degraded, consumer: None }
     }
 }
 
@@ -143,6 +147,14 @@ impl HealthBoard {
         let reports = self.reports();
         let loads = reports.values().filter_map(|entry| entry.fresh_load(now));
         loads.filter(|load| load.degraded.is_some()).map(|load| load.node.clone()).collect()
+    }
+
+    /// Names a node that does not consume `stream`, and whose partitions therefore make no progress.
+    pub(crate) fn describe_non_consumer(&self, stream: &str, now: Time) -> Option<String> {
+        let reports = self.reports();
+        let mut loads = reports.values().filter_map(|entry| entry.fresh_load(now));
+        let other = loads.find(|load| load.consumer.as_ref().is_none_or(|consumer| consumer.stream != stream))?;
+        Some(format!("{} is in the ring but does not consume stream {stream}", other.node))
     }
 
     /// The node's quantised load: 0 if it is lightly loaded or unknown, [`u8::MAX`] if it is degraded.

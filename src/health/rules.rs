@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::alert::AlertKind;
+use super::consumer_report::ConsumerReport;
 use super::reports::NodeLoad;
 
 /// Length of the sample history, in seconds.
@@ -48,6 +49,8 @@ pub struct Vitals {
     pub hottest: Option<(String, u64)>,
     /// A description of any problem with a backing database.
     pub database_trouble: Option<String>,
+    /// The progress in a stream that the service consumes.
+    pub consumer: Option<ConsumerReport>,
 }
 
 /// A node's view of the ring, as input to the rules.
@@ -83,6 +86,8 @@ pub(crate) struct RingSignals {
     pub(crate) self_probe_failure: Option<String>,
     /// The recent failures of the service's hooks.
     pub(crate) hook_failures: Option<String>,
+    /// The reason that the node has withdrawn from the ring.
+    pub(crate) withdrawal_reason: Option<String>,
 }
 
 /// One second's sample.
@@ -138,6 +143,9 @@ impl AlertRules {
             AlertKind::JournalFailing => ring.journal_error.clone(),
             AlertKind::SelfProbeFailing => ring.self_probe_failure.clone(),
             AlertKind::HookFailing => ring.hook_failures.clone(),
+            AlertKind::ServiceDown => ring.withdrawal_reason.clone(),
+            AlertKind::ConsumerLag => vitals.consumer.as_ref()?.describe_excessive_lag(),
+            AlertKind::ConsumerStalled => vitals.consumer.as_ref()?.stalled.clone(),
         };
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }

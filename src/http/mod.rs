@@ -21,7 +21,11 @@ mod protocol;
 mod router;
 mod server;
 
+#[cfg(feature = "cli")]
+pub(crate) use handlers::sidecar::SidecarState;
 pub use handlers::{AppState, WatchHub};
+#[cfg(feature = "cli")]
+pub(crate) use introspection::sidecar::SidecarQueries;
 pub use introspection::{NodeView, OwnerView, bodies, cache_metrics, front, node_gauges};
 pub use protocol::{ApiError, RequestLimits};
 #[cfg(feature = "cli")]

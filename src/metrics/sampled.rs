@@ -30,6 +30,8 @@ enum MetricValue {
         label: &'static str,
         values: Vec<(&'static str, f64)>,
     },
+    /// One gauge for each partition number.
+    ByPartition(Vec<(u16, f64)>),
 }
 
 impl SampledMetric {
@@ -53,11 +55,23 @@ impl SampledMetric {
         Self { name, help, value: MetricValue::Gauges { label, values } }
     }
 
+    /// A family of gauges with the label `partition`.
+    pub(crate) const fn by_partition(name: &'static str, help: &'static str, values: Vec<(u16, f64)>) -> Self {
+        Self { name, help, value: MetricValue::ByPartition(values) }
+    }
+
     pub(super) fn register(&self, target: &mut Registry) {
         let Self { name, help, value } = self;
         match value {
             MetricValue::Counter(value) => target.register(*name, *help, ConstCounter::new(*value)),
             MetricValue::Gauge(value) => target.register(*name, *help, ConstGauge::new(*value)),
+            MetricValue::ByPartition(values) => {
+                let family = Family::<[(&str, u16); 1], Gauge<f64, AtomicU64>>::default();
+                for (partition, value) in values {
+                    family.get_or_create(&[("partition", *partition)]).set(*value);
+                }
+                target.register(*name, *help, family);
+            }
             MetricValue::Gauges { label, values } => {
                 let family = Family::<GaugeLabels, Gauge<f64, AtomicU64>>::default();
                 for (label_value, value) in values {

@@ -184,6 +184,12 @@ impl Grant {
         self.validity.holds()
     }
 
+    /// Whether the partition has been handed off or lost. A grant that is neither current nor revoked becomes current
+    /// again if the node renews its lease.
+    pub fn is_revoked(&self) -> bool {
+        self.validity.revoked.load(Ordering::SeqCst)
+    }
+
     /// Like `is_current`, given a reading of the gate's clock.
     pub(crate) fn is_current_at(&self, now: Time) -> bool {
         let Validity { revoked, gate } = &*self.validity;

@@ -44,7 +44,7 @@ impl KeyHash {
         let hashed = hash_tag(key).unwrap_or(key);
         match self {
             Self::Xxh3 => jump(xxh3_64(hashed), count),
-            Self::Nats => modulo(fnv1a_32(hashed), count),
+            Self::Nats => server_partition(hashed, count),
         }
     }
 
@@ -54,6 +54,11 @@ impl KeyHash {
             Self::Nats => "nats",
         }
     }
+}
+
+/// The result of a NATS server's `partition` function, which knows no hash tags.
+pub(crate) fn server_partition(key: &[u8], count: PartitionCount) -> PartitionId {
+    modulo(fnv1a_32(key), count)
 }
 
 /// The bytes between the first `{` and the next `}`, unless empty. This is the rule of Redis Cluster.

@@ -29,6 +29,7 @@ pub(crate) use capability::{announced_version, release_of};
 pub use decimal::{Decimal, InvalidDecimal};
 pub(crate) use error_code::http_status_of;
 pub use error_code::{ErrorCode, Executed};
+pub(crate) use hash::server_partition;
 pub use hash::{KeyHash, UnknownKeyHash};
 pub use ids::{
     Epoch, FencingToken, Generation, Incarnation, InvalidName, NAME_MAX_BYTES, NodeId, NodeName, PartitionCount,

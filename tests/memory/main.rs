@@ -62,3 +62,4 @@ mod testing_faults;
 mod testing_kit;
 mod warm_start;
 mod watching;
+mod withdrawal;

@@ -236,6 +236,26 @@ async fn promtool_accepts_the_prometheus_text_format_with_the_same_series() {
     assert!(checked.status.success(), "{checked:?}");
 }
 
+/// The metrics of a sidecar that consumes a stream.
+#[cfg(target_os = "linux")]
+async fn consumer_scrape(server: &NatsServer, folder: &Path) -> String {
+    let config = json!({ "name": "S", "subjects": ["s.*"], "subject_transform": { "src": "s.*", "dest": "{{partition(1,1)}}.$1" } });
+    let client = async_nats::connect(server.url()).await.unwrap();
+    client.request("$JS.API.STREAM.CREATE.S", config.to_string().into()).await.unwrap();
+    let worker = format!("http://127.0.0.1:{}", crate::common::ports::free_ports(1)[0]);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    command.args("sidecar --platform p --http :0 --partitions 1 --consume S".split(' ')).current_dir(folder);
+    command
+        .args(["--nats", &server.url(), "--worker", &worker, "--", "python3"])
+        .arg(cli::root().join("examples/workers/consumer.py"));
+    let sidecar = NodeProcess::spawn_command("sidecar", command);
+    eventually(LIMIT, "the sidecar owns its partition", || async {
+        let text = Http::new().get(&sidecar.url("/metrics").await).await?.text();
+        if text.contains("{partition=") { Ok(text) } else { Err(text) }
+    })
+    .await
+}
+
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_node_exports_exactly_the_documented_metrics() {
@@ -244,6 +264,7 @@ async fn a_node_exports_exactly_the_documented_metrics() {
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);
     node.wait_ready(LIMIT).await;
     let text = Http::new().get(&node.url("/metrics").await).await.unwrap().text();
+    let text = text + &consumer_scrape(&server, folder.path()).await;
     // Summarise each metric family by its type and its first sample's name and labels.
     let family = |part: &str| {
         let kind = part.split_whitespace().nth(1).unwrap();

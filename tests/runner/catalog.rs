@@ -16,11 +16,12 @@ pub enum Class {
 }
 
 /// A program that is not listed is exclusive, which is slow but always safe.
-fn class_of(program: &str) -> Class {
+fn class_of(program: &str, test: &str) -> Class {
     match program {
         "lib" | "doc" | "allocations" | "architecture" | "cache_memory" | "memory" | "model" | "protocol"
         | "released" | "sim" => Class::Computing,
         "embedded" | "faults" | "plain_clients" | "processes" => Class::Waiting,
+        "workers" if !test.starts_with("exclusive::") => Class::Waiting,
         _ => Class::Exclusive,
     }
 }
@@ -35,7 +36,7 @@ pub struct Test {
 impl Test {
     fn new(program: &str, test: &str, executable: OsString, arguments: &[&str]) -> Self {
         let arguments = std::iter::once(executable).chain(arguments.iter().map(OsString::from)).collect();
-        Self { name: format!("{program}::{test}"), class: class_of(program), arguments }
+        Self { name: format!("{program}::{test}"), class: class_of(program, test), arguments }
     }
 
     pub fn command(&self) -> Command {

@@ -247,7 +247,8 @@ impl Service for CacheService {
         let CacheStats { entries, bytes, hits, misses, evicted, .. } = self.stats();
         let hottest = self.store.hot_keys.hottest_key(self.now());
         let hottest = hottest.map(|(key, per_second)| (String::from_utf8_lossy(&key).into_owned(), per_second));
-        Vitals { entries, bytes, hits, misses, evicted, hottest, database_trouble: self.flusher().database_problem() }
+        let database_trouble = self.flusher().database_problem();
+        Vitals { entries, bytes, hits, misses, evicted, hottest, database_trouble, consumer: None }
     }
 
     fn note_in(&self, buffer: Arc<JournalBuffer>) {

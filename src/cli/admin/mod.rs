@@ -8,17 +8,20 @@
 //! - Changing it: `placement`, `ring_settings`, `maintenance` and `ended`. `change` has their `--wait` flag and report.
 //! - `ready`: one node's readiness, over HTTP.
 //! - `store`: the backing databases.
+//! - Consumed streams: `prepare_stream`, and `lag` for `status`.
 
 pub(super) mod alerts;
 pub(super) mod change;
 pub(super) mod ended;
 pub(super) mod journal;
+mod lag;
 pub(super) mod maintenance;
 pub(super) mod overview;
 pub(super) mod owner;
 mod partition_map;
 pub(super) mod placement;
 pub(super) mod plan;
+pub(super) mod prepare_stream;
 mod reachability;
 pub(super) mod ready;
 pub(super) mod restore;

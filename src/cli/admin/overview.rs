@@ -10,6 +10,7 @@ use clap::Args;
 use serde::Serialize;
 
 use super::alerts;
+use super::lag::StreamLag;
 use super::partition_map;
 use super::reachability::unreachable_nodes;
 use crate::admin::{
@@ -121,6 +122,8 @@ struct StatusReport<'a> {
     config: &'a ConfigView,
     nodes: &'a [NodeOverview],
     warnings: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consumer: Option<StreamLag>,
     /// Status reported by the nodes themselves.
     #[serde(flatten)]
     reports: &'a NodeReports,
@@ -165,6 +168,7 @@ impl<'a> StatusReport<'a> {
             config: &overview.config,
             nodes: &overview.nodes,
             warnings: &overview.warnings,
+            consumer: None,
             reports,
         }
     }
@@ -205,13 +209,14 @@ pub(in crate::cli) async fn status(args: StatusArgs) -> CommandResult {
             Consistency::Eventual => 0,
             Consistency::Quorum | Consistency::Strong => admin.below_consistency().await?,
         };
-        Ok((overview, reports, below_consistency, nats_problems))
+        Ok((overview, reports, below_consistency, nats_problems, health.load))
     };
-    let (overview, reports, below_consistency, nats_problems) = match fetched.await {
+    let (overview, reports, below_consistency, nats_problems, loads) = match fetched.await {
         Ok(fetched) => fetched,
         Err(failure) => return Err(client.with_node_status(failure).await.into()),
     };
-    let summary = StatusReport::new(&overview, &reports, below_consistency, nats_problems.is_empty());
+    let mut summary = StatusReport::new(&overview, &reports, below_consistency, nats_problems.is_empty());
+    summary.consumer = StreamLag::new(&overview, &loads);
     if output.json { output.document(&summary) } else { write_status(&summary, &mut output) }?;
     if args.check && !summary.healthy {
         let problem =
@@ -244,7 +249,9 @@ fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResul
     }
     let coordinator = summary.coordinator.map_or("none", NodeName::as_str);
     table.row(vec!["plan".into(), format!("version {}, coordinator {coordinator}", summary.plan_version).into()]);
-    for (name, text) in operator_overrides(summary.config) {
+    for (name, text) in
+        operator_overrides(summary.config).into_iter().chain(summary.consumer.iter().flat_map(StreamLag::rows))
+    {
         table.row(vec![name.into(), text.into()]);
     }
     output.table(&table)?;

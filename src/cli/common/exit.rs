@@ -5,6 +5,7 @@ use std::fmt;
 use crate::admin::AdminError;
 use crate::config::ConfigError;
 use crate::connect::ConnectError;
+use crate::consumer::ConsumerError;
 use crate::coord::StoreError;
 use crate::node::{MetaError, NodeError, StartError};
 
@@ -30,7 +31,7 @@ pub enum Code {
     RingDisagrees = 7,
     /// The drain did not finish.
     DrainIncomplete = 8,
-    /// The node shut itself down because a hook hung or a task kept failing.
+    /// The node shut itself down because a hook hung or a task kept failing, or a sidecar's worker did not start.
     GaveUp = 9,
     /// There is no such key, node or partition.
     NotFound = 10,
@@ -133,6 +134,16 @@ impl From<StartError> for CliError {
             StartError::Connect(error) => error.into(),
             StartError::Store(error) => error.into(),
             StartError::Node(error) => error.into(),
+        }
+    }
+}
+
+impl From<ConsumerError> for CliError {
+    fn from(error: ConsumerError) -> Self {
+        match error {
+            ConsumerError::Unsuitable { .. } => Self::new(Code::Usage, error.to_string()),
+            ConsumerError::JetStream(_) => Self::new(Code::Nats, error.to_string()),
+            ConsumerError::Start(error) => error.into(),
         }
     }
 }

@@ -6,3 +6,4 @@ pub(in crate::cli) const RING: &str = "Ring options";
 pub(in crate::cli) const MEMORY: &str = "Memory options";
 pub(in crate::cli) const PERSISTENCE: &str = "Persistence options";
 pub(in crate::cli) const OBSERVABILITY: &str = "Observability options";
+pub(in crate::cli) const STREAM: &str = "Stream options";

@@ -147,13 +147,13 @@ pub(in crate::cli) struct ServeArgs {
 
 /// A node's unvalidated settings from one or more sources.
 #[derive(Clone)]
-pub(super) struct NodeSettings {
+pub(in crate::cli) struct NodeSettings {
     pub(super) settings: Settings,
-    pub(super) extended: ExtendedSettings,
+    pub(in crate::cli) extended: ExtendedSettings,
 }
 
 impl NodeSettings {
-    pub(super) fn get(&self, name: &str) -> Option<&str> {
+    pub(in crate::cli) fn get(&self, name: &str) -> Option<&str> {
         self.settings.get(name).or(self.extended.get(name))
     }
 
@@ -196,9 +196,9 @@ pub(super) fn browser_policy(extended: &ExtendedConfig) -> Result<BrowserPolicy,
 }
 
 /// The result of [`ServeArgs::merge`].
-pub(super) struct MergedSettings {
+pub(in crate::cli) struct MergedSettings {
     /// The flags and variables, over the settings file.
-    pub(super) merged: NodeSettings,
+    pub(in crate::cli) merged: NodeSettings,
     /// The settings file alone.
     pub(super) file: NodeSettings,
 }
@@ -208,7 +208,7 @@ impl ServeArgs {
     ///
     /// # Errors
     /// [`CliError`] if the settings file or a file with a secret cannot be used.
-    pub(super) fn merge(self) -> Result<MergedSettings, CliError> {
+    pub(in crate::cli) fn merge(self) -> Result<MergedSettings, CliError> {
         let no_file = || Ok((Settings::default(), ExtendedSettings::default()));
         let (from_file, extended_from_file) = self.config.as_deref().map_or_else(no_file, Settings::read_file)?;
         let file = NodeSettings { settings: from_file.clone(), extended: extended_from_file.clone() };

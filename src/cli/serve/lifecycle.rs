@@ -14,23 +14,15 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
-use super::allocator;
 use super::args::browser_policy;
-use super::memory_limit;
-use super::startup::{self, StartedNode};
-use super::stores;
 use super::supervisor::{IncarnationReporter, Parent};
-use crate::cache::CacheClient;
+use super::{memory_limit, startup};
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::signals::Signals;
 use crate::config::{Config, ExtendedConfig, HttpLogin};
 use crate::host::container::is_container;
-use crate::http::front::{CacheNodeView, CacheQueries, count_events};
-use crate::http::{
-    self, Access, App, AppSlot, AppState, BrowserPolicy, ConnectionLimits, RequestLimits, ServeEnd, TlsFiles, WatchHub,
-};
+use crate::http::{self, Access, App, AppSlot, BrowserPolicy, ConnectionLimits, ServeEnd, TlsFiles};
 use crate::node::Ring;
 use crate::ring::Event;
 
@@ -40,12 +32,28 @@ const HTTP_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Drain timeout after the parent has exited, because no supervisor is left to kill a stuck node.
 const ORPHAN_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A started node with its service: the cache, or a sidecar's worker.
+pub(in crate::cli) trait NodeRole {
+    fn ring(&self) -> &Ring;
+
+    /// Builds the HTTP application. `leaving` is cancelled when shutdown begins.
+    fn app(&self, access: Option<Access>, browser_policy: BrowserPolicy, leaving: CancellationToken) -> App;
+
+    /// Runs beside the node until that has left. Must not return.
+    async fn supervise(&mut self) {
+        std::future::pending().await
+    }
+
+    /// Cleans up after the node has left. An error fails an otherwise clean exit.
+    async fn finish(self) -> Result<(), CliError>;
+}
+
 /// The HTTP server. It listens from startup, and reports the node as unavailable until `app` is set.
 struct HttpFrontEnd {
     server_task: JoinHandle<ServeEnd>,
     app: watch::Sender<Option<App>>,
     /// Credentials required from clients.
-    login: HttpLogin,
+    access: Option<Access>,
     browser_policy: BrowserPolicy,
     /// Cancelled when shutdown begins, to steer clients to other nodes.
     leaving: CancellationToken,
@@ -53,8 +61,6 @@ struct HttpFrontEnd {
     stop: CancellationToken,
     /// How long to keep serving after a shutdown signal before draining (`--drain-delay`).
     drain_delay: Duration,
-    /// Size in bytes and maximum staleness of the near cache.
-    near_cache: Option<(u64, Duration)>,
 }
 
 impl HttpFrontEnd {
@@ -65,25 +71,24 @@ impl HttpFrontEnd {
         let shutdown = stop.clone().cancelled_owned();
         let server_task =
             tokio::spawn(http::serve_with(listener, app_slot, http_tls(extended)?, limits, leaving.clone(), shutdown));
-        let (login, drain_delay, near_cache) = (extended.http_login.clone(), extended.drain_delay, extended.near_cache);
-        Ok(Self {
-            server_task,
-            app,
-            login,
-            browser_policy: browser_policy(extended)?,
-            leaving,
-            stop,
-            drain_delay,
-            near_cache,
-        })
+        let access = match extended.http_login.clone() {
+            HttpLogin::None => None,
+            HttpLogin::Token(token) => Some(Access::Token(token)),
+            HttpLogin::UserPassword(name, password) => Some(Access::User { name, password }),
+        };
+        let (browser_policy, drain_delay) = (browser_policy(extended)?, extended.drain_delay);
+        Ok(Self { server_task, app, access, browser_policy, leaving, stop, drain_delay })
     }
 }
 
-/// Runs a node until it is stopped or leaves the ring by itself.
-pub(super) async fn serve(config: Config, extended: ExtendedConfig) -> Result<(), CliError> {
+/// Runs a node until it is stopped or leaves the ring by itself. `start` receives the bound HTTP address.
+pub(super) async fn serve<R: NodeRole>(
+    config: Config,
+    extended: ExtendedConfig,
+    start: impl AsyncFnOnce(&Config, ExtendedConfig, SocketAddr) -> Result<R, CliError>,
+) -> Result<(), CliError> {
     let mut signals = Signals::listen()?;
     memory_limit::configure_admission(config.memory_bytes);
-    memory_limit::log_limit(config.memory_bytes + extended.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
     let (mut reporter, parent_exited) = Parent::split(Parent::find());
     let mut parent_exited = pin!(parent_exited);
     if let Some(file) = &extended.life_file {
@@ -94,37 +99,21 @@ pub(super) async fn serve(config: Config, extended: ExtendedConfig) -> Result<()
         listener.local_addr().map_err(|error| CliError::internal("cannot determine the HTTP address", error))?;
     warn_about_exposure(address, &extended);
     let front_end = HttpFrontEnd::open(listener, &extended)?;
-    let started = tokio::select! {
-        started = startup::start(&config, extended, address) => started?,
+    let mut node = tokio::select! {
+        started = start(&config, extended, address) => started?,
         signal = signals.next() => {
             tracing::info!(signal, "stopped before joining the ring");
             return Ok(());
         }
         () = &mut parent_exited => return Ok(()),
     };
-    let (cache, measured_cache) = (Arc::clone(&started.cache), Arc::clone(&started.cache));
-    let tuning = allocator::tune_page_retention(config.memory_bytes, move || measured_cache.stats().bytes);
-    let _tuner = AbortOnDropHandle::new(tokio::spawn(tuning));
-    let result = run_until_left(started, front_end, address, signals, &mut reporter, parent_exited).await;
-    let result = result.and_then(|()| match cache.abandoned_writes() {
-        0 => Ok(()),
-        // With `--data-dir` (`keep`), the pending database writes are saved with the replicas, for the next process.
-        _ if config.keep.is_some() => Ok(()),
-        writes => Err(CliError::new(Code::DrainIncomplete, lost_writes_message(writes))),
-    });
-    // Report that the node has left, unless its drain was interrupted: it then still holds its lease, which the
-    // supervising parent must end.
-    if !result.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
-        reporter.report(None).await;
+    let result = run_until_left(&mut node, front_end, address, signals, &mut reporter, parent_exited).await;
+    // After an interrupted drain, the node still holds its lease, which the supervising parent must end.
+    if result.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
+        return result;
     }
-    result
-}
-
-fn lost_writes_message(writes: u64) -> String {
-    format!(
-        "{writes} writes are lost: the backing database did not accept them before the last node holding them stopped; \
-         see the log for the cause, and use --data-dir to preserve pending writes across restarts"
-    )
+    reporter.report(None).await;
+    result.and(node.finish().await)
 }
 
 /// Warns if HTTP on this address is unreachable, unauthenticated or unencrypted.
@@ -158,43 +147,29 @@ fn http_tls(extended: &ExtendedConfig) -> Result<Option<Arc<TlsFiles>>, CliError
     TlsFiles::open(certificate, key).map(Arc::new).map(Some).map_err(tls_error)
 }
 
-/// Starts the background tasks and serves until the node has left. HTTP keeps forwarding requests during the drain.
+/// Serves until the node has left. HTTP keeps forwarding requests during the drain.
 async fn run_until_left(
-    node: StartedNode,
+    node: &mut impl NodeRole,
     mut front_end: HttpFrontEnd,
     address: SocketAddr,
     mut signals: Signals,
     reporter: &mut IncarnationReporter,
     parent_exited: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
-    front_end.app.send_replace(Some(app(&front_end, &node)));
-    tracing::info!(%address, node = %node.ring.status().node, "http listening");
-    tokio::spawn(count_events(&node.ring, Arc::clone(&node.metrics)));
-    let sweeper = tokio::spawn(Arc::clone(&node.cache).run_sweeper());
-    let publisher = Arc::clone(&node.cache).run_change_feed(node.ring.bus(), node.ring.status().ring);
-    let _publisher = AbortOnDropHandle::new(tokio::spawn(publisher));
-    let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
-    let _backing_stores =
-        AbortOnDropHandle::new(tokio::spawn(Arc::clone(&node.cache).run_backing_stores(client.clone())));
-    let _notification_listeners = stores::listen(&node.change_channels, &client);
-    let ring = node.ring.downgrade();
-    // If no other node remains to take over, the cache flushes its pending database writes before releasing a
-    // partition.
-    node.cache.set_others_remain(move || ring.upgrade().is_none_or(|ring| ring.others_remain()));
-    let status = node.ring.status();
-    let agreement = stores::check_agreement(node.ring.bus(), status.ring, status.node, node.stores.clone());
-    let _agreement = AbortOnDropHandle::new(tokio::spawn(agreement));
-    let ring = node.ring.clone();
-    // Repair compares this node's in-sync replicas of other nodes' partitions with their owners.
-    let repair = Arc::clone(&node.cache).run_repair(client, move || ring.copies_held());
-    let _repair = AbortOnDropHandle::new(tokio::spawn(repair));
-    let (leaving, drain_delay) = (&front_end.leaving, front_end.drain_delay);
+    let (ring, leaving, drain_delay) = (node.ring().clone(), &front_end.leaving, front_end.drain_delay);
+    tokio::spawn(cancel_on_drain(ring.events(), leaving.clone()));
+    front_end.app.send_replace(Some(node.app(
+        front_end.access.clone(),
+        front_end.browser_policy.clone(),
+        leaving.clone(),
+    )));
+    tracing::info!(%address, node = %ring.name(), "http listening");
     let result = tokio::select! {
-        result = wait_until_left(&node.ring, &mut signals, parent_exited, leaving, drain_delay) => result,
-        () = report_incarnations(&node.ring, reporter) => Ok(()),
+        result = wait_until_left(&ring, &mut signals, parent_exited, leaving, drain_delay) => result,
+        () = report_incarnations(&ring, reporter) => Ok(()),
+        () = node.supervise() => Ok(()),
         server_result = &mut front_end.server_task => {
-            sweeper.abort();
-            let result = node.ring.shutdown().await;
+            let result = ring.shutdown().await;
             return Err(http_stopped_error(server_result, result.is_ok()));
         }
     };
@@ -207,8 +182,7 @@ async fn run_until_left(
         }
         _ = signals.next() => {}
     }
-    sweeper.abort();
-    node.ring.flush_journal().await;
+    ring.flush_journal().await;
     result
 }
 
@@ -291,35 +265,4 @@ fn http_stopped_error(server_result: Result<ServeEnd, JoinError>, left_cleanly: 
     let reason = server_result.map_or_else(|error| error.to_string(), |_| "the server task exited".to_owned());
     let node = if left_cleanly { "the node left the ring" } else { "the node did not leave cleanly" };
     CliError::internal("the HTTP server stopped unexpectedly", format!("{reason}; {node}"))
-}
-
-/// Builds the HTTP application for a started node.
-fn app(HttpFrontEnd { login, browser_policy, leaving, near_cache, .. }: &HttpFrontEnd, node: &StartedNode) -> App {
-    let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
-    let client = match *near_cache {
-        Some((max_bytes, max_staleness)) => {
-            tracing::info!(
-                max_bytes,
-                ?max_staleness,
-                "near cache enabled; reads through this node may be stale by up to max_staleness"
-            );
-            client.with_near_cache(max_bytes, max_staleness)
-        }
-        None => client,
-    };
-    node.cache.register_near_cache(&client);
-    let (cache, metrics) = (Arc::clone(&node.cache), Arc::clone(&node.metrics));
-    node.ring.answer_queries(Arc::new(CacheQueries { cache: Arc::clone(&cache), metrics: Arc::clone(&metrics) }));
-    let node_view = CacheNodeView { ring: node.ring.clone(), cache, metrics };
-    let hub = WatchHub::new(node.ring.bus(), node.ring.status().ring);
-    let state = AppState::new(client, Arc::new(node_view), RequestLimits::default()).with_watch_hub(hub);
-    tokio::spawn(cancel_on_drain(node.ring.events(), leaving.clone()));
-    let access = match login.clone() {
-        HttpLogin::None => None,
-        HttpLogin::Token(token) => Some(Access::Token(token)),
-        HttpLogin::UserPassword(name, password) => Some(Access::User { name, password }),
-    };
-    let (ring, has_databases) = (node.ring.clone(), !node.stores.is_empty());
-    let policy = browser_policy.clone().reads_change_state_if(move || has_databases || ring.has_sliding_ttl());
-    App::new(state.with_shutdown_token(leaving.clone()), access, policy)
 }

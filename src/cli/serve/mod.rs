@@ -5,12 +5,14 @@
 //!
 //! - Settings: `args`, `renamed_args` for old flag names, and `memory_limit` for the container's limit.
 //!   `show_config` is `nats-ring config`, which checks and prints them.
-//! - `startup` assembles the node, with its backing databases from `stores`. `lifecycle` serves and drains.
+//! - `cache_role` assembles the node, with its backing databases from `stores`. `startup` has the steps that a sidecar
+//!   shares, and `lifecycle` serves and drains either.
 //! - `supervisor` is the parent process, `allocator` tunes jemalloc, and `otlp` exports spans as
 //!   `otel_variables` directs.
 
 mod allocator;
 mod args;
+mod cache_role;
 mod lifecycle;
 mod memory_limit;
 #[cfg(feature = "otlp")]
@@ -19,28 +21,42 @@ mod otel_variables;
 mod otlp;
 mod renamed_args;
 pub(super) mod show_config;
-mod startup;
+pub(super) mod startup;
 pub(super) mod stores;
 mod supervisor;
 
 use std::ffi::OsString;
+use std::net::SocketAddr;
 use std::process::ExitCode;
 
 pub use allocator::configure_allocator;
 pub(super) use allocator::retain_freed_pages;
-pub(super) use args::ServeArgs;
+pub(super) use args::{NodeSettings, ServeArgs};
+pub(super) use lifecycle::NodeRole;
+pub(super) use supervisor::SUPERVISED_VARIABLE;
 
 use crate::cli::common::exit::CliError;
 use crate::cli::common::logging;
+use crate::config::{Config, ExtendedConfig};
 
-/// Runs a node, or the supervisor that runs it as a child with the same `arguments`. Only the node itself logs the
-/// `variable_warnings`.
+/// Runs a cache node.
 pub(super) fn run(
     arguments: &[OsString],
     args: ServeArgs,
     variable_warnings: impl FnOnce() -> Vec<String>,
 ) -> Result<ExitCode, CliError> {
-    let (config, extended) = args.merge()?.merged.into_config()?;
+    run_node(arguments, args.merge()?.merged, variable_warnings, cache_role::CacheRole::start)
+}
+
+/// Runs the node that `start` creates, or the supervisor that runs it as a child with the same `arguments`. Only the
+/// node itself logs the `variable_warnings`.
+pub(super) fn run_node<R: NodeRole>(
+    arguments: &[OsString],
+    settings: NodeSettings,
+    variable_warnings: impl FnOnce() -> Vec<String>,
+    start: impl AsyncFnOnce(&Config, ExtendedConfig, SocketAddr) -> Result<R, CliError>,
+) -> Result<ExitCode, CliError> {
+    let (config, extended) = settings.into_config()?;
     logging::start(config.log_format)?;
     let runtime_error = |error| CliError::internal("cannot start the async runtime", error);
     if extended.supervise && !supervisor::is_supervised() {
@@ -53,7 +69,7 @@ pub(super) fn run(
         #[cfg(feature = "otlp")]
         let _export =
             extended.otlp.as_deref().map(|url| otlp::SpanExport::start(url, &config, runtime.handle())).transpose()?;
-        runtime.block_on(lifecycle::serve(config, extended))
+        runtime.block_on(lifecycle::serve(config, extended, start))
     };
     // Do not let remaining tasks delay the exit.
     runtime.shutdown_background();

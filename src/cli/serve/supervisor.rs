@@ -33,7 +33,7 @@ use crate::coord::nats::NatsStore;
 use crate::types::{NodeId, RingName};
 
 /// Set in the child's environment to mark it as the supervised node.
-const SUPERVISED_VARIABLE: &str = "NATS_RING_HAS_PARENT";
+pub(in crate::cli) const SUPERVISED_VARIABLE: &str = "NATS_RING_HAS_PARENT";
 /// Time allowed for ending the lease. After that, the default lease has expired anyway.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for reading the remaining lines after the node has exited.

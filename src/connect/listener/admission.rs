@@ -9,19 +9,19 @@ use crate::connect::raw::protocol::RawMessage;
 use crate::types::{AdmissionBudget, BudgetPermit, OVERLOADED_HEADER};
 
 /// A message in a subscription's buffer.
-pub(super) type QueuedMessage = (RawMessage, BudgetPermit);
+pub(super) type QueuedMessage = (RawMessage, Option<BudgetPermit>);
 
 /// Returns the message, or a marked copy without its content if it does not fit.
 pub(super) fn admit(message: RawMessage) -> QueuedMessage {
     let address_bytes = message.subject.len() + message.reply.as_ref().map_or(0, Bytes::len);
     match AdmissionBudget::process().admit_message(address_bytes, message.headers.len() + message.payload.len()) {
-        Ok(permit) => (message, permit),
+        Ok(permit) => (message, Some(permit)),
         Err(permit) => {
             // Copied, because a slice would keep the whole read buffer alive.
             let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
             let (subject, reply) = (copy(&message.subject), message.reply.as_ref().map(copy));
             let headers = format!("NATS/1.0\r\n{OVERLOADED_HEADER}: 1\r\n\r\n").into();
-            (RawMessage { subject, reply, headers, payload: Bytes::new() }, permit)
+            (RawMessage { subject, reply, headers, payload: Bytes::new() }, Some(permit))
         }
     }
 }

@@ -98,6 +98,12 @@ impl Listener {
         Some(Self { shared, task: Arc::default() })
     }
 
+    /// Creates a listener for the messages of pull consumers.
+    pub(super) fn for_pulls(data: &Connection) -> Option<Self> {
+        let name = format!("{} stream", data.resolved_options()?.options.name.trim_end_matches(" data"));
+        Self::beside(data, name).inspect(|listener| listener.shared.subscriptions().is_pulled = true)
+    }
+
     /// Subscribes, buffering at most `capacity` unread messages. The subscription is active once [`Self::flush`]
     /// returns.
     pub(crate) fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> ListenerSubscription {

@@ -21,6 +21,8 @@ const UNSENT_MAX_BYTES: usize = 256 * 1024;
 /// All subscriptions of one listener.
 #[derive(Default)]
 pub(super) struct ListenerSubscriptions {
+    /// Whether messages arrive only on request. They then need no admission.
+    pub(super) is_pulled: bool,
     last_sid: u64,
     by_sid: HashMap<u64, SubscriptionState>,
     /// The server's error for each subscription that it rejected or removed, until it accepts a retry.
@@ -173,7 +175,8 @@ impl ListenerSubscriptions {
         // The subscription may have just been removed.
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return true };
         subscription.received += 1;
-        let delivered = !matches!(subscription.sender.try_send(admit(message)), Err(TrySendError::Full(_)));
+        let message = if self.is_pulled { (message, None) } else { admit(message) };
+        let delivered = !matches!(subscription.sender.try_send(message), Err(TrySendError::Full(_)));
         self.remove_if_ended(sid);
         delivered
     }

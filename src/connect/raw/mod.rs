@@ -8,6 +8,7 @@
 mod dial;
 mod handshake;
 pub(super) mod protocol;
+pub(super) mod text;
 
 pub(super) use dial::{dial_any, dial_beside};
 pub(super) use handshake::{Dialled, send};

@@ -1,4 +1,4 @@
-//! The request handlers, grouped by interface. All of them work through [`AppState`].
+//! The request handlers, grouped by interface. The cache's work through [`AppState`].
 //!
 //! A handler that takes a body reads it before it validates the options, because a response to a client that is still
 //! sending may be lost with the connection. Start at `rest`.
@@ -6,6 +6,7 @@
 //! - `rest`, `actions`: one entry at `/v1/keys/{key}`, and the commands that are posted to it.
 //! - `json_api`: the endpoints that use the JSON of the NATS API.
 //! - `read_window`: the limit on concurrent fetches of values.
+//! - `sidecar`: the calls that a sidecar serves in place of the cache.
 //! - `status`: probes and introspection.
 //! - `watch`, `watch_hub`: changes to entries, as server-sent events.
 //! - `openapi`: the description of the endpoints.
@@ -15,6 +16,8 @@ pub(super) mod json_api;
 pub(super) mod openapi;
 mod read_window;
 pub(super) mod rest;
+#[cfg(feature = "cli")]
+pub(super) mod sidecar;
 mod state;
 pub(super) mod status;
 pub(super) mod watch;

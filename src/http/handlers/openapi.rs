@@ -34,13 +34,37 @@ pub(in crate::http) fn document() -> Value {
     }
     paths.extend(multi_key_paths());
     paths.extend(json_paths());
+    document_with("A distributed cache on NATS. Any node accepts requests for any key.", paths)
+}
+
+#[cfg(feature = "cli")]
+pub(in crate::http) fn sidecar_document() -> Value {
+    let required =
+        |name, place, kind| json!({ "name": name, "in": place, "required": true, "schema": { "type": kind } });
+    let parameters = json!([required("operation", "path", "string"), query("key", schema("Key"))]);
+    let codes = [&INPUT_ERRORS[..], &[ErrorCode::NotFound, ErrorCode::PreconditionFailed]].concat();
+    let mut call =
+        json_operation("call", "Call the worker that owns the key in the query or the JSON body", parameters, &codes);
+    call["requestBody"] = json!({ "content": { "application/json": {}, "application/octet-stream": {} } });
+    call["responses"]["200"]["content"] = call["requestBody"]["content"].clone();
+    let parameters = json!([required("partition", "query", "integer"), required("token", "query", "string")]);
+    let grant = json_operation("grant", "Check whether a grant of this node's worker is current", parameters, &[]);
+    let mut paths = json_paths();
+    paths.retain(|path, _| path == "/owner");
+    paths.insert("/v1/call/{operation}".to_owned(), json!({ "post": call }));
+    paths.insert("/v1/grant".to_owned(), json!({ "get": grant }));
+    document_with("A ring of workers on NATS. Any sidecar accepts calls for any key.", paths)
+}
+
+/// Adds the paths that every node has.
+fn document_with(description: &str, mut paths: Map<String, Value>) -> Value {
     paths.extend(node_paths());
     json!({
         "openapi": "3.1.0",
         "info": {
             "title": env!("CARGO_PKG_NAME"),
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "A distributed cache on NATS. Any node accepts requests for any key.",
+            "description": description,
             "license": { "name": "MIT OR Apache-2.0", "url": "https://spdx.org/licenses/MIT.html" },
         },
         "paths": paths,

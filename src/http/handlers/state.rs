@@ -10,6 +10,7 @@ use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
 use super::read_window::ReadWindow;
+use super::status::StatusState;
 use super::watch_hub::WatchHub;
 use crate::cache::command::Command;
 use crate::cache::json::BodyOptions;
@@ -98,6 +99,10 @@ impl AppState {
     pub(in crate::http) fn with_budget(mut self, budget: &Arc<AdmissionBudget>) -> Self {
         self.body_reader.budget = Arc::clone(budget);
         self
+    }
+
+    pub(in crate::http) fn status_state(&self) -> StatusState {
+        StatusState { view: Arc::clone(&self.view), shutdown: self.shutdown.clone() }
     }
 
     pub(in crate::http) fn budget(&self) -> &Arc<AdmissionBudget> {

@@ -9,9 +9,9 @@ use axum::http::header::{CONTENT_TYPE, VARY};
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
 
-use super::state::AppState;
-use crate::http::introspection::{bodies, negotiate_format};
+use crate::http::introspection::{NodeView, bodies, negotiate_format};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::{KeyParam, parameter, reject_unknown};
 use crate::journal::JournalQuery;
@@ -20,23 +20,31 @@ use crate::rpc::status::SHUTTING_DOWN;
 use crate::service::ServiceError;
 use crate::types::ErrorCode;
 
-pub(in crate::http) async fn owner(State(state): State<Arc<AppState>>, KeyParam(key): KeyParam) -> Response {
+/// The state of these handlers.
+#[derive(Clone)]
+pub(in crate::http) struct StatusState {
+    pub(in crate::http) view: Arc<dyn NodeView>,
+    /// Cancelled when the node is about to leave, which fails `/ready`.
+    pub(in crate::http) shutdown: CancellationToken,
+}
+
+pub(in crate::http) async fn owner(State(state): State<StatusState>, KeyParam(key): KeyParam) -> Response {
     json_text(bodies::owner(state.view.as_ref(), &key))
 }
 
-pub(in crate::http) async fn stats(State(state): State<Arc<AppState>>) -> Response {
+pub(in crate::http) async fn stats(State(state): State<StatusState>) -> Response {
     json_text(bodies::stats(state.view.as_ref()))
 }
 
-pub(in crate::http) async fn ring(State(state): State<Arc<AppState>>) -> Response {
+pub(in crate::http) async fn ring(State(state): State<StatusState>) -> Response {
     json_text(bodies::ring(&state.view.status()))
 }
 
-pub(in crate::http) async fn alerts(State(state): State<Arc<AppState>>) -> Response {
+pub(in crate::http) async fn alerts(State(state): State<StatusState>) -> Response {
     json_text(bodies::to_json(&state.view.health()))
 }
 
-pub(in crate::http) async fn journal(State(state): State<Arc<AppState>>, uri: Uri) -> Result<Response, ApiError> {
+pub(in crate::http) async fn journal(State(state): State<StatusState>, uri: Uri) -> Result<Response, ApiError> {
     let query = uri.query().unwrap_or("");
     reject_unknown(query, &JournalQuery::PARAMETERS)?;
     let mut parameters = Vec::new();
@@ -52,7 +60,7 @@ fn json_text(body: String) -> Response {
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-pub(in crate::http) async fn metrics(State(state): State<Arc<AppState>>, headers: HeaderMap) -> Response {
+pub(in crate::http) async fn metrics(State(state): State<StatusState>, headers: HeaderMap) -> Response {
     let (content_type, text) = negotiate_format(&headers, state.view.metrics_text());
     ([(CONTENT_TYPE, content_type), (VARY, "Accept")], text).into_response()
 }
@@ -63,7 +71,7 @@ const ISOLATED_MESSAGE: &str = "this node is suspended and gets no response over
 
 /// Readiness probe. A suspended node also probes itself over NATS, since a half-open connection would otherwise hide
 /// that it cannot reach its replicas.
-pub(in crate::http) async fn ready(State(state): State<Arc<AppState>>) -> Result<Json<Value>, ApiError> {
+pub(in crate::http) async fn ready(State(state): State<StatusState>) -> Result<Json<Value>, ApiError> {
     let mut status = state.view.status();
     if state.shutdown.is_cancelled() {
         status.not_ready.get_or_insert_with(|| SHUTTING_DOWN.to_owned());
@@ -80,7 +88,7 @@ pub(in crate::http) async fn ready(State(state): State<Arc<AppState>>) -> Result
 }
 
 /// Liveness probe: any response means that the process is alive. `?scope=ring` reports the ring's health instead.
-pub(in crate::http) async fn health(State(state): State<Arc<AppState>>, uri: Uri) -> Result<Json<Value>, ApiError> {
+pub(in crate::http) async fn health(State(state): State<StatusState>, uri: Uri) -> Result<Json<Value>, ApiError> {
     match parameter(uri.query().unwrap_or(""), "scope")?.as_deref() {
         None | Some("node") => {
             let Status { node, phase, suspended, .. } = state.view.status();

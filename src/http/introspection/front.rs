@@ -27,18 +27,13 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use serde_json::{Map, Value};
 use tokio::sync::broadcast::error::RecvError;
 
-use super::bodies;
-use super::metrics::{
-    cache_metrics, database_metrics, health_metrics, near_cache_metrics, node_gauges, repair_metrics,
-};
+use super::any_service::{ALERTS, JOURNAL, answer_query, journal, metrics_text, owner_view};
+use super::metrics::{cache_metrics, database_metrics, near_cache_metrics, repair_metrics};
 use super::view::{NodeView, OwnerView};
 use crate::cache::fields::Field;
-use crate::cache::json::strip_bom;
 use crate::cache::misnamed_fields::IntendedOption;
-use crate::cache::plain::parse_key;
 use crate::cache::selection_params::{SELECTION_OPERATIONS, SelectionParams};
 use crate::cache::{CacheClient, CacheService, batch};
 use crate::health::Health;
@@ -48,7 +43,7 @@ use crate::node::{Event, LaterAnswer, MemberChange, Queries, Ring, Status, WeakR
 use crate::rpc::Message;
 use crate::rpc::server::RequestObserver;
 use crate::service::{ReadThrough, Request, ServiceError};
-use crate::types::{Epoch, ErrorCode, NodeName, ReadFrom};
+use crate::types::{NodeName, ReadFrom};
 
 /// The [`NodeView`] of a cache node. See the [module's example](crate::http::front).
 pub struct CacheNodeView {
@@ -70,13 +65,7 @@ impl NodeView for CacheNodeView {
     }
 
     fn owner(&self, key: &[u8]) -> OwnerView {
-        let partition = self.ring.partition_for(key);
-        let route = self.ring.route(partition);
-        let epoch = route.as_ref().map_or(Epoch::ZERO, |route| route.epoch);
-        let replicas = self.ring.replicas(partition);
-        let owner = route.map(|route| route.owner.node);
-        let (waits, suspended) = (self.ring.waits(partition), self.ring.suspended());
-        OwnerView { partition, owner, epoch, replicas, waits, suspended }
+        owner_view(&self.ring, key)
     }
 
     fn cache_stats(&self) -> serde_json::Value {
@@ -134,9 +123,7 @@ impl NodeView for CacheNodeView {
         sampled.extend(repair_metrics(&self.cache.repair_stats()));
         sampled.extend(database_metrics(&self.cache));
         sampled.extend(self.cache.near_stats().iter().flat_map(near_cache_metrics));
-        let status = self.ring.status();
-        let gauges = node_gauges(&status, self.ring.dropped_messages(), self.ring.resends(), sampled);
-        self.metrics.encode_with(&gauges, &health_metrics(&self.ring.health(), &status))
+        metrics_text(&self.ring, &self.metrics, sampled)
     }
 }
 
@@ -151,23 +138,7 @@ pub struct CacheQueries {
 impl Queries for CacheQueries {
     fn answer(&self, ring: &Ring, query: &str, payload: &[u8]) -> Result<bytes::Bytes, ServiceError> {
         let (ring, cache, metrics) = (ring.clone(), Arc::clone(&self.cache), Arc::clone(&self.metrics));
-        let view = CacheNodeView { ring, cache, metrics };
-        let text = match query {
-            "owner" => {
-                let key = parse_key(query, payload)?;
-                // The key came from JSON, so it is valid UTF-8.
-                bodies::owner(&view, &String::from_utf8_lossy(&key))
-            }
-            "stats" => bodies::stats(&view),
-            ALERTS => bodies::to_json(&view.ring.health()),
-            "ring" => bodies::ring(&view.ring.status()),
-            other if queries().contains(&other) => {
-                let message = format!("'{other}' is served only on <ring>.{other}, without a key in the subject");
-                return Err(ServiceError::bad_request(message));
-            }
-            other => return Err(ServiceError::new(ErrorCode::BadRequest, format!("unknown query '{other}'"))),
-        };
-        Ok(text.into())
+        answer_query(&CacheNodeView { ring, cache, metrics }, &queries(), query, payload)
     }
 
     fn answer_later(&self, ring: &Ring, query: &str, message: &Message) -> Option<LaterAnswer> {
@@ -205,28 +176,10 @@ impl Queries for CacheQueries {
     }
 }
 
-/// Handles a journal query. The payload is empty, or a JSON object with the same fields as the HTTP parameters.
-async fn journal(ring: &Ring, payload: &[u8]) -> Result<bytes::Bytes, ServiceError> {
-    let fields: Map<String, Value> = match strip_bom(payload).trim_ascii() {
-        [] => Map::new(),
-        json => serde_json::from_slice(json)
-            .map_err(|error| ServiceError::bad_request(format!("journal: expected a JSON object: {error}")))?,
-    };
-    let parameters = fields.into_iter().filter_map(|(name, value)| match value {
-        Value::Null => None,
-        Value::String(text) => Some((name, text)),
-        other => Some((name, other.to_string())),
-    });
-    let query = JournalQuery::parse(parameters, |key| ring.partition_for(key))?;
-    Ok(bodies::to_json(&ring.journal(&query).await?).into())
-}
-
 /// The basic queries that any node answers locally. [`queries`] returns the full list.
 pub const QUERIES: [&str; 3] = ["owner", "stats", "ring"];
 /// The query that runs several commands at once.
 const BATCH: &str = "batch";
-const ALERTS: &str = "alerts";
-const JOURNAL: &str = "journal";
 
 /// All queries that plain NATS clients can send to any node.
 pub fn queries() -> Vec<&'static str> {

@@ -4,7 +4,7 @@ use axum::http::HeaderMap;
 use axum::http::header::ACCEPT;
 
 use crate::cache::{CacheService, CacheStats, EntryTotals, LoadStats, NearStats, RepairStats};
-use crate::health::{AlertKind, Health};
+use crate::health::{AlertKind, ConsumerReport, Health};
 use crate::metrics::{CONTENT_TYPE, Gauges, SampledMetric};
 use crate::node::{LossWaitKind, PartitionState, Status};
 
@@ -117,6 +117,30 @@ pub(super) fn health_metrics(health: &Health, Status { node, rules, .. }: &Statu
             "required_replicas",
             "In-sync replicas that a request needs at the ring's default consistency",
             rules.consistency.replicas_needed(replicas) as f64,
+        ),
+    ]
+}
+
+/// Metrics for the stream that this node consumes.
+pub(super) fn consumer_metrics(report: &ConsumerReport) -> [SampledMetric; 5] {
+    let lag = report.partitions.iter().map(|(partition, lag)| (partition.get(), *lag as f64)).collect();
+    [
+        SampledMetric::by_partition(
+            "consumer_lag_messages",
+            "Messages of an owned partition that are not yet handled",
+            lag,
+        ),
+        SampledMetric::counter("consumer_messages", "Messages that were handled successfully", report.handled),
+        SampledMetric::counter("consumer_failures", "Failed attempts to handle a message", report.failures),
+        SampledMetric::counter(
+            "consumer_dead_letters",
+            "Messages moved to the dead-letter subject",
+            report.dead_lettered,
+        ),
+        SampledMetric::gauge(
+            "consumer_blocked_keys",
+            "Keys that a failing message is blocking",
+            report.blocked_keys as f64,
         ),
     ]
 }

@@ -2,11 +2,15 @@
 //!
 //! HTTP and plain NATS queries share this code, so they return the same JSON. Start at [`NodeView`]. [`bodies`] renders
 //! a view as JSON, `metrics` converts its contents to metrics, and [`front`] implements it for a cache node.
+//! `sidecar` does that for a sidecar, and `any_service` has what the two share.
 
+mod any_service;
 #[doc(hidden)]
 pub mod bodies;
 pub mod front;
 mod metrics;
+#[cfg(feature = "cli")]
+pub(super) mod sidecar;
 mod view;
 
 pub(in crate::http) use metrics::negotiate_format;

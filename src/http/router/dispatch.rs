@@ -17,9 +17,9 @@ use super::browser::{BrowserDecision, BrowserPolicy};
 #[cfg(feature = "cli")]
 use super::fast_path::FastPath;
 #[cfg(feature = "cli")]
-use super::routes::unprotected_app;
+use super::routes::{sidecar_routes, unprotected_app};
 #[cfg(feature = "cli")]
-use crate::http::handlers::AppState;
+use crate::http::handlers::{AppState, sidecar::SidecarState};
 use crate::http::protocol::RequestBody;
 #[cfg(feature = "cli")]
 use crate::types::AdmissionBudget;
@@ -31,7 +31,7 @@ pub(super) type AppReceiver = watch::Receiver<Option<App>>;
 #[derive(Clone)]
 pub(crate) struct App {
     routes: Router,
-    /// `None` for an application's router, whose middleware must not be bypassed.
+    /// `None` for a sidecar, and for an application's router, whose middleware must not be bypassed.
     #[cfg(feature = "cli")]
     fast_path: Option<FastPath>,
     /// Applies before the fast path and the routes. `None` for an application's router.
@@ -48,6 +48,13 @@ impl App {
         Self { routes, fast_path: Some(FastPath::new(state, access)), browser_policy: Some(Arc::new(browser_policy)) }
     }
 
+    /// Like `new`, for a sidecar.
+    #[cfg(feature = "cli")]
+    pub(crate) fn for_sidecar(state: SidecarState, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
+        let routes = access.into_iter().fold(sidecar_routes(state), require_auth);
+        Self { routes, fast_path: None, browser_policy: Some(Arc::new(browser_policy)) }
+    }
+
     fn from_router(routes: Router) -> Self {
         Self {
             routes,
@@ -61,21 +68,21 @@ impl App {
     /// Whether these are the node's built-in routes.
     pub(in crate::http) fn is_builtin(&self) -> bool {
         #[cfg(feature = "cli")]
-        return self.fast_path.is_some();
+        return self.browser_policy.is_some();
         #[cfg(not(feature = "cli"))]
         false
     }
 
     pub(in crate::http) async fn handle(&self, request: Request<impl RequestBody>) -> Response {
         #[cfg(feature = "cli")]
-        if let (Some(policy), Some(fast_path)) = (&self.browser_policy, &self.fast_path) {
+        if let Some(policy) = &self.browser_policy {
             let origin = match policy.check(&request) {
                 BrowserDecision::Handle(origin) => origin,
                 BrowserDecision::Respond(response) => return *response,
             };
-            let mut response = match fast_path.accepts(&request) {
-                true => fast_path.handle(request).await,
-                false => self.route(request).await,
+            let mut response = match &self.fast_path {
+                Some(fast_path) if fast_path.accepts(&request) => fast_path.handle(request).await,
+                _ => self.route(request).await,
             };
             policy.add_cors_headers(origin, response.headers_mut());
             return response;

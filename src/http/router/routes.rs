@@ -15,9 +15,11 @@ use crate::http::handlers::actions::actions;
 use crate::http::handlers::{AppState, json_api, openapi, rest, status, watch};
 use crate::http::protocol::ApiError;
 use crate::types::ErrorCode;
+#[cfg(feature = "cli")]
+use crate::{http::handlers::sidecar, http::protocol::RequestLimits, types::AdmissionBudget};
 
-/// The endpoints other than [`actions`], listed in 404 and 405 responses.
-const ENDPOINTS: [&str; 23] = [
+/// The cache's endpoints other than [`actions`], listed in 404 and 405 responses.
+const ENDPOINTS: [&str; 14] = [
     "POST /set",
     "GET /get?key=",
     "DELETE /delete?key=",
@@ -32,6 +34,9 @@ const ENDPOINTS: [&str; 23] = [
     "GET /v1/watch?key=&prefix=&tag=",
     "DELETE /v1/keys?prefix=&tag=&all=",
     "GET /hot?limit=",
+];
+/// The endpoints that every node has.
+const STATUS_ENDPOINTS: [&str; 9] = [
     "GET /owner?key=",
     "GET /stats",
     "GET /health",
@@ -45,7 +50,7 @@ const ENDPOINTS: [&str; 23] = [
 
 fn endpoints() -> Vec<String> {
     let actions = actions().map(|spec| format!("POST {}{{key}}/{}", rest::KEYS_PREFIX, spec.name));
-    ENDPOINTS.iter().map(|endpoint| (*endpoint).to_owned()).chain(actions).collect()
+    ENDPOINTS.iter().chain(&STATUS_ENDPOINTS).map(|endpoint| (*endpoint).to_owned()).chain(actions).collect()
 }
 
 /// The routes of a node, to be served alone or nested in an application's router. They include no authentication, and
@@ -88,6 +93,37 @@ pub(super) fn unprotected_app(state: AppState) -> Router {
         .route("/v1/count", get(json_api::count))
         .route("/v1/watch", get(watch::watch))
         .route("/hot", get(json_api::hot))
+        .merge(status_routes(state.status_state()))
+        .route("/openapi.json", get(|| std::future::ready(Json(openapi::document()))))
+        .method_not_allowed_fallback(async |method: Method, uri: Uri| wrong_method(&endpoints(), &method, &uri))
+        .fallback(async |uri: Uri| unknown_path(&endpoints(), &uri))
+        .with_state(Arc::new(state))
+        .layer(layer_fn(move |route| GuardedRoute { route, timeout, budget: Arc::clone(&budget) }))
+}
+
+/// The routes of a sidecar, for a caller that applies a `BrowserPolicy`.
+#[cfg(feature = "cli")]
+pub(super) fn sidecar_routes(state: sidecar::SidecarState) -> Router {
+    let (timeout, budget) = (RequestLimits::default().request_timeout, AdmissionBudget::process());
+    let endpoints = || {
+        let own = ["POST /v1/call/{operation}?key=", "GET /v1/grant?partition=&token="];
+        Vec::from_iter(own.into_iter().chain(STATUS_ENDPOINTS).map(str::to_owned))
+    };
+    Router::new()
+        .route(&format!("{}{{operation}}", sidecar::CALL_PREFIX), post(sidecar::call))
+        .route("/v1/grant", get(sidecar::grant))
+        .merge(status_routes(state.status.clone()))
+        .route("/openapi.json", get(|| std::future::ready(Json(openapi::sidecar_document()))))
+        .method_not_allowed_fallback(move |method: Method, uri: Uri| {
+            std::future::ready(wrong_method(&endpoints(), &method, &uri))
+        })
+        .fallback(move |uri: Uri| std::future::ready(unknown_path(&endpoints(), &uri)))
+        .with_state(Arc::new(state))
+        .layer(layer_fn(move |route| GuardedRoute { route, timeout, budget: Arc::clone(budget) }))
+}
+
+fn status_routes<S: Clone + Send + Sync + 'static>(state: status::StatusState) -> Router<S> {
+    Router::new()
         .route("/owner", get(status::owner))
         .route("/stats", get(status::stats))
         .route("/health", get(status::health))
@@ -96,11 +132,7 @@ pub(super) fn unprotected_app(state: AppState) -> Router {
         .route("/metrics", get(status::metrics))
         .route("/alerts", get(status::alerts))
         .route("/journal", get(status::journal))
-        .route("/openapi.json", get(|| std::future::ready(Json(openapi::document()))))
-        .method_not_allowed_fallback(wrong_method)
-        .fallback(unknown_path)
-        .with_state(Arc::new(state))
-        .layer(layer_fn(move |route| GuardedRoute { route, timeout, budget: Arc::clone(&budget) }))
+        .with_state(state)
 }
 
 /// The methods on a single entry.
@@ -109,19 +141,23 @@ fn entry_methods() -> MethodRouter<Arc<AppState>> {
 }
 
 /// The router adds the `Allow` header.
-async fn wrong_method(method: Method, uri: Uri) -> ApiError {
-    let path = if uri.path().starts_with(rest::KEYS_PREFIX) { "/v1/keys/{key}" } else { uri.path() };
-    let allowed: Vec<_> = endpoints()
-        .into_iter()
+fn wrong_method(endpoints: &[String], method: &Method, uri: &Uri) -> ApiError {
+    let path = match uri.path() {
+        path if path.starts_with(rest::KEYS_PREFIX) => "/v1/keys/{key}",
+        path if path.starts_with("/v1/call/") => "/v1/call/{operation}",
+        path => path,
+    };
+    let allowed: Vec<_> = endpoints
+        .iter()
+        .map(String::as_str)
         .filter(|endpoint| endpoint.split_once(' ').is_some_and(|(_, rest)| rest.split('?').next() == Some(path)))
         .collect();
     let message = format!("{method} is not allowed on {path}; use {}", allowed.join(", "));
     ApiError::new(ErrorCode::MethodNotAllowed, message)
 }
 
-async fn unknown_path(uri: Uri) -> ApiError {
+fn unknown_path(endpoints: &[String], uri: &Uri) -> ApiError {
     let path: String = uri.path().chars().take(100).collect();
-    let endpoints = endpoints();
     let message = format!("no endpoint at {path}; available endpoints: {}", endpoints.join(", "));
     ApiError::new(ErrorCode::NotFound, message).with("endpoints", json!(endpoints))
 }

@@ -12,6 +12,7 @@ mod panics;
 mod parts;
 mod status;
 mod supervisor;
+mod withdrawal;
 
 pub(super) use bounds::replica_bounds;
 pub(super) use leave_signal::LeaveSignal;
@@ -22,3 +23,4 @@ pub use status::{
     PartitionStatus, Phase, ReservationStatus, ShortOfMemory, Status, Suspended,
 };
 pub(super) use supervisor::Supervisor;
+pub(super) use withdrawal::{Withdrawal, WithdrawalRequest};

@@ -11,7 +11,8 @@ use uuid::Uuid;
 
 use super::node_persistence::{DataDirError, FinalState, NodePersistence};
 use super::session::{NodeCommand, Session};
-use crate::node::base::{LeaveSignal, NodeParts, RingShape};
+use crate::coord::end_lease;
+use crate::node::base::{LeaveSignal, NodeParts, RingShape, Withdrawal, WithdrawalRequest};
 use crate::node::events::EventSender;
 use crate::node::handoff::Hooks;
 use crate::node::ingress::LocalQueries;
@@ -90,6 +91,9 @@ pub(in crate::node) struct NodeRunner {
     pub(in crate::node) commands: watch::Receiver<NodeCommand>,
     pub(in crate::node) queries: Arc<dyn LocalQueries>,
     pub(in crate::node) leave: LeaveSignal,
+    pub(in crate::node) withdrawal: Withdrawal,
+    /// The last request to withdraw or rejoin that has taken effect.
+    pub(in crate::node) withdrawal_in_force: WithdrawalRequest,
     /// The ring identity served to other nodes.
     pub(in crate::node) ring_identity: RingIdentity,
     /// Replicas retained between incarnations.
@@ -135,6 +139,9 @@ impl NodeRunner {
                 tracing::warn!("replicas on disk ignored: other nodes saw this node run after they were saved");
                 self.persistence.reject_loaded_files().await;
                 RetainedReplicas::drop_all(&self.retained, &*self.parts.service).await;
+            }
+            if let Err(error) = self.apply_withdrawal(&hooks, &agreed.shape).await {
+                break Err(error);
             }
             carried = self.carry_over(&agreed.shape, &carried);
             match outcome {
@@ -185,6 +192,25 @@ impl NodeRunner {
             }
         };
         left.and(if is_saved { Ok(()) } else { Err(NodeError::DrainIncomplete) })
+    }
+
+    /// Puts the latest request to withdraw or rejoin into effect, after an incarnation has ended.
+    async fn apply_withdrawal(&mut self, hooks: &Hooks, shape: &RingShape) -> Result<(), NodeError> {
+        let (request, timing) = (self.withdrawal.latest(), &self.parts.timing);
+        if request.number == self.withdrawal_in_force.number {
+            return Ok(());
+        }
+        let machine = self.view.borrow().machine.clone();
+        // The incarnation's gate is closed for good, so others need not wait for its lease. On failure, it expires.
+        if let Some(id) = machine.and_then(|machine| machine.lock().id()) {
+            let _ = tokio::time::timeout(timing.lease, end_lease(&*self.parts.store, &id, timing.lease / 2)).await;
+        }
+        let partitions: Vec<_> = shape.partitions.ids().collect();
+        let drop_state = hooks.enqueue(&partitions, RetainedReplicas::drop_all(&self.retained, &*self.parts.service));
+        tokio::time::timeout(timing.hook_limit, drop_state).await.map_err(|_| NodeError::HookHung)?;
+        self.withdrawal.complete(request.number);
+        self.withdrawal_in_force = request;
+        Ok(())
     }
 
     /// Loads the previous process's files. They cannot be judged without its lease, so this retries for as long as the
@@ -336,6 +362,8 @@ impl NodeRunner {
             commands: self.commands.clone(),
             queries: self.queries.clone(),
             leave: self.leave.clone(),
+            withdrawal: self.withdrawal.clone(),
+            withdrawal_in_force: self.withdrawal_in_force.clone(),
             hooks: Arc::clone(hooks),
             retained: Arc::clone(&self.retained),
             wal: self.persistence.wal(),

@@ -5,16 +5,18 @@
 //! stalled loop does not renew the lease. Start at `SessionLoop::run`.
 
 use std::collections::{BTreeMap, HashMap};
+use std::pin::pin;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::executor::Executor;
 use crate::connect::SUBSCRIPTION_CAPACITY;
 use crate::coord::{Position, StoreIdentity, WatchScope};
-use crate::node::base::{LeaveSignal, NodeParts, RingShape, Supervisor};
+use crate::node::base::{LeaveSignal, NodeParts, RingShape, Supervisor, Withdrawal, WithdrawalRequest};
 use crate::node::events::EventSender;
 use crate::node::handoff::{Hooks, Offers, Staging};
 use crate::node::ingress::{
@@ -64,6 +66,9 @@ pub(super) struct Session {
     pub(super) queries: Arc<dyn LocalQueries>,
     /// Triggered by an operator's drain request over NATS.
     pub(super) leave: LeaveSignal,
+    pub(super) withdrawal: Withdrawal,
+    /// The request under which this incarnation runs.
+    pub(super) withdrawal_in_force: WithdrawalRequest,
     pub(super) hooks: Arc<Hooks>,
     /// Supplies the initial replicas, and receives those retained at the end.
     pub(super) retained: RetainedCell,
@@ -206,8 +211,13 @@ struct SessionLoop {
 
 impl SessionLoop {
     async fn run(&mut self) -> IncarnationOutcome {
-        let first_scope = self.machine.lock().first_scope();
-        self.watch_leases(first_scope);
+        // The machine acquires no lease until it has seen the leases, so a withdrawn node only follows the routes.
+        if self.session.withdrawal_in_force.reason.is_none() {
+            let first_scope = self.machine.lock().first_scope();
+            self.watch_leases(first_scope);
+        }
+        let mut withdrawal_changed =
+            pin!(self.session.withdrawal.after(self.session.withdrawal_in_force.number).fuse());
         let mut batch = Vec::with_capacity(MAX_INPUTS_PER_ITERATION);
         loop {
             let (sleep, was_draining) = (self.time_to_next_wake(), self.drain_requested);
@@ -231,6 +241,10 @@ impl SessionLoop {
                         self.stop_dropping_replicas();
                         batch.push(Input::Drain);
                     }
+                }
+                () = &mut withdrawal_changed => {
+                    let reason = self.session.withdrawal.latest().reason.unwrap_or_default();
+                    self.machine.lock().withdraw(self.session.parts.clock.now(), format!("withdrawn: {reason}"));
                 }
                 notices = self.notices.next() => batch.extend(notices.into_iter().map(notice_to_input)),
                 _ = self.receiver.recv_many(&mut batch, MAX_INPUTS_PER_ITERATION) => {}

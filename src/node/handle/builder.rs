@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::journal::{JournalObserver, write_journal};
+use super::queries::ALERTS_QUERY;
 use super::ring::{NodeJournal, Ring, WeakRing};
 use super::self_probe::SelfProbe;
 use crate::connect::{ConnectError, ConnectOptions, Connections, Nats};
@@ -375,12 +376,36 @@ impl NodeBuilder {
 
     /// Opens the connections. Returns the builder, the node's name, and the server's maximum message size in bytes.
     pub(crate) async fn open_connections(mut self) -> Result<(Self, NodeName, usize), StartError> {
+        let (max_payload, name) = (self.connect().await?.max_payload(), self.node.clone());
+        Ok((self, name, max_payload))
+    }
+
+    /// Opens the connections that the node will use.
+    pub(crate) async fn connect(&mut self) -> Result<Connections, StartError> {
         self.check()?;
         let nats = self.connections().await?;
-        let max_payload = nats.max_payload();
-        self.nats = Nats::Shared(nats);
-        let name = self.node.clone();
-        Ok((self, name, max_payload))
+        self.nats = Nats::Shared(nats.clone());
+        Ok(nats)
+    }
+
+    pub(crate) fn ring_name(&self) -> &RingName {
+        &self.ring
+    }
+
+    pub(crate) fn partition_count(&self) -> PartitionCount {
+        self.partitions
+    }
+
+    /// Gives each hook, and a drain that waits for one, this much more time.
+    pub(crate) fn extend_hook_limit(mut self, extra: Duration) -> Self {
+        self.timing.hook_limit = self.timing.hook_limit.saturating_add(extra);
+        self.timing.drain_timeout = self.timing.drain_timeout.saturating_add(extra);
+        self
+    }
+
+    /// Lets `nats-ring status` read the node's alerts and load, unless the application has its own queries.
+    pub(crate) fn with_default_queries(self) -> Self {
+        if self.queries.is_empty() { self.queries(vec![ALERTS_QUERY]) } else { self }
     }
 
     fn check(&self) -> Result<(), StartError> {

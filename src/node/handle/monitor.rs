@@ -14,7 +14,8 @@ use tokio::sync::broadcast::error::TryRecvError;
 use super::report::phase;
 use super::ring::{Ring, WeakRing};
 use crate::health::{
-    AlertChange, AlertRules, AlertTracker, Degradation, Health, HealthReport, NodeLoad, RingSignals, Usage, Vitals,
+    AlertChange, AlertRules, AlertTracker, ConsumerReport, Degradation, Health, HealthReport, NodeLoad, RingSignals,
+    Usage, Vitals,
 };
 use crate::node::base::{Phase, catch_panic_sync};
 use crate::node::handoff::HookFailures;
@@ -38,6 +39,11 @@ impl Ring {
     /// The alerts and load of all nodes, as last reported to this one. The data may be a few seconds old.
     pub fn health(&self) -> Health {
         self.inner.router.health().health(self.inner.parts.clock.now())
+    }
+
+    /// This node's progress in its stream, if it is a [consumer](crate::consumer). [`Ring::health`] has that of all nodes.
+    pub fn consumer_report(&self) -> Option<ConsumerReport> {
+        self.inner.parts.service.vitals().consumer
     }
 
     /// Starts health monitoring for an in-memory node, using `meter` to measure resource usage.
@@ -136,8 +142,13 @@ impl Monitor {
     fn check(&mut self, ring: &Ring, now: Time, usage: Usage) -> Option<Message> {
         let error = self.last_error(now);
         let signals = ring_signals(ring, self.hook_failures.describe(now));
-        let vitals = catch_panic_sync(|| ring.inner.parts.service.vitals()).unwrap_or_default();
-        let load = NodeLoad::new(ring.name().clone(), usage, self.degradation.evaluate(now, usage, error.as_deref()));
+        let mut vitals = catch_panic_sync(|| ring.inner.parts.service.vitals()).unwrap_or_default();
+        if let Some(consumer) = vitals.consumer.as_mut().filter(|consumer| consumer.stalled.is_none()) {
+            consumer.stalled = ring.inner.router.health().describe_non_consumer(&consumer.stream, now);
+        }
+        let mut load =
+            NodeLoad::new(ring.name().clone(), usage, self.degradation.evaluate(now, usage, error.as_deref()));
+        load.consumer = vitals.consumer.clone().map(ConsumerReport::shortened);
         for change in self.alerts.update(now, &self.rules.conditions(&signals, &vitals, &load)) {
             // Tell the other nodes about the change at once.
             self.next_report_at = now;
@@ -216,6 +227,7 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>) -> RingSignals {
         journal_error: ring.inner.journal.get().and_then(|journal| journal.write_error.borrow().clone()),
         self_probe_failure: ring.inner.self_probe.get().and_then(|self_probe| self_probe.failure()),
         hook_failures,
+        withdrawal_reason: ring.inner.withdrawal.latest().reason,
     }
 }
 

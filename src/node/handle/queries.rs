@@ -11,7 +11,10 @@ use super::ring::{Ring, WeakRing};
 use crate::node::base::{LaterAnswer, Status};
 use crate::node::ingress::LocalQueries;
 use crate::rpc::Message;
-use crate::service::{ReadThrough, Request, ServiceError};
+use crate::service::{ReadThrough, Request, ServiceError, json};
+
+/// The query through which commands read alerts and load. It needs no handler.
+pub(super) const ALERTS_QUERY: &str = "alerts";
 
 /// Handles queries: plain NATS requests on `<ring>.<query>` that any node responds to itself, without routing.
 ///
@@ -96,7 +99,11 @@ impl LocalQueries for QueryContext {
     }
 
     fn answer(&self, query: &str, payload: &[u8]) -> Option<Result<Bytes, ServiceError>> {
-        Some(self.handler.get()?.answer(&self.ring()?, query, payload))
+        let ring = self.ring()?;
+        match self.handler.get() {
+            Some(handler) => Some(handler.answer(&ring, query, payload)),
+            None => (query == ALERTS_QUERY).then(|| json(&ring.health())),
+        }
     }
 
     fn answer_later(&self, query: &str, message: &Message) -> Option<LaterAnswer> {

@@ -89,6 +89,7 @@ impl Ring {
         let phase = phase(&report, margin);
         let connected = inner.parts.bus.is_connected();
         let suspended = (phase == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()));
+        let withdrawn = inner.withdrawal.latest().reason.map(|reason| format!("withdrawn: {reason}"));
         Status {
             ring: inner.parts.ring.clone(),
             node: inner.parts.node.clone(),
@@ -107,6 +108,7 @@ impl Ring {
             lease_margin: margin,
             suspended,
             not_ready: match (not_ready(&report, phase, suspended, connected), inner.self_probe.get()) {
+                _ if withdrawn.is_some() => withdrawn,
                 (reason, Some(self_probe)) if phase != Phase::Left => self_probe.not_ready(report.start, reason),
                 (reason, _) => reason,
             },

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::queries::{Queries, QueryContext};
 use super::self_probe::SelfProbe;
 use crate::journal::{Journal, JournalPage, JournalQuery};
-use crate::node::base::{InitialRingSettings, LeaveSignal, NodeParts, RingShape, log_panic};
+use crate::node::base::{InitialRingSettings, LeaveSignal, NodeParts, RingShape, Withdrawal, log_panic};
 use crate::node::driver::{NodeCommand, NodeError, NodeRunner};
 use crate::node::events::EventSender;
 use crate::node::membership::{IncarnationView, RingIdentity, SharedMachine, in_sync_lookup, initial_config, meta};
@@ -90,6 +90,7 @@ pub(super) struct RingInner {
     /// new gate.
     pub(super) gates: watch::Receiver<Arc<Gate>>,
     commands: watch::Sender<NodeCommand>,
+    pub(super) withdrawal: Withdrawal,
     ended: watch::Receiver<NodeExit>,
     pub(super) started: Time,
     pub(super) journal: OnceLock<NodeJournal>,
@@ -148,7 +149,7 @@ impl Ring {
         let (gate_sender, gates) = watch::channel(Gate::closed(Arc::clone(&clock)));
         let (commands, command_receiver) = watch::channel(NodeCommand::Run);
         let (ended_sender, ended) = watch::channel(None);
-        let queries = Arc::new(QueryContext::default());
+        let (queries, withdrawal) = (Arc::new(QueryContext::default()), Withdrawal::default());
         let identity = RingIdentity::new(shape.clone());
         let identity_task = parts.process.spawn(identity.clone().serve(Arc::clone(&parts.bus), parts.ring.clone()));
         let runner = NodeRunner {
@@ -161,6 +162,8 @@ impl Ring {
             commands: command_receiver,
             queries: queries.clone(),
             leave: LeaveSignal::default(),
+            withdrawal: withdrawal.clone(),
+            withdrawal_in_force: withdrawal.latest(),
             retained: RetainedCell::default(),
             persistence,
         };
@@ -187,6 +190,7 @@ impl Ring {
             view,
             gates,
             commands,
+            withdrawal,
             ended,
             started,
             journal: OnceLock::new(),
@@ -233,6 +237,26 @@ impl Ring {
     /// Asks the node to hand off its partitions and leave. Returns immediately; see [`Ring::wait`].
     pub fn drain(&self) {
         self.inner.commands.send_replace(NodeCommand::Drain);
+    }
+
+    /// Gives up all partitions without a handoff, and stays out of the ring until [`Ring::rejoin`]. Use it when the
+    /// service has lost its state or cannot work.
+    ///
+    /// The service gets `on_release(Lost)` and `discard`, its replicas are dropped, and other nodes take over as after
+    /// a crash. This returns once those hooks have finished or the node has ended, so do not await it in a hook. The
+    /// node still routes [calls](Ring::call). It reports `reason` in its status and in the `service-down` alert;
+    /// calling this again only replaces the reason.
+    pub async fn withdraw(&self, reason: impl Into<String>) {
+        tokio::select! {
+            biased;
+            () = self.inner.withdrawal.withdraw(reason.into()) => {}
+            () = self.ended() => {}
+        }
+    }
+
+    /// Lets a withdrawn node join again. It receives partitions at new epochs. Does nothing on any other node.
+    pub fn rejoin(&self) {
+        self.inner.withdrawal.rejoin();
     }
 
     /// Reports that a drain will follow, so that operators no longer count on this node.
@@ -454,7 +478,7 @@ impl Ring {
     }
 
     /// Resolves when the node has ended. Does not keep the node alive.
-    pub(super) fn ended(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn ended(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut ended = self.inner.ended.clone();
         async move { drop(ended.wait_for(Option::is_some).await) }
     }

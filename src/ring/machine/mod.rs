@@ -94,6 +94,12 @@ impl Machine {
         self.state.store_revision = self.state.store_revision.max(revision);
     }
 
+    /// Loses all partitions and ends the incarnation. The next step returns the actions.
+    pub(crate) fn withdraw(&mut self, now: Time, reason: String) {
+        self.state.now = self.state.now.max(now);
+        lifecycle::shutdown::withdraw(&mut self.state, reason);
+    }
+
     /// Restarts the drain timeout, because the drain has made progress.
     pub(crate) fn extend_drain(&mut self, now: Time) {
         self.state.drain_progress_at = now;

@@ -50,6 +50,8 @@ pages! {
     rate_limits: "docs/guides/rate-limits.md",
     security: "docs/guides/security.md",
     sessions: "docs/guides/sessions.md",
+    sidecar: "docs/guides/sidecar.md",
+    streams: "docs/guides/streams.md",
     stampede_protection: "docs/guides/stampede-protection.md",
     tracing: "docs/guides/tracing.md",
     troubleshooting: "docs/guides/troubleshooting.md",

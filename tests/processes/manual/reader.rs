@@ -1,5 +1,6 @@
 //! Follows the examples of a page as a reader would: starts servers, waits for them, runs commands, checks output.
 
+use std::collections::BTreeMap;
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -84,7 +85,7 @@ impl Reader {
     async fn wait_for_ring(&mut self) {
         let http = Http::with_limit(Duration::from_secs(2));
         eventually(STEP_LIMIT, "the ring has settled", || async {
-            let mut owned_counts = Vec::new();
+            let mut owned_counts = BTreeMap::<String, Vec<u64>>::new();
             for node in &self.nodes {
                 let get = async |path: &str| match http.get(&format!("http://127.0.0.1:{}{path}", node.port)).await {
                     // Only the probes are open on a node that requires a login.
@@ -97,10 +98,17 @@ impl Reader {
                 {
                     return Err(format!("{}: {health}", node.name));
                 }
-                owned_counts.extend(get("/stats").await?.map(|stats| stats["ring"]["owned"].as_u64().unwrap()));
+                if let Some(stats) = get("/stats").await? {
+                    let of_ring = owned_counts.entry(stats["ring"]["name"].to_string()).or_default();
+                    of_ring.push(stats["ring"]["owned"].as_u64().unwrap());
+                }
             }
-            let spread = owned_counts.iter().max().unwrap_or(&0) - owned_counts.iter().min().unwrap_or(&0);
-            if spread <= 1 { Ok(()) } else { Err(format!("partitions per node: {owned_counts:?}")) }
+            let is_even = |counts: &Vec<u64>| counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1;
+            if owned_counts.values().all(is_even) {
+                Ok(())
+            } else {
+                Err(format!("partitions per node: {owned_counts:?}"))
+            }
         })
         .await;
         self.sandbox.assert_servers_run();

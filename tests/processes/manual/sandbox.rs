@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::cli::{nats_cli, nats_server};
+use crate::cli::{nats_cli, nats_server, root};
 use crate::server_conf::{ConfFolder, PortMap};
 
 /// The limit for any one step. Generous, because other tests share the machine.
@@ -38,6 +38,7 @@ impl Sandbox {
         for folder in [".bin", ".logs"] {
             fs::create_dir(sandbox.path().join(folder)).unwrap();
         }
+        std::os::unix::fs::symlink(root().join("examples"), sandbox.path().join("examples")).unwrap();
         let status = format!("write-out = \"%{{stderr}}{STATUS_MARKER}%{{http_code}}]\\n\"");
         fs::write(sandbox.path().join(".curlrc"), format!("silent\nshow-error\nnoproxy = \"*\"\n{status}\n")).unwrap();
         let (server, port) = (nats_server().display().to_string(), sandbox.ports().get(4222));

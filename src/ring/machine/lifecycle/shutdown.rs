@@ -175,10 +175,15 @@ pub(super) fn lose_membership(state: &mut MachineState, outcome: IncarnationOutc
 /// replicas of its predecessors, so only a new incarnation can withdraw from their in-sync sets.
 pub(crate) fn restart_without_replicas(state: &mut MachineState) {
     state.restoring.has_outdated_files = true;
+    withdraw(state, "this node's files are outdated".to_owned());
+}
+
+/// Ends the incarnation as if it had been evicted.
+pub(crate) fn withdraw(state: &mut MachineState, reason: String) {
     match state.stage {
         Stage::Over | Stage::Losing { .. } | Stage::GivingUp { .. } => {}
         _ if state.lease.is_none() => finish(state, IncarnationOutcome::Evicted),
-        _ => lose_membership(state, IncarnationOutcome::Evicted, "this node's files are outdated".to_owned()),
+        _ => lose_membership(state, IncarnationOutcome::Evicted, reason),
     }
 }
 

@@ -3,21 +3,17 @@
 //! The *listener* is a separate connection that receives the requests of plain NATS clients as raw bytes. While no
 //! server accepts that connection, a *fallback* subscription receives them on the data connection.
 
-use std::borrow::Cow;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
 use tokio::sync::watch;
 
 use super::renewing_source::{Interest, until_ok};
-use crate::connect::{ListenerSubscription, RawMessage};
-use crate::rpc::wire::{BusError, Headers, Message, Source, Subscription, UNREADABLE_HEADER};
+use crate::connect::{ListenerSubscription, RawMessage, decode_text, read_headers};
+use crate::rpc::wire::{BusError, Message, Source, Subscription, UNREADABLE_HEADER};
 
-/// Prefix of the first line of a header block.
-const HEADER_VERSION_PREFIX: &str = "NATS/1.0";
 /// Messages that a fallback subscription still receives once the listener is back. More than are usually in flight.
 const FALLBACK_EXTRA_MESSAGES: u64 = 256;
 
@@ -116,38 +112,10 @@ fn decode(RawMessage { subject, reply, headers, payload }: RawMessage) -> Messag
     Message { subject, reply, headers, payload }
 }
 
-/// Decodes UTF-8 lossily, recording a problem if the bytes are invalid.
-fn decode_text(bytes: &Bytes, part: &str, problem: &mut Option<String>) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    if let Cow::Owned(lossy) = &text {
-        problem.get_or_insert_with(|| format!("the {part} '{}' is not UTF-8", lossy.escape_debug()));
-    }
-    text.into_owned()
-}
-
-/// Parses a header block, trimming names and values. A line that starts with whitespace continues the previous value.
-fn read_headers(block: &Bytes, problem: &mut Option<String>) -> Headers {
-    if block.is_empty() {
-        return Headers::new();
-    }
-    let block = decode_text(block, "header block", problem);
-    let mut headers = Headers::new();
-    for line in block.lines().skip_while(|line| line.starts_with(HEADER_VERSION_PREFIX)).filter(|line| !line.is_empty())
-    {
-        match (line.split_once(':'), headers.last_mut()) {
-            (_, Some((_, value))) if line.starts_with(char::is_whitespace) => value.push_str(line.trim_end()),
-            (Some((name, value)), _) => headers.push((name.trim().to_owned(), value.trim().to_owned())),
-            (None, _) => {
-                let line = line.escape_debug();
-                problem.get_or_insert_with(|| format!("the header line '{line}' has no colon: write 'Name: value'"));
-            }
-        }
-    }
-    headers
-}
-
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
 
     fn received(subject: &[u8], headers: &[u8]) -> Message {

@@ -1,0 +1,144 @@
+"""Measures stream consumers and the sidecar beside their baselines. Arguments select parts: see PARTS."""
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from statistics import median
+
+from ground import BARE, PROGRAM, Ground, free_port, number_in, output, wait_for
+
+ROUNDS = int(os.environ.get("ROUNDS") or 5)
+BACKLOG = 300_000
+# A slower contender is stopped after this long, and rated by the messages that it has handled.
+TURN_SECONDS = 10
+
+
+class Member:
+    """A process that prints how many messages it has handled."""
+
+    def __init__(self, ground: Ground, *command: object) -> None:
+        self.log = Path(tempfile.mkdtemp(dir=ground.folder)) / "counts"
+        with self.log.open("w") as log:
+            self.process = ground.enter_context(subprocess.Popen(list(map(str, command)), stdout=log))
+        ground.callback(self.process.kill)
+        wait_for(str(command), self.log.read_text)
+
+    def count(self) -> int:
+        return int(self.log.read_text().rsplit("\n", 2)[-2])
+
+
+def handled(members: list[Member]) -> int:
+    return sum(member.count() for member in members)
+
+
+def wait_for_count(members: list[Member], count: int, seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while handled(members) < count and time.monotonic() < deadline:
+        time.sleep(0.01)
+    return handled(members) >= count
+
+
+def create_stream(ground: Ground) -> None:
+    output("nats", "-s", ground.nats, "stream", "add", "BENCH", "--subjects", "bench.*", "--defaults")
+    output(PROGRAM, "prepare-stream", "BENCH", "--nats", ground.nats)
+
+
+def wait_for_ring(ground: Ground, ring: str, nodes: int) -> None:
+    def is_at_rest() -> bool:
+        status = json.loads(output(PROGRAM, "status", "--json", "--nats", ground.nats, "--platform", ring))
+        owners = sum(node["owned"] > 0 for node in status["nodes"])
+        return bool(status["healthy"] and status["at_rest"] and owners == nodes)
+
+    wait_for(f"{ring} is at rest", is_at_rest)
+
+
+def start_ring(ground: Ground) -> list[Member]:
+    members = [Member(ground, BARE, "workers", "member", ground.nats, "ring", f"m{n}", 0) for n in range(3)]
+    wait_for_ring(ground, "ring", 3)
+    output(BARE, "workers", "publish", ground.nats, 1000)
+    assert wait_for_count(members, 1000, 60)
+    return members
+
+
+def spread(values: list[float], digits: int = 2) -> str:
+    return f"{median(values):,.{digits}f} ({min(values):,.{digits}f} to {max(values):,.{digits}f})"
+
+
+def throughput() -> None:
+    """The contenders take turns on one backlog. The others' JetStream consumers are paused meanwhile."""
+    with Ground() as ground:
+        create_stream(ground)
+        contenders = {"ring": start_ring(ground), "plain": [Member(ground, BARE, "workers", "plain", ground.nats)]}
+        for group, pending in [("pcgroups_ordered", 1), ("pcgroups_prefetch", 1000)]:
+            command = ["pcgroups-member", ground.nats, group]
+            contenders[group] = [Member(ground, *command, f"m{n}", pending) for n in (1, 2, 3)]
+        assert all(wait_for_count(members, 1000, 60) for members in contenders.values())
+        output(BARE, "workers", "pause", ground.nats, "", time.time() + 3600)
+        rates: dict[str, list[float]] = {name: [] for name in contenders}
+        for _ in range(ROUNDS):
+            output(BARE, "workers", "publish", ground.nats, BACKLOG)
+            for name, members in contenders.items():
+                start = time.time() + 1
+                output(BARE, "workers", "pause", ground.nats, name, start)
+                before = handled(members)
+                wait_for_count(members, before + BACKLOG, TURN_SECONDS + 1)
+                rates[name].append((handled(members) - before) / (time.time() - start))
+                output(BARE, "workers", "pause", ground.nats, name, time.time() + 3600)
+        for name, values in rates.items():
+            ratios = [ours / theirs for ours, theirs in zip(rates["ring"], values, strict=True)]
+            print(f"{name}: {spread(values, 0)} messages/s; ring / this: {spread(ratios)}")
+
+
+def calls() -> None:
+    with Ground() as ground:
+        ground.start(BARE, "respond", ground.nats, 0)
+        for ring, nodes in [("one", 1), ("three", 3)]:
+            for number in range(nodes):
+                port, _ = ground.listening(BARE, "workers", "worker")
+                node = ["--platform", ring, "--node", f"w{number}", "--http", f":{free_port()}"]
+                ground.start(PROGRAM, "sidecar", "--nats", ground.nats, "--worker", f"http://127.0.0.1:{port}", *node)
+            wait_for_ring(ground, ring, nodes)
+        rounds = [json.loads(output(BARE, "workers", "calls", ground.nats, port)) for _ in range(ROUNDS)]
+        for kind in rounds[0]:
+            ratios = [times[kind] / (times["bare.0"] + times["http"]) for times in rounds]
+            print(f"{kind}: {spread([times[kind] for times in rounds], 0)} µs; / (NATS + HTTP): {spread(ratios)}")
+
+
+def failover() -> None:
+    """Times from the kill until a later message of every key is handled. Each member is the victim in turn."""
+    seconds = []
+    for number in range(max(ROUNDS, 3)):
+        with Ground() as ground:
+            create_stream(ground)
+            members = start_ring(ground)
+            # Lets the last acknowledgements go out, and varies the time since the last heartbeat.
+            time.sleep(1 + number / 10)
+            members.pop(number % 3).process.kill()
+            killed_at, before = time.monotonic(), handled(members)
+            output(BARE, "workers", "publish", ground.nats, 1000)
+            assert wait_for_count(members, before + 1000, 60)
+            seconds.append(time.monotonic() - killed_at)
+    print(f"processing resumes {spread(seconds)} s after kill -9, with a lease of 3 s")
+
+
+def memory() -> None:
+    """One node owns all partitions. Its handler takes 1 ms, so that the buffers stay full."""
+    for backlog in (100_000, 1_000_000):
+        with Ground() as ground:
+            create_stream(ground)
+            output(BARE, "workers", "publish", ground.nats, backlog)
+            member = Member(ground, BARE, "workers", "member", ground.nats, "ring", "m", 1)
+            assert wait_for_count([member], backlog, 300)
+            peak_kib = number_in(r"VmHWM:\s+(\d+)", Path(f"/proc/{member.process.pid}/status").read_text())
+            print(f"peak resident memory with a backlog of {backlog:,}: {peak_kib / 1024:.1f} MiB")
+
+
+PARTS = {"throughput": throughput, "calls": calls, "failover": failover, "memory": memory}
+
+if __name__ == "__main__":
+    for part in sys.argv[1:] or PARTS:
+        PARTS[part]()

@@ -1,0 +1,143 @@
+//! The programs of `workers.py`. All use the stream `BENCH`, and consumers print their count when it changes.
+//!
+//! - `publish NATS COUNT` publishes 100-byte messages over 1,000 keys.
+//! - `pause NATS PREFIX UNIX_SECONDS` pauses the JetStream consumers with this prefix until that time.
+//! - `plain NATS` is one async-nats pull consumer, and `member NATS RING NODE HANDLER_MS` one node of a ring.
+//! - `worker PORT` is a sidecar's worker that does nothing.
+//! - `calls NATS PORT` prints the median time of each kind of request, in microseconds.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use async_nats::jetstream::{self, consumer::pull};
+use axum::routing::{get, post};
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use http_body_util::{BodyExt, Full};
+use hyper_util::client::legacy::{Client, connect::HttpConnector};
+use hyper_util::rt::TokioExecutor;
+use nats_ring::consumer::{Consumer, Handler, StreamMessage};
+use nats_ring::{ConnectOptions, Connections, Grant, NodeBuilder, NodeName, RingClient, RingName, async_trait};
+use serde_json::{Value, json};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::{Done, VALUE, listen};
+
+const STREAM: &str = "BENCH";
+static HANDLED: AtomicU64 = AtomicU64::new(0);
+
+pub(crate) fn run(arguments: &[&str]) -> Done {
+    let single_thread = || Builder::new_current_thread().enable_all().build();
+    match *arguments {
+        ["publish", nats, count] => single_thread()?.block_on(publish(nats, count.parse()?)),
+        ["pause", nats, prefix, until] => single_thread()?.block_on(pause(nats, prefix, until.parse()?)),
+        ["plain", nats] => Runtime::new()?.block_on(plain(nats)),
+        ["member", nats, ring, node, ms] => Runtime::new()?.block_on(member(nats, ring, node, ms.parse()?)),
+        ["worker", port] => single_thread()?.block_on(worker(port.parse()?)),
+        ["calls", nats, port] => single_thread()?.block_on(calls(nats, port)),
+        _ => Err("run by make bench-workers".into()),
+    }
+}
+
+async fn publish(nats: &str, count: usize) -> Done {
+    let jetstream = jetstream::new(async_nats::connect(nats).await?);
+    let store =
+        async |number| jetstream.publish(format!("bench.k{}", number % 1000), VALUE.into()).await?.await.map(drop);
+    Ok(futures::stream::iter(0..count).map(store).buffer_unordered(1000).try_collect().await?)
+}
+
+async fn pause(nats: &str, prefix: &str, unix_seconds: f64) -> Done {
+    let jetstream = jetstream::new(async_nats::connect(nats).await?);
+    let names: Vec<String> = jetstream.get_stream(STREAM).await?.consumer_names().try_collect().await?;
+    let until = humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_secs_f64(unix_seconds)).to_string();
+    for name in names.iter().filter(|name| name.starts_with(prefix)) {
+        let response: Value =
+            jetstream.request(format!("CONSUMER.PAUSE.{STREAM}.{name}"), &json!({ "pause_until": until })).await?;
+        if response["paused"] != true {
+            return Err(format!("{name}: {response}").into());
+        }
+    }
+    Ok(())
+}
+
+async fn print_counts() -> Done {
+    let mut printed = None;
+    loop {
+        let count = HANDLED.load(Ordering::Relaxed);
+        if printed.replace(count) != Some(count) {
+            println!("{count}");
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+async fn plain(nats: &str) -> Done {
+    let config = pull::Config { durable_name: Some("plain".to_owned()), ..pull::Config::default() };
+    let consumer = jetstream::new(async_nats::connect(nats).await?).create_consumer_on_stream(config, STREAM).await?;
+    let mut messages = consumer.messages().await?;
+    tokio::spawn(print_counts());
+    let consume = tokio::spawn(async move {
+        while let Some(message) = messages.try_next().await? {
+            HANDLED.fetch_add(1, Ordering::Relaxed);
+            message.ack().await?;
+        }
+        Ok(())
+    });
+    consume.await?
+}
+
+struct CountAfter(Duration);
+
+#[async_trait]
+impl Handler for CountAfter {
+    async fn handle(&self, _: &Grant, _: &StreamMessage) -> Done {
+        if !self.0.is_zero() {
+            tokio::time::sleep(self.0).await;
+        }
+        HANDLED.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+async fn member(nats: &str, ring: &str, node: &str, handler_ms: u64) -> Done {
+    let node = NodeBuilder::new(ConnectOptions::new([nats]), RingName::new(ring)?, NodeName::new(node)?);
+    let _ring = Consumer::new(STREAM, CountAfter(Duration::from_millis(handler_ms))).start(node).await?;
+    print_counts().await
+}
+
+async fn worker(port: u16) -> Done {
+    const INSTANCE: [(&str, &str); 1] = [("ring-instance", "1")];
+    let routes = axum::Router::new()
+        .route("/health", get(async || (INSTANCE, r#"{"operations":["get"],"hooks":[]}"#)))
+        .route("/call/get", post(async |_: Bytes| (INSTANCE, VALUE)));
+    Ok(axum::serve(listen(port).await?, routes).await?)
+}
+
+/// The rings `one` and `three` have that many sidecars. The kinds take turns, in runs of 100 requests.
+async fn calls(nats: &str, worker_port: &str) -> Done {
+    let client = async_nats::connect(nats).await?;
+    let router =
+        RingClient::connect(&Connections::open(&ConnectOptions::new([nats])).await?, RingName::new("three")?).await?;
+    let mut connector = HttpConnector::new();
+    connector.set_nodelay(true);
+    let http = Client::builder(TokioExecutor::new()).build(connector);
+    let url: hyper::Uri = format!("http://127.0.0.1:{worker_port}/call/get").parse()?;
+    let mut kinds = ["bare.0", "http", "one.get", "library", "three.get"].map(|kind| (kind, Vec::new()));
+    for number in 0..10_000 {
+        let (kind, took) = &mut kinds[number / 100 % 5];
+        let body = Bytes::from(format!(r#"{{"key":"k{number}"}}"#));
+        let began = Instant::now();
+        let response = match *kind {
+            "http" => {
+                http.request(hyper::Request::post(&url).body(Full::new(body))?).await?.collect().await?.to_bytes()
+            }
+            "library" => router.call(&body, "get", body.clone()).await?.payload,
+            subject => client.request(subject, body).await?.payload,
+        };
+        took.push(began.elapsed());
+        assert_eq!(response, VALUE);
+    }
+    kinds.iter_mut().for_each(|(_, took)| took.sort_unstable());
+    println!("{}", Value::from_iter(kinds.map(|(kind, took)| (kind, took[took.len() / 2].as_secs_f64() * 1e6))));
+    Ok(())
+}

@@ -1,0 +1,67 @@
+//! The `prepare-stream` command: partitions a JetStream stream, or prints how it would.
+
+use clap::Args;
+use serde_json::json;
+
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::CliError;
+use crate::cli::common::output::CommandResult;
+use crate::consumer::StreamSetup;
+use crate::types::PartitionCount;
+
+pub(in crate::cli) const EXAMPLES: &str = "\
+Adds a subject transform to an empty stream. A stream that has messages or consumers needs --into.
+
+Examples:
+  nats-ring prepare-stream ORDERS --dry-run
+  nats-ring prepare-stream ORDERS --subject 'orders.*.{key}'
+  nats-ring prepare-stream ORDERS --into ORDERS_BY_KEY";
+
+#[derive(Args)]
+#[command(mut_arg("platform", |flag| flag.hide(true)))]
+pub(in crate::cli) struct PrepareStreamArgs {
+    /// An existing stream
+    stream: String,
+    /// The subjects to consume, with {key} for the key's token [default: the stream's subject, if it has one *]
+    #[arg(long, value_name = "PATTERN")]
+    subject: Option<String>,
+    /// Number of partitions; the ring must have the same [default: 64, or as already prepared]
+    #[arg(long, env = "NATS_RING_PARTITIONS", value_name = "COUNT", value_parser = partition_count)]
+    partitions: Option<PartitionCount>,
+    /// Leave the stream's settings unchanged, and create a partitioned mirror with this name
+    #[arg(long, value_name = "STREAM")]
+    into: Option<String>,
+    /// Print the changes without making them
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+fn partition_count(text: &str) -> Result<PartitionCount, &'static str> {
+    text.parse().ok().and_then(PartitionCount::new).ok_or("expected a number from 1 to 4096")
+}
+
+pub(in crate::cli) async fn run(args: PrepareStreamArgs) -> CommandResult {
+    let setup = args.subject.into_iter().fold(StreamSetup::new(args.stream), StreamSetup::subject);
+    let setup = args.partitions.into_iter().fold(setup, StreamSetup::partitions);
+    let setup = args.into.into_iter().fold(setup, StreamSetup::into_mirror);
+    let plan = setup.plan(&args.client.connect().await?).await.map_err(CliError::from)?;
+    if !args.dry_run {
+        plan.apply().await.map_err(CliError::from)?;
+    }
+    let (mut output, stream, partitions) = (args.client.output(), plan.stream(), plan.partitions().get());
+    let is_ready = !args.dry_run || plan.changes().is_empty();
+    if output.json {
+        return output.document(
+            &json!({ "stream": stream, "partitions": partitions, "changes": plan.changes(), "ready": is_ready }),
+        );
+    }
+    for change in plan.changes() {
+        output.line(&format!("{} {change}", if args.dry_run { "would" } else { "done:" }))?;
+    }
+    if is_ready {
+        output.line(&format!("{stream} is ready: start sidecars with --consume {stream} --partitions {partitions}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! Assembles a sidecar node: its worker, the ring and, with `--consume`, the stream consumer.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::Value;
+use tokio::process::Command;
+use tokio_util::sync::CancellationToken;
+
+use super::args::{ConsumeArgs, WorkerArgs};
+use crate::cache::Limits;
+use crate::cli::common::exit::{CliError, Code};
+use crate::cli::serve::{NodeRole, SUPERVISED_VARIABLE, startup};
+use crate::config::{Config, ExtendedConfig};
+use crate::connect::Connections;
+use crate::consumer::Consumer;
+use crate::coord::nats::NatsStore;
+use crate::http::front::count_events;
+use crate::http::{Access, App, BrowserPolicy, SidecarQueries, SidecarState};
+use crate::metrics::Metrics;
+use crate::node::{InitialRingSettings, Ring};
+use crate::rpc::nats::NatsBus;
+use crate::rpc::{Bus, subject};
+use crate::service::Service;
+use crate::sidecar::{ProbeError, Worker, WorkerProcess, WorkerService, WorkerSupervisor};
+use crate::types::{Factor, RingName};
+
+const CACHE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) struct SidecarRole {
+    ring: Ring,
+    supervisor: WorkerSupervisor,
+    metrics: Arc<Metrics>,
+    /// The limit for the bodies of calls and their responses.
+    body_max_bytes: usize,
+}
+
+impl SidecarRole {
+    /// Joins the ring once the worker is healthy.
+    pub(super) async fn start(
+        args: WorkerArgs,
+        config: &Config,
+        extended: &ExtendedConfig,
+        address: SocketAddr,
+    ) -> Result<Self, CliError> {
+        let nats = startup::connect(config).await?;
+        reject_cache_ring(&nats, &config.platform).await?;
+        let body_max_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
+        let worker = Worker::new(args.worker.clone(), args.worker_timeout, args.consume.is_some());
+        let service = Arc::new(WorkerService::new(worker, args.hook_timeout, body_max_bytes));
+        let process = worker_process(&args, &own_url(address, extended))?;
+        let mut supervisor = WorkerSupervisor { service: Arc::clone(&service), process, start_timeout: config.wait };
+        tracing::info!(worker = %args.worker, "waiting for the worker");
+        supervisor.start().await.map_err(|error| match error {
+            ProbeError::Misconfigured(reason) => CliError::new(Code::Usage, reason),
+            ProbeError::Down(reason) => CliError::new(Code::GaveUp, format!("{reason}: check the worker and --worker")),
+        })?;
+        let metrics = Arc::new(Metrics::new(&service.operations()));
+        let node = startup::node_builder(nats, config, extended, address, &metrics)
+            .initial_settings(InitialRingSettings { replicas: Factor::new(1).ok(), ..InitialRingSettings::default() })
+            // The ring's limit covers `discard`, `restore` and `own` in a row, and would stop the node.
+            .extend_hook_limit(args.hook_timeout * 3)
+            .queries(SidecarQueries::NAMES.into());
+        let ring = match args.consume {
+            Some(stream) => consumer(stream, args.stream, service).start(node).await?,
+            None => node.start(service).await?,
+        };
+        ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
+        tokio::spawn(count_events(&ring, Arc::clone(&metrics)));
+        Ok(Self { ring, supervisor, metrics, body_max_bytes })
+    }
+}
+
+impl NodeRole for SidecarRole {
+    fn ring(&self) -> &Ring {
+        &self.ring
+    }
+
+    fn app(&self, access: Option<Access>, browser_policy: BrowserPolicy, leaving: CancellationToken) -> App {
+        let (service, metrics) = (Arc::clone(&self.supervisor.service), Arc::clone(&self.metrics));
+        App::for_sidecar(
+            SidecarState::new(self.ring.clone(), service, metrics, self.body_max_bytes, leaving),
+            access,
+            browser_policy,
+        )
+    }
+
+    async fn supervise(&mut self) {
+        self.supervisor.run(&self.ring).await;
+    }
+
+    async fn finish(self) -> Result<(), CliError> {
+        self.supervisor.stop().await;
+        Ok(())
+    }
+}
+
+/// A sidecar in a cache's ring would be handed that cache's entries.
+async fn reject_cache_ring(nats: &Connections, ring: &RingName) -> Result<(), CliError> {
+    // A new ring's subjects may belong to a stream, which would store the request.
+    if !matches!(NatsStore::find(nats.data(), ring).await, Ok(Some(_))) {
+        return Ok(());
+    }
+    let bus = NatsBus::new(nats.data().clone());
+    let response = bus.request(&subject::entry(ring, "stats"), Vec::new(), Bytes::new(), CACHE_CHECK_TIMEOUT).await;
+    let stats = response.ok().and_then(|response| serde_json::from_slice::<Value>(&response.payload).ok());
+    if stats.is_some_and(|stats| stats["cache"].is_object()) {
+        return Err(CliError::new(Code::RingDisagrees, format!("ring '{ring}' is a cache: choose another --platform")));
+    }
+    Ok(())
+}
+
+/// The URL at which a worker on this machine reaches the sidecar.
+fn own_url(mut address: SocketAddr, extended: &ExtendedConfig) -> String {
+    if address.ip().is_unspecified() {
+        address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    format!("{}://{address}", if extended.http_tls.is_some() { "https" } else { "http" })
+}
+
+fn worker_process(args: &WorkerArgs, sidecar_url: &str) -> Result<Option<WorkerProcess>, CliError> {
+    let Some((program, arguments)) = args.command.split_first() else { return Ok(None) };
+    let mut command = Command::new(program);
+    command.args(arguments).env("SIDECAR_URL", sidecar_url).env_remove(SUPERVISED_VARIABLE);
+    WorkerProcess::new(command, args.worker.clone())
+        .map(Some)
+        .map_err(|error| CliError::internal("cannot supervise the worker", error))
+}
+
+fn consumer(stream: String, args: ConsumeArgs, service: Arc<WorkerService>) -> Consumer {
+    let consumer = Consumer::new(stream, Arc::clone(&service))
+        .service(service)
+        .concurrency(args.concurrency)
+        .max_attempts(args.max_attempts)
+        .retry_delay(args.retry_delay)
+        .message_timeout(args.message_timeout)
+        .lag_alert(args.lag_alert);
+    args.dead_letter.into_iter().fold(consumer, Consumer::dead_letter)
+}

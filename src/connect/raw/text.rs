@@ -1,0 +1,43 @@
+//! Decodes the subject and headers of a raw message, which may be malformed.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+
+/// Prefix of the first line of a header block.
+const HEADER_VERSION_PREFIX: &str = "NATS/1.0";
+
+/// Decodes UTF-8 lossily, recording a problem if the bytes are invalid.
+pub(crate) fn decode_text(bytes: &Bytes, part: &str, problem: &mut Option<String>) -> String {
+    let text = String::from_utf8_lossy(bytes);
+    if let Cow::Owned(lossy) = &text {
+        problem.get_or_insert_with(|| format!("the {part} '{}' is not UTF-8", lossy.escape_debug()));
+    }
+    text.into_owned()
+}
+
+/// Parses a header block, trimming names and values. A line that starts with whitespace continues the previous value.
+pub(crate) fn read_headers(block: &Bytes, problem: &mut Option<String>) -> Vec<(String, String)> {
+    if block.is_empty() {
+        return Vec::new();
+    }
+    let block = decode_text(block, "header block", problem);
+    let mut headers: Vec<(String, String)> = Vec::new();
+    for line in block.lines().skip_while(|line| line.starts_with(HEADER_VERSION_PREFIX)).filter(|line| !line.is_empty())
+    {
+        match (line.split_once(':'), headers.last_mut()) {
+            (_, Some((_, value))) if line.starts_with(char::is_whitespace) => value.push_str(line.trim_end()),
+            (Some((name, value)), _) => headers.push((name.trim().to_owned(), value.trim().to_owned())),
+            (None, _) => {
+                let line = line.escape_debug();
+                problem.get_or_insert_with(|| format!("the header line '{line}' has no colon: write 'Name: value'"));
+            }
+        }
+    }
+    headers
+}
+
+/// The status code and description in the first line of a header block, such as `408 Request Timeout`.
+pub(in crate::connect) fn read_status(block: &[u8]) -> Option<&str> {
+    Some(std::str::from_utf8(block).ok()?.lines().next()?.strip_prefix(HEADER_VERSION_PREFIX)?.trim())
+}

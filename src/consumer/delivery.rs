@@ -1,0 +1,140 @@
+//! Calls the handler for one message, until it succeeds or the message has been moved to the dead-letter subject.
+
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::FutureExt;
+use tokio::sync::SemaphorePermit;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::checkpoint::LaneId;
+use super::context::PartitionContext;
+use super::handler::StreamMessage;
+use crate::connect::JetStreamError;
+use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
+use crate::service::{BoxError, ServiceError};
+use crate::types::lazy_timeout;
+
+/// The delay between attempts doubles up to this, or stays at the first delay if that is longer.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+const REASON_MAX_CHARS: usize = 200;
+
+/// Finishes the message in the scheduler, unless a handoff begins first. A call that has begun is not interrupted.
+pub(super) async fn deliver(partition: &PartitionContext, lane: LaneId, mut message: StreamMessage) {
+    let mut counted_failures = 0;
+    loop {
+        let Some(permit) = acquire_turn(partition).await else { return };
+        message.attempt = message.attempt.saturating_add(1);
+        let result = call_handler(partition, &message).await;
+        drop(permit);
+        let Err(error) = result else {
+            partition.consumer.handled.fetch_add(1, Ordering::Relaxed);
+            break;
+        };
+        // Boxed, because this future is created and moved for every message.
+        if Box::pin(handle_failure(partition, lane, &message, error, &mut counted_failures)).await {
+            break;
+        }
+    }
+    partition.progress().scheduler.finish(lane);
+    partition.advanced.notify_one();
+}
+
+/// Waits until the node may run another handler and the grant is current. Returns `None` once a handoff has begun.
+async fn acquire_turn(partition: &PartitionContext) -> Option<SemaphorePermit<'_>> {
+    let permits = &partition.consumer.handler_permits;
+    let permit = match permits.try_acquire().ok().filter(|_| partition.grant.is_current()) {
+        Some(permit) => permit,
+        None => {
+            let wait = async {
+                let permit = permits.acquire().await.ok();
+                partition.wait_until_current().await;
+                permit
+            };
+            Box::pin(partition.stopping.run_until_cancelled(wait)).await??
+        }
+    };
+    (!partition.stopping.is_cancelled()).then_some(permit)
+}
+
+async fn call_handler(partition: &PartitionContext, message: &StreamMessage) -> Result<(), BoxError> {
+    let settings = &partition.consumer.settings;
+    let header = |name: &str| -> Vec<&str> {
+        message
+            .headers
+            .iter()
+            .filter(|(other, _)| other.eq_ignore_ascii_case(name))
+            .map(|(_, value)| &**value)
+            .collect()
+    };
+    let span = Span::for_request(|| format!("process {}", settings.stream), header);
+    let trace = span.context().or_else(|| parse_traceparent(header(TRACE_HEADER).first()?));
+    let call = AssertUnwindSafe(with_trace_context(trace, settings.handler.handle(&partition.grant, message)));
+    let result = match lazy_timeout(settings.message_timeout, pin!(call.catch_unwind())).await {
+        Some(Ok(result)) => result,
+        Some(Err(_)) => Err("the handler panicked".into()),
+        None => Err(format!("no result within {:?}", settings.message_timeout).into()),
+    };
+    result.inspect_err(|_| span.fail("failed"))
+}
+
+/// Returns true if the message was dead-lettered, and otherwise waits until its next attempt is due.
+async fn handle_failure(
+    partition: &PartitionContext,
+    lane: LaneId,
+    message: &StreamMessage,
+    error: BoxError,
+    counted_failures: &mut u32,
+) -> bool {
+    let (consumer, settings) = (&partition.consumer, &partition.consumer.settings);
+    consumer.failures.fetch_add(1, Ordering::Relaxed);
+    // A write that was fenced, or a timeout while this process was frozen, says nothing about the message.
+    let counts = partition.grant.is_current() && !error.downcast_ref().is_some_and(ServiceError::is_retryable);
+    *counted_failures = counted_failures.saturating_add(counts.into());
+    let mut reason: String = error.to_string().replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
+    let describe = |reason: &str| format!("message {} of key '{:.64}': {reason}", message.sequence, message.key);
+    if let Some(subject) =
+        settings.dead_letter.as_ref().filter(|_| counts && *counted_failures >= settings.max_attempts)
+    {
+        let Err(error) = dead_letter(partition, subject, message, &reason).await else {
+            consumer.dead_lettered.fetch_add(1, Ordering::Relaxed);
+            partition.warn("message moved to the dead-letter subject", &describe(&reason));
+            return true;
+        };
+        reason = format!("cannot store the dead letter ({error}) after: {reason}");
+    }
+    partition.warn("message failed; retrying", &describe(&reason));
+    if message.attempt >= settings.max_attempts {
+        partition.progress().scheduler.block(lane, describe(&reason));
+        partition.advanced.notify_one();
+    }
+    let doubled = settings.retry_delay.saturating_mul(2_u32.saturating_pow(message.attempt - 1));
+    let delay = doubled.min(RETRY_DELAY_MAX).max(settings.retry_delay);
+    partition.stopping.run_until_cancelled(tokio::time::sleep(delay)).await;
+    false
+}
+
+async fn dead_letter(
+    partition: &PartitionContext,
+    subject: &str,
+    message: &StreamMessage,
+    reason: &str,
+) -> Result<(), JetStreamError> {
+    let (consumer, stream) = (&partition.consumer, &partition.consumer.settings.stream);
+    // The hash distinguishes the messages of a stream that was recreated.
+    let id = format!("{}.{stream}.{}.{:x}", consumer.ring, message.sequence, xxh3_64(&message.payload));
+    let added = [
+        ("Nats-Msg-Id", id),
+        ("Ring-Stream", stream.clone()),
+        ("Ring-Subject", message.subject.clone()),
+        ("Ring-Sequence", message.sequence.to_string()),
+        ("Ring-Error", reason.to_owned()),
+    ];
+    // JetStream would act on headers such as `Nats-Expected-Stream` and `Nats-Rollup`.
+    let is_kept = |name: &str| !name.starts_with("Nats-") && added.iter().all(|(other, _)| *other != name);
+    let mut headers: Vec<_> = message.headers.iter().filter(|(name, _)| is_kept(name)).cloned().collect();
+    headers.extend(added.map(|(name, value)| (name.to_owned(), value)));
+    consumer.client.store(subject, &headers, message.payload.clone()).await
+}

@@ -1,0 +1,50 @@
+//! The interface between a consumer and the application.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use crate::service::{BoxError, Grant};
+
+/// A message of the stream. Invalid UTF-8 in its subject or headers is replaced with U+FFFD.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct StreamMessage {
+    /// The subject token by which the stream is partitioned.
+    pub key: String,
+    /// The stored subject, without the token that holds the partition.
+    pub subject: String,
+    /// The message's position in the stream. A redelivered message has the same sequence.
+    pub sequence: u64,
+    /// Counts this owner's attempts to handle the message, from 1.
+    pub attempt: u32,
+    /// The names and values of its headers.
+    pub headers: Vec<(String, String)>,
+    /// The message's body.
+    pub payload: Bytes,
+}
+
+/// Handles the messages of the partitions that this node owns. See the [module's example](crate::consumer).
+#[async_trait]
+pub trait Handler: Send + Sync + 'static {
+    /// Handles one message. Calls for one key are made one at a time, in stream order. Calls for different keys run
+    /// concurrently, and those of one partition share a task, so they must not block the thread.
+    ///
+    /// The grant was current when the call began. The call is cancelled if it times out or the partition is lost.
+    /// After a crash or freeze, the next owner repeats the latest messages. For exactly-once effects, store the last
+    /// sequence of each key together with the effect, and reject writes with an older [`Grant::token`].
+    ///
+    /// # Errors
+    /// After an error, a panic or a timeout, the message is retried before any later message of its key. A
+    /// [retryable](crate::ServiceError::is_retryable) `ServiceError`, such as `unavailable`, means that the message is
+    /// not at fault, and never sends it to the dead-letter subject.
+    async fn handle(&self, grant: &Grant, message: &StreamMessage) -> Result<(), BoxError>;
+}
+
+#[async_trait]
+impl<H: Handler + ?Sized> Handler for Arc<H> {
+    async fn handle(&self, grant: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
+        H::handle(self, grant, message).await
+    }
+}

@@ -1,0 +1,260 @@
+//! Decides which messages of a partition may run: one per lane, in stream order, and none that is already finished.
+//!
+//! The caller passes in every message after the checkpoint's floor, in order and without gaps. It may *rewind* and
+//! start from the floor again at any time. When the buffer is full, the messages that wait behind a blocked one are
+//! *shed*, so that other lanes can continue. A rewind reads them again.
+
+use std::collections::VecDeque;
+
+use super::checkpoint::{Checkpoint, LaneId};
+
+/// No more messages are requested while this many are buffered or running.
+const BUFFER_MESSAGES: usize = 256;
+const BUFFER_BYTES: usize = 1024 * 1024;
+
+/// The position and size of an unfinished message.
+#[derive(Clone, Copy)]
+struct Unfinished {
+    sequence: u64,
+    bytes: usize,
+}
+
+struct KeyLane<T> {
+    /// The message that is ready or running.
+    head: Option<Unfinished>,
+    waiting: VecDeque<(Unfinished, T)>,
+    /// Messages up to this sequence are finished or buffered.
+    accepted: u64,
+    /// Number of messages after `accepted` that were shed.
+    shed: u64,
+    /// Why the head keeps failing.
+    blocked_by: Option<String>,
+}
+
+impl<T> KeyLane<T> {
+    fn new(accepted: u64) -> Self {
+        Self { head: None, waiting: VecDeque::new(), accepted, shed: 0, blocked_by: None }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.head.is_none() && self.shed == 0
+    }
+
+    fn finished_through(&self, cursor: u64) -> u64 {
+        match self.head {
+            Some(head) => head.sequence - 1,
+            None if self.shed > 0 => self.accepted,
+            None => self.accepted.max(cursor),
+        }
+    }
+}
+
+/// The unfinished messages of one partition.
+pub(super) struct Scheduler<T> {
+    /// The lanes that may have an unfinished message at or before `through`.
+    lanes: std::collections::HashMap<LaneId, KeyLane<T>, foldhash::fast::RandomState>,
+    ready: VecDeque<(LaneId, T)>,
+    /// The highest sequence that this or an earlier owner has read.
+    through: u64,
+    /// The last sequence read since the last rewind.
+    cursor: u64,
+    messages: usize,
+    bytes: usize,
+    needs_rewind: bool,
+}
+
+impl<T> Scheduler<T> {
+    pub(super) fn new(start: &Checkpoint) -> Self {
+        Self {
+            lanes: start.behind.iter().map(|(lane, finished)| (*lane, KeyLane::new(*finished))).collect(),
+            ready: VecDeque::new(),
+            through: start.through,
+            cursor: start.floor(),
+            messages: 0,
+            bytes: 0,
+            needs_rewind: false,
+        }
+    }
+
+    /// Adds the partition's next message.
+    pub(super) fn push(&mut self, id: LaneId, sequence: u64, bytes: usize, message: T) {
+        let lane = match sequence > self.through {
+            true => Some(self.lanes.entry(id).or_insert_with(|| KeyLane::new(0))),
+            false => self.lanes.get_mut(&id),
+        };
+        match lane.filter(|lane| sequence > lane.accepted) {
+            Some(lane) if lane.shed > 0 => lane.shed += 1,
+            Some(lane) => {
+                lane.accepted = sequence;
+                self.messages += 1;
+                self.bytes += bytes;
+                let unfinished = Unfinished { sequence, bytes };
+                if lane.head.is_some() {
+                    lane.waiting.push_back((unfinished, message));
+                } else {
+                    lane.head = Some(unfinished);
+                    self.ready.push_back((id, message));
+                }
+            }
+            None => {}
+        }
+        if self.cursor < self.through && sequence >= self.through {
+            self.lanes.retain(|_, lane| !lane.is_idle());
+        }
+        (self.cursor, self.through) = (sequence, self.through.max(sequence));
+    }
+
+    /// Takes a message that may run now. Its lane waits until `finish`.
+    pub(super) fn next_ready(&mut self) -> Option<(LaneId, T)> {
+        self.ready.pop_front()
+    }
+
+    /// Records that the lane's running message is finished.
+    pub(super) fn finish(&mut self, id: LaneId) {
+        let Some(lane) = self.lanes.get_mut(&id) else { return };
+        let Some(head) = lane.head.take() else { return };
+        lane.blocked_by = None;
+        self.messages -= 1;
+        self.bytes -= head.bytes;
+        if let Some((next, message)) = lane.waiting.pop_front() {
+            lane.head = Some(next);
+            self.ready.push_back((id, message));
+        } else if lane.shed > 0 {
+            self.needs_rewind = true;
+        } else if self.cursor >= self.through {
+            self.lanes.remove(&id);
+        }
+    }
+
+    /// Records that the lane's running message is unlikely to finish soon.
+    pub(super) fn block(&mut self, id: LaneId, reason: String) {
+        if let Some(lane) = self.lanes.get_mut(&id) {
+            lane.blocked_by = Some(reason);
+        }
+    }
+
+    /// Whether more messages may be requested, after shedding those of blocked lanes if necessary.
+    pub(super) fn make_room(&mut self) -> bool {
+        if self.is_full() {
+            self.shed();
+        }
+        !self.is_full()
+    }
+
+    fn is_full(&self) -> bool {
+        self.messages >= BUFFER_MESSAGES || self.bytes >= BUFFER_BYTES
+    }
+
+    fn shed(&mut self) {
+        for lane in self.lanes.values_mut().filter(|lane| lane.blocked_by.is_some()) {
+            for (unfinished, _) in std::mem::take(&mut lane.waiting) {
+                lane.accepted = lane.accepted.min(unfinished.sequence - 1);
+                lane.shed += 1;
+                self.messages -= 1;
+                self.bytes -= unfinished.bytes;
+            }
+        }
+    }
+
+    /// Whether a lane is waiting for messages that were shed.
+    pub(super) fn needs_rewind(&self) -> bool {
+        self.needs_rewind
+    }
+
+    /// Expects the messages after the floor of the returned checkpoint next.
+    pub(super) fn rewind(&mut self) -> Checkpoint {
+        let checkpoint = self.checkpoint();
+        self.lanes.values_mut().for_each(|lane| lane.shed = 0);
+        (self.cursor, self.needs_rewind) = (checkpoint.floor(), false);
+        checkpoint
+    }
+
+    pub(super) fn checkpoint(&self) -> Checkpoint {
+        Checkpoint::new(self.through, self.lanes.iter().map(|(id, lane)| (*id, lane.finished_through(self.cursor))))
+    }
+
+    /// The floor of `checkpoint`.
+    pub(super) fn floor(&self) -> u64 {
+        self.lanes.values().map(|lane| lane.finished_through(self.cursor)).fold(self.through, u64::min)
+    }
+
+    /// Number of messages that were read and are not finished.
+    pub(super) fn backlog(&self) -> u64 {
+        self.messages as u64 + self.lanes.values().map(|lane| lane.shed).sum::<u64>()
+    }
+
+    /// The reason for each blocked lane.
+    pub(super) fn blocked(&self) -> impl Iterator<Item = &str> {
+        self.lanes.values().filter_map(|lane| lane.blocked_by.as_deref())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::RandomSource;
+
+    /// Reads a stream with random rewinds, handoffs and blocked lanes. Returns the sequences as they finished.
+    fn simulate(stream: &[(u64, LaneId)], random: &RandomSource) -> Vec<(u64, LaneId)> {
+        let below = |limit: usize| random.number() as usize % limit;
+        let mut scheduler = Scheduler::new(&Checkpoint::default());
+        let (mut read, mut running, mut finished) = (0, Vec::<(LaneId, u64)>::new(), Vec::new());
+        for _ in 0..50_000 {
+            match below(100) {
+                0 => {
+                    let checkpoint = scheduler.checkpoint().union(&Checkpoint::at(scheduler.floor()));
+                    (scheduler, read, running) = (Scheduler::new(&checkpoint), checkpoint.floor(), Vec::new());
+                }
+                step if step == 1 || (step < 20 && scheduler.needs_rewind()) => read = scheduler.rewind().floor(),
+                2..10 if !running.is_empty() => scheduler.block(running[below(running.len())].0, String::new()),
+                10..30 if !running.is_empty() => {
+                    let (lane, sequence) = running.swap_remove(below(running.len()));
+                    scheduler.finish(lane);
+                    finished.push((sequence, lane));
+                }
+                30..60 => running.extend(scheduler.next_ready()),
+                _ if !scheduler.make_room() => {}
+                _ => {
+                    if let Some((sequence, lane)) = stream.iter().find(|(sequence, _)| *sequence > read) {
+                        scheduler.push(*lane, *sequence, BUFFER_BYTES / 8, *sequence);
+                        read = *sequence;
+                    }
+                }
+            }
+            if scheduler.floor() == stream[stream.len() - 1].0 {
+                break;
+            }
+        }
+        finished
+    }
+
+    #[test]
+    fn every_message_finishes_once_and_in_lane_order_through_rewinds_handoffs_and_shedding() {
+        for seed in 0..500 {
+            let random = RandomSource::seeded(seed);
+            let mut stream: Vec<_> =
+                (1..=80).map(|index| (index * (1 + seed % 3), random.number() % (1 + seed % 7))).collect();
+            let mut finished = simulate(&stream, &random);
+            finished.sort_by_key(|(_, lane)| *lane);
+            stream.sort_by_key(|(_, lane)| *lane);
+            assert_eq!(finished, stream, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn a_blocked_lane_neither_fills_the_buffer_nor_stops_other_lanes() {
+        let mut scheduler = Scheduler::new(&Checkpoint::default());
+        (1..=256).for_each(|sequence| scheduler.push(0, sequence, 1, sequence));
+        assert_eq!((scheduler.next_ready(), scheduler.make_room()), (Some((0, 1)), false));
+        scheduler.block(0, "poison".to_owned());
+        for sequence in (257..10_257).step_by(2) {
+            assert!(scheduler.make_room());
+            scheduler.push(0, sequence, 1, sequence);
+            scheduler.push(sequence, sequence + 1, 1, sequence + 1);
+            assert_eq!(scheduler.next_ready(), Some((sequence, sequence + 1)));
+            scheduler.finish(sequence);
+        }
+        assert_eq!((scheduler.messages, scheduler.lanes.len(), scheduler.backlog()), (1, 1, 5256));
+        assert_eq!(scheduler.checkpoint(), Checkpoint::new(10_256, [(0, 0)].into_iter()));
+    }
+}

@@ -1,0 +1,199 @@
+//! Prepares a stream for a ring: plans the changes, and applies them on request.
+
+use serde_json::{Value, json};
+
+use super::error::ConsumerError;
+use super::layout::{KeyPattern, SubjectLayout, covers};
+use super::stream::{StreamInfo, consumers_needed, is_within_limit};
+use crate::connect::{Connection, StreamClient};
+use crate::types::PartitionCount;
+
+/// The settings that a mirror takes from its origin.
+const MIRRORED_SETTINGS: [&str; 8] =
+    ["storage", "num_replicas", "placement", "compression", "max_age", "max_bytes", "max_msgs", "max_msgs_per_subject"];
+
+/// Describes how to partition an existing stream. This is `nats-ring prepare-stream`.
+///
+/// ```no_run
+/// use nats_ring::consumer::StreamSetup;
+///
+/// # async fn example(nats: nats_ring::Connections) -> Result<(), nats_ring::BoxError> {
+/// let plan = StreamSetup::new("ORDERS").subject("orders.{key}").plan(nats.data()).await?;
+/// println!("{:?}", plan.changes());
+/// plan.apply().await?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct StreamSetup {
+    stream: String,
+    partitions: Option<PartitionCount>,
+    subject: Option<String>,
+    mirror: Option<String>,
+}
+
+/// The changes that prepare a stream. See [`StreamSetup`] for an example.
+#[must_use = "nothing changes until the plan is applied"]
+pub struct StreamPlan {
+    client: StreamClient,
+    stream: String,
+    partitions: PartitionCount,
+    is_new: bool,
+    config: Value,
+    changes: Vec<String>,
+}
+
+impl StreamSetup {
+    /// Prepares the stream with this name.
+    pub fn new(stream: impl Into<String>) -> Self {
+        Self { stream: stream.into(), partitions: None, subject: None, mirror: None }
+    }
+
+    /// Number of partitions, which must equal the ring's. By default, a partitioned stream keeps its number, and any
+    /// other gets 64.
+    pub fn partitions(self, partitions: PartitionCount) -> Self {
+        Self { partitions: Some(partitions), ..self }
+    }
+
+    /// The subjects to consume, with `{key}` for the key's token, such as `orders.*.{key}`. Required unless the stream
+    /// has a single subject with a single `*`.
+    pub fn subject(self, pattern: impl Into<String>) -> Self {
+        Self { subject: Some(pattern.into()), ..self }
+    }
+
+    /// Leaves the stream's settings unchanged, and creates a partitioned mirror with this name. Required if the stream
+    /// has messages or consumers.
+    pub fn into_mirror(self, name: impl Into<String>) -> Self {
+        Self { mirror: Some(name.into()), ..self }
+    }
+
+    /// Works out the changes without making any.
+    ///
+    /// # Errors
+    /// [`ConsumerError`] if the stream cannot be read, or cannot be prepared as described.
+    pub async fn plan(&self, nats: &Connection) -> Result<StreamPlan, ConsumerError> {
+        let client = StreamClient::new(nats);
+        let origin = StreamInfo::fetch(&client, &self.stream).await?;
+        let stream = self.mirror.clone().unwrap_or_else(|| self.stream.clone());
+        let target = StreamInfo::find(&client, &stream).await?;
+        let layout = target.as_ref().and_then(|target| target.layout().ok());
+        let current = layout.as_ref().and_then(|layout| PartitionCount::new(layout.partitions.try_into().ok()?));
+        let partitions = self.partitions.or(current).unwrap_or(PartitionCount::DEFAULT);
+        let config = target.as_ref().map_or_else(|| json!({ "name": stream }), |target| target.config().clone());
+        let mut plan = StreamPlan { client, stream, partitions, is_new: target.is_none(), config, changes: Vec::new() };
+        let pattern = self.pattern(&origin, partitions);
+        let wanted =
+            pattern.as_ref().ok().and_then(|pattern| SubjectLayout::parse(&pattern.destination(partitions)).ok());
+        let is_partitioned = current == Some(partitions) && (self.subject.is_none() || layout == wanted);
+        match &target {
+            None => plan.create_mirror(&origin, &pattern?)?,
+            Some(_) if self.mirror.is_some() && !(is_partitioned && plan.config["mirror"]["name"] == *self.stream) => {
+                let problem = format!("stream {} already exists with other settings", plan.stream);
+                return Err(ConsumerError::unsuitable(problem, "give --into another name"));
+            }
+            Some(target) if is_partitioned => drop(target.check(&plan.client, partitions).await?),
+            Some(target) => plan.set_transform(target, &pattern?)?,
+        }
+        let needed = target.as_ref().map_or(0, |target| target.state("consumer_count")) + consumers_needed(partitions);
+        let limit = target.as_ref().and_then(StreamInfo::max_consumers);
+        if !is_within_limit(needed, limit, origin.account_max_consumers(&plan.client).await?)? {
+            plan.config["max_consumers"] = needed.into();
+            plan.changes.push(format!("raise the consumer limit of {} to {needed}", plan.stream));
+        }
+        Ok(plan)
+    }
+
+    fn pattern(&self, origin: &StreamInfo, partitions: PartitionCount) -> Result<KeyPattern, ConsumerError> {
+        if let Some(text) = &self.subject {
+            let problem = format!("invalid subject '{}'", text.escape_debug());
+            let remedy = "mark exactly one token as the key, as in 'orders.*.{key}'";
+            return KeyPattern::parse(text).ok_or_else(|| ConsumerError::unsuitable(problem, remedy));
+        }
+        let is_obvious = matches!(origin.subjects()[..], [subject] if subject.matches('*').count() == 1);
+        origin.guess_pattern(self.mirror.is_some()).filter(|_| is_obvious).ok_or_else(|| {
+            let problem = format!("--subject must say which token in the subjects of {} is the key", origin.name);
+            ConsumerError::unsuitable(problem, origin.remedy(partitions, None))
+        })
+    }
+}
+
+fn mismatch(stream: &StreamInfo, pattern: &KeyPattern, subjects: &str) -> ConsumerError {
+    let problem = format!("'{}' does not match {subjects} of stream {}", pattern.as_str(), stream.name);
+    ConsumerError::unsuitable(problem, "change --subject")
+}
+
+impl StreamPlan {
+    fn create_mirror(&mut self, origin: &StreamInfo, pattern: &KeyPattern) -> Result<(), ConsumerError> {
+        let (source, destination) = (pattern.source(), pattern.destination(self.partitions));
+        let transformed = origin.transformed_pattern().as_ref().map(KeyPattern::source);
+        let stored = transformed.as_deref().map_or_else(|| origin.subjects(), |stored| vec![stored]);
+        if !stored.is_empty() && !stored.iter().any(|subject| covers(subject, &source) || covers(&source, subject)) {
+            return Err(mismatch(origin, pattern, &stored.join(", ")));
+        }
+        for setting in MIRRORED_SETTINGS {
+            if let Some(value) = origin.config().get(setting) {
+                self.config[setting] = value.clone();
+            }
+        }
+        self.config["mirror"] =
+            json!({ "name": origin.name, "subject_transforms": [{ "src": source, "dest": destination }] });
+        self.changes.push(format!(
+            "create {} as a mirror of {} that stores {source} as {destination}",
+            self.stream, origin.name
+        ));
+        if origin.config()["retention"] != "limits" {
+            self.changes.push(format!("let {} delete the mirrored messages, as it does for any consumer", origin.name));
+        }
+        Ok(())
+    }
+
+    fn set_transform(&mut self, stream: &StreamInfo, pattern: &KeyPattern) -> Result<(), ConsumerError> {
+        if let Some(obstacle) = stream.obstacle_to_update() {
+            let remedy =
+                stream.remedy(self.partitions, Some(pattern).filter(|_| stream.transformed_pattern().is_none()));
+            return Err(ConsumerError::unsuitable(format!("stream {} {obstacle}", stream.name), remedy));
+        }
+        let (source, destination) = (pattern.source(), pattern.destination(self.partitions));
+        match stream.subjects()[..] {
+            ref subjects if subjects.iter().all(|subject| covers(&source, subject)) => {}
+            // Any other subject would be stored in no partition, and never be consumed.
+            [subject] if covers(subject, &source) => {
+                self.config["subjects"] = json!([source]);
+                self.changes.push(format!("make {} accept only {source} instead of {subject}", stream.name));
+            }
+            ref subjects => {
+                return Err(mismatch(stream, pattern, &format!("all the subjects ({})", subjects.join(", "))));
+            }
+        }
+        self.config["subject_transform"] = json!({ "src": source, "dest": destination });
+        self.changes.push(format!("make {} store {source} as {destination}", stream.name));
+        Ok(())
+    }
+
+    /// The stream to consume once the plan is applied.
+    pub fn stream(&self) -> &str {
+        &self.stream
+    }
+
+    /// That stream's number of partitions.
+    pub fn partitions(&self) -> PartitionCount {
+        self.partitions
+    }
+
+    /// One sentence for each change. Empty if the stream is ready.
+    pub fn changes(&self) -> &[String] {
+        &self.changes
+    }
+
+    /// Makes all the changes in one request, and checks the result. It overwrites edits made since the plan.
+    ///
+    /// # Errors
+    /// [`ConsumerError`] if JetStream rejects the changes, or if messages were published before they took effect.
+    pub async fn apply(&self) -> Result<(), ConsumerError> {
+        if !self.changes.is_empty() {
+            let action = if self.is_new { "CREATE" } else { "UPDATE" };
+            self.client.call(&format!("STREAM.{action}.{}", self.stream), self.config.clone()).await?;
+        }
+        StreamInfo::fetch(&self.client, &self.stream).await?.check(&self.client, self.partitions).await.map(drop)
+    }
+}

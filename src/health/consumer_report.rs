@@ -1,0 +1,50 @@
+//! The progress of a node that consumes a stream.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::PartitionId;
+
+/// Number of partitions whose lag a node broadcasts. It keeps a health report within its size limit.
+const BROADCAST_PARTITIONS_MAX: usize = 512;
+
+/// One node's progress in the stream that it [consumes](crate::consumer). Counters start with the node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ConsumerReport {
+    /// The stream's name.
+    pub stream: String,
+    /// Number of messages in this node's partitions that are not yet handled.
+    pub lag: u64,
+    /// The same for each partition. [`Health`](super::Health) has only a node's 512 partitions with the most lag.
+    pub partitions: BTreeMap<PartitionId, u64>,
+    /// Messages that were handled successfully.
+    pub handled: u64,
+    /// Failed attempts to handle a message.
+    pub failures: u64,
+    /// Messages that were moved to the dead-letter subject.
+    pub dead_lettered: u64,
+    /// Number of keys that a failing message is blocking.
+    pub blocked_keys: u64,
+    /// Why a key or a partition is making no progress, if one is not.
+    pub stalled: Option<String>,
+    /// The lag of one partition above which the node raises an alert.
+    pub lag_alert: u64,
+}
+
+impl ConsumerReport {
+    /// Keeps the partitions with the most lag.
+    pub(crate) fn shortened(self) -> Self {
+        let mut partitions = Vec::from_iter(self.partitions);
+        partitions.sort_by_key(|(_, lag)| Reverse(*lag));
+        Self { partitions: partitions.into_iter().take(BROADCAST_PARTITIONS_MAX).collect(), ..self }
+    }
+
+    pub(super) fn describe_excessive_lag(&self) -> Option<String> {
+        let (partition, lag) = self.partitions.iter().max_by_key(|(_, lag)| **lag)?;
+        (*lag > self.lag_alert)
+            .then(|| format!("partition {partition} of stream {} is {lag} messages behind", self.stream))
+    }
+}

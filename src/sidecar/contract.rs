@@ -1,0 +1,190 @@
+//! The messages between a sidecar and its worker. Does no I/O.
+
+use std::fmt;
+use std::str::FromStr;
+
+use hyper::http::request::Builder;
+use hyper::{HeaderMap, StatusCode, Uri};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::service::{Grant, ServiceError};
+use crate::types::{ErrorCode, RingName};
+
+/// The response header that identifies one run of the worker.
+const INSTANCE_HEADER: &str = "ring-instance";
+const OPERATIONS_MAX: usize = 64;
+/// The ring uses these as the second token of its own subjects.
+const RESERVED_OPERATIONS: [&str; 8] = ["alerts", "journal", "key", "node", "owner", "p", "ring", "stats"];
+const ERROR_MAX_CHARS: usize = 500;
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':');
+
+/// The value of `--worker`.
+#[derive(Debug, Clone)]
+pub(crate) struct WorkerUrl {
+    /// Without a trailing slash.
+    base: String,
+    pub(super) host: String,
+    pub(super) port: u16,
+}
+
+impl FromStr for WorkerUrl {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parse = || {
+            let url: Uri = text.parse().ok()?;
+            let authority =
+                url.authority().filter(|_| url.scheme_str() == Some("http") && !text.contains(['?', '#', '@']))?;
+            let port = if authority.as_str() == authority.host() { 80 } else { authority.port_u16()? };
+            let host = authority.host().trim_matches(['[', ']']).to_owned();
+            (port > 0 && !host.is_empty()).then(|| Self { base: text.trim_end_matches('/').to_owned(), host, port })
+        };
+        parse().ok_or("expected a URL such as http://127.0.0.1:9000")
+    }
+}
+
+impl fmt::Display for WorkerUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.base)
+    }
+}
+
+/// An optional endpoint of the worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum WorkerHook {
+    Own,
+    Release,
+    Snapshot,
+    Restore,
+    Discard,
+    Message,
+}
+
+impl WorkerHook {
+    pub(super) fn path(self) -> &'static str {
+        match self {
+            Self::Own => "/own",
+            Self::Release => "/release",
+            Self::Snapshot => "/snapshot",
+            Self::Restore => "/restore",
+            Self::Discard => "/discard",
+            Self::Message => "/message",
+        }
+    }
+}
+
+/// The body of the response to `GET /health`.
+#[derive(Debug, Deserialize)]
+pub(super) struct WorkerDescription {
+    #[serde(default)]
+    pub(super) operations: Vec<String>,
+    pub(super) hooks: Vec<WorkerHook>,
+}
+
+impl WorkerDescription {
+    pub(super) fn parse(body: &[u8], consumes: bool) -> Result<Self, String> {
+        let mut parsed: Self = serde_json::from_slice(body).map_err(|error| {
+            format!(
+                r#"expected JSON such as {{"operations":["add"],"hooks":["own","release"]}}: {:.200}"#,
+                error.to_string()
+            )
+        })?;
+        parsed.operations.sort();
+        parsed.operations.dedup();
+        // Like a ring's name, an operation is a token of NATS subjects.
+        let is_invalid = |name: &&String| RingName::new(name).is_err() || RESERVED_OPERATIONS.contains(&name.as_str());
+        let has = |hook| parsed.hooks.contains(&hook);
+        Err(if let Some(name) = parsed.operations.iter().find(is_invalid) {
+            let reserved = RESERVED_OPERATIONS.join(", ");
+            format!("invalid operation '{name:.70}': use up to 64 letters, digits, '-' and '_', and none of {reserved}")
+        } else if parsed.operations.len() > OPERATIONS_MAX {
+            format!("it lists more than {OPERATIONS_MAX} operations")
+        } else if has(WorkerHook::Snapshot) != has(WorkerHook::Restore) {
+            r#""hooks" must list both "snapshot" and "restore", or neither"#.to_owned()
+        } else if consumes && !has(WorkerHook::Message) {
+            r#"--consume needs "message" in "hooks""#.to_owned()
+        } else {
+            return Ok(parsed);
+        })
+    }
+}
+
+pub(super) fn instance_id(response: &HeaderMap) -> Option<&[u8]> {
+    response.get(INSTANCE_HEADER).map(|id| id.as_bytes()).filter(|id| !id.is_empty())
+}
+
+/// Makes any bytes safe in a header.
+pub(super) fn escape(bytes: impl AsRef<[u8]>) -> String {
+    percent_encode(bytes.as_ref(), ESCAPED).to_string()
+}
+
+pub(super) fn grant_json(grant: &Grant) -> Value {
+    json!({ "partition": grant.partition, "epoch": grant.epoch(), "token": grant.token.to_string() })
+}
+
+pub(super) fn with_grant(request: Builder, grant: &Grant) -> Builder {
+    request
+        .header("ring-partition", grant.partition.get())
+        .header("ring-epoch", grant.epoch().get())
+        .header("ring-token", grant.token.to_string())
+}
+
+/// The error that a response other than 2xx stands for.
+pub(super) fn response_error(status: StatusCode, body: &[u8]) -> ServiceError {
+    let code = match status.as_u16() {
+        404 => ErrorCode::NotFound,
+        409 | 412 => ErrorCode::PreconditionFailed,
+        413 => ErrorCode::TooLarge,
+        429 => ErrorCode::Overloaded,
+        503 => ErrorCode::Unavailable,
+        400..500 => ErrorCode::BadRequest,
+        _ => ErrorCode::Internal,
+    };
+    let text: String = String::from_utf8_lossy(body).trim().chars().take(ERROR_MAX_CHARS).collect();
+    let separator = if text.is_empty() { "" } else { ": " };
+    let text = text.replace(char::is_control, " ");
+    ServiceError::new(code, format!("the worker responded with {}{separator}{text}", status.as_u16()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_worker_url_is_plain_http_with_an_optional_path() {
+        let url: WorkerUrl = "http://[::1]:9000/ring/".parse().unwrap();
+        assert_eq!((&*url.base, &*url.host, url.port), ("http://[::1]:9000/ring", "::1", 9000));
+        for text in [
+            "",
+            "9000",
+            "localhost:9000",
+            "https://a",
+            "http://:1",
+            "http://a:0",
+            "http://a:99999",
+            "http://u@a",
+            "http://a?b",
+        ] {
+            assert!(text.parse::<WorkerUrl>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_description_is_rejected_with_its_cause() {
+        for (body, cause) in [
+            ("ok", "expected JSON such as"),
+            ("{}", "missing field `hooks`"),
+            (r#"{"hooks":["snapshots"]}"#, "unknown variant `snapshots`"),
+            (r#"{"hooks":["snapshot"]}"#, "or neither"),
+            (r#"{"hooks":[],"operations":["a.b"]}"#, "invalid operation 'a.b'"),
+            (r#"{"hooks":[],"operations":["stats"]}"#, "invalid operation 'stats'"),
+            (r#"{"hooks":[]}"#, "--consume needs"),
+        ] {
+            let error = WorkerDescription::parse(body.as_bytes(), true).unwrap_err();
+            assert!(error.contains(cause), "{body}: {error}");
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! Implements the ring's `Service` and the consumer's `Handler` with requests to the worker.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use hyper::http::request::Builder;
+use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+
+use super::contract::{WorkerHook, escape, grant_json, with_grant};
+use super::worker::{ProbeError, Worker, not_executed};
+use crate::consumer::{Handler, StreamMessage};
+use crate::service::{BoxError, Chunks, Grant, Release, Request, Service, ServiceError};
+use crate::types::{ErrorCode, PartitionId};
+
+/// The ring moves four partitions at once, and a node buffers 256 MiB of incoming state.
+const SNAPSHOT_MAX_BYTES: usize = 64 * 1024 * 1024;
+const KEY_MAX_BYTES: usize = 1024;
+/// Each request in flight takes one connection to the worker.
+const CONCURRENT_REQUESTS: usize = 128;
+const CONCURRENT_DISCARDS: usize = 16;
+
+/// What the worker has been told.
+#[derive(Default)]
+struct WorkerPartitions {
+    /// The grants of partitions that it has not discarded.
+    held: BTreeMap<PartitionId, Grant>,
+    /// The partitions that it has not been told to release.
+    owned: BTreeSet<PartitionId>,
+    /// The partitions whose next `own` continues with restored or kept state.
+    with_state: BTreeSet<PartitionId>,
+}
+
+pub(crate) struct WorkerService {
+    pub(super) worker: Worker,
+    hook_timeout: Duration,
+    response_max_bytes: usize,
+    request_permits: Semaphore,
+    discard_permits: Semaphore,
+    partitions: Mutex<WorkerPartitions>,
+}
+
+impl WorkerService {
+    pub(crate) fn new(worker: Worker, hook_timeout: Duration, response_max_bytes: usize) -> Self {
+        let (request_permits, discard_permits) =
+            (Semaphore::new(CONCURRENT_REQUESTS), Semaphore::new(CONCURRENT_DISCARDS));
+        Self {
+            worker,
+            hook_timeout,
+            response_max_bytes,
+            request_permits,
+            discard_permits,
+            partitions: Mutex::default(),
+        }
+    }
+
+    fn partitions(&self) -> MutexGuard<'_, WorkerPartitions> {
+        self.partitions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the worker may act for the partition with this fencing token.
+    pub(crate) fn is_current(&self, partition: PartitionId, token: &str) -> bool {
+        let matches = |grant: &Grant| grant.is_current() && grant.token.to_string() == token;
+        self.worker.instance().check().is_ok() && self.partitions().held.get(&partition).is_some_and(matches)
+    }
+
+    pub(crate) fn check_operation(&self, operation: &str) -> Result<(), ServiceError> {
+        let offered = &self.worker.instance().operations;
+        if offered.contains(&operation) {
+            return Ok(());
+        }
+        Err(ServiceError::bad_request(format!(
+            "unknown operation '{operation:.64}'; expected one of: {}",
+            offered.join(", ")
+        )))
+    }
+
+    /// Adopts the running worker. One that has recovered without a restart gets the hooks that it missed. The node must
+    /// own nothing.
+    pub(super) async fn adopt(&self) -> Result<(), ProbeError> {
+        if self.worker.adopt().await? {
+            let held: Vec<Grant> = self.partitions().held.values().cloned().collect();
+            let owned: Vec<Grant> =
+                held.iter().filter(|grant| self.partitions().owned.contains(&grant.partition)).cloned().collect();
+            if !owned.is_empty()
+                && let Err(error) = self.on_release(&owned, Release::Lost).await
+            {
+                tracing::warn!(%error, "the worker could not release its lost partitions");
+            }
+            futures::future::join_all(held.iter().map(|grant| self.discard(grant.partition))).await;
+            self.worker.instance().check().map_err(|error| ProbeError::Down(error.message))?;
+        }
+        *self.partitions() = WorkerPartitions::default();
+        Ok(())
+    }
+
+    /// Succeeds with an empty body if the worker does not offer the hook.
+    async fn call_hook(&self, hook: WorkerHook, request: Builder, body: Bytes) -> Result<Bytes, BoxError> {
+        let instance = self.worker.instance();
+        instance.check()?;
+        if !instance.hooks.contains(&hook) {
+            return Ok(Bytes::new());
+        }
+        match tokio::time::timeout(self.hook_timeout, self.worker.send(request, body, SNAPSHOT_MAX_BYTES)).await {
+            Ok(result) => Ok(result.map_err(|error| format!("POST {}: {error}", hook.path()))?),
+            Err(_) => {
+                let reason =
+                    format!("the worker did not respond to POST {} within {:?}", hook.path(), self.hook_timeout);
+                // Any other hook changes state, and would overlap with the next one.
+                if hook != WorkerHook::Snapshot {
+                    instance.fail(&reason);
+                }
+                Err(reason.into())
+            }
+        }
+    }
+
+    async fn notify(&self, hook: WorkerHook, body: Value) -> Result<(), BoxError> {
+        let request = self.worker.post(hook.path()).header("content-type", "application/json");
+        self.call_hook(hook, request, body.to_string().into()).await.map(drop)
+    }
+
+    /// Begins a request whose body is opaque to the sidecar.
+    fn post_for(&self, grant: &Grant, path: &str) -> Builder {
+        with_grant(self.worker.post(path), grant).header("content-type", "application/octet-stream")
+    }
+}
+
+#[async_trait]
+impl Service for WorkerService {
+    async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
+        let record = |grant: &Grant| {
+            let (mut partitions, mut entry) = (self.partitions(), grant_json(grant));
+            partitions.held.insert(grant.partition, grant.clone());
+            partitions.owned.insert(grant.partition);
+            // Before it retries a failed call, the ring calls `restore` or `follow` again.
+            entry["fresh"] = (!partitions.with_state.remove(&grant.partition)).into();
+            entry
+        };
+        self.notify(WorkerHook::Own, json!({ "grants": Vec::from_iter(grants.iter().map(record)) })).await
+    }
+
+    async fn on_release(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
+        // `adopt` makes the call if the worker recovers.
+        if self.worker.instance().check().is_err() {
+            return Ok(());
+        }
+        grants.iter().for_each(|grant| _ = self.partitions().owned.remove(&grant.partition));
+        let reason = if reason == Release::Handoff { "handoff" } else { "lost" };
+        self.notify(
+            WorkerHook::Release,
+            json!({ "grants": Vec::from_iter(grants.iter().map(grant_json)), "reason": reason }),
+        )
+        .await
+    }
+
+    async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
+        let hook = WorkerHook::Snapshot;
+        let mut state = self.call_hook(hook, self.post_for(grant, hook.path()), Bytes::new()).await?;
+        let chunks =
+            std::iter::from_fn(move || (!state.is_empty()).then(|| Ok(state.split_to(max_bytes.min(state.len())))));
+        Ok(Box::pin(futures::stream::iter(chunks)))
+    }
+
+    async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, _: Duration) -> Result<(), BoxError> {
+        let hook = WorkerHook::Restore;
+        if !self.worker.instance().hooks.contains(&hook) {
+            return Err(r#"the partition has state, but this worker does not list "restore" in its hooks"#.into());
+        }
+        self.partitions().held.insert(grant.partition, grant.clone());
+        self.call_hook(hook, self.post_for(grant, hook.path()), chunks.concat().into()).await?;
+        self.partitions().with_state.insert(grant.partition);
+        Ok(())
+    }
+
+    fn follow(&self, partition: PartitionId) {
+        self.partitions().with_state.insert(partition);
+    }
+
+    async fn discard(&self, partition: PartitionId) {
+        let _permit = self.discard_permits.acquire().await;
+        self.partitions().with_state.remove(&partition);
+        if self.worker.instance().check().is_ok()
+            && self.partitions().held.remove(&partition).is_some()
+            && let Err(error) = self.notify(WorkerHook::Discard, json!({ "partition": partition })).await
+        {
+            tracing::warn!(%partition, %error, "the worker could not discard a partition");
+        }
+    }
+
+    fn operations(&self) -> Vec<&'static str> {
+        self.worker.instance().operations.clone()
+    }
+
+    async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
+        let operation = &request.operation;
+        self.check_operation(operation)?;
+        if !(1..=KEY_MAX_BYTES).contains(&request.key.len()) {
+            return Err(ServiceError::bad_request(format!("a key must have 1 to {KEY_MAX_BYTES} bytes")));
+        }
+        // Half of the caller's time is left for the worker.
+        let _permit =
+            tokio::time::timeout(request.remaining / 2, self.request_permits.acquire()).await.map_err(|_| {
+                let message =
+                    format!("not executed: the worker is busy with {CONCURRENT_REQUESTS} requests; retry later");
+                ServiceError::new(ErrorCode::Overloaded, message)
+            })?;
+        if !grant.is_current() {
+            return Err(not_executed("this node no longer owns the partition"));
+        }
+        let call = self.post_for(grant, &format!("/call/{operation}")).header("ring-key", escape(&request.key));
+        let call = request.once.iter().fold(call, |call, once| call.header("ring-request-id", once.id.to_string()));
+        self.worker.send(call, request.payload, self.response_max_bytes).await
+    }
+}
+
+#[async_trait]
+impl Handler for WorkerService {
+    async fn handle(&self, grant: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
+        let headers = message.headers.iter().map(|(name, value)| format!("{}={}", escape(name), escape(value)));
+        let request = self
+            .post_for(grant, WorkerHook::Message.path())
+            .header("ring-key", escape(&message.key))
+            .header("ring-subject", escape(&message.subject))
+            .header("ring-sequence", message.sequence)
+            .header("ring-attempt", message.attempt)
+            .header("ring-headers", Vec::from_iter(headers).join("&"));
+        let Err(error) = self.worker.send(request, message.payload.clone(), self.response_max_bytes).await else {
+            return Ok(());
+        };
+        // A worker that has died must not use up the attempts of the messages that it was handling.
+        let has_died =
+            error.code == ErrorCode::Unknown.as_str() && !self.worker.is_alive(&self.worker.instance()).await;
+        Err(if has_died { ServiceError::new(ErrorCode::Unavailable, error.message) } else { error }.into())
+    }
+}

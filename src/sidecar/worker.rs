@@ -1,0 +1,241 @@
+//! Sends requests to the worker, and decides when it has failed.
+//!
+//! An *instance* is one run of the worker, and names itself in every response. The node's partitions belong to the
+//! instance that the sidecar has *adopted*. Once that has failed, nothing more is sent until the next is adopted.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::http::request::Builder;
+use hyper::{Request, Response};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use tokio_util::sync::CancellationToken;
+
+use super::contract::{WorkerDescription, WorkerHook, WorkerUrl, instance_id, response_error};
+use crate::rpc::{TRACE_HEADER, current_trace};
+use crate::service::ServiceError;
+use crate::types::{BootClock, Clock, ErrorCode};
+
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+const PROBE_RESPONSE_MAX_BYTES: usize = 64 * 1024;
+/// Shorter than the keep-alive timeout of common servers, so that no request meets a connection that is being closed.
+const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
+const NO_INSTANCE_HEADER: &str = "the response has no Ring-Instance header";
+const RESTARTED: &str = "the worker restarted";
+
+/// Why a worker cannot be adopted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProbeError {
+    #[error("{0}")]
+    Down(String),
+    /// Waiting would not help.
+    #[error("{0}")]
+    Misconfigured(String),
+}
+
+/// A request that got no complete response.
+struct ExchangeError {
+    reason: String,
+    may_have_arrived: bool,
+}
+
+/// The innermost cause, because hyper's own messages name only the phase.
+fn root_cause(error: &dyn Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
+}
+
+#[derive(Default)]
+pub(super) struct WorkerInstance {
+    id: Vec<u8>,
+    pub(super) operations: Vec<&'static str>,
+    pub(super) hooks: Vec<WorkerHook>,
+    failure: OnceLock<String>,
+    failed: CancellationToken,
+}
+
+impl WorkerInstance {
+    /// Only the first reason is kept.
+    pub(super) fn fail(&self, reason: impl Into<String>) -> &str {
+        let reason = self.failure.get_or_init(|| reason.into());
+        self.failed.cancel();
+        reason
+    }
+
+    /// Fails with `unavailable` if the instance has failed.
+    pub(super) fn check(&self) -> Result<(), ServiceError> {
+        self.failure.get().map_or(Ok(()), |reason| Err(not_executed(reason)))
+    }
+
+    async fn wait_for_failure(&self) -> &str {
+        self.failed.cancelled().await;
+        self.failure.get().map_or("", String::as_str)
+    }
+}
+
+pub(super) fn not_executed(reason: &str) -> ServiceError {
+    ServiceError::new(ErrorCode::Unavailable, format!("not executed: {reason}; safe to retry"))
+}
+
+fn outcome_unknown(reason: &str) -> ServiceError {
+    ServiceError::new(
+        ErrorCode::Unknown,
+        format!("outcome unknown: {reason}; the worker may have executed the request"),
+    )
+}
+
+/// `Service::operations` needs static names. Each distinct name is leaked once, however often the worker restarts.
+fn intern(name: String) -> &'static str {
+    static NAMES: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+    let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let name = names.get(name.as_str()).copied().unwrap_or_else(|| name.leak());
+    names.insert(name);
+    name
+}
+
+pub(crate) struct Worker {
+    url: WorkerUrl,
+    client: Client<HttpConnector, Full<Bytes>>,
+    /// How long the worker may fail its health checks.
+    timeout: Duration,
+    consumes: bool,
+    adopted: RwLock<Arc<WorkerInstance>>,
+}
+
+impl Worker {
+    pub(crate) fn new(url: WorkerUrl, timeout: Duration, consumes: bool) -> Self {
+        let mut connector = HttpConnector::new();
+        connector.set_nodelay(true);
+        let mut client = Client::builder(TokioExecutor::new());
+        client.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_CONNECTION_TIMEOUT).http1_title_case_headers(true);
+        Self { url, client: client.build(connector), timeout, consumes, adopted: RwLock::default() }
+    }
+
+    pub(super) fn instance(&self) -> Arc<WorkerInstance> {
+        Arc::clone(&self.adopted.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Adopts the running instance, if it is healthy. Returns whether it is the one that was adopted before.
+    pub(super) async fn adopt(&self) -> Result<bool, ProbeError> {
+        let describe = |reason: &str| format!("GET {}/health: {reason}", self.url);
+        let response = self.probe().await.map_err(|error| ProbeError::Down(describe(&error.reason)))?;
+        let misconfigured = |reason: &str| ProbeError::Misconfigured(describe(reason));
+        let id = instance_id(response.headers()).ok_or_else(|| misconfigured(NO_INSTANCE_HEADER))?.to_vec();
+        let WorkerDescription { operations, hooks } =
+            WorkerDescription::parse(response.body(), self.consumes).map_err(|reason| misconfigured(&reason))?;
+        let (is_same, operations) = (id == self.instance().id, operations.into_iter().map(intern).collect());
+        let instance = WorkerInstance { id, operations, hooks, ..WorkerInstance::default() };
+        *self.adopted.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(instance);
+        Ok(is_same)
+    }
+
+    /// Checks the adopted instance until it fails, and returns the reason.
+    pub(super) async fn watch(&self) -> String {
+        let instance = self.instance();
+        tokio::select! {
+            reason = instance.wait_for_failure() => reason.to_owned(),
+            reason = self.probe_until_failed(&instance) => reason,
+        }
+    }
+
+    async fn probe_until_failed(&self, instance: &WorkerInstance) -> String {
+        // Counts each probe as at most its timeout, so that a pause of this process is not blamed on the worker.
+        let mut unhealthy_for = Duration::ZERO;
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let started = BootClock.now();
+            match self.probe().await {
+                Ok(response) if instance_id(response.headers()) == Some(&instance.id) => unhealthy_for = Duration::ZERO,
+                Ok(_) => return RESTARTED.to_owned(),
+                Err(error) => {
+                    unhealthy_for += PROBE_INTERVAL + BootClock.now().since(started).min(self.timeout / 2);
+                    if unhealthy_for >= self.timeout {
+                        return format!("the worker failed its health checks for {:?}: {}", self.timeout, error.reason);
+                    }
+                }
+            }
+        }
+    }
+
+    async fn probe(&self) -> Result<Response<Bytes>, ExchangeError> {
+        let failure = |reason| ExchangeError { reason, may_have_arrived: true };
+        let exchange =
+            self.exchange(Request::get(format!("{}/health", self.url)), Bytes::new(), PROBE_RESPONSE_MAX_BYTES);
+        let response =
+            tokio::time::timeout(self.timeout / 2, exchange).await.map_err(|_| failure("no response".to_owned()))??;
+        match response.status() {
+            status if status.is_success() => Ok(response),
+            status => Err(failure(response_error(status, response.body()).message)),
+        }
+    }
+
+    /// Begins a request within the current trace.
+    pub(super) fn post(&self, path: &str) -> Builder {
+        let request = Request::post(format!("{}{path}", self.url));
+        current_trace().into_iter().fold(request, |request, trace| request.header(TRACE_HEADER, trace))
+    }
+
+    /// Sends a request to the adopted instance, and returns the body of a 2xx response. The caller limits the wait.
+    pub(super) async fn send(&self, request: Builder, body: Bytes, max_bytes: usize) -> Result<Bytes, ServiceError> {
+        let instance = self.instance();
+        instance.check()?;
+        // Without this header, some servers cannot tell that a body is empty.
+        let request = request.header("content-length", body.len());
+        let response = tokio::select! {
+            biased;
+            response = self.exchange(request, body, max_bytes) => response,
+            reason = instance.wait_for_failure() => return Err(outcome_unknown(reason)),
+        };
+        let response = response.map_err(|ExchangeError { reason, may_have_arrived }| match may_have_arrived {
+            true => outcome_unknown(&reason),
+            false => not_executed(&reason),
+        })?;
+        match instance_id(response.headers()) {
+            Some(id) if id != instance.id => Err(outcome_unknown(instance.fail(RESTARTED))),
+            Some(_) if response.status().is_success() => Ok(response.into_body()),
+            Some(_) => Err(response_error(response.status(), response.body())),
+            None if response.status().is_success() => Err(outcome_unknown(NO_INSTANCE_HEADER)),
+            // A framework's own error pages lack the header.
+            None if self.is_alive(&instance).await => Err(response_error(response.status(), response.body())),
+            None => Err(outcome_unknown("the worker restarted or is unhealthy")),
+        }
+    }
+
+    /// Whether the instance responds to a health check now.
+    pub(super) async fn is_alive(&self, instance: &WorkerInstance) -> bool {
+        instance.check().is_ok()
+            && self.probe().await.is_ok_and(|response| instance_id(response.headers()) == Some(&instance.id))
+    }
+
+    async fn exchange(
+        &self,
+        request: Builder,
+        body: Bytes,
+        max_bytes: usize,
+    ) -> Result<Response<Bytes>, ExchangeError> {
+        let request = request.body(Full::new(body));
+        let request = request.map_err(|error| ExchangeError { reason: error.to_string(), may_have_arrived: false })?;
+        let response = self.client.request(request).await.map_err(|error| {
+            let problem =
+                if error.is_connect() { "cannot connect to the worker" } else { "no valid response from the worker" };
+            ExchangeError {
+                reason: format!("{problem}: {}", root_cause(&error)),
+                may_have_arrived: !error.is_connect(),
+            }
+        })?;
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, max_bytes).collect().await.map_err(|error| {
+            let reason = match error.is::<LengthLimitError>() {
+                true => format!("the worker's response is over the limit of {max_bytes} bytes"),
+                false => format!("the worker's response is incomplete: {}", root_cause(&*error)),
+            };
+            ExchangeError { reason, may_have_arrived: true }
+        })?;
+        Ok(Response::from_parts(head, body.to_bytes()))
+    }
+}

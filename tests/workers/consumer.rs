@@ -1,0 +1,320 @@
+//! The library's consumer: order, handoffs, failing messages, and changes to the stream or the connection.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use nats_ring::connect::Nats;
+use nats_ring::consumer::{Consumer, Handler, StreamMessage};
+use nats_ring::{BoxError, ConnectOptions, Connections, Grant, NodeBuilder, NodeName, PartitionCount, Ring, RingName};
+use nats_ring::{ServiceError, Timing, async_trait};
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt;
+
+use crate::common::eventually::eventually;
+use crate::common::nats_server::{NatsServer, ServerOptions, old_server};
+use crate::common::proxy::{Link, Proxy};
+use crate::site::{LIMIT, Site, until};
+
+/// Records the messages that succeed. Until it is repaired, a payload that names a failure causes that failure.
+#[derive(Default)]
+struct Recording {
+    handled: Mutex<Vec<StreamMessage>>,
+    running: Mutex<HashSet<String>>,
+    most_running: AtomicUsize,
+    has_overlapped: AtomicBool,
+    is_repaired: AtomicBool,
+}
+
+#[async_trait]
+impl Handler for Recording {
+    async fn handle(&self, _: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
+        match &message.payload[..] {
+            _ if self.is_repaired.load(SeqCst) => {}
+            b"fail" => return Err("poison\r\nmessage".into()),
+            b"unavailable" => return Err(ServiceError::new("unavailable", "database down").into()),
+            b"panic" => panic!("poison"),
+            b"hang" => std::future::pending().await,
+            _ => {}
+        }
+        self.handled.lock().unwrap().push(message.clone());
+        self.has_overlapped.fetch_or(!self.running.lock().unwrap().insert(message.key.clone()), SeqCst);
+        self.most_running.fetch_max(self.running.lock().unwrap().len(), SeqCst);
+        tokio::time::sleep(Duration::from_millis(if message.payload == "slow" { 5000 } else { message.sequence % 5 }))
+            .await;
+        self.running.lock().unwrap().remove(&message.key);
+        Ok(())
+    }
+}
+
+struct Group {
+    recording: Arc<Recording>,
+    partitions: u16,
+    site: Site,
+    server: NatsServer,
+}
+
+impl Group {
+    async fn new(partitions: u16) -> Self {
+        Self::on(NatsServer::start(), partitions, json!({})).await
+    }
+
+    async fn on(server: NatsServer, partitions: u16, stream: Value) -> Self {
+        let site = Site::new(server.url()).await;
+        site.add_orders(partitions, stream).await;
+        Self { recording: Arc::default(), partitions, site, server }
+    }
+
+    fn consumer(&self) -> Consumer {
+        Consumer::new("ORDERS", self.recording.clone())
+            .concurrency(4)
+            .max_attempts(2)
+            .retry_delay(Duration::from_millis(10))
+    }
+
+    fn node(&self, name: &str, nats: impl Into<Nats>) -> NodeBuilder {
+        NodeBuilder::new(nats, RingName::new("billing").unwrap(), NodeName::new(name).unwrap())
+            .partitions(PartitionCount::new(self.partitions).unwrap())
+            .timing(Timing::for_lease(Duration::from_secs(30)))
+            .degraded_above(None)
+    }
+
+    async fn join(&self, name: &str) -> Ring {
+        let ring = self.consumer().start(self.node(name, self.server.connect_options())).await.unwrap();
+        ring.ready().await.unwrap();
+        ring
+    }
+
+    async fn handled(&self, count: usize) -> Vec<StreamMessage> {
+        let handled = || self.recording.handled.lock().unwrap();
+        eventually(LIMIT, &format!("{count} messages"), || async {
+            let length = handled().len();
+            (length >= count).then_some(()).ok_or(length)
+        })
+        .await;
+        handled().clone()
+    }
+
+    /// Waits for `count` messages, and checks that none was repeated or out of order.
+    async fn assert_once_in_order(&self, count: usize) {
+        let mut handled = self.handled(count).await;
+        handled.sort_by(|a, b| a.key.cmp(&b.key));
+        let wrong = handled.windows(2).find(|pair| pair[0].key == pair[1].key && pair[0].sequence >= pair[1].sequence);
+        assert!(wrong.is_none() && !self.recording.has_overlapped.load(SeqCst), "{wrong:?}");
+        assert_eq!(handled.len(), count);
+    }
+
+    async fn consumers(&self, count: u16) -> Value {
+        eventually(LIMIT, "the number of consumers", || async {
+            let list = self.site.api("CONSUMER.LIST.ORDERS", Value::Null).await;
+            if list["total"] == count { Ok(list["consumers"].clone()) } else { Err(list["total"].clone()) }
+        })
+        .await
+    }
+}
+
+async fn assert_planned_moves_repeat_nothing(server: NatsServer, retention: &str) {
+    let group = Group::on(server, 4, json!({ "retention": retention })).await;
+    let first = group.join("a").await;
+    group.consumers(4).await;
+    // The other keys of its partition get far ahead of the acknowledgements.
+    group.site.publish("orders.k0", "fail").await;
+    group.site.publish_numbers(40, 0..150).await;
+    group.handled(500).await;
+    assert_eq!(group.recording.most_running.load(SeqCst), 4);
+    let second = group.join("b").await;
+    first.shutdown().await.unwrap();
+    second.shutdown().await.unwrap();
+    group.recording.is_repaired.store(true, SeqCst);
+    let _last = group.join("c").await;
+    group.site.publish_numbers(40, 150..151).await;
+    group.assert_once_in_order(6041).await;
+    eventually(LIMIT, "all messages are acknowledged", || async {
+        let consumers = group.consumers(4).await;
+        consumers.as_array().unwrap().iter().all(|info| info["num_ack_pending"] == 0).then_some(()).ok_or(consumers)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn joins_drains_and_a_full_restart_repeat_nothing() {
+    assert_planned_moves_repeat_nothing(NatsServer::start(), "limits").await;
+}
+
+#[tokio::test]
+async fn moves_keep_the_backlog_of_an_interest_stream_on_server_2_11() {
+    let server = NatsServer::start_with(ServerOptions { program: Some(old_server("2.11.11")), ..Default::default() });
+    assert_planned_moves_repeat_nothing(server, "interest").await;
+}
+
+#[tokio::test]
+async fn a_handoff_waits_for_a_handler_that_outlasts_the_move_timeout() {
+    let group = Group::new(1).await;
+    let (first, _second) = (group.join("a").await, group.join("b").await);
+    group.site.publish("orders.k", "slow").await;
+    group.site.publish("orders.k", "next").await;
+    group.handled(1).await;
+    first.shutdown().await.unwrap();
+    group.assert_once_in_order(2).await;
+}
+
+#[tokio::test]
+async fn a_blocked_key_with_a_long_backlog_holds_up_no_other_key_and_catches_up() {
+    let group = Group::new(1).await;
+    group.site.publish("orders.k0", "fail").await;
+    group.site.publish_numbers(2, 0..1000).await;
+    let ring = group.join("a").await;
+    assert!(group.handled(1000).await.iter().all(|message| message.key == "k1"));
+    until("the lag is that key's", || ring.consumer_report().is_some_and(|report| report.lag == 1001)).await;
+    group.recording.is_repaired.store(true, SeqCst);
+    group.assert_once_in_order(2001).await;
+    until("there is no lag", || ring.consumer_report().is_some_and(|report| report.lag + report.blocked_keys == 0))
+        .await;
+}
+
+#[tokio::test]
+async fn failing_messages_are_dead_lettered_unless_the_error_is_retryable_or_that_stream_is_full() {
+    let group = Group::new(1).await;
+    group.site.add_stream("DEAD", json!({ "max_msgs": 3, "discard": "new" })).await;
+    group.site.publish("orders.other", "unavailable").await;
+    for payload in ["fail", "panic", "hang", "good", "fail", "later"] {
+        group.site.publish("orders.k", payload).await;
+    }
+    let consumer = group.consumer().dead_letter("dead.orders").message_timeout(Duration::from_secs(1));
+    let ring = consumer.start(group.node("a", group.server.connect_options())).await.unwrap();
+    until("both keys are blocked", || ring.consumer_report().unwrap().blocked_keys == 2).await;
+    group.assert_once_in_order(1).await;
+    let dead = group.site.jetstream.get_stream("DEAD").await.unwrap();
+    for (number, payload, error) in
+        [(1, "fail", "poison  message"), (2, "panic", "the handler panicked"), (3, "hang", "no result within 1s")]
+    {
+        let letter = dead.get_raw_message(number).await.unwrap();
+        let headers =
+            ["Ring-Subject", "Ring-Sequence", "Ring-Error"].map(|name| letter.headers.get(name).unwrap().as_str());
+        assert_eq!(
+            (&letter.payload[..], headers),
+            (payload.as_bytes(), ["orders.k", &(number + 1).to_string(), error])
+        );
+    }
+    group.recording.is_repaired.store(true, SeqCst);
+    group.assert_once_in_order(4).await;
+}
+
+#[tokio::test]
+async fn malformed_headers_and_subjects_and_the_largest_messages_are_delivered() {
+    let group = Group::new(1).await;
+    let mut raw = tokio::net::TcpStream::connect(("127.0.0.1", group.server.port())).await.unwrap();
+    raw.write_all(
+        b"CONNECT {\"headers\":true}\r\nHPUB orders.\xff 22 22\r\nNATS/1.0 408\r\nbad\xff\r\n\r\n\r\n".as_slice(),
+    )
+    .await
+    .unwrap();
+    let _ring = group.join("a").await;
+    assert_eq!(group.handled(1).await[0].key, "\u{fffd}");
+    let sizes = [1_048_000, 0, 200_000, 200_000, 1_048_000, 1];
+    for size in sizes {
+        group.site.publish("orders.{tag}é", &"x".repeat(size)).await;
+    }
+    assert_eq!(Vec::from_iter(group.handled(7).await[1..].iter().map(|message| message.payload.len())), sizes);
+}
+
+#[tokio::test]
+async fn supplied_clients_and_low_consumer_limits_work() {
+    let group = Group::on(NatsServer::start(), 2, json!({ "consumer_limits": { "max_ack_pending": 50 } })).await;
+    let nats =
+        Connections::from_clients(group.site.client.clone(), async_nats::connect(group.server.url()).await.unwrap());
+    let _ring = group.consumer().start(group.node("a", nats.await.unwrap())).await.unwrap();
+    group.site.publish("orders.k0", &"x".repeat(500_000)).await;
+    group.site.publish_numbers(30, 0..20).await;
+    group.assert_once_in_order(601).await;
+}
+
+#[tokio::test]
+async fn lost_deliveries_are_read_again_in_order() {
+    let group = Group::new(1).await;
+    let _ring = group.join("a").await;
+    // Another client's pull takes messages as a broken connection would: the last ones, then some in the middle.
+    for (round, later) in [(0, 0), (1, 600)] {
+        let name = group.consumers(1).await[0]["name"].as_str().unwrap().to_owned();
+        let mut taken = group.site.client.subscribe("taken").await.unwrap();
+        let pull = format!("$JS.API.CONSUMER.MSG.NEXT.ORDERS.{name}");
+        group.site.client.publish_with_reply(pull, "taken", "1".into()).await.unwrap();
+        let mut count = group.handled(0).await.len();
+        loop {
+            group.site.publish("orders.k0", "").await;
+            count += 1;
+            tokio::select! {
+                biased;
+                _ = futures::StreamExt::next(&mut taken) => break,
+                _ = group.handled(count) => {}
+            }
+        }
+        group.site.publish_numbers(later, round..round + 1).await;
+        group.assert_once_in_order(count + later).await;
+    }
+}
+
+#[tokio::test]
+async fn a_cut_link_a_server_restart_and_a_deleted_consumer_repeat_nothing() {
+    let mut group = Group::new(1).await;
+    let proxy = Proxy::to(group.server.port()).await;
+    let _ring = group.consumer().start(group.node("a", ConnectOptions::new([proxy.url()]))).await.unwrap();
+    group.site.publish_numbers(10, 0..100).await;
+    group.handled(10).await;
+    proxy.set(Link::Cut);
+    group.site.publish_numbers(10, 100..200).await;
+    proxy.set(Link::Open);
+    group.handled(1200).await;
+    group.server.restart();
+    group.assert_once_in_order(2000).await;
+    let name = group.consumers(1).await[0]["name"].as_str().unwrap().to_owned();
+    group.site.api(&format!("CONSUMER.DELETE.ORDERS.{name}"), Value::Null).await;
+    group.site.publish_numbers(10, 200..210).await;
+    group.assert_once_in_order(2100).await;
+}
+
+#[tokio::test]
+async fn a_recreated_stream_is_read_from_its_start() {
+    let group = Group::new(1).await;
+    let _ring = group.join("a").await;
+    group.site.publish_numbers(1, 0..3).await;
+    group.handled(3).await;
+    let config = group.site.api("STREAM.INFO.ORDERS", Value::Null).await["config"].clone();
+    group.site.api("STREAM.DELETE.ORDERS", Value::Null).await;
+    group.site.add_stream("ORDERS", config).await;
+    group.site.publish_numbers(1, 0..5).await;
+    assert_eq!(Vec::from_iter(group.handled(8).await.iter().map(|message| message.sequence)), [1, 2, 3, 1, 2, 3, 4, 5]);
+}
+
+#[tokio::test]
+async fn a_recreated_ring_continues_although_its_epochs_start_again() {
+    let group = Group::new(1).await;
+    for round in 1..=3 {
+        if round == 3 {
+            group.site.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
+        }
+        let ring = group.join("a").await;
+        group.site.publish_numbers(5, 0..1).await;
+        group.assert_once_in_order(5 * round).await;
+        ring.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn an_owner_does_not_replace_the_consumer_of_a_later_epoch() {
+    let group = Group::new(1).await;
+    let ring = group.join("a").await;
+    let own = group.consumers(1).await[0]["name"].as_str().unwrap().to_owned();
+    let later = own.replace("billing-0-1-", "billing-0-2-");
+    let create = json!({ "stream_name": "ORDERS", "config": { "durable_name": later, "ack_policy": "all" } });
+    group.site.api(&format!("CONSUMER.CREATE.ORDERS.{later}"), create).await;
+    group.site.api(&format!("CONSUMER.DELETE.ORDERS.{own}"), Value::Null).await;
+    group.site.publish("orders.k", "").await;
+    until("the owner stops", || {
+        ring.consumer_report().unwrap().stalled.is_some_and(|reason| reason.contains("later owner"))
+    })
+    .await;
+    assert_eq!(group.consumers(1).await[0]["name"], later);
+    group.assert_once_in_order(0).await;
+}

@@ -1,0 +1,136 @@
+//! The fault test of stream consumers, which needs the machine to itself.
+//!
+//! Sidecars handle 100,000 numbered messages over 1,000 keys, on three NATS servers. The check sees only the requests
+//! that reach the workers.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use serde_json::json;
+
+use crate::common::nats_server::NatsCluster;
+use crate::fake_worker::{FakeWorker, RequestLog};
+use crate::site::{Site, drain, settled, until};
+
+const KEYS: usize = 1000;
+
+#[derive(Default)]
+struct OrderCheck {
+    /// How many of each key's numbers have arrived.
+    seen: HashMap<String, u64>,
+    /// The last number of each key at each epoch.
+    last: HashMap<(String, u64), u64>,
+    duplicates: usize,
+}
+
+impl OrderCheck {
+    fn add(&mut self, key: &str, epoch: u64, number: u64) -> Result<(), String> {
+        let seen = self.seen.entry(key.to_owned()).or_default();
+        let previous = self.last.insert((key.to_owned(), epoch), number);
+        if number > *seen || previous.is_some_and(|previous| number != previous + 1) {
+            return Err(format!("{key} at epoch {epoch}: {number} after {previous:?}, with {seen} seen"));
+        }
+        self.duplicates += usize::from(number < *seen);
+        *seen = (*seen).max(number + 1);
+        Ok(())
+    }
+}
+
+#[test]
+fn the_check_finds_gaps_reordering_and_duplicates() {
+    let check = |deliveries: &[(u64, u64)]| {
+        let mut check = OrderCheck::default();
+        deliveries
+            .iter()
+            .try_for_each(|(epoch, number)| check.add("k", *epoch, *number))
+            .ok()
+            .map(|()| check.duplicates)
+    };
+    assert_eq!(check(&[(1, 0), (2, 1)]), Some(0));
+    assert_eq!(check(&[(1, 0), (1, 1), (2, 1), (2, 2)]), Some(1));
+    assert_eq!(check(&[(1, 0), (2, 2)]), None);
+    assert_eq!(check(&[(1, 0), (1, 1), (2, 1), (2, 0)]), None);
+}
+
+struct Load<'a> {
+    site: &'a Site,
+    log: RequestLog,
+    check: RefCell<OrderCheck>,
+    published: u64,
+}
+
+impl Load<'_> {
+    fn distinct_messages(&self) -> u64 {
+        let (requests, mut check) = (std::mem::take(&mut *self.log.lock().unwrap()), self.check.borrow_mut());
+        for message in requests.iter().filter(|request| request.path == "/message") {
+            check
+                .add(&message.headers["ring-key"], message.number("ring-epoch"), message.body.parse().unwrap())
+                .unwrap();
+        }
+        check.seen.values().sum()
+    }
+
+    /// Runs `event` amid `rounds` messages per key. Returns the number of duplicates.
+    async fn during(&mut self, rounds: u64, event: impl Future<Output = ()>) -> usize {
+        let (start, end) = (self.published, self.published + rounds);
+        let under_load = async {
+            until("messages are flowing", || self.distinct_messages() > (start + 1) * KEYS as u64).await;
+            event.await;
+        };
+        tokio::join!(self.site.publish_numbers(KEYS, start..end - 1), under_load);
+        // Any duplicate of a key arrives before this last message.
+        self.site.publish_numbers(KEYS, end - 1..end).await;
+        until("no message is missing", || self.distinct_messages() == end * KEYS as u64).await;
+        self.published = end;
+        std::mem::take(&mut self.check.borrow_mut().duplicates)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_message_is_lost_or_reordered_and_only_crashes_and_freezes_repeat_any() {
+    let mut cluster = NatsCluster::start();
+    let (site, log) = (Site::new(cluster.url()).await, RequestLog::default());
+    site.add_orders(64, json!({ "num_replicas": 3 })).await;
+    let workers = futures::future::join_all((0..5).map(|_| FakeWorker::logging_to(log.clone()))).await;
+    workers.iter().for_each(|worker| worker.state().message_ms = 100);
+    let start = |index: usize| {
+        site.sidecar(&format!("w{index}"), &workers[index].url, "--consume ORDERS --lease 6s --worker-timeout 20s")
+    };
+    let (a, b, mut later) = (start(0), start(1), Vec::new());
+    settled(&[&a, &b]).await;
+    let mut load = Load { site: &site, log, check: RefCell::default(), published: 0 };
+
+    let join = async {
+        later.extend([start(2), start(3)]);
+        settled(&[&a, &b, &later[0], &later[1]]).await;
+    };
+    assert_eq!(load.during(20, join).await, 0, "joins");
+    assert_eq!(load.during(20, drain(&a)).await, 0, "a drain");
+
+    let leader = site.api("STREAM.INFO.ORDERS", json!({})).await["cluster"]["leader"].as_str().unwrap().to_owned();
+    let leader = cluster.server(leader[leader.len() - 1..].parse().unwrap());
+    let restart = async {
+        later.push(start(4));
+        later[2].address().await;
+        tokio::task::block_in_place(|| leader.restart());
+        settled(&[&b, &later[0], &later[1], &later[2]]).await;
+    };
+    assert_eq!(load.during(20, restart).await, 0, "a restart of the stream's leader during a join");
+
+    let kill = async {
+        b.kill9();
+        settled(&[&later[0], &later[1], &later[2]]).await;
+    };
+    let after_kill = load.during(20, kill).await;
+    let freeze = async {
+        later[0].sigstop();
+        settled(&[&later[1], &later[2]]).await;
+        later[0].sigcont();
+        settled(&[&later[1], &later[2], &later[0]]).await;
+    };
+    let after_freeze = load.during(20, freeze).await;
+    assert_eq!(load.distinct_messages(), 100_000);
+    eprintln!("duplicates: {after_kill} after the kill, {after_freeze} after the freeze");
+    // A member's share of one step is at least 5,000 messages, so it did not start again from its last handoff.
+    assert!(after_kill < 4000 && after_freeze < 4000);
+}

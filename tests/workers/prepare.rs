@@ -1,0 +1,99 @@
+//! `prepare-stream`, and the checks of a stream when a node starts.
+
+use serde_json::{Value, json};
+
+use crate::common::nats_server::{NatsServer, ServerOptions};
+use crate::fake_worker::FakeWorker;
+use crate::site::{Site, drain, settled, shows, until};
+
+fn transform(source: &str, destination: &str) -> Value {
+    json!({ "src": source, "dest": destination })
+}
+
+#[tokio::test]
+async fn an_unsuitable_stream_is_left_unchanged_and_the_suggested_command_fixes_it() {
+    let good = transform("orders.*", "orders.{{partition(4,1)}}.{{wildcard(1)}}");
+    let too_many = transform("orders.*", "{{partition(8,1)}}.orders.{{wildcard(1)}}");
+    for (config, stored, problem) in [
+        (json!({}), 0, "has no subject transform"),
+        (json!({}), 2, "has no subject transform"),
+        (json!({ "subject_transform": transform("orders.*", "o.$1") }), 0, "has no partition function"),
+        (json!({ "subject_transform": transform("orders.*", "o.$1") }), 2, "has no partition function"),
+        (json!({ "subject_transform": too_many }), 0, "has 8 partitions, not 4"),
+        (json!({ "subject_transform": too_many }), 2, "has 8 partitions, not 4"),
+        (json!({ "subject_transform": good, "subjects": ["orders.>"] }), 0, "accepts orders.>"),
+        (json!({ "subject_transform": good, "subjects": ["orders.>"] }), 2, "accepts orders.>"),
+        (json!({ "subject_transform": good, "max_consumers": 5 }), 2, "must allow 8 consumers"),
+        (json!({ "retention": "workqueue" }), 2, "work-queue retention"),
+    ] {
+        let server = NatsServer::start();
+        let (site, worker) = (Site::new(server.url()).await, FakeWorker::start().await);
+        site.add_stream("ORDERS", config.clone()).await;
+        site.publish_numbers(1, 0..stored).await;
+        let before = site.api("STREAM.INFO.ORDERS", Value::Null).await;
+        let error = site.run(&format!("sidecar --worker {} --consume ORDERS --partitions 4", worker.url), 2).await;
+        assert!(error.contains(problem), "{config}: {error}");
+        let remedy = error.rsplit_once("run: nats-ring ").unwrap().1.replace('\'', "");
+        assert!(site.run(&format!("{remedy} --dry-run"), 0).await.starts_with("would "));
+        let after = site.api("STREAM.INFO.ORDERS", Value::Null).await;
+        assert_eq!((&before["config"], &before["state"]), (&after["config"], &after["state"]));
+
+        site.run(&remedy, 0).await;
+        let repeated = site.run(&remedy, 0).await;
+        assert_eq!(repeated.lines().count(), 1, "{repeated}");
+        let _node = site.sidecar("w1", &worker.url, repeated.rsplit_once(" with ").unwrap().1);
+        site.publish_numbers(1, stored..3).await;
+        until(&format!("{config}, {remedy}: all messages arrive"), || worker.received("/message").len() == 3).await;
+        assert_eq!(worker.received("/message")[0].headers["ring-key"], "k0");
+    }
+}
+
+#[tokio::test]
+async fn messages_from_before_the_transform_are_not_skipped_silently() {
+    let server = NatsServer::start();
+    let (site, worker) = (Site::new(server.url()).await, FakeWorker::start().await);
+    site.add_stream("ORDERS", json!({})).await;
+    site.publish("orders.old", "1").await;
+    assert!(site.run("prepare-stream ORDERS", 2).await.contains("--into ORDERS_BY_KEY"));
+    let transform = transform("orders.*", "orders.{{partition(64,1)}}.$1");
+    site.api(
+        "STREAM.UPDATE.ORDERS",
+        json!({ "name": "ORDERS", "subjects": ["orders.*"], "subject_transform": transform }),
+    )
+    .await;
+    let error = site.run(&format!("sidecar --worker {} --consume ORDERS", worker.url), 2).await;
+    assert!(error.contains("from before its subject transform, such as orders.old"), "{error}");
+}
+
+#[tokio::test]
+async fn a_ring_with_another_hash_cannot_consume() {
+    let server = NatsServer::start();
+    let (site, worker) = (Site::new(server.url()).await, FakeWorker::start().await);
+    site.add_orders(1, json!({})).await;
+    let node = site.sidecar("w1", &worker.url, "--partitions 1");
+    settled(&[&node]).await;
+    drain(&node).await;
+    let error = site.run(&format!("sidecar --worker {} --consume ORDERS --partitions 1", worker.url), 2).await;
+    assert!(error.contains("needs key hash = nats: start a new ring with another --platform"), "{error}");
+}
+
+#[tokio::test]
+async fn the_documented_permissions_suffice() {
+    let block = |page: &'static str| page.split_once("```conf\n").unwrap().1.split_once("```").unwrap().0;
+    let of_stream = format!("publish: [\n{}", block(include_str!("../../docs/guides/streams.md")));
+    let users = block(include_str!("../../docs/guides/security.md")).replace("cache-platform", "billing");
+    let users = users.replacen("publish: [", &of_stream, 1).replacen("users: [", "users: [\n{user: test}", 1);
+    let server =
+        NatsServer::start_with(ServerOptions { extra: format!("{users}\nno_auth_user: test"), ..Default::default() });
+    let (site, worker) = (Site::new(server.url()).await, FakeWorker::start().await);
+    site.add_orders(1, json!({})).await;
+    let flags = "--consume ORDERS --partitions 1 --nats-user node --nats-password change-me-node --nats-inbox-prefix _INBOX_node";
+    for round in 0..2 {
+        let node = site.sidecar("w1", &worker.url, flags);
+        site.publish_numbers(3, round..round + 1).await;
+        shows(&node, "/metrics", "consumer_messages_total 3").await;
+        drain(&node).await;
+        assert!(!node.log().contains("Violation"), "{}", node.log());
+    }
+    assert_eq!(worker.received("/message").len(), 6);
+}

@@ -1,0 +1,134 @@
+//! Starts sidecars and runs commands for the ring `billing` and the stream `ORDERS`.
+
+use std::process::Command;
+use std::time::Duration;
+
+use async_nats::jetstream;
+use futures::future::join_all;
+use serde_json::{Value, json};
+
+use crate::common::cli::root;
+use crate::common::eventually::eventually;
+use crate::common::http::{Answer, Http};
+use crate::common::node::NodeProcess;
+
+pub const LIMIT: Duration = Duration::from_secs(90);
+
+pub async fn until(what: &str, holds: impl Fn() -> bool) {
+    eventually(LIMIT, what, || async { holds().then_some(()).ok_or("no") }).await;
+}
+
+pub async fn get(node: &NodeProcess, path: &str) -> Answer {
+    Http::new().get(&node.url(path).await).await.unwrap()
+}
+
+/// Waits until the response contains `text`.
+pub async fn shows(node: &NodeProcess, path: &str, text: &str) {
+    eventually(LIMIT, text, || async {
+        let body = get(node, path).await.text();
+        body.contains(text).then_some(()).ok_or(body)
+    })
+    .await;
+}
+
+pub async fn add(node: &NodeProcess, key: &str, by: i64) -> Answer {
+    Http::new().post(&node.url("/v1/call/add").await, &json!({ "key": key, "by": by })).await.unwrap()
+}
+
+pub async fn drain(node: &NodeProcess) {
+    node.sigterm();
+    assert_eq!(node.wait_exit(LIMIT).await, Some(0));
+}
+
+/// Waits until exactly these nodes share the partitions evenly.
+pub async fn settled(nodes: &[&NodeProcess]) {
+    for node in nodes {
+        node.wait_ready(LIMIT).await;
+        eventually(LIMIT, "the ring has settled", || async {
+            let ring = get(node, "/ring").await.json();
+            let partitions = ring["partitions"].as_array().unwrap();
+            let serving = partitions.iter().filter(|partition| partition["state"] == "serving");
+            let owned =
+                Vec::from_iter(nodes.iter().map(|node| serving.clone().filter(|p| p["owner"] == *node.name).count()));
+            let is_even = owned.iter().max().unwrap() - owned.iter().min().unwrap() <= 1;
+            (is_even && owned.iter().sum::<usize>() == partitions.len()).then_some(()).ok_or(owned)
+        })
+        .await;
+    }
+}
+
+pub struct Site {
+    pub url: String,
+    pub client: async_nats::Client,
+    pub jetstream: jetstream::Context,
+}
+
+impl Site {
+    pub async fn new(url: String) -> Self {
+        let client = async_nats::connect(Vec::from_iter(url.split(','))).await.unwrap();
+        Self { url, jetstream: jetstream::new(client.clone()), client }
+    }
+
+    /// The program with these space-separated arguments.
+    pub fn command(&self, arguments: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        command.args(arguments.split_whitespace()).current_dir(root().join("examples/workers"));
+        command.env("NATS_RING_NATS", &self.url).env("NATS_RING_PLATFORM", "billing").env("NATS_RING_HTTP", ":0");
+        command.env("NATS_RING_DEGRADED_ABOVE", "never");
+        command
+    }
+
+    /// Runs a command, checks its exit code, and returns its output.
+    pub async fn run(&self, arguments: &str, code: i32) -> String {
+        let process = NodeProcess::spawn_command(arguments, self.command(arguments));
+        assert_eq!(process.wait_exit(LIMIT).await, Some(code));
+        process.log()
+    }
+
+    pub fn sidecar(&self, name: &str, worker: &str, flags: &str) -> NodeProcess {
+        NodeProcess::spawn_command(name, self.command(&format!("sidecar --node {name} --worker {worker} {flags}")))
+    }
+
+    pub async fn api(&self, endpoint: &str, request: Value) -> Value {
+        eventually(LIMIT, endpoint, || async {
+            let payload = if request.is_null() { String::new() } else { request.to_string() };
+            let response = self.client.request(format!("$JS.API.{endpoint}"), payload.into()).await;
+            let body: Value = serde_json::from_slice(&response.map_err(|error| error.to_string())?.payload).unwrap();
+            if body["error"].is_null() { Ok(body) } else { Err(body.to_string()) }
+        })
+        .await
+    }
+
+    /// The default subject is the name in lower case, followed by `.*`.
+    pub async fn add_stream(&self, name: &str, mut config: Value) {
+        config["name"] = name.into();
+        config.as_object_mut().unwrap().entry("subjects").or_insert(json!([format!("{}.*", name.to_lowercase())]));
+        self.api(&format!("STREAM.CREATE.{name}"), config).await;
+    }
+
+    pub async fn add_orders(&self, partitions: u16, config: Value) {
+        self.add_stream("ORDERS", config).await;
+        self.run(&format!("prepare-stream ORDERS --partitions {partitions}"), 0).await;
+    }
+
+    /// Stores the message once, even while a server restarts.
+    pub async fn publish(&self, subject: &str, payload: &str) {
+        let mut headers = async_nats::HeaderMap::new();
+        headers.insert("Nats-Msg-Id", uuid::Uuid::new_v4().to_string());
+        eventually(LIMIT, subject, || async {
+            self.jetstream
+                .publish_with_headers(subject.to_owned(), headers.clone(), payload.to_owned().into())
+                .await?
+                .await
+        })
+        .await;
+    }
+
+    /// Publishes each of the numbers to each of the keys `k0`, `k1`, ….
+    pub async fn publish_numbers(&self, keys: usize, numbers: std::ops::Range<u64>) {
+        for number in numbers {
+            join_all((0..keys).map(async |key| self.publish(&format!("orders.k{key}"), &number.to_string()).await))
+                .await;
+        }
+    }
+}

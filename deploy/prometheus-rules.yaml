@@ -170,6 +170,30 @@ groups:
         annotations:
           summary: "The node cannot start or hand off partitions"
           description: "Read the hook and the error from nats-ring alerts"
+      - alert: NatsRingServiceDown
+        expr: "nats_ring_alert_active{alert=\"service-down\"} == 1"
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node is out of the ring because its worker is down"
+          description: "Read the reason from /ready, then the worker's log"
+      - alert: NatsRingConsumerLag
+        expr: "nats_ring_alert_active{alert=\"consumer-lag\"} == 1"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A partition of the stream is far behind"
+          description: "Add nodes or raise --concurrency"
+      - alert: NatsRingConsumerStalled
+        expr: "nats_ring_alert_active{alert=\"consumer-stalled\"} == 1"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A key or partition of the stream makes no progress"
+          description: "Read the cause from nats-ring alerts"
       - alert: NatsRingNodeDegraded
         expr: "nats_ring_alert_active{alert=\"node-degraded\"} == 1"
         for: 5m

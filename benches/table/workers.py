@@ -96,13 +96,15 @@ def throughput() -> None:
 def calls() -> None:
     with Ground() as ground:
         ground.start(BARE, "respond", ground.nats, 0)
+        bare_port, _ = ground.listening(BARE, "workers", "worker")
+        ground.start(BARE, "workers", "relay", ground.nats, bare_port)
         for ring, nodes in [("one", 1), ("three", 3)]:
             for number in range(nodes):
                 port, _ = ground.listening(BARE, "workers", "worker")
                 node = ["--platform", ring, "--node", f"w{number}", "--http", f":{free_port()}"]
                 ground.start(PROGRAM, "sidecar", "--nats", ground.nats, "--worker", f"http://127.0.0.1:{port}", *node)
             wait_for_ring(ground, ring, nodes)
-        rounds = [json.loads(output(BARE, "workers", "calls", ground.nats, port)) for _ in range(ROUNDS)]
+        rounds = [json.loads(output(BARE, "workers", "calls", ground.nats, bare_port)) for _ in range(ROUNDS)]
         for kind in rounds[0]:
             ratios = [times[kind] / (times["bare.0"] + times["http"]) for times in rounds]
             print(f"{kind}: {spread([times[kind] for times in rounds], 0)} µs; / (NATS + HTTP): {spread(ratios)}")

@@ -3,7 +3,7 @@
 //! - `publish NATS COUNT` publishes 100-byte messages over 1,000 keys.
 //! - `pause NATS PREFIX UNIX_SECONDS` pauses the JetStream consumers with this prefix until that time.
 //! - `plain NATS` is one async-nats pull consumer, and `member NATS RING NODE HANDLER_MS` one node of a ring.
-//! - `worker PORT` is a sidecar's worker that does nothing.
+//! - `worker PORT` is a sidecar's worker that does nothing. `relay NATS PORT` passes requests to it without a ring.
 //! - `calls NATS PORT` prints the median time of each kind of request, in microseconds.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,6 +34,7 @@ pub(crate) fn run(arguments: &[&str]) -> Done {
         ["plain", nats] => Runtime::new()?.block_on(plain(nats)),
         ["member", nats, ring, node, ms] => Runtime::new()?.block_on(member(nats, ring, node, ms.parse()?)),
         ["worker", port] => single_thread()?.block_on(worker(port.parse()?)),
+        ["relay", nats, port] => single_thread()?.block_on(relay(nats, port)),
         ["calls", nats, port] => single_thread()?.block_on(calls(nats, port)),
         _ => Err("run by make bench-workers".into()),
     }
@@ -113,24 +114,39 @@ async fn worker(port: u16) -> Done {
     Ok(axum::serve(listen(port).await?, routes).await?)
 }
 
+/// A function that calls the worker.
+fn poster(worker_port: &str) -> Done<impl AsyncFn(Bytes) -> Done<Bytes> + use<>> {
+    let mut connector = HttpConnector::new();
+    connector.set_nodelay(true);
+    let http = Client::builder(TokioExecutor::new()).build(connector);
+    let url: hyper::Uri = format!("http://127.0.0.1:{worker_port}/call/get").parse()?;
+    Ok(async move |body| {
+        Ok(http.request(hyper::Request::post(&url).body(Full::new(body))?).await?.collect().await?.to_bytes())
+    })
+}
+
+async fn relay(nats: &str, worker_port: &str) -> Done {
+    let (client, post) = (async_nats::connect(nats).await?, poster(worker_port)?);
+    let mut requests = client.subscribe("relay").await?;
+    while let Some(async_nats::Message { reply: Some(reply), payload, .. }) = requests.next().await {
+        client.publish(reply, post(payload).await?).await?;
+    }
+    Ok(())
+}
+
 /// The rings `one` and `three` have that many sidecars. The kinds take turns, in runs of 100 requests.
 async fn calls(nats: &str, worker_port: &str) -> Done {
     let client = async_nats::connect(nats).await?;
     let router =
         RingClient::connect(&Connections::open(&ConnectOptions::new([nats])).await?, RingName::new("three")?).await?;
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    let http = Client::builder(TokioExecutor::new()).build(connector);
-    let url: hyper::Uri = format!("http://127.0.0.1:{worker_port}/call/get").parse()?;
-    let mut kinds = ["bare.0", "http", "one.get", "library", "three.get"].map(|kind| (kind, Vec::new()));
-    for number in 0..10_000 {
-        let (kind, took) = &mut kinds[number / 100 % 5];
+    let post = poster(worker_port)?;
+    let mut kinds = ["bare.0", "http", "relay", "one.get", "library", "three.get"].map(|kind| (kind, Vec::new()));
+    for number in 0..12_000 {
+        let (kind, took) = &mut kinds[number / 100 % 6];
         let body = Bytes::from(format!(r#"{{"key":"k{number}"}}"#));
         let began = Instant::now();
         let response = match *kind {
-            "http" => {
-                http.request(hyper::Request::post(&url).body(Full::new(body))?).await?.collect().await?.to_bytes()
-            }
+            "http" => post(body).await?,
             "library" => router.call(&body, "get", body.clone()).await?.payload,
             subject => client.request(subject, body).await?.payload,
         };

@@ -72,11 +72,19 @@ fn reservations(view: &BucketView) -> Vec<ReservationOverview> {
 pub(super) fn pending_moves(view: &BucketView) -> Vec<PartitionMove> {
     let pending_move = |partition: PartitionId| {
         let planned = view.planned_owner(partition)?;
-        let owner = view.live_owner(partition).map(|id| id.node.clone());
+        let owner = keeper(view, partition).or_else(|| view.live_owner(partition).map(|id| id.node.clone()));
         let (from, to) = (owner, Some(planned.clone()));
         (from != to).then_some(PartitionMove { partition, from, to })
     };
     view.partitions().ids().filter_map(pending_move).collect()
+}
+
+/// The old owner of an unreplicated partition, while the new one has claimed it but may still fail to start it.
+fn keeper(view: &BucketView, partition: PartitionId) -> Option<NodeName> {
+    let owner = view.live_owner(partition).filter(|owner| view.planned_owner(partition) == Some(&owner.node))?;
+    let is_unreplicated = |id: &NodeId| view.members.get(&id.node).is_some_and(|member| !member.replicates);
+    let mut listed = live_replicas(view, partition).into_iter().filter(|id| id.node != owner.node);
+    listed.find(|id| is_unreplicated(id) && is_unreplicated(owner)).map(|id| id.node.clone())
 }
 
 /// The effective replication factor: the configured one, capped at the number of live members that are not draining. It

@@ -185,9 +185,14 @@ impl StreamClient {
         self.send(self.connection.client().publish_with_reply(subject, reply, request.to_string().into())).await;
     }
 
-    /// Sends an acknowledgement, which may be lost.
-    pub(crate) async fn ack(&self, subject: String) {
-        self.send(self.connection.client().publish(subject, Bytes::new())).await;
+    /// Sends acknowledgements, which may be lost.
+    pub(crate) async fn ack(&self, subjects: impl Iterator<Item = String>) {
+        let publish_all = async {
+            for subject in subjects {
+                let _ = self.connection.client().publish(subject, Bytes::new()).await;
+            }
+        };
+        self.send(publish_all).await;
     }
 
     /// While disconnected, the client would queue the messages and later send all of them at once.

@@ -38,6 +38,7 @@ impl Consumer {
             max_attempts: 5,
             retry_delay: Duration::from_millis(100),
             message_timeout: Duration::from_secs(30),
+            timeout_margin: Duration::ZERO,
             dead_letter: None,
             lag_alert: 10_000,
         };
@@ -66,6 +67,13 @@ impl Consumer {
     /// Time limit for one attempt, from 1 ms to 1 h; 30 s by default. A handoff waits for running attempts.
     pub fn message_timeout(mut self, timeout: Duration) -> Self {
         self.settings.message_timeout = timeout;
+        self
+    }
+
+    /// Extra time for a handler that enforces the message timeout itself.
+    #[cfg(feature = "cli")]
+    pub(crate) fn timeout_margin(mut self, margin: Duration) -> Self {
+        self.settings.timeout_margin = margin;
         self
     }
 
@@ -118,11 +126,7 @@ impl Consumer {
             }
             error => error.into(),
         })?;
-        let ended = ring.ended();
-        tokio::spawn(async move {
-            ended.await;
-            service.abort();
-        });
+        tokio::spawn(service.supervise(ring.ended()));
         Ok(ring)
     }
 
@@ -152,7 +156,7 @@ impl Consumer {
     async fn check_stream(&self, client: &StreamClient, node: &NodeBuilder) -> Result<SubjectLayout, ConsumerError> {
         let stream = StreamInfo::fetch(client, &self.settings.stream).await?;
         let layout = stream.check(client, node.partition_count()).await?;
-        stream.check_consumer_limit(client, node.ring_name(), node.partition_count()).await?;
+        stream.check_consumer_limits(client, node.ring_name(), node.partition_count()).await?;
         if let Some(subject) = &self.settings.dead_letter {
             check_dead_letter(client, &stream, subject).await?;
         }

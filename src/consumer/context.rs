@@ -1,6 +1,6 @@
 //! The state that all partitions of a consumer share, and the state of one partition.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -31,8 +31,15 @@ pub(super) struct ConsumerSettings {
     pub(super) max_attempts: u32,
     pub(super) retry_delay: Duration,
     pub(super) message_timeout: Duration,
+    pub(super) timeout_margin: Duration,
     pub(super) dead_letter: Option<String>,
     pub(super) lag_alert: u64,
+}
+
+impl ConsumerSettings {
+    pub(super) fn attempt_timeout(&self) -> Duration {
+        self.message_timeout.saturating_add(self.timeout_margin)
+    }
 }
 
 pub(super) struct ConsumerContext {
@@ -43,6 +50,8 @@ pub(super) struct ConsumerContext {
     pub(super) handler_permits: Semaphore,
     pub(super) replacement_permits: Semaphore,
     pub(super) large_pull_permits: Semaphore,
+    /// Whether the stream had `limits` retention when it was last read.
+    pub(super) keeps_acked_messages: AtomicBool,
     pub(super) handled: AtomicU64,
     pub(super) failures: AtomicU64,
     pub(super) dead_lettered: AtomicU64,
@@ -59,6 +68,7 @@ impl ConsumerContext {
             client,
             ring,
             layout,
+            keeps_acked_messages: AtomicBool::new(false),
             handled: AtomicU64::new(0),
             failures: AtomicU64::new(0),
             dead_lettered: AtomicU64::new(0),
@@ -100,15 +110,9 @@ impl PartitionContext {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until the grant is current. If it is lost instead, the partition's task is aborted.
-    pub(super) async fn wait_until_current(&self) {
-        while !self.grant.is_current() {
-            tokio::time::sleep(GRANT_POLL_INTERVAL).await;
-        }
-    }
-
-    pub(super) async fn wait_until_revoked(&self) {
-        while !self.grant.is_revoked() {
+    /// Waits for a state of the grant. If the partition is lost instead, its task is aborted.
+    pub(super) async fn wait_until(&self, holds: fn(&Grant) -> bool) {
+        while !holds(&self.grant) {
             tokio::time::sleep(GRANT_POLL_INTERVAL).await;
         }
     }

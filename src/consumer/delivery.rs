@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::sync::SemaphorePermit;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::checkpoint::LaneId;
 use super::context::PartitionContext;
 use super::handler::StreamMessage;
+use super::stream::subject_at;
 use crate::connect::JetStreamError;
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
-use crate::service::{BoxError, ServiceError};
+use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::lazy_timeout;
 
 /// The delay between attempts doubles up to this, or stays at the first delay if that is longer.
@@ -50,7 +50,7 @@ async fn acquire_turn(partition: &PartitionContext) -> Option<SemaphorePermit<'_
         None => {
             let wait = async {
                 let permit = permits.acquire().await.ok();
-                partition.wait_until_current().await;
+                partition.wait_until(Grant::is_current).await;
                 permit
             };
             Box::pin(partition.stopping.run_until_cancelled(wait)).await??
@@ -72,7 +72,7 @@ async fn call_handler(partition: &PartitionContext, message: &StreamMessage) -> 
     let span = Span::for_request(|| format!("process {}", settings.stream), header);
     let trace = span.context().or_else(|| parse_traceparent(header(TRACE_HEADER).first()?));
     let call = AssertUnwindSafe(with_trace_context(trace, settings.handler.handle(&partition.grant, message)));
-    let result = match lazy_timeout(settings.message_timeout, pin!(call.catch_unwind())).await {
+    let result = match lazy_timeout(settings.attempt_timeout(), pin!(call.catch_unwind())).await {
         Some(Ok(result)) => result,
         Some(Err(_)) => Err("the handler panicked".into()),
         None => Err(format!("no result within {:?}", settings.message_timeout).into()),
@@ -80,7 +80,7 @@ async fn call_handler(partition: &PartitionContext, message: &StreamMessage) -> 
     result.inspect_err(|_| span.fail("failed"))
 }
 
-/// Returns true if the message was dead-lettered, and otherwise waits until its next attempt is due.
+/// Returns true if the message was dead-lettered or removed, and otherwise waits until its next attempt is due.
 async fn handle_failure(
     partition: &PartitionContext,
     lane: LaneId,
@@ -93,17 +93,20 @@ async fn handle_failure(
     // A write that was fenced, or a timeout while this process was frozen, says nothing about the message.
     let counts = partition.grant.is_current() && !error.downcast_ref().is_some_and(ServiceError::is_retryable);
     *counted_failures = counted_failures.saturating_add(counts.into());
+    let is_exhausted = counts && *counted_failures >= settings.max_attempts;
     let mut reason: String = error.to_string().replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
     let describe = |reason: &str| format!("message {} of key '{:.64}': {reason}", message.sequence, message.key);
-    if let Some(subject) =
-        settings.dead_letter.as_ref().filter(|_| counts && *counted_failures >= settings.max_attempts)
-    {
+    if let Some(subject) = settings.dead_letter.as_ref().filter(|_| is_exhausted) {
         let Err(error) = dead_letter(partition, subject, message, &reason).await else {
             consumer.dead_lettered.fetch_add(1, Ordering::Relaxed);
             partition.warn("message moved to the dead-letter subject", &describe(&reason));
             return true;
         };
         reason = format!("cannot store the dead letter ({error}) after: {reason}");
+    }
+    if is_exhausted && matches!(subject_at(&consumer.client, &settings.stream, message.sequence).await, Ok(None)) {
+        partition.warn("failing message skipped, because the stream has removed it", &describe(&reason));
+        return true;
     }
     partition.warn("message failed; retrying", &describe(&reason));
     if message.attempt >= settings.max_attempts {
@@ -123,8 +126,8 @@ async fn dead_letter(
     reason: &str,
 ) -> Result<(), JetStreamError> {
     let (consumer, stream) = (&partition.consumer, &partition.consumer.settings.stream);
-    // The hash distinguishes the messages of a stream that was recreated.
-    let id = format!("{}.{stream}.{}.{:x}", consumer.ring, message.sequence, xxh3_64(&message.payload));
+    // The time distinguishes the messages of a stream that was recreated.
+    let id = format!("{}.{stream}.{}.{}", consumer.ring, message.sequence, message.timestamp_nanos);
     let added = [
         ("Nats-Msg-Id", id),
         ("Ring-Stream", stream.clone()),

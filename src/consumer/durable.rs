@@ -4,13 +4,16 @@
 //! before it deletes: the consumers hold the only record of progress, and a stream with interest retention drops
 //! messages that no consumer wants.
 
+use std::sync::atomic::Ordering;
+
 use serde_json::{Value, json};
 
 use super::checkpoint::Checkpoint;
 use super::context::PartitionContext;
+use super::layout::covers;
 use super::names::DurableId;
 use super::scheduler::Scheduler;
-use super::stream::{StreamInfo, consumer_names};
+use super::stream::{StreamInfo, consumer_names, subject_at};
 use crate::connect::JetStreamError;
 use crate::service::BoxError;
 
@@ -37,13 +40,15 @@ pub(super) struct Durable<'a> {
     next_id: DurableId,
     /// The configuration of the last consumer that this node created.
     config: Option<Value>,
+    /// Cumulative acknowledgements are much cheaper, but safe only if the stream keeps acknowledged messages.
+    pub(super) acks_cumulatively: bool,
 }
 
 impl<'a> Durable<'a> {
     pub(super) fn new(partition: &'a PartitionContext) -> Self {
         let token = &partition.grant.token;
         let next_id = DurableId { ring: token.ring.as_fields().0, epoch: token.epoch.get(), serial: 0 };
-        Self { partition, stream_created: None, next_id, config: None }
+        Self { partition, stream_created: None, next_id, config: None, acks_cumulatively: false }
     }
 
     fn name(&self, id: DurableId) -> String {
@@ -96,13 +101,14 @@ impl<'a> Durable<'a> {
         let mut inherited = Checkpoint::default();
         if self.stream_created.is_none() {
             for id in older {
-                inherited =
-                    inherited.union(&stored_checkpoint(&self.call("INFO", &self.name(*id), Value::Null).await?));
+                inherited = inherited.union(&self.stored_checkpoint(*id).await?);
             }
         }
         let stream = StreamInfo::fetch(&consumer.client, &consumer.settings.stream).await?;
-        if stream.layout().as_ref() != Ok(&consumer.layout) {
-            return Err(format!("the subjects or the subject transform of stream {} have changed", stream.name).into());
+        stream.check_unchanged(&consumer.layout)?;
+        // A replica's last sequence may be behind, which would look like a rollback.
+        if stream.is_leaderless() {
+            return Err(format!("stream {} has no leader", stream.name).into());
         }
         let (scheduler, last) = (&mut self.partition.progress().scheduler, stream.state("last_seq"));
         match &self.stream_created {
@@ -115,8 +121,29 @@ impl<'a> Durable<'a> {
             }
             Some(_) => {}
         }
+        self.acks_cumulatively = stream.keeps_acked_messages();
+        consumer.keeps_acked_messages.store(self.acks_cumulatively, Ordering::Relaxed);
         self.stream_created = Some(stream.created().to_owned());
         Ok(())
+    }
+
+    /// The progress that a consumer has recorded.
+    async fn stored_checkpoint(&self, id: DurableId) -> Result<Checkpoint, JetStreamError> {
+        let PartitionContext { consumer, grant, .. } = self.partition;
+        let info = self.call("INFO", &self.name(id), Value::Null).await?;
+        let saved =
+            info["config"]["metadata"][CHECKPOINT_KEY].as_str().and_then(|text| serde_json::from_str(text).ok());
+        let (saved, floor): (Checkpoint, _) =
+            (saved.unwrap_or_default(), info["ack_floor"]["stream_seq"].as_u64().unwrap_or_default());
+        // When the stream removes a delivered message, the server acknowledges it, and with it any unfinished ones
+        // before it. Only a floor at a message that still exists is certainly the owner's.
+        if floor > saved.floor() && info["config"]["ack_policy"] == "all" {
+            let subject = subject_at(&consumer.client, &consumer.settings.stream, floor).await?;
+            if !subject.is_some_and(|subject| covers(&consumer.layout.filter(grant.partition), &subject)) {
+                return Ok(saved);
+            }
+        }
+        Ok(saved.union(&Checkpoint::at(floor)))
     }
 
     async fn create(&mut self, name: &str, checkpoint: &Checkpoint) -> Result<(), JetStreamError> {
@@ -125,7 +152,7 @@ impl<'a> Durable<'a> {
             "filter_subject": self.partition.consumer.layout.filter(self.partition.grant.partition),
             "deliver_policy": "by_start_sequence",
             "opt_start_seq": checkpoint.floor() + 1,
-            "ack_policy": "all",
+            "ack_policy": if self.acks_cumulatively { "all" } else { "explicit" },
             "ack_wait": ACK_WAIT_NANOS,
             "max_ack_pending": MAX_ACK_PENDING,
         });
@@ -175,13 +202,4 @@ impl<'a> Durable<'a> {
         }
         Ok(())
     }
-}
-
-/// The progress that a consumer's info shows.
-fn stored_checkpoint(info: &Value) -> Checkpoint {
-    let saved = info["config"]["metadata"][CHECKPOINT_KEY].as_str().and_then(|text| serde_json::from_str(text).ok());
-    // A new replicated consumer reports a floor of 0 until its first acknowledgement.
-    let start = info["config"]["opt_start_seq"].as_u64().unwrap_or_default().saturating_sub(1);
-    let floor = info["ack_floor"]["stream_seq"].as_u64().unwrap_or_default();
-    Checkpoint::at(floor.max(start)).union(&saved.unwrap_or_default())
 }

@@ -17,6 +17,8 @@ pub struct StreamMessage {
     pub subject: String,
     /// The message's position in the stream. A redelivered message has the same sequence.
     pub sequence: u64,
+    /// When the stream stored it, since the Unix epoch.
+    pub timestamp_nanos: u64,
     /// Counts this owner's attempts to handle the message, from 1.
     pub attempt: u32,
     /// The names and values of its headers.

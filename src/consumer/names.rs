@@ -35,6 +35,7 @@ pub(super) struct AckSubject<'a> {
     pub(super) deliveries: u64,
     pub(super) stream_sequence: u64,
     pub(super) consumer_sequence: u64,
+    pub(super) timestamp_nanos: u64,
     /// Number of messages that the consumer has yet to deliver.
     pub(super) pending: u64,
 }
@@ -47,7 +48,14 @@ impl<'a> AckSubject<'a> {
         let (prefix, rest) = subject.split_at(dots.nth(prefix_tokens - 1)? + 1);
         let mut numbers = rest.split('.').map(|number| number.parse().ok());
         let (deliveries, stream_sequence, consumer_sequence) = (numbers.next()??, numbers.next()??, numbers.next()??);
-        Some(Self { prefix, deliveries, stream_sequence, consumer_sequence, pending: numbers.nth(1)?? })
+        Some(Self {
+            prefix,
+            deliveries,
+            stream_sequence,
+            consumer_sequence,
+            timestamp_nanos: numbers.next()??,
+            pending: numbers.next()??,
+        })
     }
 }
 
@@ -69,7 +77,14 @@ mod tests {
     fn both_forms_of_the_ack_subject_are_parsed_and_truncated_ones_are_not() {
         for prefix in ["$JS.ACK.S.c.", "$JS.ACK._.hash.S.c."] {
             let subject = format!("{prefix}1.20.3.1700000000.9");
-            let expected = AckSubject { prefix, deliveries: 1, stream_sequence: 20, consumer_sequence: 3, pending: 9 };
+            let expected = AckSubject {
+                prefix,
+                deliveries: 1,
+                stream_sequence: 20,
+                consumer_sequence: 3,
+                timestamp_nanos: 1_700_000_000,
+                pending: 9,
+            };
             assert_eq!(AckSubject::parse(&subject), Some(expected));
             assert!((0..subject.len()).all(|length| AckSubject::parse(&subject[..length]).is_none()));
         }

@@ -12,7 +12,7 @@ use super::delivery::deliver;
 use super::durable::{Durable, StreamReplaced};
 use super::reader::{ConsumerReader, INBOX_CAPACITY};
 use super::scheduler::Scheduler;
-use crate::service::BoxError;
+use crate::service::{BoxError, Grant};
 use crate::types::run_catching_panic;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -21,6 +21,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Returns once a handoff has begun, the running handlers have returned and the checkpoint is stored. The caller limits
 /// that wait.
 pub(super) async fn run(partition: Arc<PartitionContext>) {
+    partition.wait_until(Grant::has_started).await;
     while run_catching_panic("stream consumer", consume(&partition)).await {}
 }
 
@@ -47,7 +48,7 @@ async fn consume(partition: &PartitionContext) {
 async fn read(partition: &PartitionContext, durable: &mut Durable<'_>) -> StreamReplaced {
     let mut delay = RETRY_DELAY;
     loop {
-        partition.wait_until_current().await;
+        partition.wait_until(Grant::is_current).await;
         let reason = match open_reader(partition, durable).await {
             Ok(reader) => {
                 delay = RETRY_DELAY;
@@ -70,7 +71,7 @@ async fn open_reader<'a>(
 ) -> Result<ConsumerReader<'a>, BoxError> {
     let inbox = partition.consumer.client.open_inbox(INBOX_CAPACITY).await?;
     let name = durable.replace().await?;
-    Ok(ConsumerReader::new(partition, &name, inbox, durable.max_batch()))
+    Ok(ConsumerReader::new(partition, &name, inbox, durable))
 }
 
 /// Runs the messages that the scheduler releases.

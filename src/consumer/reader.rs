@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never decide ownership.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::checkpoint::lane_of;
 use super::context::PartitionContext;
-use super::durable::CONSUMER_NOT_FOUND;
+use super::durable::{CONSUMER_NOT_FOUND, Durable};
 use super::handler::StreamMessage;
 use super::names::AckSubject;
 use crate::connect::{PullInbox, Pulled, StreamDelivery};
@@ -31,8 +32,8 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(3);
 const PULL_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A crash repeats the messages that finished within this time.
 const ACK_INTERVAL: Duration = Duration::from_millis(50);
-/// An idle consumer is checked too, because a tool such as `nats consumer next` can take its messages.
-const IDLE_PULLS_PER_CHECK: u64 = 8;
+/// Only a check reveals lost acknowledgements, or that a tool such as `nats consumer next` took the last message.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of failed queries in a row after which the consumer is replaced.
 const FAILED_CHECKS_MAX: u32 = 3;
 
@@ -50,6 +51,7 @@ pub(super) struct ConsumerReader<'a> {
     address: String,
     inbox: PullInbox,
     batch: u64,
+    acks_cumulatively: bool,
     pull: Option<PendingPull<'a>>,
     pulls: u64,
     is_next_large: bool,
@@ -59,7 +61,10 @@ pub(super) struct ConsumerReader<'a> {
     /// The stream sequences of the latest deliveries.
     unacked: VecDeque<u64>,
     ack_prefix: String,
-    last_ack: Option<String>,
+    /// The last stream sequence that was acknowledged, now and at the previous periodic check.
+    acked: u64,
+    acked_earlier: u64,
+    periodic_check_at: Instant,
     next_ack_at: Instant,
     /// When to compare the consumer's state with ours, unless something arrives first.
     check_at: Instant,
@@ -67,12 +72,13 @@ pub(super) struct ConsumerReader<'a> {
 }
 
 impl<'a> ConsumerReader<'a> {
-    pub(super) fn new(partition: &'a PartitionContext, name: &str, inbox: PullInbox, max_batch: Option<u64>) -> Self {
+    pub(super) fn new(partition: &'a PartitionContext, name: &str, inbox: PullInbox, durable: &Durable<'_>) -> Self {
         Self {
             partition,
             address: format!("{}.{name}", partition.consumer.settings.stream),
             inbox,
-            batch: PULL_MESSAGES.min(max_batch.unwrap_or(u64::MAX)),
+            batch: PULL_MESSAGES.min(durable.max_batch().unwrap_or(u64::MAX)),
+            acks_cumulatively: durable.acks_cumulatively,
             pull: None,
             pulls: 0,
             is_next_large: false,
@@ -80,7 +86,9 @@ impl<'a> ConsumerReader<'a> {
             last_sequence: 0,
             unacked: VecDeque::new(),
             ack_prefix: String::new(),
-            last_ack: None,
+            acked: 0,
+            acked_earlier: 0,
+            periodic_check_at: Instant::now() + CHECK_INTERVAL,
             next_ack_at: Instant::now(),
             check_at: Instant::now() + PULL_TIMEOUT,
             failed_checks: 0,
@@ -90,11 +98,14 @@ impl<'a> ConsumerReader<'a> {
     /// Reads until the scheduler needs a rewind, or fails with the reason that the consumer is unusable.
     pub(super) async fn run(mut self) -> Result<(), String> {
         while !self.partition.progress().scheduler.needs_rewind() {
+            if self.acks_cumulatively && !self.partition.consumer.keeps_acked_messages.load(Ordering::Relaxed) {
+                return Err("the stream's retention has changed".to_owned());
+            }
             let now = Instant::now();
             if now >= self.next_ack_at && self.acknowledge().await {
                 self.next_ack_at = now + ACK_INTERVAL;
             }
-            if now >= self.check_at {
+            if now >= self.check_at || (self.pull.is_none() && now >= self.periodic_check_at) {
                 self.check().await?;
             }
             if self.pull.is_none() && self.partition.progress().scheduler.make_room() {
@@ -164,7 +175,15 @@ impl<'a> ConsumerReader<'a> {
         });
         let layout = &self.partition.consumer.layout;
         let (key, subject) = (layout.key(&subject).to_owned(), layout.without_partition(subject));
-        let message = StreamMessage { key, subject, sequence, attempt: 0, headers, payload };
+        let message = StreamMessage {
+            key,
+            subject,
+            sequence,
+            timestamp_nanos: ack.timestamp_nanos,
+            attempt: 0,
+            headers,
+            payload,
+        };
         let mut progress = self.partition.progress();
         progress.scheduler.push(lane_of(&message.key), sequence, bytes, message);
         (progress.unread, progress.read_error) = (ack.pending, None);
@@ -183,11 +202,7 @@ impl<'a> ConsumerReader<'a> {
             progress.read_error = Some(format!("a pull request to {} ended with {status}", self.address));
             self.check_at = Instant::now() + PULL_RETRY_DELAY;
             return;
-        } else if !has_all
-            || progress.unread > 0
-            || !self.unacked.is_empty()
-            || self.pulls.is_multiple_of(IDLE_PULLS_PER_CHECK)
-        {
+        } else if !has_all || progress.unread > 0 || !self.unacked.is_empty() {
             self.check_at = Instant::now();
         }
         (self.pull, progress.read_error) = (None, None);
@@ -197,18 +212,27 @@ impl<'a> ConsumerReader<'a> {
     async fn acknowledge(&mut self) -> bool {
         let floor = self.partition.progress().scheduler.floor();
         let finished = self.unacked.partition_point(|sequence| *sequence <= floor);
-        let Some(sequence) = self.unacked.drain(..finished).next_back() else { return false };
-        let subject = format!("{}1.{sequence}.{}.0.0", self.ack_prefix, self.received - self.unacked.len() as u64);
-        self.partition.consumer.client.ack(self.last_ack.insert(subject).clone()).await;
+        let Some(last) = finished.checked_sub(1) else { return false };
+        self.acked = self.unacked[last];
+        let consumer_sequences = self.received - self.unacked.len() as u64 + 1..;
+        let subject = |(sequence, of_consumer)| format!("{}1.{sequence}.{of_consumer}.0.0", self.ack_prefix);
+        let messages = self.unacked.drain(..finished).zip(consumer_sequences);
+        self.partition
+            .consumer
+            .client
+            .ack(messages.skip(if self.acks_cumulatively { last } else { 0 }).map(subject))
+            .await;
         true
     }
 
-    /// Updates the lag, and fails if the consumer is gone or has delivered messages that did not arrive.
+    /// Updates the lag, and fails if the consumer is gone, or deliveries or acknowledgements were lost.
     async fn check(&mut self) -> Result<(), String> {
         let client = &self.partition.consumer.client;
-        // The last acknowledgement may have been lost too.
-        if let Some(subject) = self.last_ack.clone() {
-            client.ack(subject).await;
+        // Recent acknowledgements may still be on their way.
+        let mut expected_floor = 0;
+        if Instant::now() >= self.periodic_check_at {
+            self.periodic_check_at = Instant::now() + CHECK_INTERVAL;
+            expected_floor = std::mem::replace(&mut self.acked_earlier, self.acked);
         }
         if self.pull.is_some() {
             let reason = format!("no response to a pull request to {}; check this user's permissions", self.address);
@@ -217,6 +241,14 @@ impl<'a> ConsumerReader<'a> {
         match client.call(&format!("CONSUMER.INFO.{}", self.address), Value::Null).await {
             Ok(info) => {
                 self.failed_checks = 0;
+                let floor = info["ack_floor"]["stream_seq"].as_u64().unwrap_or_default();
+                // The next owner would ignore such a floor, and a new consumer stores the progress instead.
+                if self.acks_cumulatively && expected_floor > 0 && floor > self.acked {
+                    return Err("the server has moved the ack floor, as it does at a purge".to_owned());
+                }
+                if floor < expected_floor {
+                    return Err("acknowledgements were lost".to_owned());
+                }
                 self.partition.progress().unread = info["num_pending"].as_u64().unwrap_or_default();
                 // The deliveries take another connection than this response.
                 while self.received < info["delivered"]["consumer_seq"].as_u64().unwrap_or_default() {

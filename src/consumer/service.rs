@@ -9,18 +9,21 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::join_all;
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::context::{ConsumerContext, PartitionContext};
 use super::partition;
+use super::stream::StreamInfo;
 use crate::health::{ConsumerReport, Vitals};
 use crate::service::{
     BoxError, Chunks, Grant, JournalBuffer, Memory, Preparation, Release, Request, Service, ServiceError,
 };
-use crate::types::PartitionId;
+use crate::types::{PartitionId, run_catching_panic};
 
 /// Time allowed for storing a checkpoint. It covers the election of a new JetStream leader.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
+const STREAM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The service of a node that only consumes.
 pub(super) struct NoRequests;
@@ -41,21 +44,41 @@ pub(super) struct ConsumerService {
     context: Arc<ConsumerContext>,
     inner: Arc<dyn Service>,
     running: Mutex<BTreeMap<PartitionId, RunningPartition>>,
+    stream_problem: watch::Sender<Option<String>>,
 }
 
 impl ConsumerService {
     pub(super) fn new(context: ConsumerContext, inner: Arc<dyn Service>) -> Self {
-        Self { context: Arc::new(context), inner, running: Mutex::default() }
+        Self { context: Arc::new(context), inner, running: Mutex::default(), stream_problem: watch::Sender::default() }
     }
 
     /// The longest time that stopping a partition adds to `on_release`.
     pub(super) fn stop_timeout(&self) -> Duration {
-        self.context.settings.message_timeout + SAVE_TIMEOUT
+        self.context.settings.attempt_timeout() + SAVE_TIMEOUT
     }
 
-    /// Aborts all partitions. A node that gives up calls no hooks.
-    pub(super) fn abort(&self) {
+    /// Watches the stream until the node has `ended`, then aborts all partitions: a node that gives up calls no hooks.
+    pub(super) async fn supervise(self: Arc<Self>, ended: impl Future<Output = ()>) {
+        tokio::select! {
+            () = ended => {}
+            () = async { while run_catching_panic("stream check", self.watch_stream()).await {} } => {}
+        }
         self.running().clear();
+    }
+
+    /// An application that declares the stream at startup removes its transform, and the partitions then look idle.
+    async fn watch_stream(&self) {
+        let ConsumerContext { client, settings, layout, .. } = &*self.context;
+        loop {
+            tokio::time::sleep(STREAM_CHECK_INTERVAL).await;
+            let Ok(stream) = StreamInfo::fetch(client, &settings.stream).await else { continue };
+            self.context.keeps_acked_messages.store(stream.keeps_acked_messages(), Ordering::Relaxed);
+            let problem = stream.check_unchanged(layout).err();
+            if self.stream_problem.send_replace(problem.clone()) != problem {
+                let sequence = stream.state("last_seq");
+                tracing::warn!(sequence, "{}", problem.as_deref().unwrap_or("the stream is partitioned again"));
+            }
+        }
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<PartitionId, RunningPartition>> {
@@ -70,7 +93,7 @@ impl ConsumerService {
             context.stopping.cancel();
             tokio::select! {
                 ended = &mut task => return Ok(ended?),
-                () = context.wait_until_revoked() => {}
+                () = context.wait_until(Grant::is_revoked) => {}
                 () = tokio::time::sleep(self.stop_timeout()) => {}
             }
             result = Err("the checkpoint was not stored, so the next owner may repeat messages".into());
@@ -88,6 +111,7 @@ impl ConsumerService {
             failures: failures.load(Ordering::Relaxed),
             dead_lettered: dead_lettered.load(Ordering::Relaxed),
             lag_alert: settings.lag_alert,
+            stalled: self.stream_problem.borrow().clone(),
             ..ConsumerReport::default()
         };
         for (partition, running) in self.running().iter() {
@@ -138,6 +162,10 @@ impl Service for ConsumerService {
 
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
         self.inner.restore(grant, chunks, waited).await
+    }
+
+    fn waits_for_successor(&self) -> bool {
+        self.inner.waits_for_successor()
     }
 
     fn follow(&self, partition: PartitionId) {

@@ -9,8 +9,9 @@ use crate::connect::{Connection, StreamClient};
 use crate::types::PartitionCount;
 
 /// The settings that a mirror takes from its origin.
-const MIRRORED_SETTINGS: [&str; 8] =
-    ["storage", "num_replicas", "placement", "compression", "max_age", "max_bytes", "max_msgs", "max_msgs_per_subject"];
+const MIRRORED_SETTINGS: [&str; 5] = ["storage", "num_replicas", "placement", "compression", "max_age"];
+/// The limits at which a mirror drops old messages. It takes them only from an origin that does the same.
+const SIZE_LIMITS: [&str; 3] = ["max_bytes", "max_msgs", "max_msgs_per_subject"];
 
 /// Describes how to partition an existing stream. This is `nats-ring prepare-stream`.
 ///
@@ -100,6 +101,10 @@ impl StreamSetup {
             plan.config["max_consumers"] = needed.into();
             plan.changes.push(format!("raise the consumer limit of {} to {needed}", plan.stream));
         }
+        if target.is_some_and(|target| target.expires_consumers()) {
+            plan.config["consumer_limits"]["inactive_threshold"] = 0.into();
+            plan.changes.push(format!("stop {} from deleting inactive consumers", plan.stream));
+        }
         Ok(plan)
     }
 
@@ -130,7 +135,8 @@ impl StreamPlan {
         if !stored.is_empty() && !stored.iter().any(|subject| covers(subject, &source) || covers(&source, subject)) {
             return Err(mismatch(origin, pattern, &stored.join(", ")));
         }
-        for setting in MIRRORED_SETTINGS {
+        let drops_old = origin.config()["retention"] == "limits" && origin.config()["discard"] == "old";
+        for setting in MIRRORED_SETTINGS.into_iter().chain(SIZE_LIMITS.into_iter().filter(|_| drops_old)) {
             if let Some(value) = origin.config().get(setting) {
                 self.config[setting] = value.clone();
             }
@@ -141,6 +147,9 @@ impl StreamPlan {
             "create {} as a mirror of {} that stores {source} as {destination}",
             self.stream, origin.name
         ));
+        if !drops_old {
+            self.changes.push(format!("leave {} without a size limit; it also keeps handled messages", self.stream));
+        }
         if origin.config()["retention"] != "limits" {
             self.changes.push(format!("let {} delete the mirrored messages, as it does for any consumer", origin.name));
         }

@@ -88,6 +88,28 @@ impl StreamInfo {
         self.config()["retention"] == "workqueue"
     }
 
+    pub(super) fn keeps_acked_messages(&self) -> bool {
+        self.config()["retention"] == "limits"
+    }
+
+    pub(super) fn is_leaderless(&self) -> bool {
+        self.config()["num_replicas"].as_u64() > Some(1) && self.info["cluster"]["leader"].is_null()
+    }
+
+    /// Whether the server deletes idle consumers, and with them a stopped ring's progress.
+    pub(super) fn expires_consumers(&self) -> bool {
+        self.config()["consumer_limits"]["inactive_threshold"].as_u64() > Some(0)
+    }
+
+    pub(super) fn check_unchanged(&self, layout: &SubjectLayout) -> Result<(), String> {
+        let problem = match self.layout() {
+            Ok(current) if current == *layout => return Ok(()),
+            Ok(_) => "has another subject transform".to_owned(),
+            Err(problem) => problem,
+        };
+        Err(format!("stream {} now {problem}; messages that it stores meanwhile may never be consumed", self.name))
+    }
+
     /// Why a new transform must not be set on this stream, if it must not.
     pub(super) fn obstacle_to_update(&self) -> Option<&'static str> {
         let obstacles = [
@@ -175,11 +197,7 @@ impl StreamInfo {
         }
         // A transform applies only to later messages, so the oldest one shows whether any were missed.
         let request = json!({ "seq": self.state("first_seq").max(1), "next_by_subj": ">" });
-        let oldest = match client.call(&format!("STREAM.MSG.GET.{}", self.name), request).await {
-            Err(error) if error.code == Some(MESSAGE_NOT_FOUND) => return Ok(layout),
-            result => result?,
-        };
-        let subject = oldest["message"]["subject"].as_str().unwrap_or_default();
+        let Some(subject) = &find_subject(client, &self.name, request).await? else { return Ok(layout) };
         let filter = layout.filter(server_partition(layout.key(subject).as_bytes(), partitions));
         // JSON cannot carry a subject that is not UTF-8, so its hash is unknown.
         if covers(&filter, subject) || subject.contains(char::REPLACEMENT_CHARACTER) {
@@ -204,12 +222,19 @@ impl StreamInfo {
         Ok(tier["limits"]["max_consumers"].as_u64().filter(|limit| *limit > 0))
     }
 
-    pub(super) async fn check_consumer_limit(
+    pub(super) async fn check_consumer_limits(
         &self,
         client: &StreamClient,
         ring: &RingName,
         partitions: PartitionCount,
     ) -> Result<(), ConsumerError> {
+        if self.expires_consumers() {
+            let problem = format!("stream {} deletes inactive consumers, which hold the ring's progress", self.name);
+            return Err(ConsumerError::unsuitable(
+                problem,
+                format!("to keep them, run: {}", self.prepare_command(partitions)),
+            ));
+        }
         let names = consumer_names(client, &self.name).await?;
         let others = names.iter().filter(|name| DurableId::parse(name, ring).is_none()).count() as u64;
         let needed = others + consumers_needed(partitions);
@@ -253,6 +278,22 @@ pub(super) async fn check_dead_letter(
         return Err(ConsumerError::unsuitable(problem, "use a subject of another stream"));
     }
     Ok(())
+}
+
+/// The stored subject of a message, or `None` if the stream has removed it.
+pub(super) async fn subject_at(
+    client: &StreamClient,
+    stream: &str,
+    sequence: u64,
+) -> Result<Option<String>, JetStreamError> {
+    find_subject(client, stream, json!({ "seq": sequence })).await
+}
+
+async fn find_subject(client: &StreamClient, stream: &str, request: Value) -> Result<Option<String>, JetStreamError> {
+    match client.call(&format!("STREAM.MSG.GET.{stream}"), request).await {
+        Err(error) if error.code == Some(MESSAGE_NOT_FOUND) => Ok(None),
+        result => Ok(Some(result?["message"]["subject"].as_str().unwrap_or_default().to_owned())),
+    }
 }
 
 /// Lists the stream's consumers, including every one that exists throughout the call.

@@ -143,6 +143,11 @@ impl HealthBoard {
         Health { alerts, load: reports.values().filter_map(|entry| entry.fresh_load(now)).cloned().collect() }
     }
 
+    /// The nodes whose process is running, even if they have withdrawn from the ring.
+    pub(crate) fn reporting(&self, now: Time) -> BTreeSet<NodeName> {
+        self.reports().values().filter_map(|entry| entry.fresh_load(now)).map(|load| load.node.clone()).collect()
+    }
+
     pub(crate) fn degraded(&self, now: Time) -> BTreeSet<NodeName> {
         let reports = self.reports();
         let loads = reports.values().filter_map(|entry| entry.fresh_load(now));

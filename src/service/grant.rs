@@ -96,13 +96,18 @@ impl fmt::Debug for Gate {
 #[derive(Debug)]
 pub struct Validity {
     revoked: AtomicBool,
+    started: AtomicBool,
     gate: Arc<Gate>,
 }
 
 impl Validity {
     /// Creates a validity that holds while the gate is open, until it is revoked.
     pub fn new(gate: Arc<Gate>) -> Arc<Self> {
-        Arc::new(Self { revoked: AtomicBool::new(false), gate })
+        Arc::new(Self { revoked: AtomicBool::new(false), started: AtomicBool::new(false), gate })
+    }
+
+    pub(crate) fn mark_started(&self) {
+        self.started.store(true, Ordering::SeqCst);
     }
 
     /// Revokes the grant permanently.
@@ -184,6 +189,12 @@ impl Grant {
         self.validity.holds()
     }
 
+    /// Whether the node has begun to serve the partition, shortly after `on_own`. Until then, the previous owner can
+    /// resume with the state that it handed off, so background work should not change that state.
+    pub fn has_started(&self) -> bool {
+        self.validity.started.load(Ordering::SeqCst)
+    }
+
     /// Whether the partition has been handed off or lost. A grant that is neither current nor revoked becomes current
     /// again if the node renews its lease.
     pub fn is_revoked(&self) -> bool {
@@ -192,7 +203,7 @@ impl Grant {
 
     /// Like `is_current`, given a reading of the gate's clock.
     pub(crate) fn is_current_at(&self, now: Time) -> bool {
-        let Validity { revoked, gate } = &*self.validity;
+        let Validity { revoked, gate, .. } = &*self.validity;
         !revoked.load(Ordering::SeqCst) && gate.closes_at().is_some_and(|closes_at| now < closes_at)
     }
 

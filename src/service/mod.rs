@@ -247,7 +247,8 @@ pub type CopyChunks = Box<dyn Iterator<Item = Result<Bytes, BoxError>> + Send>;
 ///   [`copy_chunk`](Self::copy_chunk), [`copy_changes`](Self::copy_changes), [`follow`](Self::follow),
 ///   [`read_copy`](Self::read_copy).
 /// - **Persistence:** [`copy_chunks`](Self::copy_chunks).
-/// - **Dropping state:** [`discard`](Self::discard), [`clear`](Self::clear).
+/// - **Dropping state:** [`discard`](Self::discard), [`clear`](Self::clear),
+///   [`waits_for_successor`](Self::waits_for_successor).
 /// - **Memory:** [`held_bytes`](Self::held_bytes), [`memory`](Self::memory), [`share_memory`](Self::share_memory).
 /// - **Monitoring:** [`vitals`](Self::vitals), [`note_in`](Self::note_in).
 #[async_trait]
@@ -394,6 +395,12 @@ pub trait Service: Send + Sync + 'static {
     async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
         let _ = (grant, max_bytes);
         Ok(Box::pin(futures::stream::empty()))
+    }
+
+    /// Whether a drain waits for a withdrawn node to rejoin, if no other can take over. The node keeps serving, and
+    /// ends with `DrainIncomplete` at the drain timeout. With the default, false, it leaves and its state is lost.
+    fn waits_for_successor(&self) -> bool {
+        false
     }
 
     /// Exports a partition's state for a full sync, while writes continue. The chunks are passed to

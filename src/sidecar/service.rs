@@ -1,4 +1,4 @@
-//! Implements the ring's `Service` and the consumer's `Handler` with requests to the worker.
+//! Implements the ring's `Service` with requests to the worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,7 +12,6 @@ use tokio::sync::Semaphore;
 
 use super::contract::{WorkerHook, escape, grant_json, with_grant};
 use super::worker::{ProbeError, Worker, not_executed};
-use crate::consumer::{Handler, StreamMessage};
 use crate::service::{BoxError, Chunks, Grant, Release, Request, Service, ServiceError};
 use crate::types::{ErrorCode, PartitionId};
 
@@ -37,7 +36,7 @@ struct WorkerPartitions {
 pub(crate) struct WorkerService {
     pub(super) worker: Worker,
     hook_timeout: Duration,
-    response_max_bytes: usize,
+    pub(super) response_max_bytes: usize,
     request_permits: Semaphore,
     discard_permits: Semaphore,
     partitions: Mutex<WorkerPartitions>,
@@ -124,7 +123,7 @@ impl WorkerService {
     }
 
     /// Begins a request whose body is opaque to the sidecar.
-    fn post_for(&self, grant: &Grant, path: &str) -> Builder {
+    pub(super) fn post_for(&self, grant: &Grant, path: &str) -> Builder {
         with_grant(self.worker.post(path), grant).header("content-type", "application/octet-stream")
     }
 }
@@ -176,6 +175,10 @@ impl Service for WorkerService {
         Ok(())
     }
 
+    fn waits_for_successor(&self) -> bool {
+        self.worker.instance().hooks.contains(&WorkerHook::Snapshot)
+    }
+
     fn follow(&self, partition: PartitionId) {
         self.partitions().with_state.insert(partition);
     }
@@ -214,26 +217,5 @@ impl Service for WorkerService {
         let call = self.post_for(grant, &format!("/call/{operation}")).header("ring-key", escape(&request.key));
         let call = request.once.iter().fold(call, |call, once| call.header("ring-request-id", once.id.to_string()));
         self.worker.send(call, request.payload, self.response_max_bytes).await
-    }
-}
-
-#[async_trait]
-impl Handler for WorkerService {
-    async fn handle(&self, grant: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
-        let headers = message.headers.iter().map(|(name, value)| format!("{}={}", escape(name), escape(value)));
-        let request = self
-            .post_for(grant, WorkerHook::Message.path())
-            .header("ring-key", escape(&message.key))
-            .header("ring-subject", escape(&message.subject))
-            .header("ring-sequence", message.sequence)
-            .header("ring-attempt", message.attempt)
-            .header("ring-headers", Vec::from_iter(headers).join("&"));
-        let Err(error) = self.worker.send(request, message.payload.clone(), self.response_max_bytes).await else {
-            return Ok(());
-        };
-        // A worker that has died must not use up the attempts of the messages that it was handling.
-        let has_died =
-            error.code == ErrorCode::Unknown.as_str() && !self.worker.is_alive(&self.worker.instance()).await;
-        Err(if has_died { ServiceError::new(ErrorCode::Unavailable, error.message) } else { error }.into())
     }
 }

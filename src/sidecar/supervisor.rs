@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::process::WorkerProcess;
 use super::service::WorkerService;
 use super::worker::{PROBE_INTERVAL, ProbeError};
-use crate::node::Ring;
+use crate::node::{Phase, Ring};
 use crate::types::{BootClock, Clock};
 
 /// The delay before a restart doubles up to this. A worker that has run for this long resets it.
@@ -20,6 +20,8 @@ pub(crate) struct WorkerSupervisor {
     pub(crate) process: Option<WorkerProcess>,
     /// How long a worker may take to become healthy.
     pub(crate) start_timeout: Duration,
+    /// Why the worker failed, if the node was still handing off its partitions.
+    pub(crate) drain_failure: Option<String>,
 }
 
 impl WorkerSupervisor {
@@ -52,6 +54,8 @@ impl WorkerSupervisor {
                 reason = self.service.worker.watch() => reason,
                 reason = exited(&mut self.process) => reason,
             };
+            let status = ring.status();
+            self.drain_failure = (status.phase == Phase::Draining && status.owned() > 0).then(|| reason.clone());
             if BootClock.now().since(adopted_at) > RESTART_DELAY_MAX {
                 delay = PROBE_INTERVAL;
             }
@@ -72,10 +76,12 @@ impl WorkerSupervisor {
         }
     }
 
-    pub(crate) async fn stop(self) {
+    /// Stops the worker. Fails with the `drain_failure`.
+    pub(crate) async fn stop(self) -> Result<(), String> {
         if let Some(mut process) = self.process {
             process.stop().await;
         }
+        self.drain_failure.map_or(Ok(()), Err)
     }
 }
 

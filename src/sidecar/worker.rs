@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -27,7 +28,8 @@ const PROBE_RESPONSE_MAX_BYTES: usize = 64 * 1024;
 /// Shorter than the keep-alive timeout of common servers, so that no request meets a connection that is being closed.
 const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 const NO_INSTANCE_HEADER: &str = "the response has no Ring-Instance header";
-const RESTARTED: &str = "the worker restarted";
+const RESTARTED: &str = "the worker restarted: its Ring-Instance changed";
+const NO_RESPONSE: &str = "no response";
 
 /// Why a worker cannot be adopted.
 #[derive(Debug, thiserror::Error)]
@@ -55,6 +57,8 @@ pub(super) struct WorkerInstance {
     id: Vec<u8>,
     pub(super) operations: Vec<&'static str>,
     pub(super) hooks: Vec<WorkerHook>,
+    /// Whether a request has had a response since the last health check.
+    has_responded: AtomicBool,
     failure: OnceLock<String>,
     failed: CancellationToken,
 }
@@ -149,9 +153,12 @@ impl Worker {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let started = BootClock.now();
-            match self.probe().await {
+            let (result, has_responded) = (self.probe().await, instance.has_responded.swap(false, Ordering::Relaxed));
+            match result {
                 Ok(response) if instance_id(response.headers()) == Some(&instance.id) => unhealthy_for = Duration::ZERO,
                 Ok(_) => return RESTARTED.to_owned(),
+                // In a server with few threads, the check waits behind the other requests.
+                Err(error) if has_responded && error.reason == NO_RESPONSE => unhealthy_for = Duration::ZERO,
                 Err(error) => {
                     unhealthy_for += PROBE_INTERVAL + BootClock.now().since(started).min(self.timeout / 2);
                     if unhealthy_for >= self.timeout {
@@ -167,7 +174,7 @@ impl Worker {
         let exchange =
             self.exchange(Request::get(format!("{}/health", self.url)), Bytes::new(), PROBE_RESPONSE_MAX_BYTES);
         let response =
-            tokio::time::timeout(self.timeout / 2, exchange).await.map_err(|_| failure("no response".to_owned()))??;
+            tokio::time::timeout(self.timeout / 2, exchange).await.map_err(|_| failure(NO_RESPONSE.to_owned()))??;
         match response.status() {
             status if status.is_success() => Ok(response),
             status => Err(failure(response_error(status, response.body()).message)),
@@ -195,6 +202,7 @@ impl Worker {
             true => outcome_unknown(&reason),
             false => not_executed(&reason),
         })?;
+        instance.has_responded.store(true, Ordering::Relaxed);
         match instance_id(response.headers()) {
             Some(id) if id != instance.id => Err(outcome_unknown(instance.fail(RESTARTED))),
             Some(_) if response.status().is_success() => Ok(response.into_body()),

@@ -6,6 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
+use nats_ring::health::Usage;
+use nats_ring::node::{NodeError, Phase, Ring};
 use nats_ring::testing::TestRing;
 use nats_ring::{
     BoxError, Bytes, Grant, NodeName, PartitionId, ReplicatedMap, Request, Service, ServiceError, async_trait,
@@ -35,11 +37,16 @@ impl Service for Holder {
                     .filter(|other| other.is_current() || other.epoch() >= grant.epoch())
                     .map(|other| format!("{other:?}")),
             );
+            conflicts.extend(grant.has_started().then(|| format!("started before on_own: {grant:?}")));
             issued.push(grant.clone());
             self.held.lock().unwrap().insert(grant.partition);
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
         Ok(())
+    }
+
+    fn waits_for_successor(&self) -> bool {
+        true
     }
 
     async fn discard(&self, partition: PartitionId) {
@@ -106,5 +113,29 @@ async fn a_withdrawn_cache_node_drops_its_replicas_and_others_take_over_within_a
             assert_eq!(map.get(&number.to_string()).await.unwrap(), Some(number));
         }
         ring.node(name).rejoin();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_waits_for_a_withdrawn_successor_while_that_runs() {
+    let cases: [(fn(&Ring), _); 3] =
+        [(Ring::rejoin, Ok(())), (Ring::drain, Ok(())), (|_| {}, Err(NodeError::DrainIncomplete))];
+    for (next_step, expected) in cases {
+        for withdrawn_seconds in [0, 20] {
+            let ring = TestRing::new();
+            let service = || Arc::new(Holder { grants: Arc::default(), held: Mutex::default() });
+            let (leaving, successor) = (ring.add_node("a", service()).await, ring.add_node("b", service()).await);
+            [&leaving, &successor].iter().for_each(|node| node.monitor_by(|_| Usage::default()));
+            ring.settled().await;
+            let drain = async {
+                ring.advance(Duration::from_secs(withdrawn_seconds)).await;
+                leaving.drain();
+            };
+            tokio::join!(drain, successor.withdraw("test"));
+            ring.advance(Duration::from_secs(30)).await;
+            assert!(leaving.status().phase == Phase::Draining && leaving.status().owned() > 0);
+            next_step(&successor);
+            assert_eq!(leaving.wait().await, expected);
+        }
     }
 }

@@ -318,3 +318,91 @@ async fn an_owner_does_not_replace_the_consumer_of_a_later_epoch() {
     assert_eq!(group.consumers(1).await[0]["name"], later);
     group.assert_once_in_order(0).await;
 }
+
+#[tokio::test]
+async fn removing_a_later_message_does_not_skip_an_unfinished_one() {
+    for retention in ["limits", "interest"] {
+        let group =
+            Group::on(NatsServer::start(), 1, json!({ "max_msgs_per_subject": 1, "retention": retention })).await;
+        let ring = group.join("a").await;
+        group.consumers(1).await;
+        group.site.publish("orders.waiting", "unavailable").await;
+        for count in 1..=3 {
+            group.site.publish("orders.replaced", "").await;
+            group.handled(count).await;
+        }
+        ring.shutdown().await.unwrap();
+        group.recording.is_repaired.store(true, SeqCst);
+        let _ring = group.join("b").await;
+        group.assert_once_in_order(4).await;
+    }
+}
+
+#[tokio::test]
+async fn deleting_a_blocking_message_unblocks_its_key() {
+    let group = Group::new(1).await;
+    let ring = group.join("a").await;
+    group.site.publish("orders.k", "fail").await;
+    group.site.publish("orders.k", "next").await;
+    until("the key is blocked", || ring.consumer_report().unwrap().blocked_keys == 1).await;
+    group.site.api("STREAM.MSG.DELETE.ORDERS", json!({ "seq": 1 })).await;
+    assert_eq!(group.handled(1).await[0].payload, "next");
+}
+
+#[tokio::test]
+async fn a_transform_that_is_removed_later_is_reported() {
+    let group = Group::new(1).await;
+    let ring = group.join("a").await;
+    group.consumers(1).await;
+    group.site.api("STREAM.UPDATE.ORDERS", json!({ "name": "ORDERS", "subjects": ["orders.*"] })).await;
+    until("the alert is raised", || {
+        ring.health().alerts.iter().any(|alert| alert.detail.contains("now has no subject transform"))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn progress_is_stored_even_if_all_acknowledgements_are_lost() {
+    let extra =
+        r#"no_auth_user: u, authorization { users: [{ user: u, permissions: { publish: { deny: "$JS.ACK.>" } } }] }"#;
+    let group = Group::on(
+        NatsServer::start_with(ServerOptions { extra: extra.to_owned(), ..Default::default() }),
+        1,
+        json!({}),
+    )
+    .await;
+    let _ring = group.join("a").await;
+    group.site.publish_numbers(3, 0..1).await;
+    eventually(LIMIT, "a new consumer starts after them", || async {
+        let consumers = group.consumers(1).await;
+        (consumers[0]["config"]["opt_start_seq"] == 4).then_some(()).ok_or(consumers)
+    })
+    .await;
+    group.assert_once_in_order(3).await;
+}
+
+#[tokio::test]
+async fn a_purge_stores_the_progress_and_interest_retention_ends_cumulative_acknowledgements() {
+    let group = Group::new(2).await;
+    let _ring = group.join("a").await;
+    group.site.publish_numbers(8, 0..3).await;
+    group.handled(24).await;
+    let configured = async |what, holds: fn(&[Value]) -> bool| {
+        eventually(LIMIT, what, || async {
+            let consumers = group.consumers(2).await;
+            holds(consumers.as_array().unwrap()).then_some(()).ok_or(consumers)
+        })
+        .await;
+    };
+    configured("all is acknowledged", |all| all.iter().all(|info| info["num_ack_pending"] == 0)).await;
+    group.site.api("STREAM.PURGE.ORDERS", json!({ "seq": 3 })).await;
+    configured("the progress is stored", |all| {
+        all.iter().any(|info| info["config"]["opt_start_seq"].as_u64() > Some(16))
+    })
+    .await;
+    let mut config = group.site.api("STREAM.INFO.ORDERS", Value::Null).await["config"].clone();
+    config["retention"] = "interest".into();
+    group.site.api("STREAM.UPDATE.ORDERS", config).await;
+    configured("the policy changes", |all| all.iter().all(|info| info["config"]["ack_policy"] == "explicit")).await;
+    group.assert_once_in_order(24).await;
+}

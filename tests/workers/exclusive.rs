@@ -107,30 +107,31 @@ async fn no_message_is_lost_or_reordered_and_only_crashes_and_freezes_repeat_any
     assert_eq!(load.during(20, join).await, 0, "joins");
     assert_eq!(load.during(20, drain(&a)).await, 0, "a drain");
 
+    let kill = async {
+        b.kill9();
+        settled(&[&later[0], &later[1]]).await;
+    };
+    let after_kill = load.during(20, kill).await;
+    let freeze = async {
+        later[0].sigstop();
+        settled(&[&later[1]]).await;
+        later[0].sigcont();
+        settled(&[&later[1], &later[0]]).await;
+    };
+    let after_freeze = load.during(20, freeze).await;
+
     let leader = site.api("STREAM.INFO.ORDERS", json!({})).await["cluster"]["leader"].as_str().unwrap().to_owned();
     let leader = cluster.server(leader[leader.len() - 1..].parse().unwrap());
     let restart = async {
         later.push(start(4));
         later[2].address().await;
         tokio::task::block_in_place(|| leader.restart());
-        settled(&[&b, &later[0], &later[1], &later[2]]).await;
+        settled(&[&later[0], &later[1], &later[2]]).await;
     };
     assert_eq!(load.during(20, restart).await, 0, "a restart of the stream's leader during a join");
 
-    let kill = async {
-        b.kill9();
-        settled(&[&later[0], &later[1], &later[2]]).await;
-    };
-    let after_kill = load.during(20, kill).await;
-    let freeze = async {
-        later[0].sigstop();
-        settled(&[&later[1], &later[2]]).await;
-        later[0].sigcont();
-        settled(&[&later[1], &later[2], &later[0]]).await;
-    };
-    let after_freeze = load.during(20, freeze).await;
     assert_eq!(load.distinct_messages(), 100_000);
     eprintln!("duplicates: {after_kill} after the kill, {after_freeze} after the freeze");
-    // A member's share of one step is at least 5,000 messages, so it did not start again from its last handoff.
-    assert!(after_kill < 4000 && after_freeze < 4000);
+    // A member's share of one step is over 6,000 messages, so it did not start again from its last handoff.
+    assert!(after_kill < 5000 && after_freeze < 5000);
 }

@@ -92,6 +92,8 @@ impl FakeWorker {
 }
 
 fn respond(state: &mut WorkerState, request: &Received) -> (Duration, Response) {
+    // This message makes the worker restart.
+    state.instance += u32::from(request.body == "fatal");
     let instance = [("ring-instance", state.instance.to_string())];
     let response = match state.faults.get(&*request.path) {
         Some(Fault::Status(status)) => {

@@ -24,6 +24,11 @@ async fn an_unsuitable_stream_is_left_unchanged_and_the_suggested_command_fixes_
         (json!({ "subject_transform": good, "subjects": ["orders.>"] }), 0, "accepts orders.>"),
         (json!({ "subject_transform": good, "subjects": ["orders.>"] }), 2, "accepts orders.>"),
         (json!({ "subject_transform": good, "max_consumers": 5 }), 2, "must allow 8 consumers"),
+        (
+            json!({ "subject_transform": good, "consumer_limits": { "inactive_threshold": 60_000_000_000_u64 } }),
+            2,
+            "inactive",
+        ),
         (json!({ "retention": "workqueue" }), 2, "work-queue retention"),
     ] {
         let server = NatsServer::start();
@@ -96,4 +101,17 @@ async fn the_documented_permissions_suffice() {
         assert!(!node.log().contains("Violation"), "{}", node.log());
     }
     assert_eq!(worker.received("/message").len(), 6);
+}
+
+#[tokio::test]
+async fn a_mirror_drops_old_messages_only_if_its_origin_does() {
+    let server = NatsServer::start();
+    let site = Site::new(server.url()).await;
+    for (name, retention, discard, limit) in
+        [("A", "limits", "old", 5), ("B", "limits", "new", -1), ("C", "workqueue", "old", -1)]
+    {
+        site.add_stream(name, json!({ "retention": retention, "discard": discard, "max_msgs": 5 })).await;
+        site.run(&format!("prepare-stream {name} --into {name}2"), 0).await;
+        assert_eq!(site.api(&format!("STREAM.INFO.{name}2"), Value::Null).await["config"]["max_msgs"], limit);
+    }
 }

@@ -159,6 +159,8 @@ async fn bad_responses_to_hooks_delay_a_drain_and_lose_nothing() {
         (0, "/snapshot", Fault::Hang, "did not respond to POST /snapshot within 2s"),
         (0, "/release", Fault::Status(500), "POST /release: the worker responded with 500"),
         (1, "/restore", Fault::Status(500), "POST /restore: the worker responded with 500"),
+        // The only successor leaves the ring for a while.
+        (1, "/restore", Fault::Hang, "worker failed"),
         (1, "/own", Fault::Status(500), "POST /own: the worker responded with 500"),
     ] {
         let pair = Pair::start("--hook-timeout 2s").await;
@@ -259,4 +261,60 @@ async fn a_blocked_key_shows_in_status_metrics_and_alerts() {
     let other = FakeWorker::start().await;
     let _other = site.sidecar("w2", &other.url, &format!("{ONE_PARTITION} --key-hash nats"));
     shows(&node, "/alerts", "w2 is in the ring but does not consume stream ORDERS").await;
+}
+
+#[tokio::test]
+async fn a_busy_worker_whose_health_checks_are_late_keeps_its_partitions() {
+    let pair = Pair::start("").await;
+    pair.workers[0].state().faults.insert("/health", Fault::Hang);
+    // Twice the worker timeout.
+    for _ in 0..60 {
+        assert_eq!(pair.count().await, 7);
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_worker_that_fails_during_its_drain_fails_the_drain() {
+    let pair = Pair::start("--hook-timeout 2s").await;
+    pair.workers[0].state().faults.insert("/release", Fault::Hang);
+    pair.nodes[0].sigterm();
+    assert_eq!(pair.nodes[0].wait_exit(LIMIT).await, Some(8));
+}
+
+#[tokio::test]
+async fn only_the_message_that_keeps_killing_the_worker_is_dead_lettered() {
+    let server = NatsServer::start();
+    let (site, worker) = (Site::new(server.url()).await, FakeWorker::start().await);
+    site.add_orders(1, json!({})).await;
+    site.add_stream("DEAD", json!({})).await;
+    worker.state().message_ms = 50;
+    let flags = format!(
+        "{ONE_PARTITION} --consume ORDERS --dead-letter dead.x --max-attempts 1 --message-timeout 2s --worker-timeout 6s"
+    );
+    let node = site.sidecar("w1", &worker.url, &flags);
+    settled(&[&node]).await;
+    // First, the messages time out on a frozen worker.
+    worker.state().faults.extend([("/health", Fault::Hang), ("/message", Fault::Hang)]);
+    site.publish_numbers(5, 0..1).await;
+    node.wait_log("worker failed", LIMIT).await;
+    site.publish("orders.bad", "fatal").await;
+    site.publish_numbers(20, 1..4).await;
+    worker.state().faults.clear();
+    shows(&node, "/metrics", "consumer_dead_letters_total 1\n").await;
+    shows(&node, "/metrics", r#"consumer_lag_messages{partition="0"} 0"#).await;
+    let dead = site.jetstream.get_stream("DEAD").await.unwrap();
+    assert_eq!(
+        (dead.cached_info().state.messages, dead.get_raw_message(1).await.unwrap().payload),
+        (1, "fatal".into())
+    );
+    assert_eq!(worker.state().instance, 3);
+}
+
+#[tokio::test]
+async fn waiting_for_a_move_fails_if_the_target_cannot_start_the_partition() {
+    let pair = Pair::start("").await;
+    pair.workers[1].state().faults.insert("/restore", Fault::Status(500));
+    pair.site.run("move 0 w2 --wait 20s", 14).await;
+    assert_eq!(pair.count().await, 7);
 }

@@ -1,5 +1,7 @@
 //! `pause`, `resume`, `move`, `unpin` and `forget`: control of partition placement.
 
+use std::time::Duration;
+
 use clap::Args;
 
 use super::change::ChangeArgs;
@@ -77,7 +79,18 @@ pub(in crate::cli) async fn resume(args: ChangeArgs) -> CommandResult {
 pub(in crate::cli) async fn pin(args: MoveArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.pin(PartitionId::new(args.partition), &args.node).await?;
-    args.change.report(&admin, &change, &format!("partition {} is pinned to {}", args.partition, args.node)).await
+    args.change.report(&admin, &change, &format!("partition {} is pinned to {}", args.partition, args.node)).await?;
+    // A ring also settles while the target is excluded for failing to start the partition. Notes explain other delays.
+    if args.change.wait.is_some() && change.notes.is_empty() {
+        let overview = admin.overview(Duration::ZERO).await?;
+        let owner = overview.partitions.get(usize::from(args.partition)).and_then(|entry| entry.owner.as_ref());
+        if owner != Some(&args.node) || overview.moves.iter().any(|pending| pending.partition.get() == args.partition) {
+            let message =
+                format!("partition {} has not moved to {}: see 'nats-ring alerts'", args.partition, args.node);
+            return Err(CliError::new(Code::Unknown, message).into());
+        }
+    }
+    Ok(())
 }
 
 pub(in crate::cli) async fn unpin(args: UnpinArgs) -> CommandResult {

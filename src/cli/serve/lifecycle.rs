@@ -34,6 +34,9 @@ const ORPHAN_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A started node with its service: the cache, or a sidecar's worker.
 pub(in crate::cli) trait NodeRole {
+    /// The runtime's threads, unless `TOKIO_WORKER_THREADS` is set. `None` means one per core.
+    const THREADS: Option<usize> = None;
+
     fn ring(&self) -> &Ring;
 
     /// Builds the HTTP application. `leaving` is cancelled when shutdown begins.

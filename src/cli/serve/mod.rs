@@ -64,7 +64,11 @@ pub(super) fn run_node<R: NodeRole>(
         return runtime.block_on(supervisor::run(arguments, &config));
     }
     variable_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
-    let runtime = tokio::runtime::Runtime::new().map_err(runtime_error)?;
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    if let Some(threads) = R::THREADS.filter(|_| std::env::var_os("TOKIO_WORKER_THREADS").is_none()) {
+        runtime.worker_threads(threads);
+    }
+    let runtime = runtime.enable_all().build().map_err(runtime_error)?;
     let result = {
         #[cfg(feature = "otlp")]
         let _export =

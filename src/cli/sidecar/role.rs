@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::args::{ConsumeArgs, WorkerArgs};
 use crate::cache::Limits;
 use crate::cli::common::exit::{CliError, Code};
-use crate::cli::serve::{NodeRole, SUPERVISED_VARIABLE, startup};
+use crate::cli::serve::{NodeRole, SUPERVISED_VARIABLE, retain_freed_pages, startup};
 use crate::config::{Config, ExtendedConfig};
 use crate::connect::Connections;
 use crate::consumer::Consumer;
@@ -24,7 +24,7 @@ use crate::node::{InitialRingSettings, Ring};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::{Bus, subject};
 use crate::service::Service;
-use crate::sidecar::{ProbeError, Worker, WorkerProcess, WorkerService, WorkerSupervisor};
+use crate::sidecar::{ProbeError, Worker, WorkerHandler, WorkerProcess, WorkerService, WorkerSupervisor};
 use crate::types::{Factor, RingName};
 
 const CACHE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,13 +45,19 @@ impl SidecarRole {
         extended: &ExtendedConfig,
         address: SocketAddr,
     ) -> Result<Self, CliError> {
+        retain_freed_pages();
         let nats = startup::connect(config).await?;
         reject_cache_ring(&nats, &config.platform).await?;
         let body_max_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
         let worker = Worker::new(args.worker.clone(), args.worker_timeout, args.consume.is_some());
         let service = Arc::new(WorkerService::new(worker, args.hook_timeout, body_max_bytes));
         let process = worker_process(&args, &own_url(address, extended))?;
-        let mut supervisor = WorkerSupervisor { service: Arc::clone(&service), process, start_timeout: config.wait };
+        let mut supervisor = WorkerSupervisor {
+            service: Arc::clone(&service),
+            process,
+            start_timeout: config.wait,
+            drain_failure: None,
+        };
         tracing::info!(worker = %args.worker, "waiting for the worker");
         supervisor.start().await.map_err(|error| match error {
             ProbeError::Misconfigured(reason) => CliError::new(Code::Usage, reason),
@@ -64,7 +70,7 @@ impl SidecarRole {
             .extend_hook_limit(args.hook_timeout * 3)
             .queries(SidecarQueries::NAMES.into());
         let ring = match args.consume {
-            Some(stream) => consumer(stream, args.stream, service).start(node).await?,
+            Some(stream) => consumer(stream, args.stream, args.worker_timeout, service).start(node).await?,
             None => node.start(service).await?,
         };
         ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
@@ -74,6 +80,9 @@ impl SidecarRole {
 }
 
 impl NodeRole for SidecarRole {
+    /// A call passes through several tasks, and waking a second thread for them takes longer than their work.
+    const THREADS: Option<usize> = Some(1);
+
     fn ring(&self) -> &Ring {
         &self.ring
     }
@@ -92,8 +101,12 @@ impl NodeRole for SidecarRole {
     }
 
     async fn finish(self) -> Result<(), CliError> {
-        self.supervisor.stop().await;
-        Ok(())
+        self.supervisor.stop().await.map_err(|reason| {
+            let message = format!(
+                "the drain did not finish, because {reason}: keep the worker running until its sidecar has exited"
+            );
+            CliError::new(Code::DrainIncomplete, message)
+        })
     }
 }
 
@@ -129,13 +142,14 @@ fn worker_process(args: &WorkerArgs, sidecar_url: &str) -> Result<Option<WorkerP
         .map_err(|error| CliError::internal("cannot supervise the worker", error))
 }
 
-fn consumer(stream: String, args: ConsumeArgs, service: Arc<WorkerService>) -> Consumer {
-    let consumer = Consumer::new(stream, Arc::clone(&service))
+fn consumer(stream: String, args: ConsumeArgs, worker_timeout: Duration, service: Arc<WorkerService>) -> Consumer {
+    let consumer = Consumer::new(stream, WorkerHandler::new(Arc::clone(&service), args.message_timeout))
         .service(service)
         .concurrency(args.concurrency)
         .max_attempts(args.max_attempts)
         .retry_delay(args.retry_delay)
         .message_timeout(args.message_timeout)
+        .timeout_margin(args.message_timeout.saturating_add(worker_timeout))
         .lag_alert(args.lag_alert);
     args.dead_letter.into_iter().fold(consumer, Consumer::dead_letter)
 }

@@ -31,8 +31,10 @@ use crate::connect::raw::{Dialled, dial_beside, send};
 use crate::types::{BootClock, Clock, Throttle};
 use subscriptions::ListenerSubscriptions;
 
-/// Buffer space reserved before each read.
+/// Buffer space to reserve when less than `READ_BYTES_MIN` is left. Reserving allocates a new buffer while a message
+/// still refers to the old one.
 const READ_BYTES: usize = 64 * 1024;
+const READ_BYTES_MIN: usize = 16 * 1024;
 /// Maximum number of outstanding keepalive PINGs, as in the NATS client library.
 const PENDING_PINGS_MAX: usize = 3;
 /// Timeout for the round trips that only check the server.
@@ -286,7 +288,9 @@ async fn listen(
         {
             return reason;
         }
-        buffer.reserve(READ_BYTES);
+        if buffer.capacity() - buffer.len() < READ_BYTES_MIN {
+            buffer.reserve(READ_BYTES);
+        }
         tokio::select! {
             read = socket.read_buf(&mut buffer) => match read {
                 Ok(0) => return "the server closed the connection".to_owned(),

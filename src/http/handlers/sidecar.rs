@@ -19,7 +19,7 @@ use crate::http::protocol::parameters::{parameter, reject_unknown};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits};
 use crate::metrics::Metrics;
 use crate::node::Ring;
-use crate::service::Service;
+use crate::service::{Service, ServiceError};
 use crate::sidecar::WorkerService;
 use crate::types::{AdmissionBudget, PartitionId};
 
@@ -69,7 +69,7 @@ pub(in crate::http) async fn call(
             "a sidecar does not deduplicate calls: remove Idempotency-Key, and send an ID in the body",
         ));
     }
-    let reply = state.ring.call(&key, operation, body.bytes.clone()).await?;
+    let reply = state.ring.call(&key, operation, body.bytes.clone()).await.map_err(ServiceError::from)?;
     let is_json = serde_json::from_slice::<IgnoredAny>(&reply.payload).is_ok();
     let content_type = if is_json { "application/json" } else { "application/octet-stream" };
     Ok(([(CONTENT_TYPE, content_type), (X_CONTENT_TYPE_OPTIONS, "nosniff")], reply.payload).into_response())

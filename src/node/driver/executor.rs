@@ -211,7 +211,8 @@ impl Executor {
         self.publish_routes();
         self.received_state.remove(&partition);
         match self.grants.get(&partition) {
-            Some((grant, _)) if grant.epoch() == epoch => {
+            Some((grant, validity)) if grant.epoch() == epoch => {
+                validity.mark_started();
                 self.ingress.server.serve_partition(grant.clone());
                 self.partitions_changed = true;
             }

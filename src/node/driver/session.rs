@@ -253,6 +253,10 @@ impl SessionLoop {
             if self.drain_requested && !was_draining {
                 self.follow_owner_syncs();
             }
+            if self.drain_requested && self.session.parts.service.waits_for_successor() {
+                let running = self.session.router.health().reporting(self.session.parts.clock.now());
+                self.machine.lock().await_successors(running);
+            }
             // Every step handles all due timers, so `Wake` is needed only without other input.
             if batch.is_empty() {
                 batch.push(Input::Wake);

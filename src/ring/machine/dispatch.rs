@@ -101,6 +101,7 @@ fn apply_update(state: &mut MachineState, update: Update) {
     };
     let is_config = key == Key::Config;
     let is_forgotten = matches!(&record, Record::Member(member) if member.is_forgotten());
+    let is_awaited_successor = matches!(&key, Key::Member(node) if state.awaited_successors.contains(node));
     let known_incarnation = own_lease::stored_holder(&state.view, &state.identity);
     if !state.view.apply(key, revision, record) {
         return;
@@ -108,8 +109,8 @@ fn apply_update(state: &mut MachineState, update: Update) {
     if is_config {
         config_changed(state);
     }
-    // Partitions may be waiting for that node's files.
-    if is_forgotten && state.identity.replicates {
+    // Partitions may be waiting for that node's files, or for its return.
+    if (is_forgotten && state.identity.replicates) || is_awaited_successor {
         state.slots.touch_all();
     }
     if is_own_lease {

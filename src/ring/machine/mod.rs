@@ -100,6 +100,11 @@ impl Machine {
         lifecycle::shutdown::withdraw(&mut self.state, reason);
     }
 
+    /// Keeps a drain from releasing partitions without a successor while one of the `running` nodes may return.
+    pub(crate) fn await_successors(&mut self, running: BTreeSet<NodeName>) {
+        lifecycle::shutdown::await_successors(&mut self.state, running);
+    }
+
     /// Restarts the drain timeout, because the drain has made progress.
     pub(crate) fn extend_drain(&mut self, now: Time) {
         self.state.drain_progress_at = now;

@@ -3,6 +3,7 @@
 //! The gate, which lets this node act on its lease, is closed before the lease is marked as left, because other nodes
 //! may take over as soon as they see that.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::records;
@@ -12,7 +13,7 @@ use crate::ring::io::{Action, IncarnationOutcome};
 use crate::ring::machine::partition::{release, replica_set};
 use crate::ring::machine::state::{MachineState, Stage};
 use crate::types::guard::{self, Guard};
-use crate::types::{NodeId, Time};
+use crate::types::{NodeId, NodeName, Time};
 
 pub(crate) fn request_drain(state: &mut MachineState) {
     if state.drain_requested_at.is_some() {
@@ -78,6 +79,18 @@ pub(crate) fn advance_drain(state: &mut MachineState) {
             }
         }
         _ => {}
+    }
+}
+
+/// Early in a drain, the plan's members are awaited too, because a new one may not have reported yet that it runs.
+pub(crate) fn await_successors(state: &mut MachineState, mut running: BTreeSet<NodeName>) {
+    if state.drain_requested_at.is_none_or(|at| state.now < at + state.timing.let_go_limit) {
+        running.extend(other_members(state).into_iter().map(|id| id.node).chain(state.awaited_successors.clone()));
+    }
+    running.remove(&state.identity.node);
+    if !running.iter().eq(&state.awaited_successors) {
+        state.awaited_successors = Vec::from_iter(running);
+        state.slots.touch_all();
     }
 }
 

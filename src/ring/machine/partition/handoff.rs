@@ -7,7 +7,7 @@
 
 use super::claim::{self, ClaimRequest};
 use super::{probation, release, replica_set};
-use crate::coord::{ClaimState, Revision};
+use crate::coord::{ClaimState, MemberState, Revision};
 use crate::ring::event::{Event, Origin, SNAPSHOT_FAILED};
 use crate::ring::io::{Action, Offer, OpId};
 use crate::ring::machine::pacing;
@@ -29,7 +29,9 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
         Some(target) if state.is_me(&target) => return,
         Some(target) if state.view.is_live_target(&target) => Some(target),
         // Release a partition without a successor only when draining and no remaining member could take it.
-        None if row_is_empty && state.is_draining() && !has_remaining_candidate(state) => None,
+        None if row_is_empty && state.is_draining() && !has_remaining_candidate(state) && !awaits_successor(state) => {
+            None
+        }
         _ => return,
     };
     // With replication, the target must first join the in-sync set.
@@ -64,6 +66,12 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
 fn has_remaining_candidate(state: &MachineState) -> bool {
     let mut members = state.view.plan.iter().flat_map(|plan| &plan.record.members);
     members.any(|member| !member.draining && !state.is_me(&member.id) && !state.view.plan_says_gone(&member.id))
+}
+
+/// Whether a member that has failed or withdrawn may return.
+fn awaits_successor(state: &MachineState) -> bool {
+    let mut records = state.awaited_successors.iter().filter_map(|node| state.view.members.get(node));
+    records.any(|seen| seen.record.state == MemberState::Active)
 }
 
 /// Whether the partition arrived after a plan that leaves partitions in place (paused or cordoned). It came by a

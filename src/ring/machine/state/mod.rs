@@ -50,6 +50,8 @@ pub(super) struct MachineState {
     /// When the drain last made progress.
     pub(super) drain_progress_at: Time,
     pub(super) leaves_permanently: bool,
+    /// The nodes for whose return a drain waits if it has no other successor.
+    pub(super) awaited_successors: Vec<NodeName>,
     /// The local failure that caused the drain, if any.
     pub(super) failure_reason: Option<String>,
     /// The member record write in flight.
@@ -100,6 +102,7 @@ impl MachineState {
             drain_requested_at: None,
             drain_progress_at: Time::ZERO,
             leaves_permanently: false,
+            awaited_successors: Vec::new(),
             failure_reason: None,
             member_op: None,
             member_retry_at: Time::ZERO,

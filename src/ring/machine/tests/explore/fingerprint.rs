@@ -138,6 +138,7 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         // Only the driver sets this.
         drain_progress_at: _,
         leaves_permanently,
+        awaited_successors,
         failure_reason,
         member_op,
         member_retry_at,
@@ -159,7 +160,8 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
     } = &machine.state;
     identity.incarnation_id.hash(words);
     (view, ring_seen, leases_seen, stage, lease).hash(words);
-    (suspended_at, disconnected_at, drain_requested_at, leaves_permanently, failure_reason).hash(words);
+    (suspended_at, disconnected_at, drain_requested_at, leaves_permanently, awaited_successors, failure_reason)
+        .hash(words);
     (member_op, member_retry_at, member_conflict_at, observer, coordination, slots, last_reconcile_context).hash(words);
     pacing.hash(words);
 }

@@ -186,8 +186,17 @@ impl Cluster {
     /// Asserts that the CLI of either version lists every node.
     async fn operators_see_all(&self) {
         for program in [self.previous.clone(), PathBuf::from(env!("CARGO_BIN_EXE_nats-ring"))] {
-            let asked =
-                Command::new(&program).args(["nodes", "--json", "--nats", &self.server.url()]).output().unwrap();
+            let list =
+                || Command::new(&program).args(["nodes", "--json", "--nats", &self.server.url()]).output().unwrap();
+            let mut asked = list();
+            // Release 0.1 ends a listing by the consumer's pending count, which can miss a lease that is being renewed.
+            let is_missing = |name: &String| !String::from_utf8_lossy(&asked.stdout).contains(name);
+            if self.release == Release::V0_1
+                && program == self.previous
+                && self.nodes.iter().any(|(_, node)| is_missing(&node.name))
+            {
+                asked = list();
+            }
             let said = String::from_utf8_lossy(&asked.stdout);
             assert!(asked.status.success(), "{program:?}: {said} {}", String::from_utf8_lossy(&asked.stderr));
             assert!(self.nodes.iter().all(|(_, node)| said.contains(&node.name)), "{program:?}: {said}");

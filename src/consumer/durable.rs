@@ -133,8 +133,8 @@ impl<'a> Durable<'a> {
         let info = self.call("INFO", &self.name(id), Value::Null).await?;
         let saved =
             info["config"]["metadata"][CHECKPOINT_KEY].as_str().and_then(|text| serde_json::from_str(text).ok());
-        let (saved, floor): (Checkpoint, _) =
-            (saved.unwrap_or_default(), info["ack_floor"]["stream_seq"].as_u64().unwrap_or_default());
+        let saved: Checkpoint = saved.unwrap_or_default();
+        let floor = info["ack_floor"]["stream_seq"].as_u64().unwrap_or_default();
         // When the stream removes a delivered message, the server acknowledges it, and with it any unfinished ones
         // before it. Only a floor at a message that still exists is certainly the owner's.
         if floor > saved.floor() && info["config"]["ack_policy"] == "all" {

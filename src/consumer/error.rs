@@ -10,7 +10,7 @@ pub enum ConsumerError {
     /// The stream or a setting is unsuitable. Nothing was changed.
     #[error("{problem}: {remedy}")]
     Unsuitable {
-        /// What is wrong.
+        /// A description of the problem.
         problem: String,
         /// How to fix it, usually with a command.
         remedy: String,

@@ -37,7 +37,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of failed queries in a row after which the consumer is replaced.
 const FAILED_CHECKS_MAX: u32 = 3;
 
-/// What the server may still send for the current pull request.
+/// The remaining message and byte limits of the current pull request.
 struct PendingPull<'a> {
     reply: String,
     messages: u64,

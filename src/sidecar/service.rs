@@ -22,7 +22,7 @@ const KEY_MAX_BYTES: usize = 1024;
 const CONCURRENT_REQUESTS: usize = 128;
 const CONCURRENT_DISCARDS: usize = 16;
 
-/// What the worker has been told.
+/// The worker's partitions, according to the hooks that it has received.
 #[derive(Default)]
 struct WorkerPartitions {
     /// The grants of partitions that it has not discarded.

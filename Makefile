@@ -188,10 +188,11 @@ build-checks:
 	$(TEST_CARGO) test --locked --no-run --test campaign $(BENCHES:%=--bench %) $(BENCHES_CHECKED:%=--bench %)
 	$(TEST_CARGO) build --locked --examples
 
-# Every regression seed and guard seed, then 500 others. Seeds below 501 never read from replicas.
+# Every regression seed and guard seed, 500 others, and 90 with withdrawals. Seeds below 501 never read from replicas.
 sim-short:
 	SIM_KNOWN=all $(TEST_CARGO) test --locked --test sim
 	SIM_SEEDS=501..1001 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
+	SIM_SEEDS=4000000000..4000000090 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 
 # Shows that the benchmarks run, for a second or two each. It does not measure.
 bench-short: install

@@ -36,6 +36,9 @@ const PARKED_USUAL: usize = 2048;
 /// Percentage of seeds that use the [`Rare`] options.
 const RARE_PERCENT: u32 = 20;
 
+/// Earlier seeds have none, so that the recorded ones replay unchanged.
+const FIRST_SEED_WITH_WITHDRAWALS: u64 = 4_000_000_000;
+
 /// Parameters of a node to start.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeSpec {
@@ -147,7 +150,10 @@ impl Scenario {
         let first_nodes = one_of(&mut rng, &[1, 2, 2, 3, 3, 3, 4, 5, 7, 9]);
         let nodes = (0..9).map(|_| node(&mut rng)).collect();
         let heals_at = Duration::from_millis(rng.random_range(12_000..30_000));
-        let schedule = schedule::draw(&mut rng, climate, &timing, heals_at);
+        let mut schedule = schedule::draw(&mut rng, climate, &timing, heals_at);
+        if seed >= FIRST_SEED_WITH_WITHDRAWALS && climate != Climate::Planned {
+            schedule::add_withdrawals(&mut rng, &timing, &mut schedule);
+        }
         // Delays keep messages in flight during a planned move, which could lose them. Other climates inject their own
         // delays.
         let calm = climate == Climate::Planned;

@@ -239,4 +239,8 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     // A bug in the simulation.
     (3_200_007_276, "the last plan was judged while its author still took the new members for frozen"),
     (661, "the slow `restore` of the simulation's service did not add its delay to the entries' age"),
+    // Bugs in the simulation.
+    (4_000_000_170, "a withdrawn incarnation that could not end its lease was still expected to serve"),
+    (4_000_000_647, "a late heartbeat of a withdrawn incarnation made the checker expect its data again"),
+    (4_000_000_762, "the same"),
 ];

@@ -20,6 +20,8 @@ pub(crate) enum Action {
     Crash { who: usize, count: usize, back: Back, after: Duration },
     /// Like SIGSTOP, for `lasts`.
     Pause { who: usize, lasts: Duration },
+    /// Withdraws the node, as a sidecar does when its worker fails. It rejoins `lasts` after that has taken effect.
+    Withdraw { who: usize, lasts: Duration },
     /// Stalls the node's main loop while its other tasks continue.
     Wedge { who: usize, lasts: Duration },
     /// Puts one or both of the node's connections in the state `link`.
@@ -125,6 +127,19 @@ pub(crate) fn draw(rng: &mut SmallRng, climate: Climate, timing: &Timing, until:
     }
     drawn.sort_by_key(|(at, _)| *at);
     drawn
+}
+
+/// Adds a withdrawal shortly after about half of the actions, so that it overlaps with their effects.
+pub(crate) fn add_withdrawals(rng: &mut SmallRng, timing: &Timing, schedule: &mut Vec<(Duration, Action)>) {
+    let times: Vec<Duration> = schedule.iter().map(|(at, _)| *at).collect();
+    for pair in times.windows(2) {
+        if percent(rng, 50) {
+            let at = pair[1].min(pair[0] + Duration::from_millis(rng.random_range(0..800)));
+            let lasts = span(rng, timing) * rng.random_range(0..2);
+            schedule.push((at, Action::Withdraw { who: rng.random_range(0..1000), lasts }));
+        }
+    }
+    schedule.sort_by_key(|(at, _)| *at);
 }
 
 fn draw_planned(rng: &mut SmallRng) -> Action {

@@ -4,6 +4,7 @@
 
 mod actions;
 mod degraded;
+mod withdrawal;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

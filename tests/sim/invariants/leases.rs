@@ -40,6 +40,11 @@ struct Health {
     paused: bool,
     wedged: bool,
     cut: bool,
+    withdrawn: bool,
+    /// The last incarnation that a withdrawal ended. Its lease stays live if the store was down.
+    withdrawn_incarnation: Option<Incarnation>,
+    /// When it last rejoined after a withdrawal.
+    rejoined: Option<Duration>,
     /// When its main (non-heartbeat) connection went down.
     unreachable: Option<Duration>,
     /// When it was last stopped, wedged or resumed.
@@ -52,7 +57,7 @@ struct Health {
 
 impl Health {
     fn is_ill(&self) -> bool {
-        !self.runs || self.paused || self.wedged || self.cut
+        !self.runs || self.paused || self.wedged || self.cut || self.withdrawn
     }
 }
 
@@ -118,6 +123,17 @@ impl Leases {
         health.ill = at;
     }
 
+    pub(crate) fn set_withdrawn(&mut self, of: &NodeProcess, is_withdrawn: bool, at: Duration) {
+        let health = self.health.entry(of.node.clone()).or_default();
+        (health.withdrawn, health.ill) = (is_withdrawn, at);
+        health.withdrawn_incarnation = self.written.get(&of.node).map(|written| written.lease.incarnation);
+        health.rejoined = health.rejoined.max((!is_withdrawn).then_some(at));
+    }
+
+    pub(crate) fn is_withdrawn(&self, of: &NodeProcess) -> bool {
+        self.health.get(&of.node).is_some_and(|health| health.withdrawn)
+    }
+
     /// Records an in-flight lease write. A node that gives up its lease is leaving even if the write is lost.
     pub(crate) fn sent(&mut self, by: &NodeProcess, lease: &Lease) {
         let health = self.health.entry(by.node.clone()).or_default();
@@ -133,7 +149,11 @@ impl Leases {
     pub(crate) fn is_there(&self, id: &NodeId) -> bool {
         let health = self.health.get(&id.node).copied().unwrap_or_default();
         let of_its_process = self.written.get(&id.node).is_some_and(|written| written.by.number == health.number);
-        self.is_live(id) == Some(true) && of_its_process && !health.is_ill() && !health.leaves
+        self.is_live(id) == Some(true)
+            && of_its_process
+            && !health.is_ill()
+            && !health.leaves
+            && health.withdrawn_incarnation != Some(id.incarnation)
     }
 
     /// Checks that an executing node has neither given up its lease nor been evicted.
@@ -167,7 +187,7 @@ impl Leases {
         let before = self.written.get(node).cloned();
         // A write that matched a reused revision is exempt, but later writes are checked against it.
         let meant = before.as_ref().filter(|before| !before.is_met_by_chance(write));
-        let held = meant.filter(|before| !self.ended_by_its_parent(before, &lease, write)).map_or(Ok(()), |before| {
+        let held = meant.filter(|before| !self.is_given_up(before, &lease, write)).map_or(Ok(()), |before| {
             follows(before, &lease, at)?;
             if lease.state == LeaseState::Evicted {
                 self.outage.evicted(node, before.lease.lease_ms, (write, self.stopped_at(by)))?;
@@ -182,12 +202,14 @@ impl Leases {
         held
     }
 
-    /// Whether this write ends a dead process's lease on its behalf, sent by the parent that saw it die.
-    fn ended_by_its_parent(&self, before: &Written, after: &Lease, write: &ObservedWrite) -> bool {
+    /// Whether this write ends a dead process's lease on its behalf, sent by the parent that saw it die, or is
+    /// sent by a node that withdraws.
+    fn is_given_up(&self, before: &Written, after: &Lease, write: &ObservedWrite) -> bool {
         let health = self.health.get(&write.by.node).filter(|health| health.number <= write.by.number);
         let dead = health.is_none_or(|health| !health.runs || health.number != write.by.number);
         let same = before.lease.incarnation == after.incarnation && before.lease.state == LeaseState::Live;
-        dead && same && before.by == write.by && after.state == LeaseState::Evicted
+        let withdraws = health.is_some_and(|health| health.withdrawn || health.rejoined >= Some(write.sent_at));
+        (dead || withdraws) && same && before.by == write.by && after.state == LeaseState::Evicted
     }
 
     /// Checks that an unreachable node stops renewing, even if its heartbeats would get through.

@@ -76,6 +76,8 @@ pub(crate) struct Copies {
     processes: HashMap<NodeId, NodeProcess>,
     /// The incarnations that took their lease after the last metadata loss.
     rejoined: HashSet<NodeId>,
+    /// The incarnations that ended with a withdrawal. A heartbeat of theirs may still reach the store.
+    withdrawn: HashSet<NodeId>,
     /// Every accepted claim, by revision. If a revision is reused, the last write wins, as in the store.
     recorded: HashMap<(PartitionId, Revision), Claim>,
     /// Claims up to and including this generation carry no guarantees.
@@ -108,6 +110,7 @@ impl Copies {
             caches: HashMap::default(),
             processes: HashMap::default(),
             rejoined: HashSet::default(),
+            withdrawn: HashSet::default(),
             recorded: HashMap::default(),
             void: None,
             newest: Generation::default(),
@@ -134,9 +137,15 @@ impl Copies {
         self.recalled.ended(process);
     }
 
+    /// The process drops the data of all its incarnations so far.
+    pub(crate) fn withdrawn(&mut self, process: &NodeProcess) {
+        self.withdrawn.extend(self.processes.extract_if(|_, holder| holder == process).map(|(id, _)| id));
+        self.recalled.ended(process);
+    }
+
     /// The process holds a lease as this incarnation.
     pub(crate) fn is(&mut self, id: NodeId, process: &NodeProcess) {
-        if !self.processes.contains_key(&id) {
+        if !self.processes.contains_key(&id) && !self.withdrawn.contains(&id) {
             self.rejoined.insert(id.clone());
             self.processes.insert(id, process.clone());
         }

@@ -7,7 +7,7 @@ use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
 use nats_ring::testing::{Link, StoreFaults, TestRing};
 use nats_ring::types::{Factor, NodeName, PartitionId};
 
-use super::{End, Member, NODES_MAX, World, usual_bus, usual_store};
+use super::{End, Member, NODES_MAX, World, usual_bus, usual_store, withdrawal};
 use crate::fault_counts::Kind;
 use crate::history::{Asked, ProcessId, What};
 use crate::invariants::Outage;
@@ -34,6 +34,7 @@ impl World {
             Action::Drain { who, count } => self.drain(who, count),
             Action::Crash { who, count, back, after } => self.crash(who, count, back, after).await,
             Action::Pause { who, lasts } => self.pause(who, lasts),
+            Action::Withdraw { who, lasts } => withdrawal::start(self, who, lasts),
             Action::Wedge { who, lasts } => {
                 let Some(process) = self.pick(who, |member| !member.wedged) else { return };
                 self.hit(process, |member| member.wedged = true, |ring, name| ring.wedge(name));

@@ -69,6 +69,8 @@ pub struct Health {
 pub(crate) struct HealthReport {
     pub(crate) load: NodeLoad,
     pub(crate) alerts: Vec<Alert>,
+    #[serde(default, rename = "withdrawn")]
+    pub(crate) is_withdrawn: bool,
     /// Validity period. If no newer report arrives within it, the node is down or isolated.
     #[serde(rename = "good_for_ms")]
     pub(crate) valid_for_ms: u32,
@@ -146,6 +148,13 @@ impl HealthBoard {
     /// The nodes whose process is running, even if they have withdrawn from the ring.
     pub(crate) fn reporting(&self, now: Time) -> BTreeSet<NodeName> {
         self.reports().values().filter_map(|entry| entry.fresh_load(now)).map(|load| load.node.clone()).collect()
+    }
+
+    /// The running nodes that have not withdrawn.
+    pub(crate) fn participating(&self, now: Time) -> BTreeSet<NodeName> {
+        let reports = self.reports();
+        let joined = reports.values().filter(|entry| !entry.report.is_withdrawn);
+        joined.filter_map(|entry| entry.fresh_load(now)).map(|load| load.node.clone()).collect()
     }
 
     pub(crate) fn degraded(&self, now: Time) -> BTreeSet<NodeName> {

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
+use hyper::header::{CONTENT_LENGTH, HOST, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Builder;
-use hyper::{HeaderMap, StatusCode, Uri};
+use hyper::{HeaderMap, Method, Response, StatusCode, Uri};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -13,7 +14,13 @@ use crate::service::{Grant, ServiceError};
 use crate::types::{ErrorCode, RingName};
 
 /// The response header that identifies one run of the worker.
-const INSTANCE_HEADER: &str = "ring-instance";
+const INSTANCE_HEADER: HeaderName = HeaderName::from_static("ring-instance");
+const PARTITION_HEADER: HeaderName = HeaderName::from_static("ring-partition");
+const EPOCH_HEADER: HeaderName = HeaderName::from_static("ring-epoch");
+const TOKEN_HEADER: HeaderName = HeaderName::from_static("ring-token");
+pub(super) const KEY_HEADER: HeaderName = HeaderName::from_static("ring-key");
+/// Enough for any request, so that its header map never grows.
+const HEADERS_MAX: usize = 12;
 const OPERATIONS_MAX: usize = 64;
 /// The ring uses these as the second token of its own subjects.
 const RESERVED_OPERATIONS: [&str; 8] = ["alerts", "journal", "key", "node", "owner", "p", "ring", "stats"];
@@ -25,8 +32,21 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 pub(crate) struct WorkerUrl {
     /// Without a trailing slash.
     base: String,
+    authority: HeaderValue,
+    pub(super) parsed: Uri,
     pub(super) host: String,
     pub(super) port: u16,
+}
+
+impl WorkerUrl {
+    /// Begins a request for a path below this URL.
+    pub(super) fn request(&self, method: Method, path: &str) -> Builder {
+        let mut request = Builder::new().method(method).uri([self.parsed.path().trim_end_matches('/'), path].concat());
+        if let Some(headers) = request.headers_mut() {
+            *headers = HeaderMap::with_capacity(HEADERS_MAX);
+        }
+        request.header(HOST, &self.authority)
+    }
 }
 
 impl FromStr for WorkerUrl {
@@ -39,7 +59,9 @@ impl FromStr for WorkerUrl {
                 url.authority().filter(|_| url.scheme_str() == Some("http") && !text.contains(['?', '#', '@']))?;
             let port = if authority.as_str() == authority.host() { 80 } else { authority.port_u16()? };
             let host = authority.host().trim_matches(['[', ']']).to_owned();
-            (port > 0 && !host.is_empty()).then(|| Self { base: text.trim_end_matches('/').to_owned(), host, port })
+            let base = text.trim_end_matches('/').to_owned();
+            let authority = authority.as_str().parse().ok()?;
+            (port > 0 && !host.is_empty()).then_some(Self { base, authority, parsed: url, host, port })
         };
         parse().ok_or("expected a URL such as http://127.0.0.1:9000")
     }
@@ -116,9 +138,15 @@ pub(super) fn instance_id(response: &HeaderMap) -> Option<&[u8]> {
     response.get(INSTANCE_HEADER).map(|id| id.as_bytes()).filter(|id| !id.is_empty())
 }
 
+/// Whether only the end of the connection marks the end of the body, so that a crash truncates it unnoticed.
+pub(super) fn is_close_delimited<B>(response: &Response<B>) -> bool {
+    let has = |name| response.headers().contains_key(name);
+    !has(CONTENT_LENGTH) && !has(TRANSFER_ENCODING) && response.status() != StatusCode::NO_CONTENT
+}
+
 /// Makes any bytes safe in a header.
 pub(super) fn escape(bytes: impl AsRef<[u8]>) -> String {
-    percent_encode(bytes.as_ref(), ESCAPED).to_string()
+    percent_encode(bytes.as_ref(), ESCAPED).collect()
 }
 
 pub(super) fn grant_json(grant: &Grant) -> Value {
@@ -127,9 +155,9 @@ pub(super) fn grant_json(grant: &Grant) -> Value {
 
 pub(super) fn with_grant(request: Builder, grant: &Grant) -> Builder {
     request
-        .header("ring-partition", grant.partition.get())
-        .header("ring-epoch", grant.epoch().get())
-        .header("ring-token", grant.token.to_string())
+        .header(PARTITION_HEADER, grant.partition.get())
+        .header(EPOCH_HEADER, grant.epoch().get())
+        .header(TOKEN_HEADER, grant.token.to_string())
 }
 
 /// The error that a response other than 2xx stands for.
@@ -157,6 +185,8 @@ mod tests {
     fn a_worker_url_is_plain_http_with_an_optional_path() {
         let url: WorkerUrl = "http://[::1]:9000/ring/".parse().unwrap();
         assert_eq!((&*url.base, &*url.host, url.port), ("http://[::1]:9000/ring", "::1", 9000));
+        let request = url.request(Method::GET, "/health").body(()).unwrap();
+        assert!(request.uri() == "/ring/health" && request.headers()[HOST] == "[::1]:9000");
         for text in [
             "",
             "9000",

@@ -12,7 +12,7 @@ use hyper::http::request::Builder;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::contract::{WorkerHook, escape};
+use super::contract::{KEY_HEADER, WorkerHook, escape};
 use super::service::WorkerService;
 use super::worker::{WorkerInstance, not_executed};
 use crate::consumer::{Handler, StreamMessage};
@@ -63,7 +63,7 @@ impl WorkerHandler {
         let headers = message.headers.iter().map(|(name, value)| format!("{}={}", escape(name), escape(value)));
         self.service
             .post_for(grant, WorkerHook::Message.path())
-            .header("ring-key", escape(&message.key))
+            .header(KEY_HEADER, escape(&message.key))
             .header("ring-subject", escape(&message.subject))
             .header("ring-sequence", message.sequence)
             .header("ring-attempt", message.attempt)

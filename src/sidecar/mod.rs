@@ -1,11 +1,13 @@
 //! A service that passes its hooks, requests and stream messages to a *worker*: an HTTP server in any language.
 //!
-//! `docs/reference/worker.md` is the contract, and `contract` encodes it. `worker` sends the requests, and notices when
-//! the worker restarts or hangs. `service` implements `Service`, and `messages` the consumer's `Handler`. `supervisor`
-//! withdraws the node while the worker is down, and restarts it through `process` if the sidecar started it.
+//! `docs/reference/worker.md` is the contract, and `contract` encodes it. `worker` sends the requests through `pool`,
+//! and notices when the worker restarts or hangs. `service` implements `Service`, and `messages` the consumer's
+//! `Handler`. `supervisor` withdraws the node while the worker is down, and restarts it through `process` if the
+//! sidecar started it.
 
 mod contract;
 mod messages;
+mod pool;
 mod process;
 mod service;
 mod supervisor;

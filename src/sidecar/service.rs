@@ -1,22 +1,25 @@
 //! Implements the ring's `Service` with requests to the worker.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Builder;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use super::contract::{WorkerHook, escape, grant_json, with_grant};
+use super::contract::{KEY_HEADER, WorkerHook, escape, grant_json, with_grant};
 use super::worker::{ProbeError, Worker, not_executed};
 use crate::service::{BoxError, Chunks, Grant, Release, Request, Service, ServiceError};
-use crate::types::{ErrorCode, PartitionId};
+use crate::types::{ErrorCode, PartitionId, lazy_timeout};
 
 /// The ring moves four partitions at once, and a node buffers 256 MiB of incoming state.
 const SNAPSHOT_MAX_BYTES: usize = 64 * 1024 * 1024;
+const OPAQUE_TYPE: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const KEY_MAX_BYTES: usize = 1024;
 /// Each request in flight takes one connection to the worker.
 const CONCURRENT_REQUESTS: usize = 128;
@@ -31,6 +34,11 @@ struct WorkerPartitions {
     owned: BTreeSet<PartitionId>,
     /// The partitions whose next `own` continues with restored or kept state.
     with_state: BTreeSet<PartitionId>,
+}
+
+/// `adopt` repeats a `release` or `discard` that has certainly not run.
+fn may_have_run(result: &Result<(), ServiceError>) -> bool {
+    !result.as_ref().is_err_and(ServiceError::is_retryable)
 }
 
 pub(crate) struct WorkerService {
@@ -97,14 +105,15 @@ impl WorkerService {
     }
 
     /// Succeeds with an empty body if the worker does not offer the hook.
-    async fn call_hook(&self, hook: WorkerHook, request: Builder, body: Bytes) -> Result<Bytes, BoxError> {
+    async fn call_hook(&self, hook: WorkerHook, request: Builder, body: Bytes) -> Result<Bytes, ServiceError> {
         let instance = self.worker.instance();
         instance.check()?;
         if !instance.hooks.contains(&hook) {
             return Ok(Bytes::new());
         }
         match tokio::time::timeout(self.hook_timeout, self.worker.send(request, body, SNAPSHOT_MAX_BYTES)).await {
-            Ok(result) => Ok(result.map_err(|error| format!("POST {}: {error}", hook.path()))?),
+            Ok(result) => result
+                .map_err(|error| ServiceError::new(error.code, format!("POST {}: {}", hook.path(), error.message))),
             Err(_) => {
                 let reason =
                     format!("the worker did not respond to POST {} within {:?}", hook.path(), self.hook_timeout);
@@ -112,19 +121,19 @@ impl WorkerService {
                 if hook != WorkerHook::Snapshot {
                     instance.fail(&reason);
                 }
-                Err(reason.into())
+                Err(ServiceError::new(ErrorCode::Unknown, reason))
             }
         }
     }
 
-    async fn notify(&self, hook: WorkerHook, body: Value) -> Result<(), BoxError> {
-        let request = self.worker.post(hook.path()).header("content-type", "application/json");
+    async fn notify(&self, hook: WorkerHook, body: Value) -> Result<(), ServiceError> {
+        let request = self.worker.post(hook.path()).header(CONTENT_TYPE, "application/json");
         self.call_hook(hook, request, body.to_string().into()).await.map(drop)
     }
 
     /// Begins a request whose body is opaque to the sidecar.
     pub(super) fn post_for(&self, grant: &Grant, path: &str) -> Builder {
-        with_grant(self.worker.post(path), grant).header("content-type", "application/octet-stream")
+        with_grant(self.worker.post(path), grant).header(CONTENT_TYPE, OPAQUE_TYPE)
     }
 }
 
@@ -139,7 +148,7 @@ impl Service for WorkerService {
             entry["fresh"] = (!partitions.with_state.remove(&grant.partition)).into();
             entry
         };
-        self.notify(WorkerHook::Own, json!({ "grants": Vec::from_iter(grants.iter().map(record)) })).await
+        Ok(self.notify(WorkerHook::Own, json!({ "grants": Vec::from_iter(grants.iter().map(record)) })).await?)
     }
 
     async fn on_release(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
@@ -147,13 +156,13 @@ impl Service for WorkerService {
         if self.worker.instance().check().is_err() {
             return Ok(());
         }
-        grants.iter().for_each(|grant| _ = self.partitions().owned.remove(&grant.partition));
         let reason = if reason == Release::Handoff { "handoff" } else { "lost" };
-        self.notify(
-            WorkerHook::Release,
-            json!({ "grants": Vec::from_iter(grants.iter().map(grant_json)), "reason": reason }),
-        )
-        .await
+        let body = json!({ "grants": Vec::from_iter(grants.iter().map(grant_json)), "reason": reason });
+        let result = self.notify(WorkerHook::Release, body).await;
+        if may_have_run(&result) {
+            grants.iter().for_each(|grant| _ = self.partitions().owned.remove(&grant.partition));
+        }
+        Ok(result?)
     }
 
     async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
@@ -186,10 +195,14 @@ impl Service for WorkerService {
     async fn discard(&self, partition: PartitionId) {
         let _permit = self.discard_permits.acquire().await;
         self.partitions().with_state.remove(&partition);
-        if self.worker.instance().check().is_ok()
-            && self.partitions().held.remove(&partition).is_some()
-            && let Err(error) = self.notify(WorkerHook::Discard, json!({ "partition": partition })).await
-        {
+        if self.worker.instance().check().is_err() || !self.partitions().held.contains_key(&partition) {
+            return;
+        }
+        let result = self.notify(WorkerHook::Discard, json!({ "partition": partition })).await;
+        if may_have_run(&result) {
+            self.partitions().held.remove(&partition);
+        }
+        if let Err(error) = result {
             tracing::warn!(%partition, %error, "the worker could not discard a partition");
         }
     }
@@ -206,7 +219,7 @@ impl Service for WorkerService {
         }
         // Half of the caller's time is left for the worker.
         let _permit =
-            tokio::time::timeout(request.remaining / 2, self.request_permits.acquire()).await.map_err(|_| {
+            lazy_timeout(request.remaining / 2, pin!(self.request_permits.acquire())).await.ok_or_else(|| {
                 let message =
                     format!("not executed: the worker is busy with {CONCURRENT_REQUESTS} requests; retry later");
                 ServiceError::new(ErrorCode::Overloaded, message)
@@ -214,7 +227,7 @@ impl Service for WorkerService {
         if !grant.is_current() {
             return Err(not_executed("this node no longer owns the partition"));
         }
-        let call = self.post_for(grant, &format!("/call/{operation}")).header("ring-key", escape(&request.key));
+        let call = self.post_for(grant, &["/call/", operation].concat()).header(KEY_HEADER, escape(&request.key));
         let call = request.once.iter().fold(call, |call, once| call.header("ring-request-id", once.id.to_string()));
         self.worker.send(call, request.payload, self.response_max_bytes).await
     }

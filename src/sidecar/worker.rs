@@ -4,29 +4,25 @@
 //! instance that the sidecar has *adopted*. Once that has failed, nothing more is sent until the next is adopted.
 
 use std::collections::BTreeSet;
-use std::error::Error;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use http_body_util::Full;
+use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Builder;
-use hyper::{Request, Response};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper::{Method, Response};
 use tokio_util::sync::CancellationToken;
 
-use super::contract::{WorkerDescription, WorkerHook, WorkerUrl, instance_id, response_error};
+use super::contract::{WorkerDescription, WorkerHook, WorkerUrl, instance_id, is_close_delimited, response_error};
+use super::pool::{ConnectionPool, ExchangeError};
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
 use crate::types::{BootClock, Clock, ErrorCode};
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_RESPONSE_MAX_BYTES: usize = 64 * 1024;
-/// Shorter than the keep-alive timeout of common servers, so that no request meets a connection that is being closed.
-const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 const NO_INSTANCE_HEADER: &str = "the response has no Ring-Instance header";
 const RESTARTED: &str = "the worker restarted: its Ring-Instance changed";
 const NO_RESPONSE: &str = "no response";
@@ -39,17 +35,6 @@ pub(crate) enum ProbeError {
     /// Waiting would not help.
     #[error("{0}")]
     Misconfigured(String),
-}
-
-/// A request that got no complete response.
-struct ExchangeError {
-    reason: String,
-    may_have_arrived: bool,
-}
-
-/// The innermost cause, because hyper's own messages name only the phase.
-fn root_cause(error: &dyn Error) -> String {
-    error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
 #[derive(Default)]
@@ -104,7 +89,7 @@ fn intern(name: String) -> &'static str {
 
 pub(crate) struct Worker {
     url: WorkerUrl,
-    client: Client<HttpConnector, Full<Bytes>>,
+    pool: ConnectionPool,
     /// How long the worker may fail its health checks.
     timeout: Duration,
     consumes: bool,
@@ -113,11 +98,7 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) fn new(url: WorkerUrl, timeout: Duration, consumes: bool) -> Self {
-        let mut connector = HttpConnector::new();
-        connector.set_nodelay(true);
-        let mut client = Client::builder(TokioExecutor::new());
-        client.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_CONNECTION_TIMEOUT).http1_title_case_headers(true);
-        Self { url, client: client.build(connector), timeout, consumes, adopted: RwLock::default() }
+        Self { pool: ConnectionPool::new(url.parsed.clone()), url, timeout, consumes, adopted: RwLock::default() }
     }
 
     pub(super) fn instance(&self) -> Arc<WorkerInstance> {
@@ -171,8 +152,7 @@ impl Worker {
 
     async fn probe(&self) -> Result<Response<Bytes>, ExchangeError> {
         let failure = |reason| ExchangeError { reason, may_have_arrived: true };
-        let exchange =
-            self.exchange(Request::get(format!("{}/health", self.url)), Bytes::new(), PROBE_RESPONSE_MAX_BYTES);
+        let exchange = self.exchange(self.url.request(Method::GET, "/health"), Bytes::new(), PROBE_RESPONSE_MAX_BYTES);
         let response =
             tokio::time::timeout(self.timeout / 2, exchange).await.map_err(|_| failure(NO_RESPONSE.to_owned()))??;
         match response.status() {
@@ -183,7 +163,7 @@ impl Worker {
 
     /// Begins a request within the current trace.
     pub(super) fn post(&self, path: &str) -> Builder {
-        let request = Request::post(format!("{}{path}", self.url));
+        let request = self.url.request(Method::POST, path);
         current_trace().into_iter().fold(request, |request, trace| request.header(TRACE_HEADER, trace))
     }
 
@@ -192,7 +172,7 @@ impl Worker {
         let instance = self.instance();
         instance.check()?;
         // Without this header, some servers cannot tell that a body is empty.
-        let request = request.header("content-length", body.len());
+        let request = request.header(CONTENT_LENGTH, body.len());
         let response = tokio::select! {
             biased;
             response = self.exchange(request, body, max_bytes) => response,
@@ -205,11 +185,14 @@ impl Worker {
         instance.has_responded.store(true, Ordering::Relaxed);
         match instance_id(response.headers()) {
             Some(id) if id != instance.id => Err(outcome_unknown(instance.fail(RESTARTED))),
+            Some(_) if is_close_delimited(&response) && Box::pin(self.has_died(&instance)).await => {
+                Err(outcome_unknown("the worker failed, and its response may be incomplete"))
+            }
             Some(_) if response.status().is_success() => Ok(response.into_body()),
             Some(_) => Err(response_error(response.status(), response.body())),
             None if response.status().is_success() => Err(outcome_unknown(NO_INSTANCE_HEADER)),
             // A framework's own error pages lack the header.
-            None if self.is_alive(&instance).await => Err(response_error(response.status(), response.body())),
+            None if Box::pin(self.is_alive(&instance)).await => Err(response_error(response.status(), response.body())),
             None => Err(outcome_unknown("the worker restarted or is unhealthy")),
         }
     }
@@ -220,6 +203,14 @@ impl Worker {
             && self.probe().await.is_ok_and(|response| instance_id(response.headers()) == Some(&instance.id))
     }
 
+    /// Unlike `is_alive`, gives a worker that is too busy to respond the benefit of the doubt.
+    async fn has_died(&self, instance: &WorkerInstance) -> bool {
+        match self.probe().await {
+            Ok(response) => instance_id(response.headers()) != Some(&instance.id),
+            Err(error) => error.reason != NO_RESPONSE,
+        }
+    }
+
     async fn exchange(
         &self,
         request: Builder,
@@ -228,22 +219,34 @@ impl Worker {
     ) -> Result<Response<Bytes>, ExchangeError> {
         let request = request.body(Full::new(body));
         let request = request.map_err(|error| ExchangeError { reason: error.to_string(), may_have_arrived: false })?;
-        let response = self.client.request(request).await.map_err(|error| {
-            let problem =
-                if error.is_connect() { "cannot connect to the worker" } else { "no valid response from the worker" };
-            ExchangeError {
-                reason: format!("{problem}: {}", root_cause(&error)),
-                may_have_arrived: !error.is_connect(),
+        self.pool.exchange(request, max_bytes).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_response_without_a_length_counts_only_if_the_worker_survives_it() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        tokio::spawn(async move {
+            for body in [r#"{"hooks":[]}"#, "1234", "healthy", "12"] {
+                let mut stream = listener.accept().await.unwrap().0;
+                assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+                stream
+                    .write_all(format!("HTTP/1.0 200 OK\r\nRing-Instance: 1\r\n\r\n{body}").as_bytes())
+                    .await
+                    .unwrap();
             }
-        })?;
-        let (head, body) = response.into_parts();
-        let body = Limited::new(body, max_bytes).collect().await.map_err(|error| {
-            let reason = match error.is::<LengthLimitError>() {
-                true => format!("the worker's response is over the limit of {max_bytes} bytes"),
-                false => format!("the worker's response is incomplete: {}", root_cause(&*error)),
-            };
-            ExchangeError { reason, may_have_arrived: true }
-        })?;
-        Ok(Response::from_parts(head, body.to_bytes()))
+        });
+        let worker = Worker::new(url, Duration::from_secs(60), false);
+        worker.adopt().await.unwrap();
+        let snapshot = || worker.send(worker.post("/snapshot"), Bytes::new(), 100);
+        assert_eq!(snapshot().await.unwrap(), "1234");
+        assert_eq!(snapshot().await.unwrap_err().code, "unknown");
     }
 }

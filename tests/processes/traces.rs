@@ -223,3 +223,30 @@ async fn the_certificate_for_traces_overrides_the_one_for_all_signals() {
     assert_eq!(node.wait_exit(LIMIT).await, Some(2), "{}", node.log());
     assert!(node.log().contains("/absent/traces.pem"), "{}", node.log());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sidecar_exports_its_spans_and_is_the_parent_of_the_workers() {
+    let (server, collector) = (NatsServer::start(), Collector::start().await);
+    let respond = async |headers: hyper::HeaderMap| {
+        let parent = headers.get("traceparent").map(|value| value.to_str().unwrap());
+        let body = serde_json::json!({ "operations": ["echo"], "hooks": [], "parent": parent });
+        ([("ring-instance", "1")], body.to_string())
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let worker = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    command.args(["sidecar", "--platform", "echo", "--node", "w1", "--http", ":0", "--nats", &server.url()]);
+    command.args(["--worker", &worker, "--otlp", &collector.url]);
+    let node = NodeProcess::spawn_command("w1", command);
+    node.wait_ready(LIMIT).await;
+    let (url, caller) = (node.url("/v1/call/echo?key=k").await, parent(1, "01"));
+    let response = Http::new().request_with(Method::POST, &url, &[("traceparent", &caller)], None).await.unwrap();
+    node.sigterm();
+    assert_eq!(node.wait_exit(LIMIT).await, Some(0));
+
+    assert_eq!(collector.edges(1), ["POST /v1/call/{operation} > echo at owner", "caller > POST /v1/call/{operation}"]);
+    let (_, span) = collector.trace(1).into_iter().find(|(_, span)| span.name == "echo at owner").unwrap();
+    let span_id = u64::from_be_bytes(span.span_id.try_into().unwrap());
+    assert_eq!(response.json()["parent"], format!("00-{}-{span_id:016x}-01", "01".repeat(16)));
+}

@@ -406,3 +406,17 @@ async fn a_purge_stores_the_progress_and_interest_retention_ends_cumulative_ackn
     configured("the policy changes", |all| all.iter().all(|info| info["config"]["ack_policy"] == "explicit")).await;
     group.assert_once_in_order(24).await;
 }
+
+/// The server lists consumer names in pages of 1,024.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn progress_is_inherited_when_the_consumers_fill_more_than_one_page() {
+    let group = Group::on(NatsServer::start(), 1100, json!({ "storage": "memory" })).await;
+    let first = group.join("a").await;
+    group.site.publish_numbers(2000, 0..1).await;
+    group.handled(2000).await;
+    first.shutdown().await.unwrap();
+    let _second = group.join("b").await;
+    group.site.publish_numbers(2000, 1..2).await;
+    group.assert_once_in_order(4000).await;
+    group.consumers(1100).await;
+}

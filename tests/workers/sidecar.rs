@@ -318,3 +318,27 @@ async fn waiting_for_a_move_fails_if_the_target_cannot_start_the_partition() {
     pair.site.run("move 0 w2 --wait 20s", 14).await;
     assert_eq!(pair.count().await, 7);
 }
+
+#[tokio::test]
+async fn every_sidecar_reports_an_unavailable_ring_when_all_workers_are_down() {
+    let pair = Pair::start("").await;
+    pair.workers[0].state().faults.insert("/health", Fault::Status(500));
+    until("the other worker takes over", || pair.workers[1].grants().len() == 1).await;
+    shows(&pair.nodes[0], "/health?scope=ring", r#""status":"ok""#).await;
+    pair.workers[1].state().faults.insert("/health", Fault::Status(500));
+    for node in pair.nodes.iter().rev() {
+        shows(node, "/health?scope=ring", "1 of 1 partitions have no serving owner").await;
+    }
+}
+
+#[tokio::test]
+async fn a_discard_that_did_not_run_is_repeated_when_the_worker_recovers() {
+    let pair = Pair::start("").await;
+    pair.workers[0].state().faults.insert("/discard", Fault::Status(503));
+    pair.site.run("move 0 w2", 0).await;
+    pair.nodes[0].wait_log("could not discard", LIMIT).await;
+    pair.workers[0].state().faults.insert("/health", Fault::Status(503));
+    shows(&pair.nodes[0], "/ready", "withdrawn").await;
+    pair.workers[0].state().faults.clear();
+    until("the discard is repeated", || pair.workers[0].received("/discard").len() == 2).await;
+}

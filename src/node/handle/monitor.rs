@@ -164,7 +164,12 @@ impl Monitor {
         let report_interval = REPORT_INTERVAL_PER_NODE * u32::try_from(signals.active).unwrap_or(1);
         let valid_for_ms = u32::try_from(((report_interval + CHECK_INTERVAL) * (MAX_LOST_REPORTS + 1)).as_millis())
             .unwrap_or(u32::MAX);
-        let mut report = HealthReport { load, alerts: self.alerts.list(now, ring.name()), valid_for_ms };
+        let mut report = HealthReport {
+            load,
+            alerts: self.alerts.list(now, ring.name()),
+            is_withdrawn: signals.withdrawal_reason.is_some(),
+            valid_for_ms,
+        };
         let health_table = ring.inner.router.health();
         health_table.put(now, report.clone());
         if let Some(machine) = ring.shared_machine() {

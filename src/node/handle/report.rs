@@ -3,7 +3,7 @@
 //! The report is built on demand, under the machine's lock. `margin` is the lease margin throughout: how much longer
 //! the node may act without another heartbeat. Start at `Ring::status`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::ring::Ring;
@@ -84,12 +84,15 @@ impl Ring {
     pub(crate) fn serving_status(&self) -> Status {
         let inner = &self.inner;
         let view = inner.view.borrow().clone();
-        let report = view.report();
+        let mut report = view.report();
         let margin = inner.gates.borrow().margin();
         let phase = phase(&report, margin);
         let connected = inner.parts.bus.is_connected();
         let suspended = (phase == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()));
         let withdrawn = inner.withdrawal.latest().reason.map(|reason| format!("withdrawn: {reason}"));
+        if withdrawn.is_some() {
+            mark_absent(&mut report, &inner.router.health().participating(inner.parts.clock.now()));
+        }
         Status {
             ring: inner.parts.ring.clone(),
             node: inner.parts.node.clone(),
@@ -112,6 +115,21 @@ impl Ring {
                 (reason, Some(self_probe)) if phase != Phase::Left => self_probe.not_ready(report.start, reason),
                 (reason, _) => reason,
             },
+        }
+    }
+}
+
+/// Corrects the view of a withdrawn node. It watches no leases, and the plan keeps the last members that failed, because
+/// no node is left to replace it.
+fn mark_absent(report: &mut MachineReport, participating: &BTreeSet<NodeName>) {
+    for member in report.members.iter_mut().filter(|member| matches!(member.state, "active" | "draining")) {
+        if !participating.contains(&member.node) {
+            (member.state, member.coordinator) = ("unreachable", false);
+        }
+    }
+    for (owner, _, ownership) in &mut report.partitions {
+        if owner.as_ref().is_some_and(|owner| !participating.contains(owner)) {
+            *ownership = OwnershipStatus::Orphaned;
         }
     }
 }

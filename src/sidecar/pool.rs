@@ -1,0 +1,220 @@
+//! Keeps HTTP/1.1 connections to the worker open, and exchanges one request at a time on each.
+//!
+//! The caller's task drives the connection. hyper-util's client would pass each request to another task and parse a URL
+//! for it, which is a large part of the time that a sidecar adds to a call.
+
+use std::collections::VecDeque;
+use std::error::Error;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{Fuse, FusedFuture};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::client::conn::http1;
+use hyper::{Request, Response, Uri};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tower::ServiceExt;
+
+use crate::service::BoxError;
+use crate::types::{BootClock, Clock, Time};
+
+/// Shorter than the keep-alive timeout of common servers, so that no request meets a connection that is being closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A request that got no complete response.
+#[derive(Debug)]
+pub(super) struct ExchangeError {
+    pub(super) reason: String,
+    pub(super) may_have_arrived: bool,
+}
+
+/// The innermost cause, because hyper's own messages name only the phase.
+fn root_cause(error: &dyn Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
+}
+
+struct WorkerConnection {
+    sender: http1::SendRequest<Full<Bytes>>,
+    driver: Box<Fuse<http1::Connection<TokioIo<TcpStream>, Full<Bytes>>>>,
+    idle_since: Time,
+}
+
+impl WorkerConnection {
+    async fn open(url: Uri) -> Result<Self, BoxError> {
+        let mut connector = HttpConnector::new();
+        connector.set_nodelay(true);
+        let (sender, driver) =
+            http1::Builder::new().title_case_headers(true).handshake(connector.oneshot(url).await?).await?;
+        Ok(Self { sender, driver: Box::new(driver.fuse()), idle_since: Time::ZERO })
+    }
+
+    /// Nothing reads an idle connection, so this is where one that the worker has closed is noticed.
+    fn is_reusable(&mut self) -> bool {
+        tokio::task::unconstrained(&mut self.driver).now_or_never().is_none() && self.sender.is_ready()
+    }
+
+    async fn exchange(
+        &mut self,
+        request: Request<Full<Bytes>>,
+        max_bytes: usize,
+    ) -> Result<Response<Bytes>, ExchangeError> {
+        let response = self.sender.try_send_request(request);
+        let mut read = pin!(async {
+            let (head, body) = response
+                .await
+                .map_err(|error| ExchangeError {
+                    reason: format!("no valid response from the worker: {}", root_cause(error.error())),
+                    may_have_arrived: error.message().is_none(),
+                })?
+                .into_parts();
+            let reason = match Limited::new(body, max_bytes).collect().await {
+                Ok(body) => return Ok(Response::from_parts(head, body.to_bytes())),
+                Err(error) if error.is::<LengthLimitError>() => {
+                    format!("the worker's response is over the limit of {max_bytes} bytes")
+                }
+                Err(error) => format!("the worker's response is incomplete: {}", root_cause(&*error)),
+            };
+            Err(ExchangeError { reason, may_have_arrived: true })
+        });
+        let response = poll_fn(|context| {
+            // The driver passes its errors to the response or its body.
+            let _ = self.driver.poll_unpin(context);
+            read.poll_unpin(context)
+        })
+        .await?;
+        // A worker may send its response before it has read the whole request.
+        if response.status().is_success() && !self.sender.is_ready() {
+            futures::future::select(&mut self.driver, pin!(self.sender.ready())).await;
+        }
+        Ok(response)
+    }
+}
+
+/// Has as many connections as there were concurrent requests in the last second. The callers limit those.
+pub(super) struct ConnectionPool {
+    url: Uri,
+    /// The most recently used is last.
+    idle: Mutex<VecDeque<WorkerConnection>>,
+}
+
+impl ConnectionPool {
+    pub(super) fn new(url: Uri) -> Self {
+        Self { url, idle: Mutex::default() }
+    }
+
+    fn idle(&self) -> MutexGuard<'_, VecDeque<WorkerConnection>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Also closes expired connections. That needs no timer, because health checks come here several times a second.
+    fn take_idle(&self) -> Option<WorkerConnection> {
+        let (mut idle, now) = (self.idle(), BootClock.now());
+        while idle.front().is_some_and(|oldest| now.since(oldest.idle_since) >= IDLE_TIMEOUT) {
+            idle.pop_front();
+        }
+        std::iter::from_fn(|| idle.pop_back()).find_map(|mut connection| connection.is_reusable().then_some(connection))
+    }
+
+    /// Sends the request once. The caller limits the wait; dropping the future closes the connection.
+    pub(super) async fn exchange(
+        &self,
+        request: Request<Full<Bytes>>,
+        max_bytes: usize,
+    ) -> Result<Response<Bytes>, ExchangeError> {
+        let mut connection = match self.take_idle() {
+            Some(connection) => connection,
+            None => Box::pin(WorkerConnection::open(self.url.clone())).await.map_err(|error| ExchangeError {
+                reason: format!("cannot connect to the worker: {}", root_cause(&*error)),
+                may_have_arrived: false,
+            })?,
+        };
+        let response = connection.exchange(request, max_bytes).await?;
+        if !connection.driver.is_terminated() {
+            connection.idle_since = BootClock.now();
+            self.idle().push_back(connection);
+        }
+        Ok(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
+    const LIMIT: Duration = Duration::from_secs(30);
+
+    async fn listen() -> (ConnectionPool, TcpListener) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        (ConnectionPool::new(format!("http://{}", listener.local_addr().unwrap()).parse().unwrap()), listener)
+    }
+
+    /// Accepts one connection, and sends these responses to its requests.
+    async fn respond(listener: &TcpListener, responses: &[&str]) -> TcpStream {
+        let mut stream = tokio::time::timeout(LIMIT, listener.accept()).await.unwrap().unwrap().0;
+        for response in responses {
+            let mut lines = BufReader::new(&mut stream).lines();
+            while !lines.next_line().await.unwrap().unwrap().is_empty() {}
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+        stream
+    }
+
+    async fn get(pool: &ConnectionPool) -> Result<Bytes, ExchangeError> {
+        tokio::time::timeout(LIMIT, pool.exchange(Request::default(), 100)).await.unwrap().map(Response::into_body)
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_reused_until_the_worker_closes_it() {
+        let (pool, listener) = listen().await;
+        let chunked = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\no\r\n1\r\nk\r\n0\r\n\r\n";
+        for responses in [&[OK, chunked, OK][..], &["HTTP/1.0 200 OK\r\n\r\nok"], &[OK]] {
+            let calls = async {
+                for _ in responses {
+                    assert_eq!(get(&pool).await.unwrap(), "ok");
+                }
+            };
+            tokio::join!(calls, respond(&listener, responses).map(drop));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_truncated_response_is_an_error_and_its_request_is_not_repeated() {
+        let (pool, listener) = listen().await;
+        for response in ["", &OK[..OK.len() - 1], "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\no\r\n"] {
+            let responses = [response];
+            assert!(tokio::join!(get(&pool), respond(&listener, &responses).map(drop)).0.unwrap_err().may_have_arrived);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_late_response_does_not_reach_the_next_request() {
+        let (pool, listener) = listen().await;
+        let mut abandoned = tokio::select! {
+            stream = respond(&listener, &[""]) => stream,
+            result = get(&pool) => panic!("{result:?}"),
+        };
+        let _ = abandoned.write_all(OK.replace("ok", "no").as_bytes()).await;
+        assert_eq!(tokio::join!(get(&pool), respond(&listener, &[OK])).0.unwrap(), "ok");
+    }
+
+    #[tokio::test]
+    async fn a_request_is_sent_whole_even_if_its_response_comes_first() {
+        let (pool, listener) = listen().await;
+        let body = [vec![b'a'; 32 << 20], b"z".to_vec()].concat();
+        let call = async move { pool.exchange(Request::post("/").body(Full::from(body)).unwrap(), 100).await.unwrap() };
+        let mut received = Vec::new();
+        let read = async { respond(&listener, &[OK]).await.read_to_end(&mut received).await.unwrap() };
+        tokio::time::timeout(LIMIT, futures::future::join(call, read)).await.unwrap();
+        assert_eq!(received.last(), Some(&b'z'));
+    }
+}

@@ -19,7 +19,7 @@ BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: features openapi monitoring explore install clients previous faults busy sim sim-guards model deny-version
-.PHONY: instructions build-release bench-workers lint
+.PHONY: instructions build-release bench-workers bench-ui lint
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
 # `##` describes a common target, and `###` any other.
@@ -44,10 +44,11 @@ test: ## run all tests, with real NATS servers; ONLY='http lib::cache' selects b
 	@scripts/previous.sh
 	$(TEST_CARGO) test --locked --test runner -- $(ONLY)
 
-test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL and nginx
+test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL, nginx and Chromium
 	@$(INSTALL) --old-servers
 	@scripts/databases.sh
 	@scripts/nginx.sh
+	@scripts/browser.sh
 	@scripts/promtool.sh
 	@scripts/compose.sh
 
@@ -117,6 +118,11 @@ bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='thr
 	$(CARGO) build $(RELEASE) --features baselines --bins
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)
+
+bench-ui: install build-release ### cost of an open web UI for the node and the browser; NODES=3 PARTITIONS=64
+	@scripts/browser.sh
+	PATH='$(CURDIR)/nats/.bin':"$$PATH" NODE_PATH=target/tools/browser/node_modules NATS_SERVER=nats-server \
+		CHROMIUM="$$(command -v "$${CHROMIUM:-chromium}")" PROGRAM='$(TARGET)/release/nats-ring' node tests/ui/cost.cjs
 
 large: install build-release ### start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 IDLE=30
 	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' \

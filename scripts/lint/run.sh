@@ -29,6 +29,7 @@ files '*.py' ':!tests' | xargs mypy --strict --follow-imports silent --cache-dir
 files '*.js' '*.mjs' '*.cjs' | xargs eslint --config scripts/lint/eslint.config.cjs --max-warnings 0
 tsc=(tsc --allowJs --checkJs --noEmit --strict --skipLibCheck --target es2022)
 "${tsc[@]}" --module nodenext --typeRoots "$tools/node_modules/@types" --types node examples/workers/*.js
+"${tsc[@]}" --module es2022 --moduleResolution bundler src/http/ui/assets/*.js
 files '*.go' | xargs gofmt -l | diff /dev/null -
 go vet examples/workers/counter.go
 go -C benches/table/pcgroups vet

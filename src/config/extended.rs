@@ -62,6 +62,7 @@ extended_settings! {
     http_key "http-key" "Private key file for HTTPS.",
     cors_origin "cors-origin" "Origins whose web pages may use the HTTP API, comma-separated.",
     allowed_host "allowed-host" "Host names that the HTTP API accepts, comma-separated.",
+    ui "ui" "Whether the node serves the web UI.",
     near_cache "near-cache" "Size of the near cache.",
     max_staleness "max-staleness" "Maximum staleness of a near cache hit.",
     journal "journal" "Retention time of the journal.",
@@ -88,6 +89,8 @@ pub(crate) struct ExtendedConfig {
     pub(crate) cors_origins: Vec<String>,
     /// The items of `allowed-host`. The HTTP layer validates them.
     pub(crate) allowed_hosts: Vec<String>,
+    /// Whether the node serves the web UI.
+    pub(crate) ui: bool,
     /// Size in bytes and maximum staleness of the near cache for HTTP reads. `None` disables it.
     pub(crate) near_cache: Option<(u64, Duration)>,
     /// Backing databases.
@@ -203,6 +206,7 @@ impl ExtendedSettings {
             supervise: parse::or_default("watched", self.supervise, "true", parse::boolean)?,
             life_file: parse::optional("life-file", self.life_file, parse::file)?,
             drain_delay: parse::or_default("drain-delay", self.drain_delay, "0s", parse::drain_delay)?,
+            ui: parse::or_default("ui", self.ui, "true", parse::boolean)?,
             http_login,
             http_tls,
             cors_origins: list_items(self.cors_origin.as_deref()),

@@ -67,6 +67,11 @@ impl Meter {
         }
     }
 
+    /// `None` if the platform does not report it.
+    pub(crate) fn resident_bytes() -> Option<u64> {
+        container::resident_bytes()
+    }
+
     fn refresh_limits(&mut self, now: Time) {
         if let Some(result) = self.refresh.as_mut().and_then(FutureExt::now_or_never) {
             self.refresh = None;

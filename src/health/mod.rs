@@ -4,16 +4,19 @@
 //! persisted.
 //!
 //! `meter` samples resource usage and `degradation` evaluates it. `rules` determines which conditions hold, and `alert`
-//! turns persistent ones into alerts. `reports` stores the reports of all nodes. All but `meter` are pure, and the
-//! node's monitor drives them once a second.
+//! turns persistent ones into alerts. `reports` stores the reports of all nodes. `activity` computes the rates in a
+//! report, and `history` keeps their sums. All but `meter` are pure, and the node's monitor drives them once a second.
 
+mod activity;
 mod alert;
 mod consumer_report;
 mod degradation;
+mod history;
 mod meter;
 mod reports;
 mod rules;
 
+pub(crate) use activity::{ActivityReading, NodeActivity};
 pub use alert::{Alert, AlertKind};
 pub(crate) use alert::{AlertChange, AlertTracker};
 pub use consumer_report::ConsumerReport;

@@ -1,13 +1,15 @@
 //! Stores each node's last health report. The load is used while the report is fresh, and the alerts for an hour.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::activity::NodeActivity;
 use super::alert::{ALERT_RETENTION, Alert};
 use super::consumer_report::ConsumerReport;
+use super::history::{ActivityHistory, RingSample};
 use super::meter::Usage;
 use crate::types::{NodeName, Time};
 
@@ -71,6 +73,8 @@ pub(crate) struct HealthReport {
     pub(crate) alerts: Vec<Alert>,
     #[serde(default, rename = "withdrawn")]
     pub(crate) is_withdrawn: bool,
+    /// `None` from version 0.2.
+    pub(crate) activity: Option<NodeActivity>,
     /// Validity period. If no newer report arrives within it, the node is down or isolated.
     #[serde(rename = "good_for_ms")]
     pub(crate) valid_for_ms: u32,
@@ -116,18 +120,21 @@ impl ReceivedReport {
 
 type Reports = BTreeMap<NodeName, ReceivedReport>;
 
-/// The latest report of each node, shared between tasks.
+/// The latest report of each node and the history of their sums, shared between tasks.
 #[derive(Debug, Default)]
-pub(crate) struct HealthBoard(RwLock<Reports>);
+pub(crate) struct HealthBoard {
+    reports: RwLock<Reports>,
+    history: Mutex<ActivityHistory>,
+}
 
 impl HealthBoard {
     fn reports(&self) -> RwLockReadGuard<'_, Reports> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.reports.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stores a report. One from a new node is dropped if `NODES_MAX` nodes have reported within the last hour.
     pub(crate) fn put(&self, now: Time, report: HealthReport) {
-        let mut reports = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = self.reports.write().unwrap_or_else(PoisonError::into_inner);
         if !reports.contains_key(&report.load.node) {
             reports.retain(|_, entry| entry.age(now) < ALERT_RETENTION);
             if reports.len() >= NODES_MAX {
@@ -143,6 +150,34 @@ impl HealthBoard {
             reports.values().flat_map(|entry| entry.report.aged_alerts(entry.age(now))).collect();
         alerts.sort_by_key(|alert| (alert.resolved_seconds_ago, alert.raised_seconds_ago));
         Health { alerts, load: reports.values().filter_map(|entry| entry.fresh_load(now)).cloned().collect() }
+    }
+
+    /// The age of a node's last report, and the report unless it has expired.
+    #[cfg(feature = "http")]
+    pub(crate) fn last_report(&self, node: &NodeName, now: Time) -> Option<(Duration, Option<HealthReport>)> {
+        self.reports().get(node).map(|entry| (entry.age(now), entry.fresh_load(now).map(|_| entry.report.clone())))
+    }
+
+    /// Adds to the history. It counts only `serving`, because the report of a node that has gone takes long to expire.
+    pub(crate) fn record_history(&self, serving: &[NodeName], uptime: Duration, now: Time) {
+        let (mut history, reports) = (self.history.lock().unwrap_or_else(PoisonError::into_inner), self.reports());
+        // Until the first round of reports has arrived, the sums would rise for no reason. Version 0.1 sends none.
+        let is_first_round = reports.values().any(|entry| uptime < entry.report.validity());
+        if is_first_round && !serving.iter().all(|node| reports.contains_key(node)) {
+            return;
+        }
+        history.record(now, || {
+            let fresh =
+                serving.iter().filter_map(|node| reports.get(node)).filter(|entry| entry.fresh_load(now).is_some());
+            let lags = fresh.clone().filter_map(|entry| Some(entry.report.load.consumer.as_ref()?.lag));
+            let activity = Vec::from_iter(fresh.filter_map(|entry| entry.report.activity.as_ref()));
+            RingSample::new(&activity, lags.reduce(u64::saturating_add))
+        });
+    }
+
+    #[cfg(feature = "http")]
+    pub(crate) fn history(&self, now: Time) -> Vec<RingSample> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner).samples(now)
     }
 
     /// The nodes whose process is running, even if they have withdrawn from the ring.

@@ -47,6 +47,8 @@ pub struct Vitals {
     pub evicted: u64,
     /// The most requested key, with its requests per second.
     pub hottest: Option<(String, u64)>,
+    /// The same for a few keys, highest first.
+    pub(crate) hot_keys: Vec<(String, u64)>,
     /// A description of any problem with a backing database.
     pub database_trouble: Option<String>,
     /// The progress in a stream that the service consumes.
@@ -58,6 +60,8 @@ pub struct Vitals {
 pub(crate) struct RingSignals {
     /// Serving members, including draining ones.
     pub(crate) active: usize,
+    /// Their names.
+    pub(crate) serving: Vec<crate::types::NodeName>,
     /// Members that failed without leaving.
     pub(crate) unreachable: usize,
     /// Number of zones with an active member.

@@ -11,7 +11,7 @@
 //!
 //! 1. `protocol`: parses requests, and builds responses and errors.
 //! 2. `introspection`: the node's status as JSON and as metrics, and the adapters in [`front`].
-//! 3. `handlers`: one function per endpoint.
+//! 3. `handlers`: one function per endpoint. `ui` has the files of the program's web UI.
 //! 4. `router`: the routes ([`app`]), [`BrowserPolicy`], authentication and the request timeout.
 //! 5. `server`: the listener ([`bind`], [`serve`]), TLS and graceful shutdown.
 
@@ -20,6 +20,8 @@ mod introspection;
 mod protocol;
 mod router;
 mod server;
+#[cfg(feature = "cli")]
+mod ui;
 
 #[cfg(feature = "cli")]
 pub(crate) use handlers::sidecar::SidecarState;

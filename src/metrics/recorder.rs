@@ -90,6 +90,17 @@ impl Metrics {
         self.requests.record(operation, outcome, elapsed, count);
     }
 
+    /// Counts unregistered operations as client traffic, for a service that gains operations while it runs.
+    #[cfg(feature = "cli")]
+    pub(crate) fn with_open_operations(mut self) -> Self {
+        self.requests.totals_include_other = true;
+        self
+    }
+
+    pub(crate) fn request_totals(&self) -> crate::types::RequestTotals {
+        self.requests.totals()
+    }
+
     /// Records that this node became a partition's owner at a new epoch.
     #[doc(hidden)]
     pub fn record_epoch_change(&self) {

@@ -11,17 +11,12 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
 
 use super::labels::RequestOutcome;
-use crate::types::Striped;
+use crate::types::{LATENCY_BOUNDS_MICROS, LATENCY_BUCKETS, RequestTotals, Striped};
 
 /// Label for unregistered operations.
 const OTHER: &str = "other";
 /// Times are summed in tenths of a microsecond: nanoseconds would overflow within a busy year.
 const TICK_NANOS: u64 = 100;
-/// The upper bounds of the latency buckets, apart from the last bucket, which has none.
-const BOUNDS_MICROS: [u64; 15] = [
-    100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000, 5_000_000,
-];
-const BUCKETS: usize = BOUNDS_MICROS.len() + 1;
 const REQUESTS_HELP: &str = "Requests by operation and outcome; the outcome is ok or the error code.";
 const LATENCY_HELP: &str = "Time from a request's arrival to its response, by operation.";
 
@@ -29,7 +24,7 @@ const LATENCY_HELP: &str = "Time from a request's arrival to its response, by op
 struct RequestCounts {
     outcomes: [AtomicU64; RequestOutcome::ALL.len()],
     /// Requests per latency bucket, not cumulative.
-    buckets: [AtomicU64; BUCKETS],
+    buckets: [AtomicU64; LATENCY_BUCKETS],
     /// The sum of all latencies. See `TICK_NANOS`.
     total_ticks: AtomicU64,
 }
@@ -38,13 +33,18 @@ struct RequestCounts {
 #[derive(Debug, Clone)]
 pub(super) struct RequestMetrics {
     by_operation: Arc<[(&'static str, Striped<RequestCounts>)]>,
+    /// Whether `totals` includes `OTHER`. In a cache, that is mostly the nodes' own background work.
+    pub(super) totals_include_other: bool,
 }
 
 impl RequestMetrics {
     pub(super) fn new(operations: &[&'static str]) -> Self {
         let is_distinct = |(index, name): &(usize, &str)| *name != OTHER && !operations[..*index].contains(name);
         let known = operations.iter().copied().enumerate().filter(is_distinct).map(|(_, name)| name);
-        Self { by_operation: known.chain([OTHER]).map(|name| (name, Striped::default())).collect() }
+        Self {
+            by_operation: known.chain([OTHER]).map(|name| (name, Striped::default())).collect(),
+            totals_include_other: false,
+        }
     }
 
     pub(super) fn record(&self, operation: &str, outcome: RequestOutcome, elapsed: Duration, count: u64) {
@@ -56,12 +56,31 @@ impl RequestMetrics {
         let (counts, nanos) = (counts.local(), u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX));
         counts.outcomes[outcome as usize].fetch_add(count, Ordering::Relaxed);
         // Most requests fall into the first buckets, so a linear search is fastest.
-        let bucket = BOUNDS_MICROS.iter().take_while(|bound| **bound * 1000 < nanos).count();
+        let bucket = LATENCY_BOUNDS_MICROS.iter().take_while(|bound| **bound * 1000 < nanos).count();
         counts.buckets[bucket].fetch_add(count, Ordering::Relaxed);
         // Adding a half rounds to the nearest tick.
         let ticks = nanos.saturating_mul(count).saturating_add(TICK_NANOS / 2) / TICK_NANOS;
         counts.total_ticks.fetch_add(ticks, Ordering::Relaxed);
     }
+
+    pub(super) fn totals(&self) -> RequestTotals {
+        use RequestOutcome::{Failed, NotEnoughReplicas, Overloaded, Unavailable, Unknown};
+        let mut totals = RequestTotals::default();
+        for (_, counts) in self.by_operation.iter().filter(|(name, _)| self.totals_include_other || *name != OTHER) {
+            for (index, total) in totals.by_latency.iter_mut().enumerate() {
+                *total += sum(counts, |counts| &counts.buckets[index]);
+            }
+            for outcome in [NotEnoughReplicas, Overloaded, Unavailable, Unknown, Failed] {
+                totals.failures += sum(counts, |counts| &counts.outcomes[outcome as usize]);
+            }
+            totals.seconds += total_seconds(counts);
+        }
+        totals
+    }
+}
+
+fn total_seconds(counts: &Striped<RequestCounts>) -> f64 {
+    sum(counts, |counts| &counts.total_ticks) as f64 / (1e9 / TICK_NANOS as f64)
 }
 
 fn sum(counts: &Striped<RequestCounts>, field: impl Fn(&RequestCounts) -> &AtomicU64) -> u64 {
@@ -81,10 +100,11 @@ impl Collector for RequestMetrics {
         let mut latency =
             encoder.encode_descriptor("request_duration", LATENCY_HELP, Some(&Unit::Seconds), MetricType::Histogram)?;
         for (operation, counts) in self.by_operation.iter() {
-            let bound = |index: usize| BOUNDS_MICROS.get(index).map_or(f64::INFINITY, |micros| *micros as f64 / 1e6);
-            let buckets: [_; BUCKETS] =
+            let bound =
+                |index: usize| LATENCY_BOUNDS_MICROS.get(index).map_or(f64::INFINITY, |micros| *micros as f64 / 1e6);
+            let buckets: [_; LATENCY_BUCKETS] =
                 std::array::from_fn(|index| (bound(index), sum(counts, |counts| &counts.buckets[index])));
-            let seconds = sum(counts, |counts| &counts.total_ticks) as f64 / (1e9 / TICK_NANOS as f64);
+            let seconds = total_seconds(counts);
             let (labels, count) = ([("operation", *operation)], buckets.iter().map(|(_, count)| count).sum());
             latency.encode_family(&labels)?.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)?;
         }

@@ -16,6 +16,7 @@ mod random;
 mod read_from;
 mod replication;
 mod request_id;
+mod request_totals;
 mod restart;
 mod striped;
 mod throttle;
@@ -42,6 +43,8 @@ pub use replication::{
     Consistency, Factor, InvalidFactor, OnLoss, ReplicationSettings, UnknownConsistency, UnknownOnLoss,
 };
 pub use request_id::{DedupInfo, InvalidRequestId, REQUEST_ID_MAX_BYTES, RequestId};
+pub use request_totals::RequestTotals;
+pub(crate) use request_totals::{LATENCY_BOUNDS_MICROS, LATENCY_BUCKETS};
 pub(crate) use restart::run_catching_panic;
 pub(crate) use striped::Striped;
 pub use throttle::Throttle;

@@ -15,6 +15,8 @@ const SAMPLE_INTERVAL: u64 = 16;
 const WINDOW: Duration = Duration::from_secs(5);
 /// Number of tracked keys. With the sketch dimensions below, this takes about 100 KiB.
 const KEYS_MAX: usize = 64;
+/// The number of keys in a node's health report.
+const REPORTED_KEYS_MAX: usize = 5;
 // Parameters of the sketch, a HeavyKeeper table that counts the most frequent keys approximately.
 const SKETCH_WIDTH: usize = 256;
 const SKETCH_DEPTH: usize = 4;
@@ -79,14 +81,15 @@ impl HotKeys {
 
     /// Requests per second of the most requested key.
     pub(in crate::cache) fn hottest_rate(&self, now: Time) -> u64 {
-        self.hottest_key(now).map_or(0, |(_, per_second)| per_second)
+        self.hottest_keys(now).first().map_or(0, |(_, per_second)| *per_second)
     }
 
-    /// The most requested key, with its requests per second.
-    pub(in crate::cache) fn hottest_key(&self, now: Time) -> Option<(Bytes, u64)> {
+    /// The most requested keys with their requests per second, highest first.
+    pub(in crate::cache) fn hottest_keys(&self, now: Time) -> Vec<(String, u64)> {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
         windows.rotate(now);
-        windows.rates.iter().max_by_key(|rate| rate.per_second).map(|rate| (rate.key.clone(), rate.per_second))
+        let hottest = windows.rates.iter().take(REPORTED_KEYS_MAX);
+        hottest.map(|rate| (String::from_utf8_lossy(&rate.key).into_owned(), rate.per_second)).collect()
     }
 }
 
@@ -107,6 +110,7 @@ impl Windows {
             KeyRate { partition, key, per_second: per_second(node.count) }
         });
         self.rates = rates.filter(|rate| rate.per_second >= PER_SECOND_MIN).collect();
+        self.rates.sort_by_key(|rate| std::cmp::Reverse(rate.per_second));
         self.started_at = now;
     }
 }

@@ -245,10 +245,19 @@ impl Service for CacheService {
 
     fn vitals(&self) -> Vitals {
         let CacheStats { entries, bytes, hits, misses, evicted, .. } = self.stats();
-        let hottest = self.store.hot_keys.hottest_key(self.now());
-        let hottest = hottest.map(|(key, per_second)| (String::from_utf8_lossy(&key).into_owned(), per_second));
+        let hot_keys = self.store.hot_keys.hottest_keys(self.now());
         let database_trouble = self.flusher().database_problem();
-        Vitals { entries, bytes, hits, misses, evicted, hottest, database_trouble, consumer: None }
+        Vitals {
+            entries,
+            bytes,
+            hits,
+            misses,
+            evicted,
+            hottest: hot_keys.first().cloned(),
+            hot_keys,
+            database_trouble,
+            consumer: None,
+        }
     }
 
     fn note_in(&self, buffer: Arc<JournalBuffer>) {

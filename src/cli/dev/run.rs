@@ -234,12 +234,19 @@ impl Dev {
             return;
         }
         print(&format!("\nRing '{}' is ready, with NATS on {}. Logs: {}\n", self.ring, self.nats, self.logs));
+        self.ui_url().into_iter().for_each(|url| print(&format!("See it in a browser: {url}\n")));
         print("Try these in another terminal, in this directory:");
         self.hints().iter().for_each(|line| print(&format!("  {line}")));
         if let Some(notice) = BUILD_NOTICE {
             print(&format!("\n{notice}"));
         }
         print("\nPress Ctrl-C to stop the ring.\n");
+    }
+
+    /// The web UI of the first running node.
+    fn ui_url(&self) -> Option<String> {
+        let address = self.fleet.members.iter().find_map(|member| member.process.as_ref().and(member.address))?;
+        Some(format!("http://localhost:{}/ui", address.port()))
     }
 
     /// Example commands to try in another terminal.
@@ -259,7 +266,7 @@ impl Dev {
     }
 
     fn draw(&mut self) -> Result<(), CliError> {
-        let (uptime, hints) = (self.uptime(), self.hints());
+        let (uptime, hints, ui_url) = (self.uptime(), self.hints(), self.ui_url());
         let Some(screen) = &mut self.screen else { return Ok(()) };
         let seconds = uptime.as_secs_f64();
         let title = format!(" nats-ring dev · ring {} · NATS {} · {:.0} s", self.ring, self.nats, seconds);
@@ -271,6 +278,7 @@ impl Dev {
             selected: self.selected,
             hints_only: self.hints_only,
             hints: &hints,
+            ui_url,
         };
         screen.draw(&view).map_err(|error| CliError::internal("cannot draw the live view", error))
     }

@@ -50,6 +50,7 @@ pub(super) struct ViewState<'a> {
     pub(super) hints_only: bool,
     /// Example commands to try in another terminal.
     pub(super) hints: &'a [String],
+    pub(super) ui_url: Option<String>,
 }
 
 pub(super) fn draw(frame: &mut Frame<'_>, view: &ViewState<'_>) {
@@ -250,8 +251,9 @@ fn draw_events(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
         Line::from(vec![when, Span::raw(event.text.as_str())])
     });
     let waiting = waiting.iter().map(|text| Line::from(text.as_str()).fg(Color::Red));
+    let link = Line::from_iter(view.ui_url.iter().map(|url| format!(" in a browser: {url} "))).right_aligned();
     frame.render_widget(
-        Paragraph::new(waiting.chain(shown).collect::<Vec<_>>()).block(bordered_block(" events ")),
+        Paragraph::new(waiting.chain(shown).collect::<Vec<_>>()).block(bordered_block(" events ").title(link)),
         area,
     );
 }
@@ -318,7 +320,16 @@ mod tests {
     ) -> Buffer {
         let mut terminal = Terminal::new(TestBackend::new(WIDTH, height)).unwrap();
         let title = "nats-ring dev".to_owned();
-        let view = ViewState { title, notice: None, members, ring_state, selected: 1, hints_only, hints };
+        let view = ViewState {
+            title,
+            notice: None,
+            members,
+            ring_state,
+            selected: 1,
+            hints_only,
+            hints,
+            ui_url: Some("http://localhost:8081/ui".to_owned()),
+        };
         terminal.draw(|frame| draw(frame, &view)).unwrap();
         terminal.backend().buffer().clone()
     }
@@ -379,6 +390,7 @@ mod tests {
         let long = format!("curl {} end", "x".repeat(100));
         let hints = ["curl localhost:8081/ring".to_owned(), long];
         let small = render(&members, &ring_state, &hints, false, HEIGHT);
+        assert!(format!("{small:?}").contains("http://localhost:8081/ui"));
         assert!(line_with(&small, "event 49.").starts_with("│    49.0 s  event 49."));
         assert!(!lines(&small).join("").contains("event 1."));
         let instead = render(&members, &ring_state, &hints, true, 20);
@@ -403,6 +415,7 @@ mod tests {
             selected: 0,
             hints_only: false,
             hints: &[],
+            ui_url: None,
         };
         for width in [40, WIDTH, 200] {
             let mut terminal = Terminal::new(TestBackend::new(width, HEIGHT)).unwrap();

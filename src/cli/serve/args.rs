@@ -62,6 +62,9 @@ pub(in crate::cli) struct ServeArgs {
     /// For `dev`: the value of --allowed-host if no flag, variable or settings file gives one
     #[arg(long, hide = true, value_name = "NAMES")]
     default_allowed_host: Option<String>,
+    /// Serve the web UI at /ui [default: true]
+    #[arg(long, env = "NATS_RING_UI", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = HTTP)]
+    ui: Option<String>,
     /// On shutdown, fail /ready but keep serving for this long, so load balancers can remove the node [default: 0s]
     #[arg(long, env = "NATS_RING_DRAIN_DELAY", value_name = "DURATION", help_heading = HTTP)]
     drain_delay: Option<String>,
@@ -225,6 +228,7 @@ impl ServeArgs {
             http_key: self.http_key,
             cors_origin: joined(self.cors_origin),
             allowed_host: joined(self.allowed_host),
+            ui: self.ui,
             near_cache: self.near_cache,
             max_staleness: self.max_staleness,
             journal: self.journal,

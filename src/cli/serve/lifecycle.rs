@@ -58,6 +58,7 @@ struct HttpFrontEnd {
     /// Credentials required from clients.
     access: Option<Access>,
     browser_policy: BrowserPolicy,
+    serves_ui: bool,
     /// Cancelled when shutdown begins, to steer clients to other nodes.
     leaving: CancellationToken,
     /// Cancelled after the node has left, to stop the server.
@@ -80,7 +81,7 @@ impl HttpFrontEnd {
             HttpLogin::UserPassword(name, password) => Some(Access::User { name, password }),
         };
         let (browser_policy, drain_delay) = (browser_policy(extended)?, extended.drain_delay);
-        Ok(Self { server_task, app, access, browser_policy, leaving, stop, drain_delay })
+        Ok(Self { server_task, app, access, browser_policy, serves_ui: extended.ui, leaving, stop, drain_delay })
     }
 }
 
@@ -161,11 +162,8 @@ async fn run_until_left(
 ) -> Result<(), CliError> {
     let (ring, leaving, drain_delay) = (node.ring().clone(), &front_end.leaving, front_end.drain_delay);
     tokio::spawn(cancel_on_drain(ring.events(), leaving.clone()));
-    front_end.app.send_replace(Some(node.app(
-        front_end.access.clone(),
-        front_end.browser_policy.clone(),
-        leaving.clone(),
-    )));
+    let app = node.app(front_end.access.clone(), front_end.browser_policy.clone(), leaving.clone());
+    front_end.app.send_replace(Some(app.with_ui(front_end.serves_ui)));
     tracing::info!(%address, node = %ring.name(), "http listening");
     let result = tokio::select! {
         result = wait_until_left(&ring, &mut signals, parent_exited, leaving, drain_delay) => result,

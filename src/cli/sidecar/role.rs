@@ -63,7 +63,7 @@ impl SidecarRole {
             ProbeError::Misconfigured(reason) => CliError::new(Code::Usage, reason),
             ProbeError::Down(reason) => CliError::new(Code::GaveUp, format!("{reason}: check the worker and --worker")),
         })?;
-        let metrics = Arc::new(Metrics::new(&service.operations()));
+        let metrics = Arc::new(Metrics::new(&service.operations()).with_open_operations());
         let node = startup::node_builder(nats, config, extended, address, &metrics)
             .initial_settings(InitialRingSettings { replicas: Factor::new(1).ok(), ..InitialRingSettings::default() })
             // The ring's limit covers `discard`, `restore` and `own` in a row, and would stop the node.

@@ -9,11 +9,12 @@
 //! - `sidecar`: the calls that a sidecar serves in place of the cache.
 //! - `status`: probes and introspection.
 //! - `watch`, `watch_hub`: changes to entries, as server-sent events.
-//! - `openapi`: the description of the endpoints.
+//! - `openapi`, `overview_schemas`: the description of the endpoints.
 
 pub(super) mod actions;
 pub(super) mod json_api;
 pub(super) mod openapi;
+mod overview_schemas;
 mod read_window;
 pub(super) mod rest;
 #[cfg(feature = "cli")]

@@ -4,6 +4,7 @@
 use serde_json::{Map, Value, json};
 
 use super::actions::actions;
+use super::overview_schemas;
 use crate::cache::MAX_BATCH;
 use crate::cache::table::{Spec, Takes, TakesTtl, find};
 use crate::cache::{MAX_KEY_BYTES, MAX_PERMIT, MAX_TAG_BYTES, MAX_TTL_SECONDS};
@@ -362,8 +363,18 @@ fn node_paths() -> Map<String, Value> {
     paths
         .map(|(id, summary, codes)| (format!("/{id}"), json!({ "get": json_operation(id, summary, json!([]), codes) })))
         .into_iter()
-        .chain([("/journal".to_owned(), json!({ "get": journal() }))])
+        .chain([
+            ("/journal".to_owned(), json!({ "get": journal() })),
+            report_path("overview", "Get the ring's health, nodes and partitions", overview_schemas::overview()),
+            report_path("history", "Get the ring's activity in the last five minutes", overview_schemas::history()),
+        ])
         .collect()
+}
+
+fn report_path(id: &str, summary: &str, schema: Value) -> (String, Value) {
+    let mut operation = json_operation(id, summary, json!([]), &[]);
+    operation["responses"]["200"]["content"]["application/json"]["schema"] = schema;
+    (format!("/v1/{id}"), json!({ "get": operation }))
 }
 
 fn query(name: &str, schema: Value) -> Value {

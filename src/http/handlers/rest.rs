@@ -19,7 +19,7 @@ use crate::cache::json::BodyOptions;
 use crate::cache::table::find;
 use crate::cache::{Condition, NewEntry, Version, after_local_attempt, decode_inspect_reply, put_local};
 use crate::http::protocol::headers::{
-    MERGE_PATCH, allow_downstream_caching, content_type_value, etag, mark_stale, preconditions, set_entry_headers,
+    MERGE_PATCH, allow_downstream_caching, etag, mark_stale, preconditions, sandbox, set_entry_headers, set_value_type,
     with_stale_window,
 };
 use crate::http::protocol::parameters::{
@@ -55,7 +55,7 @@ pub(in crate::http) async fn get_entry(state: &AppState, head: &mut Parts) -> Re
     let mut response;
     if is_modified(wanted, entry.version)? {
         response = response_to(headers, StatusCode::OK, Body::from(entry.value));
-        response.headers_mut().insert(CONTENT_TYPE, content_type_value(entry.content_type));
+        set_value_type(response.headers_mut(), entry.content_type);
     } else {
         response = not_modified(method, entry.value.len() as u64);
     }
@@ -231,7 +231,10 @@ pub(super) fn is_modified(
 /// otherwise give the length of the empty body (RFC 9110, 8.6). The server omits the length from a response to `GET`.
 pub(super) fn not_modified(method: &Method, content_bytes: u64) -> Response {
     let length = (method == Method::HEAD).then_some([(CONTENT_LENGTH, content_bytes)]);
-    (StatusCode::NOT_MODIFIED, length, ()).into_response()
+    let mut response = (StatusCode::NOT_MODIFIED, length, ()).into_response();
+    // The client may have its copy from a version that sent no policy.
+    sandbox(response.headers_mut());
+    response
 }
 
 /// A 404 response, marked stale if it came from a replica.

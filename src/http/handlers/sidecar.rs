@@ -42,7 +42,8 @@ impl SidecarState {
     ) -> Self {
         let mut body_reader = BodyReader::new(RequestLimits::default(), body_max_bytes);
         body_reader.budget = Arc::clone(AdmissionBudget::process());
-        let status = StatusState { view: Arc::new(SidecarView { ring: ring.clone(), metrics }), shutdown };
+        let status =
+            StatusState { view: Arc::new(SidecarView { ring: ring.clone(), metrics }), service: "sidecar", shutdown };
         Self { ring, service, body_reader, status }
     }
 }

@@ -102,7 +102,7 @@ impl AppState {
     }
 
     pub(in crate::http) fn status_state(&self) -> StatusState {
-        StatusState { view: Arc::clone(&self.view), shutdown: self.shutdown.clone() }
+        StatusState { service: "cache", view: Arc::clone(&self.view), shutdown: self.shutdown.clone() }
     }
 
     pub(in crate::http) fn budget(&self) -> &Arc<AdmissionBudget> {

@@ -1,4 +1,4 @@
-//! Introspection handlers: `/owner`, `/stats`, `/health`, `/ready`, `/ring`, `/metrics`, `/alerts` and `/journal`.
+//! The handlers of the probes, and of the reports about the node and the ring.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +11,12 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::http::introspection::{NodeView, bodies, negotiate_format};
+use crate::http::introspection::verdict::Unavailability;
+use crate::http::introspection::{NodeView, bodies, negotiate_format, overview};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::{KeyParam, parameter, reject_unknown};
 use crate::journal::JournalQuery;
-use crate::node::Status;
+use crate::node::{Ring, Status};
 use crate::rpc::status::SHUTTING_DOWN;
 use crate::service::ServiceError;
 use crate::types::ErrorCode;
@@ -24,8 +25,30 @@ use crate::types::ErrorCode;
 #[derive(Clone)]
 pub(in crate::http) struct StatusState {
     pub(in crate::http) view: Arc<dyn NodeView>,
+    /// `cache` or `sidecar`.
+    pub(in crate::http) service: &'static str,
     /// Cancelled when the node is about to leave, which fails `/ready`.
     pub(in crate::http) shutdown: CancellationToken,
+}
+
+impl StatusState {
+    fn ring(&self) -> Result<&Ring, ApiError> {
+        self.view
+            .ring_handle()
+            .ok_or_else(|| ApiError::new(ErrorCode::NotFound, "this report is not available on this node"))
+    }
+}
+
+pub(in crate::http) async fn overview(State(state): State<StatusState>) -> Result<Response, ApiError> {
+    let (ring, status) = (state.ring()?, state.view.status());
+    // A half-open connection looks like a working one, but it lets the lease run out.
+    let reaches_nats =
+        ring.bus().is_connected() && (status.suspended.is_none() || ring.reaches_itself(LOOPBACK_TIMEOUT).await);
+    Ok(json_text(overview::overview(ring, status, state.service, reaches_nats)))
+}
+
+pub(in crate::http) async fn history(State(state): State<StatusState>) -> Result<Response, ApiError> {
+    Ok(json_text(overview::history(state.ring()?)))
 }
 
 pub(in crate::http) async fn owner(State(state): State<StatusState>, KeyParam(key): KeyParam) -> Response {
@@ -110,26 +133,14 @@ fn ring_health(status: &Status) -> Result<Json<Value>, ApiError> {
             ApiError::unavailable("this node does not know the ring's partitions yet").with("missing", json!([]))
         );
     }
-    let (level, factor) = (status.rules.consistency, status.rules.replicas.get());
-    let needed = level.replicas_needed(factor);
-    // A served partition has at least its owner's replica.
-    let served = status.partitions.iter().filter(|partition| status.is_served(partition));
-    let below_consistency = served.filter(|partition| partition.replicas.len().max(1) < needed).count();
-    if unserved_partitions.is_empty() && below_consistency == 0 {
+    let Some(Unavailability { below_consistency, reason }) = Unavailability::of(status) else {
         let under_replicated = status.under_replicated();
         return Ok(Json(json!({
             "status": "ok", "partitions": partitions, "not_served": 0, "under_replicated": under_replicated,
             "suspended": suspended,
         })));
-    }
-    let message = match unserved_partitions.len() {
-        0 => format!(
-            "{below_consistency} of {partitions} partitions have fewer than the {needed} in-sync replicas that \
-             consistency {level} needs"
-        ),
-        unserved => format!("{unserved} of {partitions} partitions have no serving owner"),
     };
-    Err(ApiError::unavailable(message)
+    Err(ApiError::unavailable(reason)
         .with("not_served", json!(unserved_partitions.len()))
         .with("below_consistency", json!(below_consistency))
         .with("missing", json!(unserved_partitions))

@@ -43,7 +43,7 @@ use crate::node::{Event, LaterAnswer, MemberChange, Queries, Ring, Status, WeakR
 use crate::rpc::Message;
 use crate::rpc::server::RequestObserver;
 use crate::service::{ReadThrough, Request, ServiceError};
-use crate::types::{NodeName, ReadFrom};
+use crate::types::{NodeName, ReadFrom, RequestTotals};
 
 /// The [`NodeView`] of a cache node. See the [module's example](crate::http::front).
 pub struct CacheNodeView {
@@ -102,6 +102,10 @@ impl NodeView for CacheNodeView {
 
     fn reads_from(&self) -> ReadFrom {
         self.ring.reads_from()
+    }
+
+    fn ring_handle(&self) -> Option<&Ring> {
+        Some(&self.ring)
     }
 
     fn health(&self) -> Health {
@@ -198,6 +202,10 @@ impl RequestObserver for RequestCounter {
     fn answered_many(&self, operation: &str, code: &str, elapsed: Duration, count: u64) {
         let outcome = if code == "ok" { RequestOutcome::Ok } else { RequestOutcome::of_error(code) };
         self.0.record_requests(operation, outcome, elapsed, count);
+    }
+
+    fn request_totals(&self) -> RequestTotals {
+        self.0.request_totals()
     }
 
     fn confirmed(&self) {

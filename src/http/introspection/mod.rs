@@ -2,15 +2,18 @@
 //!
 //! HTTP and plain NATS queries share this code, so they return the same JSON. Start at [`NodeView`]. [`bodies`] renders
 //! a view as JSON, `metrics` converts its contents to metrics, and [`front`] implements it for a cache node.
-//! `sidecar` does that for a sidecar, and `any_service` has what the two share.
+//! `sidecar` does that for a sidecar, and `any_service` has what the two share. `overview` combines the reports of
+//! all nodes for the web UI, and `verdict` judges the ring's health.
 
 mod any_service;
 #[doc(hidden)]
 pub mod bodies;
 pub mod front;
 mod metrics;
+pub(super) mod overview;
 #[cfg(feature = "cli")]
 pub(super) mod sidecar;
+pub(super) mod verdict;
 mod view;
 
 pub(in crate::http) use metrics::negotiate_format;

@@ -48,6 +48,10 @@ impl NodeView for SidecarView {
         metrics_text(&self.ring, &self.metrics, Vec::new())
     }
 
+    fn ring_handle(&self) -> Option<&Ring> {
+        Some(&self.ring)
+    }
+
     fn health(&self) -> Health {
         self.ring.health()
     }

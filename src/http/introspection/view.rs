@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 
 use crate::health::Health;
 use crate::journal::{JournalPage, JournalQuery};
-use crate::node::{LossWait, Status, Suspended};
+use crate::node::{LossWait, Ring, Status, Suspended};
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, NodeName, PartitionId, ReadFrom};
 
@@ -57,6 +57,12 @@ pub trait NodeView: Send + Sync {
     #[doc(hidden)]
     fn reads_from(&self) -> ReadFrom {
         ReadFrom::default()
+    }
+
+    /// The node itself, which `/v1/overview` and `/v1/history` need.
+    #[doc(hidden)]
+    fn ring_handle(&self) -> Option<&Ring> {
+        None
     }
 
     /// Alerts and load of all nodes; none by default.

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use axum::http::header::{
     ACCEPT, ACCEPT_ENCODING, AGE, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH,
-    CONTENT_RANGE, CONTENT_TYPE, ETAG, HOST, HeaderName, IF_MATCH, IF_NONE_MATCH, TRANSFER_ENCODING, USER_AGENT, VARY,
+    CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HOST, HeaderName, IF_MATCH, IF_NONE_MATCH,
+    TRANSFER_ENCODING, USER_AGENT, VARY, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
@@ -370,13 +371,21 @@ pub(in crate::http) fn allow_downstream_caching(headers: &mut HeaderMap, cacheab
     headers.append(VARY, HeaderValue::from_static("Authorization, Consistency, Nats-Ring-Consistency, Read-From"));
 }
 
-/// A content type as a header.
-pub(in crate::http) fn content_type_value(content_type: ContentType) -> HeaderValue {
+/// Sets the content type of a stored value, and keeps a browser from running it as a page of this origin.
+pub(in crate::http) fn set_value_type(headers: &mut HeaderMap, content_type: ContentType) {
     if content_type == ContentType::JSON {
-        return const { HeaderValue::from_static("application/json") };
+        headers.insert(CONTENT_TYPE, const { HeaderValue::from_static("application/json") });
+        return;
     }
-    HeaderValue::from_maybe_shared(content_type.into_bytes())
-        .unwrap_or(HeaderValue::from_static("application/octet-stream"))
+    let value = HeaderValue::from_maybe_shared(content_type.into_bytes());
+    headers.insert(CONTENT_TYPE, value.unwrap_or(const { HeaderValue::from_static("application/octet-stream") }));
+    sandbox(headers);
+}
+
+/// Makes a browser show the response without scripts or forms, and with an origin of its own.
+pub(in crate::http) fn sandbox(headers: &mut HeaderMap) {
+    headers.insert(CONTENT_SECURITY_POLICY, const { HeaderValue::from_static("sandbox") });
+    headers.insert(X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
 }
 
 /// Callers pass only visible ASCII, so the conversion cannot fail.

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody, to_bytes};
-use axum::http::header::{CONTENT_TYPE, ETAG};
+use axum::http::header::ETAG;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 
 use super::error::ApiError;
-use super::headers::{content_type_value, etag};
+use super::headers::{etag, set_value_type};
 use super::limits::UNCOUNTED_BYTES;
 use crate::cache::{ContentType, Version};
 use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, ErrorCode};
@@ -32,7 +32,7 @@ pub(in crate::http) fn response_to(request_headers: &mut HeaderMap, status: Stat
 /// A 200 response with this body and content type.
 pub(in crate::http) fn typed_response(body: Body, content_type: ContentType) -> Response {
     let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, content_type_value(content_type));
+    set_value_type(response.headers_mut(), content_type);
     response
 }
 

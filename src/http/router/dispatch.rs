@@ -37,6 +37,8 @@ pub(crate) struct App {
     /// Applies before the fast path and the routes. `None` for an application's router.
     #[cfg(feature = "cli")]
     browser_policy: Option<Arc<BrowserPolicy>>,
+    #[cfg(feature = "cli")]
+    serves_ui: bool,
 }
 
 impl App {
@@ -45,14 +47,24 @@ impl App {
     pub(crate) fn new(state: AppState, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
         let state = state.with_budget(AdmissionBudget::process());
         let routes = access.iter().cloned().fold(unprotected_app(state.clone()), require_auth);
-        Self { routes, fast_path: Some(FastPath::new(state, access)), browser_policy: Some(Arc::new(browser_policy)) }
+        Self {
+            routes,
+            fast_path: Some(FastPath::new(state, access)),
+            browser_policy: Some(Arc::new(browser_policy)),
+            serves_ui: false,
+        }
     }
 
     /// Like `new`, for a sidecar.
     #[cfg(feature = "cli")]
     pub(crate) fn for_sidecar(state: SidecarState, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
         let routes = access.into_iter().fold(sidecar_routes(state), require_auth);
-        Self { routes, fast_path: None, browser_policy: Some(Arc::new(browser_policy)) }
+        Self { routes, fast_path: None, browser_policy: Some(Arc::new(browser_policy)), serves_ui: false }
+    }
+
+    #[cfg(feature = "cli")]
+    pub(crate) fn with_ui(self, serves_ui: bool) -> Self {
+        Self { serves_ui, ..self }
     }
 
     fn from_router(routes: Router) -> Self {
@@ -62,6 +74,8 @@ impl App {
             fast_path: None,
             #[cfg(feature = "cli")]
             browser_policy: None,
+            #[cfg(feature = "cli")]
+            serves_ui: false,
         }
     }
 
@@ -91,6 +105,12 @@ impl App {
     }
 
     async fn route(&self, request: Request<impl RequestBody>) -> Response {
+        #[cfg(feature = "cli")]
+        if self.serves_ui
+            && let Some(response) = crate::http::ui::respond(&request)
+        {
+            return response;
+        }
         let Ok::<_, Infallible>(response) = self.routes.clone().call(request).await;
         response
     }

@@ -36,7 +36,7 @@ const ENDPOINTS: [&str; 14] = [
     "GET /hot?limit=",
 ];
 /// The endpoints that every node has.
-const STATUS_ENDPOINTS: [&str; 9] = [
+const STATUS_ENDPOINTS: [&str; 11] = [
     "GET /owner?key=",
     "GET /stats",
     "GET /health",
@@ -45,6 +45,8 @@ const STATUS_ENDPOINTS: [&str; 9] = [
     "GET /metrics",
     "GET /alerts",
     "GET /journal?since=&until=&type=&node=&partition=&key=&limit=&cursor=",
+    "GET /v1/overview",
+    "GET /v1/history",
     "GET /openapi.json",
 ];
 
@@ -132,6 +134,8 @@ fn status_routes<S: Clone + Send + Sync + 'static>(state: status::StatusState) -
         .route("/metrics", get(status::metrics))
         .route("/alerts", get(status::alerts))
         .route("/journal", get(status::journal))
+        .route("/v1/overview", get(status::overview))
+        .route("/v1/history", get(status::history))
         .with_state(state)
 }
 

@@ -14,8 +14,8 @@ use tokio::sync::broadcast::error::TryRecvError;
 use super::report::phase;
 use super::ring::{Ring, WeakRing};
 use crate::health::{
-    AlertChange, AlertRules, AlertTracker, ConsumerReport, Degradation, Health, HealthReport, NodeLoad, RingSignals,
-    Usage, Vitals,
+    ActivityReading, AlertChange, AlertRules, AlertTracker, ConsumerReport, Degradation, Health, HealthReport, Meter,
+    NodeActivity, NodeLoad, RingSignals, Usage, Vitals,
 };
 use crate::node::base::{Phase, catch_panic_sync};
 use crate::node::handoff::HookFailures;
@@ -39,6 +39,12 @@ impl Ring {
     /// The alerts and load of all nodes, as last reported to this one. The data may be a few seconds old.
     pub fn health(&self) -> Health {
         self.inner.router.health().health(self.inner.parts.clock.now())
+    }
+
+    /// The reports behind [`Ring::health`], and the current time on their clock.
+    #[cfg(feature = "http")]
+    pub(crate) fn health_board(&self) -> (&crate::health::HealthBoard, Time) {
+        (self.inner.router.health(), self.inner.parts.clock.now())
     }
 
     /// This node's progress in its stream, if it is a [consumer](crate::consumer). [`Ring::health`] has that of all nodes.
@@ -121,6 +127,9 @@ struct Monitor {
     hook_failures: HookFailures,
     rules: AlertRules,
     alerts: AlertTracker,
+    /// The reading for the last published report, and the activity in that report.
+    reading: ActivityReading,
+    activity: NodeActivity,
     next_report_at: Time,
     next_stats_at: Time,
 }
@@ -133,6 +142,8 @@ impl Monitor {
             hook_failures: HookFailures::new(ring.inner.parts.timing.backoff_max),
             rules: AlertRules::default(),
             alerts: AlertTracker::default(),
+            reading: ActivityReading { at: ring.inner.started, ..ActivityReading::default() },
+            activity: NodeActivity::default(),
             next_report_at: Time::ZERO,
             next_stats_at: Time::ZERO,
         }
@@ -161,17 +172,28 @@ impl Monitor {
             self.next_stats_at = now + STATS_INTERVAL;
             record_stats(ring, &vitals, &load);
         }
+        if now >= self.next_report_at {
+            let (requests, resident_bytes) = (ring.inner.parts.observer.request_totals(), Meter::resident_bytes());
+            let reading =
+                ActivityReading { at: now, requests, vitals, resident_bytes, lease_margin: signals.lease_margin };
+            (self.activity, self.reading) = (reading.since(&self.reading), reading);
+        }
         let report_interval = REPORT_INTERVAL_PER_NODE * u32::try_from(signals.active).unwrap_or(1);
         let valid_for_ms = u32::try_from(((report_interval + CHECK_INTERVAL) * (MAX_LOST_REPORTS + 1)).as_millis())
             .unwrap_or(u32::MAX);
         let mut report = HealthReport {
             load,
             alerts: self.alerts.list(now, ring.name()),
+            activity: Some(self.activity.clone()),
             is_withdrawn: signals.withdrawal_reason.is_some(),
             valid_for_ms,
         };
         let health_table = ring.inner.router.health();
         health_table.put(now, report.clone());
+        // A node that receives no reports would record a drop in traffic, so it leaves a gap.
+        if ring.bus().is_connected() && signals.lease_margin != Some(Duration::ZERO) && signals.active > 0 {
+            health_table.record_history(&signals.serving, now.since(ring.inner.started), now);
+        }
         if let Some(machine) = ring.shared_machine() {
             machine.lock().set_degraded(health_table.degraded(now));
         }
@@ -218,6 +240,7 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>) -> RingSignals {
     let active = report.members.iter().filter(|member| matches!(member.state, "active" | "draining"));
     RingSignals {
         active: active.clone().count(),
+        serving: active.clone().map(|member| member.node.clone()).collect(),
         unreachable: report.members.iter().filter(|member| member.state == "unreachable").count(),
         zones: active.filter_map(|report| report.member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
         under_replicated,

@@ -35,6 +35,24 @@ impl Ring {
         self.shared_machine().is_some_and(|machine| matches!(machine.lock().default_ttl(), (Some(_), true)))
     }
 
+    /// The planned owner of each partition in `status` that has another owner, or none.
+    #[cfg(feature = "http")]
+    pub(crate) fn planned_moves(&self, status: &Status) -> BTreeMap<PartitionId, NodeName> {
+        let Some(machine) = self.shared_machine() else { return BTreeMap::new() };
+        let machine = machine.lock();
+        let target = |PartitionStatus { partition, owner, .. }: &PartitionStatus| {
+            let planned = machine.planned_owner(*partition).filter(|planned| Some(*planned) != owner.as_ref())?;
+            Some((*partition, planned.clone()))
+        };
+        status.partitions.iter().filter_map(target).collect()
+    }
+
+    /// The nodes that an operator has cordoned.
+    #[cfg(feature = "http")]
+    pub(crate) fn cordoned(&self) -> BTreeSet<NodeName> {
+        self.shared_machine().map(|machine| machine.lock().config().cordoned).unwrap_or_default()
+    }
+
     /// If the partition has lost all its replicas, what must happen before it restarts empty. Otherwise `None`.
     #[doc(hidden)]
     pub fn waits(&self, partition: PartitionId) -> Option<LossWait> {

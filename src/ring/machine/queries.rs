@@ -130,6 +130,12 @@ impl Machine {
             .count()
     }
 
+    /// The node that the plan assigns the partition to.
+    #[cfg(feature = "http")]
+    pub(crate) fn planned_owner(&self, partition: PartitionId) -> Option<&NodeName> {
+        self.state.view.planned_owner(partition)
+    }
+
     /// The number of partitions with fewer live replicas than are attainable. Cheap enough to call every second.
     pub(crate) fn under_replicated(&self) -> usize {
         let (wanted, partition_count) =

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::response::Refusal;
-use crate::types::PartitionId;
+use crate::types::{PartitionId, RequestTotals};
 
 /// Observes request outcomes, for metrics.
 ///
@@ -30,6 +30,12 @@ pub trait RequestObserver: Send + Sync + 'static {
     #[doc(hidden)]
     fn answered_many(&self, operation: &str, code: &str, elapsed: Duration, count: u64) {
         (0..count).for_each(|_| self.answered(operation, code, elapsed));
+    }
+
+    /// The requests observed so far, for the node's health reports.
+    #[doc(hidden)]
+    fn request_totals(&self) -> RequestTotals {
+        RequestTotals::default()
     }
 
     /// A suspended node responded to a request after all followers confirmed its ownership.

@@ -67,6 +67,7 @@ pages! {
     http: "docs/reference/http.md",
     metrics: "docs/reference/metrics.md",
     nats: "docs/reference/nats.md",
+    overview: "docs/reference/overview.md",
     retries: "docs/reference/retries.md",
     settings: "docs/reference/settings.md",
 }

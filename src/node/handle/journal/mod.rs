@@ -23,7 +23,7 @@ use crate::node::base::log_panic;
 use crate::ring::Event;
 use crate::rpc::server::{Refusal, RequestObserver};
 use crate::service::JournalBuffer;
-use crate::types::{Clock, NodeName, PartitionId, RandomSource, RequestId, Time};
+use crate::types::{Clock, NodeName, PartitionId, RandomSource, RequestId, RequestTotals, Time};
 use entry::{EntryBuilder, JournalDraft};
 
 /// Backoff range for failed writes.
@@ -225,6 +225,10 @@ impl RequestObserver for JournalObserver {
 
     fn answered_many(&self, operation: &str, code: &str, elapsed: Duration, count: u64) {
         self.inner.answered_many(operation, code, elapsed, count);
+    }
+
+    fn request_totals(&self) -> RequestTotals {
+        self.inner.request_totals()
     }
 
     fn confirmed(&self) {

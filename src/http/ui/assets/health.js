@@ -1,0 +1,56 @@
+// The health line, the notice about stale data, and the active alerts.
+
+/** @import { Alert, Overview } from "./types.js" */
+import { byId, h, render } from "./dom.js";
+import { duration } from "./format.js";
+
+const VERDICTS = {
+  healthy: { tone: "good", symbol: "✓", label: "Healthy" },
+  degraded: { tone: "warn", symbol: "▲", label: "Degraded" },
+  unavailable: { tone: "bad", symbol: "✕", label: "Unavailable" },
+  unknown: { tone: "neutral", symbol: "?", label: "Unknown" },
+};
+/** Alerts of one kind share a hint, so they are shown together, with details for this many nodes. */
+const DETAILS_MAX = 3;
+
+/**
+ * @param {Overview | undefined} overview
+ * @param {string} failure Why the overview is out of date, if it is.
+ * @param {number} ageSeconds
+ * @returns {void}
+ */
+export function renderHealth(overview, failure, ageSeconds) {
+  const health = failure ? undefined : overview?.health;
+  const { tone, symbol, label } = VERDICTS[health?.status ?? "unknown"];
+  byId("health").className = tone;
+  const verdict = h("strong", {}, h("span", { "aria-hidden": "true" }, `${symbol} `), label);
+  render("health", verdict, " ", health?.reasons.join("; ") ?? (failure || "connecting"));
+  // A hidden tab does not poll, so its title makes no claim.
+  const title = [!document.hidden && health && label, overview?.ring, "nats-ring"].filter(Boolean).join(" · ");
+  if (document.title !== title) document.title = title;
+
+  const stale = failure
+    ? overview && `The last update was ${duration(Math.round(ageSeconds))} ago. Retrying; you can also open another node.`
+    : overview?.stale && `${overview.stale}, so this is the last state that it knew.`;
+  render("stale", h("strong", {}, "Stale data. "), stale);
+  byId("stale").hidden = !stale;
+  byId("dashboard").classList.toggle("is-stale", Boolean(stale));
+}
+
+/** @param {Alert[]} alerts @returns {void} */
+export function renderAlerts(alerts) {
+  const names = [...new Set(alerts.map((alert) => alert.name))].sort();
+  render("alerts", ...names.map((name) => alertGroup(alerts.filter((alert) => alert.name === name))));
+}
+
+/** @param {Alert[]} alerts @returns {Element} */
+function alertGroup(alerts) {
+  const details = alerts.slice(0, DETAILS_MAX).map(({ node, detail, raised_seconds_ago }) =>
+    h("p", {}, node && `${node}: `, detail, h("span", { class: "muted" }, ` (for ${duration(raised_seconds_ago)})`)));
+  const others = alerts.slice(DETAILS_MAX).map((alert) => alert.node).join(", ");
+  return h("li", { class: "warn" },
+    h("strong", {}, alerts[0].name),
+    ...details,
+    others && h("p", {}, `Also on ${others}`),
+    h("p", {}, h("strong", {}, "What to do: "), alerts[0].hint));
+}

@@ -1,0 +1,55 @@
+// Asks for the token when the node rejects a request. The browser itself asks for a user and password.
+
+import { authentication } from "./api.js";
+import { byId, field, onSubmit, render } from "./dom.js";
+
+/** Several nodes may share an origin behind a proxy. */
+const STORAGE_KEY = `nats-ring token ${location.pathname}`;
+
+/** @returns {Storage | undefined} Nothing if the browser blocks storage. The token then lasts until a reload. */
+function storage() {
+  try {
+    return sessionStorage;
+  } catch {
+    return undefined;
+  }
+}
+
+/** @param {string} token @returns {void} */
+function setToken(token) {
+  authentication.token = token;
+  storage()?.setItem(STORAGE_KEY, token);
+  byId("log-out").hidden = !token;
+}
+
+/** @returns {boolean} */
+export const isLoginNeeded = () => !byId("login").hidden;
+
+/** @param {() => void} onChange Called when the form appears or is submitted. @returns {void} */
+export function setUpLogin(onChange) {
+  setToken(storage()?.getItem(STORAGE_KEY) ?? "");
+  authentication.onChallenge = (challenge) => {
+    const wantsToken = /^bearer/i.test(challenge);
+    render("login-help", wantsToken ? "Enter the node's --http-token." : "This node needs a user name and password.");
+    render("login-error", authentication.token && "The node rejected the token.");
+    setToken("");
+    for (const open of document.querySelectorAll("dialog")) open.close();
+    byId("token-field").hidden = !wantsToken;
+    byId("login").hidden = false;
+    field("token").focus();
+    onChange();
+  };
+  onSubmit("login", () => {
+    if (byId("token-field").hidden) return location.reload();
+    const token = field("token").value.trim();
+    if (!/^[ -~]+$/.test(token)) return render("login-error", "Enter a token of printable ASCII characters.");
+    setToken(token);
+    field("token").value = "";
+    byId("login").hidden = true;
+    onChange();
+  });
+  byId("log-out").addEventListener("click", () => {
+    setToken("");
+    location.reload();
+  });
+}

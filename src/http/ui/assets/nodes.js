@@ -1,0 +1,78 @@
+// The tables of nodes and, for a ring of sidecars, of their workers.
+
+/** @import { Consumer, Member, Overview } from "./types.js" */
+import { assignColours, colourOf } from "./colours.js";
+import { h, render, table } from "./dom.js";
+import { NONE, bytes, compareNames, duration, number, percent } from "./format.js";
+
+/** @type {Record<string, string>} */
+const STATE_TONES = { active: "good", unreachable: "bad", withdrawn: "bad" };
+const LAGGING_PARTITIONS_MAX = 3;
+
+/** @param {string} tone @param {string} text @returns {Element} */
+const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text);
+
+/** @param {Member} member @returns {Element} */
+const name = ({ node }) => h("span", {}, h("span", { class: `swatch ${colourOf(node)}` }), node);
+
+/** @param {Member} member @returns {boolean} */
+const isHealthy = ({ state, load }) => state === "active" && !load?.degraded;
+
+/** The nodes that have not left, with those that need attention first. @param {Overview} overview @returns {Member[]} */
+function listed({ nodes }) {
+  const present = nodes.filter((member) => member.state !== "left");
+  return present.sort((a, b) => Number(isHealthy(a)) - Number(isHealthy(b)) || compareNames(a.node, b.node));
+}
+
+/** @param {Member} member @returns {Element} */
+function status({ state, load, cordoned, coordinator }) {
+  const roles = [cordoned && "cordoned", coordinator && "coordinator"].filter(Boolean).join(", ");
+  return h("span", {},
+    badge(STATE_TONES[state] ?? "warn", state), " ",
+    load?.degraded && badge("warn", "degraded"), " ",
+    h("span", { class: "muted" }, roles));
+}
+
+/** @param {Overview} overview @returns {void} */
+export function renderNodes(overview) {
+  const members = listed(overview);
+  assignColours(members.map((member) => member.node).sort(compareNames));
+  const headings = ["Node", "Status", "Zone", "Partitions", "Memory", "CPU", "Requests/s", "Lease margin", "Version"];
+  const rows = members.map((member) => [
+    name(member),
+    status(member),
+    member.zone ?? NONE,
+    number(member.owned),
+    bytes(member.activity?.resident_bytes),
+    percent(member.load?.cpu),
+    number(member.activity?.requests_per_second),
+    duration(member.activity?.lease_margin_seconds),
+    member.version,
+    h("button", { class: "link", "data-node-commands": member.node, "aria-label": `Commands for ${member.node}` }, "Commands"),
+  ]);
+  const states = [...new Set(members.map((member) => member.state))];
+  render("node-counts", states.map((state) => `${members.filter((member) => member.state === state).length} ${state}`).join(", "));
+  render("node-table", table([...headings, "Operations"], rows));
+}
+
+/** @param {Overview} overview @returns {void} */
+export function renderWorkers(overview) {
+  const members = listed(overview);
+  const consumes = members.some((member) => member.load?.consumer);
+  const rows = members.map((member) => {
+    const down = overview.alerts.find((alert) => alert.name === "service-down" && alert.node === member.node);
+    const worker = ["active", "draining"].includes(member.state)
+      ? badge("good", "up")
+      : h("div", { class: "note" }, down ? badge("bad", "down") : badge("warn", "unknown"), " ", down?.detail);
+    return [name(member), worker, number(member.owned), ...(consumes ? progress(member.load?.consumer) : [])];
+  });
+  const stream = ["Stream", "Lag", "Handled", "Failed attempts", "Dead letters", "Blocked keys", "Partitions most behind"];
+  render("worker-table", table(["Sidecar", "Worker", "Partitions", ...(consumes ? stream : [])], rows));
+}
+
+/** @param {Partial<Consumer>} consumer @returns {string[]} */
+function progress({ stream = NONE, partitions = {}, lag, handled, failures, dead_lettered, blocked_keys } = {}) {
+  const lagging = Object.entries(partitions).filter(([, lag]) => lag > 0).sort(([, a], [, b]) => b - a);
+  const worst = lagging.slice(0, LAGGING_PARTITIONS_MAX).map(([partition, lag]) => `#${partition} by ${number(lag)}`);
+  return [stream, ...[lag, handled, failures, dead_lettered, blocked_keys].map(number), worst.join(", ") || NONE];
+}

@@ -1,0 +1,60 @@
+// The responses of the HTTP API, as far as the page uses them. Only the type checker reads this file.
+
+/**
+ * @typedef {object} Overview
+ * @property {string} ring
+ * @property {string} node
+ * @property {"cache" | "sidecar"} service
+ * @property {{status: "healthy" | "degraded" | "unavailable", reasons: string[]}} health
+ * @property {string | null} stale
+ * @property {number} replicas
+ * @property {string} consistency
+ * @property {Alert[]} alerts
+ * @property {Member[]} nodes
+ * @property {Partition[]} partitions
+ * @property {{key: string, truncated: boolean, per_second: number, node: string}[]} hot_keys
+ */
+
+/** @typedef {{name: string, node: string | null, detail: string, hint: string, raised_seconds_ago: number}} Alert */
+
+/**
+ * @typedef {object} Member
+ * @property {string} node
+ * @property {string} state
+ * @property {string | null} zone
+ * @property {string} version
+ * @property {number} owned
+ * @property {boolean} coordinator
+ * @property {boolean} cordoned
+ * @property {{cpu: number, degraded: string | null, consumer?: Consumer} | null} load
+ * @property {{requests_per_second: number, resident_bytes: number | null, entry_bytes: number,
+ *   lease_margin_seconds: number | null} | null} activity
+ */
+
+/**
+ * @typedef {object} Consumer
+ * @property {string} stream
+ * @property {number} lag
+ * @property {Record<string, number>} partitions
+ * @property {number} handled
+ * @property {number} failures
+ * @property {number} dead_lettered
+ * @property {number} blocked_keys
+ */
+
+/**
+ * @typedef {object} Partition
+ * @property {number} partition
+ * @property {string | null} owner
+ * @property {number} epoch
+ * @property {boolean} served
+ * @property {string[]} in_sync
+ * @property {boolean} [under_replicated]
+ * @property {string} [moving_to]
+ * @property {{hint: string, lost: string[]}} [waits]
+ */
+
+/** @typedef {{seconds_ago: number} & Record<string, number | null>} Sample */
+/** @typedef {{at: string, type: string, node: string, detected_by?: string, why?: string, reason?: string}} RingEvent */
+
+export {};

@@ -1,0 +1,66 @@
+// Logins, the isolation of stored values, and --ui.
+const assert = require("node:assert/strict");
+const { test } = require("node:test");
+const { Site, audit, shows } = require("./site.cjs");
+
+test("access", async (t) => {
+  const site = await Site.start(t);
+  const [open, token, basic, off] = await Promise.all([
+    site.node("open"),
+    site.node("token", "--http-token", "s3cret"),
+    site.node("basic", "--http-user", "ops", "--http-password", "pw"),
+    site.node("off", "--ui", "false"),
+  ]);
+  const status = async (url, accept = "*/*") => (await fetch(url, { headers: { accept }, redirect: "manual" })).status;
+
+  await t.test("only browsers are redirected, and --ui false serves no page", async () => {
+    assert.deepEqual([await status(open.url, "text/html"), await status(open.url)], [302, 404]);
+    assert.equal((await fetch(`${open.url}/ui/`)).url, `${open.url}/ui`);
+    for (const path of ["/", "/ui", "/ui/main.js"]) assert.equal(await status(off.url + path, "text/html"), 404);
+  });
+
+  await t.test("the token is asked for, survives a reload, and ends with the logout", async () => {
+    for (const path of ["/v1/overview", "/v1/history"]) assert.equal(await status(token.url + path), 401);
+    const page = await site.open(token.url);
+    const logIn = (text) => page.getByLabel("Token").fill(text).then(() => page.keyboard.press("Enter"));
+    await logIn("wrong");
+    await shows(page, "#login-error", /rejected/);
+    await audit(page, "login");
+    await logIn(" s3cret ");
+    await shows(page, "#health", /Healthy/);
+    await page.reload();
+    await shows(page, "#health", /Healthy/);
+    await page.getByText("Log out").click();
+    await shows(page, "#login", /--http-token/);
+    assert.doesNotMatch(await page.content(), /shop/);
+  });
+
+  await t.test("a user and password come from the browser", async () => {
+    await shows(await site.open(basic.url, { httpCredentials: { username: "ops", password: "pw" } }), "#health", /Healthy/);
+    await shows(await site.open(basic.url, { httpCredentials: { username: "ops", password: "no" } }), "#login", /user name and password/);
+  });
+
+  await t.test("a stored page runs no script and has no origin", async () => {
+    const script = "<script>window.ran = true</script>";
+    const page = await site.open(open.url);
+    for (const [type, body] of [
+      ["text/html", script],
+      ["image/svg+xml", `<svg xmlns="http://www.w3.org/2000/svg">${script}</svg>`],
+      ["application/xml", `<html xmlns="http://www.w3.org/1999/xhtml">${script}</html>`],
+    ]) {
+      const url = `${open.url}/v1/keys/${type}`;
+      await fetch(url, { method: "PUT", headers: { "content-type": type }, body });
+      await page.goto(url);
+      assert.deepEqual(await page.evaluate(() => [window.ran, window.origin]), [undefined, "null"]);
+      for (const [path, options] of [["", { headers: { "if-none-match": "*" } }], ["/take", { method: "POST" }]]) {
+        assert.equal((await fetch(url + path, options)).headers.get("content-security-policy"), "sandbox");
+      }
+    }
+  });
+
+  await t.test("the page's policy forbids markup from strings", async () => {
+    const page = await site.browser.newPage();
+    await page.goto(open.url);
+    await assert.rejects(page.evaluate(() => (document.body.innerHTML = "<b>")), /TrustedHTML/);
+  });
+});

@@ -1,0 +1,116 @@
+// Listing, viewing, saving and deleting entries.
+const assert = require("node:assert/strict");
+const { test } = require("node:test");
+const { PHONE, Site, audit, counts, shows } = require("./site.cjs");
+
+const MARKUP = "<img src=x onerror=alert(1)>";
+
+test("keys", async (t) => {
+  const site = await Site.start(t);
+  const [node, other] = await Promise.all([site.node("node-1"), site.node("node-2")]);
+  const page = await site.open(node.url);
+  const url = (key) => `${other.url}/v1/keys/${encodeURIComponent(key)}`;
+  const stored = async (key) => Buffer.from(await (await fetch(url(key))).arrayBuffer());
+  const inspect = async (key) => (await fetch(`${url(key)}/inspect`, { method: "POST" })).json();
+  const search = async (kind, text) => {
+    await page.keyboard.press("Escape");
+    await page.selectOption("#search-kind", kind);
+    await page.fill("#search-text", text);
+    await page.press("#search-text", "Enter");
+  };
+  const save = async (status = /^Saved\.$/) => {
+    await page.click("#entry-save");
+    await shows(page, "#entry-status", status);
+  };
+
+  await t.test("are listed by prefix, page by page, and by tag", async () => {
+    await other.json("/v1/batch", Array.from({ length: 250 }, (_, n) => ({ command: "set", key: `user:${n}`, value: n, tags: [`t&${n % 50}`] })));
+    await search("prefix", "user:");
+    do await page.click("#more-keys").then(() => shows(page, "#search-status", /Found/));
+    while (await page.isVisible("#more-keys"));
+    await counts(page, "#key-list li", 250);
+    await search("tag", "t&7");
+    await shows(page, "#key-list", /^user:7 user:57 user:107 user:157 user:207$/);
+  });
+
+  await t.test("show markup as text, and keep their tags and expiry when edited", async () => {
+    const { version } = await other.json("/set", { key: MARKUP, value: MARKUP, content_type: "text/html", tags: [MARKUP, "é, b"], ttl: 600 });
+    const before = await inspect(MARKUP);
+    await search("prefix", "<");
+    await page.getByRole("button", { name: MARKUP }).click();
+    await shows(page, "#entry-facts", new RegExp(`Version ${version} TTL [\\d.]+ min`));
+    assert.deepEqual([await page.inputValue("#entry-value"), await page.inputValue("#entry-tags")], [MARKUP, before.tags.join("\n")]);
+    await counts(page, "img:not(h1 img)", 0);
+    await audit(page, "entry");
+    await page.fill("#entry-value", "edited");
+    await save();
+    const after = await inspect(MARKUP);
+    assert.deepEqual([String(await stored(MARKUP)), after.tags, after.content_type], ["edited", before.tags, "text/html"]);
+    assert.ok(after.ttl > 500 && after.ttl + after.age < before.ttl);
+  });
+
+  await t.test("are deleted only after a confirmation", async () => {
+    await page.click("#entry-delete");
+    await shows(page, "#confirm-key", /^<img src=x onerror=alert\(1\)>$/);
+    await audit(page, "confirm");
+    await page.keyboard.press("Enter");
+    assert.equal((await inspect(MARKUP)).found, true);
+    await page.click("#entry-delete");
+    await page.click("#confirm-delete");
+    await counts(page, "#key-list li", 0);
+    assert.equal((await inspect(MARKUP)).error.code, "not_found");
+  });
+
+  await t.test("never overwrite another client's write", async () => {
+    await search("key", "user:1");
+    await page.fill("#entry-value", "2");
+    await other.json("/set", { key: "user:1", value: 3 });
+    await save(/Not saved: the entry has changed/);
+    await page.keyboard.press("Escape");
+    await page.click("#new-entry");
+    await page.fill("#entry-key", "user:1");
+    await save(/already exists/);
+    assert.equal(String(await stored("user:1")), "3");
+    await page.fill("#entry-key", "new");
+    await page.fill("#entry-ttl", "90");
+    await save();
+    const { ttl, age } = await inspect("new");
+    assert.equal(Math.round(ttl + age), 90);
+  });
+
+  await t.test("are saved byte for byte", async () => {
+    for (const [key, type, body] of [
+      ["a/../b?#%+ ", "application/json", '{"id": 12345678901234567891, "n": 1.0}'],
+      ["lines", "text/plain", "a\r\nb\n"],
+      ["bom", "text/plain", "\ufeff😀\n"],
+      ["empty", "text/plain", ""],
+      ["binary/touch", "image/png", Buffer.from([0x89, 0, 0xff])],
+      ["largest", "text/plain", `${"x".repeat(63)}\n`.repeat(12 * 1024)],
+    ]) {
+      assert.equal((await fetch(url(key), { method: "PUT", headers: { "content-type": type }, body })).status, 201);
+      await search("key", key);
+      await save();
+      assert.ok((await stored(key)).equals(Buffer.from(body)), key);
+    }
+  });
+
+  await t.test("stay permanent or sliding under a default TTL", async () => {
+    site.run("default-ttl", "1h", "--sliding", "--wait", "30s");
+    await search("key", "sliding");
+    for (let saves = 0; saves < 2; saves++) await save();
+    await shows(page, "#entry-facts", /renewed by each use/);
+    await search("key", "user:2");
+    await save();
+    const { ttl, tags } = await inspect("user:2");
+    assert.deepEqual({ ttl, tags }, { ttl: null, tags: ["t&2"] });
+  });
+
+  await t.test("fit a phone at their full length", async () => {
+    await other.json("/set", { key: "w".repeat(1024), value: 1 });
+    await page.setViewportSize(PHONE.viewport);
+    await search("prefix", "w");
+    await page.click("#key-list button");
+    await shows(page, "#entry-facts", /Version/);
+    await audit(page, "phone-entry");
+  });
+});

@@ -1,0 +1,48 @@
+//! The web UI in headless Chromium, against real nodes. Each test runs one JavaScript file of this folder.
+#![allow(unreachable_pub, clippy::unwrap_used)]
+
+#[allow(dead_code)]
+#[path = "../common/cli.rs"]
+mod cli;
+#[path = "../common/skip.rs"]
+mod skip;
+
+use std::env;
+use std::process::Command;
+
+fn run(file: &str) {
+    let (name, path) = (env::var_os("CHROMIUM").unwrap_or_else(|| "chromium".into()), env::var_os("PATH").unwrap());
+    let chromium = env::split_paths(&path).map(|folder| folder.join(&name)).find(|program| program.is_file());
+    let libraries = cli::root().join("target/tools/browser/node_modules");
+    let Some(chromium) = chromium.filter(|_| libraries.is_dir()) else { skip::skip("Chromium with Playwright") };
+    let mut node = Command::new("node");
+    node.args(["--test-reporter=spec", &format!("tests/ui/{file}.cjs")]).current_dir(cli::root());
+    node.env("NODE_PATH", libraries).env("CHROMIUM", chromium).env("PROGRAM", env!("CARGO_BIN_EXE_nats-ring"));
+    node.env("NATS_SERVER", cli::nats_server()).env("NATS_CLI", cli::nats_cli());
+    assert!(node.status().unwrap().success());
+}
+
+#[test]
+fn the_page_follows_the_ring_through_moves_and_outages() {
+    run("ring");
+}
+
+#[test]
+fn entries_are_listed_edited_and_deleted() {
+    run("keys");
+}
+
+#[test]
+fn the_page_follows_the_login_and_stored_values_run_no_script() {
+    run("access");
+}
+
+#[test]
+fn a_sidecar_shows_workers_and_lag() {
+    run("sidecar");
+}
+
+#[test]
+fn a_large_ring_is_updated_in_place() {
+    run("large");
+}

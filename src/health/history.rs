@@ -9,7 +9,7 @@ use super::activity::NodeActivity;
 use crate::types::{LATENCY_BOUNDS_MICROS, Time};
 
 const RETENTION: Duration = Duration::from_secs(300);
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The activity of the whole ring. A value is `None` if there was nothing to measure.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]

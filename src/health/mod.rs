@@ -22,6 +22,7 @@ pub(crate) use alert::{AlertChange, AlertTracker};
 pub use consumer_report::ConsumerReport;
 pub use degradation::DEGRADED_ABOVE;
 pub(crate) use degradation::Degradation;
+pub(crate) use history::SAMPLE_INTERVAL;
 pub(crate) use meter::Meter;
 pub use meter::Usage;
 pub use reports::{Health, NodeLoad};

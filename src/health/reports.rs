@@ -158,17 +158,19 @@ impl HealthBoard {
         self.reports().get(node).map(|entry| (entry.age(now), entry.fresh_load(now).map(|_| entry.report.clone())))
     }
 
-    /// Adds to the history. It counts only `serving`, because the report of a node that has gone takes long to expire.
-    pub(crate) fn record_history(&self, serving: &[NodeName], uptime: Duration, now: Time) {
+    /// Adds to the history. Counts `serving` and the withdrawn nodes, which still route calls. The report of a node that
+    /// has gone takes long to expire.
+    pub(crate) fn record_history(&self, serving: &BTreeSet<NodeName>, uptime: Duration, now: Time) {
         let (mut history, reports) = (self.history.lock().unwrap_or_else(PoisonError::into_inner), self.reports());
         // Until the first round of reports has arrived, the sums would rise for no reason. Version 0.1 sends none.
         let is_first_round = reports.values().any(|entry| uptime < entry.report.validity());
-        if is_first_round && !serving.iter().all(|node| reports.contains_key(node)) {
+        if is_first_round && (serving.is_empty() || !serving.iter().all(|node| reports.contains_key(node))) {
             return;
         }
         history.record(now, || {
-            let fresh =
-                serving.iter().filter_map(|node| reports.get(node)).filter(|entry| entry.fresh_load(now).is_some());
+            let fresh = reports.values().filter(|entry| {
+                entry.fresh_load(now).is_some_and(|load| entry.report.is_withdrawn || serving.contains(&load.node))
+            });
             let lags = fresh.clone().filter_map(|entry| Some(entry.report.load.consumer.as_ref()?.lag));
             let activity = Vec::from_iter(fresh.filter_map(|entry| entry.report.activity.as_ref()));
             RingSample::new(&activity, lags.reduce(u64::saturating_add))
@@ -185,11 +187,11 @@ impl HealthBoard {
         self.reports().values().filter_map(|entry| entry.fresh_load(now)).map(|load| load.node.clone()).collect()
     }
 
-    /// The running nodes that have not withdrawn.
-    pub(crate) fn participating(&self, now: Time) -> BTreeSet<NodeName> {
-        let reports = self.reports();
-        let joined = reports.values().filter(|entry| !entry.report.is_withdrawn);
-        joined.filter_map(|entry| entry.fresh_load(now)).map(|load| load.node.clone()).collect()
+    /// Whether any node but `me` is running and has not withdrawn.
+    pub(crate) fn has_other_participant(&self, me: &NodeName, now: Time) -> bool {
+        self.reports()
+            .iter()
+            .any(|(node, entry)| node != me && !entry.report.is_withdrawn && entry.fresh_load(now).is_some())
     }
 
     pub(crate) fn degraded(&self, now: Time) -> BTreeSet<NodeName> {

@@ -1,11 +1,12 @@
 //! Alert rules: derives the conditions that currently hold from a node's per-second samples.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::alert::AlertKind;
 use super::consumer_report::ConsumerReport;
 use super::reports::NodeLoad;
+use crate::types::NodeName;
 
 /// Length of the sample history, in seconds.
 const HISTORY_SECONDS: usize = 60;
@@ -59,9 +60,7 @@ pub struct Vitals {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RingSignals {
     /// Serving members, including draining ones.
-    pub(crate) active: usize,
-    /// Their names.
-    pub(crate) serving: Vec<crate::types::NodeName>,
+    pub(crate) serving: BTreeSet<NodeName>,
     /// Members that failed without leaving.
     pub(crate) unreachable: usize,
     /// Number of zones with an active member.
@@ -125,7 +124,8 @@ impl AlertRules {
             reads: vitals.hits + vitals.misses,
             move_progress: (ring.moves_due, ring.full_sync_bytes),
         });
-        let RingSignals { active, unreachable, zones, under_replicated, .. } = *ring;
+        let RingSignals { unreachable, zones, under_replicated, .. } = *ring;
+        let active = ring.serving.len();
         let detail = |kind| match kind {
             AlertKind::ClusterUnhealthy => {
                 (active < unreachable).then(|| format!("{active} of {} nodes are active", active + unreachable))

@@ -150,14 +150,20 @@ impl Worker {
         }
     }
 
-    async fn probe(&self) -> Result<Response<Bytes>, ExchangeError> {
-        let failure = |reason| ExchangeError { reason, may_have_arrived: true };
+    async fn get_health(&self) -> Result<Response<Bytes>, ExchangeError> {
         let exchange = self.exchange(self.url.request(Method::GET, "/health"), Bytes::new(), PROBE_RESPONSE_MAX_BYTES);
-        let response =
-            tokio::time::timeout(self.timeout / 2, exchange).await.map_err(|_| failure(NO_RESPONSE.to_owned()))??;
+        let timed_out = |_| ExchangeError { reason: NO_RESPONSE.to_owned(), may_have_arrived: true };
+        tokio::time::timeout(self.timeout / 2, exchange).await.map_err(timed_out)?
+    }
+
+    /// Like `get_health`, but fails unless the status is 2xx.
+    async fn probe(&self) -> Result<Response<Bytes>, ExchangeError> {
+        let response = self.get_health().await?;
         match response.status() {
             status if status.is_success() => Ok(response),
-            status => Err(failure(response_error(status, response.body()).message)),
+            status => {
+                Err(ExchangeError { reason: response_error(status, response.body()).message, may_have_arrived: true })
+            }
         }
     }
 
@@ -203,9 +209,9 @@ impl Worker {
             && self.probe().await.is_ok_and(|response| instance_id(response.headers()) == Some(&instance.id))
     }
 
-    /// Unlike `is_alive`, gives a worker that is too busy to respond the benefit of the doubt.
+    /// Unlike `is_alive`, accepts a worker that is unhealthy, or too busy to respond.
     async fn has_died(&self, instance: &WorkerInstance) -> bool {
-        match self.probe().await {
+        match self.get_health().await {
             Ok(response) => instance_id(response.headers()) != Some(&instance.id),
             Err(error) => error.reason != NO_RESPONSE,
         }
@@ -234,11 +240,11 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
         tokio::spawn(async move {
-            for body in [r#"{"hooks":[]}"#, "1234", "healthy", "12"] {
+            for (status, body) in [(200, r#"{"hooks":[]}"#), (200, "1234"), (503, "busy"), (200, "12")] {
                 let mut stream = listener.accept().await.unwrap().0;
                 assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
                 stream
-                    .write_all(format!("HTTP/1.0 200 OK\r\nRing-Instance: 1\r\n\r\n{body}").as_bytes())
+                    .write_all(format!("HTTP/1.0 {status} \r\nRing-Instance: 1\r\n\r\n{body}").as_bytes())
                     .await
                     .unwrap();
             }

@@ -284,7 +284,7 @@ async fn unknown_path_response_lists_the_endpoints() {
     let fake = Fake::new().await;
     for line in ["GET /", "POST /sett", "GET /get/key", "DELETE /"] {
         let body = ask(&fake, line).await.refused(404, "not_found", "POST /set");
-        assert_eq!(body["endpoints"].as_array().unwrap().len(), 36, "{body}");
+        assert_eq!(body["endpoints"].as_array().unwrap().len(), 38, "{body}");
     }
 }
 

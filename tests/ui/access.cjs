@@ -22,7 +22,11 @@ test("access", async (t) => {
   await t.test("the token is asked for, survives a reload, and ends with the logout", async () => {
     for (const path of ["/v1/overview", "/v1/history"]) assert.equal(await status(token.url + path), 401);
     const page = await site.open(token.url);
-    const logIn = (text) => page.getByLabel("Token").fill(text).then(() => page.keyboard.press("Enter"));
+    const logIn = (text) =>
+      page
+        .locator("#token")
+        .fill(text)
+        .then(() => page.keyboard.press("Enter"));
     await logIn("wrong");
     await shows(page, "#login-error", /rejected/);
     await audit(page, "login");
@@ -30,14 +34,29 @@ test("access", async (t) => {
     await shows(page, "#health", /Healthy/);
     await page.reload();
     await shows(page, "#health", /Healthy/);
+    // A draft survives another login.
+    await page.click("#new-entry");
+    await page.fill("#entry-value", "draft");
+    await page.route("**/overview", (route) => route.continue({ headers: {} }), { times: 1 });
+    await logIn("s3cret");
+    assert.equal(await page.inputValue("#entry-value"), "draft");
+    await page.click("#entry [data-close]");
     await page.getByText("Log out").click();
     await shows(page, "#login", /--http-token/);
     assert.doesNotMatch(await page.content(), /shop/);
   });
 
   await t.test("a user and password come from the browser", async () => {
-    await shows(await site.open(basic.url, { httpCredentials: { username: "ops", password: "pw" } }), "#health", /Healthy/);
-    await shows(await site.open(basic.url, { httpCredentials: { username: "ops", password: "no" } }), "#login", /user name and password/);
+    await shows(
+      await site.open(basic.url, { httpCredentials: { username: "ops", password: "pw" } }),
+      "#health",
+      /Healthy/,
+    );
+    await shows(
+      await site.open(basic.url, { httpCredentials: { username: "ops", password: "no" } }),
+      "#login",
+      /user name and password/,
+    );
   });
 
   await t.test("a stored page runs no script and has no origin", async () => {
@@ -52,15 +71,29 @@ test("access", async (t) => {
       await fetch(url, { method: "PUT", headers: { "content-type": type }, body });
       await page.goto(url);
       assert.deepEqual(await page.evaluate(() => [window.ran, window.origin]), [undefined, "null"]);
-      for (const [path, options] of [["", { headers: { "if-none-match": "*" } }], ["/take", { method: "POST" }]]) {
+      for (const [path, options] of [
+        ["", { headers: { "if-none-match": "*" } }],
+        ["/take", { method: "POST" }],
+      ]) {
         assert.equal((await fetch(url + path, options)).headers.get("content-security-policy"), "sandbox");
       }
     }
   });
 
+  await t.test("stored media keeps its origin, which the browser's player needs", async () => {
+    await fetch(`${open.url}/v1/keys/sound`, { method: "PUT", headers: { "content-type": "audio/wav" }, body: "RIFF" });
+    assert.equal(
+      (await fetch(`${open.url}/v1/keys/sound`)).headers.get("content-security-policy"),
+      "sandbox allow-same-origin",
+    );
+  });
+
   await t.test("the page's policy forbids markup from strings", async () => {
     const page = await site.browser.newPage();
     await page.goto(open.url);
-    await assert.rejects(page.evaluate(() => (document.body.innerHTML = "<b>")), /TrustedHTML/);
+    await assert.rejects(
+      page.evaluate(() => (document.body.innerHTML = "<b>")),
+      /TrustedHTML/,
+    );
   });
 });

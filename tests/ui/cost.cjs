@@ -11,7 +11,12 @@ const [ROUNDS, TURN_SECONDS] = [3, 30];
 
 async function cpuPercent(pid) {
   // User and system time, in hundredths of a second.
-  const ticks = () => fs.readFileSync(`/proc/${pid}/stat`, "utf8").split(" ").slice(13, 15).reduce((sum, n) => sum + Number(n), 0);
+  const ticks = () =>
+    fs
+      .readFileSync(`/proc/${pid}/stat`, "utf8")
+      .split(" ")
+      .slice(13, 15)
+      .reduce((sum, n) => sum + Number(n), 0);
   const before = ticks();
   await sleep(TURN_SECONDS * 1000);
   return ((ticks() - before) / TURN_SECONDS).toFixed(2);
@@ -21,7 +26,16 @@ test(`${NODES} nodes, ${PARTITIONS} partitions`, async (t) => {
   const site = await Site.start(t);
   const flags = (n) => ["--partitions", PARTITIONS, "--zone", "abc"[n % 3], "--journal", "1h"];
   const others = Array.from({ length: NODES - 1 }, (_, n) =>
-    site.spawn(process.env.PROGRAM, ["--node", `node-${n + 2}`, "--http", ":0", "--supervise", "false", ...flags(n + 1)]));
+    site.spawn(process.env.PROGRAM, [
+      "--node",
+      `node-${n + 2}`,
+      "--http",
+      ":0",
+      "--supervise",
+      "false",
+      ...flags(n + 1),
+    ]),
+  );
   const node = await site.startNode("node-1", ...flags(0));
   await sleep(WARM_UP_MS);
   for (let round = 0; round < ROUNDS; round++) {
@@ -34,7 +48,8 @@ test(`${NODES} nodes, ${PARTITIONS} partitions`, async (t) => {
   await page.evaluate(() => {
     window.longest = { longtask: 0, event: 0 };
     for (const type of Object.keys(window.longest)) {
-      const record = (list) => (window.longest[type] = Math.max(window.longest[type], ...list.getEntries().map((entry) => entry.duration)));
+      const record = (list) =>
+        (window.longest[type] = Math.max(window.longest[type], ...list.getEntries().map((entry) => entry.duration)));
       new PerformanceObserver(record).observe({ type, durationThreshold: 16 });
     }
   });

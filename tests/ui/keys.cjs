@@ -1,7 +1,7 @@
 // Listing, viewing, saving and deleting entries.
 const assert = require("node:assert/strict");
 const { test } = require("node:test");
-const { PHONE, Site, audit, counts, shows } = require("./site.cjs");
+const { PHONE, Site, audit, counts, eventually, shows } = require("./site.cjs");
 
 const MARKUP = "<img src=x onerror=alert(1)>";
 
@@ -13,7 +13,7 @@ test("keys", async (t) => {
   const stored = async (key) => Buffer.from(await (await fetch(url(key))).arrayBuffer());
   const inspect = async (key) => (await fetch(`${url(key)}/inspect`, { method: "POST" })).json();
   const search = async (kind, text) => {
-    await page.keyboard.press("Escape");
+    if (await page.isVisible("#entry")) await page.click("#entry [data-close]");
     await page.selectOption("#search-kind", kind);
     await page.fill("#search-text", text);
     await page.press("#search-text", "Enter");
@@ -24,7 +24,10 @@ test("keys", async (t) => {
   };
 
   await t.test("are listed by prefix, page by page, and by tag", async () => {
-    await other.json("/v1/batch", Array.from({ length: 250 }, (_, n) => ({ command: "set", key: `user:${n}`, value: n, tags: [`t&${n % 50}`] })));
+    await other.json(
+      "/v1/batch",
+      Array.from({ length: 250 }, (_, n) => ({ command: "set", key: `user:${n}`, value: n, tags: [`t&${n % 50}`] })),
+    );
     await search("prefix", "user:");
     do await page.click("#more-keys").then(() => shows(page, "#search-status", /Found/));
     while (await page.isVisible("#more-keys"));
@@ -34,18 +37,30 @@ test("keys", async (t) => {
   });
 
   await t.test("show markup as text, and keep their tags and expiry when edited", async () => {
-    const { version } = await other.json("/set", { key: MARKUP, value: MARKUP, content_type: "text/html", tags: [MARKUP, "é, b"], ttl: 600 });
+    const { version } = await other.json("/set", {
+      key: MARKUP,
+      value: MARKUP,
+      content_type: "text/html",
+      tags: [MARKUP, "é, b"],
+      ttl: 600,
+    });
     const before = await inspect(MARKUP);
     await search("prefix", "<");
     await page.getByRole("button", { name: MARKUP }).click();
     await shows(page, "#entry-facts", new RegExp(`Version ${version} TTL [\\d.]+ min`));
-    assert.deepEqual([await page.inputValue("#entry-value"), await page.inputValue("#entry-tags")], [MARKUP, before.tags.join("\n")]);
+    assert.deepEqual(
+      [await page.inputValue("#entry-value"), await page.inputValue("#entry-tags")],
+      [MARKUP, before.tags.join("\n")],
+    );
     await counts(page, "img:not(h1 img)", 0);
     await audit(page, "entry");
     await page.fill("#entry-value", "edited");
     await save();
     const after = await inspect(MARKUP);
-    assert.deepEqual([String(await stored(MARKUP)), after.tags, after.content_type], ["edited", before.tags, "text/html"]);
+    assert.deepEqual(
+      [String(await stored(MARKUP)), after.tags, after.content_type],
+      ["edited", before.tags, "text/html"],
+    );
     assert.ok(after.ttl > 500 && after.ttl + after.age < before.ttl);
   });
 
@@ -61,16 +76,20 @@ test("keys", async (t) => {
     assert.equal((await inspect(MARKUP)).error.code, "not_found");
   });
 
-  await t.test("never overwrite another client's write", async () => {
+  await t.test("overwrite another client's write only on request", async () => {
     await search("key", "user:1");
     await page.fill("#entry-value", "2");
     await other.json("/set", { key: "user:1", value: 3 });
     await save(/Not saved: the entry has changed/);
+    assert.equal(String(await stored("user:1")), "3");
+    await page.keyboard.press("Escape");
+    await page.click("#entry-overwrite");
+    await shows(page, "#entry-status", /^Saved/);
     await page.keyboard.press("Escape");
     await page.click("#new-entry");
     await page.fill("#entry-key", "user:1");
     await save(/already exists/);
-    assert.equal(String(await stored("user:1")), "3");
+    assert.equal(String(await stored("user:1")), "2");
     await page.fill("#entry-key", "new");
     await page.fill("#entry-ttl", "90");
     await save();
@@ -89,20 +108,58 @@ test("keys", async (t) => {
     ]) {
       assert.equal((await fetch(url(key), { method: "PUT", headers: { "content-type": type }, body })).status, 201);
       await search("key", key);
+      await page.fill("#entry-tags", "rewritten");
+      if (body.length < 100) await page.click("#entry-base64");
       await save();
       assert.ok((await stored(key)).equals(Buffer.from(body)), key);
     }
   });
 
-  await t.test("stay permanent or sliding under a default TTL", async () => {
-    site.run("default-ttl", "1h", "--sliding", "--wait", "30s");
-    await search("key", "sliding");
-    for (let saves = 0; saves < 2; saves++) await save();
-    await shows(page, "#entry-facts", /renewed by each use/);
-    await search("key", "user:2");
+  await t.test("are told apart if a path or the eye would confuse them", async () => {
+    for (const key of ["..", ".. ", "..\n"]) await other.json("/set", { key, value: key });
+    await search("prefix", "..");
+    await shows(page, "#key-list", /^\.\. "\.\.\\n" "\.\. "$/);
+    await page.getByRole("button", { name: "..", exact: true }).click();
+    await page.fill("#entry-value", "7");
     await save();
-    const { ttl, tags } = await inspect("user:2");
-    assert.deepEqual({ ttl, tags }, { ttl: null, tags: ["t&2"] });
+    assert.equal((await other.json("/get?key=..")).value, 7);
+    for (const target of ["?key=..&command=append", "other?key=..", "?key="]) {
+      assert.equal((await fetch(`${other.url}/v1/keys/${target}`, { method: "PUT", body: "8" })).status, 400);
+    }
+  });
+
+  await t.test("are not rewritten when only the TTL changes", async () => {
+    const { age } = await inspect("user:3");
+    await search("key", "user:3");
+    await save(/no changes/);
+    await page.fill("#entry-ttl", "500");
+    await save();
+    const after = await inspect("user:3");
+    assert.ok(after.age > age && after.ttl > 400);
+  });
+
+  await t.test("keep their kind of expiry whatever the default TTL", async () => {
+    const edit = async (key, value) => {
+      await search("key", key);
+      await page.fill("#entry-value", value);
+      await save();
+      return inspect(key);
+    };
+    site.run("default-ttl", "1h", "--sliding");
+    for (const key of ["sliding", "permanent"]) {
+      await eventually(() =>
+        other.json("/set", { key, value: 0 }).then(async () => assert.ok((await inspect(key)).ttl)),
+      );
+    }
+    site.run("persist", "permanent");
+    assert.deepEqual((await edit("sliding", "1")).tags, ["ring:sliding"]);
+    assert.equal((await edit("permanent", "1")).ttl, null);
+    // Another client writes between the two steps of a save.
+    await page.route(/command=persist/, (route) => (site.run("incr", "permanent"), route.continue()));
+    assert.ok((await edit("permanent", "2")).ttl > 9 * 365 * 86400);
+    site.run("default-ttl", "none");
+    await eventually(async () => assert.equal((await node.json("/v1/overview")).sliding, false));
+    assert.ok((await edit("sliding", "2")).ttl > 3000);
   });
 
   await t.test("fit a phone at their full length", async () => {

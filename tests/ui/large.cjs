@@ -9,8 +9,18 @@ test("a change to one of 4,096 partitions touches only its cell", async (t) => {
   const overview = await node.json("/v1/overview");
   // Nodes reject such names, but the page does not rely on that.
   const name = (n) => `<i>node-${n % 100}`;
-  overview.nodes = Array.from({ length: 100 }, (_, n) => ({ ...overview.nodes[0], node: name(n), zone: `<i>${n % 3}` }));
-  overview.partitions = Array.from({ length: 4096 }, (_, n) => ({ partition: n, owner: name(n), epoch: 1, served: true, in_sync: [name(n)] }));
+  overview.nodes = Array.from({ length: 100 }, (_, n) => ({
+    ...overview.nodes[0],
+    node: name(n),
+    zone: `<i>${n % 3}`,
+  }));
+  overview.partitions = Array.from({ length: 4096 }, (_, n) => ({
+    partition: n,
+    owner: name(n),
+    epoch: 1,
+    served: true,
+    in_sync: [name(n)],
+  }));
   const page = await site.open(`${node.url}/health`);
   await page.route("**/v1/overview", (route) => route.fulfill({ json: overview }));
   await page.goto(node.url);

@@ -5,7 +5,9 @@ const { PHONE, Site, audit, counts, eventually, shows } = require("./site.cjs");
 
 test("a ring in three zones", async (t) => {
   const site = await Site.start(t);
-  const nodes = await Promise.all(["a", "b", "c"].map((zone, n) => site.node(`node-${n + 1}`, "--zone", zone, "--journal", "1h")));
+  const nodes = await Promise.all(
+    ["a", "b", "c"].map((zone, n) => site.node(`node-${n + 1}`, "--zone", zone, "--journal", "1h")),
+  );
   const page = await site.open(nodes[0].url, { permissions: ["clipboard-read", "clipboard-write"] });
   await shows(page, "#health", /Healthy 64 partitions served by 3 nodes$/);
 
@@ -25,10 +27,23 @@ test("a ring in three zones", async (t) => {
     await shows(page, "#charts", /second 0 0 failed/);
   });
 
+  await t.test("counts the hits of replicas", async () => {
+    const hits = async (node) => (await node.json("/stats")).cache.hits;
+    for (const node of nodes) {
+      const before = await hits(node);
+      await node.json("/get?key=<b>hot</b>&read_from=nearest");
+      assert.equal(await hits(node), before + 1);
+    }
+  });
+
   await t.test("highlights the partition of a typed key", async () => {
     const { partition, owner, epoch, in_sync } = await nodes[2].json("/owner?key=a%2Bb%20%26");
     await page.getByLabel("Find a key").fill("a+b &");
-    await shows(page, "#partition-details", new RegExp(`^Partition ${partition} .*${owner} Epoch ${epoch} Replicas ${in_sync.join(", ")}`));
+    await shows(
+      page,
+      "#partition-details",
+      new RegExp(`^Partition ${partition} .*${owner} Epoch ${epoch} Replicas ${in_sync.join(", ")}`),
+    );
     await counts(page, `[aria-label="Zone ${" abc"[owner.at(-1)]}"] #partition-${partition}[aria-selected]`, 1);
     await audit(page, "healthy");
   });
@@ -45,6 +60,9 @@ test("a ring in three zones", async (t) => {
     site.run(...(await page.evaluate(() => navigator.clipboard.readText())).split(" ").slice(1));
     await shows(page, "#node-table", /node-3 active cordoned/);
     site.run("uncordon", "node-3");
+    site.run("pause");
+    await shows(page, "#health", /rebalancing is paused/);
+    site.run("resume");
   });
 
   await t.test("fits a phone", async () => {
@@ -58,10 +76,12 @@ test("a ring in three zones", async (t) => {
   await t.test("shows the failover of a killed node, and its return", async () => {
     const { partition, epoch } = (await nodes[0].json("/ring")).partitions.find(({ owner }) => owner === "node-2");
     await page.click(`#partition-${partition}`);
+    await page.getByLabel("Commands for node-1").focus();
     await nodes[1].kill();
     await shows(page, "#partition-details", new RegExp(`Owner node-[13] Epoch (?!${epoch} ).*just moved`));
     await shows(page, "#health", /Degraded node-2 is unreachable; 64 of 64 partitions are missing replicas$/);
     await shows(page, "#node-table", /node-2 unreachable b 0 – – – –/);
+    await counts(page, '[data-node-commands="node-1"]:focus', 1);
     await shows(page, "#timeline", /From the journal.*node-2 failed \(detected by node-/);
     await counts(page, '[aria-label="Zone b"]', 0);
     await audit(page, "degraded");
@@ -78,8 +98,14 @@ test("the page marks stale data, and recovers when the node or NATS returns", as
   const page = await site.open(node.url);
   await shows(page, "#health", /Healthy/);
   await audit(page, "empty");
-  for (const [process, health] of [[node, /Unknown/], [site.server, /Unavailable node-1 cannot reach NATS/]]) {
-    for (const [fail, recover] of [[process.kill, process.start], [() => process.signal("SIGSTOP"), () => process.signal("SIGCONT")]]) {
+  for (const [process, health] of [
+    [node, /Unknown/],
+    [site.server, /Unavailable node-1 cannot reach NATS/],
+  ]) {
+    for (const [fail, recover] of [
+      [process.kill, process.start],
+      [() => process.signal("SIGSTOP"), () => process.signal("SIGCONT")],
+    ]) {
       await fail();
       await shows(page, "#health", health);
       await shows(page, "#stale", /Stale data/);
@@ -106,7 +132,8 @@ test("a slow move, missing replicas and lost partitions are marked", async (t) =
   await first.kill();
   first.start();
   await shows(page, "#health", /Unavailable 4 of 4 partitions have no serving owner/);
-  await counts(page, "#map .unserved", 4);
+  await counts(page, "#map .unserved:not(.moving)", 4);
+  await shows(page, "#alerts", /4 partitions lost all replicas What to do: .*on-loss accept/);
   await page.getByRole("button", { name: "no serving owner" }).click();
   await shows(page, "#partition-details", /Waiting lost with node-1; .*on-loss accept/);
   await audit(page, "unavailable");

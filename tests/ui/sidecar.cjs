@@ -10,7 +10,9 @@ test("a ring of sidecars shows lag and failed workers in place of keys", async (
   const [workers, nodes] = [[], []];
   for (const name of ["w1", "w2"]) {
     const port = await freePort();
-    workers.push(site.spawn("python3", ["examples/workers/consumer.py"], { PORT: port, DATABASE: `${site.folder}/totals.db` }));
+    workers.push(
+      site.spawn("python3", ["examples/workers/consumer.py"], { PORT: port, DATABASE: `${site.folder}/totals.db` }),
+    );
     nodes.push(await site.node(name, "sidecar", "--worker", `http://127.0.0.1:${port}`, "--consume", "ORDERS"));
   }
   const page = await site.open(nodes[0].url);
@@ -30,4 +32,9 @@ test("a ring of sidecars shows lag and failed workers in place of keys", async (
   await audit(page, "sidecar");
   await workers[1].kill();
   await shows(page, "#health", /Unavailable 64 of 64 partitions have no serving owner/);
+  await shows(page, "#node-counts", /^2 withdrawn$/);
+  await nodes[0].json("/v1/call/total", { key: "alice" });
+  await eventually(async () =>
+    assert.ok((await nodes[0].json("/v1/history")).samples.some((sample) => sample.failures_per_second > 0)),
+  );
 });

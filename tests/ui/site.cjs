@@ -26,10 +26,11 @@ async function eventually(check) {
 }
 
 /** Waits until the element is visible and its text matches. */
-const shows = (page, selector, pattern) => eventually(async () => {
-  assert.ok(await page.locator(selector).isVisible(), `${selector} is hidden`);
-  assert.match((await page.locator(selector).innerText()).replace(/\s+/g, " "), pattern);
-});
+const shows = (page, selector, pattern) =>
+  eventually(async () => {
+    assert.ok(await page.locator(selector).isVisible(), `${selector} is hidden`);
+    assert.match((await page.locator(selector).innerText()).replace(/\s+/g, " "), pattern);
+  });
 
 const counts = (page, selector, count) =>
   eventually(async () => assert.equal(await page.locator(selector).count(), count, selector));
@@ -39,9 +40,15 @@ async function audit(page, name, colorSchemes = ["dark", "light"]) {
   await page.evaluate(axe.source);
   for (const colorScheme of colorSchemes) {
     await page.emulateMedia({ colorScheme });
-    if (SCREENSHOTS) await page.screenshot({ path: `${SCREENSHOTS}/${name}-${colorScheme}.png`, fullPage: true, caret: "initial" });
-    const violations = await page.evaluate(async () => (await window.axe.run({ resultTypes: ["violations"] })).violations);
-    assert.deepEqual(violations.map(({ id, nodes }) => `${name}: ${id}: ${nodes[0].html} ${nodes[0].failureSummary}`), []);
+    if (SCREENSHOTS)
+      await page.screenshot({ path: `${SCREENSHOTS}/${name}-${colorScheme}.png`, fullPage: true, caret: "initial" });
+    const violations = await page.evaluate(
+      async () => (await window.axe.run({ resultTypes: ["violations"] })).violations,
+    );
+    assert.deepEqual(
+      violations.map(({ id, nodes }) => `${name}: ${id}: ${nodes[0].html} ${nodes[0].failureSummary}`),
+      [],
+    );
   }
   assert.ok((await page.evaluate(() => document.documentElement.scrollWidth)) <= page.viewportSize().width);
 }
@@ -64,12 +71,23 @@ class Site {
     const [site, port] = [new Site(), await freePort()];
     test.after(() => site.stop());
     const url = `nats://127.0.0.1:${port}`;
-    site.env = { PATH: process.env.PATH, HOME: site.folder, NATS_URL: url, NATS_RING_NATS: url, NATS_RING_PLATFORM: "shop" };
+    site.env = {
+      PATH: process.env.PATH,
+      HOME: site.folder,
+      NATS_URL: url,
+      NATS_RING_NATS: url,
+      NATS_RING_PLATFORM: "shop",
+    };
     site.server = site.spawn(NATS_SERVER, ["-js", "-sd", site.folder, "-a", "127.0.0.1", "-p", port]);
     site.browser = await chromium.launch({
       executablePath: CHROMIUM,
       // No name resolves, so that the browser's own services stay off the network.
-      args: ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--no-proxy-server", "--disable-quic", "--disable-gpu"],
+      args: [
+        "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+        "--no-proxy-server",
+        "--disable-quic",
+        "--disable-gpu",
+      ],
     });
     return site;
   }
@@ -120,8 +138,14 @@ class Site {
     const page = await this.browser.newPage({ viewport: { width: 1280, height: 900 }, ...options });
     page.on("pageerror", (error) => this.problems.push(error.stack));
     page.on("dialog", (dialog) => this.problems.push(`dialog: ${dialog.message()}`));
-    page.on("console", (message) => /Content Security|Trusted/.test(message.text()) && this.problems.push(message.text()));
-    page.on("request", (request) => new URL(request.url()).host === new URL(url).host || this.problems.push(request.url()));
+    page.on(
+      "console",
+      (message) => /Content Security|Trusted/.test(message.text()) && this.problems.push(message.text()),
+    );
+    page.on(
+      "request",
+      (request) => new URL(request.url()).host === new URL(url).host || this.problems.push(request.url()),
+    );
     await page.goto(url);
     return page;
   }

@@ -228,7 +228,10 @@ pub(in crate::cache) fn read_replica(
     }
     let item = if matches!(command, Command::Get) { data.map.get(key, now) } else { data.map.peek_key(key, now) };
     let response = match command {
-        Command::Get => CacheResponse::Got(item.map(|item| found_entry(&item, now))),
+        Command::Get => {
+            add(if item.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
+            CacheResponse::Got(item.map(|item| found_entry(&item, now)))
+        }
         Command::Inspect => CacheResponse::Inspected(item.map(|item| entry_metadata(&item, now))),
         Command::Exists => CacheResponse::Exists(item.is_some()),
         _ => return Err(owner_only()),

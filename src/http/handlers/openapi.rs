@@ -150,7 +150,10 @@ fn command(spec: &Spec) -> Value {
 
 /// The parameters and headers of the command `spec`. `is_read_method` is set for `GET` and `HEAD`.
 fn entry_parameters(spec: &Spec, is_read_method: bool) -> Vec<Value> {
-    let mut parameters = vec![json!({ "name": "key", "in": "path", "required": true, "schema": schema("Key") })];
+    let description = "The key and the command can also be sent in the query: /v1/keys/?key={key}&command={command}";
+    let mut parameters = vec![
+        json!({ "name": "key", "in": "path", "required": true, "schema": schema("Key"), "description": description }),
+    ];
     parameters.push(header("Consistency", schema("Consistency")));
     if is_read_method {
         parameters.push(header("Read-From", schema("ReadFrom")));

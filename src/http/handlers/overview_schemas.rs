@@ -27,6 +27,7 @@ pub(super) fn overview() -> Value {
         "ring": "string", "node": "string", "service": { "enum": ["cache", "sidecar"] },
         "health": object(json!({ "status": { "enum": ["healthy", "degraded", "unavailable"] }, "reasons": strings })),
         "stale": ["string", "null"], "replicas": "integer", "consistency": "string", "on_loss": "string",
+        "default_ttl": ["number", "null"], "sliding": "boolean",
         "alerts": objects(json!({
             "name": "string", "node": ["string", "null"], "detail": "string", "hint": "string",
             "raised_seconds_ago": "integer",

@@ -22,15 +22,13 @@ use crate::http::protocol::headers::{
     MERGE_PATCH, allow_downstream_caching, etag, mark_stale, preconditions, sandbox, set_entry_headers, set_value_type,
     with_stale_window,
 };
+pub(in crate::http) use crate::http::protocol::parameters::KEYS_PREFIX;
 use crate::http::protocol::parameters::{
-    condition, has_options, key_in_path, reject_unsupported, seconds_parameter, ttl, value,
+    condition, has_options, key_in_path, key_in_query, parameter, reject_unsupported, seconds_parameter, ttl, value,
 };
 use crate::http::protocol::response::{key_not_found, response_to, typed_response, with_permit};
 use crate::http::protocol::{ApiError, RequestBody};
 use crate::types::ErrorCode;
-
-/// Path prefix of an entry.
-pub(in crate::http) const KEYS_PREFIX: &str = "/v1/keys/";
 
 /// Content types accepted for a patch. The last is the default of `curl -d`.
 const PATCH_CONTENT_TYPES: [&str; 3] = [MERGE_PATCH, "application/json", "application/x-www-form-urlencoded"];
@@ -58,6 +56,8 @@ pub(in crate::http) async fn get_entry(state: &AppState, head: &mut Parts) -> Re
         set_value_type(response.headers_mut(), entry.content_type);
     } else {
         response = not_modified(method, entry.value.len() as u64);
+        // The client may have its copy from a version that sent no policy.
+        sandbox(response.headers_mut(), &entry.content_type);
     }
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
     Ok(finish_read(with_permit(response, permit), cacheable_for, entry.remaining_ttl, staleness))
@@ -172,6 +172,12 @@ pub(in crate::http) async fn post(
 ) -> Result<Response, ApiError> {
     let body = state.body_reader.read(&headers, body).await?;
     let path = uri.path();
+    if path == KEYS_PREFIX
+        && let Some(name) = parameter(uri.query().unwrap_or_default(), "command")?
+        && let Some(spec) = actions().find(|spec| spec.name == name)
+    {
+        return run_action(&state, spec, key_in_query(&uri)?.into(), &uri, &headers, &body.bytes).await;
+    }
     let Some((resource, action)) = path.rsplit_once('/') else { return Ok(post_not_allowed(path)) };
     // The length check excludes `/v1/keys/touch`, which names the key `touch` and no command.
     let Some(spec) = actions().find(|spec| spec.name == action && resource.len() >= KEYS_PREFIX.len()) else {
@@ -212,7 +218,13 @@ fn owned(key: Cow<'_, str>) -> Bytes {
 }
 
 fn key_of(uri: &Uri) -> Result<Cow<'_, str>, ApiError> {
-    key_in_path(uri.path().strip_prefix(KEYS_PREFIX).unwrap_or_default())
+    match uri.path().strip_prefix(KEYS_PREFIX).unwrap_or_default() {
+        "" if parameter(uri.query().unwrap_or_default(), "command")?.is_some() => {
+            Err(ApiError::bad_request("parameter \"command\": use POST"))
+        }
+        "" => key_in_query(uri).map(Cow::Owned),
+        rest => key_in_path(rest),
+    }
 }
 
 /// Checks a read's preconditions. A failed `If-Match` is an error, whereas a matching `If-None-Match` returns `false`.
@@ -231,10 +243,7 @@ pub(super) fn is_modified(
 /// otherwise give the length of the empty body (RFC 9110, 8.6). The server omits the length from a response to `GET`.
 pub(super) fn not_modified(method: &Method, content_bytes: u64) -> Response {
     let length = (method == Method::HEAD).then_some([(CONTENT_LENGTH, content_bytes)]);
-    let mut response = (StatusCode::NOT_MODIFIED, length, ()).into_response();
-    // The client may have its copy from a version that sent no policy.
-    sandbox(response.headers_mut());
-    response
+    (StatusCode::NOT_MODIFIED, length, ()).into_response()
 }
 
 /// A 404 response, marked stale if it came from a replica.

@@ -24,6 +24,8 @@ struct OverviewBody<'a> {
     stale: Option<String>,
     #[serde(flatten)]
     replication: ReplicationSettings,
+    default_ttl: Option<f64>,
+    sliding: bool,
     alerts: &'a [Alert],
     nodes: Vec<NodeOverview<'a>>,
     hot_keys: Vec<HotKeyOverview<'a>>,
@@ -130,7 +132,7 @@ impl<'a> ReportingMember<'a> {
 /// Makes two distinctions that an operator needs and `/ring` does not make.
 fn refine(ring: &Ring, mut status: Status) -> Status {
     let (board, now) = ring.health_board();
-    for member in status.members.iter_mut().filter(|member| member.state == "unreachable") {
+    for member in status.members.iter_mut().filter(|member| matches!(member.state, "unreachable" | "joining")) {
         if board.last_report(&member.node, now).and_then(|(_, report)| report).is_some_and(|report| report.is_withdrawn)
         {
             member.state = "withdrawn";
@@ -148,12 +150,19 @@ fn refine(ring: &Ring, mut status: Status) -> Status {
 
 pub(in crate::http) fn overview(ring: &Ring, status: Status, service: &'static str, reaches_nats: bool) -> String {
     let status = &refine(ring, status);
-    let (moves, cordoned, mut alerts) = (ring.planned_moves(status), ring.cordoned(), ring.health().alerts);
+    let (moves, config, mut alerts) = (ring.planned_moves(status), ring.config(), ring.health().alerts);
     alerts.retain(Alert::is_active);
     let members = Vec::from_iter(status.members.iter().map(|member| ReportingMember::new(ring, member)));
     let unreachable = members.iter().filter(|node| node.member.state == "unreachable");
     let unreachable = unreachable.map(|node| (&node.member.node, node.report_age)).collect();
-    let evidence = HealthEvidence { status, reaches_nats, active_alerts: &alerts, unreachable, moves: moves.len() };
+    let evidence = HealthEvidence {
+        status,
+        reaches_nats,
+        active_alerts: &alerts,
+        unreachable,
+        moves: moves.len(),
+        is_paused: config.paused,
+    };
     let mut hot_keys = Vec::from_iter(members.iter().flat_map(ReportingMember::hot_keys));
     hot_keys.sort_by_key(|hot| Reverse(hot.per_second));
     hot_keys.truncate(HOT_KEYS_MAX);
@@ -164,8 +173,10 @@ pub(in crate::http) fn overview(ring: &Ring, status: Status, service: &'static s
         health: evidence.verdict(),
         stale: evidence.staleness(),
         replication: status.rules,
+        default_ttl: config.default_ttl_ms.map(|ms| ms as f64 / 1000.0),
+        sliding: config.sliding && config.default_ttl_ms.is_some(),
         alerts: &alerts,
-        nodes: members.iter().map(|node| node.overview(cordoned.contains(&node.member.node))).collect(),
+        nodes: members.iter().map(|node| node.overview(config.cordoned.contains(&node.member.node))).collect(),
         hot_keys,
         partitions: status
             .partitions

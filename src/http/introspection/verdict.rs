@@ -53,6 +53,7 @@ pub(super) struct HealthEvidence<'a> {
     /// Each unreachable member, with the age of its last report.
     pub(super) unreachable: Vec<(&'a NodeName, Option<Duration>)>,
     pub(super) moves: usize,
+    pub(super) is_paused: bool,
 }
 
 impl HealthEvidence<'_> {
@@ -89,6 +90,7 @@ impl HealthEvidence<'_> {
             }
         };
         reasons.extend((self.moves > 0).then(|| format!("{} moving", counted(self.moves, "partition"))));
+        reasons.extend(self.is_paused.then(|| "rebalancing is paused".to_owned()));
         HealthVerdict { status, reasons }
     }
 

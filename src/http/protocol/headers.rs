@@ -377,14 +377,19 @@ pub(in crate::http) fn set_value_type(headers: &mut HeaderMap, content_type: Con
         headers.insert(CONTENT_TYPE, const { HeaderValue::from_static("application/json") });
         return;
     }
+    sandbox(headers, &content_type);
     let value = HeaderValue::from_maybe_shared(content_type.into_bytes());
     headers.insert(CONTENT_TYPE, value.unwrap_or(const { HeaderValue::from_static("application/octet-stream") }));
-    sandbox(headers);
 }
 
 /// Makes a browser show the response without scripts or forms, and with an origin of its own.
-pub(in crate::http) fn sandbox(headers: &mut HeaderMap) {
-    headers.insert(CONTENT_SECURITY_POLICY, const { HeaderValue::from_static("sandbox") });
+pub(in crate::http) fn sandbox(headers: &mut HeaderMap, content_type: &ContentType) {
+    // A browser's media player cannot load the value from another origin. Scripts stay off.
+    let policy = match content_type.as_str().get(..6) {
+        Some("audio/" | "video/") => const { HeaderValue::from_static("sandbox allow-same-origin") },
+        _ => const { HeaderValue::from_static("sandbox") },
+    };
+    headers.insert(CONTENT_SECURITY_POLICY, policy);
     headers.insert(X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
 }
 

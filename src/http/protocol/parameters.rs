@@ -36,6 +36,17 @@ impl<S: Send + Sync> FromRequestParts<S> for KeyParam {
     }
 }
 
+/// Path prefix of an entry.
+pub(in crate::http) const KEYS_PREFIX: &str = "/v1/keys/";
+
+/// The key of `/v1/keys/?key=`. Browsers and proxies normalise paths, but leave a query alone.
+#[cold]
+pub(in crate::http) fn key_in_query(uri: &Uri) -> Result<String, ApiError> {
+    let key = parameter(uri.query().unwrap_or_default(), "key")?.unwrap_or_default();
+    check_key(key.as_bytes())?;
+    Ok(key)
+}
+
 /// Decodes and validates the key in the rest of a path, which may contain slashes.
 pub(in crate::http) fn key_in_path(rest: &str) -> Result<Cow<'_, str>, ApiError> {
     if rest.bytes().all(|byte| byte != b'%') {
@@ -131,6 +142,7 @@ pub(in crate::http) fn reject_unsupported(
     for (name, text) in pairs(uri.query().unwrap_or("")).filter(|(name, _)| !own_parameters.contains(name)) {
         let field = Field::named(name);
         let is_accepted = |field: &Field| match field.is_taken_by(spec) {
+            true if name == "key" => uri.path() == KEYS_PREFIX,
             true => COMMAND_PARAMETERS.contains(&name) || HEADER_PARAMETERS.contains(&name),
             // A zero value asks for nothing, except that `?value=0` may be meant as the amount of an `incr`.
             false => text.is_empty() || is_unset(text) && name != "value",

@@ -30,6 +30,7 @@ const ASSETS: &[(&str, &str)] = assets![
     "dom.js",
     "editor.js",
     "entries.js",
+    "entry-form.js",
     "format.js",
     "health.js",
     "icon.svg",

@@ -15,7 +15,7 @@ use super::report::phase;
 use super::ring::{Ring, WeakRing};
 use crate::health::{
     ActivityReading, AlertChange, AlertRules, AlertTracker, ConsumerReport, Degradation, Health, HealthReport, Meter,
-    NodeActivity, NodeLoad, RingSignals, Usage, Vitals,
+    NodeActivity, NodeLoad, RingSignals, SAMPLE_INTERVAL, Usage, Vitals,
 };
 use crate::node::base::{Phase, catch_panic_sync};
 use crate::node::handoff::HookFailures;
@@ -130,6 +130,7 @@ struct Monitor {
     /// The reading for the last published report, and the activity in that report.
     reading: ActivityReading,
     activity: NodeActivity,
+    next_reading_at: Time,
     next_report_at: Time,
     next_stats_at: Time,
 }
@@ -144,6 +145,7 @@ impl Monitor {
             alerts: AlertTracker::default(),
             reading: ActivityReading { at: ring.inner.started, ..ActivityReading::default() },
             activity: NodeActivity::default(),
+            next_reading_at: Time::ZERO,
             next_report_at: Time::ZERO,
             next_stats_at: Time::ZERO,
         }
@@ -172,13 +174,15 @@ impl Monitor {
             self.next_stats_at = now + STATS_INTERVAL;
             record_stats(ring, &vitals, &load);
         }
-        if now >= self.next_report_at {
+        if now >= self.next_report_at.max(self.next_reading_at) {
+            // A rate that lasted less than this could fall between two samples of the history.
+            self.next_reading_at = now + SAMPLE_INTERVAL;
             let (requests, resident_bytes) = (ring.inner.parts.observer.request_totals(), Meter::resident_bytes());
             let reading =
                 ActivityReading { at: now, requests, vitals, resident_bytes, lease_margin: signals.lease_margin };
             (self.activity, self.reading) = (reading.since(&self.reading), reading);
         }
-        let report_interval = REPORT_INTERVAL_PER_NODE * u32::try_from(signals.active).unwrap_or(1);
+        let report_interval = REPORT_INTERVAL_PER_NODE * u32::try_from(signals.serving.len()).unwrap_or(1);
         let valid_for_ms = u32::try_from(((report_interval + CHECK_INTERVAL) * (MAX_LOST_REPORTS + 1)).as_millis())
             .unwrap_or(u32::MAX);
         let mut report = HealthReport {
@@ -191,7 +195,7 @@ impl Monitor {
         let health_table = ring.inner.router.health();
         health_table.put(now, report.clone());
         // A node that receives no reports would record a drop in traffic, so it leaves a gap.
-        if ring.bus().is_connected() && signals.lease_margin != Some(Duration::ZERO) && signals.active > 0 {
+        if ring.bus().is_connected() && signals.lease_margin != Some(Duration::ZERO) {
             health_table.record_history(&signals.serving, now.since(ring.inner.started), now);
         }
         if let Some(machine) = ring.shared_machine() {
@@ -239,7 +243,6 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>) -> RingSignals {
         .unwrap_or_default();
     let active = report.members.iter().filter(|member| matches!(member.state, "active" | "draining"));
     RingSignals {
-        active: active.clone().count(),
         serving: active.clone().map(|member| member.node.clone()).collect(),
         unreachable: report.members.iter().filter(|member| member.state == "unreachable").count(),
         zones: active.filter_map(|report| report.member.zone.as_deref()).collect::<BTreeSet<_>>().len(),

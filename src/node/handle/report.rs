@@ -3,7 +3,7 @@
 //! The report is built on demand, under the machine's lock. `margin` is the lease margin throughout: how much longer
 //! the node may act without another heartbeat. Start at `Ring::status`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::ring::Ring;
@@ -35,7 +35,7 @@ impl Ring {
         self.shared_machine().is_some_and(|machine| matches!(machine.lock().default_ttl(), (Some(_), true)))
     }
 
-    /// The planned owner of each partition in `status` that has another owner, or none.
+    /// The planned owner of each served partition in `status` that has another owner.
     #[cfg(feature = "http")]
     pub(crate) fn planned_moves(&self, status: &Status) -> BTreeMap<PartitionId, NodeName> {
         let Some(machine) = self.shared_machine() else { return BTreeMap::new() };
@@ -44,13 +44,13 @@ impl Ring {
             let planned = machine.planned_owner(*partition).filter(|planned| Some(*planned) != owner.as_ref())?;
             Some((*partition, planned.clone()))
         };
-        status.partitions.iter().filter_map(target).collect()
+        status.partitions.iter().filter(|partition| status.is_served(partition)).filter_map(target).collect()
     }
 
-    /// The nodes that an operator has cordoned.
+    /// The ring's settings, as far as this node knows.
     #[cfg(feature = "http")]
-    pub(crate) fn cordoned(&self) -> BTreeSet<NodeName> {
-        self.shared_machine().map(|machine| machine.lock().config().cordoned).unwrap_or_default()
+    pub(crate) fn config(&self) -> crate::coord::RingConfig {
+        self.shared_machine().map(|machine| machine.lock().config()).unwrap_or_default()
     }
 
     /// If the partition has lost all its replicas, what must happen before it restarts empty. Otherwise `None`.
@@ -108,8 +108,8 @@ impl Ring {
         let connected = inner.parts.bus.is_connected();
         let suspended = (phase == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()));
         let withdrawn = inner.withdrawal.latest().reason.map(|reason| format!("withdrawn: {reason}"));
-        if withdrawn.is_some() {
-            mark_absent(&mut report, &inner.router.health().participating(inner.parts.clock.now()));
+        if withdrawn.is_some() && !inner.router.health().has_other_participant(self.name(), inner.parts.clock.now()) {
+            mark_all_failed(&mut report);
         }
         Status {
             ring: inner.parts.ring.clone(),
@@ -137,18 +137,14 @@ impl Ring {
     }
 }
 
-/// Corrects the view of a withdrawn node. It watches no leases, and the plan keeps the last members that failed, because
-/// no node is left to replace it.
-fn mark_absent(report: &mut MachineReport, participating: &BTreeSet<NodeName>) {
+/// Corrects the view of a withdrawn node, which watches no leases. When the last members fail, the plan keeps them,
+/// because no node is left to replace it.
+fn mark_all_failed(report: &mut MachineReport) {
     for member in report.members.iter_mut().filter(|member| matches!(member.state, "active" | "draining")) {
-        if !participating.contains(&member.node) {
-            (member.state, member.coordinator) = ("unreachable", false);
-        }
+        (member.state, member.coordinator) = ("unreachable", false);
     }
-    for (owner, _, ownership) in &mut report.partitions {
-        if owner.as_ref().is_some_and(|owner| !participating.contains(owner)) {
-            *ownership = OwnershipStatus::Orphaned;
-        }
+    for (_, _, ownership) in report.partitions.iter_mut().filter(|(owner, ..)| owner.is_some()) {
+        *ownership = OwnershipStatus::Orphaned;
     }
 }
 

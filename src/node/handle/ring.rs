@@ -135,14 +135,17 @@ impl Ring {
         let shape = agreed.shape.clone();
         let table = RouteTable::new(parts.ring.clone(), shape.partitions);
         let clock = Arc::clone(&parts.clock);
-        let router = Arc::new(Router::new(RouterParts {
-            bus: Arc::clone(&parts.bus),
-            table,
-            clock: Arc::clone(&clock),
-            chance: parts.chance.clone(),
-            key_hash: shape.key_hash,
-            partitions: shape.partitions,
-        }));
+        let router = Arc::new(
+            Router::new(RouterParts {
+                bus: Arc::clone(&parts.bus),
+                table,
+                clock: Arc::clone(&clock),
+                chance: parts.chance.clone(),
+                key_hash: shape.key_hash,
+                partitions: shape.partitions,
+            })
+            .with_observer(Arc::clone(&parts.observer)),
+        );
         let events = EventSender::new(parts.node.clone());
         let (view_sender, view) = watch::channel(IncarnationView::default());
         router.set_in_sync_lookup(in_sync_lookup(view.clone()));

@@ -31,7 +31,7 @@ use futures::FutureExt;
 
 use crate::health::HealthBoard;
 use crate::rpc::routes::RouteTable;
-use crate::rpc::server::{Job, ResponseTarget, Server};
+use crate::rpc::server::{Job, RequestObserver, ResponseTarget, Server, Unobserved};
 use crate::rpc::trace::trace_context;
 use crate::rpc::wire::envelope::EnvelopeError;
 use crate::rpc::wire::subject::Intent;
@@ -91,6 +91,8 @@ pub struct Router {
     replicas: ReplicaSources,
     health: HealthBoard,
     journal: OnceLock<Arc<JournalBuffer>>,
+    /// Counts the calls that reach no owner, even while the node has no server.
+    observer: Arc<dyn RequestObserver>,
 }
 
 /// The result of waiting for a response to any attempt of a call.
@@ -123,7 +125,12 @@ impl Router {
             replicas: ReplicaSources::default(),
             health: HealthBoard::default(),
             journal: OnceLock::new(),
+            observer: Arc::new(Unobserved),
         }
+    }
+
+    pub(crate) fn with_observer(self, observer: Arc<dyn RequestObserver>) -> Self {
+        Self { observer, ..self }
     }
 
     /// The health of the nodes, if this process receives their reports.
@@ -306,9 +313,7 @@ impl Router {
         if let Some(journal) = self.journal_buffer() {
             journal.record_rejection(call.operation, call.partition, error.code(), &error);
         }
-        if let Some(server) = self.server() {
-            server.observer().answered(call.operation, error.code(), waited);
-        }
+        self.observer.answered(call.operation, error.code(), waited);
         error
     }
 

@@ -23,7 +23,9 @@ export const authentication = { token: "", onChallenge() {} };
 
 /**
  * Throws an `ApiError` unless the status is 2xx.
- * @param {string} path @param {Options} options @returns {Promise<{headers: Headers, body: Uint8Array}>}
+ * @param {string} path
+ * @param {Options} options
+ * @returns {Promise<{headers: Headers, body: Uint8Array}>}
  */
 export async function request(path, { timeoutMs = TIMEOUT_MS, ...options } = {}) {
   const { token } = authentication;

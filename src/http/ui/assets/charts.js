@@ -9,17 +9,27 @@ const WINDOW_MAX_MINUTES = 5;
 /** Samples that are further apart are not connected. */
 const GAP_SECONDS = 8;
 
-/** @typedef {{title: string, format: Format, series: Record<string, string>, top?: number}} Chart `series` labels fields. */
+/**
+ * @typedef {{title: string, format: Format, series: Record<string, string>, top?: number}} Chart `series` labels fields.
+ */
 
 /** @param {Overview} overview @returns {Chart[]} */
 function chartsFor({ service, nodes }) {
   /** @type {(Chart | false)[]} */
   const charts = [
-    { title: "Requests per second", format: number, series: { requests_per_second: "", failures_per_second: "failed" } },
+    {
+      title: "Requests per second",
+      format: number,
+      series: { requests_per_second: "", failures_per_second: "failed" },
+    },
     { title: "Latency", format: latency, series: { mean_latency_seconds: "mean", p99_latency_seconds: "p99" } },
     service === "cache" && { title: "Hit ratio", format: percent, series: { hit_ratio: "" }, top: 1 },
     nodes.some(({ load }) => load?.consumer) && { title: "Consumer lag", format: number, series: { lag: "messages" } },
-    { title: "Memory", format: bytes, series: { resident_bytes: "", ...(service === "cache" && { entry_bytes: "in entries" }) } },
+    {
+      title: "Memory",
+      format: bytes,
+      series: { resident_bytes: "", ...(service === "cache" && { entry_bytes: "in entries" }) },
+    },
   ];
   return charts.filter((chart) => chart !== false);
 }
@@ -46,15 +56,25 @@ function draw({ title, format, series, top }, samples, minutes) {
   const [first, second] = names;
   const range = values.length > 0 ? `from ${format(Math.min(...values))} to ${format(peak)}` : "no data";
   const canvas = { viewBox: `${-60 * minutes} 0 ${60 * minutes} 100`, preserveAspectRatio: "none" };
-  return h("div", { class: "chart" },
+  return h(
+    "div",
+    { class: "chart" },
     h("h3", {}, title),
-    h("p", {},
-      h("strong", {}, format(latest?.[first])), ` ${series[first]} `,
-      latest?.[second] != null && h("span", { class: "second" }, `${format(latest?.[second])} ${series[second]}`)),
+    h(
+      "p",
+      {},
+      h("strong", {}, format(latest?.[first])),
+      ` ${series[first]} `,
+      latest?.[second] != null && h("span", { class: "second" }, `${format(latest?.[second])} ${series[second]}`),
+    ),
     h("div", { class: "axis" }, values.length > 0 ? format(top ?? (peak || 1)) : "no data"),
-    h("svg", { ...canvas, role: "img", "aria-label": `${title} in the last ${counted(minutes, "minute")}: ${range}` },
-      ...names.map((name) => line(samples, name, top ?? (peak || 1)))),
-    h("div", { class: "axis" }, h("span", {}, `${minutes} min ago`), h("span", {}, "now")));
+    h(
+      "svg",
+      { ...canvas, role: "img", "aria-label": `${title} in the last ${counted(minutes, "minute")}: ${range}` },
+      ...names.map((name) => line(samples, name, top ?? (peak || 1))),
+    ),
+    h("div", { class: "axis" }, h("span", {}, `${minutes} min ago`), h("span", {}, "now")),
+  );
 }
 
 /** @param {Overview} overview @param {Sample[]} history @returns {void} */
@@ -63,6 +83,9 @@ export function renderCharts(overview, history) {
   const minutes = Math.ceil((samples[0]?.seconds_ago || 1) / 60);
   const serving = overview.nodes.filter(({ state }) => state === "active" || state === "draining");
   const silent = serving.filter((member) => !member.activity).length;
-  render("chart-scope", silent > 0 ? `without ${counted(silent, "node")} that reported no figures` : "of all nodes together");
+  render(
+    "chart-scope",
+    silent > 0 ? `without ${counted(silent, "node")} that reported no figures` : "of all nodes together",
+  );
   render("charts", ...chartsFor(overview).map((chart) => draw(chart, samples, minutes)));
 }

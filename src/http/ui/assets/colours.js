@@ -5,7 +5,11 @@ const COLOURS = 10;
 /** @type {Map<string, number>} */
 const assigned = new Map();
 
-/** Gives new nodes the lowest free numbers. @param {string[]} nodes @returns {void} */
+/**
+ * Gives new nodes the lowest free numbers.
+ * @param {string[]} nodes
+ * @returns {void}
+ */
 export function assignColours(nodes) {
   for (const node of assigned.keys()) if (!nodes.includes(node)) assigned.delete(node);
   const taken = new Set(assigned.values());

@@ -19,7 +19,10 @@ async function copy(button) {
   const code = button.previousElementSibling ?? button;
   getSelection()?.selectAllChildren(code);
   // Pages served over plain HTTP have no `clipboard`.
-  const written = navigator.clipboard?.writeText(code.textContent ?? "").then(() => true, () => false);
+  const written = navigator.clipboard?.writeText(code.textContent ?? "").then(
+    () => true,
+    () => false,
+  );
   const isCopied = (await written) || document.execCommand("copy");
   render("copy-status", isCopied ? "Copied." : "The browser does not let this page copy. Copy the selected text.");
 }
@@ -29,18 +32,25 @@ export function setUpCommands(latest) {
   /** @param {string} subject @param {Record<string, string[]>} commands By purpose. @returns {void} */
   const show = (subject, commands) => {
     render("commands-title", `Commands for ${subject}`);
-    render("command-list", ...Object.entries(commands).flatMap(([purpose, command]) => [
-      h("p", {}, purpose),
-      h("div", { class: "row" },
-        h("code", { class: "wide" }, commandLine(latest()?.ring ?? "", command)),
-        h("button", { "data-copy": "", "aria-label": `Copy ${command[0]}` }, "Copy")),
-    ]));
+    render(
+      "command-list",
+      ...Object.entries(commands).flatMap(([purpose, command]) => [
+        h("p", {}, purpose),
+        h(
+          "div",
+          { class: "row" },
+          h("code", { class: "wide" }, commandLine(latest()?.ring ?? "", command)),
+          h("button", { "data-copy": "", "aria-label": `Copy ${command[0]}` }, "Copy"),
+        ),
+      ]),
+    );
     render("copy-status");
     dialog("commands").showModal();
   };
   onClick("data-node-commands", (node) => {
     const member = latest()?.nodes.find((member) => member.node === node);
-    if (member?.state === "unreachable") return show(node, { "Declare that the node will not return": ["forget", node] });
+    if (member?.state === "unreachable")
+      return show(node, { "Declare that the node will not return": ["forget", node] });
     show(node, {
       "Check whether the node can be stopped safely": ["safe-to-stop", node],
       "Hand off its partitions and stop it": ["drain", node],
@@ -49,9 +59,11 @@ export function setUpCommands(latest) {
         : { "Stop assigning new partitions to it": ["cordon", node] }),
     });
   });
-  onClick("data-partition-commands", (id) => show(`partition ${id}`, {
-    "Move it to a node and pin it there; replace NODE": ["move", id, "NODE"],
-    "Let the planner place it again": ["unpin", id],
-  }));
+  onClick("data-partition-commands", (id) =>
+    show(`partition ${id}`, {
+      "Move it to a node and pin it there; replace NODE": ["move", id, "NODE"],
+      "Let the planner place it again": ["unpin", id],
+    }),
+  );
   onClick("data-copy", (_, button) => copy(button));
 }

@@ -31,10 +31,19 @@ export const dialog = (id) => /** @type {HTMLDialogElement} */ (byId(id));
 /**
  * Sets an element's children. Changes only the differences, so that focus, selected text and scroll positions survive,
  * and screen readers do not repeat a live region.
- * @param {string} id @param {...Child} children @returns {void}
+ * @param {string} id
+ * @param {...Child} children
+ * @returns {void}
  */
 export function render(id, ...children) {
-  patchChildren(byId(id), h("div", {}, ...children));
+  const [parent, focused] = [byId(id), document.activeElement];
+  const action = focused instanceof HTMLButtonElement && parent.contains(focused) && JSON.stringify(focused.dataset);
+  patchChildren(parent, h("div", {}, ...children));
+  if (!action) return;
+  // Rows may have moved, and the focus must stay with the same key or node.
+  const successor = [...parent.querySelectorAll("button")].find((button) => JSON.stringify(button.dataset) === action);
+  if (successor !== focused) focused.blur();
+  successor?.focus({ preventScroll: true });
 }
 
 /** @param {Element} parent @param {Element} wanted @returns {void} */
@@ -53,13 +62,16 @@ function patch(node, wanted) {
     return node.replaceWith(wanted);
   }
   for (const name of node.getAttributeNames()) if (!wanted.hasAttribute(name)) node.removeAttribute(name);
-  for (const { name, value } of wanted.attributes) if (node.getAttribute(name) !== value) node.setAttribute(name, value);
+  for (const { name, value } of wanted.attributes)
+    if (node.getAttribute(name) !== value) node.setAttribute(name, value);
   patchChildren(node, wanted);
 }
 
 /**
  * Handles clicks on all elements with this attribute. `render` reuses elements, so they cannot have their own handlers.
- * @param {string} attribute @param {(value: string, element: Element) => unknown} handle @returns {void}
+ * @param {string} attribute
+ * @param {(value: string, element: Element) => unknown} handle
+ * @returns {void}
  */
 export function onClick(attribute, handle) {
   document.addEventListener("click", ({ target }) => {
@@ -79,11 +91,17 @@ export function onSubmit(id, handle) {
 /** @param {string[]} headings @param {Child[][]} rows @returns {Element} */
 export function table(headings, rows) {
   const head = h("tr", {}, ...headings.map((heading) => h("th", { scope: "col" }, heading)));
-  const body = rows.map((cells) => h("tr", {}, ...cells.map((cell, column) => h("td", { "data-label": headings[column] }, cell))));
+  const body = rows.map((cells) =>
+    h("tr", {}, ...cells.map((cell, column) => h("td", { "data-label": headings[column] }, cell))),
+  );
   return h("table", {}, h("thead", {}, head), h("tbody", {}, ...body));
 }
 
-/** Lists the terms that have a description. @param {Record<string, Child>} terms @returns {Element} */
+/**
+ * Lists the terms that have a description.
+ * @param {Record<string, Child>} terms
+ * @returns {Element}
+ */
 export function facts(terms) {
   const described = Object.entries(terms).filter(([, value]) => value);
   return h("dl", {}, ...described.flatMap(([term, value]) => [h("dt", {}, term), h("dd", {}, value)]));
@@ -93,4 +111,5 @@ export function facts(terms) {
 export const note = (text) => h("p", { class: "muted" }, text);
 
 /** @param {unknown} error @returns {Element} */
-export const errorText = (error) => h("span", { class: "error" }, error instanceof Error ? error.message : String(error));
+export const errorText = (error) =>
+  h("span", { class: "error" }, error instanceof Error ? error.message : String(error));

@@ -1,14 +1,15 @@
 // Reads and writes cache entries. Values stay bytes, because parsing JSON would round its large numbers.
 
+/** @import { Overview } from "./types.js" */
 import { hasCode, postJson, request, requestJson } from "./api.js";
 
-/** The ring gives this tag to an entry whose TTL is renewed by each use. */
+/** Marks an entry whose TTL each use renews, for as long as the ring's default TTL is sliding. */
 const SLIDING_TAG = "ring:sliding";
 const FROM_OWNER = { "Read-From": "owner" };
+const TTL_MAX_SECONDS = 10 * 365 * 86400;
 
 /**
  * @typedef {object} Entry
- * @property {string} key
  * @property {Uint8Array} value
  * @property {string} version
  * @property {string} contentType
@@ -18,19 +19,29 @@ const FROM_OWNER = { "Read-From": "owner" };
  * @property {number} partition
  */
 
-/** @typedef {{key: string, value: Uint8Array, contentType: string, tags: string[], ttl: number | "default" | "none"}} Draft */
+/** @typedef {{value: Uint8Array, contentType: string, tags: string[]}} Content */
+/** @typedef {number | "default" | "none"} Ttl */
+/**
+ * @typedef {{version: string, content_type: string, ttl: number | null, partition: number,
+ *   tags: string[] | null}} Metadata
+ */
 
 /** @param {Uint8Array} bytes @returns {string} */
 export const toBase64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
 
-/** @param {string} key @returns {string} */
-function pathOf(key) {
-  // Browsers remove these two from a path, even if they are escaped.
-  if (key === "." || key === "..") throw new Error("A browser cannot request this key. Use the nats-ring command.");
-  return `v1/keys/${encodeURIComponent(key)}`;
-}
+/**
+ * The key is in the query, because browsers and proxies change a path with `..` or `//` into another key's.
+ * @param {string} key
+ * @param {Record<string, string>} [parameters]
+ * @returns {string}
+ */
+const urlOf = (key, parameters) => `v1/keys/?${new URLSearchParams({ key, ...parameters })}`;
 
-/** A proxy may have made the ETag weak. @param {{headers: Headers}} response @returns {string | undefined} */
+/**
+ * A proxy may have made the ETag weak.
+ * @param {{headers: Headers}} response
+ * @returns {string | undefined}
+ */
 const versionOf = ({ headers }) => headers.get("ETag")?.match(/\d+\.\d+/)?.[0];
 
 /** @param {unknown} error @returns {null} */
@@ -39,70 +50,90 @@ function nullIfMissing(error) {
   throw error;
 }
 
-/**
- * @param {string} key
- * @returns {Promise<{version: string, content_type: string, ttl: number | null, partition: number,
- *   tags: string[] | null} | null>}
- */
-const inspect = (key) => requestJson(`${pathOf(key)}/inspect`, { method: "POST", headers: FROM_OWNER }).catch(nullIfMissing);
+/** @param {string} key @returns {Promise<Metadata | null>} */
+const inspect = (key) =>
+  requestJson(urlOf(key, { command: "inspect" }), { method: "POST", headers: FROM_OWNER }).catch(nullIfMissing);
 
-/** @param {string} key @returns {Promise<Entry | null>} */
-export async function readEntry(key) {
-  const response = await request(pathOf(key), { headers: FROM_OWNER }).catch(nullIfMissing);
+/** @returns {Promise<Overview>} */
+const ringSettings = () => requestJson("v1/overview");
+
+/** @param {Metadata} metadata @returns {Promise<boolean>} */
+const slides = async ({ tags }) => Boolean(tags?.includes(SLIDING_TAG)) && (await ringSettings()).sliding;
+
+/** @param {string} key @param {number} attempts @returns {Promise<Entry | null>} */
+export async function readEntry(key, attempts = 3) {
+  const response = await request(urlOf(key), { headers: FROM_OWNER }).catch(nullIfMissing);
   const metadata = response && (await inspect(key));
   if (!response || !metadata) return null;
+  // If writes keep coming between the two requests, the older version makes a save fail.
+  const version = versionOf(response) ?? metadata.version;
+  if (version !== metadata.version && attempts > 1) return readEntry(key, attempts - 1);
   return {
-    key,
     value: response.body,
-    // If a write came between the two requests, the older version makes a save fail.
-    version: versionOf(response) ?? metadata.version,
+    version,
     contentType: metadata.content_type,
     tags: metadata.tags && metadata.tags.filter((tag) => tag !== SLIDING_TAG),
     ttlSeconds: metadata.ttl,
-    slides: Boolean(metadata.tags?.includes(SLIDING_TAG)),
+    slides: await slides(metadata),
     partition: metadata.partition,
   };
 }
 
-/** @param {string} key @returns {Promise<Draft["ttl"]>} The TTL with which a write keeps the entry's expiry. */
+/** @param {string} key @returns {Promise<Ttl>} The TTL with which a write keeps the entry's expiry. */
 export async function currentTtl(key) {
   const metadata = await inspect(key);
   if (metadata?.ttl == null) return "none";
   // A TTL of 0 would mean the default.
-  return metadata.tags?.includes(SLIDING_TAG) ? "default" : Math.max(metadata.ttl, 0.001);
+  return (await slides(metadata)) ? "default" : Math.max(metadata.ttl, 0.001);
 }
 
-/** @param {Draft} draft @param {string | undefined} version @returns {Promise<string | undefined>} The new version. */
-async function store({ key, value, contentType, tags, ttl }, version) {
-  const fields = { content_type: contentType, ...(typeof ttl === "number" && { ttl }) };
+/**
+ * Sets or removes the TTL without writing the value, which would also reach a backing database.
+ * @param {string} key
+ * @param {number | undefined} seconds
+ * @param {string} version
+ * @returns {Promise<unknown>}
+ */
+export function changeTtl(key, seconds, version) {
+  const url = urlOf(key, seconds ? { command: "touch", ttl: String(seconds) } : { command: "persist" });
+  return request(url, { method: "POST", headers: { "If-Match": `"${version}"` } });
+}
+
+/**
+ * @param {string} key
+ * @param {Content} content
+ * @param {number | undefined} ttl
+ * @param {string | undefined} version
+ * @returns {Promise<string | undefined>} The new version.
+ */
+async function store(key, { value, contentType, tags }, ttl, version) {
   // Only JSON can carry every tag, and only a PUT the largest values.
   if (tags.some((tag) => /[^!-~]|[,"]/.test(tag))) {
-    const condition = version ? { if_version: version } : { if_absent: true };
-    return (await postJson("set", { key, tags, value: toBase64(value), encoding: "base64", ...fields, ...condition })).version;
+    const fields = { key, tags, ttl, value: toBase64(value), encoding: "base64", content_type: contentType };
+    return (await postJson("set", { ...fields, ...(version ? { if_version: version } : { if_absent: true }) })).version;
   }
-  const query = new URLSearchParams(Object.entries(fields).map(([name, field]) => [name, String(field)]));
   /** @type {Record<string, string>} */
   const headers = version ? { "If-Match": `"${version}"` } : { "If-None-Match": "*" };
   if (tags.length > 0) headers["Cache-Tag"] = tags.join(",");
-  return versionOf(await request(`${pathOf(key)}?${query}`, { method: "PUT", headers, body: value.slice() }));
+  const url = urlOf(key, { content_type: contentType, ...(ttl && { ttl: String(ttl) }) });
+  return versionOf(await request(url, { method: "PUT", headers, body: value.slice() }));
 }
 
 /**
  * Fails with `precondition_failed` unless the key has this version or, without a version, does not exist.
- * @param {Draft} draft @param {string | undefined} version @returns {Promise<void>}
+ * @param {string} key
+ * @param {Content} content
+ * @param {Ttl} ttl
+ * @param {string | undefined} version
+ * @returns {Promise<unknown>}
  */
-export async function writeEntry(draft, version) {
-  const { key, ttl } = draft;
-  const written = await store(draft, version);
-  // A write cannot opt out of the ring's default TTL.
-  try {
-    if (ttl === "none" && (await inspect(key))?.ttl != null) {
-      await request(`${pathOf(key)}/persist`, { method: "POST", headers: { "If-Match": `"${written}"` } });
-    }
-  } catch (cause) {
-    throw new Error("The value is saved, but it may have the ring's default TTL. Reload it.", { cause });
-  }
+export async function writeEntry(key, content, ttl, version) {
+  if (typeof ttl === "number") return store(key, content, ttl, version);
+  if (ttl === "default" || !(await ringSettings()).default_ttl) return store(key, content, undefined, version);
+  // A write cannot opt out of a default TTL. If the second step fails, the entry shows a TTL of ten years.
+  const written = await store(key, content, TTL_MAX_SECONDS, version);
+  return written && changeTtl(key, undefined, written).catch(() => null);
 }
 
-/** @param {string} key @returns {Promise<void>} */
-export const deleteEntry = (key) => requestJson(`delete?${new URLSearchParams({ key })}`, { method: "DELETE" });
+/** @param {string} key @returns {Promise<unknown>} */
+export const deleteEntry = (key) => request(urlOf(key), { method: "DELETE" }).catch(nullIfMissing);

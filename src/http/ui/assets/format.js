@@ -1,4 +1,4 @@
-// Formats numbers with their units.
+// Formats numbers and keys for display.
 
 /** @typedef {(value: number | null | undefined) => string} Format */
 
@@ -33,3 +33,14 @@ export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ?
 
 /** Sorts node-2 before node-10. */
 export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
+
+/**
+ * Quotes a key that would otherwise look like another.
+ * @param {string} key
+ * @returns {string}
+ */
+export function visibleKey(key) {
+  const invisible = /(?! )[\p{Cc}\p{Cf}\p{Z}]/gu;
+  if (!/^[ "]| $/.test(key) && !key.match(invisible)) return key;
+  return JSON.stringify(key).replace(invisible, (character) => `\\u{${character.codePointAt(0)?.toString(16)}}`);
+}

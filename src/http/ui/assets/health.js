@@ -2,7 +2,7 @@
 
 /** @import { Alert, Overview } from "./types.js" */
 import { byId, h, render } from "./dom.js";
-import { duration } from "./format.js";
+import { counted, duration } from "./format.js";
 
 const VERDICTS = {
   healthy: { tone: "good", symbol: "✓", label: "Healthy" },
@@ -30,27 +30,49 @@ export function renderHealth(overview, failure, ageSeconds) {
   if (document.title !== title) document.title = title;
 
   const stale = failure
-    ? overview && `The last update was ${duration(Math.round(ageSeconds))} ago. Retrying; you can also open another node.`
+    ? overview &&
+      `The last update was ${duration(Math.round(ageSeconds))} ago. Retrying; you can also open another node.`
     : overview?.stale && `${overview.stale}, so this is the last state that it knew.`;
   render("stale", h("strong", {}, "Stale data. "), stale);
   byId("stale").hidden = !stale;
   byId("dashboard").classList.toggle("is-stale", Boolean(stale));
 }
 
-/** @param {Alert[]} alerts @returns {void} */
-export function renderAlerts(alerts) {
+/** @param {Overview} overview @returns {void} */
+export function renderAlerts({ alerts, partitions }) {
   const names = [...new Set(alerts.map((alert) => alert.name))].sort();
-  render("alerts", ...names.map((name) => alertGroup(alerts.filter((alert) => alert.name === name))));
+  const waits = partitions.flatMap((partition) => partition.waits ?? []);
+  const loss =
+    waits.length > 0 &&
+    h(
+      "li",
+      { class: "bad" },
+      h("strong", {}, `${counted(waits.length, "partition")} lost all replicas`),
+      advice(waits[0].hint),
+    );
+  render("alerts", loss, ...names.map((name) => alertGroup(alerts.filter((alert) => alert.name === name))));
 }
+
+/** @param {string} hint @returns {Element} */
+const advice = (hint) => h("p", {}, h("strong", {}, "What to do: "), hint);
 
 /** @param {Alert[]} alerts @returns {Element} */
 function alertGroup(alerts) {
-  const details = alerts.slice(0, DETAILS_MAX).map(({ node, detail, raised_seconds_ago }) =>
-    h("p", {}, node && `${node}: `, detail, h("span", { class: "muted" }, ` (for ${duration(raised_seconds_ago)})`)));
-  const others = alerts.slice(DETAILS_MAX).map((alert) => alert.node).join(", ");
-  return h("li", { class: "warn" },
+  const details = alerts
+    .slice(0, DETAILS_MAX)
+    .map(({ node, detail, raised_seconds_ago }) =>
+      h("p", {}, node && `${node}: `, detail, h("span", { class: "muted" }, ` (for ${duration(raised_seconds_ago)})`)),
+    );
+  const others = alerts
+    .slice(DETAILS_MAX)
+    .map((alert) => alert.node)
+    .join(", ");
+  return h(
+    "li",
+    { class: "warn" },
     h("strong", {}, alerts[0].name),
     ...details,
     others && h("p", {}, `Also on ${others}`),
-    h("p", {}, h("strong", {}, "What to do: "), alerts[0].hint));
+    advice(alerts[0].hint),
+  );
 }

@@ -4,7 +4,7 @@
 import { requestJson } from "./api.js";
 import { byId, errorText, field, h, note, onClick, onSubmit, render, table } from "./dom.js";
 import { openEntry, setUpEditor } from "./editor.js";
-import { compareNames, counted, number } from "./format.js";
+import { compareNames, counted, number, visibleKey } from "./format.js";
 
 const PAGE_KEYS = 100;
 const LISTED_KEYS_MAX = 5000;
@@ -17,12 +17,15 @@ const PAGES_PER_CLICK_MAX = 20;
 let current;
 
 /** @param {string} key @returns {Element} */
-const keyButton = (key) => h("button", { class: "link key", "data-key": key }, key.trim() ? key : JSON.stringify(key));
+const keyButton = (key) => h("button", { class: "link key", "data-key": key }, visibleKey(key));
 
 /** @param {Overview} overview @returns {void} */
 export function renderHotKeys({ hot_keys }) {
-  const rows = hot_keys.map(({ key, truncated, per_second, node }) =>
-    [truncated ? h("span", { class: "key" }, `${key}…`) : keyButton(key), number(per_second), node]);
+  const rows = hot_keys.map(({ key, truncated, per_second, node }) => [
+    truncated ? h("span", { class: "key" }, `${key}…`) : keyButton(key),
+    number(per_second),
+    node,
+  ]);
   render("hot-keys", rows.length > 0 ? table(["Key", "Requests/s", "Owner"], rows) : note("No key is hot."));
 }
 
@@ -72,7 +75,9 @@ function startSearch() {
 
 /**
  * Updates the list without another scan of the ring.
- * @param {string} key @param {string[] | null} tags Null if the key was deleted. @returns {void}
+ * @param {string} key
+ * @param {string[] | null} tags Null if the key was deleted.
+ * @returns {void}
  */
 function onWritten(key, tags) {
   if (current) {
@@ -81,7 +86,7 @@ function onWritten(key, tags) {
     else current.keys.delete(key);
     renderSearch(current);
   }
-  if (!tags) render("search-status", "Deleted ", h("span", { class: "key" }, key));
+  if (!tags) render("search-status", "Deleted ", h("span", { class: "key" }, visibleKey(key)));
 }
 
 /** @returns {void} */

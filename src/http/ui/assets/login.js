@@ -1,7 +1,7 @@
 // Asks for the token when the node rejects a request. The browser itself asks for a user and password.
 
 import { authentication } from "./api.js";
-import { byId, field, onSubmit, render } from "./dom.js";
+import { byId, dialog, field, onSubmit, render } from "./dom.js";
 
 /** Several nodes may share an origin behind a proxy. */
 const STORAGE_KEY = `nats-ring token ${location.pathname}`;
@@ -28,11 +28,13 @@ export const isLoginNeeded = () => !byId("login").hidden;
 /** @param {() => void} onChange Called when the form appears or is submitted. @returns {void} */
 export function setUpLogin(onChange) {
   setToken(storage()?.getItem(STORAGE_KEY) ?? "");
+  let wasEditing = false;
   authentication.onChallenge = (challenge) => {
     const wantsToken = /^bearer/i.test(challenge);
     render("login-help", wantsToken ? "Enter the node's --http-token." : "This node needs a user name and password.");
     render("login-error", authentication.token && "The node rejected the token.");
     setToken("");
+    wasEditing ||= dialog("entry").open;
     for (const open of document.querySelectorAll("dialog")) open.close();
     byId("token-field").hidden = !wantsToken;
     byId("login").hidden = false;
@@ -46,6 +48,8 @@ export function setUpLogin(onChange) {
     setToken(token);
     field("token").value = "";
     byId("login").hidden = true;
+    if (wasEditing) dialog("entry").showModal();
+    wasEditing = false;
     onChange();
   });
   byId("log-out").addEventListener("click", () => {

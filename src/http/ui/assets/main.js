@@ -30,7 +30,9 @@ const pollIntervalMs = () => 1000 * Math.ceil((overview?.partitions.length || 1)
 
 /**
  * Repeats `load` while the page is visible and logged in, never twice at once.
- * @param {() => Promise<void>} load @param {() => number} intervalMs @returns {void}
+ * @param {() => Promise<void>} load
+ * @param {() => number} intervalMs
+ * @returns {void}
  */
 function poll(load, intervalMs) {
   const step = async () => {
@@ -78,7 +80,7 @@ function renderOverview(next) {
   for (const element of document.querySelectorAll("[data-service]")) {
     element.toggleAttribute("hidden", element.getAttribute("data-service") !== next.service);
   }
-  renderAlerts(next.alerts);
+  renderAlerts(next);
   renderNodes(next);
   renderPartitions(next);
   (next.service === "cache" ? renderHotKeys : renderWorkers)(next);

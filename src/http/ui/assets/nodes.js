@@ -18,7 +18,11 @@ const name = ({ node }) => h("span", {}, h("span", { class: `swatch ${colourOf(n
 /** @param {Member} member @returns {boolean} */
 const isHealthy = ({ state, load }) => state === "active" && !load?.degraded;
 
-/** The nodes that have not left, with those that need attention first. @param {Overview} overview @returns {Member[]} */
+/**
+ * The nodes that have not left, with those that need attention first.
+ * @param {Overview} overview
+ * @returns {Member[]}
+ */
 function listed({ nodes }) {
   const present = nodes.filter((member) => member.state !== "left");
   return present.sort((a, b) => Number(isHealthy(a)) - Number(isHealthy(b)) || compareNames(a.node, b.node));
@@ -27,10 +31,15 @@ function listed({ nodes }) {
 /** @param {Member} member @returns {Element} */
 function status({ state, load, cordoned, coordinator }) {
   const roles = [cordoned && "cordoned", coordinator && "coordinator"].filter(Boolean).join(", ");
-  return h("span", {},
-    badge(STATE_TONES[state] ?? "warn", state), " ",
-    load?.degraded && badge("warn", "degraded"), " ",
-    h("span", { class: "muted" }, roles));
+  return h(
+    "span",
+    {},
+    badge(STATE_TONES[state] ?? "warn", state),
+    " ",
+    load?.degraded && badge("warn", "degraded"),
+    " ",
+    h("span", { class: "muted" }, roles),
+  );
 }
 
 /** @param {Overview} overview @returns {void} */
@@ -48,10 +57,17 @@ export function renderNodes(overview) {
     number(member.activity?.requests_per_second),
     duration(member.activity?.lease_margin_seconds),
     member.version,
-    h("button", { class: "link", "data-node-commands": member.node, "aria-label": `Commands for ${member.node}` }, "Commands"),
+    h(
+      "button",
+      { class: "link", "data-node-commands": member.node, "aria-label": `Commands for ${member.node}` },
+      "Commands",
+    ),
   ]);
   const states = [...new Set(members.map((member) => member.state))];
-  render("node-counts", states.map((state) => `${members.filter((member) => member.state === state).length} ${state}`).join(", "));
+  render(
+    "node-counts",
+    states.map((state) => `${members.filter((member) => member.state === state).length} ${state}`).join(", "),
+  );
   render("node-table", table([...headings, "Operations"], rows));
 }
 
@@ -66,13 +82,23 @@ export function renderWorkers(overview) {
       : h("div", { class: "note" }, down ? badge("bad", "down") : badge("warn", "unknown"), " ", down?.detail);
     return [name(member), worker, number(member.owned), ...(consumes ? progress(member.load?.consumer) : [])];
   });
-  const stream = ["Stream", "Lag", "Handled", "Failed attempts", "Dead letters", "Blocked keys", "Partitions most behind"];
+  const stream = [
+    "Stream",
+    "Lag",
+    "Handled",
+    "Failed attempts",
+    "Dead letters",
+    "Blocked keys",
+    "Partitions most behind",
+  ];
   render("worker-table", table(["Sidecar", "Worker", "Partitions", ...(consumes ? stream : [])], rows));
 }
 
 /** @param {Partial<Consumer>} consumer @returns {string[]} */
 function progress({ stream = NONE, partitions = {}, lag, handled, failures, dead_lettered, blocked_keys } = {}) {
-  const lagging = Object.entries(partitions).filter(([, lag]) => lag > 0).sort(([, a], [, b]) => b - a);
+  const lagging = Object.entries(partitions)
+    .filter(([, lag]) => lag > 0)
+    .sort(([, a], [, b]) => b - a);
   const worst = lagging.slice(0, LAGGING_PARTITIONS_MAX).map(([partition, lag]) => `#${partition} by ${number(lag)}`);
   return [stream, ...[lag, handled, failures, dead_lettered, blocked_keys].map(number), worst.join(", ") || NONE];
 }

@@ -16,7 +16,10 @@ const MOVED_MARK_MS = 10_000;
 let overview;
 /** @type {TrackedPartition[]} */
 let partitions = [];
-/** The partition numbers of each owner, as drawn. @type {number[][]} */
+/**
+ * The partition numbers of each owner, as drawn.
+ * @type {number[][]}
+ */
 let groups = [];
 /** The input of the last drawing. Redrawing thousands of unchanged cells would waste the browser's time. */
 let drawn = "";
@@ -31,7 +34,9 @@ function track(partition) {
   const previous = lastOwners.get(id)?.owner;
   if (owner && owner !== previous) lastOwners.set(id, { owner, previous, since: performance.now() });
   const last = lastOwners.get(id);
-  return last && performance.now() - last.since < MOVED_MARK_MS ? { ...partition, moved_from: last.previous } : partition;
+  return last && performance.now() - last.since < MOVED_MARK_MS
+    ? { ...partition, moved_from: last.previous }
+    : partition;
 }
 
 /** @param {Overview} next @returns {void} */
@@ -89,9 +94,12 @@ function details(partition) {
       Lag: lag !== undefined && number(lag),
       Waiting: waits && `lost with ${waits.lost.join(", ")}; ${waits.hint}`,
     }),
-    h("div", { class: "row" },
+    h(
+      "div",
+      { class: "row" },
       h("button", { "data-partition-commands": id }, "Commands"),
-      isCache && selection.key && h("button", { "data-key": selection.key }, "View entry")),
+      isCache && selection.key && h("button", { "data-key": selection.key }, "View entry"),
+    ),
   ];
 }
 
@@ -102,7 +110,10 @@ function select(next) {
   renderSelection();
   // Scrolls the map alone. Scrolling the page would move the field in which the user is typing.
   const [map, cell] = [byId("map"), selectedCell()];
-  if (cell && (cell.offsetTop < map.scrollTop || cell.offsetTop + cell.offsetHeight > map.scrollTop + map.clientHeight)) {
+  if (
+    cell &&
+    (cell.offsetTop < map.scrollTop || cell.offsetTop + cell.offsetHeight > map.scrollTop + map.clientHeight)
+  ) {
     map.scrollTop = cell.offsetTop - map.clientHeight / 2;
   }
 }
@@ -115,15 +126,22 @@ async function findKey() {
   if (key === field("find-key").value) select({ key, partition: found.partition, error: found.error });
 }
 
-/** Left and right step through the partitions, up and down through the owners. @param {KeyboardEvent} event @returns {void} */
+/**
+ * Left and right step through the partitions, up and down through the owners.
+ * @param {KeyboardEvent} event
+ * @returns {void}
+ */
 function navigate(event) {
   const [all, current] = [groups.flat(), selection.partition ?? -1];
   const [index, group] = [all.indexOf(current), groups.findIndex((ids) => ids.includes(current))];
   /** @type {Record<string, number | undefined>} */
   const targets = {
-    ArrowLeft: all[index - 1], ArrowRight: all[index + 1],
-    ArrowUp: groups[group - 1]?.[0], ArrowDown: groups[group + 1]?.[0],
-    Home: all[0], End: all.at(-1),
+    ArrowLeft: all[index - 1],
+    ArrowRight: all[index + 1],
+    ArrowUp: groups[group - 1]?.[0],
+    ArrowDown: groups[group + 1]?.[0],
+    Home: all[0],
+    End: all.at(-1),
   };
   if (!(event.key in targets) || event.altKey || event.metaKey) return;
   event.preventDefault();

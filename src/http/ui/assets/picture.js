@@ -23,7 +23,10 @@ const MARKS = [
 const marksOf = (partition) => MARKS.filter((mark) => mark.applies(partition));
 
 /** @param {TrackedPartition} partition @returns {string} */
-export const stateOf = (partition) => marksOf(partition).map((mark) => mark.label).join(", ") || "serving";
+export const stateOf = (partition) =>
+  marksOf(partition)
+    .map((mark) => mark.label)
+    .join(", ") || "serving";
 
 /** @param {Overview} overview @param {TrackedPartition[]} partitions @returns {Zone[]} */
 export function groupByZone({ nodes }, partitions) {
@@ -31,10 +34,12 @@ export function groupByZone({ nodes }, partitions) {
   const byOwner = new Map(partitions.map(({ owner }) => [owner, []]));
   for (const partition of partitions) byOwner.get(partition.owner)?.push(partition);
   const zones = new Map(nodes.flatMap(({ node, zone }) => (zone ? [[node, `Zone ${zone}`]] : [])));
-  const owners = [...byOwner].sort(([a], [b]) => compareNames(a ?? "", b ?? "")).map(([node, partitions]) => {
-    const zone = node === null || zones.size === 0 ? "" : (zones.get(node) ?? "No zone");
-    return { node, partitions, zone };
-  });
+  const owners = [...byOwner]
+    .sort(([a], [b]) => compareNames(a ?? "", b ?? ""))
+    .map(([node, partitions]) => {
+      const zone = node === null || zones.size === 0 ? "" : (zones.get(node) ?? "No zone");
+      return { node, partitions, zone };
+    });
   const names = [...new Set(owners.map((owner) => owner.zone))].sort(compareNames);
   return names.map((name) => ({ name, owners: owners.filter((owner) => owner.zone === name) }));
 }
@@ -49,30 +54,50 @@ export function circle(zones, total) {
     for (const { node, partitions } of zone.owners) {
       const served = partitions.filter((partition) => partition.served).length;
       servedTotal += served;
-      for (const { owner, count } of [{ owner: node, count: served }, { owner: null, count: partitions.length - served }]) {
+      for (const { owner, count } of [
+        { owner: node, count: served },
+        { owner: null, count: partitions.length - served },
+      ]) {
         const degrees = count * partitionDegrees;
-        const stroke = { "stroke-dasharray": `${degrees - Math.min(1, degrees / 5)} 360`, transform: `rotate(${angle})` };
+        const stroke = {
+          "stroke-dasharray": `${degrees - Math.min(1, degrees / 5)} 360`,
+          transform: `rotate(${angle})`,
+        };
         if (count > 0) arcs.push(h("circle", { class: colourOf(owner), r: 43, pathLength: 360, ...stroke }));
         angle += degrees;
       }
     }
     angle += gapDegrees;
   }
-  return h("svg", { viewBox: "-50 -50 100 100", role: "img", "aria-label": `${servedTotal} of ${total} partitions are served` },
+  return h(
+    "svg",
+    {
+      viewBox: "-50 -50 100 100",
+      role: "img",
+      "aria-label": `${servedTotal} of ${total} partitions have a serving owner`,
+    },
     ...arcs,
     h("text", { class: "count", y: 2 }, number(servedTotal)),
-    h("text", { y: 13 }, `of ${number(total)} served`));
+    h("text", { y: 13 }, `of ${number(total)} owned`),
+  );
 }
 
 /** @param {Zone} zone @param {boolean} isDense Whether the cells are too small for numbers. @returns {Element} */
 export function zoneCells({ name, owners }, isDense) {
   const groups = owners.map(({ node, partitions }) =>
-    h("div", { class: colourOf(node) },
+    h(
+      "div",
+      { class: colourOf(node) },
       h("div", { "aria-hidden": "true" }, h("strong", {}, node ?? "Unowned"), ` · ${number(partitions.length)}`),
-      h("div", { class: "cells" }, ...partitions.map((partition) => cell(partition, isDense)))));
-  return h("div", { class: "zone", role: "group", "aria-label": name || "Partitions" },
+      h("div", { class: "cells" }, ...partitions.map((partition) => cell(partition, isDense))),
+    ),
+  );
+  return h(
+    "div",
+    { class: "zone", role: "group", "aria-label": name || "Partitions" },
     name && h("div", { class: "zone-name", "aria-hidden": "true" }, name),
-    h("div", { class: "owners" }, ...groups));
+    h("div", { class: "owners" }, ...groups),
+  );
 }
 
 /** @param {TrackedPartition} partition @param {boolean} isDense @returns {Element} */

@@ -9,13 +9,24 @@ const PAGES_MAX = 10;
 const REFRESH_MS = 30_000;
 /** Gives the nodes time to write the events of a change. */
 const REFRESH_AFTER_CHANGE_MS = 2000;
-const TIME = new Intl.DateTimeFormat(undefined, { weekday: "short", hour: "2-digit", minute: "2-digit", second: "2-digit" });
+const TIME = new Intl.DateTimeFormat(undefined, {
+  weekday: "short",
+  hour: "2-digit",
+  minute: "2-digit",
+  second: "2-digit",
+});
 
 /** @type {Map<string, string> | undefined} */
 let states;
-/** Oldest first. @type {RingEvent[]} */
+/**
+ * Oldest first.
+ * @type {RingEvent[]}
+ */
 let observed = [];
-/** Oldest first. @type {RingEvent[] | undefined} */
+/**
+ * Oldest first.
+ * @type {RingEvent[] | undefined}
+ */
 let journal;
 let source = "Reading the journal…";
 let refreshAt = 0;
@@ -40,10 +51,15 @@ async function refresh() {
   [isReading, refreshAt] = [true, performance.now() + REFRESH_MS];
   try {
     journal = await readJournal();
-    source = journal.length > 0 ? "From the journal." : "The journal has no such events in the last 24 hours.";
+    source =
+      journal.length > 0
+        ? `From the journal, up to the latest ${EVENTS_MAX}.`
+        : "The journal has no such events in the last 24 hours.";
   } catch (error) {
     journal = undefined;
-    const reason = hasCode(error, "not_found") ? "Start nodes with --journal to keep a history." : "The journal cannot be read.";
+    const reason = hasCode(error, "not_found")
+      ? "Start nodes with --journal to keep a history."
+      : "The journal cannot be read.";
     source = `Changes seen while this page is open. ${reason}`;
   }
   isReading = false;
@@ -54,7 +70,12 @@ async function refresh() {
 function renderEvents() {
   const rows = (journal ?? observed).map(({ at, node, type, detected_by, why, reason }) => {
     const cause = detected_by ? `detected by ${detected_by}` : (why ?? reason);
-    const event = h("div", { class: "note" }, type.replace("node.", ""), cause && h("span", { class: "muted" }, ` (${cause})`));
+    const event = h(
+      "div",
+      { class: "note" },
+      type.replace("node.", ""),
+      cause && h("span", { class: "muted" }, ` (${cause})`),
+    );
     return [h("time", { datetime: at }, TIME.format(new Date(at))), node, event];
   });
   render("timeline", note(source), rows.length > 0 && table(["Time", "Node", "Event"], rows.reverse()));

@@ -9,6 +9,8 @@
  * @property {string | null} stale
  * @property {number} replicas
  * @property {string} consistency
+ * @property {number | null} default_ttl
+ * @property {boolean} sliding
  * @property {Alert[]} alerts
  * @property {Member[]} nodes
  * @property {Partition[]} partitions
@@ -55,6 +57,8 @@
  */
 
 /** @typedef {{seconds_ago: number} & Record<string, number | null>} Sample */
-/** @typedef {{at: string, type: string, node: string, detected_by?: string, why?: string, reason?: string}} RingEvent */
+/**
+ * @typedef {{at: string, type: string, node: string, detected_by?: string, why?: string, reason?: string}} RingEvent
+ */
 
 export {};

@@ -139,3 +139,18 @@ async fn a_drain_waits_for_a_withdrawn_successor_while_that_runs() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_reaches_no_owner_until_its_deadline_is_reported_as_not_executed() {
+    let ring = TestRing::new();
+    let service = || Arc::new(Holder { grants: Arc::default(), held: Mutex::default() });
+    let nodes = [ring.add_node("a", service()).await, ring.add_node("b", service()).await];
+    for node in &nodes {
+        ring.advance(Duration::from_secs(10)).await;
+        node.withdraw("test").await;
+    }
+    ring.set_bus_delay("a", Duration::from_millis(1));
+    for key in 0..50 {
+        assert_eq!(nodes[0].call(key.to_string(), "get", Bytes::new()).await.unwrap_err().code(), "unavailable");
+    }
+}

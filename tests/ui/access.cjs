@@ -81,7 +81,7 @@ test("access", async (t) => {
   });
 
   await t.test("stored media keeps its origin, which the browser's player needs", async () => {
-    await fetch(`${open.url}/v1/keys/sound`, { method: "PUT", headers: { "content-type": "audio/wav" }, body: "RIFF" });
+    await fetch(`${open.url}/v1/keys/sound`, { method: "PUT", headers: { "content-type": "Audio/WAV" }, body: "RIFF" });
     assert.equal(
       (await fetch(`${open.url}/v1/keys/sound`)).headers.get("content-security-policy"),
       "sandbox allow-same-origin",

@@ -1,8 +1,11 @@
 // Listing, viewing, saving and deleting entries.
 const assert = require("node:assert/strict");
+const { execFileSync } = require("node:child_process");
+const { writeFileSync } = require("node:fs");
 const { test } = require("node:test");
 const { PHONE, Site, audit, counts, eventually, shows } = require("./site.cjs");
 
+const RUN_SQL = "import sqlite3, sys; print(sqlite3.connect(sys.argv[1]).execute(sys.argv[2]).fetchall())";
 const MARKUP = "<img src=x onerror=alert(1)>";
 
 test("keys", async (t) => {
@@ -82,7 +85,7 @@ test("keys", async (t) => {
     await other.json("/set", { key: "user:1", value: 3 });
     await save(/Not saved: the entry has changed/);
     assert.equal(String(await stored("user:1")), "3");
-    await page.keyboard.press("Escape");
+    for (let press = 0; press < 3; press++) await page.keyboard.press("Escape");
     await page.click("#entry-overwrite");
     await shows(page, "#entry-status", /^Saved/);
     await page.keyboard.press("Escape");
@@ -123,7 +126,7 @@ test("keys", async (t) => {
     await page.fill("#entry-value", "7");
     await save();
     assert.equal((await other.json("/get?key=..")).value, 7);
-    for (const target of ["?key=..&command=append", "other?key=..", "?key="]) {
+    for (const target of ["?key=..&command=append", "k?command=append", "other?key=..", "?key="]) {
       assert.equal((await fetch(`${other.url}/v1/keys/${target}`, { method: "PUT", body: "8" })).status, 400);
     }
   });
@@ -136,13 +139,19 @@ test("keys", async (t) => {
     await save();
     const after = await inspect("user:3");
     assert.ok(after.age > age && after.ttl > 400);
+    await other.json("/set", { key: "user:3", value: 99 });
+    await page.fill("#entry-ttl", "50");
+    await save(/has changed/);
+    await page.click("#entry-overwrite");
+    await shows(page, "#entry-status", /^Saved/);
+    assert.equal(String(await stored("user:3")), "99");
   });
 
   await t.test("keep their kind of expiry whatever the default TTL", async () => {
-    const edit = async (key, value) => {
+    const edit = async (key, value, status) => {
       await search("key", key);
       await page.fill("#entry-value", value);
-      await save();
+      await save(status);
       return inspect(key);
     };
     site.run("default-ttl", "1h", "--sliding");
@@ -156,7 +165,7 @@ test("keys", async (t) => {
     assert.equal((await edit("permanent", "1")).ttl, null);
     // Another client writes between the two steps of a save.
     await page.route(/command=persist/, (route) => (site.run("incr", "permanent"), route.continue()));
-    assert.ok((await edit("permanent", "2")).ttl > 9 * 365 * 86400);
+    assert.ok((await edit("permanent", "2", /may have a TTL/)).ttl > 9 * 365 * 86400);
     site.run("default-ttl", "none");
     await eventually(async () => assert.equal((await node.json("/v1/overview")).sliding, false));
     assert.ok((await edit("sliding", "2")).ttl > 3000);
@@ -170,4 +179,23 @@ test("keys", async (t) => {
     await shows(page, "#entry-facts", /Version/);
     await audit(page, "phone-entry");
   });
+});
+
+test("an edit reaches the database, and a permanent entry does not get the database's TTL", async (t) => {
+  const site = await Site.start(t);
+  const [database, settings] = [`${site.folder}/notes.db`, `${site.folder}/notes.toml`];
+  const sql = (statement) => String(execFileSync("python3", ["-c", RUN_SQL, database, statement])).trim();
+  sql("create table note(id text primary key, body text)");
+  const store = "prefix = 'note:'\ntable = 'note'\nkey = 'id'\nvalue = 'body'\nmode = 'write-through'";
+  writeFileSync(settings, `[store]\nurl = 'sqlite:${database}'\n${store}\n`);
+  const node = await site.node("node-1", "--config", settings);
+  site.run("set", "note:1", "old", "--content-type", "text/plain");
+  site.run("persist", "note:1");
+  const page = await site.open(node.url);
+  await page.fill("#find-key", "note:1");
+  await page.getByText("View entry").click();
+  await page.fill("#entry-value", "new");
+  await page.click("#entry-save");
+  await shows(page, "#entry-form", /TTL none .*Saved\./);
+  assert.equal(sql("select cast(body as text) from note"), "[('new',)]");
 });

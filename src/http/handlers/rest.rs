@@ -219,9 +219,6 @@ fn owned(key: Cow<'_, str>) -> Bytes {
 
 fn key_of(uri: &Uri) -> Result<Cow<'_, str>, ApiError> {
     match uri.path().strip_prefix(KEYS_PREFIX).unwrap_or_default() {
-        "" if parameter(uri.query().unwrap_or_default(), "command")?.is_some() => {
-            Err(ApiError::bad_request("parameter \"command\": use POST"))
-        }
         "" => key_in_query(uri).map(Cow::Owned),
         rest => key_in_path(rest),
     }

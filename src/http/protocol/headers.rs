@@ -385,9 +385,12 @@ pub(in crate::http) fn set_value_type(headers: &mut HeaderMap, content_type: Con
 /// Makes a browser show the response without scripts or forms, and with an origin of its own.
 pub(in crate::http) fn sandbox(headers: &mut HeaderMap, content_type: &ContentType) {
     // A browser's media player cannot load the value from another origin. Scripts stay off.
-    let policy = match content_type.as_str().get(..6) {
-        Some("audio/" | "video/") => const { HeaderValue::from_static("sandbox allow-same-origin") },
-        _ => const { HeaderValue::from_static("sandbox") },
+    let starts_with = |prefix: &str| {
+        content_type.as_str().get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+    };
+    let policy = match ["audio/", "video/", "application/ogg"].into_iter().any(starts_with) {
+        true => const { HeaderValue::from_static("sandbox allow-same-origin") },
+        false => const { HeaderValue::from_static("sandbox") },
     };
     headers.insert(CONTENT_SECURITY_POLICY, policy);
     headers.insert(X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });

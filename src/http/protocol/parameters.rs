@@ -17,7 +17,7 @@ use super::headers;
 use crate::cache::fields::{Field, is_unset};
 use crate::cache::json::{BodyOptions, parse_version};
 use crate::cache::misnamed_fields::IntendedOption;
-use crate::cache::table::Spec;
+use crate::cache::table::{Spec, find};
 use crate::cache::{Condition, ContentType, check_key, named_ttl_from_seconds};
 use crate::types::{Consistency, ReadFrom, UnknownConsistency};
 
@@ -140,6 +140,11 @@ pub(in crate::http) fn reject_unsupported(
     own_parameters: &[&str],
 ) -> Result<(), ApiError> {
     for (name, text) in pairs(uri.query().unwrap_or("")).filter(|(name, _)| !own_parameters.contains(name)) {
+        if name == "command" && !spec.is_read_only && find(text).is_ok_and(|named| named.name != spec.name) {
+            return Err(ApiError::bad_request(format!(
+                "parameter \"command\": use POST {KEYS_PREFIX}?key=KEY&command={text}"
+            )));
+        }
         let field = Field::named(name);
         let is_accepted = |field: &Field| match field.is_taken_by(spec) {
             true if name == "key" => uri.path() == KEYS_PREFIX,

@@ -108,7 +108,8 @@ impl Ring {
         let connected = inner.parts.bus.is_connected();
         let suspended = (phase == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()));
         let withdrawn = inner.withdrawal.latest().reason.map(|reason| format!("withdrawn: {reason}"));
-        if withdrawn.is_some() && !inner.router.health().has_other_participant(self.name(), inner.parts.clock.now()) {
+        let is_outside = withdrawn.is_some() || (phase == Phase::Joining && inner.withdrawal.latest().number > 0);
+        if is_outside && !inner.router.health().has_other_participant(self.name(), inner.parts.clock.now()) {
             mark_all_failed(&mut report);
         }
         Status {

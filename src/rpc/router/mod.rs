@@ -302,6 +302,10 @@ impl Router {
                 tokio::time::sleep(INITIAL_BACKOFF / 4).await;
                 let _ = tokio::time::timeout(jittered.min(remaining), changes.changed()).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
+                // An attempt without time for its response would turn "not executed" into "unknown".
+                if self.time_left(call) <= INITIAL_BACKOFF {
+                    return Err(self.give_up(call, timeout, reason));
+                }
             }
             changes.mark_unchanged();
         }
@@ -544,9 +548,11 @@ impl Router {
                 RetryDecision::Retry(message, Some(call.retry.unknown_backoff()))
             }
             AttemptOutcome::TooFewReplicas(error) | AttemptOutcome::Rejected(error) => RetryDecision::Rejected(error),
-            AttemptOutcome::Unknown(reason) | AttemptOutcome::NoResponse(reason) if !may_resend => {
+            AttemptOutcome::NoResponse(reason) if !may_resend => {
+                self.observer.answered(call.operation, UNKNOWN, call.timeout.saturating_sub(self.time_left(call)));
                 RetryDecision::End(Err(unknown_error(partition, reason)))
             }
+            AttemptOutcome::Unknown(reason) if !may_resend => RetryDecision::End(Err(unknown_error(partition, reason))),
             AttemptOutcome::Unknown(reason) => {
                 call.retry.record_unanswered(reason.clone());
                 RetryDecision::Retry(reason, Some(call.retry.unknown_backoff()))

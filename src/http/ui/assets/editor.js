@@ -72,11 +72,13 @@ async function save(editing, overwrites) {
   const [key, content, seconds] = [editing.key ?? field("entry-key").value, typedContent(), typedTtlSeconds()];
   const entry = overwrites ? await readEntry(key) : editing.entry;
   let write;
-  if (!entry || !hasContent(entry, content)) {
-    const ttl =
-      entry && !editing.isTtlEdited ? await currentTtl(key) : (seconds ?? (editing.entry ? "none" : "default"));
-    write = writeEntry(key, content, ttl, entry?.version);
+  // Compared with the entry as it was loaded, because the user did not ask to write back an untouched value.
+  if (!editing.entry || !hasContent(editing.entry, content)) {
+    const isDefault = editing.entry ? editing.entry.slides && !editing.isTtlEdited : !seconds;
+    const typedTtl = isDefault ? "default" : (seconds ?? "none");
+    write = writeEntry(key, content, entry && !editing.isTtlEdited ? await currentTtl(key) : typedTtl, entry?.version);
   } else if (editing.isTtlEdited) {
+    if (!entry) throw new Error("Not saved: the entry no longer exists.");
     write = changeTtl(key, seconds, entry.version);
   }
   await write?.catch((error) => failWrite(error, editing));
@@ -140,8 +142,9 @@ export function setUpEditor(listener) {
       render("entry-status", errorText(error));
     }
   });
-  byId("entry").addEventListener("cancel", (event) => {
-    if (!current.isEdited) return;
+  // Browsers let a page prevent the dialog's `cancel` event only once in a row.
+  document.addEventListener("keydown", (event) => {
+    if (event.key !== "Escape" || !current.isEdited || !dialog("entry").open || dialog("confirm").open) return;
     event.preventDefault();
     render("entry-status", "Your changes are not saved. Close discards them.");
   });

@@ -129,10 +129,15 @@ async function store(key, { value, contentType, tags }, ttl, version) {
  */
 export async function writeEntry(key, content, ttl, version) {
   if (typeof ttl === "number") return store(key, content, ttl, version);
-  if (ttl === "default" || !(await ringSettings()).default_ttl) return store(key, content, undefined, version);
-  // A write cannot opt out of a default TTL. If the second step fails, the entry shows a TTL of ten years.
-  const written = await store(key, content, TTL_MAX_SECONDS, version);
-  return written && changeTtl(key, undefined, written).catch(() => null);
+  if (ttl === "default") return store(key, content, undefined, version);
+  // A write cannot opt out of the ring's or a database's default TTL, so a second step removes it. That step may fail,
+  // and an entry that is in no database must not expire then.
+  const written = await store(key, content, (await ringSettings()).default_ttl ? TTL_MAX_SECONDS : undefined, version);
+  try {
+    if ((await inspect(key))?.ttl != null) await changeTtl(key, undefined, written ?? "");
+  } catch (cause) {
+    throw new Error("The value is saved, but it may have a TTL. Reload it, and clear the TTL.", { cause });
+  }
 }
 
 /** @param {string} key @returns {Promise<unknown>} */

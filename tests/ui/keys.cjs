@@ -126,12 +126,12 @@ test("keys", async (t) => {
     await page.fill("#entry-value", "7");
     await save();
     assert.equal((await other.json("/get?key=..")).value, 7);
-    for (const target of ["?key=..&command=append", "k?command=append", "other?key=..", "?key="]) {
+    for (const target of ["?key=..&command=apend", "k?command=append", "other?key=..", "?key="]) {
       assert.equal((await fetch(`${other.url}/v1/keys/${target}`, { method: "PUT", body: "8" })).status, 400);
     }
   });
 
-  await t.test("are not rewritten when only the TTL changes", async () => {
+  await t.test("keep the newest value when only the TTL or the tags change", async () => {
     const { age } = await inspect("user:3");
     await search("key", "user:3");
     await save(/no changes/);
@@ -139,12 +139,14 @@ test("keys", async (t) => {
     await save();
     const after = await inspect("user:3");
     assert.ok(after.age > age && after.ttl > 400);
-    await other.json("/set", { key: "user:3", value: 99 });
-    await page.fill("#entry-ttl", "50");
-    await save(/has changed/);
-    await page.click("#entry-overwrite");
-    await shows(page, "#entry-status", /^Saved/);
-    assert.equal(String(await stored("user:3")), "99");
+    for (const [value, edited] of ["#entry-ttl", "#entry-tags"].entries()) {
+      await other.json("/set", { key: "user:3", value });
+      await page.fill(edited, "500.5");
+      await save(/has changed/);
+      await page.click("#entry-overwrite");
+      await shows(page, "#entry-status", /^Saved/);
+      assert.equal(Number(await stored("user:3")), value);
+    }
   });
 
   await t.test("keep their kind of expiry whatever the default TTL", async () => {

@@ -140,9 +140,11 @@ pub(in crate::http) fn reject_unsupported(
     own_parameters: &[&str],
 ) -> Result<(), ApiError> {
     for (name, text) in pairs(uri.query().unwrap_or("")).filter(|(name, _)| !own_parameters.contains(name)) {
-        if name == "command" && !spec.is_read_only && find(text).is_ok_and(|named| named.name != spec.name) {
+        // With the key in the path, existing clients may use this name for something else.
+        let is_command = name == "command" && (uri.path() == KEYS_PREFIX || !spec.is_read_only && find(text).is_ok());
+        if is_command && text != spec.name {
             return Err(ApiError::bad_request(format!(
-                "parameter \"command\": use POST {KEYS_PREFIX}?key=KEY&command={text}"
+                "parameter \"command\": use POST {KEYS_PREFIX}?key=KEY&command=NAME"
             )));
         }
         let field = Field::named(name);

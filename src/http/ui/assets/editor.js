@@ -57,10 +57,14 @@ function failWrite(error, editing) {
   throw new Error("Not saved: the entry has changed or expired since it was loaded. Reload it, or overwrite it.");
 }
 
-/** @param {Entry} entry @param {Content} content @returns {boolean} */
-function hasContent(entry, { value, contentType, tags }) {
-  const hasValue = entry.value.length === value.length && entry.value.every((byte, index) => byte === value[index]);
-  return hasValue && entry.contentType === contentType && entry.tags?.join("\n") === tags.join("\n");
+/** @param {Entry} loaded @param {Content} typed @returns {Partial<Content>} The fields that the user has changed. */
+function changesTo(loaded, { value, contentType, tags }) {
+  const hasValue = loaded.value.length === value.length && loaded.value.every((byte, index) => byte === value[index]);
+  return {
+    ...(!hasValue && { value }),
+    ...(loaded.contentType !== contentType && { contentType }),
+    ...(loaded.tags?.join("\n") !== tags.join("\n") && { tags }),
+  };
 }
 
 /**
@@ -69,11 +73,13 @@ function hasContent(entry, { value, contentType, tags }) {
  * @returns {Promise<string>}
  */
 async function save(editing, overwrites) {
-  const [key, content, seconds] = [editing.key ?? field("entry-key").value, typedContent(), typedTtlSeconds()];
+  const [key, typed, seconds] = [editing.key ?? field("entry-key").value, typedContent(), typedTtlSeconds()];
   const entry = overwrites ? await readEntry(key) : editing.entry;
+  const changes = editing.entry ? changesTo(editing.entry, typed) : typed;
+  // An overwrite keeps the other client's changes to the fields that the user has left alone.
+  const content = { ...(entry ?? typed), tags: entry?.tags ?? typed.tags, ...changes };
   let write;
-  // Compared with the entry as it was loaded, because the user did not ask to write back an untouched value.
-  if (!editing.entry || !hasContent(editing.entry, content)) {
+  if (Object.keys(changes).length > 0) {
     const isDefault = editing.entry ? editing.entry.slides && !editing.isTtlEdited : !seconds;
     const typedTtl = isDefault ? "default" : (seconds ?? "none");
     write = writeEntry(key, content, entry && !editing.isTtlEdited ? await currentTtl(key) : typedTtl, entry?.version);

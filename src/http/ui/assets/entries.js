@@ -136,7 +136,7 @@ export async function writeEntry(key, content, ttl, version) {
   try {
     if ((await inspect(key))?.ttl != null) await changeTtl(key, undefined, written ?? "");
   } catch (cause) {
-    throw new Error("The value is saved, but it may have a TTL. Reload it, and clear the TTL.", { cause });
+    throw new Error("The value is saved, but it may have a TTL. Reload it, and check the TTL.", { cause });
   }
 }
 

@@ -46,7 +46,7 @@ async fn responses_conform_to_the_openapi_document() {
     let output = tokio::time::timeout(RUN_LIMIT, command.kill_on_drop(true).output()).await.unwrap().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(
-        output.status.success() && text.contains("Tested: 34"),
+        output.status.success() && text.contains("Tested: 36"),
         "{text}{}",
         String::from_utf8_lossy(&output.stderr)
     );

@@ -79,15 +79,19 @@ test("keys", async (t) => {
     assert.equal((await inspect(MARKUP)).error.code, "not_found");
   });
 
-  await t.test("overwrite another client's write only on request", async () => {
+  await t.test("do not replace a version that the user has not seen", async () => {
     await search("key", "user:1");
     await page.fill("#entry-value", "2");
     await other.json("/set", { key: "user:1", value: 3 });
     await save(/Not saved: the entry has changed/);
     assert.equal(String(await stored("user:1")), "3");
     for (let press = 0; press < 3; press++) await page.keyboard.press("Escape");
-    await page.click("#entry-overwrite");
-    await shows(page, "#entry-status", /^Saved/);
+    assert.equal(await page.inputValue("#entry-value"), "2");
+    await page.fill("#entry-value", "1");
+    await save(/Not saved: the entry has changed/);
+    await page.click("#entry-reload");
+    await page.fill("#entry-value", "2");
+    await save();
     await page.keyboard.press("Escape");
     await page.click("#new-entry");
     await page.fill("#entry-key", "user:1");
@@ -126,7 +130,13 @@ test("keys", async (t) => {
     await page.fill("#entry-value", "7");
     await save();
     assert.equal((await other.json("/get?key=..")).value, 7);
-    for (const target of ["?key=..&command=apend", "k?command=append", "other?key=..", "?key="]) {
+    for (const target of [
+      "?key=..&command=apend",
+      "?key=..&comand=append",
+      "k?command=append",
+      "other?key=..",
+      "?key=",
+    ]) {
       assert.equal((await fetch(`${other.url}/v1/keys/${target}`, { method: "PUT", body: "8" })).status, 400);
     }
   });
@@ -143,10 +153,46 @@ test("keys", async (t) => {
       await other.json("/set", { key: "user:3", value });
       await page.fill(edited, "500.5");
       await save(/has changed/);
-      await page.click("#entry-overwrite");
-      await shows(page, "#entry-status", /^Saved/);
       assert.equal(Number(await stored("user:3")), value);
     }
+    site.run("delete", "user:3");
+    await save(/been deleted/);
+    assert.equal((await inspect("user:3")).error.code, "not_found");
+  });
+
+  await t.test("get the TTL that was typed, or keep theirs", async () => {
+    await search("key", "user:4");
+    const invalid = ["1,5", "abc", "0", "-1", "1M", "1h 30"].map((text) => [text, 120, /the TTL must be/]);
+    for (const [text, minutes, status] of [["30m", 30], ["1.5d", 2160], [" 2 h", 120], ...invalid, ["none", null]]) {
+      await page.fill("#entry-ttl", "");
+      await page.keyboard.type(text);
+      await save(status);
+      const { ttl } = await inspect("user:4");
+      assert.equal(ttl && Math.ceil(ttl / 60), minutes, text);
+    }
+  });
+
+  await t.test("are written once if a request is sent twice", async () => {
+    await search("key", "user:5");
+    const writes = /key=user%3A5|\/set$/;
+    await page.route(writes, async (route) => {
+      await route.fetch();
+      if (route.request().method() === "DELETE") await other.json("/set", { key: "user:5", value: 9 });
+      await route.continue();
+    });
+    for (const [edited, text] of [
+      ["#entry-tags", "a"],
+      ["#entry-tags", "é"],
+      ["#entry-ttl", "1h"],
+    ]) {
+      await page.fill(edited, text);
+      await save();
+    }
+    await page.click("#entry-delete");
+    await page.click("#confirm-delete");
+    await page.locator("#entry").waitFor({ state: "hidden" });
+    await page.unroute(writes);
+    assert.equal(String(await stored("user:5")), "9");
   });
 
   await t.test("keep their kind of expiry whatever the default TTL", async () => {

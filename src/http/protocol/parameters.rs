@@ -157,6 +157,9 @@ pub(in crate::http) fn reject_unsupported(
         if !field.is_some_and(is_accepted) {
             reject_option(spec, "parameter", name, field)?;
         }
+        if field.is_none() && uri.path() == KEYS_PREFIX {
+            reject_unknown(name, &[&["key", "command"], &COMMAND_PARAMETERS[..], &HEADER_PARAMETERS].concat())?;
+        }
     }
     let supported = [
         IF_MATCH,

@@ -3,14 +3,17 @@
 /** @import { Content, Entry } from "./entries.js" */
 import { hasCode } from "./api.js";
 import { byId, dialog, errorText, field, onSubmit, render } from "./dom.js";
-import { changeTtl, currentTtl, deleteEntry, readEntry, writeEntry } from "./entries.js";
-import { convertValue, fillForm, lockForm, typedContent, typedTtlSeconds } from "./entry-form.js";
+import { changeTtl, currentTtl, currentVersion, deleteEntry, readEntry, writeEntry } from "./entries.js";
+import { convertValue, fillForm, lockForm, typedContent, typedTtl } from "./entry-form.js";
 import { visibleKey } from "./format.js";
 
 /**
  * One opening of the dialog. A response that belongs to an earlier one must not change the fields.
- * @typedef {{key?: string, entry?: Entry | null, isBusy?: boolean, isEdited?: boolean, isTtlEdited?: boolean}} Editing
+ * @typedef {{key?: string, entry?: Entry | null, isBusy?: boolean, isEdited?: boolean}} Editing
  */
+
+const CONFLICT =
+  "Not saved: the entry has changed, expired or been deleted since it was loaded. Copy your changes, and reload it.";
 
 /** @type {Editing} */
 let current = {};
@@ -42,7 +45,7 @@ async function run(progress, action) {
 /** @param {Editing} editing @returns {Promise<string>} */
 async function load(editing) {
   editing.entry = await readEntry(editing.key ?? "");
-  editing.isEdited = editing.isTtlEdited = false;
+  editing.isEdited = false;
   if (editing === current) fillForm(editing.key, editing.entry);
   return editing.entry ? "" : "This key does not exist. Saving creates it.";
 }
@@ -52,41 +55,30 @@ function failWrite(error, editing) {
   if (hasCode(error, "no_response"))
     throw new Error(`Outcome unknown: ${error.message}. Check the entry before you retry.`);
   if (!hasCode(error, "precondition_failed") && !hasCode(error, "not_found")) throw error;
-  if (!editing.entry) throw new Error("Not saved: this key already exists.");
-  if (editing === current) byId("entry-overwrite").hidden = false;
-  throw new Error("Not saved: the entry has changed or expired since it was loaded. Reload it, or overwrite it.");
+  throw new Error(editing.entry ? CONFLICT : "Not saved: this key already exists.");
 }
 
-/** @param {Entry} loaded @param {Content} typed @returns {Partial<Content>} The fields that the user has changed. */
-function changesTo(loaded, { value, contentType, tags }) {
-  const hasValue = loaded.value.length === value.length && loaded.value.every((byte, index) => byte === value[index]);
-  return {
-    ...(!hasValue && { value }),
-    ...(loaded.contentType !== contentType && { contentType }),
-    ...(loaded.tags?.join("\n") !== tags.join("\n") && { tags }),
-  };
-}
+/** @param {Entry} entry @param {Content} content @returns {boolean} */
+const hasContent = (entry, { value, contentType, tags }) =>
+  entry.contentType === contentType &&
+  entry.tags?.join("\n") === tags.join("\n") &&
+  entry.value.length === value.length &&
+  entry.value.every((byte, index) => byte === value[index]);
 
 /**
+ * Replaces only the version that the user has seen.
  * @param {Editing} editing
- * @param {boolean} overwrites Whether to replace a newer version.
  * @returns {Promise<string>}
  */
-async function save(editing, overwrites) {
-  const [key, typed, seconds] = [editing.key ?? field("entry-key").value, typedContent(), typedTtlSeconds()];
-  const entry = overwrites ? await readEntry(key) : editing.entry;
-  const changes = editing.entry ? changesTo(editing.entry, typed) : typed;
-  // An overwrite keeps the other client's changes to the fields that the user has left alone.
-  const content = { ...(entry ?? typed), tags: entry?.tags ?? typed.tags, ...changes };
+async function save(editing) {
+  const { key = field("entry-key").value, entry } = editing;
+  const [content, ttl] = [typedContent(), typedTtl()];
   let write;
-  if (Object.keys(changes).length > 0) {
-    const isDefault = editing.entry ? editing.entry.slides && !editing.isTtlEdited : !seconds;
-    const typedTtl = isDefault ? "default" : (seconds ?? "none");
-    write = writeEntry(key, content, entry && !editing.isTtlEdited ? await currentTtl(key) : typedTtl, entry?.version);
-  } else if (editing.isTtlEdited) {
-    if (!entry) throw new Error("Not saved: the entry no longer exists.");
-    write = changeTtl(key, seconds, entry.version);
-  }
+  if (!entry) write = writeEntry(key, content, ttl ?? "default", undefined);
+  else if (!hasContent(entry, content)) write = writeEntry(key, content, ttl ?? (await currentTtl(key)), entry.version);
+  else if (ttl) write = changeTtl(key, ttl, entry.version);
+  // The user may be undoing a save whose response was lost.
+  else if ((await currentVersion(key)) !== entry.version) throw new Error(CONFLICT);
   await write?.catch((error) => failWrite(error, editing));
   editing.key = key;
   onWritten(key, content.tags);
@@ -126,10 +118,7 @@ export function openEntry(key) {
 export function setUpEditor(listener) {
   onWritten = listener;
   byId("new-entry").addEventListener("click", () => open({ entry: null }));
-  onSubmit("entry-form", () => run("Saving…", (editing) => save(editing, false)));
-  byId("entry-overwrite").addEventListener("click", () => {
-    if (field("entry-ttl").reportValidity()) run("Saving…", (editing) => save(editing, true));
-  });
+  onSubmit("entry-form", () => run("Saving…", save));
   byId("entry-reload").addEventListener("click", () => run("Loading…", load));
   byId("confirm-delete").addEventListener("click", () => run("Deleting…", remove));
   byId("entry-delete").addEventListener("click", () => {
@@ -138,7 +127,6 @@ export function setUpEditor(listener) {
   });
   byId("entry-form").addEventListener("input", ({ target }) => {
     current.isEdited ||= target !== byId("entry-base64");
-    current.isTtlEdited ||= target === byId("entry-ttl");
   });
   byId("entry-base64").addEventListener("click", (event) => {
     try {

@@ -1,5 +1,6 @@
 // Reads and writes cache entries. Values stay bytes, because parsing JSON would round its large numbers.
 
+/** @import { Options } from "./api.js" */
 /** @import { Overview } from "./types.js" */
 import { hasCode, postJson, request, requestJson } from "./api.js";
 
@@ -44,6 +45,16 @@ const urlOf = (key, parameters) => `v1/keys/?${new URLSearchParams({ key, ...par
  */
 const versionOf = ({ headers }) => headers.get("ETag")?.match(/\d+\.\d+/)?.[0];
 
+/**
+ * Browsers resend a request by themselves when a reused connection closes. `crypto.randomUUID` would need HTTPS.
+ * @returns {string}
+ */
+const newRequestId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
+
+/** @param {string} url @param {Options} options @returns {ReturnType<typeof request>} */
+const writeOnce = (url, options) =>
+  request(url, { ...options, headers: { ...options.headers, "Idempotency-Key": newRequestId() } });
+
 /** @param {unknown} error @returns {null} */
 function nullIfMissing(error) {
   if (hasCode(error, "not_found")) return null;
@@ -79,6 +90,9 @@ export async function readEntry(key, attempts = 3) {
   };
 }
 
+/** @param {string} key @returns {Promise<string | undefined>} */
+export const currentVersion = async (key) => (await inspect(key))?.version;
+
 /** @param {string} key @returns {Promise<Ttl>} The TTL with which a write keeps the entry's expiry. */
 export async function currentTtl(key) {
   const metadata = await inspect(key);
@@ -90,13 +104,13 @@ export async function currentTtl(key) {
 /**
  * Sets or removes the TTL without writing the value, which would also reach a backing database.
  * @param {string} key
- * @param {number | undefined} seconds
+ * @param {number | "none"} ttl
  * @param {string} version
  * @returns {Promise<unknown>}
  */
-export function changeTtl(key, seconds, version) {
-  const url = urlOf(key, seconds ? { command: "touch", ttl: String(seconds) } : { command: "persist" });
-  return request(url, { method: "POST", headers: { "If-Match": `"${version}"` } });
+export function changeTtl(key, ttl, version) {
+  const url = urlOf(key, ttl === "none" ? { command: "persist" } : { command: "touch", ttl: String(ttl) });
+  return writeOnce(url, { method: "POST", headers: { "If-Match": `"${version}"` } });
 }
 
 /**
@@ -110,13 +124,14 @@ async function store(key, { value, contentType, tags }, ttl, version) {
   // Only JSON can carry every tag, and only a PUT the largest values.
   if (tags.some((tag) => /[^!-~]|[,"]/.test(tag))) {
     const fields = { key, tags, ttl, value: toBase64(value), encoding: "base64", content_type: contentType };
-    return (await postJson("set", { ...fields, ...(version ? { if_version: version } : { if_absent: true }) })).version;
+    const condition = version ? { if_version: version } : { if_absent: true };
+    return (await postJson("set", { ...fields, ...condition, request_id: newRequestId() })).version;
   }
   /** @type {Record<string, string>} */
   const headers = version ? { "If-Match": `"${version}"` } : { "If-None-Match": "*" };
   if (tags.length > 0) headers["Cache-Tag"] = tags.join(",");
   const url = urlOf(key, { content_type: contentType, ...(ttl && { ttl: String(ttl) }) });
-  return versionOf(await request(url, { method: "PUT", headers, body: value.slice() }));
+  return versionOf(await writeOnce(url, { method: "PUT", headers, body: value.slice() }));
 }
 
 /**
@@ -134,11 +149,11 @@ export async function writeEntry(key, content, ttl, version) {
   // and an entry that is in no database must not expire then.
   const written = await store(key, content, (await ringSettings()).default_ttl ? TTL_MAX_SECONDS : undefined, version);
   try {
-    if ((await inspect(key))?.ttl != null) await changeTtl(key, undefined, written ?? "");
+    if ((await inspect(key))?.ttl != null) await changeTtl(key, "none", written ?? "");
   } catch (cause) {
     throw new Error("The value is saved, but it may have a TTL. Reload it, and check the TTL.", { cause });
   }
 }
 
 /** @param {string} key @returns {Promise<unknown>} */
-export const deleteEntry = (key) => request(urlOf(key), { method: "DELETE" }).catch(nullIfMissing);
+export const deleteEntry = (key) => writeOnce(urlOf(key), { method: "DELETE" }).catch(nullIfMissing);

@@ -5,6 +5,9 @@ import { byId, facts, field, render } from "./dom.js";
 import { toBase64 } from "./entries.js";
 import { bytes, duration, visibleKey } from "./format.js";
 
+/** @type {Record<string, number>} */
+const UNIT_SECONDS = { ms: 0.001, s: 1, m: 60, min: 60, h: 3600, d: 86400 };
+
 /** @param {Uint8Array} value @returns {string | null} Null if a text field would change or hide some of the bytes. */
 function asText(value) {
   try {
@@ -43,8 +46,19 @@ export const typedContent = () => ({
   tags: field("entry-tags").value.split("\n").filter(Boolean),
 });
 
-/** @returns {number | undefined} */
-export const typedTtlSeconds = () => field("entry-ttl").valueAsNumber || undefined;
+/**
+ * The field is for text, because a number field would silently turn `1h` into `1`.
+ * @returns {number | "none" | undefined} Seconds. Missing if the field is empty.
+ */
+export function typedTtl() {
+  const text = field("entry-ttl").value.trim();
+  if (text === "") return undefined;
+  if (text.toLowerCase() === "none") return "none";
+  const [, amount, unit = "s"] = text.match(/^(\d+(?:\.\d+)?)\s*([a-z]+)?$/) ?? [];
+  const seconds = Number(amount) * UNIT_SECONDS[unit];
+  if (seconds > 0 && Number.isFinite(seconds)) return seconds;
+  throw new Error('Not saved: the TTL must be a positive duration such as 90s, 30m, 1h or 7d, or "none".');
+}
 
 /** @param {boolean} isLocked @returns {void} */
 export function lockForm(isLocked) {
@@ -79,12 +93,11 @@ export function fillForm(key, entry) {
   field("entry-value").value = text ?? toBase64(value);
   field("entry-base64").checked = text === null;
   field("entry-type").value = entry?.contentType ?? "text/plain";
-  field("entry-ttl").value = entry?.ttlSeconds ? String(Math.ceil(entry.ttlSeconds)) : "";
-  field("entry-ttl").placeholder = entry ? "none" : "the ring's default, if any";
+  field("entry-ttl").value = "";
+  field("entry-ttl").placeholder = entry ? "unchanged" : "the ring's default, if any";
   field("entry-tags").value = entry?.tags?.join("\n") ?? "";
   byId("entry-fields").hidden = entry === undefined;
   byId("entry-save").hidden = field("entry-save").disabled = entry !== null && !entry?.tags;
   byId("entry-reload").hidden = key === undefined;
   byId("entry-delete").hidden = !entry;
-  byId("entry-overwrite").hidden = true;
 }

@@ -195,6 +195,32 @@ test("keys", async (t) => {
     assert.equal(String(await stored("user:5")), "9");
   });
 
+  await t.test("stay reverted if the first save arrives late", async () => {
+    await search("key", "user:6");
+    await page.fill("#entry-value", "0");
+    let held;
+    await page.route(/content_type=/, (route) => void (held = route));
+    await page.click("#entry-save");
+    const late = await eventually(() => held.request());
+    assert.ok(await page.isDisabled("#entry-close"));
+    await held.fulfill({ status: 504 });
+    await page.unrouteAll();
+    await shows(page, "#entry-status", /Outcome unknown/);
+    await page.fill("#entry-value", "6");
+    await save();
+    assert.equal((await page.request.fetch(late)).status(), 412);
+    assert.equal(String(await stored("user:6")), "6");
+  });
+
+  await t.test("keep the content type of a form that looks like JSON", async () => {
+    const form = "application/x-www-form-urlencoded";
+    await other.json("/set", { key: "form", value: "{}", content_type: form });
+    await search("key", "form");
+    await page.fill("#entry-tags", "t");
+    await save();
+    assert.equal((await inspect("form")).content_type, form);
+  });
+
   await t.test("keep their kind of expiry whatever the default TTL", async () => {
     const edit = async (key, value, status) => {
       await search("key", key);
@@ -211,6 +237,7 @@ test("keys", async (t) => {
     site.run("persist", "permanent");
     assert.deepEqual((await edit("sliding", "1")).tags, ["ring:sliding"]);
     assert.equal((await edit("permanent", "1")).ttl, null);
+    assert.equal((await edit("permanent", "\ufeff3")).ttl, null);
     // Another client writes between the two steps of a save.
     await page.route(/command=persist/, (route) => (site.run("incr", "permanent"), route.continue()));
     assert.ok((await edit("permanent", "2", /may have a TTL/)).ttl > 9 * 365 * 86400);

@@ -158,7 +158,8 @@ pub(in crate::http) fn reject_unsupported(
             reject_option(spec, "parameter", name, field)?;
         }
         if field.is_none() && uri.path() == KEYS_PREFIX {
-            reject_unknown(name, &[&["key", "command"], &COMMAND_PARAMETERS[..], &HEADER_PARAMETERS].concat())?;
+            let known = [&["key", "command"], own_parameters, &COMMAND_PARAMETERS, &HEADER_PARAMETERS];
+            reject_unknown(name, &known.concat())?;
         }
     }
     let supported = [

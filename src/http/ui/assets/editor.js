@@ -9,7 +9,7 @@ import { visibleKey } from "./format.js";
 
 /**
  * One opening of the dialog. A response that belongs to an earlier one must not change the fields.
- * @typedef {{key?: string, entry?: Entry | null, isBusy?: boolean, isEdited?: boolean}} Editing
+ * @typedef {{key?: string, entry?: Entry | null, isBusy?: boolean, isEdited?: boolean, isInDoubt?: boolean}} Editing
  */
 
 const CONFLICT =
@@ -34,10 +34,13 @@ async function run(progress, action) {
   if (editing.isBusy) return;
   editing.isBusy = true;
   lockForm(true);
+  // A closed dialog could not show that a write has failed.
+  field("entry-close").disabled = action !== load;
   render("entry-status", progress);
   const result = await action(editing).catch(errorText);
   editing.isBusy = false;
   if (editing !== current) return;
+  field("entry-close").disabled = false;
   lockForm(false);
   render("entry-status", result);
 }
@@ -45,15 +48,17 @@ async function run(progress, action) {
 /** @param {Editing} editing @returns {Promise<string>} */
 async function load(editing) {
   editing.entry = await readEntry(editing.key ?? "");
-  editing.isEdited = false;
+  editing.isEdited = editing.isInDoubt = false;
   if (editing === current) fillForm(editing.key, editing.entry);
   return editing.entry ? "" : "This key does not exist. Saving creates it.";
 }
 
+/** @param {Error} error @returns {boolean} */
+const isOutcomeUnknown = (error) => hasCode(error, "no_response") || hasCode(error, "unknown");
+
 /** @param {Error} error @param {Editing} editing @returns {never} */
 function failWrite(error, editing) {
-  if (hasCode(error, "no_response"))
-    throw new Error(`Outcome unknown: ${error.message}. Check the entry before you retry.`);
+  if (isOutcomeUnknown(error)) throw new Error(`Outcome unknown: ${error.message}. Check the entry before you retry.`);
   if (!hasCode(error, "precondition_failed") && !hasCode(error, "not_found")) throw error;
   throw new Error(editing.entry ? CONFLICT : "Not saved: this key already exists.");
 }
@@ -73,18 +78,21 @@ const hasContent = (entry, { value, contentType, tags }) =>
 async function save(editing) {
   const { key = field("entry-key").value, entry } = editing;
   const [content, ttl] = [typedContent(), typedTtl()];
+  // Saving the loaded value again must defeat an earlier save that is still under way, or report that it came first.
+  const writesValue = !entry || !hasContent(entry, content) || editing.isInDoubt;
   let write;
-  if (!entry) write = writeEntry(key, content, ttl ?? "default", undefined);
-  else if (!hasContent(entry, content)) write = writeEntry(key, content, ttl ?? (await currentTtl(key)), entry.version);
+  if (writesValue) write = writeEntry(key, content, ttl ?? (entry ? await currentTtl(key) : "default"), entry?.version);
   else if (ttl) write = changeTtl(key, ttl, entry.version);
-  // The user may be undoing a save whose response was lost.
   else if ((await currentVersion(key)) !== entry.version) throw new Error(CONFLICT);
-  await write?.catch((error) => failWrite(error, editing));
+  await write?.catch((error) => {
+    editing.isInDoubt ||= writesValue && isOutcomeUnknown(error);
+    failWrite(error, editing);
+  });
   editing.key = key;
   onWritten(key, content.tags);
   const result = write ? "Saved." : "There were no changes to save.";
   return load(editing).then(
-    () => result,
+    () => (editing.entry ? result : `${result} The entry has since expired or been deleted.`),
     (error) => `${result} Reloading failed: ${error.message}`,
   );
 }
@@ -102,6 +110,7 @@ async function remove(editing) {
 /** @param {Editing} editing @returns {void} */
 function open(editing) {
   current = editing;
+  field("entry-close").disabled = false;
   fillForm(editing.key, editing.entry);
   lockForm(false);
   render("entry-status");
@@ -138,7 +147,9 @@ export function setUpEditor(listener) {
   });
   // Browsers let a page prevent the dialog's `cancel` event only once in a row.
   document.addEventListener("keydown", (event) => {
-    if (event.key !== "Escape" || !current.isEdited || !dialog("entry").open || dialog("confirm").open) return;
+    if (event.key !== "Escape" || !dialog("entry").open || dialog("confirm").open) return;
+    if (field("entry-close").disabled) return event.preventDefault();
+    if (!current.isEdited) return;
     event.preventDefault();
     render("entry-status", "Your changes are not saved. Close discards them.");
   });

@@ -7,6 +7,7 @@ import { hasCode, postJson, request, requestJson } from "./api.js";
 /** Marks an entry whose TTL each use renews, for as long as the ring's default TTL is sliding. */
 const SLIDING_TAG = "ring:sliding";
 const FROM_OWNER = { "Read-From": "owner" };
+const BYTE_ORDER_MARK = [0xef, 0xbb, 0xbf];
 const TTL_MAX_SECONDS = 10 * 365 * 86400;
 
 /**
@@ -121,8 +122,12 @@ export function changeTtl(key, ttl, version) {
  * @returns {Promise<string | undefined>} The new version.
  */
 async function store(key, { value, contentType, tags }, ttl, version) {
-  // Only JSON can carry every tag, and only a PUT the largest values.
-  if (tags.some((tag) => /[^!-~]|[,"]/.test(tag))) {
+  // The node would remove the byte order mark of JSON too, but then return no version.
+  const isJson = /^(application\/|[^;]*\+)json\s*(;|$)/i.test(contentType);
+  if (isJson && BYTE_ORDER_MARK.every((byte, index) => byte === value[index]))
+    value = value.subarray(BYTE_ORDER_MARK.length);
+  // Only a PUT can carry the largest values, but it relabels a form that looks like JSON and cannot carry every tag.
+  if (/x-www-form/i.test(contentType) || tags.some((tag) => /[^!-~]|[,"]/.test(tag))) {
     const fields = { key, tags, ttl, value: toBase64(value), encoding: "base64", content_type: contentType };
     const condition = version ? { if_version: version } : { if_absent: true };
     return (await postJson("set", { ...fields, ...condition, request_id: newRequestId() })).version;

@@ -111,7 +111,7 @@ test("keys", async (t) => {
       ["bom", "text/plain", "\ufeff😀\n"],
       ["empty", "text/plain", ""],
       ["binary/touch", "image/png", Buffer.from([0x89, 0, 0xff])],
-      ["largest", "text/plain", `${"x".repeat(63)}\n`.repeat(12 * 1024)],
+      ["largest", "application/x-www-form-urlencoded", `${"x".repeat(63)}\n`.repeat(12 * 1024)],
     ]) {
       assert.equal((await fetch(url(key), { method: "PUT", headers: { "content-type": type }, body })).status, 201);
       await search("key", key);
@@ -195,21 +195,28 @@ test("keys", async (t) => {
     assert.equal(String(await stored("user:5")), "9");
   });
 
-  await t.test("stay reverted if the first save arrives late", async () => {
+  await t.test("are not changed by a write that arrives after a later save", async () => {
     await search("key", "user:6");
-    await page.fill("#entry-value", "0");
-    let held;
-    await page.route(/content_type=/, (route) => void (held = route));
-    await page.click("#entry-save");
-    const late = await eventually(() => held.request());
-    assert.ok(await page.isDisabled("#entry-close"));
-    await held.fulfill({ status: 504 });
-    await page.unrouteAll();
-    await shows(page, "#entry-status", /Outcome unknown/);
-    await page.fill("#entry-value", "6");
-    await save();
-    assert.equal((await page.request.fetch(late)).status(), 412);
-    assert.equal(String(await stored("user:6")), "6");
+    for (const write of [
+      () => page.fill("#entry-value", "0").then(() => page.click("#entry-save")),
+      () => page.fill("#entry-ttl", "1").then(() => page.click("#entry-save")),
+      () => page.click("#entry-delete").then(() => page.click("#confirm-delete")),
+    ]) {
+      let held;
+      await page.route(/v1\/keys/, (route) =>
+        route.request().headers()["idempotency-key"] ? (held = route) : route.continue(),
+      );
+      await write();
+      const late = await eventually(() => held.request());
+      assert.ok(await page.isDisabled("#entry-close"));
+      await held.fulfill({ status: 504 });
+      await page.unrouteAll();
+      await shows(page, "#entry-status", /Outcome unknown/);
+      await search("key", "user:6");
+      await save();
+      assert.equal((await page.request.fetch(late)).status(), 412);
+      assert.equal(String(await stored("user:6")), "6");
+    }
   });
 
   await t.test("keep the content type of a form that looks like JSON", async () => {
@@ -273,4 +280,7 @@ test("an edit reaches the database, and a permanent entry does not get the datab
   await page.click("#entry-save");
   await shows(page, "#entry-form", /TTL none .*Saved\./);
   assert.equal(sql("select cast(body as text) from note"), "[('new',)]");
+  await page.click("#entry-delete");
+  await page.click("#confirm-delete");
+  await eventually(() => assert.equal(sql("select * from note"), "[]"));
 });

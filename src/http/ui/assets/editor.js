@@ -9,12 +9,17 @@ import { visibleKey } from "./format.js";
 
 /**
  * One opening of the dialog. A response that belongs to an earlier one must not change the fields.
- * @typedef {{key?: string, entry?: Entry | null, isBusy?: boolean, isEdited?: boolean, isInDoubt?: boolean}} Editing
+ * @typedef {{key?: string, entry?: Entry | null, isBusy?: boolean, isEdited?: boolean}} Editing
  */
 
 const CONFLICT =
   "Not saved: the entry has changed, expired or been deleted since it was loaded. Copy your changes, and reload it.";
 
+/**
+ * For each key, the version to which a write with an unknown outcome may still be applied.
+ * @type {Map<string | undefined, string | undefined>}
+ */
+const versionsInDoubt = new Map();
 /** @type {Editing} */
 let current = {};
 /**
@@ -48,19 +53,18 @@ async function run(progress, action) {
 /** @param {Editing} editing @returns {Promise<string>} */
 async function load(editing) {
   editing.entry = await readEntry(editing.key ?? "");
-  editing.isEdited = editing.isInDoubt = false;
+  editing.isEdited = false;
   if (editing === current) fillForm(editing.key, editing.entry);
   return editing.entry ? "" : "This key does not exist. Saving creates it.";
 }
 
-/** @param {Error} error @returns {boolean} */
-const isOutcomeUnknown = (error) => hasCode(error, "no_response") || hasCode(error, "unknown");
-
-/** @param {Error} error @param {Editing} editing @returns {never} */
-function failWrite(error, editing) {
-  if (isOutcomeUnknown(error)) throw new Error(`Outcome unknown: ${error.message}. Check the entry before you retry.`);
-  if (!hasCode(error, "precondition_failed") && !hasCode(error, "not_found")) throw error;
-  throw new Error(editing.entry ? CONFLICT : "Not saved: this key already exists.");
+/** @param {Error} error @param {Editing} editing @param {string} conflict @returns {never} */
+function failWrite(error, { key, entry }, conflict) {
+  if (hasCode(error, "no_response") || hasCode(error, "unknown")) {
+    versionsInDoubt.set(key, entry?.version);
+    throw new Error(`Outcome unknown: ${error.message}. The change may still take effect.`);
+  }
+  throw hasCode(error, "precondition_failed") || hasCode(error, "not_found") ? new Error(conflict) : error;
 }
 
 /** @param {Entry} entry @param {Content} content @returns {boolean} */
@@ -78,16 +82,14 @@ const hasContent = (entry, { value, contentType, tags }) =>
 async function save(editing) {
   const { key = field("entry-key").value, entry } = editing;
   const [content, ttl] = [typedContent(), typedTtl()];
-  // Saving the loaded value again must defeat an earlier save that is still under way, or report that it came first.
-  const writesValue = !entry || !hasContent(entry, content) || editing.isInDoubt;
+  // Only a new version stops a write that is still under way. Setting a TTL makes one, but removing it may not.
+  const needsNewVersion = versionsInDoubt.get(key) === entry?.version && typeof ttl !== "number";
+  const writesValue = !entry || !hasContent(entry, content) || needsNewVersion;
   let write;
   if (writesValue) write = writeEntry(key, content, ttl ?? (entry ? await currentTtl(key) : "default"), entry?.version);
   else if (ttl) write = changeTtl(key, ttl, entry.version);
   else if ((await currentVersion(key)) !== entry.version) throw new Error(CONFLICT);
-  await write?.catch((error) => {
-    editing.isInDoubt ||= writesValue && isOutcomeUnknown(error);
-    failWrite(error, editing);
-  });
+  await write?.catch((error) => failWrite(error, editing, entry ? CONFLICT : "Not saved: this key already exists."));
   editing.key = key;
   onWritten(key, content.tags);
   const result = write ? "Saved." : "There were no changes to save.";
@@ -101,7 +103,9 @@ async function save(editing) {
 async function remove(editing) {
   const key = editing.key ?? "";
   dialog("confirm").close();
-  await deleteEntry(key).catch((error) => failWrite(error, editing));
+  await deleteEntry(key, editing.entry?.version ?? "").catch((error) =>
+    failWrite(error, editing, "Not deleted: the entry has changed or is already gone. Reload it."),
+  );
   if (editing === current) dialog("entry").close();
   onWritten(key, null);
   return "";

@@ -124,10 +124,11 @@ export function changeTtl(key, ttl, version) {
 async function store(key, { value, contentType, tags }, ttl, version) {
   // The node would remove the byte order mark of JSON too, but then return no version.
   const isJson = /^(application\/|[^;]*\+)json\s*(;|$)/i.test(contentType);
-  if (isJson && BYTE_ORDER_MARK.every((byte, index) => byte === value[index]))
+  while (isJson && BYTE_ORDER_MARK.every((byte, index) => byte === value[index]))
     value = value.subarray(BYTE_ORDER_MARK.length);
   // Only a PUT can carry the largest values, but it relabels a form that looks like JSON and cannot carry every tag.
-  if (/x-www-form/i.test(contentType) || tags.some((tag) => /[^!-~]|[,"]/.test(tag))) {
+  const mayBeRelabelled = /x-www-form/i.test(contentType) && /^\s*[[{"]/.test(new TextDecoder().decode(value));
+  if (mayBeRelabelled || tags.some((tag) => /[^!-~]|[,"]/.test(tag))) {
     const fields = { key, tags, ttl, value: toBase64(value), encoding: "base64", content_type: contentType };
     const condition = version ? { if_version: version } : { if_absent: true };
     return (await postJson("set", { ...fields, ...condition, request_id: newRequestId() })).version;
@@ -160,5 +161,6 @@ export async function writeEntry(key, content, ttl, version) {
   }
 }
 
-/** @param {string} key @returns {Promise<unknown>} */
-export const deleteEntry = (key) => writeOnce(urlOf(key), { method: "DELETE" }).catch(nullIfMissing);
+/** @param {string} key @param {string} version @returns {Promise<unknown>} */
+export const deleteEntry = (key, version) =>
+  writeOnce(urlOf(key), { method: "DELETE", headers: { "If-Match": `"${version}"` } });

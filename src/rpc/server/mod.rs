@@ -171,6 +171,7 @@ impl Server {
     }
 
     /// The observer of this node's requests.
+    #[cfg(feature = "http")]
     pub(crate) fn observer(&self) -> &dyn RequestObserver {
         &*self.parts.observer
     }

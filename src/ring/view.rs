@@ -26,6 +26,8 @@ pub(crate) struct View {
     pub(crate) plan: Option<Revisioned<PlanRecord>>,
     /// The plan's members indexed by name, because they are looked up for every partition.
     planned: BTreeMap<NodeName, NodeId>,
+    /// The greatest `since` in any plan seen of the plan's generation. It outlasts the removal of that member.
+    pub(crate) youngest_planned: Option<Revision>,
     /// Whether all of the plan's members replicate.
     pub(crate) all_replicate: bool,
     /// The newest well-formed `config`.
@@ -75,6 +77,10 @@ impl View {
                     let members = record.members.iter().map(|member| (member.id.node.clone(), member.id.clone()));
                     self.planned = members.collect();
                     self.all_replicate = record.members.iter().all(|member| member.replicates);
+                    let is_same_generation =
+                        self.plan.as_ref().is_some_and(|known| known.record.generation == record.generation);
+                    let earlier = self.youngest_planned.filter(|_| is_same_generation);
+                    self.youngest_planned = record.members.iter().map(|member| member.since).chain(earlier).max();
                     self.plan = Some(Revisioned { revision, record });
                 }
                 newer

@@ -5,9 +5,9 @@ const { PHONE, Site, audit, counts, eventually, shows } = require("./site.cjs");
 
 test("a ring in three zones", async (t) => {
   const site = await Site.start(t);
-  const nodes = await Promise.all(
-    ["a", "b", "c"].map((zone, n) => site.node(`node-${n + 1}`, "--zone", zone, "--journal", "1h")),
-  );
+  // In this order, the page's node is not the coordinator, and does not watch the lease of the node that is killed.
+  const nodes = [];
+  for (const n of [2, 0, 1]) nodes[n] = await site.node(`node-${n + 1}`, "--zone", "abc"[n], "--journal", "1h");
   const page = await site.open(nodes[0].url, { permissions: ["clipboard-read", "clipboard-write"] });
   await shows(page, "#health", /Healthy 64 partitions served by 3 nodes$/);
 

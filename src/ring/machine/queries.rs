@@ -288,11 +288,9 @@ fn member_state(state: &MachineState, node: &NodeName, member: &Member) -> &'sta
         .leases
         .get(node)
         .is_some_and(|seen| seen.record.incarnation == member.incarnation && seen.record.state == LeaseState::Evicted);
-    // Members are ordered by `since`, so one that is no younger than the plan's youngest has had its turn to be
-    // planned, unless it is held back.
-    let was_planned = view.plan.as_ref().is_some_and(|plan| {
-        plan.record.members.iter().map(|member| member.since).max().is_some_and(|youngest| member.since <= youngest)
-    });
+    // Most nodes watch few leases, and see no eviction. But members are ordered by `since`, so one that is no younger
+    // than a planned one has had its turn to be planned, unless it is held back.
+    let was_planned = view.youngest_planned.is_some_and(|youngest| member.since <= youngest);
     match member.state {
         MemberState::Left => "left",
         _ if evicted => "unreachable",

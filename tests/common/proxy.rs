@@ -1,24 +1,33 @@
 //! A fault-injecting TCP proxy for one link (node to NATS, client to NATS, or server to server).
 //!
-//! The link can be cut, stalled, black-holed or delayed at any time, in each direction independently. The number of
-//! connections and the chunks in flight on each are bounded.
+//! The link can be cut, stalled, black-holed, delayed or throttled at any time, in each direction independently. The
+//! number of connections and the bytes in flight on each are bounded. A delayed or throttled link loses nothing: when
+//! its queue is full the proxy stops reading, and the rest waits in the socket buffers and in the sender.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::disallowed_methods)] // shared by tests
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 
 const CONNECTIONS_MAX: usize = 64;
 const CHUNK_BYTES: usize = 16 * 1024;
-const CHUNKS_MAX: usize = 64;
+/// High enough that small messages on a slow link wait for the configured delay only.
+const CHUNKS_MAX: usize = 16 * 1024;
+/// Bytes in flight per connection and direction, like a TCP window.
+const WINDOW_BYTES: usize = 4 * 1024 * 1024;
+/// Length of the queue that the connections of a throttled link share. It keeps the link busy if a timer fires late.
+const SHARED_QUEUE: Duration = Duration::from_millis(20);
+
+/// One Mbit/s, for [`Proxy::set_bandwidth`].
+pub const MBIT: u64 = 1_000_000;
 
 /// State of the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,18 +45,59 @@ pub enum Link {
     Cut,
 }
 
-/// Receivers for the state of each direction.
+/// One direction of the link, shared by all connections.
+struct Direction {
+    link: watch::Sender<Link>,
+    bits_per_second: Mutex<Option<u64>>,
+    /// When the last chunk that was accepted will have been transmitted.
+    busy_until: tokio::sync::Mutex<Instant>,
+    forwarded_bytes: AtomicU64,
+}
+
+impl Direction {
+    fn open() -> Arc<Self> {
+        Arc::new(Self {
+            link: watch::Sender::new(Link::Open),
+            bits_per_second: Mutex::new(None),
+            busy_until: tokio::sync::Mutex::new(Instant::now()),
+            forwarded_bytes: AtomicU64::new(0),
+        })
+    }
+
+    /// Waits for space in the shared queue, and returns the time at which `bytes` will have been transmitted.
+    async fn transmit(&self, bytes: usize) -> Instant {
+        let Some(bits_per_second) = *self.bits_per_second.lock().unwrap() else { return Instant::now() };
+
+        // The lock is fair, so busy connections take turns, one chunk at a time.
+        let mut busy_until = self.busy_until.lock().await;
+        if *busy_until > Instant::now() + SHARED_QUEUE {
+            tokio::time::sleep_until((*busy_until - SHARED_QUEUE).into()).await;
+        }
+
+        let duration = Duration::from_secs_f64(8.0 * bytes as f64 / bits_per_second as f64);
+        *busy_until = Instant::now().max(*busy_until) + duration;
+        *busy_until
+    }
+}
+
+/// Both directions.
 #[derive(Clone)]
 struct Links {
-    to_server: watch::Receiver<Link>,
-    to_client: watch::Receiver<Link>,
+    to_server: Arc<Direction>,
+    to_client: Arc<Direction>,
+}
+
+/// Bytes in flight on one connection.
+struct Chunk {
+    due: Instant,
+    bytes: Bytes,
+    _space: OwnedSemaphorePermit,
 }
 
 /// A running proxy. Dropping it closes the listener and all connections.
 pub struct Proxy {
     address: SocketAddr,
-    to_server: watch::Sender<Link>,
-    to_client: watch::Sender<Link>,
+    links: Links,
     accepting: JoinHandle<()>,
     /// Total number of connections accepted.
     accepted: Arc<AtomicUsize>,
@@ -58,11 +108,10 @@ impl Proxy {
     pub async fn to(port: u16) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (to_server, server_state) = watch::channel(Link::Open);
-        let (to_client, client_state) = watch::channel(Link::Open);
-        let (links, accepted) = (Links { to_server: server_state, to_client: client_state }, Arc::default());
-        let accepting = tokio::spawn(accept(listener, port, links, Arc::clone(&accepted)));
-        Self { address, to_server, to_client, accepting, accepted }
+        let links = Links { to_server: Direction::open(), to_client: Direction::open() };
+        let accepted = Arc::default();
+        let accepting = tokio::spawn(accept(listener, port, links.clone(), Arc::clone(&accepted)));
+        Self { address, links, accepting, accepted }
     }
 
     /// The port that the proxy listens on.
@@ -82,8 +131,29 @@ impl Proxy {
 
     /// Sets the state of each direction. `Link::Cut` in either direction closes the whole connection.
     pub fn set_each(&self, to_server: Link, to_client: Link) {
-        self.to_server.send_replace(to_server);
-        self.to_client.send_replace(to_client);
+        self.links.to_server.link.send_replace(to_server);
+        self.links.to_client.link.send_replace(to_client);
+    }
+
+    /// Limits each direction to a bandwidth that all connections share, whatever the [`Link`] state. `None` is no limit.
+    pub fn set_bandwidth(&self, bits_per_second: Option<u64>) {
+        self.set_bandwidth_each(bits_per_second, bits_per_second);
+    }
+
+    /// Sets the bandwidth of each direction, in bits per second.
+    pub fn set_bandwidth_each(&self, to_server: Option<u64>, to_client: Option<u64>) {
+        *self.links.to_server.bits_per_second.lock().unwrap() = to_server;
+        *self.links.to_client.bits_per_second.lock().unwrap() = to_client;
+    }
+
+    /// Total number of bytes forwarded to the server.
+    pub fn bytes_to_server(&self) -> u64 {
+        self.links.to_server.forwarded_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Total number of bytes forwarded to clients.
+    pub fn bytes_to_client(&self) -> u64 {
+        self.links.to_client.forwarded_bytes.load(Ordering::Relaxed)
     }
 
     /// Total number of connections accepted.
@@ -105,7 +175,9 @@ async fn accept(listener: TcpListener, port: u16, links: Links, accepted: Arc<At
         let place = Arc::clone(&places).acquire_owned().await.unwrap();
         let Ok((client, _)) = listener.accept().await else { return };
         accepted.fetch_add(1, Ordering::Relaxed);
-        let (mut one, mut other, links) = (links.to_server.clone(), links.to_client.clone(), links.clone());
+        let mut one = links.to_server.link.subscribe();
+        let mut other = links.to_client.link.subscribe();
+        let links = links.clone();
         tokio::spawn(async move {
             tokio::select! {
                 _ = one.wait_for(|link| *link == Link::Cut) => {}
@@ -123,17 +195,19 @@ async fn connection(client: TcpStream, port: u16, links: Links) {
     let ((from_client, to_client), (from_server, to_server)) = (client.into_split(), server.into_split());
     // When either direction ends, close both.
     tokio::select! {
-        () = direction(from_client, to_server, links.to_server) => {}
-        () = direction(from_server, to_client, links.to_client) => {}
+        () = direction(from_client, to_server, &links.to_server) => {}
+        () = direction(from_server, to_client, &links.to_client) => {}
     }
 }
 
-async fn direction(from: OwnedReadHalf, to: OwnedWriteHalf, link: watch::Receiver<Link>) {
+async fn direction(from: OwnedReadHalf, to: OwnedWriteHalf, direction: &Direction) {
     let (queue, chunks) = mpsc::channel(CHUNKS_MAX);
-    tokio::join!(take_in(from, queue, link.clone()), give_out(to, chunks, link));
+    tokio::join!(take_in(from, queue, direction), give_out(to, chunks, direction));
 }
 
-async fn take_in(mut from: OwnedReadHalf, queue: mpsc::Sender<(Instant, Bytes)>, mut link: watch::Receiver<Link>) {
+async fn take_in(mut from: OwnedReadHalf, queue: mpsc::Sender<Chunk>, direction: &Direction) {
+    let mut link = direction.link.subscribe();
+    let window = Arc::new(Semaphore::new(WINDOW_BYTES));
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         if link.wait_for(|link| *link != Link::Stalled).await.is_err() {
@@ -146,7 +220,11 @@ async fn take_in(mut from: OwnedReadHalf, queue: mpsc::Sender<(Instant, Bytes)>,
             Link::Swallowing => return swallow(from, &mut buffer, link).await,
             _ => Duration::ZERO,
         };
-        if queue.send((Instant::now() + delay, Bytes::copy_from_slice(&buffer[..count]))).await.is_err() {
+
+        let space = Arc::clone(&window).acquire_many_owned(count as u32).await.unwrap();
+        let due = direction.transmit(count).await + delay;
+        let chunk = Chunk { due, bytes: Bytes::copy_from_slice(&buffer[..count]), _space: space };
+        if queue.send(chunk).await.is_err() {
             return;
         }
     }
@@ -161,16 +239,15 @@ async fn swallow(mut from: OwnedReadHalf, buffer: &mut [u8], mut link: watch::Re
     }
 }
 
-async fn give_out(
-    mut to: OwnedWriteHalf,
-    mut chunks: mpsc::Receiver<(Instant, Bytes)>,
-    mut link: watch::Receiver<Link>,
-) {
-    while let Some((due, chunk)) = chunks.recv().await {
-        tokio::time::sleep_until(due.into()).await;
+async fn give_out(mut to: OwnedWriteHalf, mut chunks: mpsc::Receiver<Chunk>, direction: &Direction) {
+    let mut link = direction.link.subscribe();
+    while let Some(chunk) = chunks.recv().await {
+        tokio::time::sleep_until(chunk.due.into()).await;
         let open = link.wait_for(|link| *link != Link::Stalled).await.is_ok();
-        if !open || to.write_all(&chunk).await.is_err() {
+        if !open || to.write_all(&chunk.bytes).await.is_err() {
             return;
         }
+
+        direction.forwarded_bytes.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
     }
 }

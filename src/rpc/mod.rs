@@ -52,7 +52,8 @@ pub use wire::{Headers, Message, QueuedRequest, RequestError, Source, Subscripti
 pub use wire::{drain, envelope, subject};
 
 pub(crate) use server::relayed_response;
-pub(crate) use wire::reply_relay::parse_relay_token;
+pub(crate) use wire::reply_relay::{is_no_responders, parse_relay_token};
+pub(crate) use wire::reply_subject::is_allowed_for_relay;
 
 /// Former name of [`CallOptions`].
 #[doc(hidden)]

@@ -56,6 +56,7 @@ mod postgres;
 mod program;
 mod reading;
 mod rejoin;
+mod reply_subjects;
 mod reservations;
 mod rest_nodes;
 mod ring_settings;

@@ -78,7 +78,7 @@ impl ControlServer {
         let Some(subject) = reply else { return };
         let payload = Bytes::from(response.to_string());
         // If publishing fails, the client times out and can retry.
-        let _ = self.bus.publish(Message { subject, payload, ..Message::default() }).await;
+        let _ = self.bus.reply(Message { subject, payload, ..Message::default() }).await;
     }
 }
 

@@ -7,12 +7,14 @@
 //! - `pending`: the requests that await a response, and the sweep that finds the late ones.
 //! - `bundle`: the send path, which batches small messages to one node.
 //! - `parts`: splits and joins messages that exceed the payload limit.
+//! - `response_marks`: the headers that keep a response from acting as a request.
 //! - `stream_ack`: recognises the acknowledgement of a stream that captures a request's subject.
 
 mod bundle;
 mod inbox;
 mod parts;
 mod pending;
+mod response_marks;
 mod stream_ack;
 
 pub(crate) use bundle::{
@@ -22,3 +24,4 @@ pub(crate) use bundle::{
 pub(crate) use inbox::Inbox;
 pub(crate) use parts::{Reassembly, split_into_parts};
 pub(crate) use pending::{ExpectedResponder, InboxError};
+pub(crate) use response_marks::{NOP_HEADER, RESPONSE_MARKS, is_standard_inbox};

@@ -478,7 +478,7 @@ impl Executor {
         self.supervisor.spawn(async move {
             let message = Message { subject, payload: seal_verdict(&result), ..Message::default() };
             // If the response is lost, the claim or the offer's deadline settles the offer.
-            let _ = bus.publish(message).await;
+            let _ = bus.reply(message).await;
         });
     }
 

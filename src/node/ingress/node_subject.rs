@@ -30,8 +30,8 @@ use crate::rpc::envelope::{
 use crate::rpc::server::{CallScratch, Job, Refusal, ResponseTarget, plain_message};
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{
-    BATCH_OPERATION, LocalReplicaReader, Message, REPLICA_READ_PREFIX, Subscription, parse_relay_token,
-    relayed_response,
+    BATCH_OPERATION, LocalReplicaReader, Message, REPLICA_READ_PREFIX, Subscription, is_allowed_for_relay,
+    parse_relay_token, relayed_response,
 };
 use crate::service::{Form, Request};
 use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeId, Time};
@@ -170,7 +170,7 @@ impl Ingress {
                 Err(error) => seal(&ReplyHead::NotExecuted(error.to_string()), &[]),
             };
             let message = Message { subject, payload: sealed.unwrap_or_default(), ..Message::default() };
-            if let Err(error) = bus.publish(message).await {
+            if let Err(error) = bus.reply(message).await {
                 tracing::debug!(%error, "failed to send responses");
             }
             drop(memory);
@@ -222,11 +222,11 @@ impl Ingress {
     /// encodes the client's reply subject.
     async fn relay_reply(&self, message: Message) {
         match parse_relay_token(subject::last_token(&message.subject)) {
-            Some((partition, client)) => {
+            Some((partition, client)) if is_allowed_for_relay(&client) => {
                 let loss = || self.table.loss_reason(partition, self.clock.now(), Time::ZERO);
                 self.respond(relayed_response(client, message, loss)).await;
             }
-            None => tracing::debug!(subject = message.subject, "ignoring a message on an unknown subject"),
+            _ => tracing::debug!(subject = message.subject, "ignoring a message on an unknown subject"),
         }
     }
 }
@@ -270,7 +270,7 @@ impl Ingress {
                 return;
             }
             // If the response is lost, the owner sends the request again.
-            let _ = bus.publish(response).await;
+            let _ = bus.reply(response).await;
         });
     }
 
@@ -345,7 +345,7 @@ impl Ingress {
             };
             if tokio::time::timeout(LEAVE_NOTIFICATION_TIMEOUT, routes_are_current).await.is_ok() {
                 let message = Message { subject: reply, payload: seal_verdict(&Ok(())), ..Message::default() };
-                let _ = bus.publish(message).await;
+                let _ = bus.reply(message).await;
             }
         });
     }

@@ -12,18 +12,17 @@ use futures::FutureExt;
 
 use super::read_failover::{ReadRouting, respond_to_read};
 use super::state::{Ingress, MAX_ASYNC_QUERIES, admit};
+use crate::connect::NOP_HEADER;
 use crate::node::base::LaterAnswer;
 use crate::rpc::server::{Job, Refusal, ResponseTarget, plain_message, respond_plain};
 use crate::rpc::trace::{Span, with_trace_context};
 use crate::rpc::{
-    Message, REQUEST_ID_HEADER, RETRY_AGE_HEADER, TRACE_HEADER, UNREADABLE_HEADER, parse_traceparent, subject,
+    Message, REQUEST_ID_HEADER, RETRY_AGE_HEADER, TRACE_HEADER, UNREADABLE_HEADER, is_no_responders, parse_traceparent,
+    subject,
 };
 use crate::service::{Form, Request, ServiceError};
 use crate::types::{AdmissionBudget, BudgetShare, DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId, Time};
 
-/// Marks a no-op message. A node that is unsubscribing publishes these to reach the message count at which its
-/// subscription ends; see `subscriptions`.
-pub(super) const NOP_HEADER: &str = "Nats-Ring-Nop";
 /// Header in which a plain client gives its timeout, in milliseconds.
 const TIMEOUT_HEADER: &str = "Nats-Ring-Timeout-Ms";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +41,8 @@ struct PlainRequest {
 
 impl Ingress {
     pub(super) async fn handle_plain(&self, message: Message) {
-        if header(&message, NOP_HEADER).is_some() {
+        // The server sends "no responders" to the reply subject of a forwarded request, which the caller chose.
+        if header(&message, NOP_HEADER).is_some() || is_no_responders(&message) {
             return;
         }
         if let Some(reason) = header(&message, UNREADABLE_HEADER) {

@@ -130,7 +130,7 @@ impl Ingress {
 
     /// Sends a response to another node or a native client.
     pub(super) async fn send(&self, message: Message) {
-        if let Err(error) = self.bus.publish(message).await {
+        if let Err(error) = self.bus.reply(message).await {
             tracing::debug!(%error, "failed to send a response");
         }
     }

@@ -15,9 +15,8 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::plain::NOP_HEADER;
 use super::state::Ingress;
-use crate::connect::SUBSCRIPTION_CAPACITY;
+use crate::connect::{NOP_HEADER, SUBSCRIPTION_CAPACITY};
 
 use crate::rpc::{Bus, BusError, Message, Subscription, subject};
 use crate::types::guard::{self, Guard};

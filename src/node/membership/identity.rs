@@ -90,7 +90,7 @@ impl RingIdentity {
                     // reply, because it would keep waiting for a subscriber that stays silent.
                     let payload = if other_domain { Bytes::new() } else { self.encode_meta() };
                     // The requester retries if the reply is lost.
-                    let _ = bus.publish(Message { subject, payload, ..Message::default() }).await;
+                    let _ = bus.reply(Message { subject, payload, ..Message::default() }).await;
                 }
             }
             tokio::time::sleep(RESUBSCRIBE_DELAY).await;

@@ -179,7 +179,7 @@ impl Server {
         let server = Arc::clone(self);
         let send = async move {
             let _running = RunningGuard { server: &server, partition };
-            if let Err(error) = server.parts.bus.publish(message).await {
+            if let Err(error) = server.parts.bus.reply(message).await {
                 tracing::debug!(%partition, %error, "failed to send a response");
             }
         };

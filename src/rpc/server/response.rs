@@ -100,7 +100,7 @@ impl ResponseTarget {
                 return;
             }
             Self::Nobody => return,
-            Self::Native(subject) => bus.publish(native_message(subject, me, epoch, result)).await,
+            Self::Native(subject) => bus.reply(native_message(subject, me, epoch, result)).await,
             Self::Plain(subject) => return respond_plain(bus, plain_message(subject, result), is_read).await,
         };
         if let Err(error) = sent {

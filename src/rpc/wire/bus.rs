@@ -132,6 +132,13 @@ pub trait Bus: Send + Sync + 'static {
         self.subscribe(subject, queue, capacity).await
     }
 
+    /// Publishes the response to a request received through [`subscribe`](Bus::subscribe), in order with published
+    /// messages. Unlike those, it cannot act as a request or be stored in a stream.
+    #[doc(hidden)]
+    fn reply(&self, message: Message) -> BoxFuture<'_, Result<(), BusError>> {
+        self.publish(message)
+    }
+
     /// Publishes the response to a request received through [`listen`](Bus::listen). Not ordered with other published
     /// messages.
     async fn answer(&self, message: Message) -> Result<(), BusError> {

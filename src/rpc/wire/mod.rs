@@ -10,6 +10,7 @@
 //! - `outgoing_head`: encodes a request in that format from borrowed fields.
 //! - `batch`, `replica_read`: the payloads of batched calls and of reads from replicas.
 //! - `reply_relay`: the subjects for responses to clients that the owner cannot reach.
+//! - `reply_subject`: the reply subjects that get no response.
 //! - `drain`, `status`: operators' requests, in JSON.
 
 pub(super) mod batch;
@@ -20,6 +21,7 @@ pub mod envelope;
 pub(super) mod outgoing_head;
 mod replica_read;
 pub(crate) mod reply_relay;
+pub(crate) mod reply_subject;
 pub mod status;
 pub mod subject;
 

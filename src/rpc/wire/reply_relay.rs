@@ -37,7 +37,10 @@ pub(in crate::rpc) fn relay_subject(
 
 /// Whether the subject was built by [`relay_subject`].
 pub(in crate::rpc) fn is_relay_subject(subject: &str) -> bool {
+    let mut tokens = subject.split('.');
     super::subject::last_token(subject).starts_with(TOKEN_PREFIX)
+        && tokens.nth(1) == Some("node")
+        && tokens.count() == 3
 }
 
 /// The header that marks the NATS server's "no responders" status, which it sends to the reply subject.
@@ -46,7 +49,7 @@ pub(in crate::rpc) fn no_responders_header() -> (String, String) {
 }
 
 /// Whether the message is the NATS server's "no responders" status.
-pub(in crate::rpc) fn is_no_responders(message: &Message) -> bool {
+pub(crate) fn is_no_responders(message: &Message) -> bool {
     message.headers.iter().any(|(name, _)| name == NO_RESPONDERS_HEADER)
 }
 

@@ -26,6 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::pending::{InboxError, PendingRequest, PendingRequests};
+use super::response_marks::{RESPONSE_MARKS, RESPONSE_MARKS_MAX_BYTES, is_standard_inbox, shares_inbox_prefix};
 use crate::connect::link::{PayloadLimit, is_connected};
 use crate::connect::raw::protocol::fits_control_line;
 use crate::types::{AdmissionBudget, lazy_timeout, run_catching_panic};
@@ -155,6 +156,11 @@ impl Bundler {
         self.sender.statistics.connects.load(Ordering::Relaxed)
     }
 
+    /// Whether `subject` is certainly an inbox, so that a response to it needs no `RESPONSE_MARKS`.
+    pub(crate) fn is_inbox(&self, subject: &str) -> bool {
+        self.sender.is_inbox(subject)
+    }
+
     /// Records that the subscriber of `subject` has accepted an offer.
     pub(super) fn accepted(&self, subject: &[u8]) {
         lock(&self.sender.peers).accepted(&String::from_utf8_lossy(subject));
@@ -185,8 +191,9 @@ impl Bundler {
         payload_bytes: usize,
         add: impl FnOnce(&mut Bundle) -> T,
     ) -> Option<T> {
+        let max_bytes = self.sender.payload_limit.bytes().saturating_sub(RESPONSE_MARKS_MAX_BYTES);
         let mut queue = lock(&self.sender.queue);
-        let added = add(queue.bundle_for(destination, payload_bytes, self.sender.payload_limit.bytes(), || true)?);
+        let added = add(queue.bundle_for(destination, payload_bytes, max_bytes, || true)?);
         self.wake_sender();
         Some(added)
     }
@@ -220,7 +227,19 @@ impl Bundler {
     }
 }
 
+fn response_marks() -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    for (name, value) in RESPONSE_MARKS {
+        headers.insert(name, value);
+    }
+    headers
+}
+
 impl BundleSender {
+    fn is_inbox(&self, subject: &str) -> bool {
+        is_standard_inbox(subject) || shares_inbox_prefix(subject, &self.inbox)
+    }
+
     async fn run(self: Arc<Self>, mut wakeups: mpsc::Receiver<()>) {
         while wakeups.recv().await.is_some() {
             // Tokio runs a newly woken task next. Yield, so that other runnable tasks can add to the bundle first.
@@ -257,7 +276,8 @@ impl BundleSender {
             Some(tokens) => (destination, Some(ReplyTo::Bundle(tokens.start).at(&self.inbox))),
             None => (ReplyTo::Responses.at(&destination), None),
         };
-        let message = Outbound { subject: subject.into(), reply, headers: None, payload };
+        let headers = (tokens.is_none() && !self.is_inbox(&subject)).then(response_marks);
+        let message = Outbound { subject: subject.into(), reply, headers, payload };
         if let Err(error) = self.send(message, timeout).await {
             tracing::debug!(?error, "failed to send a batch of messages");
             self.pending.fail(tokens.unwrap_or_default(), &error);

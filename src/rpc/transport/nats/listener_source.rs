@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::renewing_source::{Interest, until_ok};
 use crate::connect::{ListenerSubscription, RawMessage, decode_text, read_headers};
-use crate::rpc::wire::{BusError, Message, Source, Subscription, UNREADABLE_HEADER};
+use crate::rpc::wire::{BusError, Message, Source, Subscription, UNREADABLE_HEADER, reply_subject};
 
 /// Messages that a fallback subscription still receives once the listener is back. More than are usually in flight.
 const FALLBACK_EXTRA_MESSAGES: u64 = 256;
@@ -107,6 +107,7 @@ fn decode(RawMessage { subject, reply, headers, payload }: RawMessage) -> Messag
     let subject = decode_text(&subject, "subject", &mut problem);
     // A lossily decoded reply subject would reach no client, or the wrong one.
     let reply = reply.and_then(|reply| String::from_utf8(reply.into()).ok());
+    let reply = reply.filter(|reply| reply_subject::is_allowed(&subject, reply));
     let mut headers = read_headers(&headers, &mut problem);
     headers.extend(problem.map(|problem| (UNREADABLE_HEADER.to_owned(), problem)));
     Message { subject, reply, headers, payload }

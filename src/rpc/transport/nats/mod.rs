@@ -22,8 +22,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use crate::connect::{
-    BundledRequest, Bundler, Connection, Connections, ExpectedResponder, InboxError, Listener, Outbound, SEND_TIMEOUT,
-    split_into_parts, subject_of_response_parts,
+    BundledRequest, Bundler, Connection, Connections, ExpectedResponder, InboxError, Listener, Outbound,
+    RESPONSE_MARKS, SEND_TIMEOUT, split_into_parts, subject_of_response_parts,
 };
 use crate::rpc::wire::{
     Bus, BusError, Headers, Message, QueuedRequest, RequestError, Subscription, reply_relay, subject,
@@ -83,6 +83,15 @@ impl NatsBus {
         self.connection.inbox().bundler()
     }
 
+    /// Adds `RESPONSE_MARKS`, unless the response goes to an inbox or to a node that relays it.
+    fn mark_response(&self, response: &mut Message) {
+        if self.bundler().is_inbox(&response.subject) || reply_relay::is_relay_subject(&response.subject) {
+            return;
+        }
+
+        response.headers.extend(RESPONSE_MARKS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    }
+
     async fn publish_single(&self, message: Message) -> Result<(), BusError> {
         let Message { subject, reply, headers, payload } = message;
         let payload = match payload.len() {
@@ -99,15 +108,18 @@ impl NatsBus {
         &self,
         error: BusError,
         subject: Option<String>,
+        headers: Headers,
         payload: Bytes,
     ) -> Result<Message, BusError> {
         let (&BusError::TooLarge { limit, .. }, Some(subject)) = (&error, subject) else { return Err(error) };
+        let limit = limit.saturating_sub(message_size(&headers, &Bytes::new()));
         let mut parts = split_into_parts(&payload, limit).unwrap_or_default();
         let last = parts.pop().ok_or(error)?;
         for payload in parts {
-            self.publish_single(Message { subject: subject.clone(), payload, ..Message::default() }).await?;
+            self.publish_single(Message { subject: subject.clone(), reply: None, headers: headers.clone(), payload })
+                .await?;
         }
-        Ok(Message { subject, payload: last, ..Message::default() })
+        Ok(Message { subject, reply: None, headers, payload: last })
     }
 
     fn to_bus_error(&self, error: InboxError) -> BusError {
@@ -150,6 +162,11 @@ fn header_map(headers: &Headers) -> Result<Option<HeaderMap>, BusError> {
         map.append(header, value);
     }
     Ok(Some(map))
+}
+
+/// Whether the headers say nothing to the caller, so that the response may be bundled or split.
+fn has_only_marks(headers: &Headers) -> bool {
+    headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).eq(RESPONSE_MARKS)
 }
 
 fn from_nats(message: async_nats::Message) -> Message {
@@ -198,10 +215,10 @@ impl QueuedRequest for NatsQueuedRequest {
 #[async_trait]
 impl Bus for NatsBus {
     async fn publish(&self, message: Message) -> Result<(), BusError> {
-        let is_bare = message.reply.is_none() && message.headers.is_empty();
+        let is_bare = message.reply.is_none() && (message.headers.is_empty() || has_only_marks(&message.headers));
         if let Err(error) = self.check_sendable(&message.headers, &message.payload) {
             let subject = subject_of_response_parts(&message.subject).filter(|_| is_bare);
-            let last = Box::pin(self.send_leading_parts(error, subject, message.payload)).await?;
+            let last = Box::pin(self.send_leading_parts(error, subject, message.headers, message.payload)).await?;
             return Box::pin(self.publish_single(last)).await;
         }
         if is_bare && self.bundler().queue_response(&message.subject, &message.payload) {
@@ -221,7 +238,7 @@ impl Bus for NatsBus {
     ) -> Result<Message, RequestError> {
         if let Err(error) = self.check_sendable(&headers, &payload) {
             let subject = subject_of_parts(subject).filter(|_| headers.is_empty());
-            let last = Box::pin(self.send_leading_parts(error, subject, payload)).await?;
+            let last = Box::pin(self.send_leading_parts(error, subject, Headers::new(), payload)).await?;
             return self.request(&last.subject, headers, last.payload, timeout).await;
         }
         let is_replication = subject::last_token(subject) == subject::Intent::Copy.token();
@@ -260,7 +277,14 @@ impl Bus for NatsBus {
         Ok(Box::new(ListenerSource::open(subscription, listener.rejected(), interest).await?))
     }
 
-    async fn answer(&self, message: Message) -> Result<(), BusError> {
+    fn reply(&self, mut message: Message) -> BoxFuture<'_, Result<(), BusError>> {
+        self.mark_response(&mut message);
+        self.publish(message)
+    }
+
+    async fn answer(&self, mut message: Message) -> Result<(), BusError> {
+        self.mark_response(&mut message);
+
         let Message { subject, headers, payload, .. } = &message;
         // Checked here, because `publish` might split the response, and a plain client cannot join the parts.
         self.check_sendable(headers, payload)?;

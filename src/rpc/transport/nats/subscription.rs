@@ -18,10 +18,10 @@ use tokio::sync::watch;
 use tokio::task::unconstrained;
 
 use super::{NatsBus, from_nats};
-use crate::connect::{Bundler, RequestBundle, SEND_TIMEOUT};
+use crate::connect::{Bundler, NOP_HEADER, RequestBundle, SEND_TIMEOUT};
 use crate::rpc::wire::envelope::{CallHead, open as open_envelope, seal};
 use crate::rpc::wire::subject::Intent;
-use crate::rpc::wire::{BusError, Headers, Message, Source, Subscription, subject};
+use crate::rpc::wire::{BusError, Headers, Message, Source, Subscription, reply_subject, subject};
 use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, OVERLOADED_HEADER};
 
 /// The memory of a queued bundle, apart from its payload.
@@ -280,7 +280,13 @@ impl UnreadBuffer {
         AdmissionBudget::process().try_reserve(BudgetShare::Incoming, QUEUED_BUNDLE_BYTES + message.payload.len())
     }
 
-    fn add(&mut self, message: async_nats::Message) {
+    fn add(&mut self, mut message: async_nats::Message) {
+        let is_response = message.headers.as_ref().is_some_and(|headers| headers.get(NOP_HEADER).is_some());
+        if is_response && reply_subject::is_internal(&message.subject) {
+            return;
+        }
+        message.reply.take_if(|reply| !reply_subject::is_allowed(&message.subject, reply));
+
         if let Some(permit) = self.admit_bundle(&message) {
             return self.messages.push_back((from_nats(message), Some(permit)));
         }

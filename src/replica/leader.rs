@@ -93,6 +93,8 @@ pub struct OutOfOrder {
 pub struct Leader {
     epoch: Epoch,
     pub(super) log: Log,
+    /// The last write of earlier epochs.
+    pub(super) inherited_tail: Version,
     bounds: Bounds,
     pub(super) peers: BTreeMap<NodeId, Peer>,
     offline: OfflineReplicas,
@@ -116,6 +118,7 @@ impl Leader {
         }
         Self {
             epoch,
+            inherited_tail: log.tail(),
             log,
             bounds,
             peers: BTreeMap::new(),
@@ -182,7 +185,8 @@ impl Leader {
                 if peer.joining {
                     self.reports.push(LeaderReport::CaughtUp(node.clone()));
                 }
-                (peer.catch_up_target, peer.unacked_since, peer.silent) = (tail, None, false);
+                peer.catch_up_target = tail;
+                peer.end_silence();
             }
         }
         self.recompute();
@@ -301,7 +305,10 @@ impl Leader {
             }
             Ok(ReplicationResponse::Elsewhere { at: None }) => self.mark_needs_full_sync(from),
             Ok(ReplicationResponse::Stale { promised }) if promised > self.epoch => self.mark_replaced(promised),
-            Ok(_) | Err(_) => peer.not_before = now + self.bounds.resend_after,
+            Ok(_) | Err(_) => {
+                peer.not_before = now + self.bounds.resend_after;
+                peer.has_failed = true;
+            }
         }
         self.recompute();
     }
@@ -485,7 +492,8 @@ impl Leader {
         if peer.silent && peer.is_member() {
             self.reports.push(LeaderReport::Heard(node.clone()));
         }
-        (peer.position, peer.unacked_since, peer.silent) = (PeerPosition::At(at), None, false);
+        peer.position = PeerPosition::At(at);
+        peer.end_silence();
     }
 
     /// Marks a follower as needing a full sync, because it cannot resume from this owner's log.

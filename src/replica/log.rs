@@ -139,6 +139,14 @@ impl Log {
         Some((self.total_at_tail() - self.total_before(self.index_after(version)?)) as usize)
     }
 
+    /// Total weight of the retained writes after `version`, and the time of the oldest.
+    pub(super) fn extent_after(&self, version: Version) -> (usize, Option<Time>) {
+        let start = self.index_after(version).unwrap_or(0);
+        let bytes = (self.total_at_tail() - self.total_before(start)) as usize;
+
+        (bytes, self.entries.get(start).map(|entry| entry.change.made))
+    }
+
     /// Retains the writes after `after` beyond the normal bound, up to `max_bytes` in total. `None` removes the pin.
     pub(super) fn pin(&mut self, after: Option<Version>, max_bytes: usize) {
         self.pin = after.map(|after| Pin { after, max_bytes });

@@ -7,6 +7,10 @@ use super::log::Log;
 use crate::types::guard::{Guard, holds};
 use crate::types::{NodeId, Time, Version};
 
+/// A member that does not respond for this long no longer delays `eventual` writes, even if a long lease keeps it in the
+/// in-sync set.
+const STALLED_AFTER: Duration = Duration::from_millis(750);
+
 /// A follower's log position, as far as the owner knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PeerPosition {
@@ -59,6 +63,12 @@ pub(super) struct Peer {
     pub(super) added_after_number: Option<u64>,
     /// Reported as silent, with no acknowledgement since.
     pub(super) silent: bool,
+    /// Overdue, with no acknowledgement since.
+    pub(super) stalled: bool,
+    /// A message was lost or rejected since the last acknowledgement, so a slow link is no excuse.
+    pub(super) has_failed: bool,
+    /// The time before this does not count as silence, because the link was slow or busy.
+    pub(super) excused_until: Time,
 }
 
 impl Peer {
@@ -77,6 +87,9 @@ impl Peer {
             last_acked_number: 0,
             added_after_number: None,
             silent: false,
+            stalled: false,
+            has_failed: false,
+            excused_until: Time::ZERO,
         }
     }
 
@@ -145,7 +158,25 @@ impl Peer {
     /// When the follower will count as silent unless it replies.
     pub(super) fn silent_at(&self, silent_after: Duration) -> Option<Time> {
         let monitored = !self.silent && (self.is_member() || self.joining);
-        self.unacked_since.filter(|_| monitored).map(|since| since + silent_after)
+        if !monitored {
+            return None;
+        }
+
+        Some(self.unacked_since?.max(self.excused_until) + silent_after)
+    }
+
+    /// When the follower will count as stalled or, if it does already, as silent.
+    pub(super) fn overdue_at(&self, silent_after: Duration) -> Option<Time> {
+        self.silent_at(if self.stalled { silent_after } else { silent_after.min(STALLED_AFTER) })
+    }
+
+    /// Records that the follower owes no reply.
+    pub(super) fn end_silence(&mut self) {
+        self.unacked_since = None;
+        self.excused_until = Time::ZERO;
+        self.has_failed = false;
+        self.stalled = false;
+        self.silent = false;
     }
 
     pub(super) fn state(&self) -> PeerState {

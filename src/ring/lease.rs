@@ -34,6 +34,8 @@ pub(crate) struct OwnLease {
     acked_at: Time,
     renew_at: Time,
     in_flight: Option<PendingHeartbeat>,
+    /// The writes since the last acknowledgement that were stored, but timed out.
+    pub(crate) late_writes: u32,
 }
 
 impl OwnLease {
@@ -55,6 +57,7 @@ impl OwnLease {
             acked_at: now,
             renew_at,
             in_flight: None,
+            late_writes: 0,
         }
     }
 
@@ -104,12 +107,23 @@ impl OwnLease {
         Some(in_flight.sent)
     }
 
+    /// Records that the store has renewal number `beat` at `revision`, which the next renewal must expect.
+    pub(crate) fn saw_stored(&mut self, revision: Revision, beat: u64) {
+        let is_awaited = self.is_renewing() && beat == self.beat;
+        if revision > self.revision && !is_awaited {
+            self.late_writes = self.late_writes.saturating_add(1);
+        }
+
+        self.revision = self.revision.max(revision);
+    }
+
     /// Records the acknowledgement of the renewal sent at `sent`. Returns the time since the previous acknowledgement.
     pub(crate) fn acked(&mut self, revision: Revision, sent: Time, now: Time) -> Duration {
         let gap = now.since(self.acked_at);
         self.revision = self.revision.max(revision);
         self.last_acked_sent_at = self.last_acked_sent_at.max(sent);
         self.acked_at = now;
+        self.late_writes = 0;
         gap
     }
 }

@@ -96,10 +96,25 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Whether the owner is so far ahead of its replicas that the unreplicated changes use memory needed elsewhere. If
-    /// so, the service should slow its writes by waiting for `committed`, even at `eventual`. Defaults to false.
+    /// Whether the owner is so far ahead of its replicas that the unreplicated changes take too long to send, or use
+    /// memory needed elsewhere. If so, the service should slow its writes by waiting for `committed`, even at
+    /// `eventual`. Defaults to false.
     fn is_far_ahead(&self) -> bool {
         false
+    }
+
+    /// The wait before a write of this size may execute, if the replicas lag too far. There is no timeout. It may fail
+    /// if the grant ends.
+    #[doc(hidden)]
+    fn before_write(&self, _bytes: usize) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
+        None
+    }
+
+    /// The wait before the writes so far may be acknowledged at `eventual`, if the replicas lag. There is no timeout.
+    /// It fails if the grant ends.
+    #[doc(hidden)]
+    fn before_acknowledgement(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
+        None
     }
 
     /// The TTL for writes that specify none. Defaults to no expiry.

@@ -327,6 +327,14 @@ guards! {
     ///
     /// Without it: values lost with the old owner are served indefinitely.
     NearEpoch = "near-epoch",
+    /// Silence never takes the in-sync set below a majority (`ring::machine`, `node::replication`).
+    ///
+    /// Without it: a slow owner removes its healthy followers, and its own failure empties the partition.
+    MajorityStays = "majority-stays",
+    /// A suspended node whose heartbeats keep arriving too late pauses them (`ring::machine`).
+    ///
+    /// Without it: a node on a slow link keeps partitions that it cannot serve.
+    SlowNodeYields = "slow-node-yields",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

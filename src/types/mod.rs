@@ -7,6 +7,7 @@ mod admission;
 mod capability;
 mod decimal;
 mod error_code;
+mod flow;
 #[doc(hidden)]
 pub mod guard;
 mod hash;
@@ -30,6 +31,7 @@ pub(crate) use capability::{announced_version, release_of};
 pub use decimal::{Decimal, InvalidDecimal};
 pub(crate) use error_code::http_status_of;
 pub use error_code::{ErrorCode, Executed};
+pub(crate) use flow::{ChunkWindow, DeliveryRate, SendWindow};
 pub(crate) use hash::server_partition;
 pub use hash::{KeyHash, UnknownKeyHash};
 pub use ids::{

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use super::limits::bad_request;
 use crate::rpc::trace::{Span, SpanRole};
-use crate::service::{Grant, NOT_ENOUGH_REPLICAS, ReplicationState, ServiceError, UNKNOWN};
-use crate::types::{Consistency, Version, lazy_timeout};
+use crate::service::{
+    Grant, NOT_ENOUGH_REPLICAS, NotCommitted, Preparation, ReplicationState, Request, ServiceError, UNKNOWN,
+};
+use crate::types::{Consistency, ErrorCode, Version, lazy_timeout};
 
 /// The partition's replica counts and the ring's default consistency level.
 pub(in crate::cache) fn replica_status(grant: &Grant) -> ReplicationState {
@@ -31,16 +33,43 @@ pub(in crate::cache) fn check(grant: &Grant, requested: Option<Consistency>) -> 
     ))
 }
 
-/// Maximum time that backpressure delays a write whose level does not require waiting for replicas.
-const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(1);
+/// Maximum time that a write is delayed only to save memory.
+const MAX_MEMORY_WAIT: Duration = Duration::from_secs(1);
 
-/// Delays a write while the unreplicated backlog uses too much memory. Otherwise the replicas would fall behind and
-/// need a full sync.
-pub(in crate::cache) async fn throttle_for_replicas(grant: &Grant, version: Version) {
-    if let Some(log) = grant.log().filter(|log| log.is_far_ahead()) {
-        // Respond even after a timeout, because this level promises no replication.
-        let _ = lazy_timeout(MAX_BACKPRESSURE_WAIT, log.committed(version)).await;
+/// Returns the wait before a write may execute, if the replicas lag too far. It fails with `overloaded` after half of
+/// the request's time, because the write needs the other half to be replicated.
+pub(in crate::cache) fn await_admission(grant: &Grant, request: &Request) -> Option<Preparation> {
+    let admitted = grant.log()?.before_write(request.payload.len())?;
+    let limit = request.remaining / 2;
+    let partition = grant.partition;
+
+    Some(Box::pin(async move {
+        // If the grant has ended, the request continues at the new owner.
+        lazy_timeout(limit, admitted).await.map(drop).ok_or_else(|| {
+            let message = format!(
+                "not executed: the replicas of partition {partition} cannot keep up with the writes; retry later, and \
+                 check the network between the nodes and NATS"
+            );
+            ServiceError::new(ErrorCode::Overloaded, message)
+        })
+    }))
+}
+
+/// Delays the response to a write while the replicas lag, or while unreplicated writes use too much memory.
+pub(in crate::cache) async fn throttle_for_replicas(grant: &Grant, version: Version) -> Result<(), ServiceError> {
+    let Some(log) = grant.log().filter(|log| log.is_far_ahead()) else { return Ok(()) };
+
+    if let Some(replicated) = log.before_acknowledgement() {
+        return replicated.await.map_err(unknown_outcome);
     }
+
+    // Respond even after a timeout, because the lag is within its bound.
+    let _ = lazy_timeout(MAX_MEMORY_WAIT, log.committed(version)).await;
+    Ok(())
+}
+
+fn unknown_outcome(error: NotCommitted) -> ServiceError {
+    ServiceError::new(UNKNOWN, format!("outcome unknown: {error}; read the key before retrying"))
 }
 
 /// Waits until all writes up to `version` are replicated as `level` requires. Any failure is an unknown outcome.
@@ -64,9 +93,7 @@ pub(in crate::cache) async fn await_replication(
                  too few for {level}; the owner executed the request, but its result could still be lost"
             ),
         )),
-        Err(error) => {
-            Err(ServiceError::new(UNKNOWN, format!("outcome unknown: {error}; read the key before retrying")))
-        }
+        Err(error) => Err(unknown_outcome(error)),
     }
 }
 

@@ -34,7 +34,7 @@ use crate::cache::storage::dedup::DedupKey;
 use crate::cache::storage::stats::add;
 #[cfg(feature = "http")]
 use crate::service::ReadThrough;
-use crate::service::{ExecutedNow, Form, Grant, REQUEST_ID_REUSED, Request, ServiceError};
+use crate::service::{ExecutedNow, Form, Grant, Preparation, REQUEST_ID_REUSED, Request, ServiceError};
 use crate::types::{Capability, Consistency, DedupInfo, ErrorCode, RequestId, Version};
 
 /// Time limit for reloading an entry while its request is in flight.
@@ -77,8 +77,8 @@ impl AppliedCommand {
         let level = self.level;
         match self.result {
             Ok((response, version)) => {
-                if self.is_write {
-                    consistency::throttle_for_replicas(grant, version).await;
+                if self.is_write && level == Consistency::Eventual {
+                    consistency::throttle_for_replicas(grant, version).await?;
                 }
                 consistency::await_replication(grant, level, version).await.map(|()| (response, version))
             }
@@ -95,6 +95,28 @@ impl AppliedCommand {
 }
 
 impl CacheService {
+    /// Returns the future that a write must await before it executes, if the replicas lag too far.
+    pub(super) fn prepare_replication(&self, grant: &Grant, request: &Request) -> Option<Preparation> {
+        let admitted = consistency::await_admission(grant, request)?;
+
+        // A malformed request is rejected when it executes.
+        let fields = self.parse_fields(request).ok()?;
+        let decoded = self.decode(request, &fields).ok()?;
+
+        // A retry of an executed write must not be reported as not executed.
+        let is_new_write = !decoded.command.is_read_only() && !self.was_executed(grant, request, &decoded);
+        is_new_write.then_some(admitted)
+    }
+
+    /// Whether an earlier attempt of the request was executed.
+    fn was_executed(&self, grant: &Grant, request: &Request, decoded: &DecodedRequest<'_>) -> bool {
+        let Some(dedup) = decoded.dedup else { return false };
+        let dedup_key = DedupKey::of(request, dedup, decoded.body);
+        let context = CommandContext { dedup_key: Some(&dedup_key), ..CommandContext::new(grant, &request.key) };
+
+        self.store.was_executed(&context)
+    }
+
     /// Returns the future that a request for a key with a backing database must await before it executes, such as the
     /// load of its entry, or `None` if it can execute at once. Implements [`crate::service::Service::prepare`].
     pub(super) fn prepare_backing(
@@ -109,15 +131,12 @@ impl CacheService {
         }
         // A malformed request is rejected when it executes.
         let fields = self.parse_fields(request).ok()?;
-        let DecodedRequest { command, dedup, body, .. } = self.decode(request, &fields).ok()?;
-        let was_executed = || {
-            let dedup_key = dedup.map(|dedup| DedupKey::of(request, dedup, body));
-            let context = CommandContext { dedup_key: dedup_key.as_ref(), ..CommandContext::new(grant, &request.key) };
-            dedup_key.is_some() && self.store.was_executed(&context)
-        };
+        let decoded = self.decode(request, &fields).ok()?;
+        let command = &decoded.command;
+        let was_executed = || self.was_executed(grant, request, &decoded);
         let turns = source.is_written_through().then_some(&self.backing.turns);
         let turn = turns.and_then(|turns| turns.held_by(request));
-        if let Some(wait) = self.flusher().backpressure(source, grant.partition, &request.key, &command, was_executed) {
+        if let Some(wait) = self.flusher().backpressure(source, grant.partition, &request.key, command, was_executed) {
             return Some(wait);
         }
         let observes_entry = command.observes_entry();
@@ -173,7 +192,7 @@ impl CacheService {
         }
     }
 
-    /// Executes a request for one key, unless it has to wait for a database or for another caller's load.
+    /// Executes a request for one key, unless it has to wait for replicas, a database or another caller's load.
     /// Implements [`crate::service::Service::execute_now`].
     pub(super) fn try_execute(
         &self,
@@ -188,6 +207,9 @@ impl CacheService {
         let decoded = self.decode(request, &fields)?;
         let command = &decoded.command;
         if command.targets_partition() {
+            return Ok(None);
+        }
+        if !command.is_read_only() && consistency::await_admission(grant, request).is_some() {
             return Ok(None);
         }
         check_key(&request.key)?;

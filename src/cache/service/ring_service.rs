@@ -63,7 +63,7 @@ impl Service for CacheService {
     }
 
     fn prepare(&self, grant: &Grant, request: &Request) -> Option<Preparation> {
-        self.prepare_backing(grant, request)
+        self.prepare_replication(grant, request).or_else(|| self.prepare_backing(grant, request))
     }
 
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {

@@ -401,8 +401,10 @@ impl Executor {
         let stream = self.parts.chance.number();
         let (clock, timing) = (Arc::clone(&self.parts.clock), self.parts.timing.clone());
         let activity = self.transfer_activity.clone();
+        let window = self.replicas.chunk_window(to);
         let work = async move {
-            let sending = transfer::send(&*bus, &*service, &grant, &*clock, &timing, &subject, stream, &activity);
+            let sending =
+                transfer::send(&*bus, &*service, &grant, &*clock, &timing, &subject, stream, &activity, &window);
             catch_panic(sending).await.map_err(|panic| format!("{SNAPSHOT_FAILED}{panic}")).and_then(|result| result)
         };
         let call = self.hooks.enqueue(&[partition], stop.run_until_cancelled_owned(work));

@@ -263,6 +263,7 @@ impl SessionLoop {
             }
             self.machine.lock().record_store_revision(self.session.position.get());
             for input in batch.drain(..) {
+                self.explain_silence(&input);
                 let actions = self.machine.lock().step(self.session.parts.clock.now(), input);
                 if let Some(outcome) = self.execute(actions) {
                     return outcome;
@@ -277,6 +278,16 @@ impl SessionLoop {
             self.publisher.poll(self.session.parts.clock.now(), &self.machine, self.session.router.table(), replicas);
             // Wake the tasks waiting for readiness.
             self.session.view.send_modify(|_| {});
+        }
+    }
+
+    /// Tells the machine if a silent member needs a full sync. `Input` is a released type, and has no field for that.
+    fn explain_silence(&self, input: &Input) {
+        if let Input::Silent { partition, epoch, node } = input
+            && let Some(executor) = &self.executor
+            && executor.replicas.leader(*partition, *epoch).is_some_and(|leader| leader.member_needs_full_sync(node))
+        {
+            self.machine.lock().mark_needs_full_sync(*partition, *epoch, node);
         }
     }
 
@@ -332,6 +343,9 @@ impl SessionLoop {
                                 && self.machine.lock().rejects_files(partition)
                             {
                                 executor.replicas.reject_restored(partition);
+                            }
+                            if matches!(action, Action::Recover { .. }) {
+                                executor.replicas.facts().refresh_members(&self.machine.lock());
                             }
                             executor.execute(action);
                         }

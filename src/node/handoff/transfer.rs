@@ -17,7 +17,7 @@ use crate::rpc::envelope::{ChunkHead, FarewellHead, Verdict, open, seal};
 use crate::rpc::subject::Intent;
 use crate::rpc::{Bus, RequestError};
 use crate::service::{BoxError, Grant, Service};
-use crate::types::{Clock, Epoch, PartitionId, Time};
+use crate::types::{ChunkWindow, Clock, Epoch, PartitionId, Time};
 
 /// Maximum chunks in flight.
 const MAX_CHUNKS_IN_FLIGHT: usize = 8;
@@ -62,6 +62,7 @@ pub(in crate::node) async fn send(
     subject: &str,
     stream: u64,
     activity: &TransferActivity,
+    window: &ChunkWindow,
 ) -> Result<TransferSummary, String> {
     let record_progress = || activity.record((grant.partition, grant.epoch()));
     // `on_release` has returned.
@@ -79,7 +80,10 @@ pub(in crate::node) async fn send(
     let created_at = AtomicU64::new(clock.now().as_nanos());
     let numbered = numbered.inspect(|_| created_at.store(clock.now().as_nanos(), Ordering::Relaxed));
     let acknowledged = numbered.map(|(chunk, sequence)| {
-        send_acknowledged(bus, &subject, ChunkHead { sequence, ..head }, chunk, timing.move_timeout)
+        let bytes = chunk.as_ref().map_or(0, Bytes::len);
+        let sending = send_acknowledged(bus, &subject, ChunkHead { sequence, ..head }, chunk, timing.move_timeout);
+
+        window.send(clock, bytes, sending)
     });
     // Empty chunks do not count, because the target's limit on staged bytes would never end a stream of them.
     let sizes = acknowledged.buffered(MAX_CHUNKS_IN_FLIGHT).inspect_ok(|bytes| {

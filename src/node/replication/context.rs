@@ -7,6 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use super::flow::backlog::ReplicationBacklog;
+use super::flow::delivery::PeerChannel;
+use super::flow::peers::{PeerLink, PeerLinks};
 use super::leader::LeaderHandle;
 use super::log_budget::LogBudget;
 use super::rate_limit::{SyncPermits, SyncRateLimiter};
@@ -20,9 +23,9 @@ use crate::replica::{ReplicationFailure, ReplicationRequest, ReplicationResponse
 use crate::ring::Input;
 use crate::rpc::envelope::EnvelopeError;
 use crate::rpc::subject::{self, Intent};
-use crate::rpc::{Bus, Headers, RequestError};
+use crate::rpc::{Bus, Headers};
 use crate::service::Service;
-use crate::types::{Clock, Epoch, NodeId, PartitionId, RingName};
+use crate::types::{Clock, Epoch, NodeId, PartitionId, RingName, Time};
 
 /// How long a follower may take to sync its write-ahead log before the request is repeated.
 pub(in crate::node) const DISK_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,9 +38,10 @@ pub(super) struct ReplicationContext {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) events: EventSender,
-    pub(super) response_timeout: Duration,
-    /// Timeout for a full-sync chunk, which queues behind earlier chunks. Retrying too early makes a slow node slower.
-    pub(super) chunk_timeout: Duration,
+    /// See `Bounds::silent_after`.
+    pub(super) silent_after: Duration,
+    pub(super) peers: PeerLinks,
+    pub(super) backlog: Arc<ReplicationBacklog>,
     /// Limits the number of concurrent full syncs.
     pub(super) full_sync_permits: Arc<SyncPermits>,
     pub(super) rate_limiter: SyncRateLimiter,
@@ -51,14 +55,32 @@ pub(super) struct ReplicationContext {
 }
 
 impl ReplicationContext {
-    /// Sends a request to the partition's replica on another node.
+    /// Sends a request to the partition's replica on another node. Times out if that node is silent.
     pub(super) async fn request(
         &self,
         partition: PartitionId,
         to: &NodeId,
         request: &ReplicationRequest,
     ) -> Result<ReplicationResponse, ReplicationFailure> {
-        self.request_with_timeout(partition, to, request, self.response_timeout).await.map(|wire| wire.response)
+        tokio::select! {
+            biased;
+            result = self.request_until_lost(partition, to, request) => result.map(|wire| wire.response),
+            () = self.silence_of(to, self.clock.now()) => Err(ReplicationFailure::Timeout),
+        }
+    }
+
+    /// When a peer that has owed a reply since `awaited_since` counts as silent, unless its link makes progress.
+    pub(super) fn silent_at(&self, peer: &NodeId, awaited_since: Time) -> Time {
+        self.peers.silence_begins_at(peer, awaited_since) + self.silent_after
+    }
+
+    async fn silence_of(&self, peer: &NodeId, awaited_since: Time) {
+        let mut remaining = self.silent_after;
+
+        while !remaining.is_zero() {
+            tokio::time::sleep(remaining).await;
+            remaining = self.silent_at(peer, awaited_since).since(self.clock.now());
+        }
     }
 
     /// Sends appends in one message, and returns a response for each. A single one has the form that every release
@@ -66,6 +88,7 @@ impl ReplicationContext {
     pub(super) async fn append(
         &self,
         to: &NodeId,
+        link: &PeerLink,
         appends: Vec<(PartitionId, ReplicationRequest)>,
         headers: Headers,
     ) -> Result<Vec<ReplicationResponse>, ReplicationFailure> {
@@ -79,55 +102,69 @@ impl ReplicationContext {
             1 => decode_response(reply, now).map(|wire| vec![wire.response]),
             _ => decode_group_response(reply, count),
         };
-        self.exchange(to, message, headers, self.response_timeout, decode).await
+        self.exchange(to, link, message, headers, decode).await
     }
 
     /// Makes a follower sync its write-ahead log. Repeats the request until it succeeds.
     pub(super) async fn sync_disk(&self, partition: PartitionId, epoch: Epoch, to: &NodeId) {
-        let request = disk_sync_request(epoch);
+        let message = encode_request(partition, &disk_sync_request(epoch), Time::ZERO).unwrap_or_default();
+        let subject = self.subject_of(to);
+
+        // The replies to later messages overtake this one, so only a timeout can show that it was lost.
         loop {
-            let result = self.request_with_timeout(partition, to, &request, DISK_SYNC_TIMEOUT).await;
-            if matches!(result, Ok(WireResponse { response: ReplicationResponse::Fetched(_), .. })) {
+            if let Ok(reply) = self.bus.request(&subject, Headers::new(), message.clone(), DISK_SYNC_TIMEOUT).await
+                && let Ok(wire) = decode_response(&reply.payload, Time::ZERO)
+                && matches!(wire.response, ReplicationResponse::Fetched(_))
+            {
                 return;
             }
-            tokio::time::sleep(self.response_timeout).await;
+
+            tokio::time::sleep(self.silent_after / 2).await;
         }
     }
 
-    pub(super) async fn request_with_timeout(
+    /// Like `request`, but waits for a silent node too, until the request is known to be lost.
+    pub(super) async fn request_until_lost(
         &self,
         partition: PartitionId,
         to: &NodeId,
         request: &ReplicationRequest,
-        timeout: Duration,
     ) -> Result<WireResponse, ReplicationFailure> {
-        let message = encode_request(partition, request, self.clock.now());
-        self.exchange(to, message, Headers::new(), timeout, |reply| decode_response(reply, self.clock.now())).await
+        let now = self.clock.now();
+        let message = encode_request(partition, request, now);
+        let link = self.peers.to(to, now);
+
+        self.exchange(to, &link, message, Headers::new(), |reply| decode_response(reply, self.clock.now())).await
+    }
+
+    fn subject_of(&self, peer: &NodeId) -> String {
+        Intent::Copy.at(&subject::node(&self.ring, peer))
     }
 
     async fn exchange<T>(
         &self,
         to: &NodeId,
+        link: &PeerLink,
         message: Result<Bytes, EnvelopeError>,
         mut headers: Headers,
-        timeout: Duration,
         decode: impl FnOnce(&Bytes) -> Result<T, EnvelopeError>,
     ) -> Result<T, ReplicationFailure> {
         let Ok(message) = message else { return Err(ReplicationFailure::Timeout) };
-        let subject = Intent::Copy.at(&subject::node(&self.ring, to));
+
         // Drop the trace headers if they could make the message too large to send.
         if !headers.is_empty() && message.len() + HEADERS_MAX_BYTES > self.bus.max_payload() {
             headers.clear();
         }
-        match self.bus.request(&subject, headers, message, timeout).await {
-            Ok(response) => decode(&response.payload).map_err(|error| {
-                ReplicationFailure::Told(ReplicationResponse::Refused(format!(
-                    "cannot decode the response from {}: {error}",
-                    to.node
-                )))
-            }),
-            Err(RequestError::NoResponders(_)) => Err(ReplicationFailure::NoResponders),
-            Err(RequestError::Timeout(..) | RequestError::NotSent(_)) => Err(ReplicationFailure::Timeout),
-        }
+
+        // This leaves time to detect a loss and send the message again before the peer counts as silent.
+        let probe_interval = self.silent_after / 3;
+        let subject = self.subject_of(to);
+        let channel = PeerChannel { bus: &*self.bus, clock: &*self.clock, link, subject: &subject, probe_interval };
+        let reply = channel.request(headers, message).await?;
+
+        decode(&reply).map_err(|error| {
+            let reason = format!("cannot decode the response from {}: {error}", to.node);
+            ReplicationFailure::Told(ReplicationResponse::Refused(reason))
+        })
     }
 }

@@ -69,7 +69,7 @@ impl FullSyncSender<'_> {
     async fn request(&self, request: &ReplicationRequest) -> Result<Option<WireResponse>, ReplicationFailure> {
         self.tail()?;
         let context = self.context;
-        match context.request_with_timeout(self.leader.partition(), self.to, request, context.chunk_timeout).await {
+        match context.request_until_lost(self.leader.partition(), self.to, request).await {
             Ok(response) => Ok(Some(response)),
             Err(ReplicationFailure::Timeout) => {
                 context.full_sync_permits.congested();
@@ -113,7 +113,11 @@ impl FullSyncSender<'_> {
         let (epoch, stream) = (self.leader.epoch(), self.stream);
         let build_request =
             || ReplicationRequest::chunk(epoch, stream, number, self.now().since(created_at), body.clone());
-        expect_accepted(self.send(build_request).await?.response)?;
+
+        let link = self.context.peers.to(self.to, self.now());
+        let reply = link.chunks.send(&*self.context.clock, body.len(), self.send(build_request)).await?;
+        expect_accepted(reply.response)?;
+
         let progress = self.leader.record_synced_bytes(self.to, self.now(), body.len());
         self.context.full_sync_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
         if let Some(progress) = progress.filter(|progress| progress.elapsed() >= PROGRESS_INTERVAL)

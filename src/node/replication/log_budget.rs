@@ -226,8 +226,9 @@ mod tests {
             Grant::new(PartitionId::new(partition), token, Validity::new(gate)),
             leader,
             Arc::default(),
+            Arc::default(),
         );
-        handle.step(Time::ZERO + Duration::from_millis(started_ms), |_| {});
+        handle.step(Time::ZERO + Duration::from_millis(started_ms), &Default::default(), |_| {});
         handle
     }
 

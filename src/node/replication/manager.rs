@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc;
 
 use super::context::ReplicationContext;
+use super::flow::peers::PeerLinks;
 use super::leader::LeaderHandle;
 use super::log_budget::LogBudget;
 use super::progress::FullSyncProgress;
@@ -21,7 +22,7 @@ use crate::node::persistence::{RetainedReplicas, Wal};
 use crate::replica::{Bounds, Follower, Leader, Log};
 use crate::ring::{CopySet, Input, Machine, OpId};
 use crate::service::{Grant, Service};
-use crate::types::{Clock, Epoch, NodeId, NodeName, PartitionCount, PartitionId, Version};
+use crate::types::{ChunkWindow, Clock, Epoch, NodeId, NodeName, PartitionCount, PartitionId, Version};
 
 /// This node's role for a partition.
 pub(super) enum ReplicaSlot {
@@ -114,8 +115,9 @@ impl ReplicaManager {
             clock: Arc::clone(&parts.clock),
             inputs,
             events,
-            response_timeout: bounds.silent_after / 2,
-            chunk_timeout: parts.timing.lease / 2,
+            silent_after: bounds.silent_after,
+            peers: PeerLinks::new(parts.timing.lease / 2),
+            backlog: Arc::default(),
             full_sync_permits: SyncPermits::new(parts.copying.parallel, parts.timing.beat(), Arc::clone(&parts.clock)),
             rate_limiter: SyncRateLimiter::new(parts.copying.bytes_per_second, Arc::clone(&parts.clock)),
             full_sync_bytes: AtomicU64::new(0),
@@ -235,7 +237,12 @@ impl ReplicaManager {
                 None => return Err(format!("this node no longer has its previous data for partition {partition}")),
             },
         };
-        let handle = LeaderHandle::new(grant.clone(), leader, Arc::clone(&self.context.steps));
+        let handle = LeaderHandle::new(
+            grant.clone(),
+            leader,
+            Arc::clone(&self.context.steps),
+            Arc::clone(&self.context.backlog),
+        );
         handle.set_ring_facts(Arc::clone(&self.facts));
         if let Some(wal) = &self.wal {
             if initial_state == InitialState::None {
@@ -299,6 +306,11 @@ impl ReplicaManager {
     /// Runs fewer full syncs at once from now on, because they may be delaying this node's heartbeats.
     pub(in crate::node) fn slow_down_full_syncs(&self) {
         self.context.full_sync_permits.congested();
+    }
+
+    /// The window that all snapshots for this peer share.
+    pub(in crate::node) fn chunk_window(&self, peer: &NodeId) -> Arc<ChunkWindow> {
+        Arc::clone(&self.context.peers.to(peer, self.clock.now()).chunks)
     }
 
     /// Total full-sync bytes sent to other nodes.

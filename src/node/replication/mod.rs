@@ -13,10 +13,10 @@
 //! version of the leader's last write.
 
 mod context;
+mod flow;
 mod follower;
 mod full_sync;
 mod leader;
-mod link;
 mod log_budget;
 mod manager;
 mod progress;

@@ -13,16 +13,17 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
 use super::context::ReplicationContext;
+use super::flow::link::{Link, split_into_messages};
+use super::flow::peers::PeerLink;
 use super::full_sync::full_sync;
 use super::leader::{LeaderHandle, LeaderStep};
-use super::link::{Link, split_into_messages};
 use super::ring_facts::RingFacts;
 use super::wire::append_bytes;
 use crate::node::base::{Supervisor, catch_panic};
 use crate::replica::{LeaderReport, ReplicationFailure, ReplicationRequest, ReplicationResponse, SendKind};
 use crate::ring::Input;
 use crate::rpc::Headers;
-use crate::types::{NodeId, PartitionId, Time};
+use crate::types::{DeliveryRate, NodeId, PartitionId, Time};
 
 /// A timer that is this late shows that the node was frozen or starved.
 const STALL_MIN: Duration = Duration::from_millis(50);
@@ -32,6 +33,7 @@ struct Append {
     leader: Arc<LeaderHandle>,
     number: u64,
     request: ReplicationRequest,
+    bytes: usize,
 }
 
 /// A message that has its reply, or has failed.
@@ -56,6 +58,8 @@ pub(super) struct Replicator {
     /// The links that are not idle.
     links: BTreeMap<NodeId, Link<Arc<LeaderHandle>>>,
     in_flight: FuturesUnordered<BoxFuture<'static, Exchange>>,
+    /// How fast the backlog is being replicated.
+    replication_rate: DeliveryRate,
     /// Reports that the ring state machine has not received yet.
     inputs: Vec<Input>,
 }
@@ -77,6 +81,7 @@ impl Replicator {
             earliest_step: None,
             links: BTreeMap::new(),
             in_flight: FuturesUnordered::new(),
+            replication_rate: DeliveryRate::default(),
             inputs: Vec::new(),
         };
         supervisor.spawn(give_up_on_panic(context, replicator.run()));
@@ -97,6 +102,7 @@ impl Replicator {
                 self.step(leader, now);
             }
             self.send_due(now);
+            context.backlog.update_limits(&mut self.replication_rate, now);
             for input in std::mem::take(&mut self.inputs) {
                 let _ = context.inputs.send(input).await;
             }
@@ -139,7 +145,8 @@ impl Replicator {
     fn step(&mut self, leader: Arc<LeaderHandle>, now: Time) {
         let (partition, epoch) = (leader.partition(), leader.epoch());
         let queue = |peer: &NodeId| self.links.entry(peer.clone()).or_default().queue(Arc::clone(&leader));
-        let Some(LeaderStep { reports, wake_at, has_log_changed }) = leader.step(now, queue) else {
+        let Some(LeaderStep { reports, wake_at, has_log_changed }) = leader.step(now, &self.context.peers, queue)
+        else {
             return self.forget(&leader);
         };
         if has_log_changed {
@@ -171,10 +178,23 @@ impl Replicator {
     fn send_due(&mut self, now: Time) {
         let Self { context, supervisor, links, .. } = self;
         for (peer, link) in &mut *links {
+            let mut due = link.take_due(now).into_iter();
+            if due.as_slice().is_empty() {
+                continue;
+            }
+
+            let peer_link = context.peers.to(peer, now);
+            let mut room_bytes = peer_link.room_bytes(now);
             let mut round = Vec::new();
-            for leader in link.take_due(now) {
+            while room_bytes > 0
+                && let Some(leader) = due.next()
+            {
                 match leader.take_queued(now, peer, &context.catch_up_bytes) {
-                    Some((number, SendKind::Append(request))) => round.push(Append { leader, number, request }),
+                    Some((number, SendKind::Append(request))) => {
+                        let bytes = append_bytes(&request);
+                        room_bytes = room_bytes.saturating_sub(bytes);
+                        round.push(Append { leader, number, request, bytes });
+                    }
                     Some((stream, SendKind::Copy)) => {
                         let sync = run_full_sync(Arc::clone(context), leader, peer.clone(), stream);
                         supervisor.spawn(give_up_on_panic(Arc::clone(context), sync));
@@ -182,14 +202,18 @@ impl Replicator {
                     None => {}
                 }
             }
+            link.defer(due);
+
             if round.is_empty() {
                 continue;
             }
             link.on_sent(now);
             // Releases 0.1 and 0.2 take one append per message.
             let max_bytes = if self.facts.takes_grouped_appends(peer) { self.max_message_bytes } else { 0 };
-            for appends in split_into_messages(round, max_bytes, |append| append_bytes(&append.request)) {
-                self.in_flight.push(exchange(Arc::clone(context), peer.clone(), appends, now).boxed());
+            for appends in split_into_messages(round, max_bytes, |append| append.bytes) {
+                peer_link.begin_appends(total_bytes(&appends));
+                let exchange = exchange(Arc::clone(context), peer.clone(), Arc::clone(&peer_link), appends, now);
+                self.in_flight.push(exchange.boxed());
             }
         }
         links.retain(|_, link| !link.is_idle());
@@ -216,17 +240,31 @@ impl Drop for Replicator {
     }
 }
 
-async fn exchange(context: Arc<ReplicationContext>, peer: NodeId, appends: Vec<Append>, sent_at: Time) -> Exchange {
+fn total_bytes(appends: &[Append]) -> usize {
+    appends.iter().map(|append| append.bytes).sum()
+}
+
+async fn exchange(
+    context: Arc<ReplicationContext>,
+    peer: NodeId,
+    link: Arc<PeerLink>,
+    appends: Vec<Append>,
+    sent_at: Time,
+) -> Exchange {
+    let bytes = total_bytes(&appends);
     let mut headers = Headers::new();
     let (senders, requests): (Vec<_>, Vec<_>) = appends
         .into_iter()
-        .map(|Append { leader, number, request }| {
+        .map(|Append { leader, number, request, .. }| {
             leader.traces.add_headers(&request, &mut headers);
             let partition = leader.partition();
             ((leader, number), (partition, request))
         })
         .unzip();
-    let responses = context.append(&peer, requests, headers).await;
+
+    let responses = context.append(&peer, &link, requests, headers).await;
+    link.end_appends(context.clock.now(), sent_at, bytes, responses.is_ok());
+
     Exchange { peer, sent_at, senders, responses }
 }
 

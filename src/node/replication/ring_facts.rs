@@ -1,7 +1,7 @@
 //! Ring-wide settings and state that owned partitions read on each write. Updated from the ring state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -15,6 +15,10 @@ pub(in crate::node) struct RingFacts {
     lacking: Mutex<BTreeMap<Capability, NodeName>>,
     /// The members that take the appends of several partitions in one message.
     grouping_peers: Mutex<BTreeSet<NodeId>>,
+    /// The members of the plan.
+    live_members: Mutex<Vec<NodeId>>,
+    /// A majority of the configured replicas.
+    majority: AtomicUsize,
     /// Zero means no default TTL.
     default_ttl_ms: AtomicU64,
     /// Whether reads renew the default TTL.
@@ -30,6 +34,7 @@ impl RingFacts {
     pub(in crate::node) fn refresh(&self, machine: &Machine) {
         // Checked here too, so that readiness does not depend on when it is probed.
         self.check_initial_sync(machine);
+        self.refresh_members(machine);
         let lacking_member = |capability| Some((capability, machine.member_without(capability)?));
         let lacking: BTreeMap<_, _> = Capability::ALL.into_iter().filter_map(lacking_member).collect();
         self.set_grouping_peers(machine.members_with(Capability::GroupedAppends).collect());
@@ -40,6 +45,25 @@ impl RingFacts {
         *self.lacking.lock().unwrap_or_else(PoisonError::into_inner) = lacking;
         let ttl_ms = default_ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         self.default_ttl_ms.store(ttl_ms, Ordering::Relaxed);
+    }
+
+    /// Refreshes only what a takeover needs.
+    pub(in crate::node) fn refresh_members(&self, machine: &Machine) {
+        let majority = Consistency::Quorum.replicas_needed(machine.config().factor().get());
+        self.majority.store(majority, Ordering::Relaxed);
+
+        let mut live_members = self.live_members.lock().unwrap_or_else(PoisonError::into_inner);
+        if !live_members.iter().eq(machine.planned_members()) {
+            *live_members = machine.planned_members().cloned().collect();
+        }
+    }
+
+    pub(super) fn is_live(&self, node: &NodeId) -> bool {
+        self.live_members.lock().unwrap_or_else(PoisonError::into_inner).contains(node)
+    }
+
+    pub(super) fn majority(&self) -> usize {
+        self.majority.load(Ordering::Relaxed)
     }
 
     /// Whether the initial sync is complete, or has been at any earlier call.

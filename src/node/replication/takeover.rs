@@ -2,20 +2,25 @@
 //!
 //! The surviving members promise to reject the previous owner. This node fetches the writes that it lacks from the most
 //! advanced survivor. The survivors that then reach this node's position form the new in-sync set.
+//!
+//! A silent survivor is left out, unless it still has its lease and the set needs it for a majority.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 
 use super::leader::LeaderHandle;
 use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
-use crate::replica::{ReplicationRequest, ReplicationResponse};
+use crate::replica::{PeerState, ReplicationFailure, ReplicationRequest, ReplicationResponse};
 use crate::service::Grant;
-use crate::types::{Epoch, NodeId, PartitionId, Version};
+use crate::types::guard::{Guard, holds};
+use crate::types::{Epoch, NodeId, PartitionId, Time, Version};
 
-/// Number of attempts to reach each survivor.
-const PROMISE_ATTEMPTS: u32 = 2;
+/// How many silence timeouts (three leases) a takeover waits at most for the survivors that it needs for a majority. By
+/// then, a survivor that is dead or too slow has been evicted, and so has this node if the fault is its own.
+const MAJORITY_WAIT_SILENCES: u32 = 12;
 /// Polling interval while the survivors catch up.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -46,13 +51,7 @@ impl Takeover<'_> {
         // Promise first, so that no earlier owner can advance the local replica after its position is read.
         let mut local_version = self.promise()?;
         let others: Vec<NodeId> = survivors.into_iter().filter(|node| *node != self.replicas.me).collect();
-        let promises = others.iter().map(|node| self.request_promise(node));
-        let mut positions: Vec<(Version, &NodeId)> = join_all(promises)
-            .await
-            .into_iter()
-            .zip(&others)
-            .filter_map(|(version, node)| Some((version?, node)))
-            .collect();
+        let mut positions = self.collect_promises(&others).await;
         // Most advanced first.
         positions.sort_by(|a, b| b.cmp(a));
         for (version, node) in &positions {
@@ -92,18 +91,63 @@ impl Takeover<'_> {
         }
     }
 
+    /// Returns the survivors that have promised, with their versions.
+    async fn collect_promises<'n>(&self, survivors: &'n [NodeId]) -> Vec<(Version, &'n NodeId)> {
+        let started_at = self.replicas.clock.now();
+        let request = |node: &'n NodeId| async move { (node, self.request_promise(node).await) };
+        let mut requests: FuturesUnordered<_> = survivors.iter().map(request).collect();
+        let mut awaited: BTreeSet<&NodeId> = survivors.iter().collect();
+        let mut positions = Vec::new();
+
+        while awaited.iter().any(|node| self.should_await(node, started_at, positions.len())) {
+            let Ok(Some((node, result))) = tokio::time::timeout(POLL_INTERVAL, requests.next()).await else { continue };
+
+            match result {
+                Ok(version) => positions.extend(version.map(|version| (version, node))),
+                Err(ReplicationFailure::NoResponders) if !self.is_needed(node, positions.len()) => {}
+                Err(_) => {
+                    requests.push(request(node));
+                    continue;
+                }
+            }
+
+            awaited.remove(node);
+        }
+
+        positions
+    }
+
     /// Asks a survivor to reject earlier owners. Returns its version, or `None` if it does not promise or has no
-    /// complete replica.
-    async fn request_promise(&self, node: &NodeId) -> Option<Version> {
-        let Self { partition, epoch, .. } = *self;
-        for _ in 0..PROMISE_ATTEMPTS {
-            if let Ok(response) =
-                self.replicas.context.request(partition, node, &ReplicationRequest::Promise { epoch }).await
-            {
-                return if let ReplicationResponse::Promised { at } = response { at } else { None };
+    /// complete replica. A failure is returned after a pause, so that the caller can retry at once.
+    async fn request_promise(&self, node: &NodeId) -> Result<Option<Version>, ReplicationFailure> {
+        let request = ReplicationRequest::Promise { epoch: self.epoch };
+
+        match self.replicas.context.request_until_lost(self.partition, node, &request).await.map(|wire| wire.response) {
+            Ok(ReplicationResponse::Promised { at }) => Ok(at),
+            Ok(_) => Ok(None),
+            Err(failure) => {
+                tokio::time::sleep(self.replicas.bounds.resend_after).await;
+                Err(failure)
             }
         }
-        None
+    }
+
+    /// Whether to keep waiting for a survivor, when `ready` others have responded.
+    fn should_await(&self, node: &NodeId, awaited_since: Time, ready: usize) -> bool {
+        let now = self.replicas.clock.now();
+        if now.since(awaited_since) >= self.replicas.bounds.silent_after * MAJORITY_WAIT_SILENCES {
+            return false;
+        }
+
+        let may_be_slow =
+            self.replicas.facts.is_live(node) && now < self.replicas.context.silent_at(node, awaited_since);
+        may_be_slow || self.is_needed(node, ready)
+    }
+
+    fn is_needed(&self, node: &NodeId, ready: usize) -> bool {
+        let facts = &self.replicas.facts;
+
+        1 + ready < facts.majority() && facts.is_live(node) && holds(Guard::MajorityStays)
     }
 
     /// Fetches and applies a survivor's writes after `local_version`, as far as available. Returns the new local
@@ -131,14 +175,15 @@ impl Takeover<'_> {
         Ok(local_version)
     }
 
-    /// Returns the followers that reach `tail` within the silence timeout.
+    /// Returns the followers that reach `tail` in time.
     async fn wait_for_all(&self, leader: &LeaderHandle, tail: Version) -> Vec<NodeId> {
         let started_at = self.replicas.clock.now();
         loop {
             let progress = leader.progress();
             let (caught_up, lagging): (Vec<_>, Vec<_>) =
                 progress.into_iter().partition(|follower| follower.acknowledged.is_some_and(|version| version >= tail));
-            if lagging.is_empty() || self.replicas.clock.now().since(started_at) >= self.replicas.bounds.silent_after {
+            let mut catching_up = lagging.iter().filter(|follower| follower.standing != PeerState::Apart);
+            if !catching_up.any(|follower| self.should_await(&follower.node, started_at, caught_up.len())) {
                 return caught_up.into_iter().map(|follower| follower.node).collect();
             }
             tokio::time::sleep(POLL_INTERVAL).await;

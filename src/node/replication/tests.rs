@@ -10,8 +10,8 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::context::ReplicationContext;
+use super::flow::link::MAX_HOLD;
 use super::leader::{LeaderChangeLog, LeaderHandle, LeaderStep};
-use super::link::MAX_HOLD;
 use super::log_budget::LogBudget;
 use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
 use super::rate_limit::{SyncPermits, SyncRateLimiter};
@@ -89,8 +89,9 @@ fn node_with(
         clock: clock.clone(),
         inputs,
         events,
-        response_timeout: Duration::from_millis(100),
-        chunk_timeout: Duration::from_millis(10),
+        silent_after: bounds.silent_after,
+        peers: Default::default(),
+        backlog: Arc::default(),
         full_sync_permits: SyncPermits::new(1, lease, clock.clone()),
         rate_limiter: SyncRateLimiter::new(u64::MAX, clock.clone()),
         full_sync_bytes: AtomicU64::new(0),
@@ -191,7 +192,7 @@ fn full_sync_empty(node: &ReplicaManager, epoch: u64, at: Version) {
 /// Steps the leader, and takes the messages that are due.
 fn due(leader: &LeaderHandle) -> Vec<ScheduledSend> {
     let mut peers = Vec::new();
-    leader.step(Time::ZERO, |peer| peers.push(peer.clone())).unwrap();
+    leader.step(Time::ZERO, &Default::default(), |peer| peers.push(peer.clone())).unwrap();
     let take = |to| {
         let (number, send) = leader.take_queued(Time::ZERO, &to, &AtomicU64::new(0))?;
         Some(ScheduledSend { to, number, send })
@@ -415,7 +416,7 @@ async fn caught_up_report_refers_to_the_set_in_which_it_was_made() {
     // The learner is removed and re-added before the report is delivered. The report must not count for the new set.
     leader.set_replicas(second, &set(&[]), &id("me"));
     leader.set_replicas(third, &set(std::slice::from_ref(&other)), &id("me"));
-    let Some(LeaderStep { reports, .. }) = leader.step(Time::ZERO, |_| {}) else {
+    let Some(LeaderStep { reports, .. }) = leader.step(Time::ZERO, &Default::default(), |_| {}) else {
         panic!("the node should be the leader")
     };
     assert_eq!(reports, [(LeaderReport::CaughtUp(other), Some(first))]);
@@ -689,6 +690,6 @@ async fn the_log_budget_learns_that_a_follower_has_caught_up_however_little_it_l
     LeaderChangeLog(Arc::clone(&leader)).append(change);
     let ScheduledSend { to, number, .. } = due(&leader).remove(0);
     leader.on_response(Time::ZERO, &to, number, Ok(ReplicationResponse::At(version(1, 1))));
-    assert!(leader.step(Time::ZERO, |_| {}).unwrap().has_log_changed);
-    assert!(!leader.step(Time::ZERO, |_| {}).unwrap().has_log_changed);
+    assert!(leader.step(Time::ZERO, &Default::default(), |_| {}).unwrap().has_log_changed);
+    assert!(!leader.step(Time::ZERO, &Default::default(), |_| {}).unwrap().has_log_changed);
 }

@@ -89,6 +89,13 @@ pub(super) fn disk_sync_request(epoch: Epoch) -> ReplicationRequest {
     ReplicationRequest::Fetch { epoch, after: Version { epoch, sequence: u64::MAX } }
 }
 
+/// A small request that every release rejects without any effect, because no ring has its partition.
+pub(super) fn encode_probe() -> Bytes {
+    let request = ReplicationRequest::Fetch { epoch: Epoch::ZERO, after: Version::default() };
+
+    encode_request(PartitionId::new(u16::MAX - 1), &request, Time::ZERO).unwrap_or_default()
+}
+
 pub(in crate::node) fn is_disk_sync_request(request: &ReplicationRequest) -> bool {
     matches!(request, ReplicationRequest::Fetch { after: Version { sequence: u64::MAX, .. }, .. })
 }

@@ -38,7 +38,7 @@ use crate::coord::Revision;
 use crate::ring::io::{Action, Input};
 use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::settings::{Identity, Timing};
-use crate::types::{NodeName, PartitionId, Time};
+use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time};
 
 use coordinator::{gc, planning};
 use generation::restore;
@@ -103,6 +103,11 @@ impl Machine {
     /// Keeps a drain from releasing partitions without a successor while one of the `running` nodes may return.
     pub(crate) fn await_successors(&mut self, running: BTreeSet<NodeName>) {
         lifecycle::shutdown::await_successors(&mut self.state, running);
+    }
+
+    /// Records that a member cannot catch up from the log. Call this before passing in its [`Input::Silent`].
+    pub(crate) fn mark_needs_full_sync(&mut self, partition: PartitionId, epoch: Epoch, node: &NodeId) {
+        partition::followers::needs_full_sync(&mut self.state, partition, epoch, node);
     }
 
     /// Restarts the drain timeout, because the drain has made progress.

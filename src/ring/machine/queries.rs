@@ -217,6 +217,11 @@ impl Machine {
         members.map(|(node, seen)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
     }
 
+    /// The members of the plan.
+    pub(crate) fn planned_members(&self) -> impl Iterator<Item = &NodeId> {
+        self.state.view.plan.iter().flat_map(|plan| &plan.record.members).map(|member| &member.id)
+    }
+
     /// The default consistency level.
     pub(crate) fn consistency(&self) -> Consistency {
         self.state.view.config_in_force().consistency

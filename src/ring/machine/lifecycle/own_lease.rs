@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::{records, shutdown};
-use crate::coord::{CasError, LeaseState, Revision};
+use crate::coord::{CasError, LeaseState, Member, Revision};
 use crate::ring::event::Event;
 use crate::ring::io::{Action, IncarnationOutcome, OpId};
 use crate::ring::lease::OwnLease;
@@ -19,6 +19,8 @@ use crate::types::{Epoch, Incarnation, NodeId, Time};
 /// Renewals by another holder of this node's name that prove it alive. One is not enough: it may have been in flight
 /// when the holder died.
 const LIVE_AFTER_HEARTBEATS: u32 = 2;
+/// Late heartbeats in a row that show a slow link. One is not enough: every outage can end with one.
+const SLOW_AFTER_HEARTBEATS: u32 = 2;
 
 /// The incarnation that the view shows as holding the lease of this node's name.
 pub(crate) fn stored_holder(view: &View, identity: &Identity) -> Option<Incarnation> {
@@ -49,8 +51,8 @@ pub(crate) fn record_changed(state: &mut MachineState, previous_holder: Option<I
                     "evicted: other nodes saw no heartbeat from this node for a full lease".to_owned(),
                 );
             } else if holder == lease.incarnation || !guard::holds(Guard::OwnIncarnation) {
-                // A renewal may have timed out but landed. The next one must expect its revision.
-                lease.revision = lease.revision.max(revision);
+                // A renewal may have timed out but landed.
+                lease.saw_stored(revision, seen.record.beat);
             }
         }
         Stage::GivingUp { .. } => {
@@ -190,7 +192,10 @@ pub(super) fn advance_acquisition(state: &mut MachineState) {
         // Any attempt may be the one that landed, so time the lease from the first.
         let (incarnation, revision, sent) = (acquisition.incarnation, seen.revision, acquisition.first_sent);
         return match is_own {
-            true => lease_acquired(state, incarnation, revision, sent),
+            true => {
+                lease_acquired(state, incarnation, revision, sent);
+                state.lease.iter_mut().for_each(|lease| lease.late_writes = 1);
+            }
             false => restart_seek(state),
         };
     }
@@ -228,6 +233,7 @@ fn lease_acquired(state: &mut MachineState, incarnation: Incarnation, revision: 
 /// unreachable node must not keep its partitions.
 pub(super) fn heartbeat_if_due(state: &mut MachineState) {
     let isolated = state.disconnected_at.is_some_and(|at| state.now.since(at) >= state.timing.lease / 2);
+    let is_too_slow = is_too_slow(state);
     let (now, interval) = (state.now, state.timing.beat());
     let Some(lease) = &mut state.lease else { return };
     if !lease.is_due(now) {
@@ -236,11 +242,32 @@ pub(super) fn heartbeat_if_due(state: &mut MachineState) {
     if isolated && guard::holds(Guard::BeatsNeedData) {
         return lease.postpone(now + interval);
     }
+
+    if is_too_slow {
+        // Long enough for a healthy node to evict this one. If the store is slow for all nodes, they all have gaps in
+        // their heartbeats, and allow each other more than this.
+        lease.late_writes = 0;
+        return lease.postpone(now + state.timing.lease + interval);
+    }
+
     state.last_op += 1;
     let op = OpId(state.last_op);
     lease.sent(op, now, &state.timing);
     let (revision, incarnation, renewals) = (lease.revision, lease.incarnation, lease.beat);
     records::write_lease(state, op, revision, incarnation, renewals, LeaseState::Live);
+}
+
+/// Whether this node's heartbeats keep it from being evicted, but take too long to let it act.
+fn is_too_slow(state: &MachineState) -> bool {
+    state.lease.as_ref().is_some_and(|lease| lease.late_writes >= SLOW_AFTER_HEARTBEATS)
+        && !state.may_act()
+        && state.view.members.get(&state.identity.node).is_some_and(|seen| is_own_record(state, &seen.record))
+        && state.view.members.len() > 1
+        && guard::holds(Guard::SlowNodeYields)
+}
+
+fn is_own_record(state: &MachineState, member: &Member) -> bool {
+    state.lease.as_ref().is_some_and(|lease| lease.incarnation == member.incarnation)
 }
 
 fn heartbeat_done(state: &mut MachineState, sent: Time, result: &Result<Revision, CasError>) {

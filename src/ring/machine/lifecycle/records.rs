@@ -38,6 +38,12 @@ pub(crate) fn announce(state: &mut MachineState) {
     if !state.may_act() || state.now < state.member_retry_at {
         return;
     }
+
+    // A node that was evicted because of its slow link must not get partitions again while the link is slow.
+    if !state.has_joined() && state.lease.as_ref().is_some_and(|lease| lease.late_writes > 0) {
+        return;
+    }
+
     let Some(wanted) = current_record(state) else { return };
     // The coordinator's clean-up may have deleted the record since it was seen. After a conflict at its revision, try
     // creating it.

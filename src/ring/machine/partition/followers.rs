@@ -30,23 +30,40 @@ pub(crate) fn caught_up(state: &mut MachineState, partition: PartitionId, epoch:
     }
 }
 
-/// Marks a follower as silent. It is removed from the set or the learners, and becomes a learner again after a
-/// backoff.
+/// Marks a follower as silent. Unless `removal` retains it, it is removed from the set or the learners, and becomes a
+/// learner again after a backoff.
 pub(crate) fn went_silent(state: &mut MachineState, partition: PartitionId, epoch: Epoch, node: &NodeId) {
     if !state.identity.partitions.contains(partition) || replica_set::owned_epoch(state, partition) != Some(epoch) {
         return;
     }
+    let is_member = replica_set::is_member(state, partition, node);
     let (now, reset_after) = (state.now, state.timing.backoff_max);
     let (view, slots) = (&state.view, &mut state.slots);
     let silent = &mut slots[partition.index()].replication.silent;
     // Drop the records of incarnations that have been superseded.
     silent.retain(|id, _| view.plan_member(&id.node).is_none_or(|planned| planned == id));
     let recent_silence = silent.get(node).filter(|silence| now.since(silence.at) < reset_after);
-    let failures = recent_silence.map_or(0, |silence| silence.failures) + 1;
+    // A member's silence is reported again for as long as it lasts.
+    let is_repeated = is_member && recent_silence.is_some_and(|silence| silence.ongoing);
+    let needs_full_sync = is_repeated && recent_silence.is_some_and(|silence| silence.needs_full_sync);
+    let failures = recent_silence.map_or(0, |silence| silence.failures) + u32::from(!is_repeated);
     let until = now + state.timing.backoff_after(failures);
-    silent.insert(node.clone(), FollowerSilence { ongoing: true, failures, at: now, until });
-    if replica_set::is_member(state, partition, node) {
+    silent.insert(node.clone(), FollowerSilence { ongoing: true, needs_full_sync, failures, at: now, until });
+    if is_member {
         handoff::abandon_if_stalled(state, partition, node);
+    }
+}
+
+/// Like [`went_silent`], for a member that cannot catch up from the log.
+pub(crate) fn needs_full_sync(state: &mut MachineState, partition: PartitionId, epoch: Epoch, node: &NodeId) {
+    if replica_set::owned_epoch(state, partition) != Some(epoch) {
+        return;
+    }
+
+    went_silent(state, partition, epoch, node);
+
+    if let Some(silence) = state.slots[partition.index()].replication.silent.get_mut(node) {
+        silence.needs_full_sync = true;
     }
 }
 

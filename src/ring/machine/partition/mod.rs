@@ -7,6 +7,7 @@
 //!
 //! Each file uses only earlier ones:
 //!
+//! - `removal`: which failed members leave the in-sync set.
 //! - `replica_set`: the in-sync set and learners.
 //! - `keeper`: the node that holds an unreplicated partition's state until a new owner has started.
 //! - `probation`: limiting handoffs to a node whose hooks keep failing.
@@ -27,6 +28,7 @@ mod keeper;
 pub(super) mod probation;
 pub(super) mod recovery;
 pub(super) mod release;
+mod removal;
 pub(super) mod replica_set;
 mod start;
 pub(super) mod takeover;
@@ -86,9 +88,13 @@ fn reconcile_owned(state: &mut MachineState, partition: PartitionId, epoch: Epoc
         replica_set::send_change(state, partition);
     } else {
         let next = replica_set::next_set(state, partition);
-        let must_remove_member = next.as_ref().is_some_and(|_| replica_set::has_unfit_member(state, partition));
-        // An unresponsive member would stall the handoff.
+        let must_remove_member = replica_set::has_removable_member(state, partition);
         if !must_remove_member {
+            replica_set::expire_silences(state, partition);
+        }
+
+        // An unresponsive member would stall the handoff.
+        if !replica_set::has_unfit_member(state, partition) {
             handoff::begin_if_planned(state, partition, epoch, revision);
         }
         let serving = matches!(state.slot(partition).phase, PartitionPhase::Serving { .. });

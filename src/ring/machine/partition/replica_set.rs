@@ -12,6 +12,7 @@
 
 use std::collections::BTreeSet;
 
+use super::removal;
 use crate::coord::{CasError, Claim, Key, MemberState, Record, Revision, RingConfig};
 use crate::ring::event::{Event, RemovalReason};
 use crate::ring::io::{Action, CopySet};
@@ -68,13 +69,27 @@ pub(super) fn adopt_change(
     newest
 }
 
-/// Whether `id` may stay in the set: it is this node, or a live member of the plan that is not silent.
+/// Whether `id` is this node, or a live member of the plan that is not silent.
 fn is_fit(state: &MachineState, partition: PartitionId, id: &NodeId) -> bool {
     state.is_me(id) || (state.view.is_live_target(id) && !state.slot(partition).replication.is_silent(id))
 }
 
 pub(super) fn has_unfit_member(state: &MachineState, partition: PartitionId) -> bool {
     own_set(state, partition).iter().any(|id| !is_fit(state, partition, id))
+}
+
+pub(super) fn has_removable_member(state: &MachineState, partition: PartitionId) -> bool {
+    !removal::removable(state, partition, own_set(state, partition)).is_empty()
+}
+
+/// Lets the silence of the members expire. Call this only while none of them is to be removed.
+pub(super) fn expire_silences(state: &mut MachineState, partition: PartitionId) {
+    let is_silent = |id: &&NodeId| state.slot(partition).replication.is_silent(id);
+    let retained: Vec<NodeId> = own_set(state, partition).iter().filter(is_silent).cloned().collect();
+
+    for id in &retained {
+        removal::expire_silence(state, partition, id);
+    }
 }
 
 /// Makes a learner of each planned replica that is neither in the set nor backing off.
@@ -101,17 +116,18 @@ pub(super) fn choose_learners(state: &mut MachineState, partition: PartitionId) 
     }
 }
 
-/// The set that should replace the recorded one, if any. Gone and silent members are removed, and caught-up
+/// The set that should replace the recorded one, if any. Failed members are removed, and caught-up
 /// learners added. Unplanned members are removed only once all planned ones are in the set.
 pub(super) fn next_set(state: &MachineState, partition: PartitionId) -> Option<Vec<NodeId>> {
     if !state.plan_is_current() {
         return None;
     }
     let (members, replication) = (own_set(state, partition), &state.slot(partition).replication);
-    if has_unfit_member(state, partition) {
-        // Remove unfit members first, so that writes stop waiting for them as soon as possible.
-        let fit = members.iter().filter(|id| is_fit(state, partition, id));
-        return Some(owner_first(state, fit.cloned()));
+    let removed = removal::removable(state, partition, members);
+    if !removed.is_empty() {
+        // Remove failed members first, so that writes stop waiting for them as soon as possible.
+        let remaining = members.iter().filter(|id| !removed.contains(id));
+        return Some(owner_first(state, remaining.cloned()));
     }
     let ready = |learner: &Learner| learner.caught_up || !guard::holds(Guard::CaughtUpFirst);
     let caught_up = replication.learners.iter().filter(|(_, learner)| ready(learner)).map(|(id, _)| id);
@@ -153,7 +169,7 @@ pub(super) fn cancel_obsolete_change(state: &mut MachineState, partition: Partit
     }
     let wanted = planned_replicas(state, partition).unwrap_or_default();
     let is_obsolete = |id: &NodeId| !wanted.contains(id) || !is_fit(state, partition, id);
-    if change.lagging_members.iter().any(is_obsolete) || has_unfit_member(state, partition) {
+    if change.lagging_members.iter().any(is_obsolete) || has_removable_member(state, partition) {
         state.slots[partition.index()].replication.change = None;
     }
 }

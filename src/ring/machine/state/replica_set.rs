@@ -50,6 +50,10 @@ impl ReplicaSetState {
         self.silent.get(id).is_some_and(|silence| silence.ongoing && now < silence.until)
     }
 
+    pub(crate) fn needs_full_sync(&self, id: &NodeId) -> bool {
+        self.silent.get(id).is_some_and(|silence| silence.needs_full_sync)
+    }
+
     pub(crate) fn is_silent(&self, id: &NodeId) -> bool {
         self.silent.get(id).is_some_and(|silence| silence.ongoing)
     }
@@ -101,6 +105,8 @@ pub(crate) struct Learner {
 pub(crate) struct FollowerSilence {
     /// The follower has not recovered since.
     pub(crate) ongoing: bool,
+    /// The follower cannot catch up from the log, so waiting for it is futile.
+    pub(crate) needs_full_sync: bool,
     /// The number of silence reports in quick succession, which sets the backoff.
     pub(crate) failures: u32,
     pub(crate) at: Time,

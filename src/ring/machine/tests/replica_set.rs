@@ -81,7 +81,7 @@ fn responded(harness: &mut Harness, node: &str) -> Vec<String> {
 
 #[test]
 fn a_silent_member_that_responds_before_its_removal_stays_in_the_set() {
-    let mut harness = serving();
+    let mut harness = all_in_sync();
     // Too little of the lease remains to start a set change.
     harness.now_ms += LEASE_MS / 2;
     let mut others = silent(&mut harness, "n2");
@@ -196,6 +196,49 @@ fn a_silent_member_is_removed_at_once_and_becomes_a_learner_after_a_backoff() {
     let node = id("n3", 1).node;
     assert!(harness.events.contains(&Event::ReplicaRemoved { partition: PARTITION, node, why: RemovalReason::Silent }));
     assert_eq!(harness.heartbeat_until(harness.now_ms + 101), ["replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
+}
+
+#[test]
+fn a_silent_member_that_a_majority_needs_stays_until_it_is_gone() {
+    let mut harness = serving();
+    assert!(silent(&mut harness, "n2").is_empty());
+
+    let members = [id("n3", 1), id("n1", 1)];
+    let actions = harness.see(planned(2, &members, &[id("n2", 1)], "n1,n3", RingConfig::default()));
+    assert!(actions.iter().any(|action| action.ends_with("e4 Held")), "{actions:?}");
+}
+
+#[test]
+fn a_retained_member_is_removed_once_another_has_joined() {
+    let mut harness = serving();
+    harness.machine.mark_needs_full_sync(PARTITION, Epoch::new(4), &id("n2", 1));
+    assert!(silent(&mut harness, "n2").is_empty());
+
+    caught_up(&mut harness, "n3");
+    caught_up(&mut harness, "n3");
+    let actions = harness.ack("own.0");
+    assert!(actions.iter().any(|action| action.ends_with("e4 Held [n1#1 n3#1]")), "{actions:?}");
+}
+
+#[test]
+fn the_only_follower_is_removed_if_it_needs_a_full_sync() {
+    let mut harness = serving();
+    harness.see(plan_with_row(2, "n1,n2"));
+    assert!(silent(&mut harness, "n2").is_empty());
+
+    harness.machine.mark_needs_full_sync(PARTITION, Epoch::new(4), &id("n2", 1));
+    let actions = silent(&mut harness, "n2");
+    assert!(actions.iter().any(|action| action.ends_with("e4 Held")), "{actions:?}");
+}
+
+#[test]
+fn a_retained_member_blocks_a_handoff_only_while_it_is_reported_as_silent() {
+    let mut harness = serving();
+    silent(&mut harness, "n2");
+    assert!(harness.see(plan_with_row(2, "n2,n1,n3")).is_empty());
+
+    let actions = harness.heartbeat_until(harness.now_ms + 1600);
+    assert_eq!(actions[0], "park 0 e4");
 }
 
 #[test]

@@ -9,52 +9,66 @@ use crate::types::Time;
 
 /// How long an unanswered round holds back the next. A lost message or a distant peer therefore delays only the
 /// partitions in that round.
-pub(super) const MAX_HOLD: Duration = Duration::from_millis(2);
+pub(in crate::node::replication) const MAX_HOLD: Duration = Duration::from_millis(2);
 
 /// The partitions of type `P` that have something to send to one peer. Each is queued at most once.
-pub(super) struct Link<P> {
+pub(in crate::node::replication) struct Link<P> {
     queued: Vec<P>,
     /// When the latest round was sent, until it has a reply.
     unanswered_since: Option<Time>,
+    /// The send window is full, so nothing leaves before the next reply.
+    is_blocked: bool,
 }
 
 impl<P> Default for Link<P> {
     fn default() -> Self {
-        Self { queued: Vec::new(), unanswered_since: None }
+        Self { queued: Vec::new(), unanswered_since: None, is_blocked: false }
     }
 }
 
 impl<P> Link<P> {
-    pub(super) fn queue(&mut self, partition: P) {
+    pub(in crate::node::replication) fn queue(&mut self, partition: P) {
         self.queued.push(partition);
     }
 
-    /// When the queued partitions may be sent if no reply arrives earlier. `None` if there are none.
-    pub(super) fn sends_at(&self) -> Option<Time> {
-        (!self.queued.is_empty()).then(|| self.unanswered_since.map_or(Time::ZERO, |since| since + MAX_HOLD))
+    /// When the queued partitions may be sent if no reply arrives earlier. `None` if none may.
+    pub(in crate::node::replication) fn sends_at(&self) -> Option<Time> {
+        (!self.queued.is_empty() && !self.is_blocked)
+            .then(|| self.unanswered_since.map_or(Time::ZERO, |since| since + MAX_HOLD))
     }
 
     /// Takes the partitions that may be sent now.
-    pub(super) fn take_due(&mut self, now: Time) -> Vec<P> {
+    pub(in crate::node::replication) fn take_due(&mut self, now: Time) -> Vec<P> {
         if self.sends_at().is_some_and(|at| at <= now) { std::mem::take(&mut self.queued) } else { Vec::new() }
     }
 
-    pub(super) fn on_sent(&mut self, now: Time) {
+    /// Takes back the partitions from `take_due` that did not fit the send window.
+    pub(in crate::node::replication) fn defer(&mut self, partitions: impl Iterator<Item = P>) {
+        self.queued.extend(partitions);
+        self.is_blocked = !self.queued.is_empty();
+    }
+
+    pub(in crate::node::replication) fn on_sent(&mut self, now: Time) {
         self.unanswered_since = Some(now);
     }
 
     /// Handles the reply to a message, or its failure.
-    pub(super) fn on_reply(&mut self, sent_at: Time) {
+    pub(in crate::node::replication) fn on_reply(&mut self, sent_at: Time) {
         self.unanswered_since.take_if(|since| *since <= sent_at);
+        self.is_blocked = false;
     }
 
-    pub(super) fn is_idle(&self) -> bool {
+    pub(in crate::node::replication) fn is_idle(&self) -> bool {
         self.queued.is_empty() && self.unanswered_since.is_none()
     }
 }
 
 /// Splits a round into messages of at most `max_bytes`. A larger item gets a message of its own.
-pub(super) fn split_into_messages<T>(round: Vec<T>, max_bytes: usize, bytes_of: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
+pub(in crate::node::replication) fn split_into_messages<T>(
+    round: Vec<T>,
+    max_bytes: usize,
+    bytes_of: impl Fn(&T) -> usize,
+) -> Vec<Vec<T>> {
     let (mut messages, mut free_bytes) = (Vec::<Vec<T>>::new(), 0);
     for item in round {
         let bytes = bytes_of(&item);

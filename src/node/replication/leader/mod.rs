@@ -7,6 +7,8 @@
 //! once every member has it. While a change of the in-sync set is *pending*, commits wait for both the current
 //! (*settled*) set and the new one.
 
+mod change_log;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,10 +16,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, join, join_all, ready};
+use futures::future::{BoxFuture, join_all, ready};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::flow::backlog::ReplicationBacklog;
+use super::flow::peers::PeerLinks;
 use super::progress::{FullSyncProgress, MemoryShortage};
 use super::ring_facts::RingFacts;
 use super::step_queue::StepQueue;
@@ -25,13 +29,17 @@ use super::traces::WriteTraces;
 use super::waiters::Waiters;
 use crate::node::persistence::Wal;
 use crate::replica::{
-    Leader, LeaderReport, Members, Progress, ReplicatedChange, ReplicationFailure, ReplicationRequest,
-    ReplicationResponse, SendKind, Ticket,
+    Leader, LeaderReport, Members, Progress, ReplicaLag, ReplicationFailure, ReplicationRequest, ReplicationResponse,
+    SendKind, Ticket,
 };
 use crate::ring::{CopySet, OpId};
-use crate::service::{ChangeLog, Grant, NotCommitted, ReplicationState};
-use crate::types::{Capability, Epoch, NodeId, NodeName, PartitionId, Time, Version};
+use crate::service::{Grant, NotCommitted, ReplicationState};
+use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time, Version};
 
+pub(in crate::node) use change_log::LeaderChangeLog;
+
+/// A partition executes no write while an unreplicated one is older than this.
+const MAX_LAG: Duration = Duration::from_secs(1);
 /// A change in a log's size is reported to the budget once it reaches the log's normal bound divided by this.
 const LOG_CHANGE_DIVISOR: usize = 8;
 
@@ -97,6 +105,10 @@ struct LeaderState {
     /// The usage that the log budget knows, and the weight of the writes since.
     reported_usage: LogUsage,
     unreported_bytes: usize,
+    lag: ReplicaLag,
+    /// When the silent members are next reported, because the ring state machine may have had to retain them.
+    repeat_silence_at: Option<Time>,
+    replication_waiters: Waiters<Version, ()>,
     commit_waiters: Waiters<Version, ReplicationState>,
     confirm_waiters: Waiters<Ticket, ()>,
     /// The error that made further replication impossible.
@@ -108,6 +120,25 @@ impl LeaderState {
     /// still wait for them.
     fn committed_replicas(&self) -> ReplicationState {
         ReplicationState { in_sync: self.settled_replicas, ..self.replication }
+    }
+
+    /// The partition's share of the node's backlog. A stalled partition has none, or it would delay all others.
+    fn backlog_bytes(&self) -> usize {
+        if self.lag.is_stalled { 0 } else { self.lag.bytes }
+    }
+
+    /// Adds a report for each member that is still silent, if that is due.
+    fn repeat_silence(&mut self, now: Time, reports: &mut Vec<(LeaderReport, Option<OpId>)>) {
+        let Some(leader) = self.leader.as_ref().filter(|leader| leader.silent_members().next().is_some()) else {
+            self.repeat_silence_at = None;
+            return;
+        };
+
+        if self.repeat_silence_at.take_if(|at| *at <= now).is_some() {
+            reports.extend(leader.silent_members().map(|node| (LeaderReport::Silent(node.clone()), self.set_op)));
+        }
+
+        self.repeat_silence_at.get_or_insert(now + leader.bounds().silent_after);
     }
 
     /// Wakes the requests whose commit or confirmation has arrived.
@@ -144,6 +175,9 @@ pub(in crate::node) struct LeaderHandle {
     full_syncs: Mutex<BTreeMap<NodeId, FullSyncProgress>>,
     /// Whether unreplicated writes use too much memory.
     is_far_ahead: AtomicBool,
+    /// Whether unreplicated writes are too old, or would soon outgrow the log.
+    is_lagging: AtomicBool,
+    backlog: Arc<ReplicationBacklog>,
     /// Receives each write before it is acknowledged.
     wal: OnceLock<Arc<Wal>>,
     /// The ticket of the partition's last write in the write-ahead log.
@@ -165,7 +199,12 @@ impl fmt::Debug for LeaderHandle {
 }
 
 impl LeaderHandle {
-    pub(super) fn new(grant: Grant, leader: Leader, steps: Arc<StepQueue<Self>>) -> Arc<Self> {
+    pub(super) fn new(
+        grant: Grant,
+        leader: Leader,
+        steps: Arc<StepQueue<Self>>,
+        backlog: Arc<ReplicationBacklog>,
+    ) -> Arc<Self> {
         let log_change_bytes = leader.bounds().log_bytes / LOG_CHANGE_DIVISOR;
         Arc::new_cyclic(|this| Self {
             grant,
@@ -180,6 +219,9 @@ impl LeaderHandle {
                 is_scheduled: false,
                 reported_usage: LogUsage::default(),
                 unreported_bytes: log_change_bytes,
+                lag: ReplicaLag::default(),
+                repeat_silence_at: None,
+                replication_waiters: Waiters::default(),
                 commit_waiters: Waiters::default(),
                 confirm_waiters: Waiters::default(),
                 fatal_error: None,
@@ -191,6 +233,8 @@ impl LeaderHandle {
             ended: CancellationToken::new(),
             full_syncs: Mutex::default(),
             is_far_ahead: AtomicBool::new(false),
+            is_lagging: AtomicBool::new(false),
+            backlog,
             wal: OnceLock::new(),
             wal_ticket: AtomicU64::new(0),
             sync_follower: OnceLock::new(),
@@ -264,7 +308,14 @@ impl LeaderHandle {
     fn stop(&self, state: &mut LeaderState) {
         self.ended.cancel();
         state.is_stopped = true;
-        (state.commit_waiters, state.confirm_waiters) = Default::default();
+        state.commit_waiters = Waiters::default();
+        state.confirm_waiters = Waiters::default();
+        state.replication_waiters = Waiters::default();
+
+        self.backlog.replace(state.backlog_bytes(), 0);
+        state.lag.bytes = 0;
+        self.is_lagging.store(false, Ordering::Relaxed);
+
         self.schedule(state);
     }
 
@@ -323,10 +374,11 @@ impl LeaderHandle {
     }
 
     /// Passes each peer that has become due a message to `queue`. Returns `None` once ownership has ended.
-    pub(super) fn step(&self, now: Time, queue: impl FnMut(&NodeId)) -> Option<LeaderStep> {
+    pub(super) fn step(&self, now: Time, peers: &PeerLinks, queue: impl FnMut(&NodeId)) -> Option<LeaderStep> {
         let state = &mut *self.state();
         state.is_scheduled = false;
         let leader = state.leader.as_mut().filter(|_| !state.is_stopped)?;
+        leader.check_overdue(now, |peer, since| peers.silence_begins_at(peer, since));
         leader.queue_due(now, queue);
         let mut reports = std::mem::take(&mut state.pending_reports);
         reports.extend(leader.reports().into_iter().map(|report| (report, state.set_op)));
@@ -342,7 +394,41 @@ impl LeaderHandle {
         if has_log_changed {
             (state.reported_usage, state.unreported_bytes) = (usage, 0);
         }
-        Some(LeaderStep { reports, wake_at: leader.next_wake(), has_log_changed })
+
+        let sends_at = leader.next_wake();
+        let overdue_at = leader.next_overdue();
+        let lags_at = self.update_lag(state, now);
+        state.repeat_silence(now, &mut reports);
+
+        let wake_at = [sends_at, overdue_at, lags_at, state.repeat_silence_at].into_iter().flatten().min();
+        Some(LeaderStep { reports, wake_at, has_log_changed })
+    }
+
+    /// Applies or lifts backpressure. Returns when it must be applied if no follower responds.
+    fn update_lag(&self, state: &mut LeaderState, now: Time) -> Option<Time> {
+        let leader = state.leader.as_ref()?;
+        let lag = leader.lag();
+        let lags_at = lag.since.map(|since| since + MAX_LAG);
+        let is_lagging = lags_at.is_some_and(|at| at <= now)
+            || lag.bytes > leader.bounds().pinned_max_bytes / 2
+            || (lag.is_stalled && lag.bytes > 0);
+        self.is_lagging.store(is_lagging, Ordering::Relaxed);
+
+        if lag.bytes < state.lag.bytes {
+            self.backlog.record_replicated(state.lag.bytes - lag.bytes);
+        }
+
+        let old_bytes = state.backlog_bytes();
+        state.lag = lag;
+        self.backlog.replace(old_bytes, state.backlog_bytes());
+        state.replication_waiters.release(|version| *version <= lag.replicated, ());
+
+        lags_at.filter(|at| *at > now)
+    }
+
+    /// See [`Leader::member_needs_full_sync`].
+    pub(in crate::node) fn member_needs_full_sync(&self, node: &NodeId) -> bool {
+        self.state().leader.as_ref().is_some_and(|leader| leader.member_needs_full_sync(node))
     }
 
     /// Builds the message for a peer that `step` has queued, and returns it with its number. Adds the writes in it to
@@ -541,86 +627,5 @@ impl LeaderHandle {
         };
         self.schedule(state);
         state.confirm_waiters.add(ticket).map(|sent| sent.map_err(|_| NotCommitted)).boxed()
-    }
-}
-
-/// The service's view of a [`LeaderHandle`].
-#[derive(Debug)]
-pub(in crate::node) struct LeaderChangeLog(pub(in crate::node) Arc<LeaderHandle>);
-
-impl ChangeLog for LeaderChangeLog {
-    fn append(&self, change: ReplicatedChange) {
-        self.0.traces.record(change.version);
-        let mut guard = self.0.state();
-        let state = &mut *guard;
-        // Ownership has ended. A request that is still running has lost its grant, and its response is withheld.
-        let Some(leader) = &mut state.leader else { return };
-        let wal = self.0.wal.get().map(|wal| (wal, change.clone()));
-        state.unreported_bytes += change.weight();
-        if let Err(error) = leader.append(change) {
-            // A gap would propagate to every replica, so stop leading.
-            state.fatal_error.get_or_insert_with(|| format!("partition {}: {error}", self.0.partition()));
-            return self.0.stop(state);
-        }
-        // A peer that is queued or awaited gets the write with its next message anyway.
-        if !state.is_scheduled && (state.unreported_bytes >= self.0.log_change_bytes || leader.has_idle_peer()) {
-            self.0.schedule(state);
-        }
-        if !state.commit_waiters.is_empty() {
-            state.release_waiters();
-        }
-        drop(guard);
-        // The service serialises writes to a partition, so the log order is correct even outside the lock.
-        if let Some((wal, change)) = wal {
-            self.0.wal_ticket.store(wal.log_changes(self.0.partition(), &[change]), Ordering::SeqCst);
-        }
-    }
-
-    fn logged(&self) -> Option<BoxFuture<'static, ()>> {
-        self.0.wal.get()?.written(self.0.wal_ticket.load(Ordering::SeqCst))
-    }
-
-    fn has_write_ahead_log(&self) -> bool {
-        self.0.wal.get().is_some()
-    }
-
-    fn synced(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
-        let (wal, handle) = (Arc::clone(self.0.wal.get()?), Arc::clone(&self.0));
-        Some(Box::pin(async move {
-            let synced = handle.ended.run_until_cancelled(join(wal.synced(), handle.sync_members())).await;
-            synced.ok_or(NotCommitted)?.1
-        }))
-    }
-
-    fn copies(&self) -> ReplicationState {
-        self.0.state().replication
-    }
-
-    fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
-        self.0.wait_committed(version)
-    }
-
-    fn is_far_ahead(&self) -> bool {
-        self.0.is_far_ahead()
-    }
-
-    fn outdated(&self) -> Option<NodeName> {
-        self.member_without(Capability::Tags)
-    }
-
-    fn member_without(&self, capability: Capability) -> Option<NodeName> {
-        self.0.facts.get()?.member_without(capability)
-    }
-
-    fn sliding_ttl(&self) -> Option<Duration> {
-        self.0.facts.get()?.sliding_ttl()
-    }
-
-    fn default_ttl(&self) -> Option<Duration> {
-        self.0.facts.get()?.default_ttl()
-    }
-
-    fn confirm(&self) -> BoxFuture<'static, Result<(), NotCommitted>> {
-        self.0.confirm()
     }
 }

@@ -1,0 +1,157 @@
+//! The change log through which a service appends writes to a leader, and waits for their replication.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, join, ready};
+
+use super::LeaderHandle;
+use crate::replica::ReplicatedChange;
+use crate::service::{ChangeLog, NotCommitted, ReplicationState};
+use crate::types::{Capability, NodeName, Version};
+
+/// The service's view of a [`LeaderHandle`].
+#[derive(Debug)]
+pub(in crate::node) struct LeaderChangeLog(pub(in crate::node) Arc<LeaderHandle>);
+
+impl LeaderChangeLog {
+    fn is_lagging(&self) -> bool {
+        self.0.is_lagging.load(Ordering::Relaxed)
+    }
+
+    fn delays_acknowledgement(&self) -> bool {
+        self.is_lagging() || self.0.backlog.delays_acknowledgement()
+    }
+
+    /// Waits until all writes so far are replicated. See `ReplicaLag`.
+    fn replicated(&self) -> BoxFuture<'static, Result<(), NotCommitted>> {
+        let state = &mut *self.0.state();
+
+        match &state.leader {
+            Some(leader) if !state.is_stopped && state.lag.bytes > 0 => {
+                state.replication_waiters.add(leader.tail()).map(|sent| sent.map_err(|_| NotCommitted)).boxed()
+            }
+            _ if state.is_stopped => ready(Err(NotCommitted)).boxed(),
+            _ => ready(Ok(())).boxed(),
+        }
+    }
+}
+
+impl ChangeLog for LeaderChangeLog {
+    fn append(&self, change: ReplicatedChange) {
+        self.0.traces.record(change.version);
+        let mut guard = self.0.state();
+        let state = &mut *guard;
+        // Ownership has ended. A request that is still running has lost its grant, and its response is withheld.
+        let Some(leader) = &mut state.leader else { return };
+        let wal = self.0.wal.get().map(|wal| (wal, change.clone()));
+        let bytes = change.weight();
+        state.unreported_bytes += bytes;
+        if let Err(error) = leader.append(change) {
+            // A gap would propagate to every replica, so stop leading.
+            state.fatal_error.get_or_insert_with(|| format!("partition {}: {error}", self.0.partition()));
+            return self.0.stop(state);
+        }
+
+        let has_followers = state.settled_replicas > 1 && !state.is_stopped;
+        let begins_lag = has_followers && state.lag.bytes == 0;
+        // A peer that is queued or awaited gets the write with its next message anyway.
+        if !state.is_scheduled
+            && (begins_lag || state.unreported_bytes >= self.0.log_change_bytes || leader.has_idle_peer())
+        {
+            self.0.schedule(state);
+        }
+
+        // Counted at once, because a burst of writes can execute before the leader's next step.
+        if has_followers {
+            let old_bytes = state.backlog_bytes();
+            state.lag.bytes += bytes;
+            self.0.backlog.replace(old_bytes, state.backlog_bytes());
+        }
+
+        if !state.commit_waiters.is_empty() {
+            state.release_waiters();
+        }
+        drop(guard);
+        // The service serialises writes to a partition, so the log order is correct even outside the lock.
+        if let Some((wal, change)) = wal {
+            self.0.wal_ticket.store(wal.log_changes(self.0.partition(), &[change]), Ordering::SeqCst);
+        }
+    }
+
+    fn logged(&self) -> Option<BoxFuture<'static, ()>> {
+        self.0.wal.get()?.written(self.0.wal_ticket.load(Ordering::SeqCst))
+    }
+
+    fn has_write_ahead_log(&self) -> bool {
+        self.0.wal.get().is_some()
+    }
+
+    fn synced(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
+        let (wal, handle) = (Arc::clone(self.0.wal.get()?), Arc::clone(&self.0));
+        Some(Box::pin(async move {
+            let synced = handle.ended.run_until_cancelled(join(wal.synced(), handle.sync_members())).await;
+            synced.ok_or(NotCommitted)?.1
+        }))
+    }
+
+    fn copies(&self) -> ReplicationState {
+        self.0.state().replication
+    }
+
+    fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
+        self.0.wait_committed(version)
+    }
+
+    fn is_far_ahead(&self) -> bool {
+        self.0.is_far_ahead() || self.delays_acknowledgement()
+    }
+
+    fn before_write(&self, bytes: usize) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
+        if !self.is_lagging() && !self.0.backlog.delays_execution() {
+            return None;
+        }
+
+        let log = Self(Arc::clone(&self.0));
+        Some(Box::pin(async move {
+            // The partition's own lag is awaited outside the node's queue, where it would delay other partitions.
+            loop {
+                if log.is_lagging() {
+                    log.replicated().await?;
+                }
+
+                log.0.backlog.admit(bytes).await;
+
+                if !log.is_lagging() {
+                    return Ok(());
+                }
+            }
+        }))
+    }
+
+    fn before_acknowledgement(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
+        self.delays_acknowledgement().then(|| self.replicated())
+    }
+
+    fn outdated(&self) -> Option<NodeName> {
+        self.member_without(Capability::Tags)
+    }
+
+    fn member_without(&self, capability: Capability) -> Option<NodeName> {
+        self.0.facts.get()?.member_without(capability)
+    }
+
+    fn sliding_ttl(&self) -> Option<Duration> {
+        self.0.facts.get()?.sliding_ttl()
+    }
+
+    fn default_ttl(&self) -> Option<Duration> {
+        self.0.facts.get()?.default_ttl()
+    }
+
+    fn confirm(&self) -> BoxFuture<'static, Result<(), NotCommitted>> {
+        self.0.confirm()
+    }
+}

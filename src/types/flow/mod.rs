@@ -1,0 +1,10 @@
+//! Flow control: limits unacknowledged bytes to what a link has recently delivered.
+//!
+//! NATS queues whatever a client sends, and everything on a connection waits behind that queue. A sender that keeps only
+//! a fraction of a second's worth in flight uses the whole bandwidth, and keeps the queue short.
+
+mod chunk_window;
+mod window;
+
+pub(crate) use chunk_window::ChunkWindow;
+pub(crate) use window::{DeliveryRate, SendWindow};

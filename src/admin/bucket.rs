@@ -17,7 +17,7 @@ use futures::stream::BoxStream;
 use super::bucket_view::BucketView;
 use super::error::AdminError;
 use crate::coord::nats::bucket_name;
-use crate::coord::{Entry, LeaseState, Revision, Store, WatchItem, WatchScope, WatchStream};
+use crate::coord::{ApprovedDrains, Entry, LeaseState, Revision, Store, WatchItem, WatchScope, WatchStream};
 use crate::types::{NodeName, RingName};
 
 /// The merged items of the ring watch and the lease watch.
@@ -47,6 +47,12 @@ impl RingBucket {
     pub(super) async fn read(&self) -> Result<BucketView, AdminError> {
         let (view, _) = self.read_and_watch().await?;
         Ok(view)
+    }
+
+    pub(super) async fn read_approved_drains(&self) -> Result<ApprovedDrains, AdminError> {
+        let read =
+            async { ApprovedDrains::read(&*self.store).await.map_err(|error| AdminError::Store(error.to_string())) };
+        self.run_with_timeout("reading the ring's metadata", read).await
     }
 
     /// Reads the current state and returns it with a stream of later changes.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt;
 use tokio::time::Instant;
 
@@ -11,8 +12,8 @@ use super::error::AdminError;
 use super::node_reports::mark_shutting_down;
 use super::preview::{below_consistency_without, live_node, stranded_by};
 use super::types::{DrainOptions, DrainStep, DrainSteps};
-use crate::coord::LeaseState;
-use crate::rpc::drain::{DrainAnswer, DrainRequest};
+use crate::coord::{ApprovedDrains, DRAINS_KEY, LeaseState, MemberState};
+use crate::rpc::drain::{CheckedDrainRequest, DrainAnswer, DrainApproval, DrainRejection, DrainRequest};
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, RequestError};
 use crate::types::{NodeId, NodeName, RingName};
@@ -20,6 +21,8 @@ use crate::types::{NodeId, NodeName, RingName};
 /// How long each attempt waits for the node to acknowledge. Drain requests are idempotent, so they can be retried.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const ACK_ATTEMPTS: u32 = 3;
+/// Each repeated check means that another drain was approved, so this many can be requested at the same time.
+const CHECKS_MAX: u32 = 128;
 /// Upper bound on `DrainOptions::limit`. It keeps the deadline from overflowing.
 const WATCH_LIMIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -31,18 +34,8 @@ pub(super) async fn start(
     node: &NodeName,
     options: DrainOptions,
 ) -> Result<DrainSteps, AdminError> {
-    // Start watching before the request is sent, so that no change is missed.
-    let (mut view, changes) = bucket.read_and_watch().await?;
-    let id = live_node(&view, node)?;
-    if !options.force {
-        mark_shutting_down(bus, bucket, &mut view, node).await;
-    }
+    let StartedDrain { id, view, changes, response } = start_with_retries(bucket, bus, node, &options).await?;
     let owned = view.owned_count(&id);
-    let stranded = stranded_by(&view, &id)?;
-    if !options.force && (!stranded.is_empty() || !below_consistency_without(&view, node)?.is_empty()) {
-        return Err(AdminError::NobodyElse { node: node.clone(), owned, stranded });
-    }
-    let response = request_drain(bus, &bucket.ring, &id, &DrainRequest { for_good: options.for_good }).await?;
     let acknowledged = DrainStep::Acknowledged { node: response.node, start: response.start, partitions: owned };
     let limit = options.limit.min(WATCH_LIMIT_MAX);
     let deadline = Instant::now() + limit;
@@ -65,18 +58,83 @@ pub(super) async fn start(
     Ok(futures::stream::once(std::future::ready(Ok(acknowledged))).chain(later_steps).boxed())
 }
 
+/// A drain that its node has acknowledged, with the ring's state from before the request.
+struct StartedDrain {
+    id: NodeId,
+    view: BucketView,
+    changes: BucketChanges,
+    response: DrainAnswer,
+}
+
+/// Checks and requests the drain, and does both again if another drain was approved in between.
+async fn start_with_retries(
+    bucket: &RingBucket,
+    bus: &dyn Bus,
+    node: &NodeName,
+    options: &DrainOptions,
+) -> Result<StartedDrain, AdminError> {
+    for _ in 0..CHECKS_MAX {
+        // Read before the view, which therefore shows the end of every drain that the record no longer lists.
+        let mut approved = if options.force { None } else { Some(bucket.read_approved_drains().await?) };
+        // Start watching before the request is sent, so that no change is missed.
+        let (mut view, changes) = bucket.read_and_watch().await?;
+        let id = live_node(&view, node)?;
+
+        if let Some(approved) = &mut approved {
+            mark_shutting_down(bus, bucket, &mut view, node).await;
+            approve(approved, &mut view, &id)?;
+        }
+
+        let approved = approved.map(|ApprovedDrains { revision, nodes }| DrainApproval { revision, nodes });
+        let request = CheckedDrainRequest { options: DrainRequest { for_good: options.for_good }, approved };
+        let payload = request_drain(bus, &bucket.ring, &id, &request).await?;
+        match DrainRejection::decode(&payload) {
+            Some(DrainRejection::CheckOutdated) => {}
+            Some(DrainRejection::NotRecorded { reason }) => {
+                let message =
+                    format!("node '{node}' could not record its drain and has not started it ({reason}); retry");
+                return Err(AdminError::Store(message));
+            }
+            None => {
+                let undecodable = |reason| AdminError::NoAnswer { node: node.clone(), reason };
+                let response = DrainAnswer::decode(&payload).map_err(undecodable)?;
+                return Ok(StartedDrain { id, view, changes, response });
+            }
+        }
+    }
+    Err(AdminError::Contended { key: DRAINS_KEY.to_owned(), tries: CHECKS_MAX })
+}
+
+/// Adds `id` to the approved drains, if the ring can spare it as well as those nodes.
+fn approve(approved: &mut ApprovedDrains, view: &mut BucketView, id: &NodeId) -> Result<(), AdminError> {
+    approved.nodes.retain(|other| other != id && view.live_incarnation(&other.node).as_ref() == Some(other));
+    for other in &approved.nodes {
+        if let Some(member) = view.members.get_mut(&other.node) {
+            member.state = MemberState::Draining;
+        }
+    }
+
+    let stranded = stranded_by(view, id)?;
+    if !stranded.is_empty() || !below_consistency_without(view, &id.node)?.is_empty() {
+        return Err(AdminError::NobodyElse { node: id.node.clone(), owned: view.owned_count(id), stranded });
+    }
+
+    approved.nodes.push(id.clone());
+    Ok(())
+}
+
 async fn request_drain(
     bus: &dyn Bus,
     ring: &RingName,
     id: &NodeId,
-    request: &DrainRequest,
-) -> Result<DrainAnswer, AdminError> {
+    request: &CheckedDrainRequest,
+) -> Result<Bytes, AdminError> {
     let subject = Intent::Drain.at(&subject::node(ring, id));
     let no_response = |reason: String| AdminError::NoAnswer { node: id.node.clone(), reason };
     let mut last_error = String::new();
     for _ in 0..ACK_ATTEMPTS {
         match bus.request(&subject, Vec::new(), request.encode(), ACK_TIMEOUT).await {
-            Ok(response) => return DrainAnswer::decode(&response.payload).map_err(no_response),
+            Ok(response) => return Ok(response.payload),
             Err(error @ RequestError::Timeout(..)) => last_error = error.to_string(),
             Err(error) => return Err(no_response(error.to_string())),
         }

@@ -65,11 +65,13 @@ pub(super) fn live_node(view: &BucketView, node: &NodeName) -> Result<NodeId, Ad
     }
 }
 
-/// The node's partitions that no other node could own.
+/// The partitions that no other node could own, among those that the node owns or is about to receive.
 pub(super) fn stranded_by(view: &BucketView, id: &NodeId) -> Result<Vec<PartitionId>, AdminError> {
     let plan_without_node = preview(view, &other_members(view, &id.node))?;
-    let is_owned = |partition: &PartitionId| view.owner(*partition) == Some(id);
-    Ok(plan_without_node.stranded.into_iter().filter(is_owned).collect())
+    let stranded_anyway = preview(view, &view.live_members())?.stranded;
+    let depends_on_node =
+        |partition: &PartitionId| view.owner(*partition) == Some(id) || !stranded_anyway.contains(partition);
+    Ok(plan_without_node.stranded.into_iter().filter(depends_on_node).collect())
 }
 
 /// The partitions that would have too few replicas for the ring's consistency level once `node` has left. A draining

@@ -7,6 +7,8 @@
 //! *Metadata loss* is the deletion or rollback of the store. A watch reports it as a *reset*. `records` defines what is
 //! stored under each key. Start at `store`.
 
+mod drains;
+mod generation_start;
 pub mod mem;
 pub mod nats;
 mod record_watcher;
@@ -15,6 +17,8 @@ mod revoke;
 mod ring_config;
 mod store;
 
+pub(crate) use drains::{ApprovedDrains, DRAINS_KEY};
+pub(crate) use generation_start::GenerationStart;
 pub use record_watcher::{ReadMetaError, RecordEvent, RecordWatcher, Update, read_meta};
 pub(crate) use record_watcher::{read_entry, read_leases, read_meta_value, read_records};
 pub use records::{

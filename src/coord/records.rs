@@ -350,7 +350,7 @@ struct FormatOnly {
     format: u32,
 }
 
-fn encode_body<T: Serialize>(body: &T) -> Bytes {
+pub(super) fn encode_body<T: Serialize>(body: &T) -> Bytes {
     // Plain data with string keys: serialising it cannot fail.
     serde_json::to_vec(&VersionedRecord { format: FORMAT, body }).unwrap_or_default().into()
 }

@@ -198,6 +198,12 @@ pub trait Store: Send + Sync + 'static {
         None
     }
 
+    /// The wall-clock time, from which a new ring derives its first epoch. `None` for a store in memory, whose rings
+    /// start at epoch 1 so that tests are reproducible.
+    fn unix_time(&self) -> Option<Duration> {
+        None
+    }
+
     /// Finds a stream that captures any of `subjects`, which must share their first token.
     async fn answering_stream(&self, _subjects: &[String]) -> Result<Option<AnsweringStream>, StoreError> {
         Ok(None)

@@ -21,7 +21,7 @@ pub(crate) struct MetadataBackup {
     pub(super) claims: BTreeMap<PartitionId, KnownClaim>,
     pub(super) plan: Option<PlanRecord>,
     pub(crate) config: Option<RingConfig>,
-    /// The longest lease seen among the nodes that `plan` names, and its holder.
+    /// The longest lease among the nodes that `plan` names, and its holder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) longest_lease: Option<(Duration, NodeId)>,
     /// The nodes that may return with files: all that have neither left for good nor been forgotten.
@@ -102,13 +102,18 @@ impl MetadataBackup {
         let named = self.plan.iter().flat_map(|plan| plan.members.iter().map(|member| &member.id).chain(&plan.gone));
         let lease_of = |id: &NodeId| {
             let remembered = self.longest_lease.as_ref().filter(|(_, holder)| holder == id).map(|(lease, _)| *lease);
-            Some((view.lease_duration(&id.node, id.incarnation).or(remembered)?, id.clone()))
+            Some((view.declared_lease(id).or(remembered)?, id.clone()))
         };
         self.longest_lease = named.filter_map(lease_of).max();
         if let Some(config) = &view.config {
             self.config = Some(config.record.clone());
         }
         self
+    }
+
+    /// The longest lease among the nodes of the remembered plan, or zero.
+    pub(crate) fn longest_lease(&self) -> Duration {
+        self.longest_lease.as_ref().map_or(Duration::ZERO, |(lease, _)| *lease)
     }
 
     /// The newest known claim of a partition.

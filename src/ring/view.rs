@@ -240,6 +240,11 @@ impl View {
         Some(Duration::from_millis(seen.record.lease_ms))
     }
 
+    /// Like `lease_duration`, but also for a lease that was never seen, unless its holder ran a release before 0.4.
+    pub(crate) fn declared_lease(&self, id: &NodeId) -> Option<Duration> {
+        self.lease_duration(&id.node, id.incarnation).or_else(|| id.incarnation.lease())
+    }
+
     /// The plan member that has this incarnation's replicas: the incarnation itself, or a later one that retained its
     /// data.
     pub(crate) fn successor(&self, id: &NodeId) -> Option<&NodeId> {

@@ -23,7 +23,7 @@ pub struct Gate {
     /// When the gate closes. Zero if it was closed explicitly or never opened.
     open_until_nanos: AtomicU64,
     /// How long the node may serve with replica confirmation after the gate closes.
-    suspension_limit: Duration,
+    suspension_limit_nanos: AtomicU64,
     clock: Arc<dyn Clock>,
 }
 
@@ -36,7 +36,19 @@ impl Gate {
     /// Creates a closed gate that allows `suspension_limit` of suspension after it expires. An explicit `close` allows
     /// none.
     pub fn with_suspension(clock: Arc<dyn Clock>, suspension_limit: Duration) -> Arc<Self> {
-        Arc::new(Self { open_until_nanos: AtomicU64::new(0), suspension_limit, clock })
+        let suspension_limit_nanos = AtomicU64::new((Time::ZERO + suspension_limit).as_nanos());
+        Arc::new(Self { open_until_nanos: AtomicU64::new(0), suspension_limit_nanos, clock })
+    }
+
+    /// Changes the suspension limit. A suspension that has begun is never extended, because other nodes may already be
+    /// waiting for its end.
+    pub(crate) fn set_suspension_limit(&self, limit: Duration) {
+        let limit_nanos = (Time::ZERO + limit).as_nanos();
+        if self.is_open() {
+            self.suspension_limit_nanos.store(limit_nanos, Ordering::SeqCst);
+        } else {
+            self.suspension_limit_nanos.fetch_min(limit_nanos, Ordering::SeqCst);
+        }
     }
 
     /// Keeps the gate open until `deadline`. A time in the past closes it.
@@ -66,10 +78,10 @@ impl Gate {
         if open_until == 0 {
             return Duration::ZERO;
         }
+        let limit = Duration::from_nanos(self.suspension_limit_nanos.load(Ordering::SeqCst));
         // The guard always holds in production. A test can disable it to prove the limit necessary; the limit is then
         // longer than any test runs.
-        let limit =
-            if guard::holds(Guard::SuspendLimit) { self.suspension_limit } else { self.suspension_limit * 1000 };
+        let limit = if guard::holds(Guard::SuspendLimit) { limit } else { limit * 1000 };
         (Time::from_nanos(open_until) + limit).since(self.clock.now())
     }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
@@ -281,7 +282,8 @@ impl From<PartitionCount> for u16 {
     }
 }
 
-/// A partition's ownership counter, incremented at each change of owner.
+/// A partition's ownership counter, incremented at each change of owner. A replicated ring derives its first epoch from
+/// the date, so that it does not repeat the versions of an earlier ring.
 ///
 /// # Examples
 /// ```
@@ -305,7 +307,7 @@ impl Epoch {
         Self(number)
     }
 
-    /// The first epoch of a generation. It exceeds all epochs of earlier generations, so versions and tokens are never
+    /// The lowest epoch of a generation. It exceeds all epochs of earlier generations, so versions and tokens are never
     /// reused: each generation has a range of 2^32 epochs. The first generation starts at 1.
     #[doc(hidden)]
     pub const fn first_of(generation: Generation) -> Self {
@@ -375,6 +377,12 @@ pub struct Incarnation {
     pub id: Uuid,
 }
 
+/// The UUID variant bits of an incarnation ID that contains a lease duration. A random UUID has `10` there.
+const LEASE_MARK: u64 = 0b11 << 62;
+/// The duration follows the mark, in 26 bits of milliseconds. The remaining bits stay random.
+const LEASE_MAX_MS: u64 = (1 << 26) - 1;
+const LEASE_SHIFT: u32 = 36;
+
 impl Incarnation {
     /// Whether this incarnation inherits the replicas of `previous`, another incarnation of the same name. An
     /// incarnation that inherits replicas also keeps the first half of `id`, the *memory ID*. A memory ID of zero
@@ -388,6 +396,20 @@ impl Incarnation {
     /// Builds the `id` of an incarnation that inherits the replicas of `previous`, with its second half from `random`.
     pub(crate) fn inheriting_id(previous: Uuid, random: Uuid) -> Uuid {
         Uuid::from_u64_pair(previous.as_u64_pair().0, random.as_u64_pair().1)
+    }
+
+    /// Stores the lease duration in the second half of an incarnation's `id`. Every claim, plan and file that names the
+    /// incarnation then tells how long it may act, even one that an earlier release has rewritten.
+    pub(crate) fn id_with_lease(id: Uuid, lease: Duration) -> Uuid {
+        let (memory_id, random) = id.as_u64_pair();
+        let lease_ms = lease.as_millis().min(LEASE_MAX_MS.into()) as u64;
+        Uuid::from_u64_pair(memory_id, LEASE_MARK | (lease_ms << LEASE_SHIFT) | (random % (1 << LEASE_SHIFT)))
+    }
+
+    /// The duration of this incarnation's lease. `None` if it ran a release before 0.4.
+    pub(crate) fn lease(&self) -> Option<Duration> {
+        let (_, bits) = self.id.as_u64_pair();
+        (bits & LEASE_MARK == LEASE_MARK).then(|| Duration::from_millis((bits >> LEASE_SHIFT) & LEASE_MAX_MS))
     }
 
     /// Formats the incarnation as one subject token.

@@ -1,11 +1,13 @@
 //! Several nodes draining at the same time.
 
+use std::process::Command;
 use std::time::Duration;
 
 use nats_ring::coord::ClaimState;
 
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
+use crate::common::proxy::{Link, Proxy};
 use crate::world::{Bucket, DRAIN_LIMIT, FAST, SETTLE_LIMIT, all, all_read, set, settled, start, three};
 
 async fn leave_at_once(nodes: &[NodeProcess]) {
@@ -45,4 +47,62 @@ async fn all_claims_are_released_when_both_nodes_leave_at_once() {
     assert_eq!(claims.len(), 64);
     let held: Vec<_> = claims.iter().filter(|(_, claim)| claim.state != ClaimState::Released).collect();
     assert!(held.is_empty(), "{} claims still held, as {:?}", held.len(), held[0]);
+}
+
+/// Runs `drain` for all nodes at once, and returns the nodes whose drain was rejected as unsafe.
+async fn drain_all_at_once<'a>(server: &NatsServer, nodes: &'a [NodeProcess]) -> Vec<&'a NodeProcess> {
+    const EXIT_UNSAFE: i32 = 11;
+
+    // With this delay, every command has read the ring's state before any request arrives.
+    let proxy = Proxy::to(server.port()).await;
+    proxy.set(Link::Slow(Duration::from_millis(100)));
+    let commands = Vec::from_iter(nodes.iter().map(|node| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        command.args(["drain", &node.name, "--nats", &proxy.url()]);
+        NodeProcess::spawn_command("drain", command)
+    }));
+
+    let mut remaining = Vec::new();
+    for (node, command) in nodes.iter().zip(commands) {
+        match command.wait_exit(DRAIN_LIMIT).await {
+            Some(0) => assert_eq!(node.wait_exit(DRAIN_LIMIT).await, Some(0)),
+            Some(EXIT_UNSAFE) => remaining.push(node),
+            code => panic!("exit code {code:?}: {}", command.log()),
+        }
+    }
+    remaining
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn simultaneous_drain_commands_leave_one_node_with_all_entries() {
+    let (server, nodes) = three(&[]).await;
+    set(&nodes[0], &all(), "kept").await.unwrap();
+
+    let remaining = drain_all_at_once(&server, &nodes).await;
+
+    assert_eq!(remaining.len(), 1);
+    all_read(&remaining, &all(), "kept", SETTLE_LIMIT).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn simultaneous_drain_commands_leave_a_quorum_if_the_ring_needs_one() {
+    let (server, nodes) = three(&["--consistency", "quorum"]).await;
+
+    let remaining = drain_all_at_once(&server, &nodes).await;
+
+    assert_eq!(remaining.len(), 2);
+    set(remaining[0], &all(), "written").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_partitions_is_not_drained_while_it_is_the_only_successor() {
+    let server = NatsServer::start();
+    let owner = NodeProcess::spawn("node-1", &server.url(), &["--partitions", "1", "--drain-delay", "30s"]);
+    owner.wait_ready(SETTLE_LIMIT).await;
+    let successor = [NodeProcess::spawn("node-2", &server.url(), &["--partitions", "1"])];
+    successor[0].wait_ready(SETTLE_LIMIT).await;
+
+    owner.sigterm();
+
+    assert_eq!(drain_all_at_once(&server, &successor).await.len(), 1);
 }

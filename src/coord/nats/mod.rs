@@ -345,6 +345,11 @@ impl Store for NatsStore {
         }))
     }
 
+    #[allow(clippy::disallowed_methods)] // The date only seeds a counter, and is never compared.
+    fn unix_time(&self) -> Option<Duration> {
+        std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).ok()
+    }
+
     fn unfit_for_new_ring(&self) -> Option<String> {
         key_loss_warning(&self.connection.server_version())
     }

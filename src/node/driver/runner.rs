@@ -278,6 +278,7 @@ impl NodeRunner {
             config: carried.backup.config.clone(),
             members: carried.previous_membership.as_ref().map_or(0, |membership| membership.members.len()),
             last_renewal: Some(carried.last_renewal),
+            longest_lease: self.view.borrow().longest_lease(),
         };
         let mut backoff = MIN_BACKOFF;
         loop {
@@ -333,17 +334,18 @@ impl NodeRunner {
         let AgreedMeta { shape, identity, position, .. } = agreed;
         let parts = &self.parts;
         let random_id = parts.chance.uuid();
+        let id =
+            carried.incarnation_id.map_or(random_id, |previous_id| Incarnation::inheriting_id(previous_id, random_id));
         Session {
             parts: Arc::clone(parts),
             shape: shape.clone(),
+            generation_start: agreed.start,
             store_identity: identity.clone(),
             // The highest store revision seen. Shared across incarnations, to detect a rollback while no watch is open.
             position: position.clone(),
             node_identity: Identity {
                 node: parts.node.clone(),
-                incarnation_id: carried
-                    .incarnation_id
-                    .map_or(random_id, |previous_id| Incarnation::inheriting_id(previous_id, random_id)),
+                incarnation_id: Incarnation::id_with_lease(id, parts.timing.lease),
                 generation: shape.generation,
                 partitions: shape.partitions,
                 zone: parts.zone.clone(),

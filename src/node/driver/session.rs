@@ -15,12 +15,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::executor::Executor;
 use crate::connect::SUBSCRIPTION_CAPACITY;
-use crate::coord::{Position, StoreIdentity, WatchScope};
+use crate::coord::{GenerationStart, Position, StoreIdentity, WatchScope};
 use crate::node::base::{LeaveSignal, NodeParts, RingShape, Supervisor, Withdrawal, WithdrawalRequest};
 use crate::node::events::EventSender;
 use crate::node::handoff::{Hooks, Offers, Staging};
 use crate::node::ingress::{
-    Ingress, LocalQueries, MALFORMED_LOG_INTERVAL, MAX_ASYNC_QUERIES, ReadFailover, Subscriptions, own_subject,
+    DrainHandler, Ingress, LocalQueries, MALFORMED_LOG_INTERVAL, MAX_ASYNC_QUERIES, ReadFailover, Subscriptions,
+    own_subject,
 };
 use crate::node::membership::{
     GcSchedule, IncarnationView, SharedMachine, StatePublisher, WatchSlot, WatchTask, gc, in_sync_lookup, owner_syncs,
@@ -48,6 +49,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Session {
     pub(super) parts: Arc<NodeParts>,
     pub(super) shape: RingShape,
+    pub(super) generation_start: GenerationStart,
     /// Identifies the store as this incarnation found it. A different value means that it was recreated or rolled back.
     pub(super) store_identity: StoreIdentity,
     /// The highest store revision seen.
@@ -93,9 +95,11 @@ impl Session {
             Machine::new(self.node_identity.clone(), self.timing.clone(), now).with_backup(self.backup.clone()),
         );
         machine.lock().set_missing_replicas(RetainedReplicas::missing_from_files(&self.retained, &self.shape));
+        machine.lock().set_generation_start(self.generation_start);
         machine.lock().set_saved_by(RetainedReplicas::saver(&self.retained));
         self.view.send_replace(IncarnationView { machine: Some(machine.clone()), replicas: None });
         let (inputs, receiver) = mpsc::channel(INPUT_CAPACITY);
+        let publisher = StatePublisher::new(now, self.gates.subscribe());
         let stop = CancellationToken::new();
         let supervisor = Supervisor::new(
             self.parts.process.clone(),
@@ -118,7 +122,7 @@ impl Session {
             notices: Arc::new(Notices::default()),
             drain_requested: false,
             gc: GcSchedule::new(now),
-            publisher: StatePublisher::new(now),
+            publisher,
         };
         let outcome = event_loop.run().await;
         event_loop.close(&outcome).await;
@@ -385,9 +389,7 @@ impl SessionLoop {
     fn start_serving(&mut self, me: NodeId) -> Executor {
         let session = &self.session;
         let parts = &session.parts;
-        // Both limits count from the last acknowledged heartbeat, but the gate counts a suspension from the end of
-        // `act`, the time for which that heartbeat lets the node act.
-        let max_suspension = session.timing.suspend_limit().saturating_sub(session.timing.act());
+        let max_suspension = self.machine.lock().max_suspension();
         let gate = Gate::with_suspension(Arc::clone(&parts.clock), max_suspension);
         session.gates.send_replace(Arc::clone(&gate));
         let server = Server::new(ServerParts {
@@ -438,7 +440,7 @@ impl SessionLoop {
             operations: parts.service.operations(),
             table: session.router.table().clone(),
             me: me.clone(),
-            leave: session.leave.clone(),
+            drain_handler: DrainHandler::new(me.clone(), session.leave.clone(), parts),
             tasks: self.supervisor.clone(),
             micro: self.micro_service(&me),
             malformed_throttle: Throttle::new(MALFORMED_LOG_INTERVAL),

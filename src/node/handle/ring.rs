@@ -154,7 +154,8 @@ impl Ring {
         let (ended_sender, ended) = watch::channel(None);
         let (queries, withdrawal) = (Arc::new(QueryContext::default()), Withdrawal::default());
         let identity = RingIdentity::new(shape.clone());
-        let identity_task = parts.process.spawn(identity.clone().serve(Arc::clone(&parts.bus), parts.ring.clone()));
+        let identity_task =
+            parts.process.spawn(identity.clone().serve(Arc::clone(&parts.bus), parts.ring.clone(), view.clone()));
         let runner = NodeRunner {
             ring_identity: identity,
             parts: Arc::clone(&parts),

@@ -5,6 +5,7 @@
 //! other nodes and *native* clients, which use this library.
 
 mod calls;
+mod drain;
 mod lanes;
 mod node_subject;
 mod plain;
@@ -12,6 +13,7 @@ mod read_failover;
 mod state;
 mod subscriptions;
 
+pub(super) use drain::DrainHandler;
 pub(super) use node_subject::own_subject;
 pub(super) use read_failover::{LIVENESS_PROBE, ReadFailover};
 pub(super) use state::{Ingress, LocalQueries, MALFORMED_LOG_INTERVAL, MAX_ASYNC_QUERIES};

@@ -23,7 +23,6 @@ use crate::node::replication::{
 };
 use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::ring::{Input, Offer, OpId};
-use crate::rpc::drain::{DrainAnswer, DrainRequest};
 use crate::rpc::envelope::{
     BorrowedCallHead, CallHead, ChunkHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead, open, seal, upcoming_key,
 };
@@ -73,7 +72,7 @@ impl Ingress {
             Some(Intent::Copy) => self.handle_replication(message).await,
             Some(Intent::Switch) => self.handle_handoff(message).await,
             Some(Intent::Farewell) => self.handle_leave_notification(message, Arc::clone(&calls.shared)),
-            Some(Intent::Drain) => self.handle_drain(message).await,
+            Some(Intent::Drain) => self.drain_handler.spawn(&self.tasks, message),
             Some(Intent::Status) => self.handle_status(message).await,
             None => self.relay_reply(message).await,
         }
@@ -348,17 +347,6 @@ impl Ingress {
                 let _ = bus.reply(message).await;
             }
         });
-    }
-
-    /// Handles a drain request and responds immediately, even to a duplicate. The drain's progress is visible in the
-    /// store.
-    async fn handle_drain(&self, message: Message) {
-        let permanent = DrainRequest::decode(&message.payload).for_good;
-        tracing::info!(node = %self.me.node, for_good = permanent, "drain requested over NATS");
-        self.leave.request(permanent);
-        let Some(reply) = message.reply else { return };
-        let payload = DrainAnswer { node: self.me.node.clone(), start: self.me.incarnation.start }.encode();
-        self.send(Message { subject: reply, payload, ..Message::default() }).await;
     }
 
     async fn handle_liveness_probe(&self, reply: Option<String>) {

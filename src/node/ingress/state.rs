@@ -7,8 +7,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::{Semaphore, mpsc};
 
+use super::drain::DrainHandler;
 use super::read_failover::ReadFailover;
-use crate::node::base::{LaterAnswer, LeaveSignal, Status, Supervisor};
+use crate::node::base::{LaterAnswer, Status, Supervisor};
 use crate::node::handoff::{Offers, Staging};
 use crate::node::replication::{ReplicaManager, ReplicaReads};
 use crate::ring::Input;
@@ -107,8 +108,7 @@ pub(in crate::node) struct Ingress {
     pub(in crate::node) operations: Vec<&'static str>,
     pub(in crate::node) table: RouteTable,
     pub(in crate::node) me: NodeId,
-    /// Triggered by an operator's drain request.
-    pub(in crate::node) leave: LeaveSignal,
+    pub(in crate::node) drain_handler: Arc<DrainHandler>,
     /// Runs work that must not block a reader.
     pub(in crate::node) tasks: Supervisor,
     /// Advertises the plain subjects and their request statistics as a NATS micro service.

@@ -12,8 +12,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use tokio::sync::watch;
 
-use crate::coord::{Key, Meta, Record};
+use super::replaced_ring;
+use super::view::IncarnationView;
+use crate::coord::{GenerationStart, Key, Meta, Record};
 use crate::node::base::RingShape;
 use crate::rpc::{Bus, Headers, Message, RequestError, subject};
 use crate::types::{BootClock, Clock, RingName, Throttle};
@@ -50,14 +53,16 @@ impl RingIdentity {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn encode_meta(&self) -> Bytes {
+    fn encode_meta(&self, next_start: GenerationStart) -> Bytes {
         let RingShape { nonce, generation, partitions, key_hash } = self.shape().clone();
-        Record::Meta(Meta { nonce, generation, partitions, key_hash }).encode()
+        replaced_ring::encode_meta(&Meta { nonce, generation, partitions, key_hash }, next_start, &[])
     }
 
     /// Announces the identity to every reachable node that uses the same ring name.
     pub(in crate::node) async fn announce(&self, bus: &dyn Bus, ring: &RingName) {
-        let (subject, headers, payload) = (subject::identity(ring), domain_header(bus), self.encode_meta());
+        let subject = subject::identity(ring);
+        let headers = domain_header(bus);
+        let payload = self.encode_meta(GenerationStart::default());
         // A failure is ignored: another ring that cannot be reached does no harm yet, and its nodes announce themselves
         // when they start.
         let _ = bus.publish(Message { subject, headers, payload, ..Message::default() }).await;
@@ -69,7 +74,12 @@ impl RingIdentity {
     }
 
     /// Serves identity requests until the future is dropped.
-    pub(in crate::node) async fn serve(self, bus: Arc<dyn Bus>, ring: RingName) {
+    pub(in crate::node) async fn serve(
+        self,
+        bus: Arc<dyn Bus>,
+        ring: RingName,
+        view: watch::Receiver<IncarnationView>,
+    ) {
         let (warning_throttle, announce_throttle) = (Throttle::new(WARNING_INTERVAL), Throttle::new(WARNING_INTERVAL));
         loop {
             if let Ok(mut requests) = bus.subscribe(&subject::identity(&ring), None, SUBSCRIPTION_CAPACITY).await {
@@ -86,9 +96,10 @@ impl RingIdentity {
                         }
                     }
                     let Some(subject) = request.reply else { continue };
+                    let next_start = GenerationStart::after_lease(view.borrow().longest_lease());
                     // A node in another domain has its own bucket, so it must not adopt this identity. Send an empty
                     // reply, because it would keep waiting for a subscriber that stays silent.
-                    let payload = if other_domain { Bytes::new() } else { self.encode_meta() };
+                    let payload = if other_domain { Bytes::new() } else { self.encode_meta(next_start) };
                     // The requester retries if the reply is lost.
                     let _ = bus.reply(Message { subject, payload, ..Message::default() }).await;
                 }
@@ -109,16 +120,17 @@ fn is_from_other_domain(bus: &dyn Bus, message: &Message) -> bool {
     sender_domain.zip(bus.domain().as_ref()).is_some_and(|(sender_domain, own_domain)| sender_domain != own_domain)
 }
 
-/// Returns the identity from the first node that responds, or `None` if there is none. Waits up to `max_wait` for nodes
-/// that are subscribed but silent, because they may be paused and resume serving later.
-pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) -> Option<RingShape> {
+/// Returns the ring's identity and longest lease from the first node that responds, or `None` if there is none. Waits
+/// up to `max_wait` for nodes that are subscribed but silent, because they may be paused and resume serving later.
+pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) -> Option<(RingShape, Duration)> {
     let subject = subject::identity(ring);
     for attempt in 1..=MIN_ATTEMPTS.max(max_wait.as_millis().div_ceil(RESPONSE_TIMEOUT.as_millis())) {
         let response = bus.request(&subject, domain_header(bus), Bytes::new(), RESPONSE_TIMEOUT).await;
         match &response {
             Ok(response) => match Record::decode(&Key::Meta, &response.payload) {
                 Ok(Record::Meta(Meta { nonce, generation, partitions, key_hash })) => {
-                    return Some(RingShape { nonce, generation, partitions, key_hash });
+                    let longest_lease = GenerationStart::decode(&response.payload).previous_lease();
+                    return Some((RingShape { nonce, generation, partitions, key_hash }, longest_lease));
                 }
                 _ if response.payload.is_empty() => {}
                 _ => tracing::warn!("cannot decode the response from another node of this ring"),

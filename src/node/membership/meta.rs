@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use super::{identity, initial_config, replaced_ring};
 use crate::coord::{
-    CasError, Key, Lease, LeaseState, Meta, Position, ReadMetaError, Revision, RingConfig, StoreIdentity, WatchScope,
-    read_leases, read_meta_value, read_records,
+    CasError, GenerationStart, Key, Lease, LeaseState, Meta, Position, ReadMetaError, Revision, RingConfig,
+    StoreIdentity, WatchScope, read_leases, read_meta_value, read_records,
 };
 use crate::node::base::{NodeParts, RingShape};
 use crate::node::persistence::{RingFile, last_ring};
@@ -22,6 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The ring and store that a node has agreed to join.
 pub(in crate::node) struct AgreedMeta {
     pub(in crate::node) shape: RingShape,
+    pub(in crate::node) start: GenerationStart,
     /// Identifies this instance of the store.
     pub(in crate::node) identity: StoreIdentity,
     /// The highest revision seen. A store whose latest revision is lower was rolled back.
@@ -87,6 +88,8 @@ pub(in crate::node) struct KnownRing {
     pub(in crate::node) members: usize,
     /// When this node's lease was last acknowledged. `None` if this record came from a previous process's files.
     pub(in crate::node) last_renewal: Option<Time>,
+    /// The longest lease among the ring's nodes.
+    pub(in crate::node) longest_lease: Duration,
 }
 
 /// Agrees on `meta` at process start, taking the saved ring file into account.
@@ -96,7 +99,13 @@ pub(in crate::node) async fn agree_at_startup(
 ) -> Result<AgreedMeta, MetaError> {
     let Some(ring_file) = ring_file else { return agree(parts, None).await };
     let config = ring_file.backup.config.clone();
-    let known = KnownRing { shape: check_settings(parts, &ring_file.meta)?, config, members: 0, last_renewal: None };
+    let known = KnownRing {
+        shape: check_settings(parts, &ring_file.meta)?,
+        config,
+        members: 0,
+        last_renewal: None,
+        longest_lease: ring_file.backup.longest_lease(),
+    };
     let agreed = agree(parts, Some(&known)).await?;
     if agreed.shape != known.shape {
         return Ok(agreed);
@@ -140,15 +149,19 @@ async fn agree_voiding(
     loop {
         let store = &*parts.store;
         let stored = read_meta_value(store).await?;
-        let proposed = match &stored {
+        let (proposed, mut start) = match &stored {
             Some((revision, meta, value)) => match known {
-                Some(known) if should_restore(parts, known, meta).await? => next_generation(&known.shape),
+                Some(known) if should_restore(parts, known, meta).await? => {
+                    next_generation(&known.shape, known.longest_lease)
+                }
                 _ => {
                     let shape = check_settings(parts, meta)?;
                     let identity = store.identity().await.map_err(|error| MetaError::Store(error.to_string()))?;
                     let position = Position::default();
                     position.saw(*revision);
-                    return Ok(AgreedMeta { shape, identity, position, voided: replaced_ring::voided_by(value) });
+                    let start = GenerationStart::decode(value);
+                    let voided = replaced_ring::voided_by(value);
+                    return Ok(AgreedMeta { shape, start, identity, position, voided });
                 }
             },
             None => {
@@ -163,11 +176,18 @@ async fn agree_voiding(
                     }
                 }
                 match known {
-                    Some(known) if known.last_renewal.is_some() => next_generation(&known.shape),
-                    from_files => initial_meta(parts, from_files.map(|known| known.shape.clone())).await?,
+                    Some(known) if known.last_renewal.is_some() => next_generation(&known.shape, known.longest_lease),
+                    from_files => initial_meta(parts, from_files).await?,
                 }
             }
         };
+        // Other services have no versions, and their fencing tokens name the ring.
+        if parts.service.replicates()
+            && let Some(unix_time) = store.unix_time()
+        {
+            start.set_date(proposed.generation, unix_time);
+        }
+
         let replaces_other_ring = stored.as_ref().is_some_and(|(_, meta, _)| meta.nonce != proposed.nonce);
         let has_void_records = replaces_other_ring || !voided.is_empty();
         let mut replaced_records = if has_void_records { replaced_ring::records(store).await? } else { Vec::new() };
@@ -176,9 +196,8 @@ async fn agree_voiding(
         // retry early, unless records must be voided, which needs the acknowledgement.
         let timeout = if stored.is_some() && !has_void_records { parts.timing.beat().min(TIMEOUT) } else { TIMEOUT };
         let expected = stored.map_or(Revision::NONE, |(revision, ..)| revision);
-        let result =
-            store.cas(&Key::Meta.text(), expected, replaced_ring::encode_meta(&proposed, voided), timeout).await;
-        match result {
+        let value = replaced_ring::encode_meta(&proposed, start, voided);
+        match store.cas(&Key::Meta.text(), expected, value, timeout).await {
             // Always read `meta` back, because another node may have written first.
             Ok(_) => replaced_ring::void(store, replaced_records).await,
             Err(CasError::Conflict) => {}
@@ -232,37 +251,42 @@ async fn should_restore_from_files(parts: &NodeParts, known: &RingShape, meta: &
 }
 
 /// The same ring in its next generation.
-fn next_generation(shape: &RingShape) -> Meta {
+fn next_generation(shape: &RingShape, longest_lease: Duration) -> (Meta, GenerationStart) {
     let RingShape { nonce, generation, partitions, key_hash } = shape.clone();
-    Meta { nonce, generation: generation.next(), partitions, key_hash }
+    (Meta { nonce, generation: generation.next(), partitions, key_hash }, GenerationStart::after_lease(longest_lease))
 }
 
 /// Chooses `meta` for an empty store: the next generation of the ring known to running nodes or to this node's files,
 /// or else a new ring.
-async fn initial_meta(parts: &NodeParts, from_files: Option<RingShape>) -> Result<Meta, MetaError> {
-    if let Some(shape) = identity::query(&*parts.bus, &parts.ring, parts.timing.set_ends_after()).await {
+async fn initial_meta(parts: &NodeParts, from_files: Option<&KnownRing>) -> Result<(Meta, GenerationStart), MetaError> {
+    if let Some((shape, longest_lease)) = identity::query(&*parts.bus, &parts.ring, parts.timing.set_ends_after()).await
+    {
         tracing::warn!(
             "NATS has no metadata for this ring, but its nodes are running; resuming under the next generation"
         );
-        return Ok(next_generation(&shape));
+        return Ok(next_generation(&shape, longest_lease));
     }
-    let from_files = if from_files.is_some() { from_files } else { last_ring(parts).await };
-    if let Some(shape) = from_files {
+    let from_files = match from_files {
+        Some(known) => Some((known.shape.clone(), known.longest_lease)),
+        None => last_ring(parts).await.map(|shape| (shape, parts.timing.lease)),
+    };
+    if let Some((shape, longest_lease)) = from_files {
         tracing::warn!(
             "NATS has no metadata for this ring, but this node's data directory does; resuming under the next \
              generation"
         );
-        return Ok(next_generation(&shape));
+        return Ok(next_generation(&shape, longest_lease));
     }
     if let Some(reason) = parts.store.unfit_for_new_ring() {
         return Err(MetaError::Refused(reason));
     }
-    Ok(Meta {
+    let meta = Meta {
         nonce: parts.chance.uuid(),
         generation: Generation::new(1),
         partitions: parts.partitions,
         key_hash: parts.key_hash,
-    })
+    };
+    Ok((meta, GenerationStart::default()))
 }
 
 /// Checks that the ring has this node's partition count and key hash.

@@ -1,10 +1,13 @@
 //! Periodically copies state from the ring state machine to other parts of this node.
 //!
 //! The routing table learns which partitions have lost every replica, so that requests for them fail fast with a
-//! reason. The replica manager receives the ring-wide settings. In the other direction, the machine learns that a drain
-//! is making progress.
+//! reason. The replica manager receives the ring-wide settings, and the gate its suspension limit. In the other
+//! direction, the machine learns that a drain is making progress.
 
+use std::sync::Arc;
 use std::time::Duration;
+
+use tokio::sync::watch;
 
 use super::drain_progress::{DrainProgress, SyncId};
 use super::view::SharedMachine;
@@ -12,6 +15,7 @@ use crate::node::handoff::TransferActivity;
 use crate::node::replication::ReplicaManager;
 use crate::ring::{Wait, WaitReport};
 use crate::rpc::{Loss, RouteTable};
+use crate::service::Gate;
 use crate::types::{NodeName, Time};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -23,15 +27,17 @@ pub(in crate::node) struct StatePublisher {
     table_has_losses: bool,
     drain: DrainProgress,
     transfers: TransferActivity,
+    gates: watch::Receiver<Arc<Gate>>,
 }
 
 impl StatePublisher {
-    pub(in crate::node) fn new(now: Time) -> Self {
+    pub(in crate::node) fn new(now: Time, gates: watch::Receiver<Arc<Gate>>) -> Self {
         Self {
             next_poll_at: now,
             table_has_losses: true,
             drain: DrainProgress::default(),
             transfers: TransferActivity::default(),
+            gates,
         }
     }
 
@@ -57,6 +63,7 @@ impl StatePublisher {
                 replicas.prune_restored(&machine);
                 replicas.facts().refresh(&machine);
             }
+            self.gates.borrow().set_suspension_limit(machine.max_suspension());
             table.set_read_preference(machine.read_from());
             machine.all_waits()
         };

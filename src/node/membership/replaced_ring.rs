@@ -14,8 +14,8 @@ use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 
 use crate::coord::{
-    Claim, ClaimState, FORMAT, Key, Lease, Meta, PlanRecord, ReadMetaError, Record, Store, Update, WatchScope,
-    read_records,
+    Claim, ClaimState, FORMAT, GenerationStart, Key, Lease, Meta, PlanRecord, ReadMetaError, Record, Store, Update,
+    WatchScope, read_records,
 };
 use crate::types::{Epoch, Generation, NodeId, NodeName};
 
@@ -28,10 +28,12 @@ pub(super) async fn records(store: &dyn Store) -> Result<Vec<Update>, ReadMetaEr
 }
 
 #[derive(Serialize)]
-struct MetaWithVoided<'a> {
+struct StoredMeta<'a> {
     format: u32,
     #[serde(flatten)]
     meta: &'a Meta,
+    #[serde(flatten)]
+    start: GenerationStart,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     voided: &'a [NodeId],
 }
@@ -41,10 +43,10 @@ struct Voided {
     voided: Vec<NodeId>,
 }
 
-/// Encodes `meta` with the incarnations whose data is void.
-pub(super) fn encode_meta(meta: &Meta, voided: &[NodeId]) -> Bytes {
+/// Encodes `meta` with the start of its generation and the incarnations whose data is void.
+pub(super) fn encode_meta(meta: &Meta, start: GenerationStart, voided: &[NodeId]) -> Bytes {
     // Plain data with string keys: serialising it cannot fail.
-    serde_json::to_vec(&MetaWithVoided { format: FORMAT, meta, voided }).unwrap_or_default().into()
+    serde_json::to_vec(&StoredMeta { format: FORMAT, meta, start, voided }).unwrap_or_default().into()
 }
 
 /// The incarnations that a stored `meta` lists as void.

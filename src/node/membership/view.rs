@@ -2,6 +2,7 @@
 //! rather than on every iteration of that loop.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::watch;
 
@@ -33,6 +34,11 @@ pub(in crate::node) struct IncarnationView {
 }
 
 impl IncarnationView {
+    /// The longest lease among the nodes that may be acting, or zero before the first incarnation.
+    pub(in crate::node) fn longest_lease(&self) -> Duration {
+        self.machine.as_ref().map_or(Duration::ZERO, |machine| machine.lock().longest_lease())
+    }
+
     pub(in crate::node) fn report(&self) -> MachineReport {
         self.machine.as_ref().map(|machine| machine.lock().report()).unwrap_or_default()
     }

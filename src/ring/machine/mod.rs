@@ -34,14 +34,14 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::coord::Revision;
+use crate::coord::{GenerationStart, Revision};
 use crate::ring::io::{Action, Input};
 use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::settings::{Identity, Timing};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time};
 
 use coordinator::{gc, planning};
-use generation::restore;
+use generation::{fencing, restore};
 use state::MachineState;
 
 pub(crate) use coordinator::gc::StaleRecords;
@@ -64,6 +64,21 @@ impl Machine {
     pub(crate) fn with_backup(mut self, remembered: MetadataBackup) -> Self {
         restore::seed(&mut self.state, remembered);
         self
+    }
+
+    /// Records what `meta` says about the start of this generation.
+    pub(crate) fn set_generation_start(&mut self, start: GenerationStart) {
+        self.state.generation_start = start;
+    }
+
+    /// The longest lease among the nodes that may be acting.
+    pub(crate) fn longest_lease(&self) -> Duration {
+        fencing::longest_lease(&self.state)
+    }
+
+    /// How long this node may serve with its followers' confirmation once its gate has closed.
+    pub(crate) fn max_suspension(&self) -> Duration {
+        fencing::max_suspension(&self.state)
     }
 
     /// Records the partitions of which the node's files had no replica.

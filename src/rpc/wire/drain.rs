@@ -4,7 +4,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::NodeName;
+use crate::coord::Revision;
+use crate::types::{NodeId, NodeName};
 
 /// Options for a drain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +25,55 @@ impl DrainRequest {
     /// payload.
     pub fn decode(payload: &[u8]) -> Self {
         serde_json::from_slice(payload).unwrap_or_default()
+    }
+}
+
+/// A drain request with the result of the sender's safety check. Releases before 0.4 read only the options.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct CheckedDrainRequest {
+    #[serde(flatten)]
+    pub(crate) options: DrainRequest,
+    /// The record that the node must write before it drains. `None` for a forced drain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) approved: Option<DrainApproval>,
+}
+
+/// The new content of the bucket's `drains` record, and the revision that it must replace.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DrainApproval {
+    pub(crate) revision: Revision,
+    pub(crate) nodes: Vec<NodeId>,
+}
+
+impl CheckedDrainRequest {
+    pub(crate) fn encode(&self) -> Bytes {
+        json(self)
+    }
+
+    /// Like [`DrainRequest::decode`].
+    pub(crate) fn decode(payload: &[u8]) -> Self {
+        serde_json::from_slice(payload).unwrap_or_default()
+    }
+}
+
+/// Why a node has not started a checked drain.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "rejected", rename_all = "snake_case")]
+pub(crate) enum DrainRejection {
+    /// Another drain was approved after the check.
+    CheckOutdated,
+    /// The store did not acknowledge the record.
+    NotRecorded { reason: String },
+}
+
+impl DrainRejection {
+    pub(crate) fn encode(&self) -> Bytes {
+        json(self)
+    }
+
+    /// Returns `None` for any other response.
+    pub(crate) fn decode(payload: &[u8]) -> Option<Self> {
+        serde_json::from_slice(payload).ok()
     }
 }
 

@@ -191,7 +191,7 @@ mod tests {
 
     /// A version whose numbers are small, or just fit the narrow form, or do not.
     fn any_version(rng: &mut SmallRng) -> Version {
-        let epoch = Epoch::new([0, 1, 1, 1, 0xffff, 0x1_0000, u64::MAX][rng.random_range(0..7)]);
+        let epoch = Epoch::new([0, 1, 1, 0x8001, 0xffff_ffff, 1 << 32, u64::MAX][rng.random_range(0..7)]);
         Version { epoch, sequence: [0, 0, 0xffff_fffe, u64::MAX - 3][rng.random_range(0..4)] + rng.random_range(0..4) }
     }
 

@@ -58,9 +58,10 @@ const _: () = assert!(size_of::<PackedRecord>() == 48, "a partition retains thou
 /// A write's version and outcome.
 #[derive(Debug, Clone)]
 enum PackedResult {
-    /// `number` is the outcome's field, if it has one.
-    Narrow { kind: OutcomeKind, epoch: u16, sequence: u32, number: u64 },
-    /// A version has an epoch or a sequence number that does not fit the narrow form.
+    /// `high` and `low` hold the outcome's field, if it has one: a number of 48 bits, or an entry's version as the
+    /// distance to its epoch and its sequence number.
+    Narrow { kind: OutcomeKind, epoch: u32, sequence: u32, high: i16, low: u32 },
+    /// A version or a number does not fit the narrow form.
     Wide(Box<(Version, DedupOutcome)>),
 }
 
@@ -74,41 +75,45 @@ enum OutcomeKind {
     NothingWithEntry,
 }
 
-fn narrow(version: Version) -> Option<(u16, u32)> {
+fn narrow(version: Version) -> Option<(u32, u32)> {
     Some((version.epoch.get().try_into().ok()?, version.sequence.try_into().ok()?))
 }
 
-fn widen(epoch: u16, sequence: u32) -> Version {
+fn widen(epoch: u32, sequence: u32) -> Version {
     Version { epoch: Epoch::new(epoch.into()), sequence: sequence.into() }
 }
 
 impl PackedResult {
     #[inline]
     fn narrow(version: Version, outcome: DedupOutcome) -> Option<Self> {
-        let (kind, number) = match outcome {
-            DedupOutcome::Stored { created } => (OutcomeKind::Stored, created.into()),
-            DedupOutcome::Deleted { existed } => (OutcomeKind::Deleted, existed.into()),
-            DedupOutcome::Lifetime => (OutcomeKind::Lifetime, 0),
-            DedupOutcome::Incremented(value) => (OutcomeKind::Incremented, value.cast_unsigned()),
-            DedupOutcome::Nothing { entry: None } => (OutcomeKind::NothingWithoutEntry, 0),
+        let (epoch, sequence) = narrow(version)?;
+        let (kind, high, low) = match outcome {
+            DedupOutcome::Stored { created } => (OutcomeKind::Stored, 0, created.into()),
+            DedupOutcome::Deleted { existed } => (OutcomeKind::Deleted, 0, existed.into()),
+            DedupOutcome::Lifetime => (OutcomeKind::Lifetime, 0, 0),
+            DedupOutcome::Incremented(value) => {
+                (OutcomeKind::Incremented, (value >> 32).try_into().ok()?, value as u32)
+            }
+            DedupOutcome::Nothing { entry: None } => (OutcomeKind::NothingWithoutEntry, 0, 0),
             DedupOutcome::Nothing { entry: Some(entry) } => {
-                let (epoch, sequence) = narrow(entry)?;
-                (OutcomeKind::NothingWithEntry, u64::from(epoch) << 32 | u64::from(sequence))
+                let (entry_epoch, entry_sequence) = narrow(entry)?;
+                let distance = entry_epoch.wrapping_sub(epoch).cast_signed();
+                (OutcomeKind::NothingWithEntry, distance.try_into().ok()?, entry_sequence)
             }
         };
-        narrow(version).map(|(epoch, sequence)| Self::Narrow { kind, epoch, sequence, number })
+        Some(Self::Narrow { kind, epoch, sequence, high, low })
     }
 
     fn outcome(&self) -> DedupOutcome {
         match *self {
-            Self::Narrow { kind, number, .. } => match kind {
-                OutcomeKind::Stored => DedupOutcome::Stored { created: number != 0 },
-                OutcomeKind::Deleted => DedupOutcome::Deleted { existed: number != 0 },
+            Self::Narrow { kind, epoch, high, low, .. } => match kind {
+                OutcomeKind::Stored => DedupOutcome::Stored { created: low != 0 },
+                OutcomeKind::Deleted => DedupOutcome::Deleted { existed: low != 0 },
                 OutcomeKind::Lifetime => DedupOutcome::Lifetime,
-                OutcomeKind::Incremented => DedupOutcome::Incremented(number.cast_signed()),
+                OutcomeKind::Incremented => DedupOutcome::Incremented(i64::from(high) << 32 | i64::from(low)),
                 OutcomeKind::NothingWithoutEntry => DedupOutcome::Nothing { entry: None },
                 OutcomeKind::NothingWithEntry => {
-                    DedupOutcome::Nothing { entry: Some(widen((number >> 32) as u16, number as u32)) }
+                    DedupOutcome::Nothing { entry: Some(widen(epoch.wrapping_add_signed(high.into()), low)) }
                 }
             },
             Self::Wide(ref wide) => wide.1,

@@ -7,7 +7,7 @@
 //! A set that is isolated from the store and unaware of the metadata loss keeps serving for at most ten leases after
 //! its last renewal. Within one lease, every node has either seen the loss or stopped renewing. The first plan
 //! therefore waits twelve leases, which includes one for clock drift, unless every node that could be in such a set has
-//! rejoined. If the nodes' leases differ, the longest one that this node knows of counts.
+//! rejoined. If the nodes' leases differ, the longest one counts.
 //!
 //! Those nodes are the members of the newest plan that any node remembers, and the nodes that this plan lists as gone
 //! but still named by claims. Each must be back as the direct successor of its incarnation in that plan. No newer plan
@@ -54,18 +54,42 @@ pub(crate) fn rejoin_info(identity: &Identity) -> Option<RejoinInfo> {
 /// When all sets of the previous generation have stopped serving. A node that has not seen this generation within
 /// one lease can no longer renew.
 fn previous_sets_end_at(state: &MachineState) -> Time {
-    let remembered = state.restoring.backup.longest_lease.as_ref().map(|(lease, _)| *lease);
     // A rolled-back store has the leases of absent nodes. Those of rejoined nodes show what the ring was using.
     let stored = state.view.leases.values().map(|seen| &seen.record).filter(|lease| lease.state != LeaseState::Left);
-    let slowest = slowest_timing(state, stored.map(|lease| Duration::from_millis(lease.lease_ms)).chain(remembered));
+    let slowest =
+        slowest_timing(state, stored.map(|lease| Duration::from_millis(lease.lease_ms)).chain([longest_lease(state)]));
     state.started_at + slowest.lease + slowest.set_ends_after()
 }
 
-/// When the set of a claim whose owner is gone has stopped serving, by the longest lease seen among its members.
+/// The longest lease among the nodes that may be acting. Until this generation has a plan, they include the nodes of
+/// the previous one.
+pub(crate) fn longest_lease(state: &MachineState) -> Duration {
+    let longest = planned_leases(&state.view).fold(state.timing.lease, Duration::max);
+    if state.plan_is_current() {
+        return longest;
+    }
+
+    longest.max(state.generation_start.previous_lease()).max(state.restoring.backup.longest_lease())
+}
+
+/// How long this node may serve with its followers' confirmation once its gate has closed. The shortest lease in the
+/// plan counts, because a takeover that fails midway leaves a claim that names only other nodes.
+pub(crate) fn max_suspension(state: &MachineState) -> Duration {
+    let shortest = planned_leases(&state.view).fold(state.timing.lease, Duration::min);
+    Timing::for_lease(shortest).suspend_limit().saturating_sub(state.timing.act())
+}
+
+fn planned_leases(view: &View) -> impl Iterator<Item = Duration> {
+    let plan = view.plan.iter().map(|seen| &seen.record);
+    let named = plan.flat_map(|plan| plan.members.iter().map(|member| &member.id).chain(&plan.gone));
+    named.filter_map(|id| view.declared_lease(id))
+}
+
+/// When the set of a claim whose owner is gone has stopped serving, by the longest lease among its members.
 pub(crate) fn set_ends_at(state: &MachineState, claim: &Claim) -> Time {
     let members = claim.replicas.iter().chain([&claim.owner]);
-    let leases = members.filter_map(|id| state.view.lease_duration(&id.node, id.incarnation));
-    latest_possible_renewal(state, claim) + slowest_timing(state, leases).set_ends_after()
+    let slowest = slowest_timing(state, members.filter_map(|id| state.view.declared_lease(id)));
+    latest_possible_renewal(state, claim, slowest.lease) + slowest.set_ends_after()
 }
 
 /// The timing of the node with the longest lease, among this node and the holders of `leases`.
@@ -74,8 +98,8 @@ fn slowest_timing(state: &MachineState, leases: impl Iterator<Item = Duration>) 
 }
 
 /// The latest time at which the departed owner of this claim can have renewed its lease.
-fn latest_possible_renewal(state: &MachineState, claim: &Claim) -> Time {
-    let previous_leases_end = state.started_at + state.timing.lease;
+fn latest_possible_renewal(state: &MachineState, claim: &Claim, lease: Duration) -> Time {
+    let previous_leases_end = state.started_at + lease;
     if claim.generation < state.identity.generation { previous_leases_end.min(state.now) } else { state.now }
 }
 

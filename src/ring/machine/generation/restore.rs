@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 
+use super::fencing;
 use crate::coord::{CasError, Claim, ClaimState, Key, Record, Revision};
 use crate::ring::io::{Action, OpId};
 use crate::ring::machine::state::{MachineState, RestoreState, Wakes};
@@ -102,7 +103,7 @@ pub(crate) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
 /// Whether every record that this node is responsible for has been restored, or the time limit has passed.
 pub(crate) fn is_finished(state: &MachineState) -> bool {
     let restoring = &state.restoring;
-    let deadline = state.started_at + state.timing.lease * (1 + MAX_DELAY_LEASES);
+    let deadline = state.started_at + fencing::longest_lease(state) * (1 + MAX_DELAY_LEASES);
     let is_done =
         || restoring.writes.is_empty() && restoring.remaining.iter().all(|key| restoring.waits_for_owner(key));
     state.now >= deadline || is_done()
@@ -111,11 +112,11 @@ pub(crate) fn is_finished(state: &MachineState) -> bool {
 /// When restoring may begin. By then every node has seen the new generation, and will not mistake the old records
 /// for current ones.
 fn restore_start_time(state: &MachineState) -> Time {
-    state.started_at + state.timing.lease / 2
+    state.started_at + fencing::longest_lease(state) / 2
 }
 
 fn owner_grace_deadline(state: &MachineState) -> Time {
-    state.started_at + state.timing.lease * OWNER_GRACE_LEASES
+    state.started_at + fencing::longest_lease(state) * OWNER_GRACE_LEASES
 }
 
 /// The revision to overwrite, or `None` if the stored record is at least as new.

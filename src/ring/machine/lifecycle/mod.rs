@@ -7,14 +7,15 @@ pub(super) mod own_lease;
 pub(super) mod records;
 pub(super) mod shutdown;
 
-use super::generation::restore;
+use super::generation::{fencing, restore};
 use super::state::{MachineState, Stage, Wakes};
+use crate::types::Time;
 use crate::types::guard::{self, Guard};
 
 /// Performs the stage transitions and lease writes that are due.
 pub(super) fn advance(state: &mut MachineState) {
-    if let Stage::HoldingOff { until } = state.stage
-        && ((state.now >= until && restore::is_finished(state)) || is_generation_established(state))
+    if state.stage == Stage::HoldingOff
+        && ((state.now >= hold_off_end(state) && restore::is_finished(state)) || is_generation_established(state))
     {
         state.stage = Stage::Seeking { renewals_seen: 0, wait_reported: false };
     }
@@ -37,6 +38,11 @@ pub(super) fn advance(state: &mut MachineState) {
     }
 }
 
+/// When the gates of the previous generation have closed.
+fn hold_off_end(state: &MachineState) -> Time {
+    state.started_at + fencing::longest_lease(state)
+}
+
 /// Whether no node can still act under the previous generation: there was none, or this generation has a plan, whose
 /// author already waited in `Stage::HoldingOff` before taking its lease.
 ///
@@ -48,7 +54,7 @@ fn is_generation_established(state: &MachineState) -> bool {
 
 pub(super) fn add_wakes(state: &MachineState, wakes: &mut Wakes) {
     match &state.stage {
-        Stage::HoldingOff { until } => wakes.extend([*until]),
+        Stage::HoldingOff => wakes.extend([hold_off_end(state)]),
         Stage::Lingering { since, .. } => {
             wakes.extend([*since + state.timing.linger, *since + state.timing.let_go_limit]);
         }

@@ -10,6 +10,7 @@ use super::records;
 use crate::coord::{CasError, LeaseState, Revision};
 use crate::ring::event::Event;
 use crate::ring::io::{Action, IncarnationOutcome};
+use crate::ring::machine::generation::fencing;
 use crate::ring::machine::partition::{release, replica_set};
 use crate::ring::machine::state::{MachineState, Stage};
 use crate::types::guard::{self, Guard};
@@ -33,7 +34,7 @@ pub(super) fn leaves_without_lease_at(state: &MachineState) -> Option<Time> {
         state.identity.former.as_ref().is_some_and(|previous| previous.generation < state.identity.generation);
     let is_awaited = was_member && state.identity.replicates && !state.plan_is_current();
     Some(if is_awaited {
-        requested_at + (state.timing.lease * 2).min(state.timing.drain_timeout)
+        requested_at + (fencing::longest_lease(state) * 2).min(state.timing.drain_timeout)
     } else {
         requested_at
     })

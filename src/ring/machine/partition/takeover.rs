@@ -33,7 +33,8 @@ enum TakeoverSource {
 /// released, or the plan lists its owner's incarnation as gone. No other evidence is sufficient.
 pub(super) fn consider_claiming(state: &mut MachineState, partition: PartitionId) {
     let Some(me) = state.id() else { return };
-    let (seen, first) = (state.view.claims.get(&partition), Epoch::first_of(state.identity.generation));
+    let seen = state.view.claims.get(&partition);
+    let first = state.generation_start.first_epoch(state.identity.generation);
     let (expected, epoch, origin) = match seen {
         None => (Revision::NONE, first, Origin::Initial),
         Some(seen) => {

@@ -14,7 +14,7 @@ mod stage;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::coord::{LeaseState, Member, PlanRecord, Revision};
+use crate::coord::{GenerationStart, LeaseState, Member, PlanRecord, Revision};
 use crate::ring::event::Event;
 use crate::ring::io::{Action, OpId};
 use crate::ring::lease::{LeaseObserver, OwnLease};
@@ -36,6 +36,7 @@ pub(super) use stage::{Acquisition, Stage};
 pub(super) struct MachineState {
     pub(super) identity: Identity,
     pub(super) timing: Timing,
+    pub(super) generation_start: GenerationStart,
     pub(super) now: Time,
     pub(super) view: View,
     /// The watch on the ring's records other than leases has delivered its snapshot.
@@ -87,15 +88,15 @@ impl MachineState {
     /// The state of a node that is starting.
     pub(super) fn new(identity: Identity, timing: Timing, now: Time) -> Self {
         let slots = Slots::new(identity.partitions);
-        let stage = Stage::HoldingOff { until: now + timing.lease };
         Self {
             identity,
             timing,
+            generation_start: GenerationStart::default(),
             now,
             view: View::default(),
             ring_seen: false,
             leases_seen: false,
-            stage,
+            stage: Stage::HoldingOff,
             lease: None,
             suspended_at: None,
             disconnected_at: None,

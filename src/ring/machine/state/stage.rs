@@ -8,7 +8,7 @@ use crate::types::{Incarnation, Time};
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Stage {
     /// Waiting, before taking a lease, until the nodes of the previous generation can no longer be acting as owners.
-    HoldingOff { until: Time },
+    HoldingOff,
     /// Waiting to read the lease of this node's name, or for another holder's lease to expire. `renewals_seen` counts
     /// that holder's renewals, and `wait_reported` is set once `Event::LeaseWaiting` has been emitted.
     Seeking { renewals_seen: u32, wait_reported: bool },

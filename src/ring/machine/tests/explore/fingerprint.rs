@@ -153,6 +153,7 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         // These matter only in later generations, which the model does not have.
         started_at: _,
         restoring: _,
+        generation_start: _,
         generation_wait_reported: _,
         store_revision: _,
         last_op: _,

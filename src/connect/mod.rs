@@ -31,7 +31,7 @@ mod stream_client;
 /// The NATS client, in the version that [`Connections::from_clients`] takes.
 pub use async_nats;
 pub use connection::Connection;
-pub(crate) use listener::{Listener, ListenerSubscription};
+pub(crate) use listener::{AGE_PROBE_INTERVAL, Listener, ListenerSubscription};
 #[cfg(feature = "cli")]
 pub(crate) use options::check_version;
 pub(crate) use options::key_loss_warning;

@@ -13,7 +13,7 @@
 //! 1. `wire`: subjects, message formats, and the `Bus` and [`Caller`] traits.
 //! 2. `trace`: propagates trace contexts and records spans.
 //! 3. `transport`: the bus over NATS, its in-memory fake, and micro-service discovery.
-//! 4. `routes`: the routing table, and latency estimates for each node.
+//! 4. `routes`: the routing table, and the latency, clock and send window of each node.
 //! 5. `server`: executes, parks or forwards the requests that reach a node.
 //! 6. `router`: sends a call to the key's owner or a replica, and retries when that is safe.
 
@@ -25,7 +25,7 @@ mod transport;
 mod wire;
 
 pub use router::RoutedCall;
-pub(crate) use router::{InSyncLookup, LocalReplicaReader, QueuedCall, RouterRef, error_cause};
+pub(crate) use router::{InSyncLookup, LocalReplicaReader, QueuedCall, RouterRef, WriteLimit, error_cause};
 #[doc(hidden)]
 pub use router::{Router, RouterParts};
 pub(crate) use routes::Loss;
@@ -45,13 +45,14 @@ pub(crate) use wire::{
 };
 pub use wire::{Bus, BusError};
 pub use wire::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
-pub(crate) use wire::{FINAL_REJECTION_SUFFIX, RETRY_AGE_HEADER};
+pub(crate) use wire::{DEADLINE_PASSED, FINAL_REJECTION_SUFFIX, RETRY_AGE_HEADER};
 #[doc(hidden)]
 pub use wire::{Headers, Message, QueuedRequest, RequestError, Source, Subscription, UNREADABLE_HEADER};
 #[doc(hidden)]
 pub use wire::{drain, envelope, subject};
 
 pub(crate) use server::relayed_response;
+pub(crate) use wire::link_probe::{LINK_PROBE, ProbeReport};
 pub(crate) use wire::reply_relay::{is_no_responders, parse_relay_token};
 pub(crate) use wire::reply_subject::is_allowed_for_relay;
 

@@ -335,6 +335,10 @@ guards! {
     ///
     /// Without it: a node on a slow link keeps partitions that it cannot serve.
     SlowNodeYields = "slow-node-yields",
+    /// The time that a write spends on its way to a node counts towards its deadline (`rpc::wire`, `node::ingress`).
+    ///
+    /// Without it: a write whose caller has given up arrives late, and replaces a newer value.
+    WriteDeadline = "write-deadline",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

@@ -11,6 +11,7 @@ mod cluster;
 mod concurrent_drains;
 mod crash;
 mod databases;
+mod deadlines;
 mod fencing;
 mod freeze;
 mod lease_change;

@@ -18,7 +18,7 @@ use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::native;
 use crate::rpc::server::{LocalExecution, Server};
 use crate::rpc::trace::trace_context;
-use crate::rpc::{CallError, Reply, Router};
+use crate::rpc::{CallError, Reply, Router, WriteLimit};
 use crate::service::{Grant, ServiceError};
 use crate::types::NodeName;
 
@@ -133,6 +133,9 @@ async fn run_as<T>(
     let partition = node.router.partition(key);
     let execution = LocalExecution::begin(&node.server, partition)?;
     let (grant, started_at) = (execution.grant(), node.server.now());
+    if !command.is_read_only() && WriteLimit::remaining(started_at, timeout).is_zero() {
+        return None;
+    }
     // The routed path reports and counts an invalid command.
     if !engine.accepts(grant, key, command, client.consistency) || command.check(&engine.limits, false).is_err() {
         return None;

@@ -18,8 +18,8 @@ use super::local::{LocalNode, needs_dedup};
 use crate::cache::model::consistency::replica_status;
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::json::{self, ResponseOrigin};
-use crate::rpc::CallError;
 use crate::rpc::server::{LocalExecution, Server};
+use crate::rpc::{CallError, WriteLimit};
 use crate::service::{ReplicationState, ServiceError};
 use crate::types::{Consistency, PartitionId, Time};
 
@@ -66,6 +66,11 @@ pub(super) async fn run<'a>(
 ) -> Option<Failures<'a>> {
     let node = LocalNode::of(client)?;
     let (engine, node_name, started_at) = (node.engine()?, node.server.node_name(), node.server.now());
+    // The routed path rejects the writes, and serves the reads.
+    if WriteLimit::remaining(started_at, client.write_timeout).is_zero() {
+        return None;
+    }
+
     // For each partition, its position in `partitions` plus one.
     let mut positions = vec![0_u32; usize::from(client.partition_count()?.get())];
     let (mut partitions, mut failures, mut near_guards) = (Vec::new(), Failures::new(), Vec::new());

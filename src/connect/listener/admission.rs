@@ -6,13 +6,18 @@
 use bytes::Bytes;
 
 use crate::connect::raw::protocol::RawMessage;
-use crate::types::{AdmissionBudget, BudgetPermit, OVERLOADED_HEADER};
+use crate::types::{AdmissionBudget, BudgetPermit, OVERLOADED_HEADER, Time};
 
 /// A message in a subscription's buffer.
-pub(super) type QueuedMessage = (RawMessage, Option<BudgetPermit>);
+pub(super) struct QueuedMessage {
+    pub(super) message: RawMessage,
+    /// The server received the message after this time.
+    pub(super) sent_after: Time,
+    pub(super) _memory: Option<BudgetPermit>,
+}
 
 /// Returns the message, or a marked copy without its content if it does not fit.
-pub(super) fn admit(message: RawMessage) -> QueuedMessage {
+pub(super) fn admit(message: RawMessage) -> (RawMessage, Option<BudgetPermit>) {
     let address_bytes = message.subject.len() + message.reply.as_ref().map_or(0, Bytes::len);
     match AdmissionBudget::process().admit_message(address_bytes, message.headers.len() + message.payload.len()) {
         Ok(permit) => (message, Some(permit)),

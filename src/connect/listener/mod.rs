@@ -14,7 +14,7 @@ mod subscriptions;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -28,7 +28,7 @@ use crate::connect::link::resubscribe_delay;
 use crate::connect::options::{self, ResolvedOptions};
 use crate::connect::raw::protocol::{self, RawMessage, ServerOp, SubscriptionError};
 use crate::connect::raw::{Dialled, dial_beside, send};
-use crate::types::{BootClock, Clock, Throttle};
+use crate::types::{BootClock, Clock, Throttle, Time};
 use subscriptions::ListenerSubscriptions;
 
 /// Buffer space to reserve when less than `READ_BYTES_MIN` is left. Reserving allocates a new buffer while a message
@@ -37,6 +37,8 @@ const READ_BYTES: usize = 64 * 1024;
 const READ_BYTES_MIN: usize = 16 * 1024;
 /// Maximum number of outstanding keepalive PINGs, as in the NATS client library.
 const PENDING_PINGS_MAX: usize = 3;
+/// Interval between the round trips that bound the age of plain clients' requests.
+pub(crate) const AGE_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for the round trips that only check the server.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between warnings.
@@ -72,6 +74,8 @@ pub(crate) struct ListenerSubscription {
     /// The subscription's ID in the NATS protocol.
     sid: u64,
     messages: mpsc::Receiver<admission::QueuedMessage>,
+    /// The server received the last message that was read after this time.
+    sent_after: Time,
 }
 
 impl std::fmt::Debug for Listener {
@@ -111,7 +115,7 @@ impl Listener {
     pub(crate) fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> ListenerSubscription {
         self.task.get_or_init(|| AbortOnDropHandle::new(tokio::spawn(run(Arc::clone(&self.shared)))));
         let (sid, messages) = self.shared.update(|subscriptions| subscriptions.add(subject, queue, capacity));
-        ListenerSubscription { listener: self.clone(), sid, messages }
+        ListenerSubscription { listener: self.clone(), sid, messages, sent_after: Time::ZERO }
     }
 
     /// Waits until the server has processed all earlier subscriptions. Returns false if that takes longer than
@@ -176,7 +180,15 @@ impl Listener {
 impl ListenerSubscription {
     /// The next message; `None` once the subscription has ended.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<RawMessage>> {
-        self.messages.poll_recv(cx).map(|queued| queued.map(|(message, _permit)| message))
+        let Some(queued) = ready!(self.messages.poll_recv(cx)) else { return Poll::Ready(None) };
+        self.sent_after = queued.sent_after;
+
+        Poll::Ready(Some(queued.message))
+    }
+
+    /// An upper bound on the time since the server received the last message that was read.
+    pub(crate) fn max_age(&self) -> Duration {
+        BootClock.now().since(self.sent_after)
     }
 
     /// Unsubscribes after `extra_messages` more, all of which are still delivered.
@@ -235,6 +247,7 @@ async fn run(shared: Arc<ListenerShared>) {
             Ok(dialled) => {
                 let connected_at = Instant::now();
                 shared.data.on_announced_max_payload(dialled.max_payload);
+                shared.subscriptions().sent_after = BootClock.now();
                 shared.subscriptions().connected();
                 shared.is_rejected.send_if_modified(std::mem::take);
                 let reason = listen(&shared, dialled, &data_server_id).await;
@@ -273,6 +286,11 @@ async fn listen(
     let mut keepalives = tokio::time::interval(shared.resolved.options.ping_interval);
     // After this process is paused, a burst of ticks would give the server no time to respond.
     keepalives.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    let takes_requests = !shared.subscriptions().is_pulled;
+    let mut age_probes = tokio::time::interval(AGE_PROBE_INTERVAL);
+    age_probes.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let mut retry: Option<SubscriptionRetry> = None;
     loop {
         if let Err(reason) = process_input(shared, &mut buffer) {
@@ -303,6 +321,7 @@ async fn listen(
                 shared.subscriptions().retry_lost();
                 retry = Some(SubscriptionRetry::after(lost_since));
             }
+            _ = age_probes.tick(), if takes_requests => shared.subscriptions().send_age_probe(BootClock.now()),
             _ = keepalives.tick() => {
                 let mut subscriptions = shared.subscriptions();
                 if subscriptions.pending_keepalives() >= PENDING_PINGS_MAX {

@@ -12,11 +12,14 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::admission::{QueuedMessage, admit};
 use crate::connect::raw::protocol::{RawMessage, SubscriptionError};
+use crate::types::Time;
 
 /// Largest message count that servers accept in `UNSUB`. A larger count unsubscribes immediately.
 const UNSUB_COUNT_MAX: u64 = 999_999_999;
 /// Bounds the publish buffer, because the listener does not read while it writes.
 const UNSENT_MAX_BYTES: usize = 256 * 1024;
+/// Maximum number of unanswered age probes.
+const AGE_PROBES_MAX: usize = 64;
 
 /// All subscriptions of one listener.
 #[derive(Default)]
@@ -32,6 +35,8 @@ pub(super) struct ListenerSubscriptions {
     unsent: Vec<u8>,
     /// Purpose of each outstanding PING, oldest first.
     round_trips: VecDeque<PingPurpose>,
+    /// Every message that is still to arrive reached the server after this time.
+    pub(super) sent_after: Time,
     /// Flush requests deferred until the next connection.
     deferred_flushes: Vec<oneshot::Sender<()>>,
 }
@@ -40,6 +45,8 @@ pub(super) struct ListenerSubscriptions {
 enum PingPurpose {
     /// The server is alive.
     Keepalive,
+    /// All messages that the server had at this time, when the PING was queued, have arrived.
+    Age(Time),
     /// The server has accepted this subscription, unless an error came first.
     Subscribe(u64),
     /// All earlier subscriptions are active.
@@ -175,7 +182,8 @@ impl ListenerSubscriptions {
         // The subscription may have just been removed.
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return true };
         subscription.received += 1;
-        let message = if self.is_pulled { (message, None) } else { admit(message) };
+        let (message, memory) = if self.is_pulled { (message, None) } else { admit(message) };
+        let message = QueuedMessage { message, sent_after: self.sent_after, _memory: memory };
         let delivered = !matches!(subscription.sender.try_send(message), Err(TrySendError::Full(_)));
         self.remove_if_ended(sid);
         delivered
@@ -223,7 +231,9 @@ impl ListenerSubscriptions {
         self.unsent.clear();
         let unconfirmed = self.round_trips.drain(..).filter_map(|purpose| match purpose {
             PingPurpose::Flush(waiter) => Some(waiter),
-            PingPurpose::Keepalive | PingPurpose::Subscribe(_) | PingPurpose::Unsubscribe(_) => None,
+            PingPurpose::Keepalive | PingPurpose::Age(_) | PingPurpose::Subscribe(_) | PingPurpose::Unsubscribe(_) => {
+                None
+            }
         });
         self.deferred_flushes.extend(unconfirmed);
     }
@@ -245,6 +255,14 @@ impl ListenerSubscriptions {
     /// Sends a keepalive PING.
     pub(super) fn send_keepalive(&mut self) {
         self.round_trip(PingPurpose::Keepalive);
+    }
+
+    /// Sends a PING that bounds the age of the messages behind its PONG.
+    pub(super) fn send_age_probe(&mut self, now: Time) {
+        let pending = self.round_trips.iter().filter(|purpose| matches!(purpose, PingPurpose::Age(_))).count();
+        if pending < AGE_PROBES_MAX {
+            self.round_trip(PingPurpose::Age(now));
+        }
     }
 
     fn round_trip(&mut self, purpose: PingPurpose) {
@@ -272,6 +290,7 @@ impl ListenerSubscriptions {
                 }
                 self.remove_if_ended(sid);
             }
+            Some(PingPurpose::Age(queued_at)) => self.sent_after = queued_at,
             Some(PingPurpose::Keepalive) | None => {}
         }
     }

@@ -67,6 +67,10 @@ impl Activity {
         add(&self.requests, 1);
     }
 
+    pub(super) fn is_first_request(&self) -> bool {
+        self.requests.load(Ordering::Relaxed) == 1
+    }
+
     pub(super) fn record_event_stream(&self) {
         self.is_event_stream.store(true, Ordering::Relaxed);
     }

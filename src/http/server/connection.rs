@@ -14,11 +14,11 @@ use std::time::Duration;
 use axum::body::HttpBody as _;
 use axum::response::Response;
 use bytes::Bytes;
-use hyper::Request;
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
+use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -30,9 +30,11 @@ use super::activity::{Activity, Awaited, HeadSignal, ObservedStream};
 use super::error_body_stream::ErrorBodyStream;
 use super::slots::{ConnectionSlot, ConnectionSlots};
 use super::tls::TlsFiles;
+use crate::host::pauses::{PauseTimer, Pauses};
 use crate::http::protocol::ACTIVE_CONNECTION_BYTES;
 use crate::http::router::{AppSlot, PROBE_PATHS};
 use crate::metrics::traffic::{self, CloseReason};
+use crate::rpc::WriteLimit;
 use crate::rpc::server::error_body;
 use crate::types::{AdmissionBudget, BootClock, BudgetPermit, BudgetShare, Clock, ErrorCode, Throttle};
 
@@ -56,6 +58,7 @@ pub(super) struct HttpConnections {
     pub(super) head_timeout: Duration,
     pub(super) slots: ConnectionSlots,
     pub(super) budget: Arc<AdmissionBudget>,
+    pub(super) pauses: Arc<Pauses>,
     /// Once cancelled, every response carries `Connection: close`.
     pub(super) closing: CancellationToken,
     /// Once cancelled, idle connections close, and busy ones close after their response.
@@ -131,11 +134,14 @@ impl HttpConnections {
             if !matches!(read, Some(Ok(1..))) {
                 return;
             }
+
+            // Started here, because the request may wait for its buffers.
+            let first_timer = self.pauses.timer();
             let Some((_buffers, keep_alive)) = Box::pin(self.admit(slot, &idle.unread)).await else {
                 return Box::pin(reject(idle.stream)).await;
             };
             drop(partial_head);
-            let Some(next) = Box::pin(self.serve_active(idle, keep_alive)).await else { return };
+            let Some(next) = Box::pin(self.serve_active(idle, keep_alive, &first_timer)).await else { return };
             // A spare slot must be free again soon.
             if slot.is_spare {
                 return;
@@ -202,8 +208,23 @@ impl HttpConnections {
         permit.map(|permit| (permit, true))
     }
 
+    /// Deducts this process's pauses from the time of a request that may write.
+    fn write_limit(&self, method: &Method, activity: &Activity, first_timer: &PauseTimer) -> Option<WriteLimit> {
+        if method == Method::GET {
+            return None;
+        }
+
+        let timer = if activity.is_first_request() { first_timer.clone() } else { self.pauses.timer() };
+        Some(WriteLimit::Paused(timer))
+    }
+
     /// Runs hyper on the connection. Returns the connection if it has become idle, and `None` if it has closed.
-    async fn serve_active<S>(&self, idle: IdleStream<S>, keep_alive: bool) -> Option<IdleStream<S>>
+    async fn serve_active<S>(
+        &self,
+        idle: IdleStream<S>,
+        keep_alive: bool,
+        first_timer: &PauseTimer,
+    ) -> Option<IdleStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -217,7 +238,12 @@ impl HttpConnections {
         let service = service_fn(move |request: Request<Incoming>| {
             observed.record_request();
             async move {
-                let mut response = app.handle(request).await;
+                let limit = self.write_limit(request.method(), observed, first_timer);
+                let handler = pin!(app.handle(request));
+                let mut response = match limit {
+                    Some(limit) => limit.scope(handler).await,
+                    None => handler.await,
+                };
                 if closing.is_cancelled() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
@@ -405,6 +431,7 @@ mod tests {
             head_timeout: HEAD_TIMEOUT,
             slots: ConnectionSlots::new(8),
             budget: AdmissionBudget::new(budget_bytes),
+            pauses: Pauses::new(),
             closing: CancellationToken::new(),
             stopping: CancellationToken::new(),
             limit_log: Throttle::new(Duration::ZERO),

@@ -15,12 +15,13 @@ use futures::FutureExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::connection::HttpConnections;
 use super::slots::{ConnectionSlot, ConnectionSlots, slot_count};
 use super::tls::TlsFiles;
 use crate::host::container::descriptor_limit;
+use crate::host::pauses::Pauses;
 use crate::http::router::AppSlot;
 use crate::types::{AdmissionBudget, BootClock, Clock, Throttle};
 
@@ -152,12 +153,17 @@ pub(crate) async fn serve_with(
     if count < limits.connections_max {
         tracing::info!(limit = count, "HTTP connections are limited by the available file descriptors or memory");
     }
+
+    let pauses = Pauses::new();
+    let _pause_watch = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&pauses).watch()));
+
     let connections = Arc::new(HttpConnections {
         app_slot,
         tls,
         head_timeout: limits.head_timeout,
         slots: ConnectionSlots::new(count),
         budget,
+        pauses,
         closing,
         stopping: CancellationToken::new(),
         limit_log: Throttle::new(LIMIT_LOG_INTERVAL),

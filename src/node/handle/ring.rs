@@ -144,6 +144,7 @@ impl Ring {
                 key_hash: shape.key_hash,
                 partitions: shape.partitions,
             })
+            .with_process(parts.process.clone())
             .with_observer(Arc::clone(&parts.observer)),
         );
         let events = EventSender::new(parts.node.clone());

@@ -29,10 +29,12 @@ impl ReceivedCall<'_> {
         self.bundled.map(BundledReply::subject).or_else(|| self.message.reply.clone())
     }
 
-    /// Whether the caller's deadline has passed while the call was in its lane.
+    /// Whether the caller's deadline has passed while the call was in transit or in its lane.
     pub(super) fn has_expired(&self, now: Time) -> bool {
-        let waited_ms = now.since(self.queued_at.unwrap_or(now)).as_millis();
-        BorrowedCallHead::open(self.envelope).is_some_and(|(head, _)| waited_ms >= head.remaining_ms.into())
+        let Some((head, _)) = BorrowedCallHead::open(self.envelope) else { return false };
+        let waited = now.since(head.sent_at.or(self.queued_at).unwrap_or(now));
+
+        waited.as_millis() >= head.remaining_ms.into()
     }
 
     /// Whether an earlier attempt may already have been executed.

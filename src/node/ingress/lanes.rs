@@ -15,9 +15,9 @@ use tokio::sync::Mutex;
 
 use super::calls::{ReceivedCall, ReceivedCalls};
 use super::state::{has_response_room, is_marked_overloaded, wait_for_response_room};
-use crate::rpc::Message;
 use crate::rpc::envelope::partition_of;
 use crate::rpc::server::{CallScratch, QueueConsumer, WorkQueue};
+use crate::rpc::{LINK_PROBE, Message};
 use crate::types::{AdmissionBudget, BudgetPermit, Time};
 
 /// With several lanes, the reader executes at most this many calls in a row. Fewer do not justify waking other threads.
@@ -68,6 +68,10 @@ pub(super) struct Lanes<H> {
 impl<H: CallHandler> Lanes<H> {
     /// The lane of a call. `None` for one that is never executed, such as a probe.
     fn index_of(&self, call: &ReceivedCall<'_>) -> Option<usize> {
+        if call.envelope == LINK_PROBE {
+            return None;
+        }
+
         partition_of(call.envelope).map(|partition| partition.index() % self.lanes.len())
     }
 

@@ -4,6 +4,7 @@
 //! never blocks a reader. Start at `plain` for *plain* clients, which use NATS directly, and at `node_subject` for
 //! other nodes and *native* clients, which use this library.
 
+mod arrival;
 mod calls;
 mod drain;
 mod lanes;

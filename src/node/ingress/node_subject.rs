@@ -24,13 +24,14 @@ use crate::node::replication::{
 use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::ring::{Input, Offer, OpId};
 use crate::rpc::envelope::{
-    BorrowedCallHead, CallHead, ChunkHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead, open, seal, upcoming_key,
+    BorrowedCallHead, CallHead, CallTiming, ChunkHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead,
+    TimedCallHead, open, seal, upcoming_key,
 };
 use crate::rpc::server::{CallScratch, Job, Refusal, ResponseTarget, plain_message};
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{
-    BATCH_OPERATION, LocalReplicaReader, Message, REPLICA_READ_PREFIX, Subscription, is_allowed_for_relay,
-    parse_relay_token, relayed_response,
+    BATCH_OPERATION, DEADLINE_PASSED, LINK_PROBE, LocalReplicaReader, Message, ProbeReport, REPLICA_READ_PREFIX,
+    Subscription, is_allowed_for_relay, parse_relay_token, relayed_response,
 };
 use crate::service::{Form, Request};
 use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeId, Time};
@@ -105,19 +106,25 @@ impl CallHandler for Ingress {
         if call.envelope == LIVENESS_PROBE {
             return self.handle_liveness_probe(reply).await;
         }
-        let (head, payload) = match open::<CallHead>(&call.shared_envelope()) {
+        if call.envelope == LINK_PROBE {
+            return Box::pin(self.handle_link_probe(reply)).await;
+        }
+
+        let (TimedCallHead { head, sent_at }, payload) = match open(&call.shared_envelope()) {
             Ok(opened) => opened,
             Err(error) => return self.reject_undecodable(reply, &error).await,
         };
+        let sent_at = sent_at.or(call.queued_at);
+
         if is_marked_overloaded(call.message) {
             return Box::pin(self.reject_call(reply, head, Refusal::no_memory())).await;
         }
         if head.operation == BATCH_OPERATION {
-            return Box::pin(self.handle_batch(reply, head, payload, call.queued_at)).await;
+            return Box::pin(self.handle_batch(reply, head, payload, sent_at)).await;
         }
         if let Some(operation) = head.operation.strip_prefix(REPLICA_READ_PREFIX).map(str::to_owned) {
             if call.queued_at.is_some() && call.has_expired(self.clock.now()) {
-                let rejection = Refusal::NotExecuted("the request deadline had passed".to_owned());
+                let rejection = Refusal::NotExecuted(DEADLINE_PASSED.to_owned());
                 return Box::pin(self.reject_call(reply, head, rejection)).await;
             }
             return self.read_replica(reply, operation, head, payload).await;
@@ -128,7 +135,7 @@ impl CallHandler for Ingress {
         }
         let mut job = Job::from_head(head, payload, self.clock.now(), is_retry, response_target(reply, form));
         let is_batched = false;
-        self.server.count_time_in_lane(&mut job, call.queued_at, is_batched);
+        self.server.count_delay(&mut job, sent_at, is_batched);
         self.server.dispatch(job).await;
     }
 
@@ -146,6 +153,13 @@ impl CallHandler for Ingress {
 
 // Routed requests.
 impl Ingress {
+    async fn handle_link_probe(&self, reply: Option<String>) {
+        let Some(subject) = reply else { return };
+        let report = ProbeReport { now: self.clock.now(), losses: self.bus.connects() + self.bus.dropped() };
+
+        self.send(Message { subject, payload: report.encode(), ..Message::default() }).await;
+    }
+
     async fn reject_call(&self, reply: Option<String>, head: CallHead, rejection: Refusal) {
         let (target, is_retry) = (response_target(reply, head.form()), false);
         self.server.reject(Job::from_head(head, Bytes::new(), self.clock.now(), is_retry, target), rejection).await;
@@ -153,7 +167,8 @@ impl Ingress {
 
     /// Handles a batch of requests in a separate task, so that those waiting for replication do not block the
     /// subscription.
-    async fn handle_batch(&self, reply: Option<String>, head: CallHead, payload: Bytes, queued_at: Option<Time>) {
+    async fn handle_batch(&self, reply: Option<String>, head: CallHead, payload: Bytes, sent_at: Option<Time>) {
+        let timing = CallTiming { sent_at, remaining_ms: head.remaining_ms };
         let budget = AdmissionBudget::process();
         // The calls are held as received, and decoded.
         let Some(memory) = budget.try_reserve(BudgetShare::Calls, 2 * payload.len()) else {
@@ -164,7 +179,7 @@ impl Ingress {
         let (server, bus, node) = (Arc::clone(&self.server), Arc::clone(&self.bus), self.me.node.clone());
         self.tasks.spawn(async move {
             let head = ReplyHead::Ok { node, epoch: Epoch::ZERO };
-            let sealed = match server.execute_batch(&payload, trace, queued_at).await {
+            let sealed = match server.execute_batch(&payload, trace, timing).await {
                 Ok(responses) => seal(&head, &responses),
                 Err(error) => seal(&ReplyHead::NotExecuted(error.to_string()), &[]),
             };

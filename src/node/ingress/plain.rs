@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 
+use super::arrival::Arrival;
 use super::read_failover::{ReadRouting, respond_to_read};
 use super::state::{Ingress, MAX_ASYNC_QUERIES, admit};
 use crate::connect::NOP_HEADER;
@@ -21,7 +22,7 @@ use crate::rpc::{
     subject,
 };
 use crate::service::{Form, Request, ServiceError};
-use crate::types::{AdmissionBudget, BudgetShare, DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId, Time};
+use crate::types::{AdmissionBudget, BudgetShare, DedupInfo, Epoch, ErrorCode, ReadFrom, RequestId};
 
 /// Header in which a plain client gives its timeout, in milliseconds.
 const TIMEOUT_HEADER: &str = "Nats-Ring-Timeout-Ms";
@@ -40,7 +41,7 @@ struct PlainRequest {
 }
 
 impl Ingress {
-    pub(super) async fn handle_plain(&self, message: Message) {
+    pub(super) async fn handle_plain(&self, message: Message, arrival: Arrival) {
         // The server sends "no responders" to the reply subject of a forwarded request, which the caller chose.
         if header(&message, NOP_HEADER).is_some() || is_no_responders(&message) {
             return;
@@ -50,19 +51,24 @@ impl Ingress {
             let error = ServiceError::bad_request(reason);
             return self.reject(message.reply, error).await;
         }
-        let started_at = self.clock.now();
         let parsed = subject::parse_plain(&message.subject);
         let (operation, key) = (parsed.operation.to_owned(), parsed.key.map(str::to_owned));
-        let rejection = self.plain_request(&operation, key.as_deref(), message).await;
+        let rejection = self.plain_request(&operation, key.as_deref(), message, arrival).await;
         // For forwarded or still running requests, only the time spent here is recorded. The node that responds counts
         // their errors.
-        let elapsed = self.clock.now().since(started_at);
+        let elapsed = self.clock.now().since(arrival.read_at);
         self.micro.record(&operation, elapsed, rejection.as_ref().map(|error| error.message.as_str()));
     }
 
     /// Dispatches a plain request, and returns the error if it was rejected here. `key` is the key in the subject, if
     /// any.
-    async fn plain_request(&self, operation: &str, key: Option<&str>, message: Message) -> Option<ServiceError> {
+    async fn plain_request(
+        &self,
+        operation: &str,
+        key: Option<&str>,
+        message: Message,
+        arrival: Arrival,
+    ) -> Option<ServiceError> {
         if let Err(rejection) = admit(&message).await {
             let error = ServiceError::new(rejection.code(), rejection.message());
             if let Some(reply) = message.reply {
@@ -71,7 +77,7 @@ impl Ingress {
             return Some(error);
         }
         if self.query_names.contains(&operation) {
-            self.handle_query(operation, key, message).await;
+            self.handle_query(operation, key, message, arrival).await;
             return None;
         }
         let request = catch_service_panic(|| {
@@ -84,11 +90,12 @@ impl Ingress {
         match request {
             Ok(request) => {
                 let span = ingress_span(operation, &message);
-                let mut job = self.plain_job(operation.to_owned(), request, message);
+                let mut job = self.plain_job(operation.to_owned(), request, message, arrival);
                 job.trace = span.context().or(job.trace);
                 if self.service.only_reads(operation) {
                     self.dispatch_read(job).await;
                 } else {
+                    job.deadline = arrival.write_deadline(job.request.remaining);
                     self.server.dispatch(job).await;
                 }
                 None
@@ -178,7 +185,7 @@ impl Ingress {
 
     /// Handles a query. If the subject contains a key, the handler receives `{"key": <key>}` instead of the message's
     /// payload.
-    async fn handle_query(&self, query: &str, key: Option<&str>, message: Message) {
+    async fn handle_query(&self, query: &str, key: Option<&str>, message: Message, arrival: Arrival) {
         let Some(reply) = message.reply.clone() else { return };
 
         // Slow queries are served only on `<ring>.<query>`, so that permission to publish on subjects with a key does
@@ -186,6 +193,9 @@ impl Ingress {
         if subject::is_plain(&message.subject)
             && let Some(response) = self.queries.answer_later(query, &message)
         {
+            let timeout = milliseconds_header(&message, TIMEOUT_HEADER).ok().flatten();
+            let response = arrival.write_limit(timeout).scope(response);
+
             let span = ingress_span(query, &message);
             let response = with_trace_context(span.context(), response)
                 .map(move |result| result.inspect_err(|error| span.fail(&error.code)));
@@ -230,10 +240,10 @@ impl Ingress {
         });
     }
 
-    fn plain_job(&self, operation: String, request: PlainRequest, message: Message) -> Job {
+    fn plain_job(&self, operation: String, request: PlainRequest, message: Message, arrival: Arrival) -> Job {
         let PlainRequest { key, payload, id, retry_age, remaining } = request;
         let now = self.clock.now();
-        let first_sent = Time::ZERO + now.since(Time::ZERO).saturating_sub(retry_age.unwrap_or_default());
+        let first_sent = now - retry_age.unwrap_or_default() - arrival.delay();
         let dedup = id.map(|id| DedupInfo { id, first_sent, again: retry_age.is_some() });
         Job {
             partition: self.key_hash.partition(&key, self.partitions),

@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::arrival::Arrival;
 use super::state::Ingress;
 use crate::connect::{NOP_HEADER, SUBSCRIPTION_CAPACITY};
 
@@ -236,8 +237,9 @@ async fn read_plain(ingress: Arc<Ingress>, mut messages: Subscription, signal: U
             }
             message = messages.next() => match message {
                 Some(message) => {
-                    arrival_rate.count(ingress.clock.now());
-                    ingress.handle_plain(message).await;
+                    let arrival = Arrival::new(ingress.clock.now(), messages.max_age());
+                    arrival_rate.count(arrival.read_at);
+                    ingress.handle_plain(message, arrival).await;
                 }
                 None => return,
             },

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
 use super::retry::AttemptPath;
-use crate::rpc::routes::PreparedRoute;
+use crate::rpc::routes::{LinkDenial, PreparedRoute};
 use crate::rpc::server::{Refusal, Server};
 use crate::rpc::wire::envelope::{ReplyHead, open};
 use crate::rpc::wire::subject::Intent;
@@ -42,6 +42,8 @@ pub(super) enum StartedAttempt {
     /// To be submitted to this process's server.
     Local(Arc<Server>),
     Remote(RemoteAttempt),
+    /// To be sent once the link to the owner admits it.
+    Held(Arc<PreparedRoute>),
 }
 
 /// An attempt on another node.
@@ -101,6 +103,15 @@ pub(super) fn outcome_of_rejection(rejection: Refusal) -> AttemptOutcome {
         Refusal::Service(error) => AttemptOutcome::Rejected(error),
         Refusal::Overloaded(reason) => AttemptOutcome::Overloaded(reason),
         Refusal::Unknown(reason) => AttemptOutcome::Unknown(reason),
+    }
+}
+
+/// The outcome of an attempt that was not sent.
+pub(super) fn outcome_of_denial(denial: &LinkDenial) -> AttemptOutcome {
+    match denial {
+        LinkDenial::Rerouted => AttemptOutcome::Retry("the partition's owner has changed".to_owned()),
+        LinkDenial::Unavailable(reason) => AttemptOutcome::Retry(reason.clone()),
+        LinkDenial::Overloaded(reason) => AttemptOutcome::Overloaded(reason.clone()),
     }
 }
 

@@ -14,15 +14,21 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
 use super::Router;
-use super::attempt::{AttemptOutcome, StartedAttempt, no_response, outcome_of_rejection, read_reply};
+use super::attempt::{
+    AttemptOutcome, StartedAttempt, no_response, outcome_of_denial, outcome_of_rejection, read_reply,
+};
 use super::call_state::CallState;
-use crate::rpc::routes::Route;
+use super::remote::POLL_INTERVAL;
+use super::retry::AttemptPath;
+use crate::rpc::routes::{Demand, PreparedRoute};
 use crate::rpc::server::Refusal;
 use crate::rpc::trace::trace_context;
 use crate::rpc::wire::batch::{BATCH_OPERATION, BatchFrames, split_frames};
-use crate::rpc::wire::envelope::{CallHead, ReplyHead, open, seal};
-use crate::rpc::wire::subject::Intent;
-use crate::rpc::wire::{CallError, CallOptions, OneCall, RESPONSES_MAX_BYTES, Reply, RequestError, Resend};
+use crate::rpc::wire::envelope::{CallTiming, ReplyHead, open};
+use crate::rpc::wire::outgoing_head::OutgoingHead;
+use crate::rpc::wire::{
+    BusError, CallError, CallOptions, Message, OneCall, RESPONSES_MAX_BYTES, Reply, RequestError, Resend,
+};
 use crate::types::{Epoch, PartitionId};
 
 /// Maximum number of calls in one message.
@@ -35,8 +41,12 @@ const INDIVIDUAL_CONCURRENCY: usize = 64;
 /// An encoded batch, with the index and partition of each call in it.
 struct BatchMessage {
     calls: Vec<(usize, PartitionId)>,
-    subject: String,
-    payload: Bytes,
+    /// The partition, key and route of the first call, by which the batch is addressed.
+    partition: PartitionId,
+    key: Bytes,
+    route: Arc<PreparedRoute>,
+    demand: Demand,
+    frames: Bytes,
 }
 
 /// The size of a batch's responses so far.
@@ -90,12 +100,16 @@ impl Router {
     ) -> Vec<Option<Result<Reply, CallError>>> {
         let mut calls: Vec<CallState<'_>> =
             requests.iter().map(|request| self.begin_batched(request, timeout)).collect();
-        let messages = self.build_batches(requests, &mut calls);
-        // Half of the time is left for the individual retries.
-        let responses = join_all(messages.iter().map(|batch| self.send_batch(batch, timeout / 2))).await;
+        let mut messages = self.build_batches(requests, &mut calls);
+        let responses = join_all(messages.iter_mut().map(|batch| self.send_batch(batch))).await;
         let mut outcomes: Vec<Option<AttemptOutcome>> = calls.iter().map(|_| None).collect();
         for (batch, responses) in messages.iter().zip(responses) {
             for ((index, _), outcome) in batch.calls.iter().zip(responses) {
+                if let AttemptOutcome::Done(Ok(reply)) = &outcome
+                    && calls[*index].retry.is_read()
+                {
+                    batch.route.link.record_read_response(reply.payload.len());
+                }
                 outcomes[*index] = Some(outcome);
             }
         }
@@ -160,22 +174,22 @@ impl Router {
     /// discards a response that does not fit in the batch's reply, and only a retry can recover it.
     fn build_batches(&self, requests: &[OneCall], calls: &mut [CallState<'_>]) -> Vec<BatchMessage> {
         let server = self.server();
-        let mut calls_by_owner: BTreeMap<Arc<str>, (Route, Vec<usize>)> = BTreeMap::new();
+        let mut calls_by_owner: BTreeMap<Arc<str>, Vec<usize>> = BTreeMap::new();
         for (index, (request, call)) in requests.iter().zip(&*calls).enumerate() {
             let is_here = server.as_ref().is_some_and(|server| server.is_here(call.partition));
             if request.resend != Resend::Never
                 && !is_here
                 && let Some(route) = self.table().route(call.partition)
             {
-                calls_by_owner.entry(Arc::clone(&route.subject)).or_insert_with(|| (route, Vec::new())).1.push(index);
+                calls_by_owner.entry(route.subject).or_default().push(index);
             }
         }
-        let batched = calls_by_owner.into_values().filter(|(_, indices)| indices.len() > 1);
-        batched.flat_map(|(route, indices)| self.build_batches_for(&route, &indices, calls)).collect()
+        let batched = calls_by_owner.into_values().filter(|indices| indices.len() > 1);
+        batched.flat_map(|indices| self.build_batches_for(&indices, calls)).collect()
     }
 
     /// Splits the calls at `indices`, which all go to one owner, into messages that fit the size and count limits.
-    fn build_batches_for(&self, route: &Route, indices: &[usize], calls: &mut [CallState<'_>]) -> Vec<BatchMessage> {
+    fn build_batches_for(&self, indices: &[usize], calls: &mut [CallState<'_>]) -> Vec<BatchMessage> {
         let max_bytes = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
         let (mut messages, mut frames, mut included) = (Vec::new(), BatchFrames::default(), Vec::new());
         for index in indices {
@@ -183,12 +197,7 @@ impl Router {
             // A quarter of `ENVELOPE_BYTES` is the allowance for the rest of this call's own head.
             let size = call.payload.len() + call.key.len() + ENVELOPE_BYTES / 4;
             if !included.is_empty() && (frames.len_with(size) > max_bytes || included.len() == CALLS_MAX) {
-                messages.extend(self.seal_batch(
-                    route,
-                    std::mem::take(&mut frames),
-                    std::mem::take(&mut included),
-                    calls,
-                ));
+                messages.extend(self.address_batch(std::mem::take(&mut frames), std::mem::take(&mut included), calls));
             }
             // A call that cannot be encoded reports the error when it is sent individually.
             if let Some(frame) = self.encode_frame(&mut calls[*index]) {
@@ -196,7 +205,7 @@ impl Router {
                 included.push(*index);
             }
         }
-        messages.extend(self.seal_batch(route, frames, included, calls));
+        messages.extend(self.address_batch(frames, included, calls));
         messages
     }
 
@@ -204,39 +213,84 @@ impl Router {
     fn encode_frame(&self, call: &mut CallState<'_>) -> Option<Vec<u8>> {
         let epoch = self.table().route(call.partition).map_or(Epoch::ZERO, |route| route.epoch);
         let now = self.now();
-        let dedup = self.record_attempt(call, now);
-        call.seal(epoch, now, dedup, None).ok()
+        let dedup = call.record_attempt(now, &self.resends);
+        call.seal(epoch, now, CallTiming::from_arrival(now, call.deadline), dedup, None).ok()
     }
 
-    fn seal_batch(
-        &self,
-        route: &Route,
-        frames: BatchFrames,
-        indices: Vec<usize>,
-        calls: &[CallState<'_>],
-    ) -> Option<BatchMessage> {
+    fn address_batch(&self, frames: BatchFrames, indices: Vec<usize>, calls: &[CallState<'_>]) -> Option<BatchMessage> {
         let first = &calls[*indices.first()?];
-        let head = CallHead {
-            partition: first.partition,
-            epoch: route.epoch,
+        let route = self.table().prepared_route(first.partition)?;
+        let frames = frames.into_payload();
+
+        let mut demand = Demand { bytes: 0, ..first.demand(&route) };
+        for call in indices.iter().map(|index| calls[*index].demand(&route)) {
+            demand.bytes += call.bytes;
+            demand.deadline = demand.deadline.min(call.deadline);
+            demand.is_write |= call.is_write;
+        }
+        demand.bytes = demand.bytes.min(self.parts.bus.max_payload()).max(frames.len());
+
+        let calls = indices.iter().map(|index| (*index, calls[*index].partition)).collect();
+        Some(BatchMessage { calls, partition: first.partition, key: first.key.clone(), route, demand, frames })
+    }
+
+    /// Sends a batch that the link has admitted, and waits until it has a response or its calls should be retried.
+    async fn exchange_batch(
+        &self,
+        batch: &BatchMessage,
+        frames: Bytes,
+        timing: CallTiming,
+    ) -> Result<Message, RequestError> {
+        let BatchMessage { partition, route, demand, .. } = batch;
+        let trace = trace_context();
+        let head = OutgoingHead {
+            partition: *partition,
+            epoch: route.route.epoch,
             hops: 0,
             plain: false,
-            remaining_ms: u32::try_from(first.deadline.since(self.now()).as_millis()).unwrap_or(u32::MAX),
-            operation: BATCH_OPERATION.to_owned(),
-            key: first.key.to_vec(),
-            trace: trace_context(),
+            remaining_ms: timing.remaining_ms,
+            sent_at: timing.sent_at,
+            operation: BATCH_OPERATION,
+            key: &batch.key,
+            trace: trace.as_deref(),
             once: None,
         };
-        let payload = seal(&head, &frames.into_payload()).ok()?;
-        let calls = indices.iter().map(|index| (*index, calls[*index].partition)).collect();
-        Some(BatchMessage { calls, subject: Intent::Call.at(&route.subject), payload })
+        let message = head.seal(&frames).map_err(|error| BusError::Client(error.to_string()))?;
+        drop(frames);
+
+        let sent_at = self.now();
+        let remaining = demand.deadline.since(sent_at);
+        let path = AttemptPath { epoch: route.route.epoch, connects: self.parts.bus.connects() };
+        let mut response = self.parts.bus.request(&route.call_subject, Vec::new(), message.into(), remaining);
+
+        // Half of the time is left for the individual retries.
+        let mut wait = remaining / 2;
+        loop {
+            if let Ok(response) = tokio::time::timeout(wait, &mut response).await {
+                return response;
+            }
+            if self.remote().has_path_changed(*partition, path)
+                || route.link.take_resend(self.link_io(), sent_at, *demand)
+            {
+                return Err(RequestError::Timeout(route.call_subject.clone(), self.now().since(sent_at)));
+            }
+            wait = POLL_INTERVAL;
+        }
     }
 
     /// Sends a batch and returns the outcome of each call in it.
-    async fn send_batch(&self, batch: &BatchMessage, timeout: Duration) -> Vec<AttemptOutcome> {
+    async fn send_batch(&self, batch: &mut BatchMessage) -> Vec<AttemptOutcome> {
+        let frames = std::mem::take(&mut batch.frames);
         let same_for_all =
             |outcome: &dyn Fn() -> AttemptOutcome| batch.calls.iter().map(|_| outcome()).collect::<Vec<_>>();
-        let message = match self.parts.bus.request(&batch.subject, Vec::new(), batch.payload.clone(), timeout).await {
+
+        let rerouted = self.table().rerouted(batch.partition, &batch.route.route);
+        let timing = match batch.route.link.admit(self.link_io(), batch.demand, rerouted).await {
+            Ok(timing) => timing,
+            Err(denial) => return same_for_all(&|| outcome_of_denial(&denial)),
+        };
+
+        let message = match self.exchange_batch(batch, frames, timing).await {
             Ok(message) => message,
             Err(RequestError::Timeout(..)) => {
                 return same_for_all(&|| no_response("the owner did not respond".to_owned()));

@@ -1,12 +1,14 @@
 //! The state that a call keeps from one attempt to the next.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::attempt::{AttemptOutcome, EarlierAttempts, read_reply};
 use super::retry::RetryState;
-use crate::rpc::wire::envelope::{DedupHead, EnvelopeError};
+use crate::rpc::routes::{Demand, PreparedRoute};
+use crate::rpc::wire::envelope::{CallTiming, DedupHead, EnvelopeError};
 use crate::rpc::wire::outgoing_head::OutgoingHead;
 use crate::rpc::wire::{Message, Reply, RequestError};
 use crate::service::UNKNOWN;
@@ -56,6 +58,7 @@ impl CallState<'_> {
         &self,
         epoch: Epoch,
         now: Time,
+        timing: CallTiming,
         dedup: Option<DedupInfo>,
         trace: Option<&str>,
     ) -> Result<Vec<u8>, EnvelopeError> {
@@ -64,13 +67,26 @@ impl CallState<'_> {
             epoch,
             hops: 0,
             plain: false,
-            remaining_ms: u32::try_from(self.deadline.since(now).as_millis()).unwrap_or(u32::MAX),
+            remaining_ms: timing.remaining_ms,
+            sent_at: timing.sent_at,
             operation: self.operation,
             key: &self.key,
             trace,
             once: dedup.map(|dedup| DedupHead::leaving(dedup, now)),
         };
         head.seal(&self.payload)
+    }
+
+    /// Records an attempt, and counts it in `resends` if it is a retry. Returns its deduplication data.
+    pub(super) fn record_attempt(&mut self, now: Time, resends: &AtomicU64) -> Option<DedupInfo> {
+        if self.retry.may_have_executed() {
+            resends.fetch_add(1, Ordering::Relaxed);
+        }
+        self.retry.record_attempt(now)
+    }
+
+    pub(super) fn demand(&self, route: &PreparedRoute) -> Demand {
+        route.link.demand(self.key.len() + self.payload.len(), self.deadline, self.retry.is_read(), self.operation)
     }
 
     pub(super) fn record_unreachable(&mut self, epoch: Epoch) {

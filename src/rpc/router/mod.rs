@@ -5,20 +5,24 @@
 //! fails as unknown. Start at `Router::call_owner`.
 //!
 //! - `call_state`, `attempt`, `retry`: the state of a call, one attempt and its outcome, and the retry policy.
+//! - `remote`: an attempt on another node.
 //! - `queued`: the first attempt on a busy connection.
 //! - `batch`: several calls in one message.
 //! - `replica_read`: reads served by replicas.
+//! - `write_limit`: shortens the time of writes whose request has waited in a front end.
 //! - `routed_call`: the builder with which applications make a call.
 
 mod attempt;
 mod batch;
 mod call_state;
 mod queued;
+mod remote;
 mod replica_read;
 mod retry;
 mod routed_call;
 #[cfg(test)]
 mod tests;
+mod write_limit;
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,29 +34,26 @@ use bytes::Bytes;
 use futures::FutureExt;
 
 use crate::health::HealthBoard;
-use crate::rpc::routes::RouteTable;
+use crate::rpc::routes::{LinkIo, RouteTable};
 use crate::rpc::server::{Job, RequestObserver, ResponseTarget, Server, Unobserved};
 use crate::rpc::trace::trace_context;
-use crate::rpc::wire::envelope::EnvelopeError;
-use crate::rpc::wire::subject::Intent;
-use crate::rpc::wire::{Bus, BusError, CallError, CallOptions, Caller, Message, OneCall, Reply, RequestError, Resend};
+use crate::rpc::wire::{Bus, CallError, CallOptions, Caller, OneCall, Reply, Resend, may_write};
 use crate::service::{Form, JournalBuffer, Request, ServiceError, UNKNOWN};
 use crate::types::{
-    Clock, DedupInfo, Epoch, KeyHash, PartitionCount, PartitionId, RandomSource, ReadFrom, RequestId, Striped, Time,
+    Clock, Epoch, KeyHash, PartitionCount, PartitionId, Process, RandomSource, ReadFrom, RequestId, Striped, Time,
     lazy_timeout,
 };
 
-use attempt::{
-    AttemptOutcome, EarlierAttempts, RemoteAttempt, RemoteRequest, ResponseFuture, StartedAttempt, no_response,
-    outcome_of_rejection, read_reply, unknown_error,
-};
+use attempt::{AttemptOutcome, EarlierAttempts, StartedAttempt, outcome_of_rejection, unknown_error};
 use call_state::{CallState, UnreachableCount};
 pub(crate) use queued::{QueuedCall, RouterRef};
+use remote::RemoteCaller;
 use replica_read::ReplicaSources;
 pub(crate) use replica_read::{InSyncLookup, LocalReplicaReader};
+use retry::RetryState;
 pub(crate) use retry::error_cause;
-use retry::{AttemptPath, RetryState};
 pub use routed_call::RoutedCall;
+pub(crate) use write_limit::WriteLimit;
 
 /// Initial retry backoff; doubles, with jitter, up to [`MAX_BACKOFF`]. A route change ends it early.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(4);
@@ -63,8 +64,6 @@ const UNANSWERED_BEFORE_FALLBACK: u32 = 3;
 /// How long a read on a suspended local owner waits for its followers' confirmation before falling back to a replica
 /// read.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often a waiting attempt checks for a new owner or a reconnect.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The dependencies of a router.
 pub struct RouterParts {
@@ -93,16 +92,8 @@ pub struct Router {
     journal: OnceLock<Arc<JournalBuffer>>,
     /// Counts the calls that reach no owner, even while the node has no server.
     observer: Arc<dyn RequestObserver>,
-}
-
-/// The result of waiting for a response to any attempt of a call.
-enum AttemptWait {
-    /// The result of the current attempt.
-    Current(Result<Message, RequestError>),
-    /// An earlier attempt succeeded.
-    Earlier(Reply),
-    /// The current attempt has joined the earlier ones, and the call should be retried.
-    NoResponse,
+    /// Spawns the link probes.
+    process: Process,
 }
 
 /// The step that follows an attempt.
@@ -126,11 +117,16 @@ impl Router {
             health: HealthBoard::default(),
             journal: OnceLock::new(),
             observer: Arc::new(Unobserved),
+            process: Process::real(),
         }
     }
 
     pub(crate) fn with_observer(self, observer: Arc<dyn RequestObserver>) -> Self {
         Self { observer, ..self }
+    }
+
+    pub(crate) fn with_process(self, process: Process) -> Self {
+        Self { process, ..self }
     }
 
     /// The health of the nodes, if this process receives their reports.
@@ -204,8 +200,13 @@ impl Router {
     }
 
     /// Creates the state of a call that starts now.
-    fn begin<'a>(&self, key: Bytes, operation: &'a str, payload: Bytes, options: CallOptions) -> CallState<'a> {
-        self.begin_at(self.now(), key, operation, payload, options)
+    fn begin<'a>(&self, key: Bytes, operation: &'a str, payload: Bytes, mut options: CallOptions) -> CallState<'a> {
+        let now = self.now();
+        if may_write(options.resend == Resend::Read, operation) {
+            options.timeout = WriteLimit::remaining(now, options.timeout);
+        }
+
+        self.begin_at(now, key, operation, payload, options)
     }
 
     fn begin_at<'a>(
@@ -243,7 +244,8 @@ impl Router {
         let outcome = match attempt {
             StartedAttempt::Ended(outcome) => outcome,
             StartedAttempt::Local(server) => Box::pin(self.call_local(server, call)).await,
-            StartedAttempt::Remote(attempt) => Box::pin(self.call_remote(attempt, call)).await,
+            StartedAttempt::Remote(attempt) => Box::pin(self.remote().call_remote(attempt, call)).await,
+            StartedAttempt::Held(route) => Box::pin(self.remote().call_when_admitted(route, call)).await,
         };
         match outcome {
             AttemptOutcome::Done(Ok(reply)) => Ok(reply),
@@ -331,7 +333,8 @@ impl Router {
         match self.start_attempt(call, self.now()) {
             StartedAttempt::Ended(outcome) => outcome,
             StartedAttempt::Local(server) => self.call_local(server, call).await,
-            StartedAttempt::Remote(attempt) => self.call_remote(attempt, call).await,
+            StartedAttempt::Remote(attempt) => self.remote().call_remote(attempt, call).await,
+            StartedAttempt::Held(route) => self.remote().call_when_admitted(route, call).await,
         }
     }
 
@@ -344,21 +347,28 @@ impl Router {
             call.record_unreachable(Epoch::ZERO);
             return StartedAttempt::Ended(AttemptOutcome::Retry("the partition has no owner".to_owned()));
         };
-        let (epoch, dedup) = (route.route.epoch, self.record_attempt(call, now));
-        let message = match call.seal(epoch, now, dedup, trace_context().as_deref()) {
-            Ok(message) => message,
-            Err(error) => {
-                return StartedAttempt::Ended(AttemptOutcome::Done(Err(match error {
-                    EnvelopeError::HeadTooLarge(size) => CallError::TooLarge { size, limit: usize::from(u16::MAX) },
-                    error => unknown_error(call.partition, error.to_string()),
-                })));
-            }
-        };
-        let path = AttemptPath { epoch, connects: self.parts.bus.connects() };
-        let intent = if dedup.is_some_and(|dedup| dedup.again) { Intent::Again } else { Intent::Call };
-        let request = RemoteRequest::Unsent(intent, message);
-        let response_timeout = call.retry.response_timeout(path);
-        StartedAttempt::Remote(RemoteAttempt { route, path, sent_at: now, response_timeout, request })
+
+        match route.link.try_admit(self.link_io(), now, call.demand(&route)) {
+            Some(timing) => self
+                .remote()
+                .encode_attempt(call, route, now, timing)
+                .map_or_else(|error| StartedAttempt::Ended(AttemptOutcome::Done(Err(error))), StartedAttempt::Remote),
+            None => StartedAttempt::Held(route),
+        }
+    }
+
+    fn remote(&self) -> RemoteCaller<'_> {
+        RemoteCaller {
+            io: self.link_io(),
+            table: &self.parts.table,
+            chance: &self.parts.chance,
+            latencies: &self.replicas.latencies,
+            resends: &self.resends,
+        }
+    }
+
+    fn link_io(&self) -> LinkIo<'_> {
+        LinkIo { bus: &self.parts.bus, clock: &self.parts.clock, process: &self.process }
     }
 
     fn time_left(&self, call: &CallState<'_>) -> Duration {
@@ -369,7 +379,7 @@ impl Router {
         let now = self.parts.clock.now();
         let may_be_isolated = call.replica_fallback && server.is_suspended(call.partition);
         let max_wait = if may_be_isolated { CONFIRM_TIMEOUT } else { Duration::MAX };
-        let (remaining, dedup) = (call.deadline.since(now).min(max_wait), self.record_attempt(call, now));
+        let (remaining, dedup) = (call.deadline.since(now).min(max_wait), call.record_attempt(now, &self.resends));
         let job = Job {
             partition: call.partition,
             epoch: Epoch::ZERO,
@@ -398,98 +408,6 @@ impl Router {
             Some(Ok(Err(rejection))) => outcome_of_rejection(rejection),
             Some(Err(_)) => AttemptOutcome::Unknown("execution was interrupted".to_owned()),
             None => AttemptOutcome::Unknown("the service did not respond in time".to_owned()),
-        }
-    }
-
-    /// Records an attempt and counts it if it is a retry. Returns its deduplication data.
-    fn record_attempt(&self, call: &mut CallState<'_>, now: Time) -> Option<DedupInfo> {
-        if call.retry.may_have_executed() {
-            self.resends.fetch_add(1, Ordering::Relaxed);
-        }
-        call.retry.record_attempt(now)
-    }
-
-    async fn call_remote(&self, attempt: RemoteAttempt, call: &mut CallState<'_>) -> AttemptOutcome {
-        let RemoteAttempt { route: prepared, path, sent_at, response_timeout, request } = attempt;
-        let (route, remaining) = (&prepared.route, call.deadline.since(sent_at));
-        // Jitter yields half to all of its argument, so 4/3 centres the result on the nominal timeout.
-        let response_timeout = response_timeout
-            .map_or(remaining, |response_timeout| self.parts.chance.jittered(response_timeout * 4 / 3).min(remaining));
-        let in_flight = match request {
-            RemoteRequest::Queued(request) => {
-                request.into_response(prepared.call_subject.clone(), self.now().since(sent_at), remaining)
-            }
-            RemoteRequest::Unsent(intent, message) => {
-                let (bus, subject) = (Arc::clone(&self.parts.bus), intent.at(&route.subject));
-                async move { bus.request(&subject, Vec::new(), message.into(), remaining).await }.boxed()
-            }
-        };
-        let response = match self.await_response(in_flight, path, sent_at, response_timeout, call).await {
-            AttemptWait::Current(response) => response,
-            AttemptWait::Earlier(reply) => return AttemptOutcome::Done(Ok(reply)),
-            AttemptWait::NoResponse => return no_response(format!("owner {} did not respond", route.owner)),
-        };
-        match response {
-            Ok(message) => {
-                self.replicas.latencies.record(&route.owner, sent_at, self.now());
-                read_reply(call.partition, &message.payload)
-            }
-            Err(RequestError::NoResponders(_)) => {
-                call.record_unreachable(route.epoch);
-                AttemptOutcome::Retry(format!("owner {} is not reachable", route.owner))
-            }
-            Err(RequestError::NotSent(BusError::TooLarge { size, limit })) => {
-                AttemptOutcome::Done(Err(CallError::TooLarge { size, limit }))
-            }
-            Err(RequestError::NotSent(error)) => {
-                // Without a connection the owner counts as unreachable.
-                call.record_unreachable(route.epoch);
-                AttemptOutcome::Retry(error.to_string())
-            }
-            Err(RequestError::Timeout(..)) => no_response(format!("owner {} did not respond in time", route.owner)),
-        }
-    }
-
-    /// Waits for a response to this or an earlier attempt. Returns `AttemptWait::NoResponse` once a retry is better:
-    /// `response_timeout` has passed since `sent_at`, the owner has changed, or a reconnect has lost the request.
-    async fn await_response(
-        &self,
-        mut in_flight: ResponseFuture,
-        path: AttemptPath,
-        sent_at: Time,
-        response_timeout: Duration,
-        call: &mut CallState<'_>,
-    ) -> AttemptWait {
-        if !call.retry.may_resend() {
-            return AttemptWait::Current(in_flight.await);
-        }
-        let (retry_at, mut waiting_since) = (sent_at + response_timeout, Some(sent_at));
-        loop {
-            let now = self.parts.clock.now();
-            let check_at = waiting_since.take().unwrap_or(now) + POLL_INTERVAL;
-            let earlier_attempts = &mut call.earlier_attempts;
-            let response = async {
-                tokio::select! {
-                    biased;
-                    response = &mut in_flight => Ok(response),
-                    Some(response) = earlier_attempts.next() => Err(response),
-                }
-            };
-            match tokio::time::timeout(retry_at.min(check_at).since(now), response).await {
-                Ok(Ok(response)) => return AttemptWait::Current(response),
-                Ok(Err(earlier_response)) => match call.resolve_earlier(earlier_response) {
-                    Some(reply) => return AttemptWait::Earlier(reply),
-                    // The current attempt is still in flight.
-                    None => continue,
-                },
-                Err(_) => {}
-            }
-            let epoch = self.parts.table.route(call.partition).map(|route| route.epoch);
-            let owner_changed = epoch.is_some_and(|epoch| epoch != path.epoch);
-            if retry_at <= check_at || owner_changed || self.parts.bus.connects() != path.connects {
-                call.earlier_attempts.push(in_flight);
-                return AttemptWait::NoResponse;
-            }
         }
     }
 

@@ -12,15 +12,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Router;
 use super::attempt::{RemoteAttempt, RemoteRequest, StartedAttempt, read_reply};
 use super::retry::AttemptPath;
+use super::{Router, WriteLimit};
 use crate::connect::BUNDLED_PAYLOAD_MAX_BYTES;
 use crate::rpc::routes::{PreparedRoute, Route};
 use crate::rpc::trace::trace_context;
 use crate::rpc::wire::envelope::DedupHead;
 use crate::rpc::wire::outgoing_head::OutgoingHead;
-use crate::rpc::wire::{CallError, CallOptions, Caller, QueuedRequest, Reply, Resend};
+use crate::rpc::wire::{CallError, CallOptions, Caller, QueuedRequest, Reply, Resend, may_write};
 use crate::types::{PartitionId, ReadFrom, RequestId, Time};
 
 /// A call with a shorter timeout needs a timer from the start, or it might pass its deadline before it is late.
@@ -75,7 +75,7 @@ impl<'a> RouterRef<'a> {
     }
 
     /// Queues the first attempt of a call. `append_payload` adds at least `payload_bytes`. Returns `None`, and sends
-    /// nothing, if that fails, if the owner is unknown or local, or if the bus cannot bundle the request now.
+    /// nothing, if that fails, if the owner is unknown or local, or if the request cannot be bundled and sent now.
     pub(crate) fn queue(
         self,
         key: &[u8],
@@ -86,7 +86,7 @@ impl<'a> RouterRef<'a> {
     ) -> Option<QueuedCall<'a>> {
         let bus = &*self.parts.bus;
         let fits = OTHER_FIELDS_BYTES + key.len() + payload_bytes <= BUNDLED_PAYLOAD_MAX_BYTES;
-        if !fits || options.timeout < MIN_TIMEOUT || !bus.is_bundling() {
+        if !fits || !bus.is_bundling() {
             return None;
         }
         let partition = self.partition(key);
@@ -94,6 +94,18 @@ impl<'a> RouterRef<'a> {
             return None;
         }
         let (route, sent_at, connects) = (self.parts.table.prepared_route(partition)?, self.now(), bus.connects());
+
+        let is_read = matches!(options.resend, Resend::Read);
+        if may_write(is_read, operation) {
+            options.timeout = WriteLimit::remaining(sent_at, options.timeout);
+        }
+        if options.timeout < MIN_TIMEOUT {
+            return None;
+        }
+
+        let demand = route.link.demand(key.len() + payload_bytes, sent_at + options.timeout, is_read, operation);
+        let timing = route.link.try_admit(self.link_io(), sent_at, demand)?;
+
         let id = match &mut options.resend {
             Resend::Once(id) => Some(*id.get_or_insert_with(|| RequestId::generate_at(&self.parts.chance, sent_at))),
             Resend::Never | Resend::Read => None,
@@ -104,7 +116,8 @@ impl<'a> RouterRef<'a> {
             epoch: route.route.epoch,
             hops: 0,
             plain: false,
-            remaining_ms: u32::try_from(options.timeout.as_millis()).unwrap_or(u32::MAX),
+            remaining_ms: timing.remaining_ms,
+            sent_at: timing.sent_at,
             operation,
             key,
             trace: trace.as_deref(),
@@ -143,6 +156,9 @@ impl QueuedCall<'_> {
         if self.route.take_sample(self.sent_at) {
             self.router.replicas.latencies.record(owner, self.sent_at, self.router.now());
         }
+        if matches!(self.options.resend, Resend::Read) {
+            self.route.link.record_read_response(payload.len());
+        }
         if self.route.strip_success_head(&mut payload) {
             return Poll::Ready(Some(Reply { partition, node: owner.node.clone(), epoch: *epoch, payload }));
         }
@@ -162,7 +178,7 @@ impl QueuedCall<'_> {
         let Self { router, request, route, options, sent_at, connects, ended, .. } = self;
         let mut call = router.begin_at(sent_at, key, operation, payload, options);
         call.replica_fallback = from != ReadFrom::Owner;
-        router.record_attempt(&mut call, sent_at);
+        call.record_attempt(sent_at, &router.resends);
         let path = AttemptPath { epoch: route.route.epoch, connects };
         let (response_timeout, request) = (call.retry.response_timeout(path), RemoteRequest::Queued(request));
         let attempt = match ended {

@@ -66,6 +66,10 @@ impl RetryState {
         self.may_resend
     }
 
+    pub(super) fn is_read(&self) -> bool {
+        self.is_read
+    }
+
     /// Whether an earlier attempt may have been executed.
     pub(super) fn may_have_executed(&self) -> bool {
         self.unresolved_reason.is_some()

@@ -5,9 +5,11 @@ use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
 
+use super::remote::POLL_INTERVAL;
 use super::*;
 use crate::rpc::wire::envelope::{CallHead, ReplyHead, open, seal};
-use crate::rpc::wire::{Headers, QueuedRequest, Subscription};
+use crate::rpc::wire::link_probe::LINK_PROBE;
+use crate::rpc::wire::{BusError, Headers, Message, QueuedRequest, RequestError, Subscription};
 use crate::types::{Incarnation, ManualClock, NodeId, NodeName, RingName};
 
 const LATE_AFTER: Duration = Duration::from_millis(40);
@@ -58,7 +60,9 @@ impl Bus for QueueingBus {
     }
 
     async fn request(&self, subject: &str, _: Headers, message: Bytes, _: Duration) -> Result<Message, RequestError> {
-        self.sent.lock().unwrap().push(message);
+        if message != LINK_PROBE {
+            self.sent.lock().unwrap().push(message);
+        }
         Ok(Message { payload: success("a", 1, crate::rpc::wire::subject::last_token(subject)), ..Message::default() })
     }
 
@@ -93,12 +97,17 @@ fn set_owner(router: &Router, epoch: u64) {
     router.table().update([(router.partition(b"k"), Some((owner, Epoch::new(epoch))))]);
 }
 
-fn router(bus: QueueingBus) -> Router {
+/// A router that has already probed the owner, so that its first write need not wait.
+async fn router(bus: QueueingBus) -> Router {
     let (partitions, clock) = (PartitionCount::DEFAULT, Arc::clone(&bus.clock));
     let table = RouteTable::new(RingName::new("r").unwrap(), partitions);
     let (bus, chance, key_hash) = (Arc::new(bus), RandomSource::seeded(1), KeyHash::Xxh3);
     let router = Router::new(RouterParts { bus, table, clock, chance, key_hash, partitions });
     set_owner(&router, 1);
+
+    let route = router.table().prepared_route(router.partition(b"k")).unwrap();
+    let demand = route.link.demand(0, router.now() + TIMEOUT, false, "set");
+    route.link.admit(router.link_io(), demand, std::future::pending()).await.unwrap();
     router
 }
 
@@ -114,7 +123,7 @@ async fn a_reply_names_the_node_that_responded_whether_in_time_or_late() {
     for (node, epoch) in [("a", 1), ("a", 2), ("b", 1)] {
         let response = Some(success(node, epoch, "done"));
         for (in_time, late) in [(response.clone(), None), (None, response)] {
-            let router = router(QueueingBus { in_time, late, ..QueueingBus::default() });
+            let router = router(QueueingBus { in_time, late, ..QueueingBus::default() }).await;
             assert_eq!(write(&router, TIMEOUT).await, Ok(format!("{node} {epoch} done")));
         }
     }
@@ -124,13 +133,13 @@ async fn a_reply_names_the_node_that_responded_whether_in_time_or_late() {
 async fn a_rejection_of_a_queued_request_ends_the_call() {
     let error = ServiceError::new("precondition_failed", "another version");
     let in_time = seal(&ReplyHead::Service(error.clone()), &[]).ok();
-    let router = router(QueueingBus { in_time, ..QueueingBus::default() });
+    let router = router(QueueingBus { in_time, ..QueueingBus::default() }).await;
     assert_eq!(write(&router, TIMEOUT).await, Err(CallError::Service(error)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_late_request_notices_a_new_owner_one_poll_interval_after_it_was_sent() {
-    let router = router(QueueingBus::default());
+    let router = router(QueueingBus::default()).await;
     let mut call = std::pin::pin!(write(&router, TIMEOUT));
     assert!(futures::poll!(&mut call).is_pending());
     set_owner(&router, 2);
@@ -140,13 +149,13 @@ async fn a_late_request_notices_a_new_owner_one_poll_interval_after_it_was_sent(
 
 #[tokio::test(start_paused = true)]
 async fn a_call_with_little_time_is_not_queued() {
-    assert_eq!(write(&router(QueueingBus::default()), LATE_AFTER).await.unwrap(), "a 1 call");
+    assert_eq!(write(&router(QueueingBus::default()).await, LATE_AFTER).await.unwrap(), "a 1 call");
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_retry_of_a_queued_write_has_its_request_id_payload_and_age() {
     let bus = QueueingBus::default();
-    let router = router(bus.clone());
+    let router = router(bus.clone()).await;
     let options = CallOptions { timeout: TIMEOUT, resend: Resend::Once(None) };
     let mut call = std::pin::pin!(router.call_owner("k".into(), "set", "value".into(), options));
     assert!(futures::poll!(&mut call).is_pending());

@@ -1,12 +1,17 @@
-//! This process's routing information: each partition's owner, and each node's latency.
+//! This process's routing information: each partition's owner, and each node's latency, clock and send window.
 //!
-//! This knowledge may be out of date, and safety never depends on it: the receiver itself checks that it owns the
+//! The owners may be out of date, and safety never depends on them: the receiver itself checks that it owns the
 //! partition. Start at `RouteTable`.
 
 mod latency;
+mod link;
+mod link_state;
+mod peer_clock;
 mod table;
 
 pub(super) use latency::LatencyTracker;
+pub(super) use link::{LinkDenial, LinkIo};
+pub(super) use link_state::Demand;
 pub(crate) use table::Loss;
 pub(super) use table::PreparedRoute;
 pub use table::{Route, RouteChanges, RouteTable};

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use tokio::sync::Notify;
 
+use super::link::PeerLink;
 use crate::rpc::wire::envelope::{ReplyHead, seal};
 use crate::rpc::wire::subject::{self, Intent};
 use crate::types::{Epoch, NodeId, PartitionCount, PartitionId, ReadFrom, RingName, Time};
@@ -31,16 +32,21 @@ pub struct Route {
 pub(in crate::rpc) struct PreparedRoute {
     pub(in crate::rpc) route: Route,
     pub(in crate::rpc) call_subject: String,
+    pub(in crate::rpc) link: Arc<PeerLink>,
     /// The start of every successful response from this owner at this epoch.
     success_head: Option<Bytes>,
     sampled_at_nanos: AtomicU64,
 }
 
 impl PreparedRoute {
-    fn new(ring: &RingName, owner: NodeId, epoch: Epoch) -> Self {
+    fn new(ring: &RingName, owner: NodeId, epoch: Epoch, links: &mut BTreeMap<NodeId, Arc<PeerLink>>) -> Self {
         let subject = subject::node(ring, &owner);
+        let call_subject = Intent::Call.at(&subject);
+        let link = links.entry(owner.clone()).or_insert_with(|| PeerLink::new(owner.clone(), call_subject.clone()));
+
         Self {
-            call_subject: Intent::Call.at(&subject),
+            call_subject,
+            link: Arc::clone(link),
             success_head: seal(&ReplyHead::Ok { node: owner.node.clone(), epoch }, &[]).ok(),
             sampled_at_nanos: AtomicU64::new(0),
             route: Route { owner, epoch, subject: subject.into() },
@@ -111,6 +117,8 @@ struct VersionedRoutes {
     version: u64,
     /// Indexed by partition.
     rows: Vec<Option<Arc<PreparedRoute>>>,
+    /// The link that the routes to each owner share.
+    links: BTreeMap<NodeId, Arc<PeerLink>>,
 }
 
 impl RouteTableState {
@@ -158,7 +166,7 @@ impl RouteTable {
     pub fn new(ring: RingName, partitions: PartitionCount) -> Self {
         let rows = vec![None; usize::from(partitions.get())];
         let shared = RouteTableState {
-            routes: RwLock::new(VersionedRoutes { version: 0, rows }),
+            routes: RwLock::new(VersionedRoutes { version: 0, rows, links: BTreeMap::new() }),
             lost: RwLock::default(),
             any_lost: AtomicBool::new(false),
             read_preference: AtomicUsize::new(usize::MAX),
@@ -193,11 +201,14 @@ impl RouteTable {
     /// Applies the ownership changes atomically and wakes subscribers.
     pub fn update(&self, changes: impl IntoIterator<Item = (PartitionId, Option<(NodeId, Epoch)>)>) {
         let mut table = self.shared.routes.write().unwrap_or_else(PoisonError::into_inner);
+        let VersionedRoutes { rows, links, .. } = &mut *table;
         for (partition, owner) in changes {
-            if let Some(row) = table.rows.get_mut(partition.index()) {
-                *row = owner.map(|(owner, epoch)| Arc::new(PreparedRoute::new(&self.ring, owner, epoch)));
+            if let Some(row) = rows.get_mut(partition.index()) {
+                *row = owner.map(|(owner, epoch)| Arc::new(PreparedRoute::new(&self.ring, owner, epoch, links)));
             }
         }
+        links.retain(|_, link| Arc::strong_count(link) > 1);
+
         table.version += 1;
         drop(table);
         self.shared.changed.notify_waiters();
@@ -231,6 +242,14 @@ impl RouteTable {
     pub async fn reached(&self, epochs: &[(PartitionId, Epoch)]) {
         let mut changes = self.subscribe();
         while !self.has_reached(epochs) {
+            changes.changed().await;
+        }
+    }
+
+    /// Waits until the partition no longer has this route.
+    pub(in crate::rpc) async fn rerouted(&self, partition: PartitionId, route: &Route) {
+        let mut changes = self.subscribe();
+        while self.prepared_route(partition).is_some_and(|current| current.route == *route) {
             changes.changed().await;
         }
     }

@@ -10,8 +10,8 @@ use super::job::Job;
 use super::response::{Refusal, ResponseTarget, native_message};
 use crate::rpc::wire::Reply;
 use crate::rpc::wire::batch::{BatchFrames, split_frames};
-use crate::rpc::wire::envelope::{CallHead, EnvelopeError, open};
-use crate::types::{Epoch, NodeId, Time};
+use crate::rpc::wire::envelope::{CallHead, CallTiming, EnvelopeError, open};
+use crate::types::{Epoch, NodeId};
 
 /// Bytes reserved for the envelope of the responses.
 const ENVELOPE_BYTES: usize = 1024;
@@ -61,7 +61,7 @@ impl Server {
         self: &Arc<Self>,
         payload: &Bytes,
         trace: Option<String>,
-        queued_at: Option<Time>,
+        timing: CallTiming,
     ) -> Result<Bytes, EnvelopeError> {
         let max_bytes = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
         let (frames, now) = (split_frames(payload)?, self.parts.clock.now());
@@ -71,15 +71,17 @@ impl Server {
         let last_write = only_reads.iter().rposition(|is_read| !is_read);
         let mut responses = BatchResponses::new(&self.parts.me, &only_reads, max_bytes);
         let mut in_flight = Vec::new();
-        for (index, (head, payload)) in calls.into_iter().enumerate() {
+        for (index, (mut head, payload)) in calls.into_iter().enumerate() {
             // The message is full and only reads remain, whose responses would be dropped too.
             if responses.has_overflowed && last_write < Some(index) {
                 break;
             }
+
+            head.remaining_ms = head.remaining_ms.min(timing.remaining_ms);
             // A batch carries only first attempts.
             let (is_retry, is_batched) = (false, true);
             let mut job = Job::from_head(head, payload, now, is_retry, ResponseTarget::Nobody);
-            self.count_time_in_lane(&mut job, queued_at, is_batched);
+            self.count_delay(&mut job, timing.sent_at, is_batched);
             let mut receiver = self.submit(Job { trace: trace.clone(), ..job }).await;
             match receiver.try_recv() {
                 Err(TryRecvError::Empty) => in_flight.push((index, receiver)),

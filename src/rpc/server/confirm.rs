@@ -41,9 +41,30 @@ pub(super) async fn await_confirmation(
     test_only_confirmation: Option<Confirmation>,
     deadline: Time,
 ) -> Result<(), String> {
-    let Some(mut confirmation) = test_only_confirmation.or_else(|| request_confirmation(grant)) else {
+    let Some(confirmation) = test_only_confirmation.or_else(|| request_confirmation(grant)) else {
         return Err(suspended("the lease expired during execution"));
     };
+
+    wait_for(parts, grant, confirmation, deadline).await?;
+    if !grant.is_current() {
+        parts.observer.confirmed();
+    }
+    Ok(())
+}
+
+/// Waits until the followers respond, before a write is executed. This does not replace the confirmation after it.
+pub(super) async fn reach_followers(parts: &ServerParts, grant: &Grant, deadline: Time) -> Result<(), String> {
+    let confirmation = request_confirmation(grant).ok_or_else(|| suspended("it can no longer serve"))?;
+
+    wait_for(parts, grant, confirmation, deadline).await
+}
+
+async fn wait_for(
+    parts: &ServerParts,
+    grant: &Grant,
+    mut confirmation: Confirmation,
+    deadline: Time,
+) -> Result<(), String> {
     let confirm_by = deadline.min(parts.clock.now() + parts.limits.execution);
     loop {
         let remaining = confirm_by.since(parts.clock.now());
@@ -52,10 +73,7 @@ pub(super) async fn await_confirmation(
             return Ok(());
         }
         match result {
-            Ok(Ok(())) if grant.may_be_confirmed() => {
-                parts.observer.confirmed();
-                return Ok(());
-            }
+            Ok(Ok(())) if grant.may_be_confirmed() => return Ok(()),
             Ok(_) => {
                 return Err(suspended("its replicas follow another owner or are unavailable"));
             }

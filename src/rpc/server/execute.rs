@@ -18,16 +18,16 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::confirm::{Confirmation, await_confirmation, premature_confirmation, unconfirmed_error};
+use super::delay::CallDelay;
 use super::job::{Job, charge_waiting, waiting_bytes};
-use super::lane_wait::LaneWait;
 use super::notice::Notice;
 use super::response::{Refusal, ResponseTarget};
 use super::waiting::{drive_responses, until_swept};
 use super::{PartitionMode, Server};
 use crate::connect::BundledReply;
 use crate::rpc::trace::{Span, SpanRole, trace_context, with_trace_context};
-use crate::rpc::wire::Message;
 use crate::rpc::wire::envelope::{BorrowedCallHead, begin_ok_reply};
+use crate::rpc::wire::{DEADLINE_PASSED, Message};
 use crate::service::{ExecutedNow, Form, Grant, Preparation, Request, ServiceError};
 use crate::types::guard::{self, Guard};
 use crate::types::{PartitionId, Time, http_status_of, lazy_timeout};
@@ -97,7 +97,7 @@ impl Server {
         scratch: &mut CallScratch,
     ) -> bool {
         let started = scratch.now.take().unwrap_or_else(|| self.parts.clock.now());
-        let waited = queued_at.map(|queued_at| started.since(queued_at));
+        let waited = head.sent_at.or(queued_at).map(|since| started.since(since));
         let remaining = Duration::from_millis(head.remaining_ms.into());
         if head.plain || head.trace.is_some() || remaining <= waited.unwrap_or_default() {
             return false;
@@ -117,7 +117,7 @@ impl Server {
         };
         if let Some(waited) = waited {
             let is_at_owner = head.epoch == grant.epoch();
-            LaneWait { waited, hops: head.hops, is_batched: false, is_at_owner }.apply(&mut request);
+            CallDelay { waited, hops: head.hops, is_batched: false, is_at_owner }.apply(&mut request);
         }
         request.operation.clear();
         request.operation.push_str(head.operation);
@@ -144,14 +144,14 @@ impl Server {
         true
     }
 
-    /// Backdates a job that was built as if it had just arrived, if it entered a lane at `queued_at`.
-    pub(crate) fn count_time_in_lane(&self, job: &mut Job, queued_at: Option<Time>, is_batched: bool) {
-        let Some(queued_at) = queued_at else { return };
-        let waited = job.deadline.since(queued_at + job.request.remaining);
+    /// Backdates a job that was built as if it had just arrived, if it has been on its way since an earlier time.
+    pub(crate) fn count_delay(&self, job: &mut Job, since: Option<Time>, is_batched: bool) {
+        let Some(since) = since else { return };
+        let waited = job.deadline.since(since + job.request.remaining);
         let is_at_owner = self
             .slot(job.partition)
             .is_some_and(|slot| matches!(&slot.mode, PartitionMode::Serving(grant) if grant.epoch() == job.epoch));
-        LaneWait { waited, hops: job.hops, is_batched, is_at_owner }.apply(&mut job.request);
+        CallDelay { waited, hops: job.hops, is_batched, is_at_owner }.apply(&mut job.request);
         job.deadline = job.deadline - waited;
     }
 
@@ -251,8 +251,11 @@ impl Server {
 
     /// Executes a job that counts as running. If the service declines the synchronous call, polls the execution once
     /// inline, and spawns a task only if it has to wait.
-    pub(super) fn run(self: &Arc<Self>, grant: Grant, job: Job) {
+    pub(super) fn run(self: &Arc<Self>, grant: Grant, mut job: Job) {
         let (waiting_bytes, started, mut response) = (job.waiting_bytes(), self.parts.clock.now(), Vec::new());
+        // The service limits its own waits by this time, and the job may have been parked.
+        job.request.remaining = job.request.remaining.min(job.deadline.since(started));
+
         if job.trace.is_none()
             && started < job.deadline
             && let Some(step) = self.execute_now(&grant, &job.request, &mut response)
@@ -290,7 +293,7 @@ impl Server {
         let running = RunningGuard { server: &self, partition };
         if remaining.is_zero() {
             drop(running);
-            return Box::pin(self.reject(job, Refusal::NotExecuted("the request deadline had passed".into()))).await;
+            return Box::pin(self.reject(job, Refusal::NotExecuted(DEADLINE_PASSED.into()))).await;
         }
         if let Some(preparation) = self.parts.service.prepare(&grant, &job.request) {
             drop(running);

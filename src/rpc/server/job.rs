@@ -5,8 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::response::{Refusal, ResponseTarget};
-use crate::rpc::routes::Route;
-use crate::rpc::wire::envelope::{CallHead, DedupHead, EnvelopeError, seal};
+use crate::rpc::routes::{Demand, Route};
+use crate::rpc::wire::envelope::{CallHead, CallTiming, DedupHead, EnvelopeError};
+use crate::rpc::wire::outgoing_head::OutgoingHead;
 use crate::service::{Form, Request, Service};
 use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, Epoch, PartitionId, Time};
 
@@ -72,21 +73,32 @@ impl Job {
         })
     }
 
-    /// Encodes the request for forwarding to the owner, with one more hop and the time remaining at `now`.
-    pub(super) fn encode_forwarded(&self, route: &Route, now: Time) -> Result<Bytes, EnvelopeError> {
+    /// What a write needs from the link over which it is forwarded.
+    pub(super) fn write_demand(&self) -> Demand {
+        Demand { bytes: self.request.key.len() + self.request.payload.len(), deadline: self.deadline, is_write: true }
+    }
+
+    /// Encodes the request for forwarding to the owner, with one more hop.
+    pub(super) fn encode_forwarded(
+        &self,
+        route: &Route,
+        now: Time,
+        timing: CallTiming,
+    ) -> Result<Bytes, EnvelopeError> {
         let Request { operation, key, payload, form, once: dedup, .. } = &self.request;
-        let head = CallHead {
+        let head = OutgoingHead {
             partition: self.partition,
             epoch: route.epoch,
             hops: self.hops + 1,
             plain: *form == Form::Plain,
-            remaining_ms: u32::try_from(self.deadline.since(now).as_millis()).unwrap_or(u32::MAX),
-            operation: operation.clone(),
-            key: key.to_vec(),
-            trace: self.trace.clone(),
+            remaining_ms: timing.remaining_ms,
+            sent_at: timing.sent_at,
+            operation,
+            key,
+            trace: self.trace.as_deref(),
             once: dedup.map(|dedup| DedupHead::leaving(dedup, now)),
         };
-        seal(&head, payload)
+        head.seal(payload).map(Bytes::from)
     }
 }
 

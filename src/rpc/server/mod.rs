@@ -11,9 +11,10 @@
 
 mod batch;
 mod confirm;
+mod delay;
 mod execute;
+mod held;
 mod job;
-mod lane_wait;
 mod local;
 mod notice;
 mod observer;
@@ -33,9 +34,9 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::TaskTracker;
 
-use crate::rpc::routes::Route;
+use crate::rpc::routes::{PreparedRoute, Route};
 use crate::rpc::transport::micro::MicroService;
-use crate::rpc::wire::envelope::MAX_HOPS;
+use crate::rpc::wire::envelope::{CallTiming, MAX_HOPS};
 use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{Message, Reply, reply_relay};
 use crate::service::{Grant, Service};
@@ -43,6 +44,7 @@ use crate::types::guard::{self, Guard};
 use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, Epoch, NodeName, PartitionId, Time};
 
 pub(crate) use execute::CallScratch;
+use held::{Obstacle, Release};
 pub use job::Job;
 pub(crate) use local::LocalExecution;
 pub use notice::{Notice, Notices};
@@ -58,6 +60,8 @@ pub(crate) use work_queue::{QueueConsumer, WorkQueue};
 const MIN_THREADS_FOR_LANES: usize = 3;
 /// With more lanes, each would get too few of a bundle's calls to justify waking it.
 const LANES_MAX: usize = 8;
+/// How long a suspended owner executes writes after its followers have responded, before it asks them again.
+const FOLLOWERS_REACHED_TTL: Duration = Duration::from_millis(250);
 
 /// How this node handles a partition's requests.
 #[derive(Debug, Default)]
@@ -80,15 +84,18 @@ struct RequestSlot {
     mode: PartitionMode,
     running: usize,
     parked: VecDeque<ParkedJob>,
-    /// The requests that were parked and wait to be dispatched again, followed by the writes that have arrived since.
+    /// The requests that were parked or held and wait to be dispatched again, followed by the writes that came later.
     /// `Some` while a task dispatches them.
     resuming: Option<VecDeque<ParkedJob>>,
+    /// When the followers last responded to a held write.
+    followers_reached_at: Option<Time>,
 }
 
 /// How a request is handled.
 enum DispatchDecision {
     Run(Grant, Job),
-    Forward(Job, Route),
+    Forward(Job, Arc<PreparedRoute>, CallTiming),
+    Hold(Job, Obstacle),
     Reject(Job, Refusal),
     Parked,
 }
@@ -96,6 +103,8 @@ enum DispatchDecision {
 /// Why a request for a partition that is served here may not run.
 enum RunDenial {
     Suspended,
+    /// A write on a suspended owner that may be isolated.
+    FollowersUnreached(Grant),
     NoMemory,
     TooManyRunning,
 }
@@ -210,24 +219,50 @@ impl Server {
     fn act(self: &Arc<Self>, decision: DispatchDecision) -> Option<BoxFuture<'_, ()>> {
         match decision {
             DispatchDecision::Run(grant, job) => self.run(grant, job),
-            DispatchDecision::Forward(job, route) => {
-                return Some(Box::pin(async move { self.forward(job, &route).await }));
+            DispatchDecision::Forward(job, route, timing) => {
+                return Some(Box::pin(async move { self.forward(job, &route.route, timing).await }));
             }
+            DispatchDecision::Hold(job, obstacle) => return Some(Box::pin(self.hold(job, obstacle))),
             DispatchDecision::Reject(job, rejection) => return Some(Box::pin(self.reject(job, rejection))),
             DispatchDecision::Parked => {}
         }
         None
     }
 
-    fn decide(&self, job: Job) -> DispatchDecision {
+    /// Holds the first write of a `resuming` queue. Then forwards it, rejects it or returns it to the queue.
+    async fn hold(&self, job: Job, obstacle: Obstacle) {
+        let followers_reached_at = match held::hold(&self.parts, &job, obstacle).await {
+            Ok(Release::Forward(route, timing)) => return self.forward(job, &route.route, timing).await,
+            Err(rejection) => return self.reject(job, rejection).await,
+            Ok(Release::Rerouted) => None,
+            Ok(Release::FollowersReached) => Some(self.now()),
+        };
+
+        if let Some(mut slot) = self.slot(job.partition) {
+            slot.followers_reached_at = followers_reached_at;
+            slot.resuming.get_or_insert_default().push_front((job, None));
+        }
+    }
+
+    fn decide(self: &Arc<Self>, job: Job) -> DispatchDecision {
         let partition = job.partition;
         let Some(mut slot) = self.slot(partition) else {
             return DispatchDecision::Reject(job, Refusal::NotExecuted(format!("there is no partition {partition}")));
         };
-        match &mut slot.resuming {
-            // A write must not overtake the earlier writes of its client.
-            Some(resuming) if !self.parts.service.only_reads(&job.request.operation) => self.enqueue(resuming, job),
-            _ => self.decide_by_mode(&mut slot, job),
+
+        // A write must not overtake the earlier writes of its client.
+        if let Some(resuming) = &mut slot.resuming
+            && !self.parts.service.only_reads(&job.request.operation)
+        {
+            return self.enqueue(resuming, job);
+        }
+
+        match self.decide_by_mode(&mut slot, job) {
+            DispatchDecision::Hold(job, _) => {
+                self.dispatch_in_order(partition, slot, VecDeque::from([(job, None)]));
+                DispatchDecision::Parked
+            }
+            decision => decision,
         }
     }
 
@@ -245,9 +280,15 @@ impl Server {
         if epoch > grant.epoch() && guard::holds(Guard::EpochOfRequest) {
             return None;
         }
-        let may_act = grant.is_current() || grant.may_be_confirmed();
-        if guard::holds(Guard::GateBefore) && !may_act {
-            return Some(Err(RunDenial::Suspended));
+        if guard::holds(Guard::GateBefore) && !grant.is_current() {
+            if !grant.may_be_confirmed() {
+                return Some(Err(RunDenial::Suspended));
+            }
+
+            let is_recent = |reached_at| self.now().since(reached_at) < FOLLOWERS_REACHED_TTL;
+            if !slot.followers_reached_at.is_some_and(is_recent) && !self.parts.service.only_reads(operation) {
+                return Some(Err(RunDenial::FollowersUnreached(grant.clone())));
+            }
         }
         if waiting_bytes.is_some_and(|bytes| !job::is_admissible(&*self.parts.service, operation, bytes)) {
             return Some(Err(RunDenial::NoMemory));
@@ -260,8 +301,9 @@ impl Server {
         Some(Ok(grant.clone()))
     }
 
-    fn rejection_for(&self, denial: RunDenial) -> Refusal {
-        match denial {
+    fn decide_denied(&self, job: Job, denial: RunDenial) -> DispatchDecision {
+        let rejection = match denial {
+            RunDenial::FollowersUnreached(grant) => return DispatchDecision::Hold(job, Obstacle::Followers(grant)),
             RunDenial::Suspended => Refusal::NotExecuted("the owner's lease is suspended".into()),
             RunDenial::NoMemory => {
                 AdmissionBudget::process().record_rejection(BudgetShare::Calls);
@@ -271,21 +313,23 @@ impl Server {
                 let limit = self.parts.limits.running;
                 Refusal::Overloaded(format!("the node is already executing its limit of {limit} requests"))
             }
-        }
+        };
+
+        DispatchDecision::Reject(job, rejection)
     }
 
     fn decide_by_mode(&self, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
         let partition = job.partition;
         match self.start_running(slot, job.epoch, &job.request.operation, job.waiting_bytes()) {
             Some(Ok(grant)) => return DispatchDecision::Run(grant, job),
-            Some(Err(denial)) => return DispatchDecision::Reject(job, self.rejection_for(denial)),
+            Some(Err(denial)) => return self.decide_denied(job, denial),
             None => {}
         }
         match &slot.mode {
             // A serving node also parks a request whose sender knows a later epoch, because its own view is then stale.
             PartitionMode::Serving(_) | PartitionMode::Parked(_) => self.park(slot, job),
             PartitionMode::Remote => match self.destination(partition, job.epoch) {
-                Some(route) => DispatchDecision::Forward(job, route),
+                Some(route) => self.decide_forward(job, route),
                 None => match self.parts.table.loss_reason(partition, self.parts.clock.now(), job.deadline) {
                     Some(reason) => DispatchDecision::Reject(job, Refusal::NotExecuted(reason)),
                     None => self.park(slot, job),
@@ -294,12 +338,26 @@ impl Server {
         }
     }
 
+    fn decide_forward(&self, job: Job, route: Arc<PreparedRoute>) -> DispatchDecision {
+        let now = self.now();
+        if matches!(job.answer, ResponseTarget::Here(_)) || self.parts.service.only_reads(&job.request.operation) {
+            let timing = CallTiming::from_arrival(now, job.deadline);
+            return DispatchDecision::Forward(job, route, timing);
+        }
+
+        match route.link.try_admit(self.parts.link_io(), now, job.write_demand()) {
+            Some(timing) => DispatchDecision::Forward(job, route, timing),
+            None => DispatchDecision::Hold(job, Obstacle::Link(route)),
+        }
+    }
+
     /// The route for forwarding a request: the remote owner, if its epoch is at least the sender's. Otherwise `None`,
     /// and the request waits until this node's table catches up.
-    fn destination(&self, partition: PartitionId, sender_epoch: Epoch) -> Option<Route> {
-        let route = self.parts.table.route(partition)?;
+    fn destination(&self, partition: PartitionId, sender_epoch: Epoch) -> Option<Arc<PreparedRoute>> {
+        let prepared = self.parts.table.prepared_route(partition)?;
+        let route = &prepared.route;
         let not_behind = route.epoch >= sender_epoch || !guard::holds(Guard::EpochOfRequest);
-        (not_behind && route.owner != self.parts.me).then_some(route)
+        (not_behind && route.owner != self.parts.me).then_some(prepared)
     }
 
     fn park(&self, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
@@ -307,7 +365,6 @@ impl Server {
         let decision = self.enqueue(&mut slot.parked, job);
         if matches!(decision, DispatchDecision::Parked) {
             self.parts.observer.held_back(partition, slot.parked.len());
-            self.request_parked.notify_one();
             // Warn the node while a quarter of the queue is still free.
             if slot.parked.len() == self.parts.limits.parked * 3 / 4 {
                 self.notify(Notice::Pressure(partition));
@@ -330,6 +387,8 @@ impl Server {
             Ok(memory) => queue.push_back((job, memory)),
             Err(rejection) => return DispatchDecision::Reject(job, rejection),
         }
+
+        self.request_parked.notify_one();
         DispatchDecision::Parked
     }
 
@@ -345,7 +404,7 @@ impl Server {
 
     /// Forwards a request to the owner, which responds directly to the caller. A local request is rejected as not
     /// executed instead, so that its router resends it.
-    async fn forward(&self, job: Job, route: &Route) {
+    async fn forward(&self, job: Job, route: &Route, timing: CallTiming) {
         let reply = match &job.answer {
             ResponseTarget::Here(_) => {
                 return self.reject(job, Refusal::NotExecuted("the partition is owned by another node".into())).await;
@@ -360,7 +419,7 @@ impl Server {
             let reason = format!("the request was forwarded {MAX_HOPS} times without reaching the owner");
             return self.reject(job, Refusal::NotExecuted(reason)).await;
         }
-        let sent = match job.encode_forwarded(route, self.parts.clock.now()) {
+        let sent = match job.encode_forwarded(route, self.parts.clock.now(), timing) {
             Ok(payload) => {
                 let intent =
                     if job.request.once.is_some_and(|dedup| dedup.again) { Intent::Again } else { Intent::Call };
@@ -423,13 +482,22 @@ impl Server {
         }
     }
 
-    /// Dispatches the parked requests again, in order. Uses a separate task, because the caller may be the node's event
-    /// loop, which must not execute requests.
+    /// Dispatches the parked requests again.
     fn resume(self: &Arc<Self>, partition: PartitionId, mut slot: MutexGuard<'_, RequestSlot>) {
-        let mut parked = std::mem::take(&mut slot.parked);
-        if parked.is_empty() {
-            return;
+        let parked = std::mem::take(&mut slot.parked);
+        if !parked.is_empty() {
+            self.dispatch_in_order(partition, slot, parked);
         }
+    }
+
+    /// Dispatches `parked` before all later writes. Uses a separate task, because the caller may be the node's event
+    /// loop, which must not execute requests, or a reader, which must not wait.
+    fn dispatch_in_order(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        mut slot: MutexGuard<'_, RequestSlot>,
+        mut parked: VecDeque<ParkedJob>,
+    ) {
         let has_task = slot.resuming.is_some();
         // A write that was parked again has already left `resuming`, so it is older than those that remain.
         parked.extend(slot.resuming.take().into_iter().flatten());
@@ -483,23 +551,28 @@ impl Server {
     pub async fn expire_parked(&self) {
         let now = self.parts.clock.now();
         for partition in self.parts.partitions.ids() {
-            let expired: VecDeque<ParkedJob> = match self.slot(partition) {
-                Some(mut slot) if !slot.parked.is_empty() => {
-                    let (expired, still_parked) =
-                        slot.parked.drain(..).partition(|(job, _): &ParkedJob| job.deadline <= now);
-                    slot.parked = still_parked;
-                    if !slot.parked.is_empty() {
-                        self.request_parked.notify_one();
-                    }
-                    expired
-                }
-                _ => continue,
-            };
-            for (job, _) in expired {
+            for (job, _) in self.take_expired(partition, now) {
                 let reason = format!("partition {partition} had no serving owner before the deadline");
                 self.reject(job, Refusal::NotExecuted(reason)).await;
             }
         }
+    }
+
+    fn take_expired(&self, partition: PartitionId, now: Time) -> VecDeque<ParkedJob> {
+        let mut all_expired = VecDeque::new();
+        let Some(mut slot) = self.slot(partition) else { return all_expired };
+        let RequestSlot { parked, resuming, .. } = &mut *slot;
+
+        for queue in std::iter::once(parked).chain(resuming).filter(|queue| !queue.is_empty()) {
+            let (mut expired, waiting) = queue.drain(..).partition(|(job, _)| job.deadline <= now);
+            all_expired.append(&mut expired);
+            *queue = waiting;
+
+            if !queue.is_empty() {
+                self.request_parked.notify_one();
+            }
+        }
+        all_expired
     }
 
     /// Spawns a task that [`Server::close`] waits for.

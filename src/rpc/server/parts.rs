@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::notice::Notices;
 use super::observer::RequestObserver;
-use crate::rpc::routes::RouteTable;
+use crate::rpc::routes::{LinkIo, RouteTable};
 use crate::rpc::wire::Bus;
 use crate::service::{Gate, Service};
 use crate::types::{Clock, NodeId, PartitionCount, Process};
@@ -35,6 +35,12 @@ pub struct ServerParts {
     pub notices: Arc<Notices>,
     /// Notified of every response from this node.
     pub observer: Arc<dyn RequestObserver>,
+}
+
+impl ServerParts {
+    pub(super) fn link_io(&self) -> LinkIo<'_> {
+        LinkIo { bus: &self.bus, clock: &self.clock, process: &self.process }
+    }
 }
 
 /// The resource limits of a server.

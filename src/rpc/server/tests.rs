@@ -22,8 +22,7 @@ use crate::rpc::wire::{Bus, Subscription, subject};
 use crate::service::{Form, Gate, Preparation, Request, Service, ServiceError, Validity};
 use crate::types::guard::without;
 use crate::types::{
-    Clock, DedupInfo, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, PartitionCount, Process,
-    RingName,
+    Clock, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, PartitionCount, Process, RingName,
 };
 
 const PARTITION: PartitionId = PartitionId::new(0);
@@ -38,6 +37,10 @@ struct NameEchoService(&'static str);
 
 #[async_trait]
 impl Service for NameEchoService {
+    fn only_reads(&self, operation: &str) -> bool {
+        operation == "get"
+    }
+
     fn prepare(&self, _: &Grant, _: &Request) -> Option<Preparation> {
         assert!(!PANICS_ONCE.take(), "injected");
         None
@@ -104,18 +107,18 @@ impl Node {
     }
 
     async fn dispatch(&self, epoch: u64, hops: u8) {
-        self.dispatch_with_id(epoch, hops, None, REPLY).await;
+        self.dispatch_operation("get", epoch, hops, REPLY).await;
     }
 
-    async fn dispatch_with_id(&self, epoch: u64, hops: u8, dedup: Option<DedupInfo>, reply: &str) {
+    async fn dispatch_operation(&self, operation: &str, epoch: u64, hops: u8, reply: &str) {
         let remaining = Duration::from_secs(5);
         let request = Request {
-            operation: "get".into(),
+            operation: operation.into(),
             key: Bytes::new(),
             payload: Bytes::new(),
             form: Form::Plain,
             remaining,
-            once: dedup,
+            once: None,
         };
         self.server
             .dispatch(Job {
@@ -216,7 +219,8 @@ async fn no_request_of_a_batch_with_a_malformed_frame_is_submitted() {
     let mut frames = BatchFrames::default();
     frames.add(&seal(&head, b"").unwrap());
     frames.add(b"not an envelope");
-    assert!(node.server.execute_batch(&frames.into_payload(), None, None).await.is_err());
+    let timing = CallTiming { sent_at: None, remaining_ms: head.remaining_ms };
+    assert!(node.server.execute_batch(&frames.into_payload(), None, timing).await.is_err());
     assert_eq!(node.server.slot(PARTITION).unwrap().parked.len(), 0);
 }
 
@@ -226,12 +230,11 @@ async fn a_new_write_does_not_overtake_parked_writes() {
     let node = Node::start(&switch, "a").await;
     let client = switch.bus();
     let responses = client.subscribe("order.*", None, 64).await.unwrap();
-    // The service does not declare any operation as a read.
     node.server.park_partition(PARTITION, Epoch::new(1));
-    node.dispatch_with_id(1, 0, None, "order.1").await;
-    node.dispatch_with_id(1, 0, None, "order.2").await;
+    node.dispatch_operation("set", 1, 0, "order.1").await;
+    node.dispatch_operation("set", 1, 0, "order.2").await;
     node.serve(1);
-    node.dispatch_with_id(1, 0, None, "order.3").await;
+    node.dispatch_operation("set", 1, 0, "order.3").await;
     let order = responses.take(3).map(|response| response.subject).collect::<Vec<_>>();
     let order = tokio::time::timeout(Duration::from_secs(1), order).await.unwrap();
     assert_eq!(order, ["order.1", "order.2", "order.3"]);
@@ -244,10 +247,10 @@ async fn a_panic_on_a_parked_request_does_not_hold_up_later_writes() {
     let client = switch.bus();
     let mut responses = client.subscribe("order.*", None, 64).await.unwrap();
     node.server.park_partition(PARTITION, Epoch::new(1));
-    node.dispatch_with_id(1, 0, None, "order.1").await;
+    node.dispatch_operation("set", 1, 0, "order.1").await;
     PANICS_ONCE.set(true);
     node.serve(1);
-    node.dispatch_with_id(1, 0, None, "order.2").await;
+    node.dispatch_operation("set", 1, 0, "order.2").await;
     let response = tokio::time::timeout(Duration::from_secs(1), responses.next()).await.unwrap();
     assert_eq!(response.unwrap().subject, "order.2");
 }

@@ -41,6 +41,12 @@ pub trait Source: Stream<Item = Message> + Send + Unpin {
     /// Lets the stream yield a bundle of calls as one message, which the reader must split.
     #[doc(hidden)]
     fn keep_bundles(&mut self) {}
+
+    /// For a stream from [`Bus::listen`]: an upper bound on the time since the server received its last message.
+    #[doc(hidden)]
+    fn max_age(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// Why a bus operation failed.

@@ -16,6 +16,8 @@ pub(crate) const REQUEST_ID_HEADER: &str = "Nats-Ring-Request-Id";
 /// Ends the message of a rejection that holds for every attempt of the request, so that the sender need not wait for
 /// its unanswered attempts. Nodes of different releases match on this text, so it must not change.
 pub(crate) const FINAL_REJECTION_SUFFIX: &str = "; no other attempt was or will be executed";
+/// Why a request that has waited too long is not executed.
+pub(crate) const DEADLINE_PASSED: &str = "the request deadline had passed";
 /// Limit on the total size of the responses to a batch. Once it is exceeded, the remaining reads fail without being
 /// sent.
 pub(crate) const RESPONSES_MAX_BYTES: usize = 64 * 1024 * 1024;
@@ -173,6 +175,13 @@ pub enum Resend {
     /// The service deduplicates by [`Request::once`](crate::service::Request::once) and replays its response. With
     /// `None`, a request ID is generated.
     Once(Option<RequestId>),
+}
+
+/// Whether a call may change data. The cache's `get-and-touch` does, although it is retried like a read, and `Resend`
+/// cannot gain a variant for it.
+#[inline]
+pub(in crate::rpc) fn may_write(is_retried_as_read: bool, operation: &str) -> bool {
+    !is_retried_as_read || operation == "get-and-touch"
 }
 
 /// Options for a call.

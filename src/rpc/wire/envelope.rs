@@ -14,6 +14,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 
 use crate::service::{Form, ServiceError, UpcomingKey};
+use crate::types::guard::{self, Guard};
 use crate::types::{DedupInfo, Epoch, NodeName, PartitionId, RequestId, Time};
 
 /// The format this release writes, and the only one it reads.
@@ -39,7 +40,7 @@ pub struct CallHead {
     pub hops: u8,
     /// Whether the response goes to a plain client.
     pub plain: bool,
-    /// The caller's remaining time. Advisory, because time spent in buffers is not counted.
+    /// The caller's remaining time. It counts from the send time that follows a write's head, or else from the arrival.
     pub remaining_ms: u32,
     /// The operation's name.
     pub operation: String,
@@ -48,10 +49,44 @@ pub struct CallHead {
     pub key: Vec<u8>,
     /// W3C `traceparent`, if the caller gave one.
     pub trace: Option<String>,
-    /// The request ID, if the request may be retried. Omitted when `None`, as in heads from older versions. If a field
-    /// is added after this one, this one must always be written.
+    /// The request ID, if the request may be retried. Omitted when `None`, as in heads from older versions. It is
+    /// always written if a send time follows.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "or_missing")]
     pub once: Option<DedupHead>,
+}
+
+/// A [`CallHead`] and the field that follows it since release 0.4.
+#[derive(Deserialize)]
+pub(crate) struct TimedCallHead {
+    pub(crate) head: CallHead,
+    /// See [`CallTiming::sent_at`].
+    #[serde(deserialize_with = "send_time")]
+    pub(crate) sent_at: Option<Time>,
+}
+
+/// A request's deadline, in the form that its receiver can check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CallTiming {
+    /// When the request was sent, on the receiver's clock. Encoded as an option of eight bytes: nanoseconds, little
+    /// endian.
+    pub(crate) sent_at: Option<Time>,
+    pub(crate) remaining_ms: u32,
+}
+
+impl CallTiming {
+    /// A timing that ignores the time in transit: for a read, or for a receiver that does not report its clock.
+    #[inline]
+    pub(crate) fn from_arrival(now: Time, deadline: Time) -> Self {
+        let remaining_ms = deadline.as_nanos().saturating_sub(now.as_nanos()) / 1_000_000;
+
+        Self { sent_at: None, remaining_ms: u32::try_from(remaining_ms).unwrap_or(u32::MAX) }
+    }
+}
+
+fn send_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Time>, D::Error> {
+    let sent_at = or_missing(deserializer)?.map(u64::from_le_bytes).map(Time::from_nanos);
+
+    Ok(if guard::holds(Guard::WriteDeadline) { sent_at } else { None })
 }
 
 /// ID and age of a request that may be retried.
@@ -77,7 +112,7 @@ impl DedupHead {
 }
 
 /// Deserialises a trailing field that heads from older versions lack.
-fn or_missing<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<DedupHead>, D::Error> {
+fn or_missing<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
     // postcard reports the end of input as an error that serde cannot distinguish from others.
     Ok(Option::deserialize(deserializer).unwrap_or_default())
 }
@@ -102,7 +137,7 @@ impl CallHead {
     }
 }
 
-/// A [`CallHead`] that borrows from its message.
+/// A [`TimedCallHead`] that borrows from its message.
 #[derive(Debug, Deserialize)]
 pub(crate) struct BorrowedCallHead<'a> {
     pub(crate) partition: PartitionId,
@@ -115,6 +150,8 @@ pub(crate) struct BorrowedCallHead<'a> {
     pub(crate) trace: Option<&'a str>,
     #[serde(default, deserialize_with = "or_missing")]
     pub(crate) once: Option<DedupHead>,
+    #[serde(deserialize_with = "send_time")]
+    pub(crate) sent_at: Option<Time>,
 }
 
 impl<'a> BorrowedCallHead<'a> {

@@ -9,6 +9,7 @@
 //! - `envelope`: the binary format between nodes.
 //! - `outgoing_head`: encodes a request in that format from borrowed fields.
 //! - `batch`, `replica_read`: the payloads of batched calls and of reads from replicas.
+//! - `link_probe`: the request with which a sender reads a node's clock and learns what has arrived.
 //! - `reply_relay`: the subjects for responses to clients that the owner cannot reach.
 //! - `reply_subject`: the reply subjects that get no response.
 //! - `drain`, `status`: operators' requests, in JSON.
@@ -18,6 +19,7 @@ mod bus;
 mod call;
 pub mod drain;
 pub mod envelope;
+pub(super) mod link_probe;
 pub(super) mod outgoing_head;
 mod replica_read;
 pub(crate) mod reply_relay;
@@ -28,6 +30,7 @@ pub mod subject;
 pub(crate) use batch::BATCH_OPERATION;
 pub use bus::{Bus, BusError, Headers, Message, QueuedRequest, RequestError, Source, Subscription, UNREADABLE_HEADER};
 pub(crate) use call::REQUEST_ID_HEADER;
+pub(super) use call::may_write;
 pub use call::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
-pub(crate) use call::{FINAL_REJECTION_SUFFIX, RESPONSES_MAX_BYTES, RETRY_AGE_HEADER};
+pub(crate) use call::{DEADLINE_PASSED, FINAL_REJECTION_SUFFIX, RESPONSES_MAX_BYTES, RETRY_AGE_HEADER};
 pub(crate) use replica_read::{REPLICA_READ_PREFIX, ReplicaResponse, stale_seconds, with_stale};

@@ -3,14 +3,16 @@
 use serde::{Serialize, Serializer};
 
 use super::envelope::{DedupHead, EnvelopeError, FORMAT};
-use crate::types::{Epoch, PartitionId};
+use crate::types::{Epoch, PartitionId, Time};
 
 /// The envelope's format and the length of its head.
 const PREFIX_BYTES: usize = 3;
+/// An option's tag, and the time.
+const SEND_TIME_BYTES: usize = 9;
 /// Upper bound on a head without the contents of its operation, key and trace.
-const FIXED_FIELDS_MAX_BYTES: usize = 80;
+const FIXED_FIELDS_MAX_BYTES: usize = 88;
 
-/// The borrowed form of [`CallHead`](super::envelope::CallHead), with the same fields and encoding.
+/// The borrowed form of [`TimedCallHead`](super::envelope::TimedCallHead), with the same fields and encoding.
 #[derive(Serialize)]
 pub(in crate::rpc) struct OutgoingHead<'a> {
     pub(in crate::rpc) partition: PartitionId,
@@ -24,6 +26,9 @@ pub(in crate::rpc) struct OutgoingHead<'a> {
     pub(in crate::rpc) trace: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(in crate::rpc) once: Option<DedupHead>,
+    /// Appended by `begin`.
+    #[serde(skip)]
+    pub(in crate::rpc) sent_at: Option<Time>,
 }
 
 fn serialize_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
@@ -48,7 +53,18 @@ impl OutgoingHead<'_> {
         message.reserve_exact(max_bytes + payload_bytes);
         message.resize(max_bytes, 0);
         let head = postcard::to_slice(self, &mut message[PREFIX_BYTES..]);
-        let head_bytes = head.map_err(|error| EnvelopeError::Malformed(error.to_string()))?.len();
+        let mut head_bytes = head.map_err(|error| EnvelopeError::Malformed(error.to_string()))?.len();
+
+        if let Some(sent_at) = self.sent_at {
+            // The buffer is zeroed, and a zero encodes the absent request ID.
+            head_bytes += usize::from(self.once.is_none());
+
+            let field = &mut message[PREFIX_BYTES + head_bytes..][..SEND_TIME_BYTES];
+            field[0] = 1;
+            field[1..].copy_from_slice(&sent_at.as_nanos().to_le_bytes());
+            head_bytes += SEND_TIME_BYTES;
+        }
+
         let [low, high] = u16::try_from(head_bytes).map_err(|_| EnvelopeError::HeadTooLarge(head_bytes))?.to_le_bytes();
         message[..PREFIX_BYTES].copy_from_slice(&[FORMAT, low, high]);
         message.truncate(PREFIX_BYTES + head_bytes);
@@ -60,7 +76,7 @@ impl OutgoingHead<'_> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::rpc::wire::envelope::{CallHead, seal};
+    use crate::rpc::wire::envelope::{BorrowedCallHead, CallHead, TimedCallHead, open, seal};
     use crate::types::RequestId;
 
     #[test]
@@ -71,10 +87,29 @@ mod tests {
             let text = "x".repeat(bytes);
             let (operation, key, trace) = (text.as_str(), text.as_bytes(), once.map(|_| text.as_str()));
             let (hops, plain) = (2, true);
-            let borrowed = OutgoingHead { partition, epoch, hops, plain, remaining_ms, operation, key, trace, once };
+            let borrowed = OutgoingHead {
+                partition,
+                epoch,
+                hops,
+                plain,
+                remaining_ms,
+                operation,
+                key,
+                trace,
+                once,
+                sent_at: None,
+            };
             let (operation, key, trace) = (operation.to_owned(), key.to_vec(), trace.map(str::to_owned));
             let owned = CallHead { partition, epoch, hops, plain, remaining_ms, operation, key, trace, once };
             assert_eq!(borrowed.seal(b"payload"), seal(&owned, b"payload").map(Vec::from));
+
+            let sent_at = Some(Time::from_nanos(u64::MAX - 1));
+            let Ok(timed) = OutgoingHead { sent_at, ..borrowed }.seal(b"payload").map(bytes::Bytes::from) else {
+                continue;
+            };
+            assert_eq!(open(&timed), Ok((owned, "payload".into())), "an older release skips the send time");
+            assert_eq!(open::<TimedCallHead>(&timed).unwrap().0.sent_at, sent_at);
+            assert_eq!(BorrowedCallHead::open(&timed).unwrap().0.sent_at, sent_at);
         }
     }
 }

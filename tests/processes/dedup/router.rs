@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::channel::mpsc::{Receiver, channel};
 use nats_ring::rpc::envelope::{CallHead, DedupHead, ReplyHead, open, seal};
 use nats_ring::rpc::mem::MemSwitch;
-use nats_ring::rpc::{
-    Bus, CallError, CallOptions, Caller, Message, Reply, Resend, RouteTable, Router, RouterParts, Subscription,
-};
+use nats_ring::rpc::{Bus, CallError, CallOptions, Caller, Message, Reply, Resend, RouteTable, Router, RouterParts};
 use nats_ring::service::NOT_ENOUGH_REPLICAS;
 use nats_ring::types::{BootClock, Incarnation, KeyHash, RandomSource, RequestId, RingName};
 use nats_ring::{Epoch, NodeId, NodeName, PartitionCount, PartitionId, ServiceError};
@@ -51,9 +50,25 @@ impl Stage {
         self.table.update([(ONE, Some((node(number), Epoch::new(number))))]);
     }
 
-    async fn owner(&self, number: u64) -> Subscription {
+    /// The calls that reach this owner. Link probes are rejected, as by release 0.3.
+    async fn owner(&self, number: u64) -> Receiver<Message> {
         let subject = format!("played.node.{}.{}.>", node(number).node, node(number).incarnation);
-        self.bus.subscribe(&subject, None, 64).await.unwrap()
+        let mut messages = self.bus.subscribe(&subject, None, 64).await.unwrap();
+        let (mut sender, calls) = channel(64);
+        let bus = Arc::clone(&self.bus);
+
+        tokio::spawn(async move {
+            while let Some(message) = messages.next().await {
+                if open::<CallHead>(&message.payload).unwrap().0.partition == ONE {
+                    let _ = sender.try_send(message);
+                    continue;
+                }
+
+                let payload = seal(&ReplyHead::NotExecuted("no such partition".to_owned()), &[]).unwrap();
+                bus.publish(Message { subject: message.reply.unwrap(), payload, ..Message::default() }).await.unwrap();
+            }
+        });
+        calls
     }
 
     fn call(&self, resend: Resend, timeout: Duration) -> tokio::task::JoinHandle<Result<Reply, CallError>> {
@@ -73,7 +88,7 @@ fn ok() -> ReplyHead {
     ReplyHead::Ok { node: node(1).node, epoch: Epoch::new(1) }
 }
 
-async fn next(owner: &mut Subscription) -> (Message, CallHead) {
+async fn next(owner: &mut Receiver<Message>) -> (Message, CallHead) {
     let message = tokio::time::timeout(SOON, owner.next()).await.unwrap().unwrap();
     let (head, _) = open::<CallHead>(&message.payload).unwrap();
     (message, head)
@@ -239,6 +254,7 @@ async fn a_retry_that_no_longer_fits_ends_as_unknown() {
     let (router, how) = (Arc::clone(&stage.router), CallOptions { timeout: SOON, resend: Resend::Once(Some(id)) });
     let key = Bytes::from(vec![b'k'; key_len]);
     let call = tokio::spawn(async move { router.call_with(key, "incr", Bytes::new(), how).await });
-    next(&mut owner).await;
+    let (first, _) = next(&mut owner).await;
+    stage.answer(&first, &ReplyHead::Unknown("interrupted".to_owned())).await;
     assert_eq!(call.await.unwrap().unwrap_err().code(), "unknown");
 }

@@ -192,7 +192,7 @@ async fn time_in_a_lane_counts_towards_the_deadline_and_towards_the_age_of_a_cal
         }
         let deadline = Time::ZERO + Duration::from_millis(head.remaining_ms.into());
         let mut job = Job::from_head(head, Bytes::new(), owner.server.now(), is_retry, ResponseTarget::Nobody);
-        owner.server.count_time_in_lane(&mut job, Some(Time::ZERO), is_batched);
+        owner.server.count_delay(&mut job, Some(Time::ZERO), is_batched);
         assert_eq!(job.deadline, deadline);
         assert_eq!(owner.server.submit(job).await.try_recv().unwrap().unwrap().payload, expected);
     }

@@ -5,6 +5,7 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
@@ -27,6 +28,8 @@ pub(super) struct ListenerSource {
     is_listener_rejected: bool,
     is_queue_member: bool,
     is_ending: bool,
+    /// Whether the last message came from `fallback`.
+    is_from_fallback: bool,
 }
 
 impl ListenerSource {
@@ -45,7 +48,15 @@ impl ListenerSource {
             Some((fallback, (rejected, !was_rejected, interest)))
         });
         let (subscription, changes) = (Some(subscription), changes.chain(stream::pending()).boxed());
-        Ok(Self { subscription, fallback, changes, is_listener_rejected, is_queue_member, is_ending: false })
+        Ok(Self {
+            subscription,
+            fallback,
+            changes,
+            is_listener_rejected,
+            is_queue_member,
+            is_ending: false,
+            is_from_fallback: false,
+        })
     }
 
     fn on_change(&mut self, fallback: Option<Subscription>) {
@@ -63,6 +74,13 @@ impl ListenerSource {
 }
 
 impl Source for ListenerSource {
+    fn max_age(&self) -> Duration {
+        match self.is_from_fallback {
+            true => self.fallback.as_ref().map_or(Duration::ZERO, |fallback| fallback.max_age()),
+            false => self.subscription.as_ref().map_or(Duration::ZERO, ListenerSubscription::max_age),
+        }
+    }
+
     fn let_go(&mut self, extra_messages: u64) {
         self.is_ending = true;
         if self.is_listener_rejected {
@@ -83,12 +101,18 @@ impl Stream for ListenerSource {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Message>> {
         loop {
             match self.fallback.as_mut().map(|fallback| fallback.poll_next_unpin(cx)) {
-                Some(Poll::Ready(Some(message))) => return Poll::Ready(Some(message)),
+                Some(Poll::Ready(Some(message))) => {
+                    self.is_from_fallback = true;
+                    return Poll::Ready(Some(message));
+                }
                 Some(Poll::Ready(None)) => self.fallback = None,
                 Some(Poll::Pending) | None => {}
             }
             match self.subscription.as_mut().map(|subscription| subscription.poll_next(cx)) {
-                Some(Poll::Ready(Some(raw))) => return Poll::Ready(Some(decode(raw))),
+                Some(Poll::Ready(Some(raw))) => {
+                    self.is_from_fallback = false;
+                    return Poll::Ready(Some(decode(raw)));
+                }
                 Some(Poll::Ready(None)) => self.subscription = None,
                 Some(Poll::Pending) | None => {}
             }

@@ -9,6 +9,7 @@
 mod listener_source;
 mod parts;
 mod renewing_source;
+mod round_trips;
 mod subscription;
 
 use std::sync::Arc;
@@ -32,6 +33,7 @@ use crate::types::{AdmissionBudget, BudgetShare};
 use listener_source::ListenerSource;
 use parts::{JoiningSource, subject_of_parts};
 use renewing_source::Interest;
+use round_trips::RoundTrips;
 
 /// How long to wait for the listener's round trip before treating the link as slow.
 const LISTENER_FLUSH_WAIT: Duration = Duration::from_millis(500);
@@ -46,12 +48,13 @@ pub struct NatsBus {
     connection: Connection,
     listener: Option<Listener>,
     dropped: Arc<AtomicU64>,
+    round_trips: Arc<RoundTrips>,
 }
 
 impl NatsBus {
     /// Creates a bus over this connection.
     pub fn new(connection: Connection) -> Self {
-        Self { connection, listener: None, dropped: Arc::default() }
+        Self { connection, listener: None, dropped: Arc::default(), round_trips: Arc::default() }
     }
 
     /// Number of requests awaiting a response.

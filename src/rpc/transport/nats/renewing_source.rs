@@ -67,6 +67,10 @@ impl Source for RenewingSource {
         self.messages.let_go(extra_messages);
     }
 
+    fn max_age(&self) -> Duration {
+        self.messages.max_age()
+    }
+
     fn keep_bundles(&mut self) {
         self.keeps_bundles = true;
         self.messages.keep_bundles();

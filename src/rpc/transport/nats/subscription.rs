@@ -8,6 +8,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use async_nats::connection::State;
 use async_nats::{Client, Subject, Subscriber};
@@ -15,14 +16,16 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream};
 use tokio::sync::watch;
+use tokio::task::coop::has_budget_remaining;
 use tokio::task::unconstrained;
 
+use super::round_trips::RoundTripWatch;
 use super::{NatsBus, from_nats};
 use crate::connect::{Bundler, NOP_HEADER, RequestBundle, SEND_TIMEOUT};
 use crate::rpc::wire::envelope::{CallHead, open as open_envelope, seal};
 use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{BusError, Headers, Message, Source, Subscription, reply_subject, subject};
-use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, OVERLOADED_HEADER};
+use crate::types::{AdmissionBudget, BootClock, BudgetPermit, BudgetShare, Clock, OVERLOADED_HEADER, Time};
 
 /// The memory of a queued bundle, apart from its payload.
 const QUEUED_BUNDLE_BYTES: usize = 512;
@@ -38,6 +41,7 @@ pub(super) async fn open(
         subject: subject.into(),
         queue: queue.map(str::to_owned),
     };
+    let sent_after = BootClock.now();
     let (subscriber, connects) = spec.subscribe().await?;
     let bundler = subject::is_single_node_pattern(subject).then(|| bus.bundler().clone());
     let senders = match queue {
@@ -46,7 +50,16 @@ pub(super) async fn open(
         _ => Senders::Other,
     };
     let dropped = Arc::clone(&bus.dropped);
-    let unread = UnreadBuffer { messages: VecDeque::new(), capacity, dropped, bundler, senders, keeps_bundles: false };
+    let unread = UnreadBuffer {
+        messages: VecDeque::new(),
+        capacity,
+        dropped,
+        bundler,
+        senders,
+        keeps_bundles: false,
+        sent_after,
+    };
+    let round_trips = matches!(senders, Senders::PlainClients).then(|| bus.round_trips.watch(&bus.connection));
     let link_changed = next_link_change(bus.connection.connected());
     Ok(Box::new(BoundedSubscription {
         subscriber,
@@ -56,6 +69,8 @@ pub(super) async fn open(
         resubscribing: None,
         unread,
         received: 0,
+        round_trips,
+        last_sent_after: sent_after,
         unsubscribe_state: UnsubscribeState::Subscribed,
     }))
 }
@@ -119,6 +134,10 @@ struct BoundedSubscription {
     /// Messages taken from `subscriber`, including those dropped for lack of capacity.
     received: u64,
     unsubscribe_state: UnsubscribeState,
+    /// Set if the age of the messages matters.
+    round_trips: Option<RoundTripWatch>,
+    /// The server received the last message that was read after this time.
+    last_sent_after: Time,
 }
 
 /// Progress of a lossless unsubscribe.
@@ -155,6 +174,7 @@ impl BoundedSubscription {
             // Sent directly after the new subscription. If the client's queue is full, dropping `old` unsubscribes too.
             let _ = unconstrained(old.unsubscribe()).now_or_never();
             drain_all_ready(&mut old, cx, |message| self.unread.add(message));
+            self.unread.sent_after = BootClock.now();
         }
     }
 
@@ -184,11 +204,19 @@ impl BoundedSubscription {
 
     /// Buffers the messages that have arrived. Returns whether the subscription has ended.
     fn buffer_ready(&mut self, cx: &mut Context<'_>) -> bool {
-        let (unread, received) = (&mut self.unread, &mut self.received);
-        drain_ready(&mut self.subscriber, cx, |message| {
-            *received += 1;
-            unread.add(message);
-        })
+        let round_trip_start = self.round_trips.as_mut().map(|round_trips| round_trips.poll_latest(cx));
+        let has_ended = drain_ready(&mut self.subscriber, cx, |message| {
+            self.received += 1;
+            self.unread.add(message);
+        });
+
+        // Without budget, messages from before the round trip may have been left behind.
+        if let Some(started_at) = round_trip_start
+            && has_budget_remaining()
+        {
+            self.unread.sent_after = self.unread.sent_after.max(started_at);
+        }
+        has_ended
     }
 }
 
@@ -259,7 +287,10 @@ fn head_only(call: &Bytes) -> Bytes {
 }
 
 struct UnreadBuffer {
-    messages: VecDeque<(Message, Option<BudgetPermit>)>,
+    /// Each message has the value that `sent_after` had when it was added.
+    messages: VecDeque<(Message, Option<BudgetPermit>, Time)>,
+    /// Every message that is still to be added reached the server after this time.
+    sent_after: Time,
     senders: Senders,
     capacity: usize,
     dropped: Arc<AtomicU64>,
@@ -288,10 +319,13 @@ impl UnreadBuffer {
         message.reply.take_if(|reply| !reply_subject::is_allowed(&message.subject, reply));
 
         if let Some(permit) = self.admit_bundle(&message) {
-            return self.messages.push_back((from_nats(message), Some(permit)));
+            return self.messages.push_back((from_nats(message), Some(permit), self.sent_after));
         }
         let mut push = |message| match self.messages.len() < self.capacity {
-            true => self.messages.push_back(self.senders.admit(message)),
+            true => {
+                let (message, permit) = self.senders.admit(message);
+                self.messages.push_back((message, permit, self.sent_after));
+            }
             false => _ = self.dropped.fetch_add(1, Ordering::Relaxed),
         };
         if let Some(requests) = self.bundler.as_ref().and_then(|bundler| bundler.unbundle(&message)) {
@@ -311,6 +345,10 @@ impl Source for BoundedSubscription {
         self.advance_unsubscribe(&mut Context::from_waker(Waker::noop()));
     }
 
+    fn max_age(&self) -> Duration {
+        BootClock.now().since(self.last_sent_after)
+    }
+
     fn keep_bundles(&mut self) {
         self.unread.keeps_bundles = true;
     }
@@ -324,7 +362,8 @@ impl Stream for BoundedSubscription {
         loop {
             this.advance_unsubscribe(cx);
             let ended = this.buffer_ready(cx);
-            if let Some((message, _permit)) = this.unread.messages.pop_front() {
+            if let Some((message, _permit, sent_after)) = this.unread.messages.pop_front() {
+                this.last_sent_after = sent_after;
                 return Poll::Ready(Some(message));
             }
             if ended {

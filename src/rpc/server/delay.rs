@@ -1,4 +1,4 @@
-//! Accounts for the time that a call has waited in a lane: always towards its deadline, and sometimes towards its age.
+//! Accounts for a call's time in transit and in a lane: always towards its deadline, and sometimes towards its age.
 //!
 //! The owner rejects a write that is older than the request IDs it has discarded, because another attempt may have been
 //! among them. Counting every wait would let a long backlog for one partition make its own writes too old. A wait
@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use crate::service::{Form, Request};
 
-/// How a call reached its lane, and how long it stayed there.
-pub(super) struct LaneWait {
+/// How a call reached this node, and how long it has waited since it was sent.
+pub(super) struct CallDelay {
     pub(super) waited: Duration,
     pub(super) hops: u8,
     pub(super) is_batched: bool,
@@ -17,7 +17,7 @@ pub(super) struct LaneWait {
     pub(super) is_at_owner: bool,
 }
 
-impl LaneWait {
+impl CallDelay {
     /// Backdates a request that was built as if it had just arrived.
     pub(super) fn apply(&self, request: &mut Request) {
         if let Some(dedup) = &mut request.once {

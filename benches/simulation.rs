@@ -2,7 +2,7 @@
 //! CPU time, which excludes other load on the machine.
 //!
 //! Run with `cargo bench --bench simulation`, optionally with part of a case name as a filter. The results are in
-//! `docs/internals/decisions/0005-simulated-time.md`. `NATS_RING_BENCH_SHORT=1` runs small rings for a tenth of the
+//! `docs/internals/decisions.md`. `NATS_RING_BENCH_SHORT=1` runs small rings for a tenth of the
 //! time, and the cases with limits.
 //!
 //! Rings with many partitions have generous limits, which catch a per-step cost that is linear in the partition count.

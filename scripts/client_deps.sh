@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The NATS clients that the programs of docs/guides/clients.md use, and what checks /openapi.json and the Kubernetes manifests, into target/clients: tests run them there.
+# The NATS clients that the programs in examples/clients use, and what checks /openapi.json and the Kubernetes manifests, into target/clients: tests run them there.
 # A language that this machine lacks is skipped, loudly; with NATS_RING_REQUIRE_CLIENTS=1 that is a failure.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."

@@ -1,4 +1,4 @@
-//! Documentation checks: every table row in docs/internals/failures.md names an existing test, and every link between
+//! Documentation checks: every table row in tests/failures.md names an existing test, and every link between
 //! documents resolves.
 #![allow(clippy::unwrap_used)]
 
@@ -83,7 +83,7 @@ fn missing(file: &str, beginning: &str) -> Option<String> {
 
 #[test]
 fn every_row_of_the_failure_tables_names_a_test_that_is_there() {
-    let page = text("docs/internals/failures.md");
+    let page = text("tests/failures.md");
     let wrong: Vec<String> =
         page.lines().flat_map(named_tests).filter_map(|(file, beginning)| missing(file, beginning)).collect();
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
@@ -151,11 +151,10 @@ fn every_link_between_the_documents_leads_somewhere() {
 
 #[test]
 fn the_index_links_to_every_page_of_the_manual() {
-    let indexes = text("docs/README.md") + &text("docs/internals/decisions/README.md");
-    let link =
-        |page: &str| format!("]({}", page.trim_start_matches("docs/").trim_start_matches("internals/decisions/"));
+    let index = text("docs/README.md");
+    let link = |page: &str| format!("]({}", page.trim_start_matches("docs/"));
     let pages = documents().into_iter().filter(|page| page.starts_with("docs/") && !page.ends_with("README.md"));
-    assert_eq!(pages.filter(|page| !indexes.contains(&link(page))).collect::<Vec<_>>(), Vec::<String>::new());
+    assert_eq!(pages.filter(|page| !index.contains(&link(page))).collect::<Vec<_>>(), Vec::<String>::new());
 }
 
 /// Table rows and lines of code cannot be wrapped.

@@ -1,4 +1,5 @@
-"""`make table`: measures the program beside its baselines and peers, in turns, and writes the figures of docs/reference/performance.md.
+"""`make table`: measures the program beside its baselines and peers, in turns, and writes the figures of docs/reference/performance.md
+and benches/README.md.
 
 With names of groups as arguments it measures those, and writes their tables only if WRITE=1. With --check it counts
 instructions for `make bench-check`, and fails above a target.
@@ -22,6 +23,8 @@ from ground import batch_bodies, number_in, output, redis_cli, resident_bytes, w
 from plot import bars, plot
 
 PAGE = ROOT / "docs/reference/performance.md"
+BENCHMARKS_PAGE = ROOT / "benches/README.md"
+PRINTED_ONLY = {"Ceiling", "Share of ceiling", "Target"}
 ROUNDS = int(os.environ.get("ROUNDS") or 5)
 KEYS = [f"key-{number}" for number in range(1, 10_001)]
 # So long an owner remembers each write, to execute none twice.
@@ -323,12 +326,12 @@ def plots() -> None:
             ring = Ring(ground, nodes)
             for name, line in scaled.items():
                 line.append((nodes, ring.bench(64, writes=name == "writes")["per_second"]))
-    (ROOT / "docs/reference/performance-nodes.svg").write_text(plot("Nodes, all on one machine", "Requests per second (Rust library, 64 in flight)", scaled))
+    (ROOT / "benches/performance-nodes.svg").write_text(plot("Nodes, all on one machine", "Requests per second (Rust library, 64 in flight)", scaled))
     with Ground() as ground:
         ring, rates = Ring(ground, 3), [int(scaled["reads"][2][1] * tenths / 10) for tenths in range(1, 9)]
         runs = [(rate, ring.bench(256, "--rate", rate)) for rate in rates]
     lines = {name: [(rate, run[f"{name}_ms"]) for rate, run in runs] for name in ["p50", "p99"]}
-    (ROOT / "docs/reference/performance-latency.svg").write_text(plot("Offered load (reads per second, Rust library)", "Latency from the scheduled send time (ms)", lines))
+    (ROOT / "benches/performance-latency.svg").write_text(plot("Offered load (reads per second, Rust library)", "Latency from the scheduled send time (ms)", lines))
 
 
 def cores(ground: Ground) -> Iterator[str]:
@@ -360,13 +363,21 @@ def hits(_: Ground) -> Iterator[str]:
     yield output(BUILT / "hit-ratio").strip()
 
 
+def measured_columns(lines: list[str]) -> list[str]:
+    """A table without its targets and ceilings."""
+    rows = [line.split("|") for line in "\n".join(lines).splitlines()]
+    omitted = {index for index, title in enumerate(rows[0]) if title.strip() in PRINTED_ONLY}
+    return ["|".join(cell for index, cell in enumerate(cells) if index not in omitted) for cells in rows]
+
+
 def write_block(name: str, lines: list[str]) -> None:
-    """Replaces the text between the page's comments `make NAME` and `end`."""
+    """Replaces the text between the comments `make NAME` and `end`, on the page that has them."""
     place = rf"(?s)(<!-- make {name} -->).*?(<!-- end -->)"
-    text, blocks = re.subn(place, lambda found: "\n".join([found[1], *lines, "", found[2]]), PAGE.read_text())
+    page = PAGE if re.search(place, PAGE.read_text()) else BENCHMARKS_PAGE
+    text, blocks = re.subn(place, lambda found: "\n".join([found[1], *lines, "", found[2]]), page.read_text())
     if blocks != 1:
-        raise LookupError(f"{PAGE} has {blocks} places for {name}")
-    PAGE.write_text(text)
+        raise LookupError(f"{page} has {blocks} places for {name}")
+    page.write_text(text)
 
 
 def write_machine() -> None:
@@ -420,7 +431,7 @@ def main() -> None:
             continue
         lines = measure(groups[name])
         if is_writing:
-            write_block(name, lines)
+            write_block(name, measured_columns(lines))
             write_machine()
             write_peers_plot()
 

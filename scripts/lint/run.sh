@@ -15,6 +15,11 @@ if [ "$(cat "$tools/versions" 2>/dev/null)" != "${PYTHON_TOOLS[*]} ${NODE_TOOLS[
     npm install --silent --no-audit --no-fund --no-save --prefix "$tools" "${NODE_TOOLS[@]}"
     echo "${PYTHON_TOOLS[*]} ${NODE_TOOLS[*]}" >"$tools/versions"
 fi
+
+# The programs in examples/clients are checked against the types of their NATS clients.
+NATS_RING_REQUIRE_CLIENTS=1 scripts/client_deps.sh >/dev/null
+clients=$(cd "${CARGO_TARGET_DIR:-target}/clients" && pwd)
+
 export PATH="$tools/python/bin:$tools/node_modules/.bin:$PATH" PYTHONPATH="$tools/python" NODE_PATH="$tools/node_modules"
 
 # The files that match the patterns and are not exempt.
@@ -25,11 +30,15 @@ files() {
 
 files '*.sh' | xargs shellcheck
 files '*.py' | xargs ruff check --no-cache --line-length 120 --select E,F,W,B,I,UP --target-version py310
-files '*.py' ':!tests' | xargs mypy --strict --follow-imports silent --cache-dir "$tools/mypy"
+files '*.py' ':!tests' | MYPYPATH="$clients/python" xargs mypy --strict --follow-imports silent --cache-dir "$tools/mypy"
 files '*.js' '*.mjs' '*.cjs' | xargs eslint --config scripts/lint/eslint.config.cjs --max-warnings 0
 tsc=(tsc --allowJs --checkJs --noEmit --strict --skipLibCheck --target es2022)
-"${tsc[@]}" --module nodenext --typeRoots "$tools/node_modules/@types" --types node examples/workers/*.js
+# An import resolves only from the folder that has the package.
+cp examples/clients/client.mjs "$clients/javascript"
+"${tsc[@]}" --module nodenext --typeRoots "$tools/node_modules/@types" --types node \
+    examples/workers/*.js "$clients/javascript/client.mjs"
 "${tsc[@]}" --module es2022 --moduleResolution bundler src/http/ui/assets/*.js
 files '*.go' | xargs gofmt -l | diff /dev/null -
 go vet examples/workers/counter.go
+go -C "$clients/go" vet "$PWD/examples/clients/client.go"
 go -C benches/table/pcgroups vet

@@ -3,10 +3,13 @@
 use std::fs;
 use std::path::Path;
 
-/// The pages at the top level and everything below `docs/`, as sorted paths from the project's root.
+const OUTSIDE_DOCS: &[&str] =
+    &["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benches/README.md", "tests/failures.md"];
+
+/// All pages, as sorted paths from the project's root.
 pub fn documents() -> Vec<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut pages = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(str::to_owned).to_vec();
+    let mut pages: Vec<String> = OUTSIDE_DOCS.iter().copied().map(str::to_owned).collect();
     let mut folders = vec![root.join("docs")];
     while let Some(folder) = folders.pop() {
         for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {

@@ -1,4 +1,4 @@
-//! Rows of the failure table in docs/internals/failures.md that need several nodes but no server. The rings run in
+//! Rows of the failure table in tests/failures.md that need several nodes but no server. The rings run in
 //! memory, in simulated time.
 #![allow(clippy::unwrap_used)]
 

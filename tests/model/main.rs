@@ -1,5 +1,5 @@
 //! The model-based test of the cache: random programs run on a simulated ring with a real database, and a reference
-//! model checks every response, the final contents, the tables and the events. See `docs/internals/model.md`.
+//! model checks every response, the final contents, the tables and the events. See `docs/internals/testing.md`.
 //!
 //! - `MODEL_SEEDS=a..b` replaces the seeds of the short run. A range of one seed prints its history.
 //! - `MODEL_WITHOUT=crashes,sliding` keeps these features out of all seeds.

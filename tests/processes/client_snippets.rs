@@ -1,5 +1,5 @@
-//! Runs the programs in `docs/guides/clients.md` verbatim against a real server and two nodes, with and without
-//! `nats/mapping.conf`, and checks that each prints the documented output.
+//! Runs the programs in `examples/clients` against a real server and two nodes, with and without
+//! `nats/mapping.conf`, and checks that each prints the output shown in `docs/guides/clients.md`.
 //!
 //! `scripts/client_deps.sh` installs their NATS clients. The tests of a missing language are skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
@@ -22,29 +22,25 @@ const READY: Duration = Duration::from_secs(30);
 const PROGRAM_LIMIT: Duration = Duration::from_secs(240);
 
 struct Language {
-    /// The fence that opens this language's code blocks. `folder` is relative to `target/clients`.
-    fence: &'static str,
+    /// Relative to `target/clients`.
     folder: &'static str,
+    /// Relative to `examples/clients`.
     file: &'static str,
     run: &'static [&'static str],
 }
 
 const LANGUAGES: [Language; 3] = [
-    Language { fence: "```python", folder: "python", file: "program.py", run: &["python3", "program.py"] },
-    Language { fence: "```go", folder: "go", file: "main.go", run: &["go", "run", "."] },
-    Language { fence: "```js", folder: "javascript", file: "program.mjs", run: &["node", "program.mjs"] },
+    Language { folder: "python", file: "client.py", run: &["python3", "client.py"] },
+    Language { folder: "go", file: "client.go", run: &["go", "run", "."] },
+    Language { folder: "javascript", file: "client.mjs", run: &["node", "client.mjs"] },
 ];
 
 fn page() -> String {
     std::fs::read_to_string(cli::root().join("docs/guides/clients.md")).unwrap()
 }
 
-/// The blocks that begin with `fence`, below `heading`.
-fn blocks(page: &str, heading: &str, fence: &str) -> Vec<String> {
-    let (_, section) = page.split_once(heading).unwrap_or_else(|| panic!("no heading {heading:?}"));
-    let begin = format!("{fence}\n");
-    let starts = section.match_indices(&begin).map(|(at, found)| at + found.len());
-    starts.map(|at| section[at..].split_once("```").unwrap().0.to_owned()).collect()
+fn program(language: &Language) -> String {
+    std::fs::read_to_string(cli::root().join("examples/clients").join(language.file)).unwrap()
 }
 
 /// The folder of a language's client. Skips the test if it is not installed.
@@ -102,11 +98,9 @@ async fn assert_prints_what_the_page_shows(language: &Language, conf: &str) {
     })
     .await;
     let page = page();
-    let expected = blocks(&page, "## Programs", "```text").remove(0);
+    let expected = page.split_once("```text\n").unwrap().1.split_once("```").unwrap().0;
     assert_eq!(expected.lines().count(), 6);
-    let programs = blocks(&page, "## Programs", language.fence);
-    assert_eq!(programs.len(), 1, "{} programs in {}", programs.len(), language.folder);
-    assert_eq!(output(language, &clients, &programs[0], &server.url()).await, expected);
+    assert_eq!(output(language, &clients, &program(language), &server.url()).await, expected);
 }
 
 async fn assert_works_with_and_without_a_subject_mapping(language: &Language) {
@@ -142,7 +136,7 @@ async fn the_python_loader_returns_its_permit_on_failure_and_accepts_a_cached_ab
     let (python, server) = (&LANGUAGES[0], NatsServer::start());
     let node = NodeProcess::spawn("node-1", &server.url(), &["--partitions", "4"]);
     node.wait_ready(READY).await;
-    let program = blocks(&page(), "## Programs", python.fence).remove(0).replace("asyncio.run(main())", FAILING_LOADER);
+    let program = program(python).split_once("if __name__").unwrap().0.to_owned() + FAILING_LOADER;
     assert_eq!(output(python, &clients(python), &program, &server.url()).await, "None\n");
 }
 
@@ -157,11 +151,16 @@ async fn the_javascript_program_prints_what_the_page_shows() {
 }
 
 #[test]
-fn every_program_of_the_page_is_run() {
+fn every_program_is_run_and_linked_from_the_page() {
+    let page = page();
+    for entry in std::fs::read_dir(cli::root().join("examples/clients")).unwrap() {
+        let file = entry.unwrap().file_name().into_string().unwrap();
+        assert!(LANGUAGES.iter().any(|language| language.file == file), "{file} is not run");
+        assert!(page.contains(&format!("examples/clients/{file})")), "{file} is not linked");
+    }
+
     // Commands are run by `manual`.
-    let known = ["```text", "```sh", "```"].into_iter().chain(LANGUAGES.map(|language| language.fence));
-    let known: Vec<_> = known.collect();
-    for line in page().lines().filter(|line| line.starts_with("```")) {
-        assert!(known.contains(&line), "{line} blocks are not run");
+    for line in page.lines().filter(|line| line.starts_with("```")) {
+        assert!(["```text", "```sh", "```"].contains(&line), "{line} blocks are not run");
     }
 }

@@ -141,7 +141,7 @@ async fn watches_cached_reads_and_keys_work_with_the_defaults() {
 
 #[tokio::test]
 async fn watches_cached_reads_keys_and_origins_work_with_the_documented_configuration() {
-    let page = include_str!("../../docs/guides/proxies-and-browsers.md");
+    let page = include_str!("../../docs/guides/security.md");
     let (nginx, _node, _server) = check(page.split("```nginx").nth(1).unwrap().split("```").next().unwrap()).await;
     for (origin, status) in [("https://other.example", 403), (&format!("http://{}", nginx.address), 201)] {
         assert_eq!(nginx.send(Method::PUT, "page", &[TOKEN, ("origin", origin)]).await.status, status, "{origin}");

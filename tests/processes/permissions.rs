@@ -1,4 +1,4 @@
-//! The permissions in `docs/guides/security.md`, used verbatim, are sufficient for a ring and stop clients from writing
+//! The permissions in `nats/permissions.conf`, used verbatim, are sufficient for a ring and stop clients from writing
 //! to its bucket.
 #![allow(clippy::unwrap_used)]
 
@@ -25,11 +25,9 @@ const LIMIT: Duration = Duration::from_secs(40);
 const NODE: [&str; 6] =
     ["--nats-user", "node", "--nats-password", "change-me-node", "--nats-inbox-prefix", "_INBOX_node"];
 
-/// The server configuration from the page.
+/// The server configuration that the manual recommends.
 fn documented() -> String {
-    let page = include_str!("../../docs/guides/security.md");
-    let (_, after) = page.split_once("```conf\n").unwrap();
-    after.split_once("```").unwrap().0.to_owned()
+    include_str!("../../nats/permissions.conf").to_owned()
 }
 
 fn server() -> NatsServer {

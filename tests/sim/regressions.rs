@@ -48,7 +48,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         235,
         "who had failed to own and given back was taken for an owner, once a ring without that one's number began in its place",
     ),
-    // A bug in the simulation. See docs/internals/decisions/0009 for the writes that the store cannot reject.
+    // A bug in the simulation. See docs/internals/decisions.md, "Metadata loss", on late writes.
     (
         316,
         "a write that was sent before the store was replaced, and taken after it, was judged as if somebody had chosen it",
@@ -154,7 +154,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         35017,
         "a claim sent before the bucket was made anew landed after it, and its partition waited for ever for an owner without a lease",
     ),
-    // A bug in the simulation (see docs/internals/decisions/0009):
+    // A bug in the simulation (see docs/internals/decisions.md, "Metadata loss"):
     // `invariants::claims::tests::an_owner_in_the_previous_ring_...` and `invariants::register::tests::a_response_from_the_previous_ring_...`
     (
         33662,
@@ -200,7 +200,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         31532,
         "an owner deleted a key after the claim that took its partition over, before its members promised: its entry was missed",
     ),
-    // A bug in the simulation (see docs/internals/decisions/0009):
+    // A bug in the simulation (see docs/internals/decisions.md, "Metadata loss"):
     // `invariants::leases::tests::a_heartbeat_unaware_of_a_rollback_...`
     (
         57154,

@@ -86,7 +86,7 @@ async fn a_ring_with_another_hash_cannot_consume() {
 async fn the_documented_permissions_suffice() {
     let block = |page: &'static str| page.split_once("```conf\n").unwrap().1.split_once("```").unwrap().0;
     let of_stream = format!("publish: [\n{}", block(include_str!("../../docs/guides/streams.md")));
-    let users = block(include_str!("../../docs/guides/security.md")).replace("cache-platform", "billing");
+    let users = include_str!("../../nats/permissions.conf").replace("cache-platform", "billing");
     let users = users.replacen("publish: [", &of_stream, 1).replacen("users: [", "users: [\n{user: test}", 1);
     let server =
         NatsServer::start_with(ServerOptions { extra: format!("{users}\nno_auth_user: test"), ..Default::default() });

@@ -17,7 +17,9 @@ use common::eventually::eventually;
 use common::http::Http;
 use common::nats_server::NatsServer;
 use common::node::NodeProcess;
+use common::release::Release;
 use common::traffic::Traffic;
+use nats_ring::types::Version;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -26,6 +28,7 @@ const SETTLED: Duration = Duration::from_secs(60);
 const LEFT: Duration = Duration::from_secs(60);
 /// Each entry is 10 to 60 KB.
 const ENTRIES: usize = 600;
+const ROUND_KEYS: usize = 40;
 const FRONT_CLIENTS: usize = 4;
 /// The interval at which each HTTP client writes and reads back.
 const FRONT_PACE: Duration = Duration::from_millis(20);
@@ -35,28 +38,6 @@ const FRONT_PACE: Duration = Duration::from_millis(20);
 enum Program {
     Old,
     New,
-}
-
-/// A release in `tests/previous-version`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Release {
-    V0_1,
-    V0_2,
-}
-
-impl Release {
-    /// The release's program. Skips the test if it has not been built.
-    fn program(self) -> PathBuf {
-        let name = match self {
-            Self::V0_1 => "previous/nats-ring-7d474df",
-            Self::V0_2 => "previous/nats-ring-bffc309",
-        };
-        let program = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join(name);
-        if !program.is_file() {
-            common::skip::skip("the previous releases of nats-ring");
-        }
-        program
-    }
 }
 
 /// Runs every scenario against one release.
@@ -76,6 +57,11 @@ macro_rules! tests_from {
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn an_old_node_replicates_and_takes_over_a_ring_that_the_current_version_created() {
+                take_over_new_ring($release).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn persisted_data_is_restored() {
                 restore_persisted_data($release).await;
             }
@@ -85,6 +71,7 @@ macro_rules! tests_from {
 
 tests_from!(from_0_1, Release::V0_1);
 tests_from!(from_0_2, Release::V0_2);
+tests_from!(from_0_3, Release::V0_3);
 
 const STORE: &str = "[store]\nurl = 'sqlite:notes.db'\nprefix = 'note:'\ntable = 'notes'\nkey = 'id'\nvalue = 'body'\n\
                      mode = 'write-through'";
@@ -279,7 +266,7 @@ async fn replace_each(
             mixed.push(coordinator);
         }
         cluster.operators_see_all().await;
-        if cluster.release == Release::V0_2 {
+        if cluster.release != Release::V0_1 {
             tags_and_database_writes_work(cluster).await;
         }
         bulk.read_all(&traffic.client, &cluster.addresses().await).await;
@@ -387,6 +374,80 @@ async fn evict_each_other(release: Release) {
         assert_ne!(cluster.coordinator().await, killed);
         cluster.join(joins, name).await;
         cluster.settled().await;
+    }
+}
+
+/// Writes `key-0`, `key-1`, … with the value `round`, and returns their versions.
+async fn write_round(node: &NodeProcess, round: usize, consistency: &str) -> Vec<Version> {
+    let http = Http::new();
+    let url = node.url("/set").await;
+    let mut versions = Vec::new();
+    for key in 0..ROUND_KEYS {
+        let body = json!({"key": format!("key-{key}"), "value": round, "consistency": consistency});
+        let stored = eventually(SETTLED, "a write", || async {
+            let set = http.post(&url, &body).await?;
+            if set.status == 200 { Ok(set.json()) } else { Err(set.text()) }
+        });
+        versions.push(stored.await["version"].as_str().unwrap().parse().unwrap());
+    }
+    versions
+}
+
+async fn assert_has_round(node: &NodeProcess, round: usize) {
+    let http = Http::new();
+    for key in 0..ROUND_KEYS {
+        let got = http.get(&node.url(&format!("/get?key=key-{key}")).await).await.unwrap();
+        assert_eq!(got.json()["value"], round, "key-{key}: {}", got.text());
+    }
+}
+
+/// Such a ring has epochs and records that no earlier release wrote.
+async fn take_over_new_ring(release: Release) {
+    let mut cluster = Cluster::new(release);
+    cluster.join(Program::New, "node-1").await;
+    cluster.join(Program::Old, "node-2").await;
+    cluster.settled().await;
+    let before = write_round(&cluster.nodes[0].1, 1, "quorum").await;
+
+    let (_, creator) = cluster.nodes.remove(0);
+    drain(&cluster, &creator).await;
+    cluster.settled().await;
+
+    assert_has_round(&cluster.nodes[0].1, 1).await;
+    let after = write_round(&cluster.nodes[0].1, 2, "eventual").await;
+    assert!(before.iter().zip(&after).all(|(before, after)| before < after), "{before:?} {after:?}");
+
+    cluster.join(Program::New, "node-3").await;
+    drain(&cluster, &cluster.nodes[0].1).await;
+    assert_has_round(&cluster.nodes[1].1, 2).await;
+}
+
+/// Drains a node with the current version's command.
+async fn drain(cluster: &Cluster, node: &NodeProcess) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    command.args(["drain", &node.name, "--nats", &cluster.server.url()]);
+    assert_eq!(NodeProcess::spawn_command("drain", command).wait_exit(LEFT).await, Some(0));
+    assert_eq!(node.wait_exit(LEFT).await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn this_version_and_0_3_recover_from_each_others_write_ahead_log() {
+    let old = Release::V0_3.program();
+    let server = NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
+
+    for (round, program) in [&old, Path::new(env!("CARGO_BIN_EXE_nats-ring")), &old].into_iter().enumerate() {
+        let mut command = Command::new(program);
+        command.args(["--node", "node-1", "--nats", &server.url(), "--http", ":0", "--partitions", "4"]);
+        command.args(["--replicas", "1", "--snapshot-interval", "1h", "--data-dir"]).arg(folder.path());
+        let node = NodeProcess::spawn_command("node-1", command);
+        node.wait_ready(SETTLED).await;
+
+        if round > 0 {
+            assert_has_round(&node, round - 1).await;
+        }
+        write_round(&node, round, "strong").await;
+        node.kill9();
     }
 }
 

@@ -13,6 +13,7 @@ pub mod ports;
 pub mod postgres;
 pub mod proxy;
 pub mod recorder;
+pub mod release;
 pub mod routes;
 pub mod sink;
 pub mod skip;

@@ -46,4 +46,27 @@ mod r7d474df {
 #[path = "bffc309/paths.rs"]
 mod paths_of_bffc309;
 
+/// Release 0.3. Its golden records and messages are those of 0.1.
+#[rustfmt::skip]
+#[allow(warnings)]
+#[path = "cc91e76"]
+mod rcc91e76 {
+    mod doc_examples;
+    mod paths;
+
+    mod examples {
+        mod cache_http;
+        mod client;
+        mod consumer;
+        mod counter;
+        mod external_store;
+        mod fenced_writer;
+        mod rate_limiter;
+        mod session_store;
+        mod sharded_worker;
+        mod three_nodes_embedded;
+        mod write_behind;
+    }
+}
+
 mod formats;

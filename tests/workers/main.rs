@@ -11,3 +11,4 @@ mod fake_worker;
 mod prepare;
 mod sidecar;
 mod site;
+mod upgrade;

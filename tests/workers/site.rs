@@ -1,5 +1,6 @@
 //! Starts sidecars and runs commands for the ring `billing` and the stream `ORDERS`.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -71,7 +72,12 @@ impl Site {
 
     /// The program with these space-separated arguments.
     pub fn command(&self, arguments: &str) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        self.command_of(Path::new(env!("CARGO_BIN_EXE_nats-ring")), arguments)
+    }
+
+    /// Like `command`, for another release's program.
+    pub fn command_of(&self, program: &Path, arguments: &str) -> Command {
+        let mut command = Command::new(program);
         command.args(arguments.split_whitespace()).current_dir(root().join("examples/workers"));
         command.env("NATS_RING_NATS", &self.url).env("NATS_RING_PLATFORM", "billing").env("NATS_RING_HTTP", ":0");
         command.env("NATS_RING_DEGRADED_ABOVE", "never");

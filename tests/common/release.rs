@@ -1,0 +1,27 @@
+//! The programs of earlier releases, which `scripts/previous.sh` builds.
+
+use std::path::{Path, PathBuf};
+
+/// A release in `tests/previous-version`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Release {
+    V0_1,
+    V0_2,
+    V0_3,
+}
+
+impl Release {
+    /// The release's program. Skips the test if it has not been built.
+    pub fn program(self) -> PathBuf {
+        let name = match self {
+            Self::V0_1 => "previous/nats-ring-7d474df",
+            Self::V0_2 => "previous/nats-ring-bffc309",
+            Self::V0_3 => "previous/nats-ring-cc91e76",
+        };
+        let program = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join(name);
+        if !program.is_file() {
+            super::skip::skip("the previous releases of nats-ring");
+        }
+        program
+    }
+}

@@ -16,7 +16,7 @@ use crate::checker::ownership::Eviction;
 use crate::clients::{CACHE_RING, Doors, WRITERS_RING};
 use crate::common::http::Http;
 use crate::common::node::NodeProcess;
-use crate::common::proxy::{Link, Proxy};
+use crate::common::proxy::{Link, MBIT, Proxy};
 use crate::common::sink::program;
 use crate::exhaustion;
 use crate::faulty_node::{self, Hooks};
@@ -27,7 +27,7 @@ use crate::schedule::{
 use crate::servers::{PASSWORD, Servers};
 
 /// Time allowed for the cache ring to recover after all faults are healed: two JetStream elections plus a margin.
-const WHOLE_LIMIT: Duration = Duration::from_secs(40);
+pub const WHOLE_LIMIT: Duration = Duration::from_secs(40);
 /// How long all nodes may report ready while one of them cannot execute a write.
 const READY_BUT_FAILING_LIMIT: Duration = Duration::from_secs(15);
 /// Number of keys written through each node to show that it serves. They are spread over all owners.
@@ -163,11 +163,12 @@ impl Ground {
     pub async fn inject(&mut self, fault: &Fault, lasts: Duration) {
         let now = self.clock.now();
         let any = matches!(fault.kind, Kind::RoutesCut | Kind::RoutesStalled);
-        let kills = matches!(fault.kind, Kind::KillNode | Kind::KillNodeForGood | Kind::KillTwoNodes);
+        let kills =
+            matches!(fault.kind, Kind::KillNode | Kind::KillNodeForGood | Kind::KillTwoNodes | Kind::SlowThenLost);
         // A killed node is evicted only once JetStream responds, which can take a while. A surviving node can renew its
         // lease by then.
         let later = if kills { WHOLE_LIMIT } else { LEASE * 2 };
-        let to = now + nanos(lasts + later);
+        let to = now + nanos(lasts + fault.round_trip + later);
         self.reasons.push(Reason { nodes: fault.nodes.clone(), any, from: now, to });
         match fault.kind {
             Kind::KillNode | Kind::KillNodeForGood | Kind::KillTwoNodes => {
@@ -175,9 +176,22 @@ impl Ground {
             }
             Kind::Freeze => fault.nodes.iter().for_each(|name| self.members[name].process.sigstop()),
             Kind::LinkCut => self.set_links(fault, Link::Cut),
-            Kind::LinkStalled => self.set_links(fault, Link::Stalled),
+            Kind::LinkStalled | Kind::LongStall => self.set_links(fault, Link::Stalled),
             Kind::LinkSwallows | Kind::CutOffFromTwo => self.set_links(fault, Link::Swallowing),
             Kind::LinkSlow => self.set_links(fault, Link::Slow(SLOWER)),
+            Kind::LinkDistant | Kind::SlowThenLost => {
+                let directions = if fault.direction == Direction::Both { 2 } else { 1 };
+                self.set_links(fault, Link::Slow(fault.round_trip / directions));
+            }
+            Kind::LinkThrottled => {
+                let to_server = (fault.direction != Direction::FromServer).then_some(20 * MBIT);
+                let to_client = (fault.direction != Direction::ToServer).then_some(20 * MBIT);
+                self.members[&fault.nodes[0]]
+                    .links
+                    .iter()
+                    .for_each(|link| link.set_bandwidth_each(to_server, to_client));
+            }
+            Kind::Saturation => self.node_links().for_each(|link| link.set_bandwidth(Some(100 * MBIT))),
             Kind::ClientLink => self.set_client_links(fault.direction, Link::Stalled),
             Kind::KillServer => self.servers.kill9(fault.server.unwrap_or(0)),
             Kind::KillLeader => {
@@ -188,6 +202,26 @@ impl Ground {
             Kind::RoutesCut => self.servers.set_routes(fault.server.unwrap_or(0), Link::Cut),
             Kind::RoutesStalled => self.servers.set_routes(fault.server.unwrap_or(0), Link::Swallowing),
         }
+    }
+
+    fn node_links(&self) -> impl Iterator<Item = &Proxy> {
+        self.members.values().flat_map(|member| &member.links)
+    }
+
+    /// Total number of bytes that the running nodes have sent to NATS.
+    pub fn sent_bytes(&self) -> u64 {
+        self.node_links().map(Proxy::bytes_to_server).sum()
+    }
+
+    /// Kills a node and deletes its files, and starts it again once it should have been replaced.
+    async fn replace_machine(&mut self, name: &str) {
+        let Member { process, links } = &self.members[name];
+        links.iter().for_each(|link| link.set(Link::Stalled));
+        process.kill9();
+        std::fs::remove_dir_all(self.data_dirs.path().join(name)).unwrap();
+
+        tokio::time::sleep(LEASE * 2).await;
+        self.join(name).await;
     }
 
     fn set_links(&self, fault: &Fault, link: Link) {
@@ -219,6 +253,8 @@ impl Ground {
                 }
             }
             Kind::Freeze => fault.nodes.iter().for_each(|name| self.members[name].process.sigcont()),
+            Kind::SlowThenLost => self.replace_machine(&fault.nodes[0]).await,
+            Kind::LinkThrottled | Kind::Saturation => self.node_links().for_each(|link| link.set_bandwidth(None)),
             Kind::ClientLink => self.set_client_links(Direction::Both, Link::Open),
             Kind::KillServer | Kind::KillLeader | Kind::KillAllServers => self.servers.start_killed(),
             Kind::RoutesCut | Kind::RoutesStalled => self.servers.set_routes(fault.server.unwrap_or(0), Link::Open),

@@ -7,7 +7,7 @@
 //! - `schedule` generates the faults from a seed. `environment` applies them, using `servers`, `exhaustion` and
 //!   `faulty_node`.
 //! - `clients` and `history` send requests and record responses. `observer` reads the rings' records, bypassing the
-//!   nodes.
+//!   nodes. `large_values` fills throttled links.
 //! - `checker` finds violations, and `planted_violations` injects violations that it must detect.
 //! - `report` prints statistics and saves the evidence of a failed run.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods, clippy::print_stderr)]
@@ -22,6 +22,7 @@ mod environment;
 mod exhaustion;
 mod faulty_node;
 mod history;
+mod large_values;
 mod observer;
 mod planted_violations;
 mod report;

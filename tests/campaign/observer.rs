@@ -10,7 +10,7 @@ use futures::StreamExt;
 use nats_ring::coord::{Key, Record};
 use tokio::task::JoinHandle;
 
-use crate::checker::ownership::{Change, What};
+use crate::checker::ownership::{Change, Ownership, What};
 use crate::common::eventually::eventually;
 use crate::history::Moment;
 use crate::round::PARTITIONS;
@@ -70,6 +70,24 @@ impl Observer {
             }
         }
         claimed.len()
+    }
+
+    pub fn ownership(&self) -> Ownership {
+        Ownership::of(&self.seen.lock().unwrap().changes)
+    }
+
+    /// Waits until all replicas are in sync and no owner has changed for a second. Returns false after `limit`.
+    pub async fn comes_to_rest(&self, limit: Duration) -> bool {
+        let mut before = self.ownership();
+        for _ in 0..limit.as_secs() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let now = self.ownership();
+            if before.is_fully_replicated() && now.is_fully_replicated() && before.changes() == now.changes() {
+                return true;
+            }
+            before = now;
+        }
+        false
     }
 
     /// All changes so far, in revision order.

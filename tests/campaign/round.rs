@@ -1,6 +1,7 @@
 //! One round: starts a fresh environment, runs a fault schedule under client load, heals everything and checks the
 //! history.
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -13,12 +14,13 @@ use crate::checker::ownership::Ownership;
 use crate::checker::{Evidence, judge};
 use crate::clients::{CACHE_RING, Clients, WRITERS_RING, read_all};
 use crate::common::sink::{HoldUp, Sink};
-use crate::environment::Ground;
-use crate::history::{Clock, History};
+use crate::environment::{Ground, WHOLE_LIMIT};
+use crate::history::{Clock, History, Moment};
+use crate::large_values;
 use crate::observer::Observer;
 use crate::planted_violations::{Plant, Recorded, planted};
 use crate::report::{Figures, KeptRound, Outcome};
-use crate::schedule::{LEASE, Step, Topology, steps};
+use crate::schedule::{Kind, LEASE, Step, Topology, steps};
 
 /// Interval between progress lines.
 const SAID_EVERY: Duration = Duration::from_secs(10);
@@ -54,11 +56,30 @@ impl Round {
         let telling = tell(began, history.clone(), Arc::clone(&now));
         let mut figures = Figures::new(self.topology, clock.now());
         let length = self.length;
+        let mut single_faults = Vec::new();
+        let mut has_recovered = true;
         for step in steps(self.seed, self.topology, STEPS_MAX) {
             if began.elapsed() >= length {
                 break;
             }
-            let whole_after = self.step(&mut ground, &step, &now).await;
+            if step.fault.kind.is_isolated() {
+                wait_at_rest(&mut ground, &observers.0).await;
+                has_recovered = true;
+            }
+
+            let step_began = clock.now();
+            let is_single_fault =
+                has_recovered && step.is_single_fault() && observers.0.ownership().is_fully_replicated();
+            let whole_after = self.step(&mut ground, &step, is_single_fault, &now).await;
+            has_recovered = whole_after.is_some();
+            if is_single_fault {
+                single_faults.push(step_began..clock.now());
+            }
+            if step.fault.kind == Kind::Saturation
+                && let dropped @ 1.. = observers.0.ownership().under_replicated_since(step_began)
+            {
+                ground.wrong.push(format!("saturation from {step_began} dropped a replica of {dropped} partitions"));
+            }
             figures.count(&step, whole_after);
         }
         *now.lock().unwrap() = ("none, waiting until all is whole".to_owned(), ground.names());
@@ -76,12 +97,12 @@ impl Round {
             }
         }
         telling.abort();
-        self.judged(ground, figures, history, &sink, (&observers.0, &observers.1))
+        self.judged(ground, figures, history, single_faults, &sink, (&observers.0, &observers.1))
     }
 
     /// Runs one fault, its planned change and the pause after it. Returns the recovery time if the step waits for
     /// recovery.
-    async fn step(&self, ground: &mut Ground, step: &Step, now: &Now) -> Option<Duration> {
+    async fn step(&self, ground: &mut Ground, step: &Step, is_single_fault: bool, now: &Now) -> Option<Duration> {
         let planned = step.planned.as_ref().map_or(String::new(), |planned| format!(", {planned:?}"));
         let (kind, nodes) = (step.fault.kind, step.fault.nodes.join(" "));
         let stress = step.stress.as_ref().map(|stress| format!(", {:?} {}", stress.kind, stress.node));
@@ -95,7 +116,12 @@ impl Round {
             ground.begin(planned).await;
         }
         *now.lock().unwrap() = (what, ground.names());
-        tokio::time::sleep(step.lasts).await;
+        let writers = if matches!(kind, Kind::LinkThrottled | Kind::Saturation) {
+            fill_links(ground, step).await
+        } else {
+            tokio::time::sleep(step.lasts).await;
+            Vec::new()
+        };
         ground.heal(&step.fault).await;
         if let Some(stress) = &step.stress {
             ground.end_stress(stress);
@@ -106,6 +132,11 @@ impl Round {
         tokio::time::sleep(step.rest).await;
         ground.open_doors();
         ground.look_after().await;
+        if is_single_fault {
+            for writer in writers {
+                ground.wrong.extend(writer.verify(&ground.doors).await);
+            }
+        }
         whole_after
     }
 
@@ -114,6 +145,7 @@ impl Round {
         ground: Ground,
         mut figures: Figures,
         history: History,
+        single_faults: Vec<Range<Moment>>,
         sink: &Sink,
         observers: (&Observer, &Observer),
     ) -> Outcome {
@@ -127,7 +159,9 @@ impl Round {
             recorded = plant.put_into(&recorded, PARTITIONS).expect("a place for it");
         }
         let Recorded { operations, writes, .. } = &recorded;
-        let (cache, writers) = (Ownership::of(&recorded.cache), Ownership::of(&recorded.writers));
+        let mut cache = Ownership::of(&recorded.cache);
+        cache.single_faults = single_faults;
+        let writers = Ownership::of(&recorded.writers);
         let evidence = Evidence { operations, partitions: PARTITIONS, cache: &cache, writers: &writers, writes };
         let mut wrong = ground.wrong.clone();
         let unaccepted = judge(&evidence);
@@ -150,6 +184,33 @@ impl Round {
         }
         Outcome { figures, counts: history.counts(), wrong }
     }
+}
+
+async fn wait_at_rest(ground: &mut Ground, observer: &Observer) {
+    ground.left().await;
+    ground.whole().await;
+    if !observer.comes_to_rest(WHOLE_LIMIT).await {
+        ground.wrong.push(format!("replicas are missing or moving {WHOLE_LIMIT:?} after all was healed"));
+    }
+}
+
+/// Stores large values during the step. Saturation alone may neither fail them nor multiply their traffic.
+async fn fill_links(ground: &mut Ground, step: &Step) -> Vec<large_values::Writer> {
+    let sent_before = ground.sent_bytes();
+    let writers = large_values::store(&ground.doors, step.lasts).await;
+    if step.fault.kind != Kind::Saturation {
+        return writers;
+    }
+
+    let sent_bytes = ground.sent_bytes() - sent_before;
+    let needed_bytes: u64 = writers.iter().map(|writer| writer.needed_bytes).sum();
+    if sent_bytes > needed_bytes * 3 / 2 {
+        ground.wrong.push(format!("saturation multiplied the traffic: sent {sent_bytes} bytes, needed {needed_bytes}"));
+    }
+    if let Some(failure) = writers.iter().find_map(|writer| writer.failure.as_ref()) {
+        ground.wrong.push(format!("saturation failed a write other than as overloaded: {failure}"));
+    }
+    writers
 }
 
 /// Delays some sink writes by a duration derived from the seed.

@@ -1,15 +1,15 @@
 //! Generates the fault schedule from a seed, before anything runs.
 //!
-//! Fault kinds are dealt from a shuffled deck, so that even a short round covers most of them. A fault lasts 0.5 to 6 s
+//! Fault kinds are dealt from a shuffled deck, so that even a short round covers most of them. A fault lasts 0.5 to 9 s
 //! and is then healed. Two steps in three wait for recovery, and every step then pauses for 3 to 5 s. Each fault is
-//! thus followed by at least as much healthy time as the downtime it caused. Every eleventh or twelfth fault is a total
+//! thus followed by at least as much healthy time as the downtime it caused. One fault in 16 or 17 is a total
 //! NATS outage. Every second fault coincides with a [`Stress`], dealt from a deck of its own.
 //!
 //! Expected downtime, with a 2 s lease:
 //!
 //! - A crash makes one node's partitions (at most a third) unavailable for about 2.5 s. Writes are retried for 5 s and
 //!   reads for 2 s.
-//! - On the cluster, 5 faults in 12 leave JetStream without a leader, which makes everything unavailable for 6 to 9 s.
+//! - On the cluster, 5 faults in 17 leave JetStream without a leader, which makes everything unavailable for 6 to 9 s.
 //!
 //! A client waits half a second after a failure, so it completes at most one operation per second during downtime,
 //! against 10 to 16 otherwise. In a round consisting only of elections, 1 operation in 10 would fail.
@@ -58,6 +58,16 @@ pub enum Kind {
     LinkStalled,
     LinkSwallows,
     LinkSlow,
+    /// A round trip of up to twice the lease.
+    LinkDistant,
+    /// A round trip with which the node just keeps its lease. Then its machine is lost, with its disk.
+    SlowThenLost,
+    /// A stall that outlasts the deadline of a request.
+    LongStall,
+    /// One node has 20 Mbit/s, and large values fill its link.
+    LinkThrottled,
+    /// Every node has 100 Mbit/s, and large values fill all links.
+    Saturation,
     CutOffFromTwo,
     ClientLink,
     KillServer,
@@ -65,6 +75,13 @@ pub enum Kind {
     KillAllServers,
     RoutesCut,
     RoutesStalled,
+}
+
+impl Kind {
+    /// Whether the fault is injected alone into a ring at rest, so that nothing else can excuse a violation.
+    pub fn is_isolated(self) -> bool {
+        matches!(self, Self::SlowThenLost | Self::LongStall | Self::Saturation)
+    }
 }
 
 const SINGLE: &[Kind] = &[
@@ -77,6 +94,11 @@ const SINGLE: &[Kind] = &[
     Kind::LinkStalled,
     Kind::LinkSwallows,
     Kind::LinkSlow,
+    Kind::LinkDistant,
+    Kind::SlowThenLost,
+    Kind::LongStall,
+    Kind::LinkThrottled,
+    Kind::Saturation,
     Kind::ClientLink,
     Kind::KillAllServers,
 ];
@@ -86,6 +108,11 @@ const CLUSTER: &[Kind] = &[
     Kind::KillNodeForGood,
     Kind::Freeze,
     Kind::LinkSwallows,
+    Kind::LinkDistant,
+    Kind::SlowThenLost,
+    Kind::LongStall,
+    Kind::LinkThrottled,
+    Kind::Saturation,
     Kind::CutOffFromTwo,
     Kind::CutOffFromTwo,
     Kind::ClientLink,
@@ -113,6 +140,8 @@ pub struct Fault {
     /// The target server or, for a link fault, the server that stays reachable. `None` if no single server is selected.
     pub server: Option<usize>,
     pub direction: Direction,
+    /// The round trip of a distant link, spent in `direction`.
+    pub round_trip: Duration,
     /// The replacement for a permanently killed node.
     pub instead: Option<String>,
 }
@@ -167,6 +196,13 @@ pub struct Step {
     pub rest: Duration,
 }
 
+impl Step {
+    /// Whether at most one node is faulty, and the servers and the clients' links work.
+    pub fn is_single_fault(&self) -> bool {
+        self.stress.is_none() && (self.fault.nodes.len() == 1 || self.fault.kind == Kind::Saturation)
+    }
+}
+
 /// Names of the initial cache nodes and writers.
 pub fn first_nodes() -> (Vec<String>, Vec<String>) {
     let named = |prefix: &str, count| (1..=count).map(|n| format!("{prefix}-{n}")).collect();
@@ -184,7 +220,8 @@ pub fn steps(seed: u64, topology: Topology, count: usize) -> Vec<Step> {
         let step = maker.step();
         let spare: Vec<_> =
             running.iter().filter(|node| maker.nodes.contains(node) && !step.fault.nodes.contains(node)).collect();
-        Step { stress: number.is_multiple_of(2).then(|| stresses.deal(number, &spare)).flatten(), ..step }
+        let has_stress = number.is_multiple_of(2) && !step.fault.kind.is_isolated();
+        Step { stress: has_stress.then(|| stresses.deal(number, &spare)).flatten(), ..step }
     };
     (0..count).map(step).collect()
 }
@@ -241,6 +278,7 @@ impl Maker {
             Kind::KillAllServers => 500..3000,
             Kind::ClientLink => 1000..3000,
             Kind::LinkSlow => 3000..6000,
+            Kind::LinkDistant | Kind::SlowThenLost | Kind::LongStall => 7000..9000,
             _ => 2500..6000,
         }
     }
@@ -248,7 +286,8 @@ impl Maker {
     fn fault(&mut self, kind: Kind) -> Fault {
         let directions = [Direction::Both, Direction::Both, Direction::ToServer, Direction::FromServer];
         let direction = *directions.choose(&mut self.rng).unwrap();
-        let mut fault = Fault { kind, nodes: Vec::new(), server: None, direction, instead: None };
+        let mut fault =
+            Fault { kind, nodes: Vec::new(), server: None, direction, round_trip: Duration::ZERO, instead: None };
         match kind {
             Kind::KillNodeForGood => {
                 let at = self.rng.random_range(0..self.nodes.len());
@@ -257,7 +296,17 @@ impl Maker {
                 fault.instead = Some(new);
             }
             Kind::KillTwoNodes => fault.nodes = self.nodes.sample(&mut self.rng, 2).cloned().collect(),
-            Kind::ClientLink | Kind::KillLeader | Kind::KillAllServers => {}
+            Kind::LinkDistant => {
+                fault.nodes.push(self.someone());
+                let leases_max = *[0.2, 0.5, 2.0].choose(&mut self.rng).unwrap();
+                fault.round_trip = LEASE.mul_f64(self.rng.random_range(0.05..leases_max));
+            }
+            Kind::SlowThenLost => {
+                fault.nodes.extend(self.nodes.choose(&mut self.rng).cloned());
+                fault.round_trip = LEASE.mul_f64(self.rng.random_range(0.13..0.16));
+            }
+            Kind::LongStall | Kind::LinkThrottled => fault.nodes.extend(self.nodes.choose(&mut self.rng).cloned()),
+            Kind::Saturation | Kind::ClientLink | Kind::KillLeader | Kind::KillAllServers => {}
             Kind::KillServer | Kind::RoutesCut | Kind::RoutesStalled => {
                 fault.server = Some(self.rng.random_range(0..self.topology.servers()));
             }
@@ -284,7 +333,7 @@ impl Maker {
 
     /// In about half of the steps, a cache node that the fault does not target joins or drains.
     fn planned(&mut self, fault: &Fault) -> Option<Planned> {
-        if self.rng.random_bool(0.5) {
+        if fault.kind.is_isolated() || self.rng.random_bool(0.5) {
             return None;
         }
         let count = self.nodes.len();
@@ -312,7 +361,7 @@ fn schedules_cover_every_fault_kind_with_rare_outages_and_bounded_node_count() {
     for (topology, kinds) in [(Topology::Single, SINGLE), (Topology::Cluster, CLUSTER)] {
         let steps = steps(3, topology, 120);
         let outages = steps.iter().filter(|step| step.fault.kind == Kind::KillAllServers).count();
-        assert!((9..12).contains(&outages), "{outages} outages of everything in 120 faults");
+        assert!((7..9).contains(&outages), "{outages} outages of everything in 120 faults");
         assert!(kinds.iter().all(|kind| steps.iter().any(|step| step.fault.kind == *kind)), "{topology:?}");
         let mut count = *NODES.start() + 1;
         for step in &steps {

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use crate::checker::ownership::{Change, Ownership, What};
 use crate::checker::register::{Loss, check};
-use crate::checker::{Evidence, appends, judge};
+use crate::checker::{Evidence, appends, deadlines, judge};
 use crate::common::sink::Write;
 use crate::history::{Action, Operation, Outcome, Value, Version};
 use crate::planted_violations::{Plant, Recorded, planted, stale_read};
@@ -230,6 +230,30 @@ fn loss_is_allowed_between_eviction_and_the_next_claim_but_not_in_a_handoff() {
     assert_eq!(Ownership::of(&by_a_member).losses(0), [], "a member of the recorded set has all that was acknowledged");
     let not_seen = [live, mine, claim(5 * SECOND, 3, 2)];
     assert_eq!(Ownership::of(&not_seen).losses(0), [Loss { from: SECOND - slack, to: 5 * SECOND + slack }]);
+}
+
+#[test]
+fn a_single_faulty_node_allows_no_loss_even_if_it_was_alone_in_the_in_sync_set() {
+    let changes = [claim(SECOND, 1, 1), lease(4 * SECOND, 1, LeaseState::Evicted), claim(5 * SECOND, 2, 2)];
+    let mut owners = Ownership::of(&changes);
+    assert_eq!(owners.losses(0).len(), 1);
+
+    owners.single_faults.push(0..6 * SECOND);
+    assert_eq!(owners.losses(0), []);
+}
+
+#[test]
+fn a_write_that_replaces_one_sent_after_its_deadline_is_detected() {
+    let mut owners = Ownership::default();
+    owners.single_faults.push(0..10 * SECOND);
+    let violations = |newer_sent: u64| {
+        let newer = Operation { version: Some((1, 1)), ..set(2, (newer_sent, 7 * SECOND)) };
+        let read = Operation { version: Some((1, 2)), ..get(Some(1), (8 * SECOND, 9 * SECOND)) };
+        deadlines::check(&[unknown_set(1, (0, SECOND)), newer, read], 64, &owners).len()
+    };
+
+    assert_eq!(violations(4 * SECOND), 0);
+    assert_eq!(violations(6 * SECOND), 1);
 }
 
 #[test]

@@ -1,12 +1,14 @@
 //! Checks client histories and ring records for violations, independently of how they were produced.
 //!
 //! - [`register`]: each key behaves as a linearizable register. It may become empty only where the ring's records show
-//!   that its partition could have been lost, and only once per loss.
+//!   that its partition could have been lost, and only once per loss. A single faulty node permits no loss.
 //! - [`versions`]: versions are unique and increase over time, and only the recorded owner executes an epoch's writes.
+//! - [`deadlines`]: no write begins after its deadline.
 //! - [`ownership`]: each epoch has one owner, and epochs never decrease.
 //! - [`appends`]: the external sink's tokens and contents agree with the responses that clients received.
 
 pub mod appends;
+pub mod deadlines;
 pub mod ownership;
 pub mod register;
 pub mod versions;
@@ -35,6 +37,7 @@ pub fn judge(evidence: &Evidence<'_>) -> Vec<String> {
     wrong.extend(evidence.writers.wrong.iter().map(|why| format!("writers' ring: {why}")));
     wrong.extend(appends::check(evidence.writes, evidence.operations));
     wrong.extend(versions::check(evidence.operations, evidence.partitions, evidence.cache));
+    wrong.extend(deadlines::check(evidence.operations, evidence.partitions, evidence.cache));
     let mut keys: BTreeMap<usize, Vec<&Operation>> = BTreeMap::new();
     for operation in evidence.operations.iter().filter(|o| !matches!(o.action, Action::Append(_))) {
         keys.entry(operation.key).or_default().push(operation);

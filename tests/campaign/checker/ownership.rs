@@ -4,6 +4,7 @@
 //! the intervals in which a partition may have lost its entries because no in-sync replica survived.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::time::Duration;
 
 use nats_ring::coord::{Claim, ClaimState, Lease, LeaseState};
@@ -14,6 +15,9 @@ use crate::history::{Moment, nanos};
 
 /// Tolerance for clock differences: record timestamps and client timestamps come from different processes.
 const SLACK: Duration = Duration::from_millis(50);
+
+/// The configured number of replicas.
+const REPLICAS: usize = 3;
 
 /// A change in the ring's bucket, with its server timestamp.
 #[derive(Debug, Clone)]
@@ -42,6 +46,8 @@ pub struct Ownership {
     claims: BTreeMap<usize, Vec<(Moment, Claim)>>,
     /// When each incarnation stopped being live.
     ended: HashMap<Incarnation, Moment>,
+    /// Intervals that began with all replicas in sync, and in which at most one node was faulty.
+    pub single_faults: Vec<Range<Moment>>,
     pub evictions: Vec<Eviction>,
     /// Violations found while building the history.
     pub wrong: Vec<String>,
@@ -113,11 +119,30 @@ impl Ownership {
             .sum()
     }
 
+    pub fn has_single_fault(&self, at: Moment) -> bool {
+        self.single_faults.iter().any(|interval| interval.contains(&at))
+    }
+
+    /// Whether the latest claim of every partition lists all its replicas, on live nodes.
+    pub fn is_fully_replicated(&self) -> bool {
+        self.claims.values().filter_map(|claims| claims.last()).all(|(_, claim)| {
+            let live = claim.replicas.iter().filter(|replica| !self.ended.contains_key(&replica.incarnation));
+            claim.state == ClaimState::Held && live.count() >= REPLICAS
+        })
+    }
+
+    /// The number of partitions with a claim that was written since then and lacks a replica.
+    pub fn under_replicated_since(&self, since: Moment) -> usize {
+        let lacks_replica = |(at, claim): &(Moment, Claim)| *at >= since && claim.replicas.len() < REPLICAS;
+        self.claims.values().filter(|claims| claims.iter().any(lacks_replica)).count()
+    }
+
     /// The intervals in which the partition's entries may have been lost.
     ///
     /// No loss is allowed between two claims if the former owner was still live at the second (a handoff), or if the
     /// new owner was in the recorded in-sync set, whose members have every acknowledged write. Loss is allowed if no
-    /// such member survived, if the claim was released, or if intermediate claims were not observed.
+    /// such member survived, if the claim was released, or if intermediate claims were not observed. A single
+    /// faulty node allows none, whatever the in-sync set said.
     pub fn losses(&self, partition: usize) -> Vec<Loss> {
         let Some(claims) = self.claims.get(&partition) else { return Vec::new() };
         let slack = nanos(SLACK);
@@ -135,6 +160,6 @@ impl Ownership {
             let from = from.filter(|_| unseen || !member);
             from.map(|from| Loss { from: from - slack, to: at + slack })
         });
-        lost.collect()
+        lost.filter(|loss| !self.has_single_fault(loss.to - slack)).collect()
     }
 }

@@ -1,0 +1,89 @@
+//! Clients that fill throttled links with `quorum` writes of up to 768 KiB, each to a key of its own.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use hyper::Method;
+
+use crate::clients::Doors;
+use crate::common::http::Http;
+
+const CLIENTS: usize = 12;
+const SIZES: [usize; 5] = [64 * 1024, 768 * 1024, 200_000, 500_000, 768 * 1024];
+/// Back-off after a failed request.
+const PAUSE: Duration = Duration::from_millis(200);
+const READ_LIMIT: Duration = Duration::from_secs(20);
+
+/// What one client wrote.
+#[derive(Default)]
+pub struct Writer {
+    path: String,
+    acknowledged: Option<Bytes>,
+    /// Writes with an unknown outcome since the last acknowledged one.
+    unknown: Vec<Bytes>,
+    /// Bytes that the nodes had to send at most: to the owner and, unless it rejected the write, to two replicas.
+    pub needed_bytes: u64,
+    /// The first failure other than `overloaded`.
+    pub failure: Option<String>,
+}
+
+/// Writes through all nodes in turn for this long, and waits for the last responses.
+pub async fn store(doors: &Doors, duration: Duration) -> Vec<Writer> {
+    let end = Instant::now() + duration;
+    join_all((0..CLIENTS).map(|client| Writer::run(client, doors, end))).await
+}
+
+impl Writer {
+    async fn run(client: usize, doors: &Doors, end: Instant) -> Self {
+        let http = Http::new();
+        let mut writer = Self { path: format!("/v1/keys/large-{client}?consistency=quorum"), ..Self::default() };
+        for turn in (client..).take_while(|_| Instant::now() < end) {
+            let value = Bytes::from(rand::random::<[u8; 8]>().repeat(SIZES[turn % SIZES.len()] / 8));
+            let response = http.request_with(Method::PUT, &writer.url(doors, turn), &[], Some(value.clone())).await;
+
+            let status = response.as_ref().map_or(504, |response| response.status);
+            writer.record(value, status);
+            if status >= 300 && status != 429 {
+                writer.failure.get_or_insert(response.map_or_else(|error| error, |response| response.text()));
+            }
+            if status >= 300 {
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+        writer
+    }
+
+    fn record(&mut self, value: Bytes, status: u16) {
+        let transfers = if matches!(status, 200..300 | 504) { 3 } else { 1 };
+        self.needed_bytes += transfers * value.len() as u64;
+
+        if status < 300 {
+            self.acknowledged = Some(value);
+            self.unknown.clear();
+        } else if status == 504 {
+            self.unknown.push(value);
+        }
+    }
+
+    fn url(&self, doors: &Doors, turn: usize) -> String {
+        let doors = doors.read().unwrap();
+        format!("{}{}", doors[turn % doors.len()].1, self.path)
+    }
+
+    /// Describes a violation, unless the key has its last acknowledged value or a later one.
+    pub async fn verify(&self, doors: &Doors) -> Option<String> {
+        let acknowledged = self.acknowledged.as_ref()?;
+        let end = Instant::now() + READ_LIMIT;
+        for turn in (0..).take_while(|_| Instant::now() < end) {
+            match Http::new().get(&self.url(doors, turn)).await {
+                Ok(response) if response.body == acknowledged || self.unknown.contains(&response.body) => return None,
+                Ok(response) if matches!(response.status, 200 | 404) => {
+                    return Some(format!("{}: the last acknowledged value is lost ({})", self.path, response.status));
+                }
+                _ => tokio::time::sleep(PAUSE).await,
+            }
+        }
+        Some(format!("{} cannot be read within {READ_LIMIT:?}", self.path))
+    }
+}

@@ -19,7 +19,7 @@ BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: features openapi monitoring explore install clients previous faults busy sim sim-guards model deny-version
-.PHONY: instructions build-release bench-workers bench-ui lint
+.PHONY: instructions build-release bench-workers bench-ui bench-overload lint
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
 # `##` describes a common target, and `###` any other.
@@ -124,6 +124,10 @@ bench-ui: install build-release ### cost of an open web UI for the node and the 
 	PATH='$(CURDIR)/nats/.bin':"$$PATH" NODE_PATH=target/tools/browser/node_modules NATS_SERVER=nats-server \
 		CHROMIUM="$$(command -v "$${CHROMIUM:-chromium}")" PROGRAM='$(TARGET)/release/nats-ring' node tests/ui/cost.cjs
 
+bench-overload: install build-release ### throughput at 100 Mbit/s under ten times the load that fits; VALUE_BYTES=250000 CONSISTENCY=quorum
+	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' VALUE_BYTES='$(VALUE_BYTES)' CONSISTENCY='$(CONSISTENCY)' \
+		$(TEST_CARGO) bench --profile test --locked --bench overload
+
 large: install build-release ### start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 IDLE=30
 	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' \
 		BUSY='$(BUSY)' IDLE='$(IDLE)' $(TEST_CARGO) bench --profile test --locked --bench large_rings
@@ -194,11 +198,13 @@ build-checks:
 	$(TEST_CARGO) test --locked --no-run --test campaign $(BENCHES:%=--bench %) $(BENCHES_CHECKED:%=--bench %)
 	$(TEST_CARGO) build --locked --examples
 
-# Every regression seed and guard seed, 500 others, and 90 with withdrawals. Seeds below 501 never read from replicas.
+# Every regression seed and guard seed, 500 others, 90 with withdrawals and 150 with slow links.
+# Seeds below 501 never read from replicas.
 sim-short:
 	SIM_KNOWN=all $(TEST_CARGO) test --locked --test sim
 	SIM_SEEDS=501..1001 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_SEEDS=4000000000..4000000090 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
+	SIM_SEEDS=5000000000..5000000150 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 
 # Shows that the benchmarks run, for a second or two each. It does not measure.
 bench-short: install

@@ -80,7 +80,7 @@ impl DelayedWatch {
             self.ended = true;
             return;
         };
-        let due = self.env.clock.elapsed() + self.env.watch_lag();
+        let due = self.env.clock.elapsed() + self.env.watch_lag() + self.connection.inbound_delay();
         self.last_due = self.last_due.max(due);
         self.in_flight.push_back((self.last_due, item));
     }

@@ -11,7 +11,7 @@ use super::ring::TestRing;
 use crate::coord::{Key, LeaseState, Record, Store};
 use crate::node::Ring;
 use crate::ring::StaleRecords;
-use crate::rpc::mem::BusFaults;
+use crate::rpc::mem::{BusFaults, LinkShape};
 use crate::types::NodeName;
 
 impl TestRing {
@@ -67,6 +67,24 @@ impl TestRing {
     /// Sets the maximum delay of each message to or from this node, in addition to [`BusFaults::delay`].
     pub fn set_bus_delay(&self, name: &str, max_delay: Duration) {
         self.with_member(name, |member| member.bus.set_delay(max_delay));
+    }
+
+    /// Sets the speed of a node's link to NATS, and from it. Messages and store operations wait in one ordered queue per
+    /// direction. Heartbeats have their own connection, so only the latency and stalls delay them. Messages are lost
+    /// only beyond 64 MiB in a queue, or if the node is disconnected when they are due.
+    pub fn set_link_shape(&self, name: &str, outbound: LinkShape, inbound: LinkShape) {
+        self.with_member(name, |member| {
+            member.bus.link().outbound.set_shape(outbound);
+            member.bus.link().inbound.set_shape(inbound);
+        });
+    }
+
+    /// The current delays of both directions of a node's link added up, with their queues. See [`LinkShape`].
+    pub fn link_round_trip(&self, name: &str) -> Duration {
+        self.with_member(name, |member| {
+            let link = member.bus.link();
+            link.outbound.delay_behind_queue() + link.inbound.delay_behind_queue()
+        })
     }
 
     /// Makes JetStream unresponsive, as when it has no leader, while core NATS keeps working. Until this is reset, no

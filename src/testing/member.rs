@@ -111,14 +111,16 @@ pub(super) fn build_fakes(
     let clock = env.clock.at_rate(node.clock_rate);
     let (sender, connected) = watch::channel(true);
     let stores = [env.store.connect(), env.store.connect()];
+    let bus = observed_bus(env, switch, Some(node_process.clone()), clock.clone());
     let connection = |index| {
         let delay = DelayRange { min: Duration::ZERO, max: settings.store_delay };
-        let connection = Arc::new(StoreConnection::new(node_process.clone(), index == HEARTBEAT, clock.clone(), delay));
+        let link = Arc::clone(bus.link());
+        let connection =
+            Arc::new(StoreConnection::new(node_process.clone(), index == HEARTBEAT, clock.clone(), delay, link));
         env.add_connection(&connection);
         connection
     };
     let connections = [connection(DATA), connection(HEARTBEAT)];
-    let bus = observed_bus(env, switch, Some(node_process.clone()), clock.clone());
     let simulated_store = |index: usize, bus: Option<MemBus>| SimulatedStore {
         env: Arc::clone(env),
         connection: Arc::clone(&connections[index]),
@@ -214,6 +216,7 @@ impl NodeControls {
             is_heartbeat,
             self.connections[HEARTBEAT].clock.clone(),
             self.connections[HEARTBEAT].delay(),
+            Arc::clone(self.bus.link()),
         ));
         SimulatedStore { env: Arc::clone(&self.env), connection, store: self.env.store.connect(), bus: None }
     }

@@ -118,6 +118,7 @@
 //! | [`TestRing::set_data_link`], [`TestRing::set_heartbeat_link`] | a fault of one connection | as above |
 //! | [`TestRing::wedge`], [`TestRing::unwedge`] | a stuck main loop | as after a pause |
 //! | [`TestRing::set_store_delay`], [`TestRing::set_bus_delay`] | a slow network | none |
+//! | [`TestRing::set_link_shape`] | a distant, saturated or stalled link | the same, with default shapes |
 //! | [`TestNode::clock_rate`] | clock drift | none |
 //!
 //! A node that recovers within its lease resumes at the same epochs. Otherwise it is replaced, and rejoins as a new
@@ -168,7 +169,7 @@ pub use ring::{TestRing, Unsettled};
 #[doc(hidden)]
 pub use crate::rpc::mem::BusFaultCounts;
 #[doc(inline)]
-pub use crate::rpc::mem::BusFaults;
+pub use crate::rpc::mem::{BusFaults, LinkShape};
 
 /// The name of [`ObservedWrite`] in release 0.2.
 #[doc(hidden)]

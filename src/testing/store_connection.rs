@@ -17,7 +17,7 @@ use super::link::Link;
 use super::observer::{NodeProcess, Observed, ObservedWrite};
 use crate::coord::mem::MemStore;
 use crate::coord::{CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchScope, WatchStream};
-use crate::rpc::mem::MemBus;
+use crate::rpc::mem::{MemBus, Pipe, ShapedLink};
 use crate::types::Clock;
 
 /// Timeout for a read or the start of a watch, the same as in the real adapter.
@@ -30,6 +30,8 @@ pub(super) struct StoreConnection {
     /// Whether this is the node's heartbeat connection, as opposed to its data connection.
     pub(super) heartbeat: bool,
     pub(super) clock: SimulatedClock,
+    /// Shared with the node's bus and its other connection.
+    shaped_link: Arc<ShapedLink>,
     state: Mutex<StoreConnectionState>,
     /// Wakes in-flight operations so that they recheck the state.
     pub(super) changed: Notify,
@@ -51,9 +53,15 @@ pub(super) struct DelayRange {
 }
 
 impl StoreConnection {
-    pub(super) fn new(node_process: NodeProcess, heartbeat: bool, clock: SimulatedClock, delay: DelayRange) -> Self {
+    pub(super) fn new(
+        node_process: NodeProcess,
+        heartbeat: bool,
+        clock: SimulatedClock,
+        delay: DelayRange,
+        shaped_link: Arc<ShapedLink>,
+    ) -> Self {
         let state = Mutex::new(StoreConnectionState { link: Link::Up, disconnects: 0, delay });
-        Self { node_process, heartbeat, clock, state, changed: Notify::new() }
+        Self { node_process, heartbeat, clock, shaped_link, state, changed: Notify::new() }
     }
 
     fn state(&self) -> MutexGuard<'_, StoreConnectionState> {
@@ -70,6 +78,24 @@ impl StoreConnection {
 
     pub(super) fn delay(&self) -> DelayRange {
         self.state().delay
+    }
+
+    fn delay_on(&self, pipe: &Pipe) -> Duration {
+        if self.heartbeat { pipe.delay_beside_queue() } else { pipe.delay_behind_queue() }
+    }
+
+    /// The time that the node's link adds to a request that is sent now.
+    fn outbound_delay(&self) -> Duration {
+        self.delay_on(&self.shaped_link.outbound)
+    }
+
+    /// The time that the node's link adds to a response or change that the store sends now.
+    pub(super) fn inbound_delay(&self) -> Duration {
+        self.delay_on(&self.shaped_link.inbound)
+    }
+
+    fn round_trip_delay(&self) -> Duration {
+        self.outbound_delay() + self.inbound_delay()
     }
 
     pub(super) fn set_delay(&self, min: Duration, max: Duration) {
@@ -129,13 +155,13 @@ impl SimulatedStore {
         if !self.connection.wait_for_link(disconnects, Link::carries_out).await {
             return None;
         }
-        sleep_unless_zero(conditions.outbound_delay).await;
+        sleep_unless_zero(conditions.outbound_delay + self.connection.outbound_delay()).await;
         // The write shares its connection with the bus, so the bus's earlier subscriptions have reached the server too.
         if let Some(bus) = &self.bus {
             bus.simulate_round_trip();
         }
         let outcome = self.env.process_write(&write, &conditions).await?;
-        sleep_unless_zero(response_delay).await;
+        sleep_unless_zero(response_delay + self.connection.inbound_delay()).await;
         let arrives = self.connection.wait_for_link(disconnects, Link::carries_in).await;
         (arrives && !self.env.is_silent()).then_some(outcome)
     }
@@ -145,7 +171,8 @@ impl SimulatedStore {
     async fn send_write(&self, write: &Arc<ObservedWrite>) -> Option<CasOutcome> {
         let (conditions, response_delay) = self.env.pick_conditions(&self.connection);
         let trip = self.clone().round_trip(Arc::clone(write), conditions, response_delay);
-        if conditions.outbound_delay.is_zero() && response_delay.is_zero() && self.connection.link() == Link::Up {
+        let delay = conditions.outbound_delay + response_delay + self.connection.round_trip_delay();
+        if delay.is_zero() && self.connection.link() == Link::Up {
             return trip.await;
         }
         let (sender, receiver) = oneshot::channel();
@@ -158,7 +185,7 @@ impl SimulatedStore {
         receiver.await.ok()
     }
 
-    /// Waits until a read can proceed, which is immediately if the link is up. A read issued while JetStream is
+    /// Waits until a read can proceed, which takes one round trip if the link is up. A read issued while JetStream is
     /// unresponsive always times out.
     async fn wait_until_readable(&self) -> Result<(), StoreError> {
         let disconnects = self.connection.disconnects();
@@ -169,6 +196,7 @@ impl SimulatedStore {
             if self.env.is_silent() {
                 std::future::pending::<()>().await;
             }
+            sleep_unless_zero(self.connection.round_trip_delay()).await;
             self.connection.wait_for_link(disconnects, |link| link == Link::Up).await
         };
         match tokio::time::timeout(READ_TIMEOUT, readable).await {

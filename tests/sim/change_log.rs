@@ -18,6 +18,9 @@ pub(crate) struct Told {
     pub(crate) witness: Arc<Witness>,
     pub(crate) key: Bytes,
     pub(crate) deletes: bool,
+    /// The number that the request writes, if it can be traced to its caller.
+    pub(crate) value: Option<u64>,
+    pub(crate) payload_bytes: usize,
 }
 
 impl std::fmt::Debug for Told {
@@ -51,7 +54,9 @@ impl ChangeLog for Told {
         let what = (self.key.clone(), self.deletes, may_end(&self.key));
         self.witness.ask(|judge| {
             judge.copies.iter_mut().for_each(|copies| copies.appended(partition, term, version, what.clone()));
+            judge.saturation.iter_mut().for_each(|saturation| saturation.appended(self.payload_bytes));
         });
+        self.witness.judge(|judge, at| judge.deadlines.write_begins(self.value, at));
         if let Some(log) = self.grant.log() {
             log.append(change);
         }
@@ -59,6 +64,18 @@ impl ChangeLog for Told {
 
     fn copies(&self) -> ReplicationState {
         self.grant.log().map_or(ReplicationState::ONE, ChangeLog::copies)
+    }
+
+    fn is_far_ahead(&self) -> bool {
+        self.grant.log().is_some_and(ChangeLog::is_far_ahead)
+    }
+
+    fn before_write(&self, bytes: usize) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
+        self.grant.log()?.before_write(bytes)
+    }
+
+    fn before_acknowledgement(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
+        self.grant.log()?.before_acknowledgement()
     }
 
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {

@@ -9,7 +9,7 @@ use nats_ring::types::{Consistency, Factor, OnLoss, ReplicationSettings};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::schedule;
+use crate::{link_faults, schedule};
 
 /// The class of faults in a run. Injecting every class in every run would mask bugs that one class alone exposes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,13 +26,19 @@ pub(crate) enum Climate {
     Amnesia,
     /// All of these.
     Everything,
+    /// One node is slow, stalls and fails. No write that was acknowledged at `quorum` may be lost.
+    OneFaultyNode,
+    /// One node has a high latency. In addition, requests through the others must succeed after five leases.
+    OneDistantNode,
+    /// Large values fill all links. No replica may be dropped, and requests may fail only as `overloaded`.
+    Saturated,
 }
 
 const CLIMATES: [Climate; 6] =
     [Climate::Planned, Climate::Process, Climate::Network, Climate::Store, Climate::Amnesia, Climate::Everything];
 
 /// The production limit on parked requests.
-const PARKED_USUAL: usize = 2048;
+pub(crate) const PARKED_USUAL: usize = 2048;
 /// Percentage of seeds that use the [`Rare`] options.
 const RARE_PERCENT: u32 = 20;
 
@@ -126,6 +132,8 @@ pub(crate) struct Scenario {
     pub(crate) copying: Option<Copying>,
     /// How long an evicted node's replica assignments stay reserved.
     pub(crate) evicted_delay: Duration,
+    /// The only node that faults may hit, if they are limited to one.
+    pub(crate) faulty_node: Option<String>,
 }
 
 pub(crate) fn one_of<T: Copy>(rng: &mut SmallRng, of: &[T]) -> T {
@@ -141,6 +149,15 @@ impl Scenario {
     pub(crate) fn sets_known_after(&self) -> Duration {
         let calm = Duration::from_millis(500) + 4 * (self.watch_lag + self.store_delay);
         if self.climate == Climate::Planned { calm } else { calm + self.timing.lease * 4 }
+    }
+
+    pub(crate) fn has_link_faults(&self) -> bool {
+        self.seed >= link_faults::FIRST_SEED
+    }
+
+    /// Whether the ring has all its replicas when the faults begin, and at most one node is faulty.
+    pub(crate) fn keeps_quorum_writes(&self) -> bool {
+        matches!(self.climate, Climate::OneFaultyNode | Climate::OneDistantNode | Climate::Saturated)
     }
 
     pub(crate) fn of(seed: u64) -> Self {
@@ -163,7 +180,7 @@ impl Scenario {
         let watch_lag = in_calm(&mut rng, &[0, 0, 20, 600]).max(rare.watch_lag);
         // No request may fail in a planned run, so the parking limit must not be reached.
         let parked = if calm { PARKED_USUAL } else { one_of(&mut rng, &[PARKED_USUAL, 4, 12]) };
-        Self {
+        let mut scenario = Self {
             seed,
             climate,
             partitions: one_of(&mut rng, &[1, 2, 3, 5, 8, 8, 16, 16, 32, 64]),
@@ -180,7 +197,13 @@ impl Scenario {
             parked,
             copying: copying(&mut rng),
             evicted_delay: evicted_delay(seed),
+            faulty_node: None,
+        };
+
+        if scenario.has_link_faults() {
+            link_faults::add(&mut rng, &mut scenario);
         }
+        scenario
     }
 }
 

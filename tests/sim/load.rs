@@ -15,13 +15,15 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
+use crate::availability::Promise;
 use crate::change_log::expires;
 use crate::fault_counts::Kind;
-use crate::generator::{Load, one_of, percent};
+use crate::generator::{Load, Scenario, one_of, percent};
 use crate::history::{Answered, Asked, What, Witness};
+use crate::values;
 use crate::world::{Through, World};
 
-pub(crate) const LIMITS: Limits = Limits { max_value_bytes: 4096 };
+pub(crate) const LIMITS: Limits = Limits { max_value_bytes: values::LARGE_BYTES_MAX };
 /// Response timeout of plain clients. Requests parked during a move must be answered within it.
 const PLAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -32,6 +34,8 @@ pub(crate) struct Wanted {
     pub(crate) asked: Asked,
     /// `None` uses the ring's consistency level.
     pub(crate) level: Option<Consistency>,
+    /// The size of a large value, or zero. Plain clients use only small ones.
+    pub(crate) padded_bytes: usize,
 }
 
 /// Request outcome counters and workload control flags.
@@ -48,6 +52,12 @@ pub(crate) struct Figures {
 }
 
 impl Figures {
+    pub(crate) fn new(scenario: &Scenario) -> Self {
+        // Longer values would change the chunks of full syncs, and with them the runs of recorded seeds.
+        let first_value = if scenario.has_link_faults() { values::FIRST_TRACEABLE } else { 0 };
+        Self { next_value: AtomicU64::new(first_value), ..Self::default() }
+    }
+
     pub(crate) fn requests(&self) -> u64 {
         [&self.ok, &self.unknown, &self.refused].iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
@@ -76,7 +86,8 @@ pub(crate) async fn client(world: Arc<World>, number: usize, think: Duration) {
         let asked = pick_operation(&mut rng, &world, (key, plain));
         let level = pick_level(&mut rng, &world);
         let who: usize = rng.random_range(0..1000);
-        request(&world, number, Wanted { key, asked, level }, if plain { None } else { Some(who) }).await;
+        request(&world, number, Wanted { key, asked, level, padded_bytes: 0 }, if plain { None } else { Some(who) })
+            .await;
     }
 }
 
@@ -114,7 +125,7 @@ pub(crate) const PROBE: usize = usize::MAX;
 
 /// Sends one request through a node, or as a plain client if `who` is `None`. Checks and returns the outcome.
 pub(crate) async fn request(world: &World, client: usize, wanted: Wanted, who: Option<usize>) -> Answered {
-    let Wanted { key, asked, level } = wanted;
+    let Wanted { key, asked, level, .. } = wanted;
     let through = who.map(|who| world.some_node(who));
     let must = world.figures.must_succeed.load(Ordering::Relaxed);
     let witness: &Witness = &world.witness;
@@ -135,6 +146,9 @@ pub(crate) async fn request(world: &World, client: usize, wanted: Wanted, who: O
         None => judge.register.ended(key, asked, began, (answered, now)),
         Some(age) => judge.register.ended_at_copy(key, began, (answered, now, age)),
     });
+    if let Asked::Set(value, _) = asked {
+        witness.ask(|judge| judge.deadlines.caller_returned(value, at));
+    }
     if age.is_some() {
         world.fire(if world.has_near_caches() { Kind::ReadNear } else { Kind::ReadFromCopy });
     }
@@ -183,7 +197,7 @@ type Ended = ((Answered, String), Option<Duration>);
 
 /// Sends a request through a node. The caller shares that node's crashes and pauses.
 async fn native(world: &World, client: usize, wanted: Wanted, through: Through) -> Ended {
-    let Wanted { key, asked, level } = wanted;
+    let Wanted { key, asked, level, padded_bytes } = wanted;
     let caller: Arc<dyn Caller> = match world.scenario.load.nameless {
         true => Arc::new(Nameless(through.ring.clone())),
         false => Arc::new(through.ring.clone()),
@@ -203,7 +217,7 @@ async fn native(world: &World, client: usize, wanted: Wanted, through: Through) 
     let call = async {
         match asked {
             Asked::Set(value, ttl) => {
-                let stored = cache.set(key, Bytes::from(value.to_string()), ttl).await?;
+                let stored = cache.set(key, values::encode(value, padded_bytes), ttl).await?;
                 Ok(Answered::Stored(stored.version))
             }
             // Reads after the workload has stopped must go to the owner, to check that it responds.
@@ -212,12 +226,12 @@ async fn native(world: &World, client: usize, wanted: Wanted, through: Through) 
                 // Several events can share one simulated instant, and the response may predate them.
                 age = of_other.map(|age| age + Duration::from_nanos(1));
                 Ok(match reply.found {
-                    Some(entry) => Answered::Found(number(&entry.value), entry.version),
+                    Some(entry) => Answered::Found(values::decode(&entry.value), entry.version),
                     None => Answered::Missing,
                 })
             }
             Asked::Get => Ok(match cache.get(key).await?.found {
-                Some(entry) => Answered::Found(number(&entry.value), entry.version),
+                Some(entry) => Answered::Found(values::decode(&entry.value), entry.version),
                 None => Answered::Missing,
             }),
             Asked::Delete if invalidates(world) => {
@@ -229,7 +243,14 @@ async fn native(world: &World, client: usize, wanted: Wanted, through: Through) 
             }),
         }
     };
-    let ended = match through.gone.run_until_cancelled(call).await {
+    world.witness.ask(|judge| judge.requested(partition, through.ring.name(), padded_bytes));
+    let promise = Promise::of_request(world, wanted, through.ring.name());
+    let result = through.gone.run_until_cancelled(call).await;
+    if let Some(Err(error)) = &result {
+        promise.check_failure(world, error);
+    }
+
+    let ended = match result {
         Some(Ok(answered)) => (answered, String::new()),
         Some(Err(error)) => (failed(&error), error.to_string()),
         None => (Answered::Unknown, "the node it went through stopped".to_owned()),
@@ -254,12 +275,8 @@ fn refusal(code: &str) -> Answered {
     }
 }
 
-fn number(bytes: &[u8]) -> u64 {
-    std::str::from_utf8(bytes).ok().and_then(|text| text.parse().ok()).unwrap_or(0)
-}
-
 async fn plain(world: &World, wanted: Wanted) -> Ended {
-    let Wanted { key, asked, level } = wanted;
+    let Wanted { key, asked, level, .. } = wanted;
     let level = level.map_or(String::new(), |level| format!(r#","consistency":"{level}""#));
     let key = String::from_utf8_lossy(&world.keys[key]).into_owned();
     let (operation, body) = match asked {

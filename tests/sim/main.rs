@@ -8,6 +8,7 @@
 //! - `make sim SEED=n` replays one seed and prints its timeline (`SIM_SEED=n`).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
+mod availability;
 mod campaign;
 mod change_log;
 mod convergence;
@@ -19,6 +20,8 @@ mod generator;
 mod guards;
 mod history;
 mod invariants;
+mod link_faults;
+mod link_model;
 mod load;
 #[allow(dead_code)]
 #[path = "../memory/planner/optimum.rs"]
@@ -27,6 +30,7 @@ mod regressions;
 mod run;
 mod schedule;
 mod service;
+mod values;
 mod world;
 
 use campaign::Campaign;
@@ -65,7 +69,7 @@ fn regression_seeds_pass() {
 
 #[test]
 fn the_same_seed_produces_the_same_history() {
-    for seed in [2, 3, 5] {
+    for seed in [2, 3, 5, link_faults::FIRST_SEED] {
         let [first, second] = [replay(seed, Timeline::Kept), replay(seed, Timeline::Kept)];
         let text = |outcome: &run::Outcome| outcome.timeline.iter().map(ToString::to_string).collect::<Vec<_>>();
         let (first, second) = (text(&first), text(&second));

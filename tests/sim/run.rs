@@ -14,7 +14,8 @@ use crate::convergence::{copies_agree, show_the_store, strongest};
 use crate::fault_counts::{Fired, Kind};
 use crate::generator::{Climate, Scenario};
 use crate::history::{Answered, Line, Timeline, Witness};
-use crate::invariants::{Broken, Judge, ensure, is_best};
+use crate::invariants::{Broken, Judge, Saturation, ensure, is_best};
+use crate::link_faults::LARGE_KEYS;
 use crate::load::{self, Wanted};
 use crate::world::{End, World};
 
@@ -149,7 +150,7 @@ fn make(scenario: Scenario, timeline: Timeline) -> Arc<World> {
     World::new(ring, scenario, witness, keys)
 }
 
-/// The workload's keys, followed by one probe key per partition for the final check.
+/// The workload's keys, followed by one probe key per partition for the final check, and the keys of large values.
 fn keys(scenario: &Scenario) -> Vec<Bytes> {
     let mut keys: Vec<Bytes> = (0..scenario.load.keys).map(|n| Bytes::from(format!("{n}"))).collect();
     let count = PartitionCount::new(scenario.partitions).expect("drawn in its range");
@@ -163,6 +164,9 @@ fn keys(scenario: &Scenario) -> Vec<Bytes> {
         }
     }
     keys.extend(last.into_iter().flatten());
+    if scenario.has_link_faults() {
+        keys.extend((0..LARGE_KEYS).map(|n| Bytes::from(format!("large-{n}"))));
+    }
     keys
 }
 
@@ -173,6 +177,12 @@ async fn live(world: &Arc<World>) -> Result<(), Broken> {
         world.join();
     }
     settle(world, "at the beginning").await?;
+    if world.scenario.keeps_quorum_writes() {
+        copies_agree(world).await?;
+    }
+    if world.scenario.climate == Climate::Saturated {
+        world.witness.ask(|judge| judge.saturation = Some(Saturation::default()));
+    }
     world.figures.must_succeed.store(world.scenario.climate == Climate::Planned, Ordering::Relaxed);
     let clients = start_clients(world);
     happen(world, began).await?;
@@ -188,6 +198,7 @@ async fn live(world: &Arc<World>) -> Result<(), Broken> {
         settle(world, "after the members' next renewals").await?;
     }
     is_balanced(world)?;
+    world.witness.judge(|judge, _| judge.saturation.take().map_or(Ok(()), Saturation::check_traffic));
     change_an_owner(world).await?;
     world.figures.must_succeed.store(true, Ordering::Relaxed);
     while world.figures.requests() < REQUESTS_MIN {
@@ -341,10 +352,11 @@ async fn every_partition_serves(world: &Arc<World>) -> Result<(), Broken> {
     copies_agree(world).await?;
     let level = strongest(world);
     let first = world.scenario.load.keys;
-    for key in first..world.keys.len() {
+    for key in first..first + usize::from(world.scenario.partitions) {
         let asked = world.figures.next_write(None);
         for asked in [asked, crate::history::Asked::Get] {
-            let answered = load::request(world, load::PROBE, Wanted { key, asked, level }, Some(key)).await;
+            let answered =
+                load::request(world, load::PROBE, Wanted { key, asked, level, padded_bytes: 0 }, Some(key)).await;
             let unserved = [Answered::Unknown, Answered::Refused, Answered::TooFew, Answered::Missing];
             let served = !unserved.contains(&answered);
             ensure(served, "every partition serves after the faults", || {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use nats_ring::ring::Timing;
-use nats_ring::testing::Link;
+use nats_ring::testing::{Link, LinkShape};
+use nats_ring::types::Consistency;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
@@ -34,6 +35,10 @@ pub(crate) enum Action {
     Bus { trouble: BusTrouble, lasts: Duration },
     /// Delays the node's incoming and outgoing messages by up to `up_to`.
     SlowNode { who: usize, up_to: Duration, lasts: Duration },
+    /// Gives the node's link a latency, a bandwidth or a stall. Nothing is lost.
+    Shape { who: usize, outbound: LinkShape, inbound: LinkShape, lasts: Duration },
+    /// Starts clients that store values of this size as fast as they can.
+    LargeValues { clients: usize, bytes: usize, level: Consistency },
     /// JetStream stops responding, as during a leader election.
     Leaderless { lasts: Duration },
     /// Makes `percent` of compare-and-set operations fail as `kind` says.
@@ -161,6 +166,7 @@ fn draw_trouble(rng: &mut SmallRng, climate: Climate, timing: &Timing) -> Action
         Climate::Store => store(rng, timing),
         Climate::Amnesia if percent(rng, 20) => amnesia(rng, timing),
         Climate::Amnesia => one_of(rng, &[process as Draw, network, store])(rng, timing),
+        Climate::OneFaultyNode | Climate::OneDistantNode | Climate::Saturated => unreachable!("drawn in `link_faults`"),
         Climate::Everything => {
             // Metadata loss releases everything, so it must be rare or it would mask other faults.
             let last = if percent(rng, 5) { 4 } else { 3 };

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use nats_ring::cache::CacheService;
 use nats_ring::replica::ReplicatedChange;
-use nats_ring::service::{BoxError, Chunks, ExecutedNow, Grant, Release, Request, Service, ServiceError};
+use nats_ring::service::{BoxError, Chunks, ExecutedNow, Grant, Preparation, Release, Request, Service, ServiceError};
 use nats_ring::testing::NodeProcess;
 use nats_ring::types::{Clock, Consistency, PartitionId};
 
@@ -16,6 +16,7 @@ use crate::change_log::Told;
 use crate::history::{CopyDone, Hook, ProcessId, Term, What, Witness};
 use crate::invariants::Execution;
 use crate::schedule::HookTrouble;
+use crate::values;
 
 /// The fault currently injected into a process's hooks, and counts of those fired.
 #[derive(Default)]
@@ -150,7 +151,16 @@ impl Recorded {
             "invalidate" => (tag(&request.payload), true),
             operation => (request.key.clone(), operation == "delete"),
         };
-        Told { grant: grant.clone(), process, witness: Arc::clone(&self.witness), key, deletes }.seen()
+
+        // With a log, the deadline is checked when the write is appended, after any wait in the cache.
+        let value = values::find_in(&request.payload);
+        if grant.log().is_none() {
+            self.witness.judge(|judge, at| judge.deadlines.write_begins(value, at));
+        }
+
+        let payload_bytes = request.payload.len();
+        Told { grant: grant.clone(), process, witness: Arc::clone(&self.witness), key, deletes, value, payload_bytes }
+            .seen()
     }
 
     fn execution_ms(&self, request: &Request) -> u64 {
@@ -194,6 +204,10 @@ impl Service for Recorded {
         self.cache.on_release(grants, why).await?;
         running.ok = true;
         suffered
+    }
+
+    fn prepare(&self, grant: &Grant, request: &Request) -> Option<Preparation> {
+        self.cache.prepare(grant, request)
     }
 
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {

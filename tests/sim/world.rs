@@ -4,9 +4,11 @@
 
 mod actions;
 mod degraded;
+mod links;
 mod withdrawal;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -30,7 +32,7 @@ use crate::schedule::{Action, Wires};
 use crate::service::{Mood, Recorded};
 
 /// Far more than the workload writes, so nothing is evicted.
-const MEMORY_BYTES: u64 = 64 << 20;
+const MEMORY_BYTES: u64 = 256 << 20;
 /// Delay before restarting a process that exited by itself.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 /// Capacity in bytes and maximum entry age of a near cache.
@@ -53,6 +55,8 @@ pub(crate) struct Member {
     /// The service, for inspecting its contents.
     service: Arc<Recorded>,
     pub(crate) wedged: bool,
+    /// Whether its link is slowed down.
+    is_shaped: bool,
     /// In-flight calls through this node.
     calls: TaskTracker,
     /// A client with a near cache that reads through this node.
@@ -69,6 +73,7 @@ pub(crate) enum End {
     Hooks(ProcessId),
     Unwedge(ProcessId),
     Fast(ProcessId),
+    Unshape(ProcessId),
     Back,
     Bus,
     Leader,
@@ -102,10 +107,14 @@ struct State {
     members: Vec<Member>,
     store_faults: StoreFaults,
     bus_faults: BusFaults,
-    /// Time until which a lagging watch may still deliver updates.
+    /// Time until which a lagging watch or a slow link may still deliver updates.
     told_by: Duration,
     /// Store reads fail, so no node can start.
     unreadable: bool,
+    /// The only node that actions may pick, until the faults heal.
+    only_target: Option<String>,
+    /// The time during which one node is slow, and the others must have recovered from that.
+    recovered: Range<Duration>,
     processes: u16,
     /// Number of processes started under each name.
     of_name: BTreeMap<String, u32>,
@@ -150,13 +159,16 @@ impl World {
             bus_faults: usual,
             told_by: Duration::ZERO,
             unreadable: false,
+            only_target: scenario.faulty_node.clone(),
+            recovered: Range::default(),
             processes: 0,
             of_name: BTreeMap::new(),
             names: 0,
             starting: 0,
             ends: Vec::new(),
         };
-        let (figures, fired) = (Figures::default(), Mutex::default());
+        let figures = Figures::new(&scenario);
+        let fired = Mutex::default();
         let began = ring.clock().now();
         Arc::new(Self { began, ring, scenario, witness, figures, keys, fired, state: Mutex::new(state) })
     }
@@ -222,6 +234,12 @@ impl World {
         let member = up.get(who % up.len().max(1))?;
         let (ring, near, gone) = (member.ring.clone(), member.near.clone(), member.gone.clone());
         Some(Through { ring, near, gone, _call: member.calls.token() })
+    }
+
+    /// Whether a request through `node` that begins now must succeed although another node is slow.
+    pub(crate) fn must_have_recovered(&self, node: &NodeName) -> bool {
+        let now = self.witness.now();
+        self.state().recovered.contains(&now) && self.scenario.faulty_node.as_deref() != Some(node.as_str())
     }
 
     /// Names of the running nodes that are not draining.
@@ -314,6 +332,7 @@ impl World {
             paused,
             cut,
             wedged,
+            is_shaped: false,
             calls,
             near,
             _comparer,
@@ -420,7 +439,11 @@ impl World {
         let at = state.members.iter().position(|member| member.process == process)?;
         let member = state.members.remove(at);
         member.gone.cancel();
+        let now = self.witness.now();
         self.witness.ask(|judge| {
+            if member.is_shaped {
+                judge.set_slow_until(&member.service.of.node, now);
+            }
             judge.grants.ended(process);
             judge.copies.iter_mut().for_each(|copies| copies.ended(&member.service.of));
         });
@@ -434,7 +457,8 @@ impl World {
     /// Picks the member at index `who`, modulo the number that satisfy `fits`.
     fn pick(&self, who: usize, fits: impl Fn(&Member) -> bool) -> Option<ProcessId> {
         let state = self.state();
-        let fitting: Vec<ProcessId> = state.members.iter().filter(|m| fits(m)).map(|m| m.process).collect();
+        let targets = state.members.iter().filter(|m| state.only_target.as_ref().is_none_or(|name| *name == m.name));
+        let fitting: Vec<ProcessId> = targets.filter(|m| fits(m)).map(|m| m.process).collect();
         (!fitting.is_empty()).then(|| fitting[who % fitting.len()])
     }
 

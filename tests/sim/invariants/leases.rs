@@ -72,6 +72,8 @@ pub(crate) struct Leases {
     /// Whether the store is faulty. `store_was_ill` is when it last failed or recovered.
     store_ill: bool,
     store_was_ill: Duration,
+    /// Until when each node's link delays its heartbeats.
+    pub(super) slow_until: HashMap<NodeName, Duration>,
     pub(crate) outage: Outage,
     /// Number of evictions. A misbehaving hook can cost a node its lease, and the loop may wait for that.
     pub(crate) evictions: u32,
@@ -235,7 +237,8 @@ impl Leases {
         }
         // Allow one full lease of health, plus time for a heartbeat in flight or awaiting retry.
         let lease = Duration::from_millis(before.lease.lease_ms);
-        let well_since = health.ill.max(self.store_was_ill) + BLIND;
+        let slow_until = self.slow_until.get(node).map_or(Duration::ZERO, |until| at.min(*until));
+        let well_since = health.ill.max(slow_until).max(self.store_was_ill) + BLIND;
         ensure(at < well_since + lease.mul_f64(FASTEST) + lease / 2, HEALTHY, || {
             format!("{node} (start {}) is evicted at {at:?}, well since {well_since:?}", before.lease.incarnation.start)
         })

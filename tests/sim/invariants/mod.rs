@@ -2,6 +2,7 @@
 //! from a node's own reports. Start at `HistoryChecker::saw`.
 
 mod claims;
+mod deadlines;
 mod frozen;
 mod gate;
 mod grants;
@@ -13,6 +14,7 @@ mod owners;
 mod plans;
 mod register;
 mod replicas;
+mod saturation;
 mod set_sizes;
 mod value_history;
 
@@ -28,6 +30,7 @@ use nats_ring::types::{DedupInfo, Epoch, FencingToken, NodeId, NodeName, Partiti
 use crate::generator::{Climate, Scenario};
 use crate::history::{ProcessId, Term};
 use claims::Claims;
+use deadlines::Deadlines;
 use gate::Gates;
 use grants::Grants;
 use hooks::Hooks;
@@ -38,6 +41,7 @@ use plans::Plans;
 pub(crate) use plans::is_best;
 use register::Register;
 use replicas::{Beginning, Came, Copies, Written};
+pub(crate) use saturation::Saturation;
 use set_sizes::SetSizes;
 
 /// All keys come from the simulation, so a fast hasher is safe.
@@ -91,6 +95,11 @@ pub(crate) struct Judge {
     /// Present if the service is replicated.
     pub(crate) copies: Option<Copies>,
     pub(crate) sizes: SetSizes,
+    pub(crate) deadlines: Deadlines,
+    /// Present while saturated links are the only trouble.
+    pub(crate) saturation: Option<Saturation>,
+    /// See [`Scenario::keeps_quorum_writes`].
+    keeps_quorum_writes: bool,
     /// Maximum number of requests that a node parks per partition.
     parked: usize,
     /// The run has no faults, and the coordinator sees renewals soon enough that no node appears suspended.
@@ -135,6 +144,9 @@ impl Judge {
             grants: Grants::default(),
             copies: scenario.copying.map(|_| Copies::new(partitions)),
             sizes: SetSizes::new(partitions, scenario.sets_known_after()),
+            deadlines: Deadlines::default(),
+            saturation: None,
+            keeps_quorum_writes: scenario.keeps_quorum_writes(),
             parked: scenario.parked,
             calm: scenario.climate == Climate::Planned && seen_in_time,
         }
@@ -161,6 +173,24 @@ impl Judge {
     /// Whether a partition is waiting for an in-sync set with no surviving member.
     pub(crate) fn is_a_set_lost(&self) -> bool {
         self.copies.is_some() && self.claims.is_a_set_lost(&self.leases)
+    }
+
+    /// Records until when a node's link delays messages.
+    pub(crate) fn set_slow_until(&mut self, node: &NodeName, until: Duration) {
+        self.leases.slow_until.insert(node.clone(), until);
+
+        let latest = self.leases.slow_until.values().copied().fold(until, Duration::max);
+        self.register.slow_until = latest;
+        self.sizes.slow_until = latest;
+    }
+
+    /// Records a request through `node` that writes or reads a large value of this size.
+    pub(crate) fn requested(&mut self, partition: PartitionId, node: &NodeName, bytes: usize) {
+        if let Some(saturation) = &mut self.saturation
+            && self.claims.holder(partition).is_none_or(|owner| owner.node != *node)
+        {
+            saturation.routed(bytes);
+        }
     }
 
     /// Checks the start of an execution.
@@ -210,6 +240,7 @@ impl Judge {
             Observed::Decided { write, outcome: Ok(revision) } => self.wrote(at, write, *revision),
             Observed::Published { by, local, message } => {
                 self.note_offer(message);
+                self.saturation.iter_mut().for_each(|saturation| saturation.published(message));
                 self.gates.published(*by, *local, message)
             }
             Observed::Store(StoreChange::Removed { key }) => {
@@ -291,6 +322,12 @@ impl Judge {
             if came == Came::TakenOver {
                 self.register.taken_over(partition);
             }
+            if came == Came::Empty && self.keeps_quorum_writes {
+                self.register.has_no_quorum_write(partition)?;
+            }
+        }
+        if self.saturation.is_some() {
+            Saturation::claimed(partition, &claim)?;
         }
         self.claims.wrote(partition, claim, &self.leases)
     }

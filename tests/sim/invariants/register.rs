@@ -16,6 +16,7 @@ use super::{Beginning, HashMap, Held, ensure};
 use crate::history::{Answered, Asked, ProcessId, Term};
 
 pub(super) const NO_LOSS: &str = "nothing acknowledged is lost in a planned move";
+const ONE_FAULT: &str = "one faulty node loses no quorum write";
 const ONCE: &str = "a write executes once";
 const NO_STALE: &str = "no read is stale, no write goes back";
 
@@ -127,6 +128,8 @@ pub(crate) struct Register {
     partitions: Vec<Partition>,
     lost: Vec<Vec<Lost>>,
     pub(super) frozen: Frozen,
+    /// Until when entries may be in transit on a slow link, which their receiver cannot measure.
+    pub(super) slow_until: Duration,
     generation: u64,
     /// Whether messages, and therefore writes, may be duplicated.
     pub(crate) duplicates: bool,
@@ -143,7 +146,18 @@ impl Register {
         let partitions = vec![Partition::default(); usize::from(partitions)];
         let (generation, went_back, duplicates, losses) = (0, None, false, 0);
         let frozen = Frozen::default();
-        Self { keys, partition_of, partitions, lost, frozen, generation, went_back, duplicates, losses }
+        Self {
+            keys,
+            partition_of,
+            partitions,
+            lost,
+            frozen,
+            slow_until: Duration::ZERO,
+            generation,
+            went_back,
+            duplicates,
+            losses,
+        }
     }
 
     /// Records that a process received the partition's state in a handoff.
@@ -202,6 +216,14 @@ impl Register {
                 key.floor = key.firm;
             }
         }
+    }
+
+    /// Checks a partition that starts empty although only one node was faulty. Its in-sync set is no excuse. If it
+    /// continues from a replica instead, reads are checked against the same responses.
+    pub(super) fn has_no_quorum_write(&self, partition: PartitionId) -> Held {
+        let keys = self.keys.iter().zip(&self.partition_of).filter(|(_, of)| **of == partition);
+        let lost = keys.filter(|(key, _)| key.firm.is_some_and(|floor| floor.there)).count();
+        ensure(lost == 0, ONE_FAULT, || format!("partition {partition} starts empty, without {lost} such entries"))
     }
 
     /// Records that `epoch` continues from a replica that was complete up to `upto`.
@@ -392,7 +414,7 @@ impl Register {
         let Some(life) = self.keys[key].lives.get(&value).copied() else { return Ok(()) };
         let Life { ttl, done: Some((_, done)), frozen, .. } = life else { return Ok(()) };
         let waited = self.frozen.until(began.at).saturating_sub(frozen);
-        let over = done + ttl.mul_f64(CLOCKS) + ON_THE_WAY + waited;
+        let over = done.max(self.slow_until.min(began.at)) + ttl.mul_f64(CLOCKS) + ON_THE_WAY + waited;
         ensure(began.at <= over, IN_TIME, || {
             format!("key {key}: {value} is found at {:?}, stored by {done:?} for {ttl:?}", began.at)
         })

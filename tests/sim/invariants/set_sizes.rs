@@ -49,13 +49,24 @@ pub(crate) struct SetSizes {
     forgotten: bool,
     /// The store is faulty, so an owner's pending claim writes cannot be observed.
     ill: bool,
+    /// Until when a slow link can keep an owner from learning that its set has grown.
+    pub(super) slow_until: Duration,
 }
 
 impl SetSizes {
     pub(crate) fn new(partitions: u16, late: Duration) -> Self {
         let sizes = vec![Sizes::default(); usize::from(partitions)];
         let planned = sizes.clone();
-        Self { sizes, planned, factor: 0, other_at: Duration::ZERO, late, forgotten: false, ill: false }
+        Self {
+            sizes,
+            planned,
+            factor: 0,
+            other_at: Duration::ZERO,
+            late,
+            forgotten: false,
+            ill: false,
+            slow_until: Duration::ZERO,
+        }
     }
 
     /// Records the set size of a claim that was written or is in flight.
@@ -98,7 +109,8 @@ impl SetSizes {
     /// Whether a request since that time may have met a set that is too small for its level.
     pub(crate) fn was_small(&self, partition: PartitionId, level: Consistency, since: Duration) -> bool {
         let recently = |at: Duration| at + self.late >= since;
-        self.ill || self.sizes[partition.index()].was_below(self.needed(level), recently) || recently(self.other_at)
+        let unsettled_at = self.other_at.max(self.slow_until.min(since));
+        self.ill || self.sizes[partition.index()].was_below(self.needed(level), recently) || recently(unsettled_at)
     }
 
     fn needed(&self, level: Consistency) -> usize {

@@ -7,7 +7,7 @@ use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
 use nats_ring::testing::{Link, StoreFaults, TestRing};
 use nats_ring::types::{Factor, NodeName, PartitionId};
 
-use super::{End, Member, NODES_MAX, World, usual_bus, usual_store, withdrawal};
+use super::{End, Member, NODES_MAX, World, links, usual_bus, usual_store, withdrawal};
 use crate::fault_counts::Kind;
 use crate::history::{Asked, ProcessId, What};
 use crate::invariants::Outage;
@@ -47,6 +47,8 @@ impl World {
                 self.hit(process, |_| {}, |ring, name| ring.set_bus_delay(name, up_to));
                 self.later(lasts, End::Fast(process));
             }
+            Action::Shape { who, outbound, inbound, lasts } => links::shape(self, who, outbound, inbound, lasts),
+            Action::LargeValues { clients, bytes, level } => links::store_large_values(self, clients, bytes, level),
             Action::Away { link, lasts } => {
                 self.state().unreadable = true;
                 self.store_ill(true);
@@ -198,7 +200,7 @@ impl World {
             tokio::spawn(async move {
                 let asked = if n % 2 == 0 { Asked::Get } else { world.figures.next_write(None) };
                 let who = (n % 3 != 0).then_some(n);
-                load::request(&world, BURST, Wanted { key, asked, level: None }, who).await;
+                load::request(&world, BURST, Wanted { key, asked, level: None, padded_bytes: 0 }, who).await;
             });
         }
     }
@@ -354,6 +356,7 @@ impl World {
             End::Unwedge(process) => self.hit(process, |member| member.wedged = false, TestRing::unwedge),
             End::Fast(process) => self.hit(process, |_| {}, |ring, name| ring.set_bus_delay(name, Duration::ZERO)),
             End::Hooks(process) => drop(self.with(process, |member| member.mood.set(None, Duration::ZERO))),
+            End::Unshape(process) => links::unshape(self, process),
             End::Back => self.store_back(true),
             End::Leader => self.store_back(false),
             End::Bus => self.no_bus_faults(),
@@ -389,7 +392,7 @@ impl World {
         self.ring.set_store_faults(faults);
     }
 
-    /// Time remaining until lagging watches have delivered every update from before the faults healed.
+    /// Time remaining until lagging watches and slow links have delivered everything from before the faults healed.
     pub(crate) fn still_untold(&self) -> Duration {
         self.state().told_by.saturating_sub(self.witness.now())
     }
@@ -429,7 +432,9 @@ impl World {
                 self.end(End::Heal(process, wires)).await;
             }
             self.end(End::Fast(process)).await;
+            links::unshape(self, process);
         }
+        self.state().only_target = None;
         self.wish(Wish::Nothing, 0).await;
         self.ask_for_copies(Some(OnLoss::Accept)).await;
         if self.scenario.copying.is_some() && !self.has_meta().await {

@@ -10,9 +10,12 @@ use crate::generator::{Climate, Scenario};
 
 const CHANGES_EVERY: Duration = Duration::from_millis(700);
 
-/// Skips seeds recorded as evidence elsewhere, and runs whose plans are compared with the optimum.
+/// Skips seeds recorded as evidence elsewhere, and runs without faults.
 pub(super) fn now_and_then(scenario: &Scenario, ring: &Ring, elapsed: Duration) {
-    if scenario.seed < 500 || scenario.seed % 15 != 11 || scenario.climate == Climate::Planned {
+    if scenario.seed < 500
+        || scenario.seed % 15 != 11
+        || matches!(scenario.climate, Climate::Planned | Climate::Saturated)
+    {
         return;
     }
     let rounds = scenario.heals_at.saturating_sub(elapsed).as_millis() / CHANGES_EVERY.as_millis();

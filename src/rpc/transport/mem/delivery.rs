@@ -13,7 +13,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::Instant;
 
 use super::subscriptions::Subscriber;
-use super::{HashMap, MemSwitch, Port, SwitchShared, SwitchState, inbox_of};
+use super::{HashMap, MemSwitch, Pipe, Port, SwitchShared, SwitchState, inbox_of};
 use crate::rpc::wire::Message;
 
 /// Faults to inject, all off by default. Delay and loss also apply to responses.
@@ -220,8 +220,8 @@ impl MemSwitch {
             return;
         }
         let previous_first_due = state.deliveries.first_due();
-        let (switch_delay, port_delay) = (state.faults.delay, from.delay());
-        let delay = state.random_delay(switch_delay) + state.random_delay(port_delay);
+        let Some(link_delay) = state.enter(&from.link.outbound, Some(&message)) else { return };
+        let delay = link_delay + state.random_delay(state.faults.delay) + state.random_delay(from.delay());
         if delay.is_zero() && state.deliveries.is_free(DeliveryLane::Outbound(from.number, &message.subject)) {
             state.route(from, message);
         } else {
@@ -271,13 +271,20 @@ async fn run_deliveries(shared: Arc<SwitchShared>) {
 }
 
 #[allow(clippy::disallowed_methods)] // Due times must use the same clock as the sleep that waits for them.
-fn now() -> Instant {
+pub(super) fn now() -> Instant {
     Instant::now()
 }
 
 impl SwitchState {
     fn random_delay(&self, up_to: Duration) -> Duration {
         Duration::from_millis(self.rng.up_to(u64::try_from(up_to.as_millis()).unwrap_or(u64::MAX)))
+    }
+
+    /// Puts a message, or "no responders", on a link. Returns its delay there, or `None` if it was dropped.
+    fn enter(&mut self, pipe: &Pipe, message: Option<&Message>) -> Option<Duration> {
+        let delay = pipe.send(message.map_or(0, |message| message.subject.len() + message.payload.len()));
+        self.fault_counts.swallowed += u64::from(delay.is_none());
+        delay
     }
 
     fn schedule(&mut self, delay: Duration, delivery: PendingDelivery) {
@@ -295,6 +302,10 @@ impl SwitchState {
 
     fn arrive(&mut self, delivery: PendingDelivery) {
         match delivery {
+            // The queue of a slow link is in the sender's buffers, and is lost with its connection.
+            PendingDelivery::Switch { from, .. } if !from.is_connected() && from.link.outbound.is_shaped() => {
+                self.fault_counts.swallowed += 1;
+            }
             PendingDelivery::Switch { from, message } => self.route(&from, message),
             PendingDelivery::Subscriber { to, message } => self.deliver(&to, message),
             PendingDelivery::Requester { inbox, response } => self.complete_request(inbox, response),
@@ -332,7 +343,9 @@ impl SwitchState {
                 let message =
                     if index == last && delivery_number == delivery_count { message.take() } else { message.clone() };
                 let Some(message) = message else { continue };
-                let delay = self.random_delay(recipient.port.delay()) + self.random_delay(self.faults.delay_in);
+                let Some(link_delay) = self.enter(&recipient.port.link.inbound, Some(&message)) else { continue };
+                let delay =
+                    link_delay + self.random_delay(recipient.port.delay()) + self.random_delay(self.faults.delay_in);
                 if delay.is_zero() && self.deliveries.is_free(DeliveryLane::Inbound(recipient.id)) {
                     self.deliver(&recipient, message);
                 } else {
@@ -367,8 +380,9 @@ impl SwitchState {
         if self.roll_loss() {
             return;
         }
-        let delay = self.requesters.get(&inbox).map_or(Duration::ZERO, |(_, port)| port.delay());
-        let delay = self.random_delay(delay) + self.random_delay(self.faults.delay_in);
+        let Some(port) = self.requesters.get(&inbox).map(|(_, port)| Arc::clone(port)) else { return };
+        let Some(link_delay) = self.enter(&port.link.inbound, response.as_ref()) else { return };
+        let delay = link_delay + self.random_delay(port.delay()) + self.random_delay(self.faults.delay_in);
         if delay.is_zero() {
             self.complete_request(inbox, response);
         } else {

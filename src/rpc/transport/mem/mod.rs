@@ -2,9 +2,11 @@
 //!
 //! Delivery is immediate and ordered unless faults are set. All random choices (queue group members, loss, delay and
 //! duplication) derive from one seed. `delivery` holds the messages in flight, and `subscriptions` their recipients.
+//! `shaping` gives a bus's link a bandwidth and a latency.
 
 mod delivery;
 mod pattern;
+mod shaping;
 mod subscriptions;
 
 use std::fmt;
@@ -24,6 +26,7 @@ use crate::types::{Process, RandomSource};
 
 use delivery::DeliveryQueue;
 pub use delivery::{BusFaultCounts, BusFaults};
+pub use shaping::{LinkShape, Pipe, ShapedLink};
 use subscriptions::SubscriptionTable;
 
 /// The NATS server's default.
@@ -82,6 +85,7 @@ struct Port {
     outbound_open: AtomicBool,
     inbound_open: AtomicBool,
     delay_ms: AtomicU64,
+    link: Arc<ShapedLink>,
     /// Messages dropped because a subscription was full.
     dropped: AtomicU64,
     /// Requests awaiting a response.
@@ -161,6 +165,7 @@ impl MemSwitch {
             outbound_open: AtomicBool::new(true),
             inbound_open: AtomicBool::new(true),
             delay_ms: AtomicU64::new(0),
+            link: Arc::default(),
             dropped: AtomicU64::new(0),
             pending: AtomicU64::new(0),
             tap,
@@ -218,6 +223,11 @@ impl MemBus {
     /// Sets the maximum one-way delay of messages to and from this bus, in whole milliseconds.
     pub fn set_delay(&self, max_delay: Duration) {
         self.port.delay_ms.store(u64::try_from(max_delay.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    /// The link between this bus and the switch.
+    pub fn link(&self) -> &Arc<ShapedLink> {
+        &self.port.link
     }
 
     /// Simulates a round trip, which registers all of this bus's earlier subscriptions at the switch.
@@ -306,6 +316,13 @@ impl Bus for MemBus {
     async fn flush(&self) -> Result<(), BusError> {
         if !self.is_connected() {
             return Err(BusError::Disconnected);
+        }
+
+        for pipe in [&self.port.link.outbound, &self.port.link.inbound] {
+            let delay = pipe.delay_behind_queue();
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
         }
         self.simulate_round_trip();
         Ok(())

@@ -60,11 +60,18 @@ pub struct BusFaultCounts {
     pub subscribed_late: u64,
 }
 
+/// A message for a subscription, and when the switch received it.
+#[derive(Debug)]
+pub(super) struct Routed {
+    pub(super) message: Message,
+    pub(super) at: Instant,
+}
+
 /// An item in flight, by its next destination.
 #[derive(Debug)]
 enum PendingDelivery {
     Switch { from: Arc<Port>, message: Message },
-    Subscriber { to: Arc<Subscriber>, message: Message },
+    Subscriber { to: Arc<Subscriber>, message: Routed },
     Requester { inbox: u64, response: Option<Message> },
     Subscription { id: u64 },
 }
@@ -346,6 +353,7 @@ impl SwitchState {
                 let Some(link_delay) = self.enter(&recipient.port.link.inbound, Some(&message)) else { continue };
                 let delay =
                     link_delay + self.random_delay(recipient.port.delay()) + self.random_delay(self.faults.delay_in);
+                let message = Routed { message, at: now() };
                 if delay.is_zero() && self.deliveries.is_free(DeliveryLane::Inbound(recipient.id)) {
                     self.deliver(&recipient, message);
                 } else {
@@ -367,7 +375,7 @@ impl SwitchState {
         duplicated
     }
 
-    fn deliver(&mut self, to: &Subscriber, message: Message) {
+    fn deliver(&mut self, to: &Subscriber, message: Routed) {
         if !to.port.can_receive() {
             self.fault_counts.swallowed += 1;
         } else if let Err(TrySendError::Full(_)) = to.sender.try_send(message) {

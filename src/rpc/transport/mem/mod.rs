@@ -13,19 +13,20 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::Stream;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Source, Subscription};
 use crate::types::{Process, RandomSource};
 
-use delivery::DeliveryQueue;
 pub use delivery::{BusFaultCounts, BusFaults};
+use delivery::{DeliveryQueue, Routed};
 pub use shaping::{LinkShape, Pipe, ShapedLink};
 use subscriptions::SubscriptionTable;
 
@@ -310,7 +311,7 @@ impl Bus for MemBus {
         let (sender, messages) = mpsc::channel(capacity.max(1));
         let id = self.switch.state().subscriptions.add(subject, queue, sender, &self.port);
         self.switch.register_subscription(id);
-        Ok(Box::new(MemSubscription { messages, id, switch: self.switch.clone() }))
+        Ok(Box::new(MemSubscription { messages, last_routed_at: None, id, switch: self.switch.clone() }))
     }
 
     async fn flush(&self) -> Result<(), BusError> {
@@ -363,7 +364,9 @@ impl Drop for InboxGuard {
 
 /// Unsubscribes when dropped.
 struct MemSubscription {
-    messages: mpsc::Receiver<Message>,
+    messages: mpsc::Receiver<Routed>,
+    /// When the switch received the last message that was yielded.
+    last_routed_at: Option<Instant>,
     id: u64,
     switch: MemSwitch,
 }
@@ -373,13 +376,19 @@ impl Source for MemSubscription {
     fn let_go(&mut self, _extra_messages: u64) {
         self.switch.state().subscriptions.remove(self.id);
     }
+
+    fn max_age(&self) -> Duration {
+        self.last_routed_at.map_or(Duration::ZERO, |at| delivery::now() - at)
+    }
 }
 
 impl Stream for MemSubscription {
     type Item = Message;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Message>> {
-        self.messages.poll_recv(cx)
+        let Some(routed) = ready!(self.messages.poll_recv(cx)) else { return Poll::Ready(None) };
+        self.last_routed_at = Some(routed.at);
+        Poll::Ready(Some(routed.message))
     }
 }
 

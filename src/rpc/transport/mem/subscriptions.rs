@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::sync::mpsc;
 
+use super::delivery::Routed;
 use super::{HashMap, Port, pattern};
-use crate::rpc::wire::Message;
 use crate::types::RandomSource;
 
 /// Maximum number of subjects in the match cache.
@@ -20,7 +20,7 @@ pub(super) struct Subscriber {
     pub(super) id: u64,
     pattern: String,
     queue: Option<String>,
-    pub(super) sender: mpsc::Sender<Message>,
+    pub(super) sender: mpsc::Sender<Routed>,
     pub(super) port: Arc<Port>,
     /// The subscription has reached the switch.
     registered: AtomicBool,
@@ -80,7 +80,7 @@ impl SubscriptionTable {
         &mut self,
         pattern: &str,
         queue: Option<&str>,
-        sender: mpsc::Sender<Message>,
+        sender: mpsc::Sender<Routed>,
         port: &Arc<Port>,
     ) -> u64 {
         let id = self.next_id();

@@ -2,8 +2,6 @@
 //! `redact` keeps the secrets in those settings out of messages.
 
 pub(crate) mod container;
-#[cfg(feature = "http")]
-pub(crate) mod pauses;
 pub(crate) mod pem;
 #[cfg(any(feature = "sqlite", feature = "postgres"))]
 pub(crate) mod redact;

@@ -26,6 +26,8 @@ mod wire;
 
 pub use router::RoutedCall;
 pub(crate) use router::{InSyncLookup, LocalReplicaReader, QueuedCall, RouterRef, WriteLimit, error_cause};
+#[cfg(feature = "http")]
+pub(crate) use router::{PauseTimer, Pauses};
 #[doc(hidden)]
 pub use router::{Router, RouterParts};
 pub(crate) use routes::Loss;

@@ -30,12 +30,11 @@ use super::activity::{Activity, Awaited, HeadSignal, ObservedStream};
 use super::error_body_stream::ErrorBodyStream;
 use super::slots::{ConnectionSlot, ConnectionSlots};
 use super::tls::TlsFiles;
-use crate::host::pauses::{PauseTimer, Pauses};
 use crate::http::protocol::ACTIVE_CONNECTION_BYTES;
 use crate::http::router::{AppSlot, PROBE_PATHS};
 use crate::metrics::traffic::{self, CloseReason};
-use crate::rpc::WriteLimit;
 use crate::rpc::server::error_body;
+use crate::rpc::{PauseTimer, Pauses, WriteLimit};
 use crate::types::{AdmissionBudget, BootClock, BudgetPermit, BudgetShare, Clock, ErrorCode, Throttle};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -21,8 +21,8 @@ use super::connection::HttpConnections;
 use super::slots::{ConnectionSlot, ConnectionSlots, slot_count};
 use super::tls::TlsFiles;
 use crate::host::container::descriptor_limit;
-use crate::host::pauses::Pauses;
 use crate::http::router::AppSlot;
+use crate::rpc::Pauses;
 use crate::types::{AdmissionBudget, BootClock, Clock, Throttle};
 
 /// Delay after a failed accept, such as when file descriptors have run out.

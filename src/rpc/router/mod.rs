@@ -9,12 +9,14 @@
 //! - `queued`: the first attempt on a busy connection.
 //! - `batch`: several calls in one message.
 //! - `replica_read`: reads served by replicas.
-//! - `write_limit`: shortens the time of writes whose request has waited in a front end.
+//! - `write_limit`, `pauses`: shorten the time of writes whose request has waited in a front end.
 //! - `routed_call`: the builder with which applications make a call.
 
 mod attempt;
 mod batch;
 mod call_state;
+#[cfg(feature = "http")]
+mod pauses;
 mod queued;
 mod remote;
 mod replica_read;
@@ -46,6 +48,8 @@ use crate::types::{
 
 use attempt::{AttemptOutcome, EarlierAttempts, StartedAttempt, outcome_of_rejection, unknown_error};
 use call_state::{CallState, UnreachableCount};
+#[cfg(feature = "http")]
+pub(crate) use pauses::{PauseTimer, Pauses};
 pub(crate) use queued::{QueuedCall, RouterRef};
 use remote::RemoteCaller;
 use replica_read::ReplicaSources;

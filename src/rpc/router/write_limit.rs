@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 #[cfg(feature = "http")]
-use crate::host::pauses::PauseTimer;
+use super::pauses::PauseTimer;
 use crate::types::Time;
 
 tokio::task_local! {

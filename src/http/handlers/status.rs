@@ -16,7 +16,7 @@ use crate::http::introspection::{NodeView, bodies, negotiate_format, overview};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::{KeyParam, parameter, reject_unknown};
 use crate::journal::JournalQuery;
-use crate::node::{Ring, Status};
+use crate::node::{Phase, Ring, Status};
 use crate::rpc::status::SHUTTING_DOWN;
 use crate::service::ServiceError;
 use crate::types::ErrorCode;
@@ -117,12 +117,34 @@ pub(in crate::http) async fn health(State(state): State<StatusState>, uri: Uri) 
             let Status { node, phase, suspended, .. } = state.view.status();
             Ok(Json(json!({ "status": "ok", "node": node, "phase": phase, "suspended": suspended })))
         }
-        Some("ring") => ring_health(&state.view.status()),
+        Some("ring") => {
+            let status = state.view.status();
+            let health = ring_health(&status)?;
+            check_view_is_current(&state, &status).await?;
+
+            Ok(health)
+        }
         Some(other) => {
             let message = format!("parameter \"scope\": expected 'node' or 'ring', got '{}'", other.escape_debug());
             Err(ApiError::bad_request(message))
         }
     }
+}
+
+/// Fails if this node has no valid lease and a slow or broken link. It then sees an old state of the ring, and the
+/// requests that it routes time out.
+async fn check_view_is_current(state: &StatusState, status: &Status) -> Result<(), ApiError> {
+    let Some(ring) = state.view.ring_handle() else { return Ok(()) };
+    if matches!(status.phase, Phase::Active | Phase::Draining) {
+        return Ok(());
+    }
+
+    if let Ok(Ok(())) = tokio::time::timeout(LOOPBACK_TIMEOUT, ring.bus().flush()).await {
+        return Ok(());
+    }
+
+    let reason = format!("this node gets no response from NATS within {LOOPBACK_TIMEOUT:?}, so it cannot reach the ring");
+    Err(ApiError::unavailable(reason).with("missing", json!([])).with("suspended", json!(status.suspended)))
 }
 
 fn ring_health(status: &Status) -> Result<Json<Value>, ApiError> {

@@ -262,3 +262,27 @@ fn a_store_reset_during_eviction_handling_is_not_lost() {
     assert_eq!(harness.feed(Input::StoreReset("went back".to_owned())), [""; 0]);
     assert_eq!(harness.hook(Ok(())).last().unwrap(), "finish StoreReset(\"went back\")");
 }
+
+/// Lets the next heartbeat time out at `ms`, and the store apply it nevertheless.
+fn land_late(harness: &mut Harness, ms: u64) {
+    harness.wake_at(ms - HEARTBEAT_MS);
+    harness.now_ms = ms;
+    harness.fail("lease.n1", no_response());
+    harness.see(lease("n1", 1, 0, LeaseState::Live));
+}
+
+#[test]
+fn a_suspended_node_pauses_its_heartbeats_for_over_a_lease_once_two_have_landed_late() {
+    let renews = |actions: Vec<String>| actions.iter().any(|action| action.starts_with("cas lease.n1"));
+    let mut harness = Harness::joined(1, vec![lease("n2", 1, 1, LeaseState::Live), member("n2", 1, 1)]);
+
+    // The second call would find no heartbeat in flight if one late heartbeat had started the pause.
+    land_late(&mut harness, LEASE_MS);
+    land_late(&mut harness, LEASE_MS + HEARTBEAT_MS);
+
+    harness.now_ms += HEARTBEAT_MS;
+    let paused_at = harness.now_ms;
+    assert!(!renews(harness.fail("lease.n1", no_response())));
+    assert!(!renews(harness.wake_at(paused_at + LEASE_MS)));
+    assert!(renews(harness.wake_at(paused_at + LEASE_MS + HEARTBEAT_MS)));
+}
